@@ -136,3 +136,6 @@ nav:
     - adr/0049-slow-volumes.md
     - adr/0050-measured-links-and-volumes.md
     - adr/0051-checkpoint-increments.md
+    - adr/0052-eviction-by-comparable-ages.md
+    - adr/0053-incremental-backups.md
+    - adr/0054-limits-that-last.md

@@ -12,9 +12,9 @@
 //!   state/      applied state; can be rebuilt from raft/
 //!   blobs/      segments, files, index
 //!   removed/    which refs were removed, and why; may be deleted
-//!   history/    traffic and builds, for the web pages; may be deleted
+//!   history/    traffic and builds, and what was verified in the archive; may be deleted
 //!   jwks/       the last keys that were fetched from issuers of tokens; may be deleted
-//!   left/       state of clusters that were lost, or that differed from the leader's; may be deleted
+//!   left/       state of clusters that were lost, or that differed from the leader's
 //!   migration/  only while the directory is migrated from format 1
 //! ```
 //!

@@ -39,6 +39,7 @@ pub mod runtime;
 pub mod skip;
 mod slots;
 pub mod sources;
+pub mod stepped_time;
 pub mod support;
 pub mod tools;
 pub mod trial;

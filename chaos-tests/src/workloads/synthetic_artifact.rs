@@ -34,13 +34,23 @@ pub struct Element {
 }
 
 impl Element {
-    /// Derives the keys from the name. Recorded data directories contain them, so they must not change.
+    /// Derives the keys from the name. Recorded data directories contain them, so they must not
+    /// change.
     pub fn named(name: &str) -> Self {
         let key = |kind: &str| Digest::of(format!("{kind} key of {name}").as_bytes()).hex();
         Self {
             name: name.to_owned(),
             strong_key: key("strong"),
             weak_key: key("weak"),
+        }
+    }
+
+    /// Returns the same element with other dependencies, which change only its strong key.
+    #[must_use]
+    pub fn in_version(self, version: u64) -> Self {
+        Self {
+            strong_key: Digest::of(format!("{} {version}", self.strong_key).as_bytes()).hex(),
+            ..self
         }
     }
 
@@ -128,6 +138,11 @@ impl SyntheticArtifact {
         for blob in self.blobs() {
             client.write(blob.clone())?;
         }
+        self.push_ref(client, token)
+    }
+
+    /// Pushes the ref of a closure that is already uploaded.
+    pub fn push_ref(&self, client: &BlockingClient, token: Option<&str>) -> Result<()> {
         let uris = Vec::from_iter([&self.uri].into_iter().chain(&self.weak_uri));
         let trees = [Digest::of(&self.root)];
         let request = requests::push_with_references(&uris, self.digest(), &[], &trees);

@@ -157,3 +157,11 @@ fn the_bucket_keeps_its_build_when_an_older_state_pins_another() {
          pin a, collect",
     );
 }
+
+#[test]
+fn releases_outlast_months_in_which_a_node_is_off() {
+    check(
+        "nodes 3, grace long: archive, release a, sync, stop 3, wait 270d, release e, sync, \
+         wait 40d, start, wait 2d, fill, collect",
+    );
+}

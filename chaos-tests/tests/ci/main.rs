@@ -1,12 +1,13 @@
 //! Second tier, run by `.ci/run`: slower clusters on loopback, the main real clients, the fault rig
 //! and a short chaos selection.
 //!
-//! Nodes are unoptimised, and several clusters run in parallel. A test that depends on timing belongs
-//! in `exclusive`. Put one that takes more than about 20 seconds into a module `long`.
+//! Nodes are unoptimised, and several clusters run in parallel. A test that depends on timing
+//! belongs in `exclusive`. Put one that takes more than about 20 seconds into a module `long`.
 
 mod access;
 mod acme;
 mod actions;
+mod ageing;
 mod apply;
 mod archive;
 mod backup;

@@ -2,6 +2,7 @@
 //! proxies or further build tools. `.ci/run` only lints them.
 
 mod addresses;
+mod ageing;
 mod browser;
 mod chromium;
 mod clients;

@@ -219,7 +219,14 @@ fn dispatch(
         } => retention::end_pass(state, pass, changed, &nodes, usage),
         Command::PurgeResults { results } => state.purges.add(revision, results).map(|()| CHANGED),
         Command::PurgeResultsAt { results, at } => {
-            state.purges.add_at(at, results).map(|()| CHANGED)
+            let mut purges = state.purges.clone();
+            if state.has_releases() {
+                purges.free_entry(at);
+            }
+            purges.add_at(at, results).map(|()| {
+                state.purges = purges;
+                CHANGED
+            })
         }
         Command::PurgeBlob { hashes, at } => {
             let is_small = state.has_deletion_proofs();

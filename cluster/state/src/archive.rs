@@ -206,10 +206,11 @@ pub struct ArchiveProgress {
     pub covered: u64,
     /// The reason why the last round failed, if it did.
     pub error: Option<String>,
-    /// The value of [`Retention::pinned`](super::Retention::pinned) at the time of the last backup.
+    /// The value of [`Retention::pinned`](super::Retention::pinned) at the time of the last
+    /// backup.
     #[serde(default, skip_serializing_if = "super::is_zero")]
     pub pinned: u64,
-    /// The reason why the bucket rejected deletions during the last garbage collection, if it did.
+    /// The reason why the last garbage collection left garbage in the bucket, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undeleted: Option<String>,
     /// The number of a purge, with a description of which of its blobs remain in the bucket and

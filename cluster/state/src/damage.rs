@@ -51,10 +51,24 @@ impl ClusterState {
         damage.filter(|damage| damage.revision == found.revision)
     }
 
-    /// Returns `true` if the nodes may evict a ref's blobs because the archive has all of them.
+    /// Returns `true` if a ref is archived, and not recorded as damaged.
     #[must_use]
     pub fn relies_on_archive(&self, key: &RefKey, found: &Ref) -> bool {
         self.is_archived(found) && self.damage_of(key, found).is_none()
+    }
+
+    /// Returns `true` if the nodes may evict a ref's blobs because the archive has all of them.
+    /// That is not known of any ref while more are damaged than the list holds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn leaves_to_archive(&self, key: &RefKey, found: &Ref) -> bool {
+        let damaged = &self.retention.damaged;
+        let is_archive_damaged = self
+            .archive
+            .as_ref()
+            .is_some_and(|it| it.progress.damaged_refs > 0);
+        let may_be_unlisted = is_archive_damaged && (damaged.has_more || damaged.is_unchecked);
+        self.relies_on_archive(key, found) && !may_be_unlisted
     }
 
     /// Returns `false` only if it is certain that no ref has ever been pinned.

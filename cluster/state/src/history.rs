@@ -146,6 +146,14 @@ impl Lane {
             Self::Dropped | Self::Cleanup => 2 << 20,
         }
     }
+
+    /// Returns `true` if builds fill this lane, and not the decisions of people.
+    fn is_routine(self) -> bool {
+        matches!(
+            self,
+            Self::Retained | Self::Pushes | Self::Dropped | Self::Cleanup
+        )
+    }
 }
 
 impl Author {

@@ -15,6 +15,9 @@ use super::{identity::IdentityPattern, refs::is_within};
 /// Maximum number of active purges of action results.
 pub const MAX_PURGES: usize = 1_000;
 
+/// The age from which purges are merged when the list is full.
+const MERGE_AFTER_SECONDS: u64 = 90 * 86_400;
+
 /// Maximum number of actions that one purge can name.
 pub const MAX_PURGED_ACTIONS: usize = 100;
 
@@ -47,7 +50,8 @@ pub struct ResultFilter {
     /// A pattern for the writer's identity, as returned by [`IdentityPattern::canonical`].
     #[serde(rename = "b", default, skip_serializing_if = "String::is_empty")]
     pub written_by: String,
-    /// `since` and `until` are inclusive bounds on the write time, in Unix seconds of cluster time.
+    /// `since` and `until` are inclusive bounds on the write time, in Unix seconds of cluster
+    /// time.
     #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
     pub since: Option<u64>,
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
@@ -97,6 +101,18 @@ impl Purges {
 
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// If the list is full, merges its two oldest purges into one of all results that were written
+    /// before them, provided that they are old at the Unix time `second`.
+    pub(crate) fn free_entry(&mut self, second: u64) {
+        let oldest_kept = second
+            .saturating_sub(MERGE_AFTER_SECONDS)
+            .saturating_mul(1 << 20);
+        if self.0.len() >= MAX_PURGES && self.0[1].revision < oldest_kept {
+            self.0.remove(0);
+            self.0[0].results = ResultFilter::default();
+        }
     }
 
     /// Adds a purge whose number is derived from a Unix time. A log index would not work: it
@@ -251,5 +267,27 @@ mod tests {
             ..ResultFilter::default()
         };
         assert!(purges.add(5_002, many).is_err());
+    }
+
+    #[test]
+    fn daily_purges_never_fill_the_list_and_none_is_forgotten() {
+        let (mut purges, mut known) = (Purges::default(), Vec::new());
+        for day in 1..=1_200 {
+            known.push(purges.newest());
+            let results = ResultFilter {
+                written_by: format!("token:{day}"),
+                ..ResultFilter::default()
+            };
+            purges.free_entry(day * 86_400);
+            purges.add_at(day * 86_400, results).unwrap();
+        }
+        let of = |written_by| WrittenResult {
+            instance: "",
+            action: ActionHash([0; 32]),
+            written_at: 0,
+            written_by,
+        };
+        assert!(purges.cover(of("token:1"), known[0]));
+        assert!(!purges.cover(of("token:other"), known[300]));
     }
 }

@@ -4,10 +4,10 @@
 //! has changed. A rejected backup is not deleted early: it is evidence, and in a versioned bucket
 //! the original would be deleted with it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use anyhow::Context;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use weir_core::background::Task;
 use weir_state::archive::{
     NO_ARCHIVE,
@@ -15,7 +15,7 @@ use weir_state::archive::{
 };
 
 use crate::{
-    Archive,
+    Archive, MAX_CHECK_PAUSE,
     authenticity::Authenticator,
     backup_format::Seal,
     backups::{self, Backup},
@@ -25,7 +25,7 @@ use crate::{
     round::short_text,
 };
 
-/// Time between two audits. Each costs two requests if nothing has changed.
+/// Shortest time between two audits. Each costs two requests if nothing has changed.
 const INTERVAL: Duration = Duration::from_secs(30);
 
 /// Compressed bytes that one background audit reads before it leaves the remaining backups to the
@@ -48,14 +48,28 @@ pub(super) enum Depth {
 
 /// Audits the backups regularly while this node is the leader. Runs until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
+    let (mut seen, mut idle_since, mut due) = (None, Instant::now(), Instant::now());
     loop {
         sleep(INTERVAL).await;
-        let is_signed = (archive.state().archive.iter()).any(|it| it.signing.is_some());
-        if is_signed
-            && archive.is_leader()
-            && let Err(error) = task.run(archive.audit(Depth::Background)).await
-        {
-            tracing::debug!(%error, "cannot check the backups; will retry");
+        let state = archive.state();
+        let agreed = state
+            .archive
+            .as_ref()
+            .filter(|it| it.signing.is_some() && archive.is_leader());
+        let activity =
+            agreed.map(|it| (it.requested, it.progress.archived_refs, it.progress.pinned));
+        if mem::replace(&mut seen, activity) != activity {
+            (idle_since, due) = (Instant::now(), Instant::now());
+        }
+        if agreed.is_none() || Instant::now() < due {
+            continue;
+        }
+        match task.run(archive.audit(Depth::Background)).await {
+            Ok(problems) if problems.is_empty() => {
+                due = Instant::now() + idle_since.elapsed().min(MAX_CHECK_PAUSE)
+            }
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "cannot check the backups; will retry"),
         }
     }
 }
@@ -116,6 +130,14 @@ impl Archive {
         };
         // A restore must find an authentic backup first, and it must not be an outdated one.
         let newest = listed.first().map(|it| &it.name);
+        if let Some(name) = newest
+            && let Some(base) = broken_base(&listed, &problems)
+        {
+            problems.insert(
+                name.clone(),
+                format!("it builds on backup number {base}, which is missing or altered"),
+            );
+        }
         if written.is_some_and(|(backup, _)| listed.first() < Some(&backup))
             || newest.is_some_and(|name| problems.contains_key(name))
         {
@@ -167,7 +189,10 @@ impl Archive {
             };
             readings.insert(backup.clone(), (object.tag, seal));
         }
-        self.backup_cache.lock().readings.clone_from(&readings);
+        if readings != known {
+            self.backup_cache.lock().readings.clone_from(&readings);
+            self.notes_changed.notify_one();
+        }
         Ok((readings, vouching))
     }
 
@@ -229,6 +254,20 @@ impl Archive {
             ..signing
         })
     }
+}
+
+/// Returns the sequence number of a missing or rejected backup that the newest one builds on.
+fn broken_base(newest_first: &[Backup], problems: &BTreeMap<String, String>) -> Option<u64> {
+    let chain = backups::with_bases(newest_first, &newest_first.first().into_iter().collect());
+    let is_intact = |base: u64| {
+        chain
+            .iter()
+            .any(|it| it.id.sequence == base && !problems.contains_key(&it.name))
+    };
+    chain
+        .iter()
+        .filter_map(|it| it.base)
+        .find(|base| !is_intact(*base))
 }
 
 /// Records the checksums of unsigned backups, and removes the keys and checksums that no remaining

@@ -1,5 +1,6 @@
 //! Backups of the cluster's state in the bucket: the format of `weir backup`, compressed with zstd.
 
+mod chain;
 mod composer;
 mod contents;
 mod names;
@@ -19,16 +20,20 @@ use weir_core::task::spawn_blocking;
 use weir_server::spool::{Spool, SpoolFile};
 use weir_state::{Ref, RefKey, refs::rows::ref_of_row};
 
+pub(super) use self::{
+    chain::Chain,
+    contents::{Contents, PinsHash, decisions_hash},
+    names::{DIRECTORY, last_of_refs, with_bases},
+};
 pub use self::{
     composer::Composer,
     names::{Backup, split_url},
 };
-pub(super) use self::{
-    contents::{Contents, PinsHash, decisions_hash},
-    names::{DIRECTORY, last_of_refs},
-};
 use super::bucket::{Bucket, BucketError, Object, ObjectStream};
-use crate::backup_format::{self, Positions, ReleaseTable, SavedRef, Summary};
+use crate::{
+    backup_format::{self, Positions, ReleaseTable, SavedRef, Summary},
+    bucket::Tag,
+};
 
 /// Maximum number of compressed bytes held in memory. A larger backup is uploaded in parts of this
 /// size.
@@ -124,7 +129,7 @@ pub(super) async fn compose(
     mut composer: Composer,
     spool: &Spool,
     name: impl FnOnce(&Contents) -> anyhow::Result<Backup>,
-) -> anyhow::Result<(Draft, Backup, Contents)> {
+) -> anyhow::Result<(Draft, Backup, Composer)> {
     let mut encoder = zstd::Encoder::new(Vec::new(), zstd::DEFAULT_COMPRESSION_LEVEL)?;
     let mut draft = Draft::default();
     while let Some((text, _)) = composer.next_part().await? {
@@ -132,10 +137,14 @@ pub(super) async fn compose(
         draft.append(mem::take(encoder.get_mut()), spool).await?;
     }
     let backup = name(&composer.contents)?;
-    let (text, _) = composer.end(&backup.name)?;
-    let end = spawn_blocking(move || encoder.write_all(&text).and_then(|()| encoder.finish()));
-    draft.append(end.await??, spool).await?;
-    Ok((draft, backup, composer.contents))
+    let name = backup.name.clone();
+    let end = spawn_blocking(move || {
+        encoder.write_all(&composer.end(&name)?.0)?;
+        anyhow::Ok((encoder.finish()?, composer))
+    });
+    let (end, composer) = end.await??;
+    draft.append(end, spool).await?;
+    Ok((draft, backup, composer))
 }
 
 /// A compressed backup that has not been uploaded yet. A small one stays in memory, so that backups
@@ -168,8 +177,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Writes the object, and verifies it by reading it back.
-    pub(super) async fn upload(self, bucket: &Bucket, name: &str) -> anyhow::Result<()> {
+    /// Writes the object, and verifies it by reading it back. Returns the tag of what it read.
+    pub(super) async fn upload(self, bucket: &Bucket, name: &str) -> anyhow::Result<Tag> {
         let tail = Bytes::from(self.tail);
         match &self.file {
             None => _ = bucket.put(name, vec![tail]).await?,
@@ -182,7 +191,7 @@ impl Draft {
                 bucket.put_parts(name, parts).await?;
             }
         }
-        let (mut read, mut object) = (Sha256::new(), bucket.get(name, None).await?);
+        let (mut read, (mut object, tag)) = (Sha256::new(), bucket.get_with_tag(name).await?);
         while let Some(bytes) = object.try_next().await? {
             read.update(bytes);
         }
@@ -190,7 +199,7 @@ impl Draft {
             read.finalize() == self.sum.finalize(),
             "{name} differs from what was written"
         );
-        Ok(())
+        Ok(tag)
     }
 }
 

@@ -56,8 +56,8 @@ pub(super) struct Catalog {
     pub(super) checks: Arc<Checks>,
     /// Packs that are not in the index, because their table is damaged.
     pub(super) unreadable: Arc<[PackFile]>,
-    /// Packs that are not in the index because the request for their table failed. They may contain
-    /// any blob.
+    /// Packs that are not in the index because the request for their table failed. They may
+    /// contain any blob.
     pub(super) unreachable: Arc<[(PackFile, BucketError)]>,
     /// Earliest time at which the tables of `unreachable` are requested again.
     retry_at: Instant,
@@ -82,7 +82,6 @@ pub(super) struct Read {
 /// The result of verifying copies of blobs in packs.
 #[derive(Default)]
 pub(super) struct Verification {
-    pub(super) bytes: u64,
     pub(super) damaged: BTreeSet<PackId>,
     /// Packs for which the bucket rejected the read.
     pub(super) rejected: BTreeSet<PackId>,
@@ -343,10 +342,7 @@ impl Catalog {
         mut places: Vec<EntryLocation>,
     ) -> Result<Verification, BucketError> {
         places.retain(|(file, entry)| !self.checks.is_verified(file.id, entry));
-        let mut result = Verification {
-            bytes: places.iter().map(|(_, entry)| u64::from(entry.len)).sum(),
-            ..Verification::default()
-        };
+        let mut result = Verification::default();
         let mut runs = self.read_places(places, MAX_CONCURRENT_VERIFY_REQUESTS);
         while let Some((pack, count, read)) = runs.next().await {
             match read {

@@ -1,30 +1,32 @@
 //! Records what this node's reads have shown: which pack entries are intact, and which packs are
 //! damaged.
 //!
-//! Reads cost money, so a recently verified entry is trusted without being read again. The records
-//! are lost on a restart, which only causes additional reads.
+//! Reads cost money, so a recently verified entry is trusted without being read again. The
+//! records survive a restart in the [notes](crate::notes).
 
 use std::{
     collections::{BTreeSet, HashMap},
     mem,
-    time::Duration,
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::Notify, time::Instant};
-use weir_core::Digest;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use weir_core::{Digest, clock::unix_now};
 use weir_state::archive::PackId;
 
 use super::{bucket::Tag, pack::Entry};
 
 /// Time for which a verification stays valid.
-const VERIFICATION_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
+const VERIFICATION_SECONDS: u64 = 30 * 86_400;
+
+pub(super) type PackChecks = HashMap<PackId, PackCheck>;
 
 /// This node's verification records for all packs. The blocking mutexes are never held across an
 /// await.
 #[derive(Default)]
 pub(super) struct Checks {
-    packs: Mutex<HashMap<PackId, PackCheck>>,
+    packs: Mutex<PackChecks>,
     suspected_damage: Mutex<SuspectedDamage>,
     damage_found: Notify,
 }
@@ -38,17 +40,22 @@ pub(super) struct SuspectedDamage {
     pub(super) gap: Option<Digest>,
 }
 
-struct PackCheck {
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct PackCheck {
     tag: Tag,
-    /// Time of the oldest verification that is recorded for this pack.
-    since: Instant,
+    /// Unix time of the oldest verification that is recorded for this pack.
+    since: u64,
     /// Bitmap of the verified entries, indexed by entry number.
     verified: Vec<u64>,
 }
 
 impl PackCheck {
+    fn is_recent(&self) -> bool {
+        unix_now().abs_diff(self.since) < VERIFICATION_SECONDS
+    }
+
     fn new(tag: Tag) -> Self {
-        let (since, verified) = (Instant::now(), Vec::new());
+        let (since, verified) = (unix_now(), Vec::new());
         Self {
             tag,
             since,
@@ -58,6 +65,14 @@ impl PackCheck {
 }
 
 impl Checks {
+    pub(super) fn all(&self) -> PackChecks {
+        self.packs.lock().clone()
+    }
+
+    pub(super) fn restore(&self, packs: PackChecks) {
+        *self.packs.lock() = packs;
+    }
+
     /// Updates the records from a listing of the bucket. Verifications of overwritten or deleted
     /// packs are discarded.
     pub(super) fn list(&self, listed: &HashMap<PackId, Tag>) {
@@ -75,9 +90,7 @@ impl Checks {
 
     pub(super) fn is_verified(&self, pack: PackId, entry: &Entry) -> bool {
         let packs = self.packs.lock();
-        let check = packs
-            .get(&pack)
-            .filter(|it| it.since.elapsed() < VERIFICATION_LIFETIME);
+        let check = packs.get(&pack).filter(|it| it.is_recent());
         let word = check.and_then(|it| it.verified.get(entry.number as usize / 64));
         word.is_some_and(|word| word & (1 << (entry.number % 64)) != 0)
     }
@@ -87,7 +100,7 @@ impl Checks {
         let Some(check) = packs.get_mut(&pack) else {
             return;
         };
-        if check.verified.is_empty() || check.since.elapsed() >= VERIFICATION_LIFETIME {
+        if check.verified.is_empty() || !check.is_recent() {
             *check = PackCheck::new(check.tag);
         }
         for entry in entries {

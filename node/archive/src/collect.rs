@@ -25,6 +25,7 @@ use super::{
     pack::PackFile,
     round::{Round, propose, short_text},
 };
+use crate::audit::Depth;
 
 /// Packs below an eighth of the full size are merged once there are this many.
 const MIN_PACKS_TO_MERGE: usize = 32;
@@ -56,7 +57,8 @@ impl Round<'_> {
         progress: &mut ArchiveProgress,
         needs_backup: bool,
     ) -> anyhow::Result<()> {
-        let (now, purge) = (self.archive.now(), self.state.blob_purges.latest());
+        let (began, purge) = (self.archive.now(), self.state.blob_purges.latest());
+        let now = self.archive.time_for_expiry(&self.writer.catalog.bucket);
         let oldest = now.saturating_sub(self.config.grace_seconds.into());
         let released = self.release(now).await?;
         progress.archived_refs = progress.archived_refs.saturating_sub(released);
@@ -68,14 +70,24 @@ impl Round<'_> {
             .first()
             .into_iter()
             .chain(backups::last_of_refs(&listed, oldest));
-        let restorable: Vec<_> = restorable.filter(|_| is_purging).collect();
+        let restorable = backups::with_bases(&listed, &restorable.filter(|_| is_purging).collect());
         let marks = self.mark(now, &restorable).await?;
         let erased = is_purging.then_some(progress.erased_purge);
         let mut sweep = self.plan(&marks, erased, oldest).await?;
         self.evacuate_all(&mut sweep, &marks.liveness).await?;
         progress.damaged_refs = self.heal(&marks).await?;
         self.writer.flush().await?;
-        self.retire(ids(&sweep.sparse), now).await?;
+        self.retire(ids(&sweep.sparse), self.archive.start_of_grace())
+            .await?;
+        self.writer
+            .catalog
+            .tables
+            .touch(self.writer.catalog.index.packs())
+            .await;
+        // Older backups are about to be deleted, so the next one must not build on a damaged one.
+        if self.archive.backup_cache.lock().chain.allows_increments() {
+            self.archive.audit(Depth::Background).await?;
+        }
         // The newest backup must not have refs that need the packs.
         self.commit(&BTreeMap::new(), needs_backup, progress)
             .await?;
@@ -85,9 +97,12 @@ impl Round<'_> {
         if self.state.has_deletion_proofs() {
             let (bucket, listed) = (&self.writer.catalog.bucket, self.check_bucket().await?);
             rejection = rejection.or(backups::prune(bucket, &listed, oldest).await?);
-            progress.undeleted = rejection.map(short_text);
+            progress.undeleted = marks
+                .reason_to_keep()
+                .map(short_text)
+                .or(rejection.map(short_text));
         }
-        progress.collected_at = now;
+        progress.collected_at = began;
         let obstacle = locked.map(|error| error.to_string()).or(sweep.obstacle);
         if !is_purging || obstacle.is_none() {
             progress.erased_purge = purge;
@@ -119,7 +134,7 @@ impl Round<'_> {
         let retired = &self.state.archive.as_ref().context(NO_ARCHIVE)?.retired;
         // Without sequence numbers, later history can go undetected. Only a purge justifies
         // deleting packs despite that risk.
-        let grace_ends = if self.state.has_deletion_proofs() {
+        let grace_ends = if self.state.has_deletion_proofs() && marks.unknown.is_none() {
             oldest
         } else {
             0
@@ -162,6 +177,13 @@ impl Round<'_> {
         }
         if small.len() >= MIN_PACKS_TO_MERGE {
             sweep.sparse.extend(small);
+        }
+        if let Some(reason) = marks.reason_to_keep() {
+            sweep.sparse.clear();
+            // Pieces of a purged blob that no list names cannot be told from those of that ref.
+            if takes_garbage {
+                sweep.obstacle = Some(reason);
+            }
         }
         let free_slots = MAX_RETIRED_PACKS.saturating_sub(retired.len());
         if sweep.purged.len() > free_slots {

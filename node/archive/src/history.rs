@@ -8,14 +8,13 @@
 //! The cluster's state holds the ids of its own backups. Any other backup is compared by content,
 //! so a merge does not have to be recorded, and can also come from a file.
 
-use std::sync::Arc;
+use std::{mem, sync::Arc};
 
 use anyhow::bail;
 use weir_core::{task::spawn_blocking, types::printable::printable};
 use weir_state::{
     ClusterState, RefFlags, RefKey,
     archive::{ArchiveConfig, ArchiveId, ArchiveProgress},
-    consensus::cluster_now,
     records::RecordKey,
 };
 
@@ -25,8 +24,13 @@ use super::{
     authenticity::Authenticator,
     backup_format::Summary,
     backups::{self, ArchivedRef, Backup, Contents},
-    bucket::{Bucket, Tag},
+    bucket::Bucket,
     comparison::Comparison,
+};
+use crate::{
+    backup_format::{LineId, Overlay},
+    backups::Chain,
+    bucket::Object,
 };
 
 /// This node's cached knowledge of the backups in the bucket, which avoids downloading them again.
@@ -34,6 +38,10 @@ use super::{
 pub(super) struct BackupCache {
     /// The last backup that this node wrote, and its contents.
     pub(super) written: Option<(Backup, Arc<Contents>)>,
+    /// The objects that the last written backup consists of.
+    pub(super) chain: Chain,
+    /// `true` if an earlier process wrote that backup. The state may have been replaced since.
+    pub(super) is_from_disk: bool,
     /// Time of the last written backup, until the archiver includes it in a progress report.
     pub(super) unreported: Option<u64>,
     /// `true` if the newest backup has been altered or deleted since it was written.
@@ -63,11 +71,13 @@ impl BackupCache {
 /// The archived refs of a backup that were missing from the cluster when the backup was read.
 struct Unmerged {
     backup: Backup,
-    /// ETag hash of the version that was read. If the object is overwritten, a restore no longer
-    /// finds these refs.
-    tag: Option<Tag>,
-    summary: Summary,
-    refs: Vec<ArchivedRef>,
+    /// The listing of the backup and its bases when they were read. If an object is overwritten, a
+    /// restore no longer finds these refs.
+    objects: Vec<Object>,
+    /// The backup and its bases, newest first, each with the refs that it contributes.
+    parts: Vec<(Summary, Vec<ArchivedRef>)>,
+    /// A base with unknown history that is missing or damaged.
+    gap: Option<String>,
 }
 
 impl Archive {
@@ -83,7 +93,10 @@ impl Archive {
         // backup reaches the bucket.
         self.parts.consensus.barrier().await?;
         let state = self.state();
-        let written = self.backup_cache.lock().written.clone();
+        let written = {
+            let cache = self.backup_cache.lock();
+            cache.written.clone().filter(|_| !cache.is_from_disk)
+        };
         let written = written.map(|(backup, _)| backup);
         let is_foreign =
             |it: &&Backup| Some(*it) != written.as_ref() && !is_own(&state, config.id, it);
@@ -91,7 +104,10 @@ impl Archive {
         let Some(sequence) = foreign.first().map(|newest| newest.id.sequence) else {
             return Ok((listed, None));
         };
-        let (url, unmerged) = (&config.bucket.url, self.unmerged(bucket, &foreign).await?);
+        let (url, unmerged) = (
+            &config.bucket.url,
+            self.unmerged(bucket, config, &foreign).await?,
+        );
         let discard =
             format!("to discard it, add --discard-later-history to `weir archive set {url}`");
         let Some(unmerged) = unmerged else {
@@ -99,8 +115,16 @@ impl Archive {
                 "the bucket may have later history than this cluster, in damaged backups; {discard}"
             );
         };
+        if let Some(gap) = &unmerged.gap {
+            bail!(
+                "{} is missing or damaged, so the bucket may have later history than this cluster, \
+                 and nothing is written or deleted there. Put it back and run `weir restore {url}`; \
+                 {discard}",
+                printable(gap)
+            );
+        }
         if let Some(key) = self.first_missing(&unmerged).await? {
-            let (backup, seal) = (&unmerged.backup, &unmerged.summary.seal);
+            let (backup, seal) = (&unmerged.backup, &unmerged.parts[0].0.seal);
             if state
                 .archive
                 .as_ref()
@@ -130,58 +154,89 @@ impl Archive {
     async fn unmerged(
         &self,
         bucket: &Bucket,
+        config: &ArchiveConfig,
         newest_first: &[&Backup],
     ) -> anyhow::Result<Option<Arc<Unmerged>>> {
-        let objects = backups::objects(bucket).await?;
-        for backup in newest_first {
-            let tag = objects
+        let (listed, objects): (Vec<_>, Vec<_>) =
+            backups::objects(bucket).await?.into_iter().unzip();
+        for &backup in newest_first {
+            let chain = backups::with_bases(&listed, &[backup].into());
+            let objects = objects
                 .iter()
-                .find(|it| it.0 == **backup)
-                .map(|it| it.1.tag);
+                .filter(|it| chain.iter().any(|link| link.name == it.name));
+            let objects: Vec<_> = objects.cloned().collect();
             let known = self.backup_cache.lock().unmerged.clone();
-            if let Some(known) = known.filter(|it| it.backup == **backup && it.tag == tag) {
+            if let Some(known) = known.filter(|it| it.backup == *backup && it.objects == objects) {
                 return Ok(Some(known));
             }
-            let mut comparison = self.comparison(false);
-            let is_new = move |saved: &_, table: &_| !comparison.is_merged(saved, table);
-            let read = backups::archived_refs(bucket, &backup.name, is_new).await?;
-            let read = read.and_then(|(summary, refs)| {
-                Authenticator::default().check(Some(backup), &summary.seal)?;
-                Ok((summary, refs))
-            });
-            match read {
-                Ok((summary, refs)) => {
-                    let backup = (*backup).clone();
-                    let unmerged = Some(Arc::new(Unmerged {
-                        backup,
-                        tag,
-                        summary,
-                        refs,
-                    }));
-                    self.backup_cache.lock().unmerged.clone_from(&unmerged);
-                    return Ok(unmerged);
+            let (mut parts, mut overlay, mut next) =
+                (Vec::new(), Overlay::default(), Some(backup.name.clone()));
+            for link in chain {
+                if next.as_ref() == Some(&link.name)
+                    && let Some((mut summary, mut refs)) = self.unmerged_in(bucket, link).await?
+                {
+                    refs.retain(|it| {
+                        !LineId::of_ref(&it.key).is_ok_and(|id| overlay.hides(parts.len(), id))
+                    });
+                    overlay.add(parts.len(), mem::take(&mut summary.overrides));
+                    next.clone_from(&summary.head.base);
+                    parts.push((summary, refs));
                 }
-                Err(damage) => tracing::warn!(backup.name, %damage, "a backup is damaged"),
+            }
+            if !parts.is_empty() {
+                let is_known = |name: &String| {
+                    Backup::parse(name).is_some_and(|it| is_own(&self.state(), config.id, &it))
+                };
+                let (backup, gap) = (backup.clone(), next.filter(|name| !is_known(name)));
+                let unmerged = Some(Arc::new(Unmerged {
+                    backup,
+                    objects,
+                    parts,
+                    gap,
+                }));
+                self.backup_cache.lock().unmerged.clone_from(&unmerged);
+                return Ok(unmerged);
             }
         }
         Ok(None)
+    }
+
+    /// Reads the unmerged refs of one object. Returns `None` if it is damaged.
+    async fn unmerged_in(
+        &self,
+        bucket: &Bucket,
+        backup: &Backup,
+    ) -> anyhow::Result<Option<(Summary, Vec<ArchivedRef>)>> {
+        let mut comparison = self.comparison(false);
+        let is_new = move |saved: &_, table: &_| !comparison.is_merged(saved, table);
+        let read = backups::archived_refs(bucket, &backup.name, is_new).await?;
+        let read = read.and_then(|(summary, refs)| {
+            Authenticator::default().check(Some(backup), &summary.seal)?;
+            Ok((summary, refs))
+        });
+        Ok(read
+            .inspect_err(|damage| tracing::warn!(backup.name, %damage, "a backup is damaged"))
+            .ok())
     }
 
     async fn first_missing<'a>(
         &self,
         unmerged: &'a Arc<Unmerged>,
     ) -> anyhow::Result<Option<&'a RefKey>> {
-        let has_rules = self.state().retention.rules.text == unmerged.summary.head.retention;
-        let (mut comparison, shared) = (self.comparison(has_rules), Arc::clone(unmerged));
-        let merged: Vec<bool> = spawn_blocking(move || {
-            let (refs, table) = (shared.refs.iter(), &shared.summary.releases);
-            refs.map(|saved| comparison.is_merged(saved, table))
-                .collect()
-        })
-        .await?;
-        for (saved, is_merged) in unmerged.refs.iter().zip(merged) {
-            if !is_merged && !self.is_left_out(saved).await? {
-                return Ok(Some(&saved.key));
+        let has_rules = self.state().retention.rules.text == unmerged.parts[0].0.head.retention;
+        for (depth, (_, refs)) in unmerged.parts.iter().enumerate() {
+            let (mut comparison, shared) = (self.comparison(has_rules), Arc::clone(unmerged));
+            let merged: Vec<bool> = spawn_blocking(move || {
+                let (summary, refs) = &shared.parts[depth];
+                refs.iter()
+                    .map(|saved| comparison.is_merged(saved, &summary.releases))
+                    .collect()
+            })
+            .await?;
+            for (saved, is_merged) in refs.iter().zip(merged) {
+                if !is_merged && !self.is_left_out(saved).await? {
+                    return Ok(Some(&saved.key));
+                }
             }
         }
         Ok(None)
@@ -214,10 +269,6 @@ impl Archive {
 
     fn comparison(&self, has_rules: bool) -> Comparison {
         Comparison::new(Arc::clone(&self.parts.consensus), self.now(), has_rules)
-    }
-
-    pub(super) fn now(&self) -> u64 {
-        cluster_now(&*self.parts.consensus)
     }
 }
 

@@ -33,6 +33,7 @@ pub mod backups;
 pub mod bucket;
 mod catalog;
 mod checks;
+mod clocks;
 mod closures;
 mod collect;
 mod comparison;
@@ -44,6 +45,7 @@ pub mod keys;
 mod liveness;
 mod mark;
 pub mod marker;
+mod notes;
 mod objects;
 mod outcomes;
 mod pack;
@@ -60,9 +62,9 @@ mod tests;
 pub mod verify;
 mod writer;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use weir_core::{NodeId, background, blob::ClusterBlobs, memory::MemoryShares};
+use weir_core::{NodeId, background, blob::ClusterBlobs, disk::Disk, memory::MemoryShares};
 use weir_state::{ClusterState, Ref, RefKey, consensus::Consensus};
 
 pub(crate) use self::reader::ArchiveReader;
@@ -71,6 +73,10 @@ use weir_server::spool::Spool;
 
 /// Target size of a pack. Packs are smaller if memory is limited.
 const PACK_BYTES: u64 = 64 << 20;
+
+/// The longest pause between routine checks of the bucket. After activity they are frequent, and
+/// each pause is then as long as the archive has been idle, because every request costs money.
+const MAX_CHECK_PAUSE: Duration = Duration::from_secs(3_600);
 
 /// Number of refs that are read per page.
 const PAGE_REFS: usize = 2_000;
@@ -101,6 +107,7 @@ pub struct Archive {
     backup_cache: parking_lot::Mutex<history::BackupCache>,
     /// Lock that is held while a backup is written.
     saving: tokio::sync::Mutex<()>,
+    notes_changed: tokio::sync::Notify,
 }
 
 impl Archive {
@@ -111,11 +118,19 @@ impl Archive {
             reader,
             backup_cache: Default::default(),
             saving: Default::default(),
+            notes_changed: Default::default(),
         })
     }
 
-    /// Starts the background tasks, which end with the runtime.
-    pub fn start(self: &Arc<Self>) {
+    /// Starts the background tasks, which end with the runtime. `directory` holds what the node
+    /// has learned about the bucket.
+    pub fn start(self: &Arc<Self>, directory: Arc<dyn Disk>) {
+        if let Err(error) = self.load_notes(&*directory) {
+            tracing::debug!(%error, "nothing is known about the bucket yet");
+        }
+        background::spawn("archive-notes", |task| {
+            notes::run(Arc::clone(self), directory, task)
+        });
         background::spawn("archive-catalog", |task| {
             Arc::clone(&self.reader).follow(task)
         });

@@ -40,6 +40,8 @@ pub(super) enum Closure {
     Incomplete,
     /// The closure is incomplete, and the list of pieces of a large blob is missing.
     Unlisted,
+    /// The manifest is lost.
+    Unknown,
 }
 
 /// How much of a pack is needed.
@@ -102,6 +104,15 @@ impl Liveness {
             }
         }
         closure
+    }
+
+    /// Marks every blob of a pack as needed, unless it is proven to belong to a purged blob.
+    pub(super) fn mark_all(&mut self, table: &Table) {
+        let blobs: Vec<_> = table
+            .blobs()
+            .filter(|it| !self.purged_pieces.contains(it))
+            .collect();
+        self.mark(&blobs, Need::Live);
     }
 
     pub(super) fn mark_pieces(&mut self, table: &Table) {

@@ -32,6 +32,19 @@ pub(super) struct Marks {
     pub(super) more_incomplete: u64,
     /// Reason why an unmarked blob may still be needed, if the marks are not reliable.
     pub(super) uncertainty: Option<String>,
+    /// A damaged ref whose contents are unknown, so that any pack may belong to it.
+    pub(super) unknown: Option<RefKey>,
+}
+
+impl Marks {
+    /// Returns the reason why garbage is kept for the sake of a damaged ref, with the remedies.
+    pub(super) fn reason_to_keep(&self) -> Option<String> {
+        let uri: String = self.unknown.as_ref()?.uri.chars().take(200).collect();
+        Some(format!(
+            "{uri} is damaged, and any pack may belong to it; put its missing pack back, push it \
+             again, or give it up with `weir ref unpin` or `weir ref rm`"
+        ))
+    }
 }
 
 impl Round<'_> {
@@ -60,6 +73,7 @@ impl Round<'_> {
             incomplete: Vec::new(),
             more_incomplete: 0,
             uncertainty: None,
+            unknown: None,
         };
         let (selector, mut pages) = (Selector::new(self.archive, now), self.archive.pages());
         let mut complete = HashSet::new();
@@ -73,6 +87,13 @@ impl Round<'_> {
                 }
                 let closure;
                 (closure, marks) = self.mark_ref(marks, found, Need::Live).await?;
+                let is_unknown = match self.state.is_archived(found) {
+                    true => closure >= Closure::Unlisted,
+                    false => closure == Closure::Unknown && found.is_pinned_at(now),
+                };
+                if is_unknown {
+                    marks.unknown = Some(key.clone());
+                }
                 if closure == Closure::Complete {
                     if complete.len() >= memory::scaled(MAX_CACHED_CLOSURES) {
                         complete.clear();
@@ -93,6 +114,9 @@ impl Round<'_> {
                 }
             }
         }
+        if marks.unknown.is_some() {
+            marks.liveness = self.each_table(marks.liveness, Liveness::mark_all).await?;
+        }
         marks.liveness = self
             .each_table(marks.liveness, Liveness::mark_pieces)
             .await?;
@@ -105,11 +129,14 @@ impl Round<'_> {
         found: &Ref,
         need: Need,
     ) -> anyhow::Result<(Closure, Marks)> {
-        let catalog = &self.writer.catalog;
+        let (catalog, mut is_unknown) = (&self.writer.catalog, false);
         let blobs = match closure_of(&*self.archive.parts.blobs, catalog, found).await {
             Ok(blobs) => blobs,
             // The manifest is lost, so the ref's other blobs can no longer be determined.
-            Err(SourceError::NotFound(manifest)) => vec![manifest, found.value.digest],
+            Err(SourceError::NotFound(manifest)) => {
+                is_unknown = !self.state.blob_purges.contains(&manifest.hash);
+                vec![manifest, found.value.digest]
+            }
             Err(SourceError::Failed(cause)) => {
                 marks.uncertainty = Some(format!("a manifest cannot be read: {cause}"));
                 Vec::from_iter(found.value.anchors())
@@ -122,7 +149,14 @@ impl Round<'_> {
         {
             marks.uncertainty = Some(error.to_string());
         }
-        Ok((closure, marks))
+        Ok((
+            if is_unknown {
+                Closure::Unknown
+            } else {
+                closure
+            },
+            marks,
+        ))
     }
 
     /// Returns the archived refs of a backup that are no longer archived.

@@ -29,12 +29,13 @@ use super::{
     pack::PackFile,
     tables::Tables,
 };
+use crate::MAX_CHECK_PAUSE;
 
 /// Minimum time between two listings that are triggered by reads.
 const REFRESH_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum time between two listings.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Interval at which a node checks that it can read the bucket.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(86_400);
+/// Shortest interval at which a node checks that it can read the bucket.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the new listing that the fetch of an archived ref may have to wait for.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -51,8 +52,8 @@ pub struct ArchiveReader {
     /// Error that prevents this node from reading the bucket. This blocking mutex is never held
     /// across an await.
     trouble: Mutex<Option<BucketError>>,
-    /// Error that prevents this node from writing backups. This blocking mutex is never held across
-    /// an await.
+    /// Error that prevents this node from writing backups. This blocking mutex is never held
+    /// across an await.
     write_trouble: Mutex<Option<BucketError>>,
     /// Lock that is held while the catalog is refreshed.
     refreshing: tokio::sync::Mutex<()>,
@@ -135,6 +136,7 @@ impl ArchiveReader {
     /// Keeps the catalog current, and checks this node's access, until the node stops.
     pub(super) async fn follow(self: Arc<Self>, task: Task) {
         let (mut state, mut refresh_at) = (self.state.clone(), Instant::now());
+        let mut idle_since = Instant::now();
         loop {
             let seen = version(&state.borrow());
             let (run, is_due) = (task.begin(), Instant::now() >= refresh_at);
@@ -143,7 +145,8 @@ impl ArchiveReader {
                 false => self.current().await,
             };
             let is_whole = catalog.as_ref().is_ok_and(|it| it.unreachable.is_empty());
-            // Tables may come from the cluster, so a listing does not show that objects can be read.
+            // Tables may come from the cluster, so a listing does not show that objects can be
+            // read.
             let probed = async { marker::probe(&catalog?.bucket).await }.await;
             let failure = probed.err().filter(|_| seen.is_some());
             run.end(failure.as_ref());
@@ -155,13 +158,20 @@ impl ArchiveReader {
                 refresh_at = Instant::now() + REFRESH_INTERVAL;
             }
             sleep(REFRESH_PAUSE).await;
+            if failure.is_some() || !is_whole {
+                idle_since = Instant::now();
+            }
+            let pause = match failure {
+                Some(_) => DOWN_PAUSE,
+                None => idle_since.elapsed().clamp(PROBE_INTERVAL, MAX_CHECK_PAUSE),
+            };
             let changed = async { state.wait_for(|now| version(now) != seen).await.is_ok() };
             tokio::select! {
                 is_running = changed => if !is_running { return },
                 () = self.wanted.notified() => {}
-                () = sleep(if failure.is_some() { DOWN_PAUSE } else { PROBE_INTERVAL }) => continue,
+                () = sleep(pause) => continue,
             }
-            refresh_at = Instant::now();
+            (refresh_at, idle_since) = (Instant::now(), Instant::now());
         }
     }
 

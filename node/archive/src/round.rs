@@ -71,8 +71,8 @@ pub(super) fn short_text(text: impl Display) -> String {
     text
 }
 
-/// Fails unless this cluster owns the bucket, and knows all its history. Returns the backups, newest
-/// first.
+/// Fails unless this cluster owns the bucket, and knows all its history. Returns the backups,
+/// newest first.
 pub(super) async fn check_bucket(
     archive: &Archive,
     bucket: &Bucket,
@@ -233,7 +233,7 @@ impl<'a> Round<'a> {
     pub(super) async fn retire_damaged(&mut self) -> anyhow::Result<bool> {
         let packs = mem::take(&mut self.writer.damaged);
         let is_any = !packs.is_empty();
-        self.retire(packs, self.archive.now()).await?;
+        self.retire(packs, self.archive.start_of_grace()).await?;
         Ok(is_any)
     }
 

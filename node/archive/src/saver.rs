@@ -16,6 +16,7 @@ use weir_state::{
 
 use crate::{
     Archive,
+    backup_format::Seal,
     backups::{self, Backup, Composer, PinsHash, decisions_hash},
     keys::Inherit,
     round::{RECONFIGURED, REF_BATCH_SIZE, check_bucket, propose},
@@ -117,7 +118,21 @@ impl Archive {
         let newest = newest.filter(|(backup, _)| listed.first() == Some(backup));
         let newest = newest.map(|(_, contents)| contents);
 
-        let mut composer = Composer::begin(Arc::clone(&self.parts.consensus), now, false)?;
+        // Earlier cluster versions recognize their backups by the cluster time.
+        let taken_at = if state.has_deletion_proofs() {
+            self.start_of_grace()
+        } else {
+            now
+        };
+        let signer = signer_of(&self.state());
+        let chain = newest
+            .as_ref()
+            .map(|_| self.backup_cache.lock().chain.clone());
+        let mut chain = chain
+            .unwrap_or_default()
+            .to_continue(&listed, signer.clone(), taken_at);
+        let consensus = Arc::clone(&self.parts.consensus);
+        let mut composer = Composer::begin_on(consensus, taken_at, false, Some(&chain))?;
         ensure!(composer.state.version == state.version, RECONFIGURED);
         composer.archived = Some(
             of_round
@@ -125,24 +140,43 @@ impl Archive {
                 .map(|it| it.refs.clone())
                 .unwrap_or_default(),
         );
-        let signer = signer_of(&composer.state);
+        let base = chain.links.last().map(|it| it.id.sequence);
         let applied = self.parts.consensus.roles().last_applied;
         let name = |contents: &backups::Contents| match (&newest, state.has_deletion_proofs()) {
             (_, false) => Backup::unnumbered(now, applied),
-            (Some(newest), true) => Backup::new(id, now, contents.drops(newest)),
-            (None, true) => Backup::new(id, now, !listed.is_empty()),
+            (Some(newest), true) => Ok(Backup::new(id, taken_at, contents.drops(newest))?.on(base)),
+            (None, true) => Backup::new(id, taken_at, !listed.is_empty()),
         };
-        let (draft, backup, contents) = backups::compose(composer, &self.parts.spool, name).await?;
+        let (
+            draft,
+            backup,
+            Composer {
+                contents, lines, ..
+            },
+        ) = backups::compose(composer, &self.parts.spool, name).await?;
         if of_round.as_ref().is_some_and(|it| it.is_forced) || newest.as_deref() != Some(&contents)
         {
             if state.has_deletion_proofs() {
                 self.reserve(config, round, id).await?;
             }
             ensure!(signer_of(&self.state()) == signer, RECONFIGURED);
-            draft.upload(&bucket, &backup.name).await?;
+            let tag = draft.upload(&bucket, &backup.name).await?;
             let mut backup_cache = self.backup_cache.lock();
+            if let Some(signer) = signer {
+                let seal = Seal::Signed {
+                    signer,
+                    name: backup.name.clone(),
+                };
+                backup_cache
+                    .readings
+                    .insert(backup.clone(), (tag, Ok(seal)));
+            }
+            chain.links.push(backup.clone());
+            chain.lines = Arc::new(lines);
+            (backup_cache.chain, backup_cache.is_from_disk) = (chain, false);
             backup_cache.written = Some((backup, Arc::new(contents)));
             (backup_cache.unreported, backup_cache.is_newest_lost) = (Some(now), false);
+            self.notes_changed.notify_one();
         }
         self.backup_cache.lock().has_unsaved_changes = false;
         let refs = of_round.map(|it| Vec::from_iter(it.refs.clone()));

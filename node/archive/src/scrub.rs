@@ -13,6 +13,7 @@ use weir_state::{
 };
 
 use super::{Archive, objects, round::propose};
+use crate::bucket::BucketError;
 
 /// Interval at which the leader checks whether a pack is due for scrubbing. It is also the minimum
 /// time between two damage reports.
@@ -20,6 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause when nothing is left to verify or the bucket is failing. It is also the time before the
 /// same missing blob is reported again.
 const IDLE_PAUSE: Duration = Duration::from_secs(600);
+/// A smaller pack counts as this many bytes towards the rate, which limits the number of requests.
+const MIN_PACK_BYTES: u64 = 32 << 20;
+
 const DAY_SECONDS: u64 = 86_400;
 
 /// Scrubs the archive while this node is the leader. Runs until the node stops.
@@ -38,7 +42,8 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
         let rate = agreed.config.scrub_bytes.unwrap_or(DEFAULT_SCRUB_BYTES);
         let is_due = rate > 0
             && agreed.scrubbed.is_none_or(|last| {
-                archive.now().abs_diff(last.at) >= last.bytes.saturating_mul(DAY_SECONDS) / rate
+                archive.now().abs_diff(last.at)
+                    >= last.bytes.max(MIN_PACK_BYTES).saturating_mul(DAY_SECONDS) / rate
             });
         // A new configuration or `weir archive sync` ends the pause early.
         let is_pausing = idle.is_some_and(|(request, at): (u64, Instant)| {
@@ -83,7 +88,7 @@ impl Archive {
     /// Verifies the next pack that has entries without a recent verification. Returns `false` if
     /// there is no such pack.
     pub(super) async fn scrub_next(&self) -> anyhow::Result<bool> {
-        let (catalog, state) = (self.reader.refresh().await?, self.state());
+        let (catalog, state) = (self.reader.current().await?, self.state());
         let Some(agreed) = &state.archive else {
             return Ok(false);
         };
@@ -95,18 +100,31 @@ impl Archive {
             let Ok(Some(table)) = catalog.table(file).await else {
                 continue;
             };
-            let places = table.entries.iter().map(|entry| (file, *entry));
-            let mut verified = catalog.verify(places.collect()).await?;
-            if verified.bytes == 0 && table.cut_off.is_empty() {
+            let checks = &catalog.checks;
+            if table.cut_off.is_empty()
+                && table
+                    .entries
+                    .iter()
+                    .all(|it| checks.is_verified(file.id, it))
+            {
                 continue;
             }
-            // The table may have come from the cluster's copy, which a restore does not have.
-            let stored = objects::check(&catalog.bucket, &file, false).await;
-            if stored.is_ok_and(|state| !state.is_intact()) {
-                verified.damaged.insert(file.id);
+            // One request reads the entries and the table. The cached table may have come from the
+            // cluster's copy, which a restore does not have.
+            match objects::check(&catalog.bucket, &file, true).await {
+                Ok(state) if state.is_intact() => {
+                    checks.note_verified(file.id, table.entries.iter())
+                }
+                Ok(_) | Err(BucketError::NotFound(_)) => {
+                    checks.distrust(file.id);
+                    self.retire_damaged([file.id]).await?;
+                }
+                // A locked or cold pack is not known to be damaged.
+                Err(error) if error.is_rejection() => {}
+                Err(error) => return Err(error.into()),
             }
-            self.retire_damaged(verified.damaged).await?;
-            let (pack, bytes, at) = (file.id, verified.bytes + file.table.size, self.now());
+            self.notes_changed.notify_one();
+            let (pack, bytes, at) = (file.id, file.size, self.now());
             let position = ScrubPosition { pack, bytes, at };
             let step = ArchiveStep::Scrubbed { position };
             propose(self, Command::ChangeArchive { step }).await?;
@@ -127,7 +145,7 @@ impl Archive {
             ?packs,
             "packs of the archive are damaged or gone; replacing them"
         );
-        let (round, at) = (None, self.now());
+        let (round, at) = (None, self.start_of_grace());
         for step in [
             ArchiveStep::Retire { round, packs, at },
             ArchiveStep::Request,

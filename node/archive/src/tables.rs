@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use weir_core::{
-    blob::{ClusterBlobs, Verified, put_blob},
+    blob::{ClusterBlobs, Lease, Verified, put_blob},
     sized_lru::SizedLru,
 };
 
@@ -68,6 +68,15 @@ impl Tables {
                 tracing::warn!(pack = file.name(), %damage, "a pack of the archive is damaged");
                 Ok(None)
             }
+        }
+    }
+
+    /// Counts as a use of the tables in the cluster. Otherwise they would be evicted and read from
+    /// the bucket again each time that the cache turns over.
+    pub(super) async fn touch(&self, packs: &[PackFile]) {
+        let tables: Vec<_> = packs.iter().map(|it| it.table).collect();
+        if let Err(error) = self.blobs.find_missing(&tables, Lease::of(0)).await {
+            tracing::debug!(%error, "cannot renew the tables of the packs in the cluster");
         }
     }
 

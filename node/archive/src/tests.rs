@@ -5,6 +5,7 @@
 
 mod altered_backups;
 mod faults;
+mod increments;
 
 use std::collections::BTreeSet;
 

@@ -16,7 +16,7 @@ use arc_swap::ArcSwap;
 use weir_cluster::raft::{LogStore, StartError, StateCache};
 use weir_core::{
     background::{self, Task},
-    disk::RealDisk,
+    disk::{RealDisk, is_shortage},
     journal::{JournalError, reserve::ReservedDisk},
     task::spawn_blocking,
 };
@@ -124,9 +124,13 @@ fn rejoin_advice(name: &str) -> String {
 pub(super) fn start_error(error: StartError, name: &str) -> anyhow::Error {
     match error {
         StartError::Config(_) | StartError::Threads(_) => error.into(),
-        // Another version wrote the files, so they are not damaged.
+        // Files that another version wrote, or that cannot be opened now, are not damaged.
         StartError::State(ref source) | StartError::Log(ref source)
-            if source.kind() == io::ErrorKind::Unsupported =>
+            if is_shortage(source)
+                || matches!(
+                    source.kind(),
+                    io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied
+                ) =>
         {
             error.into()
         }

@@ -84,7 +84,7 @@ impl Services {
             spool: spool.clone(),
             memory_bytes: config.api.memory_bytes,
         });
-        archive.start();
+        archive.start(Arc::new(RealDisk::new(data.subfolder(HISTORY)?)));
         let outside = OutsideParts {
             archive: Some(archive.reader.clone()),
             spool: spool.clone(),

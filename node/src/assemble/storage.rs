@@ -61,7 +61,9 @@ fn begin_boot(data: &DataDir, log: &LogStore) -> Result<Boots, DataDirError> {
 async fn open_store(config: &Config, data: &DataDir) -> anyhow::Result<Arc<LocalStore>> {
     let disk = Arc::new(RealDisk::new(&data.subfolder("blobs")?));
     let (index_bytes, config) = (config.api.memory_shares().index, config.store.clone());
-    let opened = spawn_blocking(move || LocalStore::open_member(config, disk)).await?;
+    let cluster = data.identity().cluster;
+    let open = move || LocalStore::open_member(config, disk).inspect(|it| it.set_cluster(cluster));
+    let opened = spawn_blocking(open).await?;
     let store = opened.context("cannot open the blob store")?;
     store.limit_index(index_bytes);
     Ok(store)

@@ -53,7 +53,8 @@ pub(super) struct Init {
     /// Start with access rules: anyone may pull, and pushes need the token that `weir
     /// client-token initial` prints
     ///
-    /// Without this, --private or --access, a cluster has no rules, and everyone has every permission.
+    /// Without this, --private or --access, a cluster has no rules, and everyone has every
+    /// permission.
     #[arg(long, conflicts_with_all = ["access", "restore"])]
     secure: bool,
 
@@ -237,11 +238,11 @@ impl Init {
         let mut document = serde_json::json!({
             "cluster": cluster.to_string(), "node": node.to_string(), "data": data.to_string(),
         });
-        if let Some(caveats) = caveats {
+        if let Some(caveats) = &caveats {
             document["restore"] = serde_json::to_value(caveats)?;
         }
         self.output.report(lines.join("\n"), &document);
-        Ok(())
+        caveats.map_or(Ok(()), |it| it.missing_backups.check())
     }
 
     async fn backup(&self) -> anyhow::Result<Option<Restorable>> {

@@ -18,11 +18,7 @@ use super::{DataDir, DataDirError, FORMAT, failed_in};
 
 pub(super) const BOOTS_FILE: &str = "boot.json";
 
-/// Maximum number of boots that are recorded. Nodes that were offline may know only an old one, and
-/// failed starts must not displace the last announced boot.
-const MAX_BOOTS: usize = 256;
-
-/// The boot log, which identifies each start of a node by a random number. Each number is written
+/// The boot log, which identifies each start of a node by a unique number. Each number is written
 /// to disk before it is announced to other nodes, so a copy of the directory made before that start
 /// can be recognized as outdated.
 #[derive(Debug)]
@@ -87,11 +83,7 @@ impl DataDir {
         }
         stored.format = FORMAT;
         let known_boots = stored.known();
-        // Zero is reserved to mean "no boot yet".
-        let boot = rand::random::<u64>().max(1);
-        stored.boots.push(boot);
-        let surplus = stored.boots.len().saturating_sub(MAX_BOOTS);
-        stored.boots.drain(..surplus);
+        let boot = stored.add_boot();
         let boots = Boots {
             path: self.path.clone(),
             stored,
@@ -136,7 +128,9 @@ impl Boots {
     /// recorded.
     pub(crate) fn since_lost_state(&self) -> Option<&[u64]> {
         let (boots, lost_at) = (&self.stored.boots, self.stored.state_lost_at?);
-        Some(&boots[boots.iter().position(|boot| *boot == lost_at)?..])
+        // If that boot is no longer listed, all those that are came after it.
+        let first = boots.iter().position(|boot| *boot == lost_at);
+        Some(&boots[first.unwrap_or(0)..])
     }
 
     /// Returns the reason why the node must catch up before it votes, if any.
@@ -173,6 +167,25 @@ impl Boots {
 }
 
 impl BootFile {
+    /// Adds a boot and returns its ID.
+    ///
+    /// Any boot since the last acknowledged one may be the one that the cluster has recorded, so
+    /// none of them is forgotten. When a crash loop has filled the list with them, the last ID is
+    /// used again.
+    fn add_boot(&mut self) -> u64 {
+        let announced = self.boots.iter().position(|boot| *boot == self.announced);
+        let acknowledged = announced.map_or(0, |place| place + 1);
+        let boot = Start::next_boot(&self.boots[..acknowledged], rand::random());
+        if self.boots.len() >= Start::MAX_KNOWN_BOOTS {
+            if acknowledged <= 1 {
+                return self.boots[self.boots.len() - 1];
+            }
+            self.boots.remove(0);
+        }
+        self.boots.push(boot);
+        boot
+    }
+
     fn known(&self) -> Vec<u64> {
         let mut known = self.boots.clone();
         if self.announced != 0 && !known.contains(&self.announced) {
@@ -206,6 +219,51 @@ mod tests {
     use super::*;
     use crate::data_dir::Origin;
 
+    fn start(file: &mut BootFile) -> Start {
+        Start {
+            known_boots: file.known(),
+            boot: file.add_boot(),
+            last_log_index: 0,
+        }
+    }
+
+    #[test]
+    fn only_a_later_boot_supersedes_a_directory_that_has_forgotten_boots() {
+        let of_earlier_release = u64::MAX - 7;
+        let mut file = BootFile {
+            announced: of_earlier_release,
+            boots: vec![of_earlier_release],
+            ..BootFile::default()
+        };
+        let mut announced = vec![file.announced];
+        for _ in 0..1_000 {
+            file.announced = start(&mut file).boot;
+            announced.push(file.announced);
+        }
+        let mut copy = file.clone();
+        let current = start(&mut file);
+        assert!(announced.iter().all(|old| !current.is_superseded_by(*old)));
+        for _ in 0..1_000 {
+            assert!(start(&mut copy).is_superseded_by(current.boot));
+        }
+    }
+
+    #[test]
+    fn a_crash_loop_forgets_no_boot_that_the_cluster_may_have_recorded() {
+        let mut file = BootFile::default();
+        file.announced = start(&mut file).boot;
+        let unacknowledged: Vec<_> = (0..1_000).map(|_| start(&mut file).boot).collect();
+        let last = start(&mut file);
+        assert!(
+            unacknowledged
+                .iter()
+                .all(|it| last.known_boots.contains(it))
+        );
+        assert_eq!(file.boots.len(), Start::MAX_KNOWN_BOOTS);
+        file.announced = last.boot;
+        assert!(last.is_superseded_by(start(&mut file).boot));
+    }
+
     mod slow {
         use super::*;
 
@@ -223,11 +281,11 @@ mod tests {
             assert_eq!(second.start().known_boots, [first.start().boot]);
             second.announced().unwrap();
             // The announced boot is retained, however many unannounced boots follow.
-            for _ in 0..2 * MAX_BOOTS {
+            for _ in 0..2 * Start::MAX_KNOWN_BOOTS {
                 begin();
             }
             let last = begin();
-            assert!(last.start().known_boots.len() <= MAX_BOOTS + 1);
+            assert!(last.start().known_boots.len() <= Start::MAX_KNOWN_BOOTS + 1);
             assert!(last.start().known_boots.contains(&second.start().boot));
             // An outdated copy of the directory does not know that boot.
             fs::write(&file, copy).unwrap();

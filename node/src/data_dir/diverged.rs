@@ -10,18 +10,23 @@ use weir_core::{
     journal::reserve,
 };
 
-use super::{DataDirError, LEFT, RAFT, STATE, create_subdirectory, failed, remove_tree};
+use super::{
+    DataDirError, IDENTITY_FILE, LEFT, RAFT, STATE, create_subdirectory, failed, remove_tree,
+};
 
 /// Subdirectory of [`LEFT`] that receives the diverged files.
 const DIVERGED: &str = "diverged";
+const FIRST_DIVERGED: &str = "diverged-first";
 
-/// Moves `raft/` and `state/` to `left/diverged/`, replacing the files of any earlier divergence,
-/// and recreates them empty. Returns the destination. This call blocks.
+/// Moves `raft/` and `state/` to `left/diverged/`, and recreates them empty. Of earlier
+/// divergences, only the first is kept. Returns the destination. This call blocks.
 ///
 /// After a crash between the two moves, the next start discards an applied state that is ahead of
 /// its log.
 pub fn set_aside(data: &Path) -> Result<PathBuf, DataDirError> {
     let left = create_subdirectory(data, LEFT)?;
+    // The first may be the newest state that ever existed. This fails if it was moved before.
+    let _ = fs::rename(left.join(DIVERGED), left.join(FIRST_DIVERGED));
     remove_tree(&left.join(DIVERGED)).map_err(|source| failed(&left, source))?;
     let preserved_dir = create_subdirectory(&left, DIVERGED)?;
     for name in [RAFT, STATE] {
@@ -35,5 +40,7 @@ pub fn set_aside(data: &Path) -> Result<PathBuf, DataDirError> {
     // next start of Raft creates one.
     let reserve = Path::new(RAFT).join(reserve::FILE);
     let _ = fs::rename(preserved_dir.join(&reserve), data.join(&reserve));
+    // `weir backup --data` needs the identity. A full disk must not prevent the reload.
+    let _ = fs::copy(data.join(IDENTITY_FILE), preserved_dir.join(IDENTITY_FILE));
     Ok(preserved_dir)
 }

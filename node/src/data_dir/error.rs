@@ -46,12 +46,12 @@ pub enum DataDirError {
     NotMigrated { path: PathBuf, found: u32 },
     #[error(
         "{path} has no valid node identity: {cause}; restore the file, or rejoin with an empty \
-         directory"
+         directory and keep this one until `weir ref verify --pinned` passes"
     )]
     Unreadable { path: PathBuf, cause: String },
     #[error(
         "{path} has no valid record of this node's last start: {cause}; restore the file, or \
-         rejoin with an empty directory"
+         rejoin with an empty directory and keep this one until `weir ref verify --pinned` passes"
     )]
     UnreadableBoots { path: PathBuf, cause: String },
     #[error(

@@ -16,7 +16,7 @@ use crate::{
         Location,
         checkpoint::{Head, INCREMENT_PATH, PATH, Reader, SHARDS, SectionWriter},
     },
-    leases::Leases,
+    leases::{Leases, marker},
     segments::queue::Queue,
     volume::Volume,
 };
@@ -93,6 +93,15 @@ impl Checkpointer {
         })?;
         self.leases.end_checkpoint(&leases)?;
         Ok(head.number)
+    }
+
+    /// Like [`Self::write`], but discards the lease journal, whose replay would restore leases and
+    /// marks that the caller has lowered.
+    pub(crate) fn write_without_journal(&self, end: Location) -> Result<(), Error> {
+        // Once the journal is closed, the checkpoint starts an empty one.
+        self.leases.close();
+        self.check(marker::remove(&*self.volume.disk))?;
+        self.write(end).map(drop)
     }
 
     /// Like [`Self::write`], but writes only an increment if a whole checkpoint would be larger

@@ -10,8 +10,7 @@ use std::{
     time::Instant,
 };
 
-/// Maximum store time, about 68 years. The top bit is reserved for the second-chance flag in access
-/// times.
+/// Maximum store time, about 68 years. The top bit is reserved for flags. See [`crate::rewind`].
 pub(crate) const TIME_MAX: u32 = u32::MAX >> 1;
 
 /// The store time at which an empty store starts, about a year. It leaves space to represent the
@@ -40,6 +39,11 @@ impl Clock {
             .load(Ordering::Relaxed)
             .saturating_add(open)
             .min(TIME_MAX)
+    }
+
+    /// Sets the clock of a store that is not in use back by `seconds`.
+    pub(crate) fn rewind(&self, seconds: u32) {
+        self.base.fetch_sub(seconds, Ordering::Relaxed);
     }
 
     #[cfg(test)]

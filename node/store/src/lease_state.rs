@@ -15,9 +15,6 @@ use crate::clock::{TIME_MAX, lease_end};
 /// disk on every use.
 const SPARE_PART: u32 = 4;
 
-/// The top bit of an access time. It is set if the blob has a second chance.
-const TOUCHED: u32 = 1 << 31;
-
 /// The top bit of a lease expiry or a retention mark. It is set while the value is not in the
 /// journal, so that a crash would lose it.
 const UNSAVED: u32 = 1 << 31;
@@ -38,7 +35,7 @@ pub(crate) struct AtomicLeaseState {
 /// records and trailers store all but the mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct LeaseState {
-    /// The store time of the last use, with the second-chance flag in the top bit.
+    /// The store time of the last use. Releases up to 1.2 stored a flag in its top bit.
     pub(crate) access: u32,
     pub(crate) lease_end: u32,
     /// The retention pass that marked the blob, or 0 for none.
@@ -88,19 +85,6 @@ impl Renewal {
     }
 }
 
-/// How strongly a blob is protected from eviction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EvictionClass {
-    /// The blob is not evicted until its lease expires.
-    Leased,
-    /// The blob has a retention mark, and is not evicted until another retention pass has ended.
-    Retained,
-    /// The blob has a second chance, because it was used since it was written or since eviction
-    /// last spared it.
-    Touched,
-    Cold,
-}
-
 /// Where a new blob comes from, which determines its initial last use and lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
@@ -138,10 +122,10 @@ impl Unsaved {
 }
 
 impl LeaseState {
-    /// Returns the state of a blob that was used at `access`, and therefore has a second chance.
+    /// Returns the state of a blob that was used at `access`.
     pub(crate) fn used(access: u32, lease_end: u32) -> Self {
         Self {
-            access: access | TOUCHED,
+            access,
             lease_end,
             pass: 0,
         }
@@ -163,11 +147,7 @@ impl LeaseState {
 
     /// Returns the store time of the last use.
     pub(crate) fn last_use(self) -> u32 {
-        self.access & !TOUCHED
-    }
-
-    pub(crate) fn is_touched(self) -> bool {
-        self.access & TOUCHED != 0
+        self.access & TIME_MAX
     }
 }
 
@@ -205,7 +185,7 @@ impl LeaseGrant {
 impl AtomicLeaseState {
     pub(crate) fn new(lease_state: LeaseState) -> Self {
         Self {
-            access: AtomicU32::new(lease_state.access),
+            access: AtomicU32::new(lease_state.last_use()),
             lease_end: AtomicU32::new(lease_state.lease_end),
             pass: AtomicU32::new(lease_state.pass),
         }
@@ -221,7 +201,7 @@ impl AtomicLeaseState {
 
     /// Returns the store time of the last use.
     pub(crate) fn access(&self) -> u32 {
-        self.access.load(Relaxed) & !TOUCHED
+        self.access.load(Relaxed)
     }
 
     pub(crate) fn lease_end(&self) -> u32 {
@@ -232,11 +212,11 @@ impl AtomicLeaseState {
         self.pass.load(Relaxed) & !UNSAVED
     }
 
-    /// Records a use of the blob, which gives it a second chance.
+    /// Records a use of the blob.
     pub(crate) fn touch(&self, now: u32) {
         // Even storing the same value would invalidate the entry in the other cores' caches.
-        if self.access.load(Relaxed) != now | TOUCHED {
-            self.access.store(now | TOUCHED, Relaxed);
+        if self.access.load(Relaxed) != now {
+            self.access.store(now, Relaxed);
         }
     }
 
@@ -267,28 +247,31 @@ impl AtomicLeaseState {
 
     /// Merges in another state, keeping the later last use, lease expiry and retention mark.
     pub(crate) fn merge(&self, lease_state: LeaseState) {
-        if self.access() < lease_state.access & !TOUCHED {
-            self.access.store(lease_state.access, Relaxed);
-        }
+        self.access.fetch_max(lease_state.last_use(), Relaxed);
         self.lease_end
             .store(self.lease_end().max(lease_state.lease_end), Relaxed);
         self.pass.store(self.pass().max(lease_state.pass), Relaxed);
     }
 
-    /// Clears the second chance. The blob gets another one only if it is used again.
-    pub(crate) fn clear_second_chance(&self) {
-        self.access.fetch_and(!TOUCHED, Relaxed);
+    /// Moves the last use `seconds` into the past, unless it is later than `until`.
+    pub(crate) fn age(&self, until: u32, seconds: u32) {
+        let aged = |access: u32| (access <= until).then(|| access.saturating_sub(seconds));
+        let _ = self.access.fetch_update(Relaxed, Relaxed, aged);
     }
 
-    pub(crate) fn eviction_class(&self, moment: Moment) -> EvictionClass {
-        if moment.is_valid_mark(self.pass()) {
-            EvictionClass::Retained
-        } else if self.lease_end() > moment.now {
-            EvictionClass::Leased
-        } else if self.access.load(Relaxed) & TOUCHED != 0 {
-            EvictionClass::Touched
-        } else {
-            EvictionClass::Cold
+    /// Follows a clock that was set back by `seconds`. The store must not be in use.
+    pub(crate) fn rewind(&self, seconds: u32) {
+        self.age(TIME_MAX, seconds);
+        self.lease_end
+            .store(self.lease_end().saturating_sub(seconds), Relaxed);
+    }
+
+    /// Returns the idle time to report to other nodes. A use before the beginning of store time
+    /// counts as the oldest possible, so that it displaces nothing there.
+    fn idle_seconds(&self, now: u32) -> u32 {
+        match self.access() {
+            0 => u32::MAX,
+            access => now.saturating_sub(access),
         }
     }
 
@@ -299,7 +282,7 @@ impl AtomicLeaseState {
         let (now, pass) = (moment.now, self.pass());
         Held {
             digest,
-            idle_seconds: now.saturating_sub(self.access()),
+            idle_seconds: self.idle_seconds(now),
             lease_seconds: self.lease_end().max(lease_floor).saturating_sub(now),
             pass: if moment.is_valid_mark(pass) { pass } else { 0 },
         }
@@ -313,7 +296,7 @@ impl AtomicLeaseState {
     /// could drop nothing for hours after each crash.
     pub(crate) fn is_unchanged_since(&self, held: &Held, moment: Moment) -> bool {
         let (now, pass) = (moment.now, self.pass());
-        let idle = now.saturating_sub(self.access());
+        let idle = self.idle_seconds(now);
         let leased = self.lease_end().saturating_sub(now);
         // Allow one second of slack, because both times are rounded down to whole seconds.
         idle.saturating_add(1) >= held.idle_seconds
@@ -355,8 +338,8 @@ impl Source {
     }
 }
 
-/// Raises `number` to `full` if it is less than `min_end`. Returns the resulting value if that is not
-/// on disk yet, and otherwise 0.
+/// Raises `number` to `full` if it is less than `min_end`. Returns the resulting value if that is
+/// not on disk yet, and otherwise 0.
 fn raise(number: &AtomicU32, min_end: u32, full: u32) -> u32 {
     let mut held = number.load(Relaxed);
     loop {
@@ -477,11 +460,10 @@ mod tests {
     #[test]
     fn a_mark_keeps_a_blob_until_a_later_pass_has_ended() {
         let blob = lease_state(100, 0);
-        let class = |pass| blob.eviction_class(Moment { now: 500, pass });
-        assert_eq!(class(0), EvictionClass::Cold);
+        let is_protected = |pass| blob.load().is_protected(Moment { now: 500, pass });
+        assert!(!is_protected(0));
         assert_eq!(blob.mark_retained(3), 3);
-        assert_eq!([0, 2, 3].map(class), [EvictionClass::Retained; 3]);
-        assert_eq!(class(4), EvictionClass::Cold);
+        assert_eq!([0, 2, 3, 4].map(is_protected), [true, true, true, false]);
         // Another node adopts the mark, unless it has expired.
         let digest = Digest::of(b"weir");
         let held = |pass| blob.held(digest, Moment { now: 500, pass }, 0);

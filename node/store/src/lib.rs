@@ -58,6 +58,7 @@ mod leases;
 mod local_store;
 mod maintenance;
 mod maintenance_queue;
+mod new_segment;
 mod output;
 mod purge;
 mod purged;
@@ -65,12 +66,14 @@ mod quarantine;
 mod read;
 mod recovery;
 mod reset_marks;
+mod rewind;
 mod scrub;
 mod segments;
 mod stall;
 mod statistics;
 #[cfg(test)]
 mod tests;
+mod uptime;
 mod volume;
 mod write;
 

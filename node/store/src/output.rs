@@ -125,7 +125,7 @@ impl Drop for Output<'_> {
 /// Converts a write error. A shortage of resources only aborts this rewrite, and is not reported as
 /// a rejected upload. Any other error fences the volume.
 fn failed(volume: &Volume, error: &io::Error) -> Error {
-    let doing = "cannot write compressed blobs";
+    let doing = "cannot rewrite blobs";
     match is_shortage(error) {
         true => Error::Exhausted(format!("{doing}: {error}")),
         false => volume.fence(doing, error),

@@ -38,6 +38,10 @@ use crate::{
     volume::Volume,
 };
 
+/// A start that scans more segments than this requests a checkpoint. A node in a crash loop never
+/// writes enough in one run to cause one, and its starts would get slower and slower.
+const MAX_SCANNED_SEGMENTS: usize = 64;
+
 /// The information that recovery collects in addition to the index.
 #[derive(Debug, Default)]
 struct Findings {
@@ -156,6 +160,9 @@ impl Recovery<'_> {
         // Formats change over time, so the first and the last of the segments that the checkpoint
         // covers stand for those between them.
         let uncovered = head.as_ref().map_or(0, |head| head.position.segment);
+        if found.range(uncovered..).count() > MAX_SCANNED_SEGMENTS {
+            journal.request_checkpoint();
+        }
         let mut covered = found.range(..uncovered);
         let ends = [covered.next(), covered.next_back()].into_iter().flatten();
         for (number, _) in ends.chain(found.range(uncovered..)) {
@@ -171,8 +178,8 @@ impl Recovery<'_> {
             self.index.restore_lease_of(&key.digest(), lease_state);
         }
         self.recover_files(&mut findings)?;
-        let number = base.map(|base| base.number);
-        let restored = journal.open(self.volume, self.index, segment_bytes, number)?;
+
+        let restored = journal.open(self.volume, self.index, segment_bytes, base.as_ref())?;
         findings.time = findings.time.max(restored.time);
         if self.index.counts().totals().0 == 0 || !findings.untrusted.is_empty() {
             findings.time = findings.time.max(INITIAL_TIME);

@@ -12,10 +12,8 @@ use crate::{
     clock::lease_end,
     config::StoreConfig,
     error::OpenError,
-    index::Index,
     layout::Location,
-    lease_state::{AtomicLeaseState, LeaseGrant},
-    leases::marker,
+    lease_state::LeaseGrant,
     recovery::{Recovered, recover},
     volume::Volume,
 };
@@ -35,35 +33,20 @@ pub fn reset_retention_marks(config: &StoreConfig, directory: &Path) -> Result<(
         ..
     } = recover(config, &volume, OpenFiles::of_process().segments)?;
     let mut newest: u32 = 0;
-    each_lease_state(&index, |it| newest = newest.max(it.load().pass));
+    index.each_lease_state(|it| newest = newest.max(it.load().pass));
     if newest == 0 {
         return Ok(());
     }
     // The newest pass may not have finished, so marks of the previous pass count too.
     let oldest = (newest - 1).max(1);
     let grace = LeaseGrant::until(lease_end(clock.now(), GRACE_SECONDS));
-    each_lease_state(&index, |lease_state| {
+    index.each_lease_state(|lease_state| {
         if lease_state.take_mark() >= oldest {
             lease_state.extend_lease(grace);
         }
     });
-    // The journal also contains marks. Once it is closed, the checkpoint starts an empty one.
-    leases.close();
-    let doing = "cannot reset the retention marks";
-    marker::remove(&*volume.disk).map_err(OpenError::io(doing))?;
     let checkpointer = Checkpointer::new(volume, clock, index, leases);
-    let written = checkpointer.write(Location::at(segments.next(), 0));
-    written.map_err(|error| OpenError::io(doing)(io::Error::other(error)))?;
-    Ok(())
-}
-
-fn each_lease_state(index: &Index, mut visit: impl FnMut(&AtomicLeaseState)) {
-    index.each_shard(|shard| {
-        for entry in shard.small.iter() {
-            visit(&entry.lease_state);
-        }
-        for entry in &shard.large {
-            visit(&entry.lease_state);
-        }
-    });
+    let written = checkpointer.write_without_journal(Location::at(segments.next(), 0));
+    written
+        .map_err(|error| OpenError::io("cannot reset the retention marks")(io::Error::other(error)))
 }

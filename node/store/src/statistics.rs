@@ -22,6 +22,7 @@ struct Counters {
     evicted_day: Day,
     evicted_bytes: u64,
     evicted_blobs: u64,
+    compacted_bytes: u64,
     evicted_idle: Option<u32>,
 }
 
@@ -47,6 +48,7 @@ impl Statistics {
                 evicted_day: Day::default(),
                 evicted_bytes: 0,
                 evicted_blobs: 0,
+                compacted_bytes: 0,
                 evicted_idle: None,
             }),
         }
@@ -54,6 +56,10 @@ impl Statistics {
 
     pub(crate) fn add_written(&self, now: u32, bytes: u64) {
         self.counters.lock().written.add(now, bytes);
+    }
+
+    pub(crate) fn add_compacted(&self, bytes: u64) {
+        self.counters.lock().compacted_bytes += bytes;
     }
 
     /// Counts an evicted blob that was last used `idle` seconds ago.
@@ -89,6 +95,8 @@ impl Statistics {
             evicted_bytes_day: evicted_day,
             evicted_bytes: counters.evicted_bytes,
             evicted_blobs: counters.evicted_blobs,
+            compacted_bytes: counters.compacted_bytes,
+            stranded_bytes: 0,
             evicted_idle_seconds: counters.evicted_idle.map(Into::into),
             full_in_seconds: full_in.map(|seconds| seconds.try_into().unwrap_or(u64::MAX)),
         }

@@ -58,7 +58,18 @@ pub fn generate(seed: u64, steps: usize) -> History {
         has_short_grace: rng.random(),
         steps: Vec::new(),
     };
-    let (choices, mut model) = (draw_choices(&mut rng, history.nodes), Model::new(&history));
+    let (mut choices, mut model) = (draw_choices(&mut rng, history.nodes), Model::new(&history));
+    // In every third history, about a fifth of the steps let time pass.
+    if seed.is_multiple_of(3) {
+        let waits = Step::all()
+            .into_iter()
+            .filter(|it| matches!(it, Step::Wait(_)));
+        choices.retain(|(_, steps)| !matches!(steps[..], [Step::Clock(_), ..]));
+        choices.push((
+            1 + choices.iter().map(|it| it.0).sum::<u32>() / 12,
+            waits.collect(),
+        ));
+    }
     while history.steps.len() < steps {
         let is_possible = |step: &Step| model.allows(*step) && history.steps.last() != Some(step);
         let (_, steps) = choices

@@ -14,7 +14,8 @@ use super::step::{MAX_MEMBERS, Step};
 pub struct History {
     /// Members at the start.
     pub(super) nodes: usize,
-    /// `true` if the archive's grace period ends during `collect`; otherwise it never ends.
+    /// `true` if the archive's grace period ends during `collect`; otherwise it ends only during
+    /// `wait`.
     pub(super) has_short_grace: bool,
     pub(super) steps: Vec<Step>,
 }
@@ -22,6 +23,11 @@ pub struct History {
 impl History {
     pub fn step_count(&self) -> usize {
         self.steps.len()
+    }
+
+    /// Returns `true` if time passes in steps. The clocks cannot then be set.
+    pub(super) fn skips_time(&self) -> bool {
+        self.steps.iter().any(|it| matches!(it, Step::Wait(_)))
     }
 
     pub(super) fn with_steps(&self, steps: impl IntoIterator<Item = Step>) -> History {

@@ -23,6 +23,7 @@ mod run;
 mod shrink;
 mod step;
 
+pub(super) use self::operator::buildstream::Builder;
 pub use self::{
     failure::{Failure, Kind},
     generator::generate,

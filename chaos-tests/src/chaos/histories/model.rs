@@ -4,7 +4,8 @@
 //! It records promises. A command that exits with 0 makes one, and only an operator's decision or
 //! damage to a release's own bytes ends it. In doubt, the model promises nothing.
 //!
-//! [`builds`] tracks which build each key points to, and [`expectations`] says how a step may change that.
+//! [`builds`] tracks which build each key points to, and [`expectations`] says how a step may
+//! change that.
 
 mod builds;
 mod expectations;
@@ -31,6 +32,7 @@ pub(super) struct Model {
     /// Members of former clusters that still have their blobs.
     outsiders: usize,
     clock: i64,
+    waited_hours: u32,
     snapshot: Option<Cluster>,
     backup: Option<Cluster>,
     standby: Option<Cluster>,
@@ -149,6 +151,12 @@ impl Model {
                 (cluster.members, self.down) = (cluster.members - 1, None)
             }
             Step::Clock(seconds) => self.clock = seconds,
+            // Grace periods may have ended.
+            Step::Wait(hours) => {
+                self.waited_hours += hours;
+                self.recoverable = &self.recoverable & &self.archived;
+                self.past.restorable.clear();
+            }
             Step::Rot(it) => {
                 self.cached.remove(&it);
                 if !(self.writes_bucket && self.archived.contains(&it)) {
@@ -218,7 +226,8 @@ impl Model {
         }
     }
 
-    /// Records that a successful build was stored with all its blobs, which also heals a damaged pin.
+    /// Records that a successful build was stored with all its blobs, which also heals a damaged
+    /// pin.
     fn store(&mut self, release: Release) {
         self.cached.extend((!self.was_filled).then_some(release));
         let cluster = &mut self.cluster;

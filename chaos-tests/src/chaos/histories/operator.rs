@@ -1,4 +1,5 @@
-//! Performs the steps of a history with the commands of the manual, and checks the model's promises.
+//! Performs the steps of a history with the commands of the manual, and checks the model's
+//! promises.
 //!
 //! ```text
 //!  refs ── push, pin, rules, fill, purge, export, import
@@ -13,7 +14,7 @@
 
 mod archive;
 mod builds;
-mod buildstream;
+pub(super) mod buildstream;
 mod checks;
 mod damage;
 mod disasters;
@@ -37,6 +38,7 @@ use crate::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::Bucket,
+        stepped_time::{HOUR, SteppedTime},
         wait::eventually,
     },
 };
@@ -76,7 +78,12 @@ struct Response {
 }
 
 impl Operator {
-    pub(super) fn start(trial: &Trial, history: &History, bucket: Bucket) -> Result<Operator> {
+    pub(super) fn start(
+        trial: &Trial,
+        history: &History,
+        bucket: Bucket,
+        time: Option<SteppedTime>,
+    ) -> Result<Operator> {
         let settings = [
             &format!("store.capacity={CAPACITY_BYTES}"),
             "store.segment_bytes=1MiB",
@@ -92,7 +99,8 @@ impl Operator {
             settings: settings.map(String::from).to_vec(),
             cluster: vec!["lease=5s".into()],
             may_fill: true,
-            clocks: history.steps.iter().any(|it| matches!(it, Step::Clock(_))),
+            clocks: time.is_none() && history.steps.iter().any(|it| matches!(it, Step::Clock(_))),
+            time,
             ..Options::default()
         };
         let fleet = Fleet::on_loopback(trial, options)?;
@@ -174,6 +182,10 @@ impl Operator {
             Step::Remove => self.remove(),
             Step::Replace => self.replace(),
             Step::Clock(seconds) => self.set_clocks(seconds),
+            Step::Wait(hours) => self
+                .fleet
+                .skip_time(HOUR * hours)
+                .and_then(|()| self.wait_quorum()),
             Step::Rot(it) => self.rot(it),
             Step::Snapshot => self.snapshot(),
             Step::Rollback => self.roll_back(),

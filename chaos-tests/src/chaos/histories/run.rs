@@ -11,7 +11,11 @@ use super::{
 };
 use crate::{
     Trial,
-    harness::{object_storage::Bucket, tools::Missing},
+    harness::{
+        object_storage::Bucket,
+        stepped_time::{MemoryBucket, SteppedTime},
+        tools::Missing,
+    },
 };
 
 /// Bounds for a hang. The first includes the installation of BuildStream.
@@ -30,9 +34,17 @@ pub struct Played {
 
 /// Plays a history with a new prefix in a bucket. An error means that it could not be played.
 pub fn play(trial: &Trial, history: &History, bucket: &Bucket) -> Result<Played> {
-    let bucket = bucket.with_new_prefix();
+    let time = history
+        .skips_time()
+        .then(|| SteppedTime::new(trial))
+        .transpose()?;
+    let stepped_bucket = time.as_ref().map(MemoryBucket::start).transpose()?;
+    let bucket = stepped_bucket
+        .as_deref()
+        .unwrap_or(bucket)
+        .with_new_prefix();
     let (mut played, mut steps) = (Played::default(), 0);
-    let mut operator = Operator::start(trial, history, bucket)?;
+    let mut operator = Operator::start(trial, history, bucket, time)?;
     let mut play_all = || {
         for step in &history.steps {
             steps += 1;

@@ -10,6 +10,8 @@ pub(super) const MAX_MEMBERS: usize = 4;
 /// Offset of a wrong clock. S3 accepts requests that are up to 15 minutes off.
 const CLOCK_SECONDS: i64 = 600;
 
+const WAIT_HOURS: [u32; 4] = [5, 2 * 24, 40 * 24, 270 * 24];
+
 /// Nodes are named by their position among the members, from 1, so a step keeps its meaning when
 /// earlier steps are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +61,8 @@ pub(super) enum Step {
     Replace,
     /// Sets the clocks of all nodes so many seconds off.
     Clock(i64),
+    /// Lets so many hours pass, for running and for stopped nodes.
+    Wait(u32),
     /// Damages every copy of a release's own file on the nodes, and scrubs.
     Rot(Release),
 
@@ -148,6 +152,7 @@ impl Step {
             .map(Rules),
         );
         all.extend([-CLOCK_SECONDS, 0, CLOCK_SECONDS].map(Clock));
+        all.extend(WAIT_HOURS.map(Wait));
         all.extend(File::SECRETS.map(Purge));
         for it in self::Release::all() {
             all.extend([Push(it), Pin(it), Release(it), Unpin(it), BringBack(it)]);
@@ -227,6 +232,8 @@ impl fmt::Display for Step {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let argument = match self {
             Step::Clock(seconds) => Some(format!("{seconds:+}")),
+            Step::Wait(hours @ ..24) => Some(format!("{hours}h")),
+            Step::Wait(hours) => Some(format!("{}d", hours / 24)),
             Step::Rules(rules) => Some(format!("{rules:?}").to_lowercase()),
             _ => None,
         };

@@ -3,18 +3,35 @@
 //!
 //! The monotonic clock is left alone, as a step of the real one leaves it.
 
-use std::{fs, path::PathBuf, process::Command};
+use std::{fs, path::PathBuf, process::Command, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::{Fleet, Node};
-use crate::harness::tools::Missing;
+use crate::harness::{tools::Missing, wait::until};
 
 /// Path of libfaketime below the folder of libraries of this machine's architecture.
 const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
 
+/// Timeout for the election that skipped time may cause.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(90);
+
 impl Fleet {
+    /// Lets time pass for all nodes, and waits until the running ones have a quorum.
+    pub fn skip_time(&self, duration: Duration) -> Result<()> {
+        self.options
+            .time
+            .as_ref()
+            .context("this fleet runs in real time")?
+            .skip(duration)?;
+        self.healthy().into_iter().try_for_each(|node| {
+            until("a quorum", ELECTION_TIMEOUT, || {
+                Ok(matches!(self.get(node, "/readyz/quorum"), Ok((200, _))).then_some(()))
+            })
+        })
+    }
+
     /// Sets the wall clock of a node so far off the true time.
     pub fn step_clock(&self, number: usize, seconds: i64) -> Result<()> {
         let node = self.node(number);

@@ -54,6 +54,9 @@ impl Fleet {
             .enter("weir", json!({"at": node.name, "words": said}));
         let mut command = Command::new(self.program(number));
         command.args(&words);
+        if let Some(time) = &self.options.time {
+            time.apply_to(&mut command);
+        }
         command.env_remove("WEIR_CONFIG").env_remove("WEIR_NODE");
         // Bugs are for nodes: what an operator is told has to be true.
         command.env_remove(mutants::VARIABLE);

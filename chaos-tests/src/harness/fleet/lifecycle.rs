@@ -51,6 +51,9 @@ impl Fleet {
             None => Command::new(self.program(number)),
         };
         serve.args(self.with_config("serve", number));
+        if let Some(time) = &self.options.time {
+            time.apply_to(&mut serve);
+        }
         serve.env_remove("WEIR_CONFIG").env_remove("WEIR_NODE");
         serve
     }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::faults::rig::VolumeSpec;
+use crate::{faults::rig::VolumeSpec, harness::stepped_time::SteppedTime};
 
 /// Configuration of a fleet.
 #[derive(Clone, Debug)]
@@ -37,6 +37,8 @@ pub struct Options {
     pub secure: bool,
     /// `true` if wall clocks can be stepped; needs libfaketime.
     pub clocks: bool,
+    /// The clock of all nodes and commands, if time passes in steps. It excludes `clocks`.
+    pub time: Option<SteppedTime>,
     /// Seed of the faults of the network.
     pub seed: u64,
     /// Folder of the fleet below that of the trial. Two fleets of one trial need two.
@@ -69,6 +71,7 @@ impl Default for Options {
             tls: false,
             secure: false,
             clocks: false,
+            time: None,
             seed: 1,
             folder: "",
             program: None,

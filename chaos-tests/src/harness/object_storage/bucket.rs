@@ -24,7 +24,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    pub(super) fn new(curl: PathBuf, address: SocketAddr, dir: PathBuf) -> Bucket {
+    pub(crate) fn new(curl: PathBuf, address: SocketAddr, dir: PathBuf) -> Bucket {
         Bucket {
             curl,
             address,
@@ -91,7 +91,8 @@ impl Bucket {
         self.args_with(&self.credentials_file())
     }
 
-    /// Like [`args`](Self::args), with another file from [`write_credentials`](super::write_credentials).
+    /// Like [`args`](Self::args), with another file from
+    /// [`write_credentials`](super::write_credentials).
     pub fn args_with(&self, credentials: &Path) -> Vec<String> {
         vec![
             "--endpoint".into(),

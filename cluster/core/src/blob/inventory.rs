@@ -101,6 +101,19 @@ pub trait Inventory: BlobStore {
         false
     }
 
+    /// Returns the seconds for which any node of the cluster has run, or 0 if they are not counted.
+    #[doc(hidden)]
+    fn cluster_uptime(&self) -> u32 {
+        0
+    }
+
+    /// Compares the cluster uptime with another node's. If this store has missed some of it, that
+    /// time is added to the idle times of its blobs.
+    #[doc(hidden)]
+    async fn follow_cluster_uptime(&self, _seconds: u32) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Returns the summaries of all slots.
     fn summaries(&self) -> Summaries;
 

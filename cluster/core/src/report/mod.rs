@@ -16,7 +16,8 @@ pub struct Report {
     pub blobs: u64,
     /// Size of the blobs on disk, in bytes.
     pub bytes: u64,
-    /// Size that the blobs would have without compression; 0 from a release that does not compress.
+    /// Size that the blobs would have without compression; 0 from a release that does not
+    /// compress.
     pub uncompressed_bytes: u64,
     /// Bytes that the compressor has not examined yet.
     pub uncompressed_backlog_bytes: u64,
@@ -40,7 +41,8 @@ pub struct Report {
     /// Number of ref pushes since the node started that were acknowledged but dropped, because
     /// there was no space for their blobs.
     pub unkept_pushes: u64,
-    /// Number of refs that this node has removed since it started because their blobs were missing.
+    /// Number of refs that this node has removed since it started because their blobs were
+    /// missing.
     pub withdrawn_refs: u64,
     /// Reason why the node does not participate in Raft, so that it accepts no ref pushes and may
     /// not vote. Empty if it participates.
@@ -51,8 +53,8 @@ pub struct Report {
     /// Reason why the node has not caught up with the retention marks although it has a leader;
     /// empty otherwise. Until it has caught up, it evicts nothing.
     pub marks_trouble: String,
-    /// Description of the resources that the node has been short of for at least a minute, with the
-    /// remedies; empty if there are none.
+    /// Description of the resources that the node has been short of for at least a minute, with
+    /// the remedies; empty if there are none.
     pub shortage: String,
     /// `true` if the node recently rejected an upload to an instance that exceeds its share.
     pub rejects_over_share: bool,
@@ -216,6 +218,10 @@ pub struct StoreUsage {
     pub evicted_bytes: u64,
     /// Number of blobs evicted since the node started.
     pub evicted_blobs: u64,
+    /// Bytes that were copied out of evicted segments since the node started.
+    pub compacted_bytes: u64,
+    /// Bytes that are due for eviction, but not yet worth copying the rest of their segments.
+    pub stranded_bytes: u64,
     /// Idle time of the blob that was evicted last.
     pub evicted_idle_seconds: Option<u64>,
     /// Estimated time until the store is full, at the write rate of the last hour; 0 if it is full
@@ -252,9 +258,9 @@ pub struct RepairReport {
     /// Number and size of the blobs that the node owns but is missing, as far as it knows.
     pub lacking_blobs: u64,
     pub lacking_bytes: u64,
-    /// Number of blobs that the node owns and other nodes hold, but that it does not fetch, because
-    /// its full store would evict them again. This is a lower bound. They are not part of
-    /// `lacking_blobs`.
+    /// Number of blobs that the node owns and other nodes hold, but that it does not fetch,
+    /// because its full store would evict them again. This is a lower bound. They are not part
+    /// of `lacking_blobs`.
     #[serde(default)]
     pub declined_blobs: u64,
     /// Number and size of the blobs that the node holds but does not own.

@@ -181,7 +181,10 @@ impl Parts {
         let mut unreachable = self.unreachable.lock();
         if !matches!(outcome, Err(Error::Unreachable { .. })) {
             unreachable.remove(&node);
-        } else if unreachable.len() < NODE_LIMIT {
+        } else {
+            if unreachable.len() >= NODE_LIMIT {
+                unreachable.clear();
+            }
             unreachable.insert(node);
         }
     }

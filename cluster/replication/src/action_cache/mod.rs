@@ -302,7 +302,9 @@ impl ActionCache {
     ) -> Result<Verified, Error> {
         let after = |newest: Option<Verified>| {
             let version = newest.map_or(0, |newest| version_of(&newest.digest()));
-            record(space, action, version.saturating_add(1), bytes)
+            // The owners may have evicted a higher version that an absent node still has.
+            let floor = self.parts.local.cluster_uptime() / 60;
+            record(space, action, version.saturating_add(1).max(floor), bytes)
         };
         let proposal = match proposes {
             true => Some(after(

@@ -111,6 +111,14 @@ async fn survey(
     }
 
     let (mut survey, mut shared) = (ChunkSurvey::default(), HashSet::new());
+    // Otherwise the chunks of old purges, which every node has erased, would prevent new purges.
+    let space = erasure_list::MAX_HASHES.saturating_sub(chunks.len() + tables.len());
+    if earlier.len() > space {
+        tracing::warn!(
+            "the list of purged chunks is full; volumes that missed an earlier purge must rejoin empty"
+        );
+        earlier = earlier.into_iter().take(space).collect();
+    }
     survey.all = chunks
         .iter()
         .chain(&tables)

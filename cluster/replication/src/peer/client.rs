@@ -144,7 +144,20 @@ impl Peers for GrpcPeers {
         slots: &SlotSet,
         known: Option<Version>,
     ) -> Result<Option<Summaries>, Error> {
+        let response = self.summaries_and_uptime(to, epoch, slots, known, 0);
+        Ok(response.await?.0)
+    }
+
+    async fn summaries_and_uptime(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        slots: &SlotSet,
+        known: Option<Version>,
+        cluster_uptime: u32,
+    ) -> Result<(Option<Summaries>, u32), Error> {
         let message = SummariesRequest {
+            cluster_uptime,
             epoch: epoch.0,
             known: known.map(version_message),
             slots: pack_slots(slots),
@@ -155,14 +168,15 @@ impl Peers for GrpcPeers {
             })
             .await?;
         if response.unchanged {
-            return Ok(None);
+            return Ok((None, response.cluster_uptime));
         }
         let version = response
             .version
             .as_ref()
             .map(version_of)
             .unwrap_or_default();
-        unpack_summaries(version, &response.filled, &response.summaries).map(Some)
+        let summaries = unpack_summaries(version, &response.filled, &response.summaries)?;
+        Ok((Some(summaries), response.cluster_uptime))
     }
 
     async fn list(&self, to: NodeId, epoch: Epoch, slots: &[SlotQuery]) -> Result<Listing, Error> {

@@ -142,6 +142,20 @@ pub trait Peers: Send + Sync + 'static {
         known: Option<Version>,
     ) -> Result<Option<Summaries>, Error>;
 
+    /// Like [`Self::summaries`], but also exchanges the cluster uptime. The node has followed
+    /// `uptime` when it responds with its own.
+    #[doc(hidden)]
+    async fn summaries_and_uptime(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        slots: &SlotSet,
+        known: Option<Version>,
+        _uptime: u32,
+    ) -> Result<(Option<Summaries>, u32), Error> {
+        Ok((self.summaries(to, epoch, slots, known).await?, 0))
+    }
+
     /// Lists a node's blobs in some slots, omitting the parts in which the caller holds the same
     /// blobs. As with [`Self::summaries`], the node only responds once it has reached `epoch`.
     async fn list(&self, to: NodeId, epoch: Epoch, slots: &[SlotQuery]) -> Result<Listing, Error>;

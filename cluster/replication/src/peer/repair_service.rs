@@ -35,11 +35,16 @@ impl PeerService {
         request: SummariesRequest,
     ) -> Result<SummariesResponse, Error> {
         let slots = unpack_slots(&request.slots)?;
+        self.local
+            .follow_cluster_uptime(request.cluster_uptime)
+            .await?;
+        let cluster_uptime = self.local.cluster_uptime();
         let known = request.known.as_ref().map(version_of);
         let Some(summaries) = self.store(request.epoch).summaries(known).await? else {
             return Ok(SummariesResponse {
                 version: request.known,
                 unchanged: true,
+                cluster_uptime,
                 ..SummariesResponse::default()
             });
         };
@@ -49,6 +54,7 @@ impl PeerService {
             unchanged: false,
             filled,
             summaries: each,
+            cluster_uptime,
         })
     }
 

@@ -269,7 +269,22 @@ impl Worker {
         let queries: Vec<_> = plan::members_to_ask(view)
             .map(|member| {
                 let version = self.cached_summaries.get(&member).map(|held| held.version);
-                let call = peers.summaries(member, epoch, slots, version);
+                let local = &*self.local;
+                // Afterwards, the idle times in the lists of both nodes are comparable.
+                let call = async move {
+                    let call = peers.summaries_and_uptime(
+                        member,
+                        epoch,
+                        slots,
+                        version,
+                        local.cluster_uptime(),
+                    );
+                    let (summaries, uptime) = call.await?;
+                    local
+                        .follow_cluster_uptime(uptime)
+                        .await
+                        .map(|()| summaries)
+                };
                 async move { (member, call.await) }
             })
             .collect();

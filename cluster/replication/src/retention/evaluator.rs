@@ -47,6 +47,30 @@ impl RuleEvaluator {
         &self.rules
     }
 
+    /// Returns `true` if a rule keeps a single ref that has lost a blob, even if it has not been
+    /// used since its push.
+    pub(super) async fn still_keeps(
+        &mut self,
+        consensus: &dyn Consensus,
+        key: &RefKey,
+        found: Ref,
+        now: u64,
+    ) -> Result<bool, Error> {
+        if !self.rules.keep_new_with(key, found.flags) {
+            return Ok(false);
+        }
+        // The ref may lie in the middle of its element.
+        self.newest
+            .element
+            .take_if(|(kind, instance, path)| (*kind, &**instance, &**path) != element_of(key));
+        let age = now.saturating_sub(found.value.pushed_at);
+        let idle = HashMap::from([(found.value.digest, age.try_into().unwrap_or(u32::MAX))]);
+        let verdicts = self
+            .evaluate(consensus, &[(key.clone(), found)], &idle, now)
+            .await?;
+        Ok(verdicts.iter().any(|kept| !kept.by.is_empty()))
+    }
+
     /// Returns the retention verdict for each ref in `page` at the Unix time `now`. `idle` holds
     /// the seconds since each target and manifest was last used.
     pub(super) async fn evaluate(

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    hash::{DefaultHasher, Hash, Hasher},
     num::NonZeroUsize,
     sync::Arc,
 };
@@ -90,6 +91,11 @@ impl Pass {
         state.retention.changed != self.begun.retention.changed
     }
 
+    /// Returns what the next pass can reuse, unless a change is made that requests a pass.
+    pub(super) fn into_reusable(self) -> (u64, Survey) {
+        (self.begun.retention.changed, self.survey.into_next())
+    }
+
     /// Builds the command that ends this pass.
     pub(super) fn end(&self, now: u64) -> Command {
         Command::EndPass {
@@ -163,6 +169,16 @@ impl Pass {
         Ok(())
     }
 
+    /// Returns an ID for all that the survey counts of a ref, if the pass marks only its anchors.
+    fn archived_id(&self, key: &RefKey, found: &Ref, kept: Kept) -> Option<u64> {
+        let mut hasher = DefaultHasher::new();
+        let (value, parts) = (&found.value, found.parts() & kept.parts);
+        (&key.instance, value.digest, value.manifest, parts.bits()).hash(&mut hasher);
+        kept.by.iter().for_each(|rule| rule.hash(&mut hasher));
+        let is_archived = !kept.by.is_empty() && self.begun.leaves_to_archive(key, found);
+        (is_archived && self.number.is_some()).then(|| hasher.finish())
+    }
+
     /// Reads the closures of `refs`, adds them to the survey, and marks those of the retained refs.
     async fn take_closures(
         &mut self,
@@ -171,12 +187,20 @@ impl Pass {
         presence: &Presence,
         outcome: &mut Outcome,
     ) -> Result<(), Error> {
-        let rows = refs.iter();
+        let counted = refs.iter().map(|(key, found, kept)| {
+            self.archived_id(key, found, *kept)
+                .is_some_and(|id| self.survey.has_counted(id))
+        });
+        let refs: Vec<_> = refs.iter().zip(counted).collect();
+        let rows = refs
+            .iter()
+            .filter(|(_, is_counted)| !is_counted)
+            .map(|(row, _)| row);
         let rows = rows.map(|(key, found, kept)| (*key, *found, !kept.by.is_empty()));
         let read = read_manifests(blobs, &self.begun, rows, presence).await?;
         let mut marks = BTreeSet::new();
         let mut needed = Vec::new();
-        for (key, found, kept) in refs {
+        for ((key, found, kept), is_counted) in refs {
             let is_retained = !kept.by.is_empty();
             let trimmed = match is_retained {
                 true => found.parts() - kept.parts,
@@ -184,6 +208,12 @@ impl Pass {
             };
             let parts = found.parts() - trimmed;
             let closure = match closure(found, &read, parts) {
+                // Only these are marked, and the survey has the others.
+                _ if is_counted => found
+                    .value
+                    .anchors()
+                    .map(|it| (it, ArtifactParts::empty()))
+                    .collect(),
                 Ok(closure) => closure,
                 Err(Error::NotFound(manifest)) if is_retained => {
                     let incomplete = ((*key).clone(), found.revision, manifest);
@@ -211,7 +241,8 @@ impl Pass {
                 kept: *kept,
                 pushed_at: found.value.pushed_at,
             };
-            self.survey.add(&counting, closure);
+            let id = self.archived_id(key, found, *kept);
+            self.survey.add_with_id(&counting, closure, id);
         }
         let Some(pass) = self.number.filter(|_| !marks.is_empty()) else {
             return Ok(());
@@ -287,7 +318,7 @@ pub(super) fn protected(
     found: &Ref,
     mut closure: Vec<Digest>,
 ) -> Vec<Digest> {
-    if state.relies_on_archive(key, found) {
+    if state.leaves_to_archive(key, found) {
         // Purges and garbage collection read the manifest, and listings read the target.
         let is_small_target =
             |blob: &Digest| *blob == found.value.digest && blob.size <= SMALL_BLOB_BYTES;

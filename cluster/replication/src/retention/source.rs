@@ -56,7 +56,7 @@ impl RulesSource {
         let is_retained = is_pinned || self.rules().keep_new_with(key, flags);
         let state = self.state.borrow();
         let is_retained =
-            is_retained && !found.is_some_and(|found| state.relies_on_archive(key, found));
+            is_retained && !found.is_some_and(|found| state.leaves_to_archive(key, found));
         Lease {
             seconds: state.settings.lease_seconds,
             pass: if is_retained {

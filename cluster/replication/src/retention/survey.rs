@@ -23,6 +23,9 @@ use super::rules::{Kept, RuleSet, Rules};
 const MAX_SAMPLE_SIZE: usize = 128 << 10;
 
 const DAY: u64 = 86_400;
+/// Archived closures are counted anew once more than 1/`MAX_STALE` of them have changed or left.
+const MAX_STALE: usize = 64;
+
 /// Number of recent days from which the growth rate is computed.
 const WEEK: u64 = 7;
 /// Maximum range of the forecast, in days (ten years).
@@ -43,6 +46,17 @@ pub struct Survey {
     /// Number of refs in each instance. An instance's position in this map is its bit number.
     instances: IndexMap<String, u64>,
     now: u64,
+    archived: ArchivedClosures,
+}
+
+/// The part of a survey that the next one can reuse. Archived closures are most of an old cluster,
+/// and a pass reads their manifests only to count them.
+#[derive(Default)]
+struct ArchivedClosures {
+    small: Sample,
+    large: Sample,
+    /// The IDs of the counted closures, each with `true` if this survey has seen it.
+    ids: HashMap<u64, bool>,
 }
 
 /// The properties of a ref that the survey needs in order to count it.
@@ -54,7 +68,7 @@ pub struct Counting<'a> {
     pub pushed_at: u64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Sample {
     /// Number of leading zero bits that a blob's key needs in order to be sampled.
     zeros: u32,
@@ -86,12 +100,61 @@ impl Survey {
         }
     }
 
+    /// Returns the start of the next survey, with the blobs of the archived closures counted.
+    pub(super) fn into_next(self) -> Self {
+        let Self {
+            mut archived,
+            mut instances,
+            ..
+        } = self;
+        let stale = archived.ids.values().filter(|is_seen| !**is_seen).count();
+        if archived.ids.is_empty() || stale * MAX_STALE > archived.ids.len() {
+            return Self::default();
+        }
+        archived
+            .ids
+            .values_mut()
+            .for_each(|is_seen| *is_seen = false);
+        instances.values_mut().for_each(|refs| *refs = 0);
+        Self {
+            archived,
+            instances,
+            ..Self::default()
+        }
+    }
+
+    /// Continues the result of [`Self::into_next`] at the Unix time `now`.
+    pub(super) fn resumed_at(self, now: u64) -> Self {
+        Self {
+            small: self.archived.small.clone(),
+            large: self.archived.large.clone(),
+            now,
+            ..self
+        }
+    }
+
+    /// Returns `true` if the blobs of the archived closure with this ID are already counted.
+    pub(super) fn has_counted(&self, id: u64) -> bool {
+        self.archived.ids.contains_key(&id)
+    }
+
     /// Counts a ref and the blobs that it needs.
     pub fn add(
         &mut self,
         counting: &Counting<'_>,
         closure: impl IntoIterator<Item = (Digest, ArtifactParts)>,
     ) {
+        self.add_with_id(counting, closure, None);
+    }
+
+    /// Like [`Self::add`]. A closure with an ID is archived, and is remembered for the next survey.
+    pub(super) fn add_with_id(
+        &mut self,
+        counting: &Counting<'_>,
+        closure: impl IntoIterator<Item = (Digest, ArtifactParts)>,
+        id: Option<u64>,
+    ) {
+        let is_remembered = id.is_some_and(|id| self.archived.ids.insert(id, true).is_none());
         let Counting {
             instance,
             kept,
@@ -120,6 +183,11 @@ impl Survey {
                 since: if is_retained { pushed_at } else { u64::MAX },
                 until: if is_retained { kept.until } else { 0 },
             };
+            match digest.size <= SMALL_BLOB_BYTES {
+                _ if !is_remembered => {}
+                true => self.archived.small.add(digest, counted),
+                false => self.archived.large.add(digest, counted),
+            }
             if digest.size <= SMALL_BLOB_BYTES {
                 self.small.add(digest, counted);
             } else {
@@ -172,7 +240,7 @@ impl Survey {
         Usage {
             at,
             rules: self.rule_rows(rules, |is_in| sum(self.logical(), is_in)),
-            instances: instances.collect(),
+            instances: instances.filter(|row| row.refs > 0).collect(),
             parts: parts.filter(|row| row.bytes > 0).collect(),
         }
     }

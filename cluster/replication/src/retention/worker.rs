@@ -23,9 +23,11 @@ use weir_state::{
 use super::{
     PAGE_REFS, PASS_SECONDS, RetentionParts, Suspect,
     admin::report_damage,
+    evaluator::RuleEvaluator,
     majority_clock::MajorityClock,
     pass::{Pass, anchors_of},
     source::RulesSource,
+    survey::Survey,
 };
 
 /// Duty cycle for the pause after each page of refs. The pause is capped, because a page that took
@@ -34,6 +36,9 @@ const PAGE_DUTY_CYCLE: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(10)).at_least(Duration::from_secs(1));
 /// Delay before a failed retention pass is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Interval at which a follower checks whether it has become the leader, while a pass is due.
+const LEADER_CHECK: Duration = Duration::from_secs(1);
+
 /// Maximum number of refs in one proposal. With the longest keys that is 2 MiB, half of the
 /// proposal limit.
 const REF_BATCH_SIZE: usize = 128;
@@ -61,6 +66,8 @@ pub(super) struct Worker {
     reached: Option<RefKey>,
     /// The retention pass in progress, if the current sweep is one.
     pass: Option<Pass>,
+    /// The result of [`Pass::into_reusable`] for the last pass on this node.
+    reusable: Option<(u64, Survey)>,
     /// The latest change of the rules for which this node has started a pass.
     last_rules_change: u64,
     sweep_at: Instant,
@@ -99,6 +106,7 @@ impl Worker {
             removed,
             reached: None,
             pass: None,
+            reusable: None,
             last_rules_change: 0,
             sweep_at: Instant::now() + parts.interval,
         }
@@ -162,7 +170,7 @@ impl Worker {
                 .borrow()
                 .is_pass_due(self.clock.own(), PASS_SECONDS);
             let soon = if is_pass_due {
-                RETRY_DELAY
+                LEADER_CHECK
             } else {
                 self.interval
             };
@@ -181,7 +189,13 @@ impl Worker {
             let state = self.state.borrow().clone();
             self.pass = state.is_pass_due(now, PASS_SECONDS).then(|| {
                 let number = Some(state.retention.next_pass());
-                Pass::new(number, &state, self.rules.rules(), now)
+                let mut pass = Pass::new(number, &state, self.rules.rules(), now);
+                if let Some((changed, survey)) = self.reusable.take()
+                    && changed == state.retention.changed
+                {
+                    pass.survey = survey.resumed_at(now);
+                }
+                pass
             });
         }
         if !self.take_page(now).await? {
@@ -189,6 +203,7 @@ impl Worker {
             self.end(self.interval);
             if let Some(pass) = pass {
                 self.end_pass(&pass, now).await;
+                self.reusable = Some(pass.into_reusable());
             }
         }
         Ok(())
@@ -293,14 +308,19 @@ impl Worker {
             // With time 0, any ref that is pinned in the meantime is exempt from removal.
             false => 0,
         };
-        let rules = self.rules.rules();
+        let mut evaluator = RuleEvaluator::new(self.rules.rules());
         let (mut damaged, mut lost, mut evicted) = (Vec::new(), Vec::new(), Vec::new());
         for (key, found, blob) in refs {
             let revision = found.revision;
-            match () {
-                () if found.is_pinned_at(now) => damaged.push((key, Damage { revision, blob })),
-                () if rules.keep_new_with(&key, found.flags) => lost.push((key, revision)),
-                () => evicted.push((key, revision)),
+            if found.is_pinned_at(now) {
+                damaged.push((key, Damage { revision, blob }));
+            } else if evaluator
+                .still_keeps(&*self.consensus, &key, found, self.clock.own())
+                .await?
+            {
+                lost.push((key, revision));
+            } else {
+                evicted.push((key, revision));
             }
         }
         self.remove_refs(lost, LOST, now).await;

@@ -92,6 +92,7 @@ impl Addresses {
         let is_change = self.of(state, node).is_none_or(|used| used != address);
         let (address, boot) = (address.to_owned(), boot_of(state, node));
         let found = &mut self.book.lock().found;
+        found.retain(|id, _| !state.removed.contains(id));
         if found.len() < MAX_MEMBERS || found.contains_key(&node) {
             found.insert(node, KnownAddress { address, boot });
         }

@@ -68,6 +68,11 @@ const LEADER_WAIT: Duration = Duration::from_secs(5);
 /// Interval between warnings that too few nodes respond to the check-in.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The objection that releases up to 1.2 raise against any start that does not list the boot they
+/// know, even if they are the ones that are behind.
+const UNPROVEN_OBJECTION: &str =
+    "the node has started since this copy of its data directory was made";
+
 /// The reason why a node may not participate in Raft. The message includes the remedy.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Barred {
@@ -79,7 +84,8 @@ pub enum Barred {
     #[error(
         "the data directory of node {node} is an older copy: {why}. It must no longer vote: start \
          the node with its own directory, or, if that is lost, run `weir node remove --dead NAME` \
-         on another node, choose an empty directory as node.data, and run `weir join`"
+         on another node, choose an empty directory as node.data, and run `weir join`. Keep this \
+         directory until `weir ref verify --pinned` passes"
     )]
     Outdated { node: NodeId, why: String },
     #[error(
@@ -367,6 +373,11 @@ impl RaftConsensus {
                     approvals.insert(id, by_leader);
                 }
                 Ok(CheckIn::Removed) => return Err(Barred::Removed { node: self.me }),
+                Ok(CheckIn::Outdated { why })
+                    if why == UNPROVEN_OBJECTION && start.may_have_forgotten() =>
+                {
+                    tracing::debug!(node = %id, "a node of an earlier release knows none of this node's recent starts");
+                }
                 Ok(CheckIn::Outdated { why }) => {
                     return Err(Barred::Outdated { node: self.me, why });
                 }

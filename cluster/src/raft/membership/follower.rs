@@ -11,7 +11,7 @@ use futures::future::join_all;
 use openraft::ServerState;
 use tokio::time::{Instant, sleep};
 use weir_core::{Error, NodeId};
-use weir_state::{apply::is_next_boot, consensus::Consensus, membership::Start};
+use weir_state::{consensus::Consensus, membership::Start};
 
 use super::{
     check_in::{Barred, Divergence},
@@ -83,9 +83,7 @@ impl RaftConsensus {
             .map(|me| me.boot);
         // While the node catches up, it replays old starts that its data directory no longer
         // records.
-        if self.may_vote()
-            && announced.is_some_and(|boot| !is_next_boot(boot, start.boot, &start.known_boots))
-        {
+        if self.may_vote() && announced.is_some_and(|boot| start.is_superseded_by(boot)) {
             return Err(Barred::Superseded { node: self.me });
         }
         let metrics = self.metrics();

@@ -29,6 +29,7 @@ use weir_replication::peer::{
 };
 use weir_state::{
     ClusterState,
+    apply::MAX_MEMBERS,
     membership::{CheckIn, Start},
 };
 
@@ -83,8 +84,8 @@ pub(crate) struct NetworkParts {
 
 pub(super) struct NetworkState {
     pub(super) nodes: NetworkParts,
-    /// The connection to each node. A blocking mutex, held only for map operations and never across
-    /// an await.
+    /// The connection to each node. A blocking mutex, held only for map operations and never
+    /// across an await.
     links: Mutex<HashMap<(u64, Lane), Arc<Link>>>,
     /// Raft's metrics, which are set once Raft is running.
     pub(super) metrics: OnceLock<Metrics>,
@@ -240,6 +241,10 @@ impl Network {
             return Ok(Arc::clone(link));
         }
         let link = Arc::new(Link::new(node, address.to_owned()));
+        // Most of so many links lead to former members. The others are opened again when needed.
+        if links.len() >= 4 * MAX_MEMBERS {
+            links.clear();
+        }
         links.insert((to, self.lane), Arc::clone(&link));
         Ok(link)
     }

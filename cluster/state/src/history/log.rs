@@ -20,6 +20,13 @@ const TARGET_BYTES: usize = 70;
 /// to delete that file when the page is replaced.
 const MAX_PINS_ENTRY_BYTES: usize = 6 << 10;
 
+/// The age at which the entries of [routine](Lane::is_routine) lanes expire.
+const ROUTINE_SECONDS: u64 = 366 * 86_400;
+
+/// One of this many new entries discards expired ones, and at most twice this many. So most pushes
+/// read no old entry, and a clock that is briefly ahead discards few.
+const EXPIRY_INTERVAL: u64 = 16;
+
 impl Transaction<'_> {
     /// Adds a history entry for the current command, unless the command has no author.
     pub(crate) fn log(&mut self, lane: Lane, event: Event) -> Result<(), Error> {
@@ -105,7 +112,7 @@ impl Transaction<'_> {
     }
 
     /// Appends the entry that `make` builds for the next ID, and discards the oldest entries if the
-    /// lane is full.
+    /// lane is full or they have expired.
     pub(crate) fn append(
         &mut self,
         lane: Lane,
@@ -116,13 +123,22 @@ impl Transaction<'_> {
         index.last_id = index.last_id.max(entry.id);
         let bounds = index.lanes.entry(lane).or_default();
         bounds.bytes += entry.bytes();
-        while bounds.bytes > lane.max_bytes() && bounds.discarded < bounds.written {
-            bounds.discarded += 1;
-            let key = RecordKey::Entry(lane, bounds.discarded);
+        let checks_age = lane.is_routine() && bounds.written.is_multiple_of(EXPIRY_INTERVAL);
+        let last_expiring = bounds.discarded + if checks_age { 2 * EXPIRY_INTERVAL } else { 0 };
+        while bounds.discarded < bounds.written
+            && (bounds.bytes > lane.max_bytes() || bounds.discarded < last_expiring)
+        {
+            let key = RecordKey::Entry(lane, bounds.discarded + 1);
             if let Some(Record::Entry(oldest)) = self.record(&key)? {
+                if bounds.bytes <= lane.max_bytes()
+                    && entry.at.saturating_sub(oldest.at) < ROUTINE_SECONDS
+                {
+                    break;
+                }
                 bounds.bytes = bounds.bytes.saturating_sub(oldest.bytes());
                 bounds.discarded_until = bounds.discarded_until.max(Some(oldest.at));
             }
+            bounds.discarded += 1;
             self.set_record(key, None);
         }
         bounds.written += 1;

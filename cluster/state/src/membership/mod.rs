@@ -128,8 +128,10 @@ pub fn check_in(
         return CheckIn::Removed;
     }
     let announced = state.members.get(&node).map_or(0, |member| member.boot);
-    if !is_next_boot(announced, start.boot, &start.known_boots) {
-        let why = "the node has started since this copy of its data directory was made".into();
+    // A leader's state is current, so the boot that it knows is the last one.
+    let is_unknown = !is_next_boot(announced, start.boot, &start.known_boots);
+    if start.is_superseded_by(announced) || (is_unknown && record.is_some()) {
+        let why = "the node has started since this copy was made".into();
         return CheckIn::Outdated { why };
     }
     let acknowledged = record.and_then(|record| record.acknowledged);

@@ -155,6 +155,16 @@ impl Page {
             usage.evicted_blobs,
         );
         self.counter(
+            "compacted_bytes",
+            "Bytes that were copied out of evicted segments",
+            usage.compacted_bytes,
+        );
+        self.gauge(
+            "stranded_bytes",
+            "Bytes that are due for eviction, but not yet worth copying the rest of their segments",
+            usage.stranded_bytes,
+        );
+        self.counter(
             "unkept_pushes",
             "Pushes and values acknowledged but dropped, because the store was full or unreachable",
             own.unkept_pushes,

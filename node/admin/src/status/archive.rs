@@ -53,7 +53,7 @@ pub struct ArchiveStatus {
     pub error: Option<String>,
     /// Description of the purged data that the bucket still holds, and why.
     pub purge_remains: Option<String>,
-    /// The error with which the bucket rejected a deletion in the last garbage collection, if any.
+    /// The reason why the last garbage collection left garbage in the bucket, if it did.
     pub undeleted: Option<String>,
     /// Bytes that the scrub reads per day.
     pub scrub_bytes: u64,

@@ -1,8 +1,7 @@
 //! Reads and verifies backups, a line at a time.
 
 use std::{
-    fs::File,
-    io::{self, BufRead, BufReader, Read, Seek},
+    io::{self, BufRead, BufReader, Read},
     mem,
 };
 
@@ -13,7 +12,9 @@ use weir_proto::cluster::RefRow;
 use weir_state::{Pin, PinId};
 
 use super::{
-    BackupRef, Head, INLINE_PINS_VERSION, ReleaseTable, SavedRecord, SavedRef, Seal, VERSION,
+    BackupRef, Head, INCREMENT_VERSION, INLINE_PINS_VERSION, ReleaseTable, SavedRecord, SavedRef,
+    Seal,
+    increment::{LineId, Overrides},
     seal::Signature,
 };
 
@@ -40,57 +41,19 @@ pub struct Summary {
     pub releases: ReleaseTable,
     pub seal: Seal,
     /// The number of lines between the first and the last.
-    lines: usize,
-}
-
-/// A backup whose checksum has been verified. Its [`Seal`] says whether it is authentic.
-pub struct Verified {
-    pub summary: Summary,
-    file: File,
+    pub(super) lines: usize,
+    pub(crate) overrides: Overrides,
 }
 
 /// A line of a backup's body, which is any line except the first and the last.
-enum Line {
+pub(super) enum Line {
     Ref(Box<SavedRef>),
     Record(SavedRecord),
     Release,
 }
 
-impl Verified {
-    pub fn read(mut file: File) -> anyhow::Result<Self> {
-        file.rewind()?;
-        let summary = scan(&file, |_, _| Ok(()))?;
-        Ok(Self { summary, file })
-    }
-
-    /// Returns an iterator over the backup's refs. Only one iterator of a backup can be in use at a
-    /// time.
-    pub fn refs(&self) -> anyhow::Result<impl Iterator<Item = anyhow::Result<SavedRef>>> {
-        let refs = self.body()?.filter_map(|line| match line {
-            Ok(Line::Ref(saved)) => Some(Ok(*saved)),
-            other => other.err().map(Err),
-        });
-        Ok(refs.take(self.summary.count.try_into()?))
-    }
-
-    /// Returns an iterator over the backup's block and history records.
-    pub fn records(&self) -> anyhow::Result<impl Iterator<Item = anyhow::Result<SavedRecord>>> {
-        Ok(self.body()?.filter_map(|line| match line {
-            Ok(Line::Record(record)) => Some(Ok(record)),
-            other => other.err().map(Err),
-        }))
-    }
-
-    fn body(&self) -> anyhow::Result<impl Iterator<Item = anyhow::Result<Line>>> {
-        (&self.file).rewind()?;
-        let mut releases = ReleaseTable::default();
-        let lines = lines(&self.file)?.skip(1).take(self.summary.lines);
-        Ok(lines.map(move |line| parse_line(&line?, &mut releases)))
-    }
-}
-
 /// Parses a line, and adds the releases that it introduces to the table.
-fn parse_line(line: &str, table: &mut ReleaseTable) -> anyhow::Result<Line> {
+pub(super) fn parse_line(line: &str, table: &mut ReleaseTable) -> anyhow::Result<Line> {
     match serde_json::from_str(line) {
         Ok(SavedRecord::Release {
             name,
@@ -133,19 +96,27 @@ pub(crate) fn scan(
     let head = head.trim_start_matches('\u{feff}');
     let AnyVersion { weir_backup } = parse(head).context(NO_BACKUP)?;
     ensure!(
-        (INLINE_PINS_VERSION..=VERSION).contains(&weir_backup),
-        "it has version {weir_backup}, and this weir reads versions up to {VERSION}"
+        (INLINE_PINS_VERSION..=INCREMENT_VERSION).contains(&weir_backup),
+        "it has version {weir_backup}, and this weir reads versions up to {INCREMENT_VERSION}"
     );
     let (mut sum, mut count) = (Sha256::new().chain_update(head).chain_update("\n"), 0);
     let (mut releases, mut body_lines) = (ReleaseTable::default(), 0);
+    let (is_increment, mut overrides) = (weir_backup == INCREMENT_VERSION, Overrides::default());
     let end: End = loop {
         let Some(line) = lines.next().transpose().context("it is damaged")? else {
             bail!("its end is missing");
         };
         match parse_line(&line, &mut releases) {
             Ok(Line::Ref(saved)) => {
+                if is_increment {
+                    overrides.written.push(saved.id()?);
+                }
                 visit(*saved, &releases)?;
                 count += 1;
+            }
+            Ok(Line::Record(SavedRecord::Removed(ids))) => overrides.removed.extend(ids),
+            Ok(Line::Record(_)) if is_increment => {
+                overrides.written.push(LineId::of_text(line.as_bytes()))
             }
             Ok(_) => {}
             Err(error) => {
@@ -160,6 +131,10 @@ pub(crate) fn scan(
     };
     ensure!(end.refs == count && end.sha256 == hex(sum), "it is damaged");
     let head: Head = parse(head)?;
+    ensure!(
+        head.base.is_some() == is_increment,
+        "its version {weir_backup} does not match its content"
+    );
     if let Some(trust) = &head.trust {
         trust.check().map_err(anyhow::Error::msg)?;
     }
@@ -175,11 +150,12 @@ pub(crate) fn scan(
         releases,
         seal,
         lines: body_lines,
+        overrides,
     })
 }
 
 /// Returns the lines of a text that may be zstd-compressed, without line terminators.
-fn lines<'a>(
+pub(super) fn lines<'a>(
     mut source: impl Read + 'a,
 ) -> io::Result<impl Iterator<Item = anyhow::Result<String>> + 'a> {
     let mut start = Vec::new();

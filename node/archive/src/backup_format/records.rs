@@ -14,7 +14,7 @@ use weir_state::{
     upstreams::Upstreams,
 };
 
-use super::{INLINE_PINS_VERSION, Positions, VERSION};
+use super::{INCREMENT_VERSION, INLINE_PINS_VERSION, Positions, VERSION};
 
 /// The first line of a backup: the cluster's configuration and members, without the refs.
 #[derive(Serialize, Deserialize)]
@@ -46,6 +46,9 @@ pub struct Head {
     /// Keys and checksums by which the cluster recognised the archive's backups as authentic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trust: Option<Trust>,
+    /// The name of the backup that this one builds on, if it is an increment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<String>,
     /// Sequence number in the backup's object name, or 0 if it was not read from a bucket.
     #[serde(skip)]
     pub sequence: u64,
@@ -122,6 +125,8 @@ pub enum SavedRecord {
     History { lane: Lane, entry: Box<Entry> },
     /// Records that a lane has discarded its entries up to the Unix time `until`, in seconds.
     Discarded { lane: Lane, until: u64 },
+    /// In an increment, the short IDs of the lines of its base that no longer apply.
+    Removed(Vec<u64>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -174,8 +179,14 @@ impl Head {
             purged_chunks: (state.blob_purges.purged_chunks())
                 .map_or_else(String::new, |it| it.to_string()),
             trust: signing.map(|it| it.trust.clone()),
+            base: None,
             sequence: 0,
         }
+    }
+
+    /// Makes this the head of an increment.
+    pub(crate) fn set_base(&mut self, name: String) {
+        (self.weir_backup, self.base) = (INCREMENT_VERSION, Some(name));
     }
 }
 

@@ -7,8 +7,10 @@ use serde::{Deserialize, Serialize};
 use weir_proto::cluster::{self as proto, RefRow};
 use weir_state::{
     Pin, PinId,
-    refs::rows::{named_pin, pins_of_row},
+    refs::rows::{named_pin, pins_of_row, ref_of_row},
 };
+
+use super::LineId;
 
 /// The maximum number of releases in a backup. It is ten times what a cluster may create, since
 /// earlier versions had no limit.
@@ -18,8 +20,8 @@ const MAX_SAVED_RELEASES: usize = 500_000;
 #[derive(Default)]
 pub struct ReleaseTable {
     pins: Vec<(PinId, Pin)>,
-    /// Positions of the pins that were moved here from the inline pins of rows.
-    inline: BTreeMap<(PinId, Pin), u32>,
+    /// Positions of the pins that were added by [`Self::intern`].
+    interned: BTreeMap<(PinId, Pin), u32>,
 }
 
 /// A set of positions in a [`ReleaseTable`], stored as ascending half-open ranges.
@@ -56,6 +58,16 @@ impl ReleaseTable {
         Ok(u32::try_from(self.pins.len() - 1)?)
     }
 
+    /// Returns the position of a release, and appends it unless an earlier call has.
+    pub(super) fn intern(&mut self, release: (PinId, Pin)) -> anyhow::Result<u32> {
+        if let Some(position) = self.interned.get(&release) {
+            return Ok(*position);
+        }
+        let position = self.push(release.clone())?;
+        self.interned.insert(release, position);
+        Ok(position)
+    }
+
     /// Moves the named and owned pins of a row to this table, and returns their positions.
     pub(super) fn take_pins(&mut self, row: &mut RefRow) -> anyhow::Result<Vec<u32>> {
         let mut positions = Vec::new();
@@ -68,14 +80,7 @@ impl ReleaseTable {
                 continue;
             }
             let until = (until > 0).then_some(until);
-            let release = (id, Pin { until, note });
-            positions.push(match self.inline.get(&release) {
-                Some(position) => *position,
-                None => {
-                    let position = self.push(release.clone())?;
-                    *self.inline.entry(release).or_insert(position)
-                }
-            });
+            positions.push(self.intern((id, Pin { until, note }))?);
         }
         Ok(positions)
     }
@@ -112,6 +117,11 @@ impl From<Vec<u32>> for Positions {
 }
 
 impl SavedRef {
+    pub(super) fn id(&self) -> anyhow::Result<LineId> {
+        let (key, _) = ref_of_row(self.row.clone(), 0).map_err(anyhow::Error::msg)?;
+        Ok(LineId::of_ref(&key)?)
+    }
+
     pub fn has_pins(&self) -> bool {
         self.row.pin.is_some() || !self.releases.is_empty()
     }

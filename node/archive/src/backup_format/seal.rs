@@ -20,7 +20,7 @@ pub(super) struct Signature {
 }
 
 /// The result of checking the signature in the last line of an undamaged backup.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Seal {
     Signed {
         signer: Fingerprint,

@@ -1,6 +1,10 @@
 //! Writes a backup, a line at a time.
 
-use std::{collections::BTreeMap, io::Write, mem};
+use std::{
+    collections::{BTreeMap, HashMap, hash_map::Entry},
+    io::Write,
+    mem,
+};
 
 use anyhow::{Context, ensure};
 use serde::Serialize;
@@ -15,10 +19,13 @@ use weir_state::{
 };
 
 use super::{
-    BackupRef, Head, INLINE_PINS_VERSION, ReleaseTable, SavedRecord,
+    BackupRef, Head, INLINE_PINS_VERSION, LineId, LineIndex, LineSelector, ReleaseTable,
+    SavedRecord,
     file::{End, hex},
     seal::Signature,
 };
+
+const REMOVALS_PER_LINE: usize = 1_000;
 
 /// Writer of a backup. It writes each line separately, so `W` should be buffered.
 pub struct Writer<W> {
@@ -33,6 +40,10 @@ pub struct Writer<W> {
     written_releases: usize,
     /// Maps the number of each release in the cluster to its position in the backup.
     positions: BTreeMap<u64, u32>,
+    /// Selects the lines of a backup in the bucket. Without it, all are written.
+    pub(crate) selector: Option<LineSelector>,
+    /// A hash of each release, by its number in the cluster.
+    release_hashes: HashMap<u64, u64>,
 }
 
 impl<W: Write> Writer<W> {
@@ -46,6 +57,8 @@ impl<W: Write> Writer<W> {
             releases: ReleaseTable::default(),
             written_releases: 0,
             positions: BTreeMap::new(),
+            selector: None,
+            release_hashes: HashMap::new(),
         };
         writer.line(head)?;
         Ok(writer)
@@ -68,6 +81,22 @@ impl<W: Write> Writer<W> {
             numbers.is_empty() || !self.has_inline_pins,
             "the cluster was finalized during the backup; try again"
         );
+        if let Some(selector) = &mut self.selector {
+            let mut releases = 0_u64;
+            for number in numbers.iter() {
+                let hash = match self.release_hashes.entry(number) {
+                    Entry::Occupied(known) => *known.get(),
+                    Entry::Vacant(new) => *new.insert(
+                        LineId::of_text(&rmp_serde::to_vec_named(&look_up(number))?).short(),
+                    ),
+                };
+                releases = releases.wrapping_add(hash);
+            }
+            let content = rmp_serde::to_vec_named(&(&key, &found, releases))?;
+            if !selector.selects(LineId::of_ref(&key)?, &content) {
+                return Ok(());
+            }
+        }
         let mut positions = Vec::new();
         for number in numbers.iter() {
             if let Some(position) = self.positions.get(&number) {
@@ -94,21 +123,43 @@ impl<W: Write> Writer<W> {
         match (key, record) {
             _ if self.has_inline_pins => Ok(()),
             (RecordKey::Block(key, target), Record::Block(block)) => {
-                self.line(&SavedRecord::Block { key, target, block })
+                self.record(&SavedRecord::Block { key, target, block })
             }
             (RecordKey::Entry(lane, _), Record::Entry(entry)) => {
-                self.line(&SavedRecord::History { lane, entry })
+                self.record(&SavedRecord::History { lane, entry })
             }
             (_, Record::HistoryIndex(index)) => {
                 for (lane, bounds) in index.lanes {
                     if let Some(until) = bounds.discarded_until {
-                        self.line(&SavedRecord::Discarded { lane, until })?;
+                        self.record(&SavedRecord::Discarded { lane, until })?;
                     }
                 }
                 Ok(())
             }
             _ => Ok(()),
         }
+    }
+
+    fn record(&mut self, record: &SavedRecord) -> anyhow::Result<()> {
+        let text = serde_json::to_vec(record)?;
+        match self
+            .selector
+            .as_mut()
+            .is_none_or(|it| it.selects(LineId::of_text(&text), &text))
+        {
+            true => self.line(record),
+            false => Ok(()),
+        }
+    }
+
+    /// Writes the removals of an increment after all other lines, and returns the index for the
+    /// next.
+    pub(crate) fn add_removals(&mut self) -> anyhow::Result<LineIndex> {
+        let (index, removals) = self.selector.take().unwrap_or_default().finish();
+        for ids in removals.chunks(REMOVALS_PER_LINE) {
+            self.line(&SavedRecord::Removed(ids.to_vec()))?;
+        }
+        Ok(index)
     }
 
     /// Returns the totals of the refs written so far.
@@ -120,8 +171,8 @@ impl<W: Write> Writer<W> {
         &mut self.out
     }
 
-    /// Writes the last line. With a key, the backup is signed under the name of its object, which is
-    /// empty for a file.
+    /// Writes the last line. With a key, the backup is signed under the name of its object, which
+    /// is empty for a file.
     pub fn finish(mut self, key: Option<&SigningKey>, name: &str) -> anyhow::Result<W> {
         let sha256 = hex(self.sum.clone());
         let signature = key.map(|key| Signature::new(key, name, &sha256));

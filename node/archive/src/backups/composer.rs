@@ -9,8 +9,8 @@ use weir_state::{
     releases::ReleaseReader,
 };
 
-use super::{Contents, decisions_hash};
-use crate::backup_format::{Head, Writer};
+use super::{Chain, Contents, decisions_hash};
+use crate::backup_format::{Head, LineIndex, Writer};
 
 /// Number of refs that are read and written per page.
 pub(super) const PAGE_REFS: usize = 1_000;
@@ -30,6 +30,8 @@ pub struct Composer {
     /// these revisions.
     pub(crate) archived: Option<BTreeMap<RefKey, u64>>,
     pub(crate) contents: Contents,
+    /// The lines of the backup, once it has ended.
+    pub(crate) lines: LineIndex,
     /// The backup's writer, or `None` while a blocking thread is using it.
     writer: Option<TextWriter>,
     next: Section,
@@ -49,27 +51,44 @@ impl Composer {
         taken_at: u64,
         stale: bool,
     ) -> anyhow::Result<Self> {
+        Self::begin_on(consensus, taken_at, stale, None)
+    }
+
+    /// Like [`Self::begin`]. With a chain, the backup continues it, and records its own lines.
+    pub(crate) fn begin_on(
+        consensus: Arc<dyn Consensus>,
+        taken_at: u64,
+        stale: bool,
+        chain: Option<&Chain>,
+    ) -> anyhow::Result<Self> {
         // Compute this hash first, so that a change during the backup triggers another backup.
         let mut contents = Contents::default();
         contents.decisions = decisions_hash(&*consensus)?;
         let state = consensus.state().borrow().clone();
         let cluster = state.cluster.context("this node has no state yet")?;
-        let head = Head {
+        let mut head = Head {
             stale,
             ..Head::of(cluster, &state, taken_at)
         };
+        if let Some(base) = chain.and_then(|it| it.links.last()) {
+            head.set_base(base.name.clone());
+        }
+        let mut writer = Writer::begin(Vec::new(), &head)?;
+        writer.selector = chain.map(Chain::selector);
         Ok(Self {
             releases: Arc::new(ReleaseReader::new(Arc::clone(&consensus))),
             consensus,
             state,
             archived: None,
             contents,
-            writer: Some(Writer::begin(Vec::new(), &head)?),
+            lines: LineIndex::default(),
+            writer: Some(writer),
             next: Section::Refs(None),
         })
     }
 
-    /// Returns the next lines and the totals so far, or `None` if only the [end](Self::end) is left.
+    /// Returns the next lines and the totals so far, or `None` if only the [end](Self::end) is
+    /// left.
     pub async fn next_part(&mut self) -> anyhow::Result<Option<(Vec<u8>, RefCounts)>> {
         let Some(writer) = self.writer.take() else {
             return Ok(None);
@@ -153,6 +172,7 @@ impl Composer {
         if let Some(index) = self.consensus.applied_record(&RecordKey::HistoryIndex)? {
             writer.add_record(RecordKey::HistoryIndex, index)?;
         }
+        self.lines = writer.add_removals()?;
         let key = self.state.archive.as_ref().and_then(|it| it.signing_key());
         let counts = writer.counts();
         Ok((writer.finish(key, name)?, counts))

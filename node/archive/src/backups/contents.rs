@@ -5,8 +5,9 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
 };
 
+use serde::{Deserialize, Serialize};
 use weir_state::{
-    Ref, RefKey,
+    Ref, RefFlags, RefKey,
     consensus::Consensus,
     history::Lane,
     records::{Record, RecordKey},
@@ -16,7 +17,7 @@ use weir_state::{
 use crate::backup_format::Head;
 
 /// Hashes of the parts of a backup whose change requires a new backup.
-#[derive(Default, PartialEq, Eq)]
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Contents {
     /// One hash for each archived ref and for each of its inline pins. Sorted by `finish`.
     hashes: Vec<u64>,
@@ -28,7 +29,7 @@ pub(crate) struct Contents {
 }
 
 /// A hash of the pins of all refs, whether or not those are archived.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PinsHash(u64);
 
 impl Contents {
@@ -37,7 +38,12 @@ impl Contents {
         if !is_archived {
             return;
         }
-        let of_ref = hash((key, found.value.digest, found.value.manifest));
+        // A weak key moves with every build, and its old value remains under its strong key.
+        let is_moving = found.flags.contains(RefFlags::WEAK) && !found.has_pins();
+        let of_ref = match is_moving {
+            true => hash(key),
+            false => hash((key, found.value.digest, found.value.manifest)),
+        };
         let pins = found.pins();
         let pins = pins.map(|(id, pin)| hash((of_ref, &id.name, &id.owner, pin.until)));
         self.hashes.extend(pins.chain([of_ref]));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use serde::{Deserialize, Serialize};
 use time::{
     OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem,
     macros::format_description,
@@ -15,6 +16,9 @@ const SUFFIX: &str = ".json.zst";
 /// Suffix in the name of a backup for which [`Backup::drops`] is set.
 const DROPS: &str = "drops";
 
+/// The part of an increment's name that precedes [`Backup::base`].
+const BASE: &str = "-on";
+
 const TIME: &[BorrowedFormatItem] =
     format_description!("[year][month][day]T[hour][minute][second]Z");
 
@@ -25,7 +29,7 @@ const HOUR: u64 = 3_600;
 const DAY: u64 = 24 * HOUR;
 
 /// A backup in the bucket, as described by its name. Later backups compare as greater.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Backup {
     pub id: BackupId,
     /// Object name, relative to the archive's prefix.
@@ -35,6 +39,8 @@ pub struct Backup {
     /// `true` if the previous backup may have an archived ref, or a pin of such a ref, that is
     /// missing from this one.
     drops: bool,
+    /// The sequence number of the backup that this one builds on, if it is an increment.
+    pub(crate) base: Option<u64>,
 }
 
 impl Backup {
@@ -53,7 +59,17 @@ impl Backup {
             name,
             taken_at,
             drops,
+            base: None,
         })
+    }
+
+    /// Makes this an increment on the backup with the sequence number `base`, if that is given.
+    pub(crate) fn on(mut self, base: Option<u64>) -> Self {
+        if let Some(base) = base {
+            self.name
+                .insert_str(self.name.len() - SUFFIX.len(), &format!("{BASE}{base}"));
+        }
+        Self { base, ..self }
     }
 
     /// Creates a backup for a cluster version without sequence numbers. Such backups sort by time,
@@ -65,6 +81,7 @@ impl Backup {
             name,
             taken_at,
             drops: true,
+            base: None,
         })
     }
 
@@ -74,7 +91,12 @@ impl Backup {
             return None;
         }
         let file = name.strip_prefix(DIRECTORY)?.strip_prefix('/')?;
-        let parts: Vec<_> = file.strip_suffix(SUFFIX)?.split('-').collect();
+        let stem = file.strip_suffix(SUFFIX)?;
+        let (stem, base) = match stem.split_once(BASE) {
+            Some((stem, base)) => (stem, Some(base.parse().ok()?)),
+            None => (stem, None),
+        };
+        let parts: Vec<_> = stem.split('-').collect();
         let second = |text| {
             let time = PrimitiveDateTime::parse(text, TIME).ok()?;
             u64::try_from(time.assume_utc().unix_timestamp()).ok()
@@ -93,6 +115,7 @@ impl Backup {
         let name = name.to_owned();
         Some(Self {
             name,
+            base,
             ..backup.ok()?
         })
     }
@@ -119,15 +142,33 @@ pub(crate) fn last_of_refs(newest_first: &[Backup], oldest: u64) -> impl Iterato
         .map(|it| &it[1])
 }
 
-/// Returns the backups to delete, oldest first.
+/// Returns the `chosen` backups and all that they build on, newest first. The place of a missing
+/// base is taken by the next older backup, as in a restore.
+pub(crate) fn with_bases<'a>(
+    newest_first: &'a [Backup],
+    chosen: &BTreeSet<&Backup>,
+) -> Vec<&'a Backup> {
+    let (mut needed, mut bases) = (Vec::new(), BTreeSet::new());
+    // Two copies of a cluster may have written backups with the same sequence number.
+    for twins in newest_first.chunk_by(|one, other| one.id.sequence == other.id.sequence) {
+        let is_base = !bases.split_off(&twins[0].id.sequence).is_empty();
+        for backup in twins.iter().filter(|it| is_base || chosen.contains(it)) {
+            bases.extend(backup.base);
+            needed.push(backup);
+        }
+    }
+    needed
+}
+
+/// Returns the backups to delete, newest first, so that an increment is deleted before its base.
 ///
 /// The newest backup is always retained, and so are the [`last_of_refs`] and their successors,
 /// whose names mark them as such. Of the other backups since `oldest`, these are retained: the
 /// [`NEWEST_RETAINED`], the last of each hour during the day before the newest, and the last of
-/// each earlier day.
+/// each earlier day. The bases of retained backups are retained too.
 pub(super) fn surplus(newest_first: &[Backup], oldest: u64) -> Vec<&Backup> {
-    let needed: BTreeSet<_> = last_of_refs(newest_first, oldest).collect();
-    let (mut surplus, mut periods) = (Vec::new(), BTreeSet::new());
+    let mut needed: BTreeSet<_> = last_of_refs(newest_first, oldest).collect();
+    let mut periods = BTreeSet::new();
     for (index, backup) in newest_first.iter().enumerate() {
         let at = backup.taken_at;
         let age = newest_first[0].taken_at.saturating_sub(at);
@@ -135,12 +176,15 @@ pub(super) fn surplus(newest_first: &[Backup], oldest: u64) -> Vec<&Backup> {
         let is_last_of_period = periods.insert((period, at / period));
         let is_wanted =
             at >= oldest && (index < NEWEST_RETAINED || is_last_of_period || backup.drops);
-        if index > 0 && !is_wanted && !needed.contains(backup) {
-            surplus.push(backup);
+        if index == 0 || is_wanted {
+            needed.insert(backup);
         }
     }
-    surplus.reverse();
-    surplus
+    needed.extend(with_bases(newest_first, &needed));
+    newest_first
+        .iter()
+        .filter(|it| !needed.contains(it))
+        .collect()
 }
 
 #[cfg(test)]
@@ -194,6 +238,7 @@ mod tests {
             unnumbered(900, 10),
             backup(1, 700, true),
             backup(2, 100, false),
+            backup(3, 100, true).on(Some(2)),
         ];
         assert!(order.is_sorted());
         for backup in order {

@@ -32,6 +32,7 @@ use object_store::{
     aws::{AmazonS3Builder, Checksum},
     path::Path,
 };
+use serde::{Deserialize, Serialize};
 use weir_core::{task::spawn_blocking, types::printable::printable};
 use weir_net::{
     outbound::http::innermost,
@@ -108,7 +109,7 @@ pub(crate) struct Object {
 }
 
 /// A hash of an object's ETag, which changes when the object is overwritten.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Tag(u64);
 
 impl Tag {
@@ -248,6 +249,22 @@ impl Bucket {
             return Ok(stream::empty().boxed());
         }
         Ok(self.open_object(name, range).await?.0)
+    }
+
+    /// Reads a whole object, and returns it with the tag that it has in a listing.
+    pub(crate) async fn get_with_tag(
+        &self,
+        name: &str,
+    ) -> Result<(ObjectStream, Tag), BucketError> {
+        Ok(match self.open_object(name, None).await? {
+            (object, Replaces::Object(e_tag)) => (object, Tag::of(e_tag.as_deref())),
+            (object, _) => (object, Tag::default()),
+        })
+    }
+
+    /// Returns the Unix time by the service's clock, as of its last response, if it has sent one.
+    pub(crate) fn time(&self) -> Option<u64> {
+        self.versions.as_ref()?.transport.server_time()
     }
 
     /// Reads an object that is to be replaced with [`Self::put_if`].

@@ -5,7 +5,10 @@
 
 use std::{
     pin::{Pin, pin},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -13,7 +16,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
-use http::{Method, Response, StatusCode};
+use http::{Method, Response, StatusCode, header::DATE};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::Incoming;
@@ -29,6 +32,7 @@ use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout},
 };
+use weir_core::clock::unix_seconds;
 use weir_net::{
     outbound::{
         self,
@@ -69,6 +73,8 @@ pub(super) struct Transport {
     /// Time at which a request was last throttled. This blocking mutex is never held across an
     /// await.
     throttled: Arc<Mutex<Option<Instant>>>,
+    /// The `Date` of the last response in Unix seconds, or 0.
+    server_time: Arc<AtomicU64>,
 }
 
 impl Transport {
@@ -80,6 +86,7 @@ impl Transport {
             throttle_timeout: stall_timeout * THROTTLE_FACTOR,
             is_bucket: true,
             throttled: Arc::default(),
+            server_time: Arc::default(),
         })
     }
 
@@ -103,6 +110,10 @@ impl Transport {
     pub(super) fn is_throttled(&self) -> bool {
         let last = *self.throttled.lock();
         last.is_some_and(|at| at.elapsed() < 2 * MAX_THROTTLE_PAUSE)
+    }
+
+    pub(super) fn server_time(&self) -> Option<u64> {
+        Some(self.server_time.load(Relaxed)).filter(|it| *it > 0)
     }
 
     /// Sends a request, and waits for the head of the response.
@@ -163,6 +174,10 @@ impl HttpService for Transport {
         loop {
             let (mut head, body) = self.send(request.clone()).await?.into_parts();
             let body = self.watch(body);
+            let date = head.headers.get(DATE).and_then(|it| it.to_str().ok());
+            if let Some(time) = date.and_then(|it| httpdate::parse_http_date(it).ok()) {
+                self.server_time.store(unix_seconds(time), Relaxed);
+            }
             if head.status.is_success() {
                 head.extensions.insert(request.uri().clone());
                 return Ok(Response::from_parts(head, checked(&request, body).await?));

@@ -175,6 +175,7 @@ async fn the_scrub_reads_what_was_not_verified_recently_and_has_damage_healed() 
     );
     node.damage(&release[1], |pack, at| pack[at + 100] ^= 1)
         .await;
+    node.archive.reader.refresh().await.unwrap();
     assert!(node.archive.scrub_next().await.unwrap());
     node.archiver.step().await.unwrap();
     node.store.clear();
@@ -241,4 +242,45 @@ async fn a_new_pin_on_an_archived_ref_reaches_a_backup_and_an_idle_cluster_write
     node.agree(Command::PinRefs { refs, pin }).await;
     node.archiver.step().await.unwrap();
     assert_eq!(count(&node).await, before + 1);
+}
+
+#[tokio::test]
+async fn a_release_with_a_lost_manifest_keeps_all_packs_but_delays_no_purge() {
+    let (mut node, release, secret) = (Node::start(0).await, files(1..=14), files([20]));
+    node.release("a", &release).await;
+    node.release("leak", &secret).await;
+    node.sync().await;
+    let catalog = node.archive.reader.refresh().await.unwrap();
+    let manifest = node.get("a").value.manifest.unwrap();
+    let lost = catalog.index.packs_of(manifest).next().unwrap().name();
+    let content = node.object(&lost).await;
+    node.bucket.delete(&lost).await.unwrap();
+    node.store.clear();
+
+    assert!(node.find(&secret[0]).await.is_some());
+    let hashes = [ContentHash(Digest::of(&secret[0]).hash)].into();
+    node.agree(Command::PurgeBlob { hashes, at: 1 }).await;
+    for _ in 0..3 {
+        node.sync().await;
+    }
+    assert_eq!(
+        (node.progress().erased_purge, node.find(&secret[0]).await),
+        (1, None)
+    );
+    assert!(
+        node.progress()
+            .undeleted
+            .unwrap()
+            .starts_with("a is damaged")
+    );
+    node.bucket.put(&lost, vec![content.into()]).await.unwrap();
+    assert!(node.has(&release).await);
+
+    node.bucket.delete(&lost).await.unwrap();
+    for name in ["a", "leak"] {
+        node.pin(name, false).await;
+        node.sync().await;
+    }
+    node.sync().await;
+    assert_eq!(node.packs().await, Default::default());
 }

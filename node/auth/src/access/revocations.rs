@@ -53,7 +53,10 @@ impl StoredRules {
         let mut seen: HashSet<_> = ids(&text).collect();
         let all = self.revoked.iter().copied().chain(revoked);
         let all = all.chain(ids(&self.text)).filter(|id| seen.insert(*id));
-        let all: Vec<_> = all.map(|id| format!("{id:012x}")).collect();
+        // A list that has overflowed stays full, so that it is never taken to be complete.
+        let padding =
+            (0..MAX_REVOCATIONS as TokenId).filter(|_| self.revoked.len() >= MAX_REVOCATIONS);
+        let all: Vec<_> = padding.chain(all).map(|id| format!("{id:012x}")).collect();
         if !all.is_empty() {
             let newest = &all[all.len().saturating_sub(MAX_REVOCATIONS)..];
             if !text.ends_with('\n') {

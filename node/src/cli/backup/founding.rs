@@ -17,7 +17,9 @@ use weir_state::{
     settings::MAX_INITIAL_NODES,
 };
 
-use super::{INITIAL_NODES_SETTING, Source, source::Opened, unknown_history};
+use super::{
+    INITIAL_NODES_SETTING, Source, bases::MissingBackups, source::Opened, unknown_history,
+};
 use crate::{
     config::Config,
     data_dir::{DataDir, Founding, Identity, Origin},
@@ -31,6 +33,7 @@ pub(in crate::cli) struct Restorable {
     backup: Verified,
     is_from_bucket: bool,
     is_authentic: bool,
+    missing: MissingBackups,
     /// `true` if the backup has no access rules.
     is_open: bool,
     counts: RefCounts,
@@ -53,6 +56,7 @@ pub(in crate::cli) struct Caveats {
     unarchived_pins: u64,
     /// `true` if the backup was checked against a fingerprint.
     authenticated: bool,
+    pub(in crate::cli) missing_backups: MissingBackups,
     #[serde(skip)]
     pub(in crate::cli) is_open: bool,
 }
@@ -98,6 +102,7 @@ impl Restorable {
         let Opened {
             backup,
             is_authentic,
+            missing,
         } = source.open().await?;
         let access = Access::parse(&backup.summary.head.access);
         let is_open = access.context("the access rules of the backup")?.is_open();
@@ -128,6 +133,7 @@ impl Restorable {
             backup,
             is_from_bucket: source.is_bucket(),
             is_authentic,
+            missing,
             is_open,
             counts,
             unarchived_pins,
@@ -186,6 +192,7 @@ impl Restorable {
             unknown_history: unknown_history(head),
             unarchived_pins: self.unarchived_pins,
             authenticated: self.is_authentic,
+            missing_backups: self.missing.clone(),
             is_open: self.is_open,
         }
     }
@@ -244,7 +251,8 @@ impl Restorable {
             },
             upstreams: head.upstreams.clone(),
             archive: head.archive.clone().map(|config| Archive {
-                history: match head.sequence {
+                // What follows a missing backup counts as later history, which suspends collection.
+                history: match self.missing.complete_up_to().unwrap_or(head.sequence) {
                     0 => History::default(),
                     sequence => History::up_to(sequence),
                 },
@@ -295,7 +303,7 @@ fn blocks_and_history(backup: &Verified) -> anyhow::Result<(records::Founding, u
             }
             SavedRecord::History { lane, entry } => records.add_entry(lane, *entry)?,
             SavedRecord::Discarded { lane, until } => records.set_discarded_until(lane, until)?,
-            SavedRecord::Release { .. } => {}
+            SavedRecord::Release { .. } | SavedRecord::Removed(_) => {}
         }
     }
     Ok((records, blocks))

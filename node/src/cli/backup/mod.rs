@@ -1,5 +1,6 @@
 //! `weir backup`: saves refs, settings, rules and node labels, from a running or a stopped node.
 
+mod bases;
 mod founding;
 mod previous_release;
 mod records;

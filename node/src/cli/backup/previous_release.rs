@@ -49,6 +49,7 @@ pub(super) async fn write(
         purges,
         purged_chunks,
         trust: None,
+        base: None,
         sequence: 0,
         nodes: nodes.collect(),
         upstreams,

@@ -7,6 +7,7 @@ use weir_core::types::printable::printable;
 use weir_proto::cluster::RestoreRefsResponse;
 use weir_state::RefKey;
 
+use super::bases::MissingBackups;
 use crate::cli::{Output, runner::Exit, terminal::note};
 
 #[derive(Default, Serialize)]
@@ -31,6 +32,7 @@ pub(super) struct Report {
     pub(super) blocked_refs: u64,
     /// `true` if the backup was checked against a fingerprint, or against the cluster's keys.
     pub(super) authenticated: bool,
+    pub(super) missing_backups: MissingBackups,
 }
 
 #[derive(Serialize)]
@@ -58,7 +60,7 @@ impl Report {
         self.lost_pins.push(LostPin { instance, uri, why });
     }
 
-    /// Prints the report, and fails if a pin was not restored.
+    /// Prints the report, and fails if a pin or a part of the backup was not restored.
     pub(super) fn print(&self, output: Output) -> anyhow::Result<()> {
         for hash in &self.missing_purges {
             note(&format!(
@@ -70,8 +72,9 @@ impl Report {
             note(warning);
         }
         output.report(self.text(), self);
+        let complete = self.missing_backups.check();
         if self.lost_pins.is_empty() {
-            return Ok(());
+            return complete;
         }
         for lost in &self.lost_pins {
             note(&format!("{}: {}", printable(&lost.uri), lost.why));

@@ -213,6 +213,7 @@ impl Restore {
             missing_purges: missing.cloned().collect(),
             unknown_history: (status.cluster != head.cluster).then(|| unknown_history(head)),
             authenticated: opened.is_authentic,
+            missing_backups: opened.missing.clone(),
             ..Report::default()
         })
     }
@@ -299,8 +300,8 @@ impl Restore {
     }
 }
 
-/// Removes the unpinned rows whose values are blocked, and returns their number. The node would leave
-/// them out too, but its response counts them as refs that exist.
+/// Removes the unpinned rows whose values are blocked, and returns their number. The node would
+/// leave them out too, but its response counts them as refs that exist.
 async fn remove_blocked(records: &mut Records, rows: &mut Vec<RefRow>) -> anyhow::Result<u64> {
     let without_reading = |row| SavedValue {
         flags: RefFlags::INSPECTED.bits(),

@@ -18,7 +18,10 @@ use weir_archive::{
 use weir_core::types::printable::printable;
 use weir_state::archive::{ArchiveConfig, BucketConfig, signing::Fingerprint};
 
-use super::STDIO_NAME;
+use super::{
+    STDIO_NAME,
+    bases::{MissingBackups, add_bases},
+};
 use crate::cli::{
     archive::BucketArgs,
     terminal::{ProgressLine, note},
@@ -39,6 +42,7 @@ pub(super) struct Opened {
     /// `false` if there was no key to check this backup against, or to check any other backup that
     /// was searched.
     pub(super) is_authentic: bool,
+    pub(super) missing: MissingBackups,
 }
 
 enum Place<'a> {
@@ -200,9 +204,15 @@ async fn newest_intact(
                 continue;
             }
         };
+        // A search visits every object anyway, so only the newest needs its bases.
+        let (backup, missing) = match newest {
+            None => add_bases(bucket, &authenticator, object, backup).await?,
+            Some(_) => (backup, MissingBackups::default()),
+        };
         let opened = Opened {
             backup,
             is_authentic,
+            missing,
         };
         let Some(visit) = &mut visit else {
             if let Some(rejection) = rejection {
@@ -238,11 +248,18 @@ fn open_file(
     visit: Option<Visitor<'_>>,
 ) -> anyhow::Result<Opened> {
     let backup = Verified::read(file)?;
+    if let Some(base) = &backup.summary.head.base {
+        bail!(
+            "it has only the changes since {}; restore it from the bucket, under its original name",
+            printable(base)
+        );
+    }
     let is_authentic = authenticator.check(None, &backup.summary.seal)? == Accepted::Authentic;
     visit.map_or(Ok(()), |visit| visit(&backup))?;
     Ok(Opened {
         backup,
         is_authentic,
+        missing: MissingBackups::default(),
     })
 }
 
@@ -263,7 +280,7 @@ async fn learn_from_newest(
 }
 
 /// Downloads an object to a temporary file. Returns `None` if the object does not exist.
-async fn download(bucket: &Bucket, name: &str) -> anyhow::Result<Option<File>> {
+pub(super) async fn download(bucket: &Bucket, name: &str) -> anyhow::Result<Option<File>> {
     let mut object = match bucket.get(name, None).await {
         Err(BucketError::NotFound(_)) => return Ok(None),
         object => object?,

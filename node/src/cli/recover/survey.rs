@@ -79,8 +79,9 @@ impl Survey {
         let advice = match me {
             Some(_) => "Start this node: weir serve",
             None => {
-                "Replace this node: run `weir node remove --dead NAME` on another one, empty the \
-                 data directory, and run `weir join`"
+                "Replace this node: run `weir node remove --dead NAME` on another one, choose an \
+                 empty directory as node.data, and run `weir join`. Keep the old directory until \
+                 `weir ref verify --pinned` passes"
             }
         };
         if let Some(address) = self.with_leader.first() {

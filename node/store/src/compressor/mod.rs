@@ -29,12 +29,11 @@ use crate::{
     clock::Clock,
     compressor_control::CompressorControl,
     error::closed,
-    eviction::{candidates::CandidateList, removal::Remover},
+    eviction::removal::Remover,
     files::FileNames,
     format_guard::FormatGuard,
     index::Index,
     layout::Encoding,
-    maintenance_queue::MaintenanceQueue,
     read::Reader,
     segments::{Segments, queue::Queue},
     volume::Volume,
@@ -72,8 +71,7 @@ pub(crate) struct Compressor {
     pub(crate) queue: Arc<Queue>,
     pub(crate) checkpointer: Arc<Checkpointer>,
     pub(crate) reader: Arc<Reader>,
-    pub(crate) maintenance: Arc<MaintenanceQueue>,
-    pub(crate) candidates: Arc<CandidateList>,
+
     pub(crate) remover: Arc<Remover>,
     pub(crate) guard: Arc<FormatGuard>,
     /// Files that were skipped because their temporary file did not fit, each with the estimated

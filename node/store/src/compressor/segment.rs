@@ -1,18 +1,18 @@
 //! Compression of small blobs: their records are written to a new segment, which replaces the old.
 //!
-//! The tempting alternative is to pass them to the appender. But a segment is evicted according to
-//! the latest use of its blobs, so old blobs would become as young as the uploads next to them.
-//! Uploads would also wait for the compressor's bytes in their group commits.
+//! The tempting alternative is to pass them to the appender. But old blobs would then share
+//! segments with new uploads, and eviction would have to copy one or the other. Uploads would also
+//! wait for the compressor's bytes in their group commits.
 //!
 //! When uploads trickle in, each round makes a short segment. So a new segment absorbs short ones
 //! that are next to it in the order of last use and at most twice its size. A record that is copied
 //! again thus ends up in a segment at least 1.5 times as large, and few short ones remain.
 
-use std::{mem, path::Path, sync::Arc};
+use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 use weir_core::{
-    Digest, Error,
+    Error,
     blob::{FRAME_BYTES, Frame},
 };
 
@@ -20,13 +20,11 @@ use super::{Abort, Compressor, LEVEL, MIN_SAVING, throttle::Throttle};
 use crate::{
     index::{SegmentUse, SmallEntry},
     layout::{
-        Body, Encoding, Extent, Location,
-        contents::Contents,
+        Body, Encoding,
         record::{self, NewRecord},
-        segment::{SEGMENT_HEADER, header},
     },
-    output::Output,
-    segments::{self, Segment},
+    new_segment::NewSegment,
+    segments::Segment,
 };
 
 /// A segment counts as short if it is smaller than `store.segment_bytes` divided by this.
@@ -41,15 +39,6 @@ const GROUP_BYTES: u64 = 1 << 20;
 
 /// A record and its encoded bytes.
 type Encoded = (NewRecord, Bytes);
-
-/// A replacement segment that is being written. It gets its number when it is complete.
-struct NewSegment<'a> {
-    output: Output<'a>,
-    contents: Contents,
-    /// The blobs copied into this segment, each with its old location and its new extent.
-    moves: Vec<(Digest, Location, Extent)>,
-    replaces: Vec<Arc<Segment>>,
-}
 
 /// The segments before and after one segment in order of last use. In each list, the nearest
 /// segment is last.
@@ -82,20 +71,15 @@ impl Compressor {
         if segment.is_active() {
             self.queue.seal()?;
         }
-        let mut new = NewSegment {
-            output: Output::create(&self.volume, &self.names)?,
-            contents: Contents::default(),
-            moves: Vec::new(),
-            replaces: Vec::new(),
-        };
-        new.output.append(&[0; SEGMENT_HEADER as usize])?;
-        let mut next = Some(segment);
+        let mut new = NewSegment::create(&self.volume, &self.names)?;
+        let (mut next, mut replaces) = (Some(segment), Vec::new());
         while let Some(segment) = next {
             neighbours.remove(segment.number);
-            self.copy_blobs(segment, &mut new, throttle)?;
-            next = self.next_to_absorb(&neighbours, new.output.len() + new.contents.len_with(0));
+            self.copy_blobs(&segment, &mut new, throttle)?;
+            replaces.push(segment);
+            next = self.next_to_absorb(&neighbours, new.len());
         }
-        Ok(self.install(new)?)
+        Ok(self.install(new, &replaces)?)
     }
 
     /// Compresses a segment's backlog until it is clear that a rewrite would save enough, and then
@@ -161,27 +145,27 @@ impl Compressor {
     /// Copies the blobs of a sealed segment into the new segment, compressing those in the backlog.
     fn copy_blobs(
         &self,
-        segment: Arc<Segment>,
+        segment: &Arc<Segment>,
         new: &mut NewSegment<'_>,
         throttle: &mut Throttle<'_>,
     ) -> Result<(), Abort> {
-        let blobs = self.segments.blobs_in(&self.index, &segment);
+        let blobs = self.segments.blobs_in(&self.index, segment);
         let (mut group, mut group_bytes) = (Vec::new(), 0);
         for (place, blob) in blobs.iter().enumerate() {
             throttle.pace()?;
             let stored = (&blob.digest(), blob.extent);
-            if let Some(body) = self.remover.read_to_move(&segment, stored, |_| true)? {
+            if let Some(body) = self.remover.read_to_move(segment, stored, |_| true)? {
                 let is_backlog = blob.footprint().backlog > 0;
                 let body = if is_backlog { compress(body) } else { body };
                 group.push((blob, self.encode(blob, body)));
                 group_bytes += blob.digest().size;
             }
             if group_bytes >= GROUP_BYTES || place + 1 == blobs.len() {
-                self.append_verified(&segment, mem::take(&mut group), new)?;
+                self.append_verified(segment, mem::take(&mut group), new)?;
                 group_bytes = 0;
             }
         }
-        new.replaces.push(segment);
+
         Ok(())
     }
 
@@ -209,13 +193,11 @@ impl Compressor {
                 true => Some(encoded),
                 false => self.copy_unchanged(segment, blob)?,
             };
-            let Some((record, bytes)) = encoded else {
+            let Some((mut record, bytes)) = encoded else {
                 continue;
             };
-            let to = record.extent(Location::at(0, new.output.len())).examined();
-            new.contents.add(&record.digest, to.location.offset);
-            new.moves.push((record.digest, blob.extent.location, to));
-            new.output.append(&bytes)?;
+            record.set_examined();
+            new.append(&record, &bytes, blob.extent.location)?;
         }
         Ok(())
     }
@@ -239,15 +221,9 @@ impl Compressor {
 
     /// Renames the new segment into place, points the index to it, and removes the segments that it
     /// replaces.
-    fn install(&self, new: NewSegment<'_>) -> Result<(), Error> {
-        let NewSegment {
-            mut output,
-            contents,
-            moves,
-            replaces,
-        } = new;
-        output.append(&contents.finish())?;
-        output.sync()?;
+    fn install(&self, mut new: NewSegment<'_>, replaces: &[Arc<Segment>]) -> Result<(), Error> {
+        new.seal()?;
+        new.output.sync()?;
         self.guard.write()?;
         // A concurrent checkpoint could list a moved blob at neither location, and lose its lease.
         let _no_checkpoint = self.checkpointer.exclude();
@@ -260,28 +236,10 @@ impl Compressor {
             // blobs back.
             return Ok(());
         }
-        let number = self.queue.take_number()?;
-        output.overwrite(&header(number), 0)?;
-        output.sync()?;
-        output.rename(&segments::path(number))?;
-        // Register the file immediately, so that it is counted, purged and evicted like any other.
-        let segment = Segment::new(number, output.len(), output.len());
-        self.segments.insert(Arc::new(segment), output.file.clone());
-        self.volume.add(output.len());
-        let outcome = output.sync_rename(Path::new(segments::DIR)).and_then(|()| {
-            for (digest, from, mut to) in moves {
-                to.location.segment = number;
-                self.index.replace_small(&digest, from, to);
-            }
-            replaces
-                .iter()
-                .try_for_each(|it| self.remover.delete_segment(it))
-        });
-        self.candidates.add_segment(number);
-        self.maintenance.segment_began();
-        // Maintenance removes the new segment if no blob was moved into it.
-        self.maintenance.dropped(&[number]);
-        outcome
+        self.remover.install(new)?;
+        replaces
+            .iter()
+            .try_for_each(|it| self.remover.delete_segment(it))
     }
 }
 

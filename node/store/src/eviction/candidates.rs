@@ -2,22 +2,26 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
 };
 
 use parking_lot::{Mutex, MutexGuard};
 use weir_core::Digest;
 
-use super::policy::{Candidate, CandidateId, CandidateSource, EvictionOrder, Rank};
+use super::{
+    candidate::Candidate,
+    policy::{CandidateId, CandidateSource, EvictionOrder, Rank},
+};
 use crate::{
     index::Index,
-    layout::{Prefix, prefix_of},
+    layout::{Prefix, contents::Contents, prefix_of, segment::SEGMENT_HEADER},
     lease_state::{LeaseState, Moment},
     segments::Segments,
 };
 
 /// All segments and files that may be evicted, in eviction order.
 pub(crate) struct CandidateList {
+    segment_bytes: u64,
     index: Arc<Index>,
     segments: Arc<Segments>,
     /// New candidates that have not been added to `order` yet. The list is bounded by what fits on
@@ -31,29 +35,41 @@ pub(crate) struct CandidateList {
     /// The store time at which the first leased candidate becomes evictable, as of the last
     /// eviction, or 0 if there is none.
     next_lease_end: AtomicU32,
+    /// The value of [`EvictionOrder::stranded_bytes`] at the last eviction.
+    stranded_bytes: AtomicU64,
 }
 
 impl CandidateList {
-    /// Builds the list from all segments and files. The store must not be in use yet.
-    pub(crate) fn new(index: Arc<Index>, segments: Arc<Segments>) -> Self {
+    /// Builds the list from all segments and files.
+    pub(crate) fn new(segment_bytes: u64, index: Arc<Index>, segments: Arc<Segments>) -> Self {
         let list = Self {
+            segment_bytes,
             index,
             segments,
             arrived: Mutex::default(),
             order: Mutex::default(),
             is_released: AtomicBool::new(false),
             next_lease_end: AtomicU32::new(0),
+            stranded_bytes: AtomicU64::new(0),
         };
-        for segment in list.segments.all() {
-            list.add_segment(segment.number);
+        list.rank_all();
+        list
+    }
+
+    /// Discards the order, and ranks all sealed segments and files again.
+    pub(crate) fn rank_all(&self) {
+        let mut order = self.order();
+        *order = EvictionOrder::new(self.segment_bytes);
+        for segment in self.segments.all().iter().filter(|it| !it.is_active()) {
+            self.add_segment(segment.number);
         }
-        list.index.each_shard(|shard| {
+        self.index.each_shard(|shard| {
             for entry in &shard.large {
-                list.add_file(&entry.digest, entry.lease_state.load());
+                self.add_file(&entry.digest, entry.lease_state.load());
             }
         });
-        drop(list.order());
-        list
+        // The marks with which blobs were written may have expired since.
+        self.release();
     }
 
     /// Adds the file of a new large blob as a candidate.
@@ -86,10 +102,23 @@ impl CandidateList {
         self.is_released.store(true, Relaxed);
     }
 
-    /// Records when the next lease expires, for callers that cannot wait to lock `order`.
-    pub(super) fn note_next_lease_end(&self, order: &EvictionOrder) {
+    /// Publishes the figures of `order` for callers that cannot wait to lock it.
+    pub(super) fn publish(&self, order: &mut EvictionOrder) {
         let end = order.next_lease_end().unwrap_or(0);
         self.next_lease_end.store(end, Relaxed);
+        self.stranded_bytes
+            .store(order.stranded_bytes(|id| self.exists(id)), Relaxed);
+    }
+
+    pub(crate) fn stranded_bytes(&self) -> u64 {
+        self.stranded_bytes.load(Relaxed)
+    }
+
+    pub(super) fn exists(&self, id: &CandidateId) -> bool {
+        match id {
+            CandidateId::Segment(number) => self.segments.get(*number).is_some(),
+            CandidateId::File(prefix, namespace) => self.index.file(prefix, *namespace).is_some(),
+        }
     }
 
     pub(crate) fn next_lease_end(&self) -> u32 {
@@ -106,10 +135,7 @@ impl CandidateList {
         if self.is_released.swap(false, Relaxed) {
             order.release();
         }
-        order.sweep(|id| match id {
-            CandidateId::Segment(number) => self.segments.get(*number).is_some(),
-            CandidateId::File(prefix, namespace) => self.index.file(prefix, *namespace).is_some(),
-        });
+        order.sweep(|id| self.exists(id));
         order
     }
 
@@ -119,7 +145,6 @@ impl CandidateList {
             index: &self.index,
             segments: &self.segments,
             moment,
-            loaded: Vec::new(),
         }
     }
 
@@ -133,17 +158,17 @@ pub(crate) struct CandidateReader<'a> {
     index: &'a Index,
     segments: &'a Segments,
     moment: Moment,
-    /// The blobs of the most recently loaded candidate.
-    loaded: Vec<Digest>,
 }
 
 impl CandidateReader<'_> {
     fn segment(&mut self, number: u32) -> Option<Candidate> {
         let segment = self.segments.get(number)?;
-        let mut candidate = Candidate::new(segment.end());
+        // The header and the table of contents are not dead bytes, since a copy needs them too.
+        let table = |records| Contents::default().len_with(records);
+        let mut candidate = Candidate::new(segment.end().saturating_sub(SEGMENT_HEADER + table(0)));
         for blob in self.segments.blobs_in(self.index, &segment) {
-            candidate.count(blob.extent.stored_len(), &blob.lease_state, self.moment);
-            self.loaded.push(blob.digest());
+            let bytes = blob.extent.stored_len() + table(1) - table(0);
+            candidate.count(bytes, blob.lease_state.load(), self.moment);
         }
         Some(candidate)
     }
@@ -152,22 +177,17 @@ impl CandidateReader<'_> {
         let file = self.index.file(prefix, namespace)?;
         let bytes = file.extent.stored_len();
         let mut candidate = Candidate::new(bytes);
-        candidate.count(bytes, &file.lease_state, self.moment);
-        self.loaded.push(file.digest);
+        candidate.count(bytes, file.lease_state.load(), self.moment);
+
         Some(candidate)
     }
 }
 
 impl CandidateSource for CandidateReader<'_> {
     fn load(&mut self, id: CandidateId) -> Option<Candidate> {
-        self.loaded.clear();
         match id {
             CandidateId::Segment(number) => self.segment(number),
             CandidateId::File(prefix, namespace) => self.file(&prefix, namespace),
         }
-    }
-
-    fn clear_second_chance(&mut self) {
-        self.index.clear_second_chance(&self.loaded);
     }
 }

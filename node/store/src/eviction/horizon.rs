@@ -44,8 +44,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        eviction::policy::{Candidate, CandidateId, CandidateSource, Demand, EvictionOrder},
-        lease_state::{AtomicLeaseState, LeaseState, Moment},
+        eviction::{
+            candidate::Candidate,
+            policy::{CandidateId, CandidateSource, Demand, EvictionOrder},
+        },
+        lease_state::{LeaseState, Moment},
     };
 
     const HIGH_WATER: u64 = 10_000;
@@ -93,15 +96,9 @@ mod tests {
         fn load(&mut self, id: CandidateId) -> Option<Candidate> {
             let blob = self.iter().find(|blob| blob.id() == id)?;
             let mut candidate = Candidate::new(blob.bytes);
-            candidate.count(
-                blob.bytes,
-                &AtomicLeaseState::new(blob.lease_state()),
-                Moment { now: NOW, pass: 0 },
-            );
+            candidate.count(blob.bytes, blob.lease_state(), Moment { now: NOW, pass: 0 });
             Some(candidate)
         }
-
-        fn clear_second_chance(&mut self) {}
     }
 
     impl Blob {
@@ -134,7 +131,7 @@ mod tests {
             if plan.freed < bytes {
                 return false;
             }
-            for rank in plan.victims {
+            for (rank, _) in plan.victims {
                 self.order.remove(&rank);
                 self.horizon.raise(rank.0);
                 self.held.retain(|blob| blob.id() != rank.1);

@@ -1,6 +1,8 @@
 //! Eviction: frees space. [`policy`] chooses the segments and files, [`removal`] deletes them.
 
+mod candidate;
 pub(crate) mod candidates;
+mod compaction;
 pub(crate) mod horizon;
 pub(crate) mod permit;
 pub(crate) mod policy;
@@ -13,19 +15,17 @@ use std::sync::Arc;
 use weir_core::Error;
 
 use self::{
+    candidate::Cut,
     candidates::CandidateList,
+    compaction::Compaction,
     horizon::Horizon,
     permit::EvictionPermit,
-    policy::{CandidateId, Demand, Plan},
+    policy::{CandidateId, Demand, Plan, Rank},
     removal::Remover,
     shares::Shares,
 };
 use crate::{
-    clock::Clock,
-    index::Index,
-    lease_state::{AtomicLeaseState, EvictionClass},
-    segments::Segments,
-    volume::Volume,
+    clock::Clock, index::Index, lease_state::AtomicLeaseState, segments::Segments, volume::Volume,
 };
 
 /// The result of an eviction.
@@ -78,52 +78,41 @@ impl Eviction {
             now,
             &mut self.candidates.reader(self.index.moment(now)),
         );
-        self.candidates.note_next_lease_end(&order);
+        self.candidates.publish(&mut order);
         if freed < need {
             return Ok(Evicted {
                 freed: given,
                 evictable: given + freed,
             });
         }
-        let is_cold = |_, lease_state: &AtomicLeaseState| {
-            let is_cold = lease_state.eviction_class(self.index.moment(now)) == EvictionClass::Cold;
-            if is_cold {
-                self.horizon.raise(lease_state.access());
-            }
-            is_cold
-        };
-        // On a full disk, surviving blobs cannot be moved. Evicting candidates without survivors
-        // frees the space for that.
-        let (mut disk_full_error, mut is_any_removed) = (None, false);
-        for rank in victims {
-            let is_removed = match rank.1 {
-                CandidateId::Segment(number)
-                    if disk_full_error.is_some() && self.has_survivors(number, now) =>
-                {
-                    false
-                }
-                CandidateId::Segment(number) => {
-                    match self.remover.evict_segment(number, now, &is_cold) {
-                        Err(error @ Error::Exhausted(_)) => {
-                            disk_full_error = Some(error);
-                            false
-                        }
-                        is_removed => is_removed?,
-                    }
-                }
-                CandidateId::File(prefix, namespace) => match self.index.file(&prefix, namespace) {
-                    Some(file) => self.remover.evict_file(&file, now, &is_cold)?,
-                    None => true,
-                },
-            };
-            if is_removed {
-                order.remove(&rank);
-                is_any_removed = true;
+        let mut outcome = self.remove(&victims, now);
+        if let Err(Error::Exhausted(_)) = outcome {
+            // On a full disk, nothing can be copied. Evicting whole candidates frees the space for
+            // that.
+            let whole = victims
+                .iter()
+                .filter(|((_, id), _)| !self.has_protected(*id, now));
+            let whole = whole.map(|(rank, cut)| {
+                (
+                    *rank,
+                    Cut {
+                        last_use: now,
+                        ..*cut
+                    },
+                )
+            });
+            self.remove(&whole.collect::<Vec<_>>(), now)?;
+        }
+        for (rank, _) in victims
+            .iter()
+            .filter(|((_, id), _)| !self.candidates.exists(id))
+        {
+            order.remove(rank);
+            if let Err(Error::Exhausted(_)) = outcome {
+                outcome = Ok(());
             }
         }
-        if let Some(error) = disk_full_error.filter(|_| !is_any_removed) {
-            return Err(error);
-        }
+        outcome?;
         Ok(Evicted {
             freed: before.saturating_sub(self.volume.used()),
             evictable: given + freed,
@@ -142,12 +131,39 @@ impl Eviction {
         }
     }
 
-    /// Returns `true` if evicting a segment would require moving some of its blobs.
-    fn has_survivors(&self, number: u32, now: u32) -> bool {
-        let moment = self.index.moment(now);
+    /// Carries out the cuts of a plan.
+    fn remove(&self, victims: &[(Rank, Cut)], now: u32) -> Result<(), Error> {
+        let mut compaction = Compaction::new(&self.remover, now);
+        for ((_, id), cut) in victims {
+            let is_due = |_, lease_state: &AtomicLeaseState| {
+                let state = lease_state.load();
+                let is_due =
+                    state.last_use() <= cut.last_use && !state.is_protected(self.index.moment(now));
+                if is_due {
+                    self.horizon.raise(state.last_use());
+                }
+                is_due
+            };
+            match id {
+                CandidateId::Segment(number) => compaction.evict(*number, &is_due)?,
+                CandidateId::File(prefix, namespace) => {
+                    if let Some(file) = self.index.file(prefix, *namespace) {
+                        self.remover.evict_file(&file, now, &is_due)?;
+                    }
+                }
+            }
+        }
+        compaction.finish()
+    }
+
+    /// Returns `true` if the candidate is a segment with a leased or retained blob.
+    fn has_protected(&self, id: CandidateId, now: u32) -> bool {
+        let CandidateId::Segment(number) = id else {
+            return false;
+        };
         self.segments.get(number).is_some_and(|segment| {
             let mut blobs = self.segments.blobs_in(&self.index, &segment).into_iter();
-            blobs.any(|blob| blob.lease_state.eviction_class(moment) != EvictionClass::Cold)
+            blobs.any(|blob| blob.lease_state.load().is_protected(self.index.moment(now)))
         })
     }
 }

@@ -1,10 +1,9 @@
-//! Eviction policy: least recently used first, with leases and a second chance.
+//! Eviction policy: least recently used first, weighed against the cost of copying.
 //!
-//! A candidate is the unit of removal: a segment (whose surviving blobs are first moved to a new
-//! one) or a file. Leased blobs are never evicted. The least recently used candidate is evicted
-//! first. Blobs that were used since they were written, or since eviction last spared them, get a
-//! second chance: they move to the new segment, and a candidate that contains little else is given
-//! a later rank instead.
+//! A candidate is the unit of removal: a file, or a segment, whose surviving blobs are first copied
+//! to a new one. Leased and retained blobs are never evicted. A candidate without survivors is
+//! ranked by its last use. Survivors make it count as more recent, so that its old blobs stay until
+//! the space that they have wasted is worth the copy ([`Candidate::best_cut`]).
 //!
 //! Candidates are held in sorted order, and examined one by one until enough space is found. A
 //! leased candidate is not examined again until its leases expire. A retained candidate is not
@@ -12,26 +11,14 @@
 //! cost of evicting a byte does not depend on how much the store holds. The tempting alternative,
 //! to total and sort all candidates each time, is simpler, but walks over 100 million blobs to
 //! store a file of 4 MiB.
-//!
-//! Another alternative, to evict by age alone, copies a segment of leased blobs repeatedly to gain
-//! a few bytes each time. That is why there is a minimum yield.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Bound::{Excluded, Unbounded},
 };
 
-use crate::{
-    clock::TIME_MAX,
-    layout::Prefix,
-    lease_state::{AtomicLeaseState, EvictionClass, Moment, RETAINED},
-};
-
-/// A candidate is worth evicting if that frees at least 1/`GOOD_YIELD` of it, which pays for
-/// copying the rest.
-const GOOD_YIELD: u64 = 4;
-/// If there is no better candidate, one is evicted if that frees at least 1/`MIN_YIELD` of it.
-const MIN_YIELD: u64 = 32;
+use super::candidate::{Candidate, Cut, tolerance};
+use crate::{layout::Prefix, lease_state::RETAINED};
 
 /// The number of possibly no longer retained candidates that an eviction examines in its first
 /// step. It is small, so that a write does not wait for all of them.
@@ -48,30 +35,13 @@ pub(crate) enum CandidateId {
     File(Prefix, u32),
 }
 
-/// A candidate's position in the eviction order: its last use, then its id.
+/// A candidate's position in the eviction order: a lower bound of [`Cut::rank`], then its id.
 pub(crate) type Rank = (u32, CandidateId);
-
-/// The space usage and last use times of one candidate, in bytes on disk and store time.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Candidate {
-    bytes: u64,
-    /// The bytes of the unleased blobs that have a second chance.
-    touched: u64,
-    /// The latest use of the blobs that have neither a lease nor a second chance.
-    last_use: u32,
-    /// The latest use of the unleased blobs that have a second chance.
-    last_touch: u32,
-    /// The expiry time and the size in bytes of each protected blob.
-    leases: Vec<(u32, u64)>,
-}
 
 /// Provides the current state of eviction candidates.
 pub(crate) trait CandidateSource {
     /// Loads the current state of a candidate. Returns `None` if it was removed.
     fn load(&mut self, id: CandidateId) -> Option<Candidate>;
-
-    /// Ends the second chance of all blobs in the candidate that was loaded last.
-    fn clear_second_chance(&mut self);
 }
 
 /// A request to free space.
@@ -99,7 +69,7 @@ impl Demand {
 /// An eviction plan: the candidates to remove, in order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    pub(crate) victims: Vec<Rank>,
+    pub(crate) victims: Vec<(Rank, Cut)>,
     /// The number of bytes that the plan frees.
     pub(crate) freed: u64,
 }
@@ -111,64 +81,39 @@ pub(crate) struct Plan {
 pub(crate) struct EvictionOrder {
     /// The candidates that may be evicted, ordered by last use.
     idle: BTreeSet<Rank>,
-    /// The leased candidates, ordered by the time at which enough of their leases have expired, and
-    /// then by last use.
+    /// The leased candidates, ordered by the time at which enough of their leases have expired,
+    /// and then by last use.
     leased: BTreeSet<(u32, Rank)>,
-    /// The leased segments whose eviction would free only a little space.
-    low_yield: BTreeSet<Rank>,
-    /// The candidates that may no longer be retained since the last retention pass.
-    released: BTreeSet<Rank>,
+    /// The candidates that may no longer be retained. Those that have waited longest come first,
+    /// so that each gets its turn however often retention passes end.
+    released: VecDeque<Rank>,
+    /// The bytes of each segment that were due for eviction when it was last examined, but were
+    /// not worth copying the rest.
+    stranded: BTreeMap<CandidateId, u64>,
+    /// The latest rank that was chosen for eviction.
+    frontier: u32,
+    /// Minimum total size of the candidates in a plan that has to copy blobs, if enough are
+    /// equally old. Each copy ends the active segment, so without this, evicting short
+    /// segments would create ever shorter ones.
+    min_copying_bytes: u64,
     /// The number of ranks that remained after the last sweep.
     swept: usize,
 }
 
-impl Candidate {
-    pub(crate) fn new(bytes: u64) -> Self {
+impl EvictionOrder {
+    pub(crate) fn new(segment_bytes: u64) -> Self {
         Self {
-            bytes,
+            min_copying_bytes: segment_bytes / 4 * 3,
             ..Self::default()
         }
     }
 
-    /// Adds one of the candidate's blobs to its totals.
-    pub(crate) fn count(&mut self, bytes: u64, lease_state: &AtomicLeaseState, moment: Moment) {
-        match lease_state.eviction_class(moment) {
-            EvictionClass::Retained => self.leases.push((RETAINED, bytes)),
-            EvictionClass::Leased => self.leases.push((lease_state.lease_end(), bytes)),
-            EvictionClass::Touched => {
-                self.touched += bytes;
-                self.last_touch = self.last_touch.max(lease_state.access());
-            }
-            EvictionClass::Cold => self.last_use = self.last_use.max(lease_state.access()),
-        }
+    /// Returns the bytes that are due for eviction, but not yet worth the copying that it takes.
+    pub(crate) fn stranded_bytes(&mut self, is_there: impl Fn(&CandidateId) -> bool) -> u64 {
+        self.stranded.retain(|id, _| is_there(id));
+        self.stranded.values().sum()
     }
 
-    /// Returns the number of bytes that neither a lease nor a retention mark protects.
-    fn idle(&self) -> u64 {
-        let leased = self.leases.iter().map(|(_, bytes)| bytes).sum();
-        self.bytes.saturating_sub(leased)
-    }
-
-    fn is_worthwhile(&self, gain: u64, min_yield: u64) -> bool {
-        gain > 0 && gain >= self.bytes / min_yield
-    }
-
-    /// Returns the store time at which enough leases have expired to make evicting this candidate
-    /// worthwhile.
-    fn evictable_at(&mut self) -> u32 {
-        self.leases.sort_unstable();
-        let mut idle = self.idle();
-        for (end, bytes) in &self.leases {
-            idle += bytes;
-            if self.is_worthwhile(idle, GOOD_YIELD) {
-                return *end;
-            }
-        }
-        TIME_MAX
-    }
-}
-
-impl EvictionOrder {
     /// Adds a candidate, none of whose blobs can be evicted before `leased_until`.
     pub(crate) fn add(&mut self, rank: Rank, leased_until: u32) {
         match leased_until {
@@ -187,18 +132,26 @@ impl EvictionOrder {
     /// Removes an evicted candidate from the order.
     pub(crate) fn remove(&mut self, rank: &Rank) {
         self.idle.remove(rank);
-        self.low_yield.remove(rank);
     }
 
     /// Examines the evictable candidates in order until they satisfy `demand`.
-    fn examine(&mut self, demand: Demand, source: &mut impl CandidateSource) -> Plan {
-        let mut plan = Plan::default();
-        let mut at = None;
-        while plan.freed < demand.bytes
-            && let Some(rank) = next(&self.idle, at, demand)
-        {
+    fn examine(&mut self, demand: Demand, now: u32, source: &mut impl CandidateSource) -> Plan {
+        let (mut plan, mut at, mut copied) = (Plan::default(), None, 0);
+        while let Some(rank) = next(&self.idle, at, demand) {
+            let is_short = copied > 0 && plan.freed + copied < self.min_copying_bytes;
+            let is_as_old =
+                |((first, _), _): &(Rank, Cut)| rank.0 <= first + tolerance(*first, now);
+            if plan.freed >= demand.bytes
+                && !(is_short && plan.victims.first().is_some_and(is_as_old))
+            {
+                break;
+            }
             at = Some(rank);
-            plan.add(rank, self.evaluate(rank, source));
+            if let Some(cut) = self.evaluate(rank, demand, now, source) {
+                plan.victims.push((rank, cut));
+                plan.freed += cut.freed;
+                copied += cut.copied;
+            }
         }
         plan
     }
@@ -215,12 +168,14 @@ impl EvictionOrder {
     /// Schedules a candidate to be examined before its leases expire, because blobs were dropped
     /// from it.
     pub(crate) fn reconsider(&mut self, rank: Rank) {
-        self.released.insert(rank);
+        if !self.released.contains(&rank) {
+            self.released.push_front(rank);
+        }
     }
 
     /// Moves the next batch of released candidates into the evictable set.
     fn take_released(&mut self, max_count: usize) {
-        let released = std::iter::from_fn(|| self.released.pop_first());
+        let released = std::iter::from_fn(|| self.released.pop_front());
         self.idle.extend(released.take(max_count));
     }
 
@@ -240,67 +195,57 @@ impl EvictionOrder {
         }
         let mut released = RELEASE_BATCH_SIZE;
         self.take_released(released);
-        let mut plan = self.examine(demand, source);
+        let mut plan = self.examine(demand, now, source);
         while plan.freed < demand.bytes && !self.released.is_empty() {
             // Examine all released candidates before a write is rejected. Growing the batch keeps
             // the number of steps small.
             released *= 4;
             self.take_released(released);
-            plan = self.examine(demand, source);
-        }
-        let mut at = None;
-        while plan.freed < demand.bytes
-            && let Some(rank) = next(&self.low_yield, at, demand)
-        {
-            at = Some(rank);
-            plan.add(rank, self.evaluate_low_yield(rank, source));
+            plan = self.examine(demand, now, source);
         }
         plan
     }
 
-    /// Returns the bytes that evicting the candidate would free, if it should be evicted now.
-    /// Otherwise gives it a new rank and returns `None`.
-    fn evaluate(&mut self, rank: Rank, source: &mut impl CandidateSource) -> Option<u64> {
-        let (ranked_use, id) = rank;
-        self.low_yield.remove(&rank);
+    /// Returns what to evict from the candidate, if it is its turn. Otherwise gives it a new rank
+    /// and returns `None`.
+    fn evaluate(
+        &mut self,
+        rank: Rank,
+        demand: Demand,
+        now: u32,
+        source: &mut impl CandidateSource,
+    ) -> Option<Cut> {
+        let (time, id) = rank;
+        self.stranded.remove(&id);
         let Some(mut candidate) = source.load(id) else {
             self.idle.remove(&rank);
             return None;
         };
-        let mut gain = candidate.idle().saturating_sub(candidate.touched);
-        let mut last_use = candidate.last_use;
-        if !candidate.is_worthwhile(gain, GOOD_YIELD) {
-            gain = candidate.idle();
-            last_use = last_use.max(candidate.last_touch);
-            if !candidate.is_worthwhile(gain, GOOD_YIELD) {
-                self.idle.remove(&rank);
-                self.leased.insert((candidate.evictable_at(), rank));
-                if candidate.is_worthwhile(gain, MIN_YIELD) {
-                    self.low_yield.insert(rank);
-                }
-                return None;
-            }
-            source.clear_second_chance();
+        let cut = candidate.best_cut(now);
+        // The rank of a cut with survivors grows with the time, so it is never reached exactly.
+        let is_due = |cut: &Cut| {
+            let slack = if cut.copied > 0 {
+                tolerance(time, now)
+            } else {
+                0
+            };
+            cut.rank <= time + slack
+        };
+        if let Some(cut) = cut.filter(is_due) {
+            self.frontier = time;
+            return (cut.last_use < demand.before).then_some(cut);
         }
-        if last_use > ranked_use {
-            self.idle.remove(&rank);
-            self.idle.insert((last_use, id));
-            return None;
+        self.idle.remove(&rank);
+        match cut {
+            Some(cut) => self.idle.insert((cut.rank, id)),
+            None => self.leased.insert((candidate.evictable_at(), rank)),
+        };
+        let due = self.frontier.max(time);
+        let stranded = candidate.bytes_unused_since(due + tolerance(due, now));
+        if stranded > 0 && cut.is_none_or(|cut| cut.copied > 0) {
+            self.stranded.insert(id, stranded);
         }
-        Some(gain)
-    }
-
-    /// Returns the bytes that evicting a low-yield segment would free. This is used when no better
-    /// candidate is left.
-    fn evaluate_low_yield(&mut self, rank: Rank, source: &mut impl CandidateSource) -> Option<u64> {
-        let candidate = source.load(rank.1);
-        let gain = candidate.as_ref().map_or(0, Candidate::idle);
-        if candidate.is_none_or(|candidate| !candidate.is_worthwhile(gain, MIN_YIELD)) {
-            self.low_yield.remove(&rank);
-            return None;
-        }
-        source.clear_second_chance();
-        Some(gain)
+        None
     }
 
     /// Discards the ranks of candidates that were removed without an eviction, once there may be
@@ -312,7 +257,7 @@ impl EvictionOrder {
         }
         self.idle.retain(|(_, id)| is_there(id));
         self.leased.retain(|(_, (_, id))| is_there(id));
-        self.low_yield.retain(|(_, id)| is_there(id));
+
         self.released.retain(|(_, id)| is_there(id));
         self.swept = ranks(self);
     }
@@ -325,15 +270,6 @@ fn next(ranks: &BTreeSet<Rank>, at: Option<Rank>, demand: Demand) -> Option<Rank
     let is_wanted =
         |(_, id): &&Rank| !demand.only_segments || matches!(id, CandidateId::Segment(_));
     early.find(is_wanted).copied()
-}
-
-impl Plan {
-    fn add(&mut self, rank: Rank, gain: Option<u64>) {
-        if let Some(gain) = gain {
-            self.victims.push(rank);
-            self.freed += gain;
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::lease_state::LeaseState;
+use crate::lease_state::{LeaseState, Moment};
 
 /// The size of each candidate in bytes.
 const BYTES: u64 = 100;
@@ -12,7 +12,7 @@ type Blobs = Vec<(u64, LeaseState)>;
 /// An in-memory source of candidates that counts how often they are loaded.
 struct Held {
     candidates: BTreeMap<CandidateId, Blobs>,
-    loaded: Option<CandidateId>,
+
     loads: usize,
     moment: Moment,
 }
@@ -20,28 +20,17 @@ struct Held {
 impl CandidateSource for Held {
     fn load(&mut self, id: CandidateId) -> Option<Candidate> {
         self.loads += 1;
-        self.loaded = Some(id);
+
         let mut candidate = Candidate::new(BYTES);
         for (bytes, lease_state) in self.candidates.get(&id)? {
-            candidate.count(*bytes, &AtomicLeaseState::new(*lease_state), self.moment);
+            candidate.count(*bytes, *lease_state, self.moment);
         }
         Some(candidate)
-    }
-
-    fn clear_second_chance(&mut self) {
-        let loaded = self.loaded.and_then(|id| self.candidates.get_mut(&id));
-        for (_, lease_state) in loaded.into_iter().flatten() {
-            lease_state.access = lease_state.last_use();
-        }
     }
 }
 
 fn cold(bytes: u64, access: u32) -> (u64, LeaseState) {
     leased(bytes, access, 0)
-}
-
-fn touched(bytes: u64, access: u32) -> (u64, LeaseState) {
-    (bytes, LeaseState::used(access, 0))
 }
 
 fn leased(bytes: u64, access: u32, lease_end: u32) -> (u64, LeaseState) {
@@ -75,7 +64,7 @@ fn store(candidates: &[(CandidateId, u32, Blobs)]) -> (EvictionOrder, Held) {
     let mut order = EvictionOrder::default();
     let mut held = Held {
         candidates: BTreeMap::new(),
-        loaded: None,
+
         loads: 0,
         moment: Moment { now: 0, pass: 0 },
     };
@@ -105,7 +94,7 @@ fn evict(
         now,
         held,
     );
-    let victims = plan.victims.iter().map(|rank| {
+    let victims = plan.victims.iter().map(|(rank, _)| {
         order.remove(rank);
         held.candidates.remove(&rank.1);
         rank.1
@@ -136,7 +125,7 @@ fn space_for_an_old_blob_is_made_by_older_ones_only() {
         let (mut order, mut held) = store(&[
             (file(1), 10, vec![cold(BYTES, 10)]),
             // Used since it was written.
-            (file(2), 5, vec![touched(BYTES, 20)]),
+            (file(2), 5, vec![cold(BYTES, 20)]),
             (CandidateId::Segment(3), 30, vec![cold(BYTES, 30)]),
         ]);
         let gone = evict(&mut order, &mut held, 50, 1_000, before);
@@ -169,15 +158,11 @@ fn what_is_leased_stays_whatever_is_needed_and_goes_in_its_time() {
 }
 
 #[test]
-fn a_second_chance_is_given_while_there_are_others() {
+fn a_use_after_the_write_postpones_eviction() {
     let (mut order, mut held) = store(&[
-        (file(1), 5, vec![touched(BYTES, 12)]),
+        (file(1), 5, vec![cold(BYTES, 12)]),
         (CandidateId::Segment(2), 9, vec![cold(BYTES, 9)]),
-        (
-            CandidateId::Segment(3),
-            6,
-            vec![cold(10, 6), touched(90, 20)],
-        ),
+        (CandidateId::Segment(3), 6, vec![cold(10, 6), cold(90, 20)]),
         (file(4), 15, vec![cold(BYTES, 15)]),
     ]);
     let mut next = || evict(&mut order, &mut held, 50, 50, ALL);
@@ -273,4 +258,37 @@ fn units_that_went_otherwise_are_forgotten() {
     let ranks = order.idle.len() + order.leased.len();
     assert!(ranks <= MAX_STALE_RANKS + 30, "{ranks}");
     assert!(order.idle.contains(&(99_999, CandidateId::Segment(99_999))));
+}
+
+#[test]
+fn old_garbage_beside_retained_blobs_goes_before_recent_blobs() {
+    let mixed = CandidateId::Segment(1);
+    for (file_use, expected, stranded) in [(2_000, file(2), 20), (8_000, mixed, 0)] {
+        let (mut order, mut held) = store(&[
+            (mixed, 1_000, vec![retained(80, 1_000, 1), cold(20, 1_000)]),
+            (file(2), file_use, vec![cold(BYTES, file_use)]),
+        ]);
+        assert_eq!(evict(&mut order, &mut held, 10_000, 1, ALL), [expected]);
+        assert_eq!(order.stranded_bytes(|_| true), stranded);
+    }
+}
+
+#[test]
+fn frequent_retention_passes_starve_no_released_candidate() {
+    let candidates = (0..100).map(|number| {
+        let pass = if number == 99 { 1 } else { 2 };
+        (
+            CandidateId::Segment(number),
+            number,
+            vec![retained(BYTES, number, pass)],
+        )
+    });
+    let young = (0..10).map(|id| (file(id), 500, vec![cold(BYTES, 500)]));
+    let (mut order, mut held) = store(&candidates.chain(young).collect::<Vec<_>>());
+    held.moment.pass = 2;
+    let mut evicted = (0..10).flat_map(|_| {
+        order.release();
+        evict(&mut order, &mut held, 600, 1, ALL)
+    });
+    assert!(evicted.any(|id| id == CandidateId::Segment(99)));
 }

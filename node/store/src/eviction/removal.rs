@@ -4,7 +4,7 @@
 //! removing a blob is checked under the index's lock, so a lease that is granted concurrently is
 //! honoured.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, path::Path, sync::Arc};
 
 use parking_lot::Mutex;
 use weir_core::{
@@ -14,32 +14,34 @@ use weir_core::{
 };
 use weir_state::action_records::{ResultEvent, ResultEvents};
 
+use super::{candidates::CandidateList, compaction::Compaction};
 use crate::{
     clock::Clock,
     files::{self, FileNames},
     headroom::{Headroom, Resource},
-    index::{Index, LargeEntry},
+    index::{Index, LargeEntry, SmallEntry},
     layout::{
-        Body, Encoding, Extent,
-        record::{self, NewRecord},
+        Body, Extent,
+        record::{self},
+        segment::header,
     },
     lease_state::AtomicLeaseState,
     leases::Leases,
+    maintenance_queue::MaintenanceQueue,
+    new_segment::NewSegment,
+    purged::Purged,
     quarantine::{Defect, Quarantine},
     segments::{self, Segment, Segments, queue::Queue},
     statistics::Statistics,
     volume::Volume,
 };
 
-/// The number of bytes of surviving blobs that are moved in one batch. This also bounds the memory
-/// that a move uses.
-const COPY_BYTES: u64 = 4 << 20;
-
 /// A predicate that decides from a blob's namespace and lease state whether to evict it.
 pub(super) type EvictIf<'a> = &'a dyn Fn(u32, &AtomicLeaseState) -> bool;
 
 /// Removes blobs from the index and the disk. All methods block.
 pub(crate) struct Remover {
+    pub(crate) segment_bytes: u64,
     pub(crate) volume: Arc<Volume>,
     pub(crate) clock: Arc<Clock>,
     pub(crate) index: Arc<Index>,
@@ -50,11 +52,14 @@ pub(crate) struct Remover {
     pub(crate) leases: Arc<Leases>,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) headroom: Arc<Headroom>,
+    pub(crate) purged: Arc<Purged>,
+    pub(crate) maintenance: Arc<MaintenanceQueue>,
+    pub(crate) candidates: Arc<CandidateList>,
     /// Records which action results were evicted.
     pub(crate) results: ResultEvents,
     /// This lock is held while a segment is emptied and removed, to exclude the compressor, which
-    /// does the same, and the start of a checkpoint. Its holders wait for the appender, which never
-    /// takes it.
+    /// does the same, and the start of a checkpoint or an erasure. Its holders wait for the
+    /// appender, which never takes it.
     pub(crate) emptying: Mutex<()>,
 }
 
@@ -86,45 +91,43 @@ impl Remover {
         number: u32,
         now: u32,
         should_evict: EvictIf<'_>,
-    ) -> Result<bool, Error> {
-        let _emptying = self.emptying.lock();
-        let Some(segment) = self.segments.get(number) else {
-            return Ok(true);
-        };
-        let held = self.segments.blobs_in(&self.index, &segment).into_iter();
-        let mut held: Vec<_> = held.map(|blob| (blob.digest(), blob.extent)).collect();
-        held.retain(|(digest, extent)| {
-            let should_evict = self.counted(digest, extent.stored_len(), now, should_evict);
-            let is_removed = self
-                .index
-                .remove_small_if(digest, extent.location, should_evict);
-            if is_removed && digest.space.kind == BlobKind::ActionResult {
-                let event = ResultEvent {
-                    at: unix_now(),
-                    refused: None,
-                };
-                self.results.add(ActionKey::of_record(digest), event);
-            }
-            !is_removed
-        });
-        self.move_blobs(&segment, &held)?;
-        // The moved blobs are in newer segments. Even with `os` durability, those must be on disk
-        // before the old segment is deleted.
-        self.queue.durable_position()?;
-        self.remove_segment(&segment)?;
-        Ok(true)
+    ) -> Result<(), Error> {
+        let mut compaction = Compaction::new(self, now);
+        compaction.evict(number, should_evict)?;
+        compaction.finish()
+    }
+
+    /// Removes a small blob from the index if it matches `should_evict`, and then returns `true`.
+    pub(super) fn evict_small(
+        &self,
+        blob: &SmallEntry,
+        now: u32,
+        should_evict: EvictIf<'_>,
+    ) -> bool {
+        let (digest, extent) = (&blob.digest(), blob.extent);
+        let should_evict = self.counted(digest, extent.stored_len(), now, should_evict);
+        let is_removed = self
+            .index
+            .remove_small_if(digest, extent.location, should_evict);
+        if is_removed && digest.space.kind == BlobKind::ActionResult {
+            let event = ResultEvent {
+                at: unix_now(),
+                refused: None,
+            };
+            self.results.add(ActionKey::of_record(digest), event);
+        }
+        is_removed
     }
 
     /// Moves all blobs of a sealed segment to a new one, and deletes the old segment with its dead
-    /// records. The appender omits purged blobs.
+    /// records. Purged blobs are omitted.
     pub(crate) fn rewrite_segment(&self, number: u32) -> Result<(), Error> {
         self.volume.check_writable()?;
         self.evict_segment(number, self.clock.now(), &|_, _| false)
-            .map(drop)
     }
 
     /// Deletes a segment to which no index entry points. Fails if the volume is not writable.
-    fn remove_segment(&self, segment: &Segment) -> Result<(), Error> {
+    pub(super) fn remove_segment(&self, segment: &Segment) -> Result<(), Error> {
         self.volume.check_writable()?;
         self.delete_segment(segment)
     }
@@ -182,32 +185,31 @@ impl Remover {
         }
     }
 
-    /// Moves blobs to a new segment, preserving their compression. Damaged blobs are quarantined.
-    fn move_blobs(&self, segment: &Arc<Segment>, held: &[(Digest, Extent)]) -> Result<(), Error> {
-        let mut records = Vec::new();
-        let mut bytes = 0;
-        for (index, (digest, extent)) in held.iter().enumerate() {
-            let is_intact = |body: &Body| body.is_of(digest);
-            if let Some(body) = self.read_to_move(segment, (digest, *extent), is_intact)? {
-                // The appender skips a blob that was removed in the meantime.
-                let lease_state = self.index.lease_state(digest).unwrap_or_default();
-                let mut record = NewRecord::copy(*digest, body, self.clock.now(), lease_state);
-                if extent.encoding() == Encoding::Examined {
-                    record.set_examined();
-                }
-                bytes += record.len();
-                records.push((record, extent.location));
-            }
-            if !records.is_empty() && (bytes >= COPY_BYTES || index + 1 == held.len()) {
-                bytes = 0;
-                let records = std::mem::take(&mut records);
-                // Records do not store retention marks, so write those to the journal.
-                let marks: Vec<_> = records.iter().filter_map(|(it, _)| it.mark()).collect();
-                self.leases.persist_blocking(&marks)?;
-                self.queue.copy(records)?;
-            }
+    /// Gives a sealed segment its number, makes it durable, and points the index to it. The caller
+    /// holds `emptying`.
+    pub(crate) fn install(&self, new: NewSegment<'_>) -> Result<(), Error> {
+        let NewSegment {
+            mut output, moves, ..
+        } = new;
+        let number = self.queue.take_number()?;
+        output.overwrite(&header(number), 0)?;
+        output.sync()?;
+        output.rename(&segments::path(number))?;
+        // Register the file immediately, so that it is counted, purged and evicted like any other.
+        let segment = Segment::new(number, output.len(), output.len());
+        self.segments.insert(Arc::new(segment), output.file.clone());
+        self.volume.add(output.len());
+        let outcome = output.sync_rename(Path::new(segments::DIR));
+        for (digest, from, mut to) in moves.into_iter().filter(|_| outcome.is_ok()) {
+            to.location.segment = number;
+            self.index.move_small(&digest, from, to);
         }
-        Ok(())
+        self.candidates.add_segment(number);
+        self.maintenance.segment_began();
+        if self.index.counts().blobs_in(number) == 0 {
+            self.maintenance.dropped(&[number]);
+        }
+        outcome
     }
 
     pub(super) fn evict_file(

@@ -32,8 +32,8 @@ pub(crate) struct Counts {
     backlog: AtomicU64,
     slot_blobs: Box<[AtomicU32]>,
     slot_sums: Box<[AtomicU64]>,
-    /// Statistics of each segment that contains small blobs. The blocking mutex is held for one map
-    /// operation at a time.
+    /// Statistics of each segment that contains small blobs. The blocking mutex is held for one
+    /// map operation at a time.
     live: Mutex<HashMap<u32, SegmentStats>>,
     /// The cumulative bytes added to the shared namespace.
     added_shared: AtomicU64,
@@ -53,14 +53,14 @@ struct Isolated {
 /// least one blob.
 struct SegmentStats {
     blobs: u64,
-    /// The latest last-use time among the blobs that had no second chance when they were written.
-    last_use: u32,
+    /// The earliest last-use time among the blobs when they were written.
+    oldest_use: u32,
     /// The earliest lease expiry of the blobs when they were written, or
     /// [`crate::lease_state::RETAINED`]. It stays a valid lower bound, because leases are never
     /// shortened.
     leased_until: u32,
     /// The latest last-use time among all the blobs when they were written.
-    any_use: u32,
+    newest_use: u32,
     /// The total size of the blobs that the compressor has yet to examine.
     backlog: u64,
 }
@@ -68,7 +68,7 @@ struct SegmentStats {
 /// The compressor's view of a segment that holds blobs. Values are ordered by last use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentUse {
-    /// The segment's eviction rank or, if all its blobs have a second chance, their latest use.
+    /// The latest last-use time among the segment's blobs when they were written.
     pub(crate) last_use: u32,
     pub(crate) number: u32,
     pub(crate) backlog: u64,
@@ -108,10 +108,7 @@ impl Counts {
     pub(crate) fn segments(&self) -> Vec<SegmentUse> {
         let live = self.live.lock();
         let segments = live.iter().map(|(number, live)| SegmentUse {
-            last_use: match live.last_use {
-                0 => live.any_use,
-                last_use => last_use,
-            },
+            last_use: live.newest_use,
             number: *number,
             backlog: live.backlog,
         });
@@ -164,12 +161,23 @@ impl Counts {
         self.live.lock().get(&segment).map_or(0, |live| live.blobs)
     }
 
-    /// Returns the latest use of a segment's blobs that have no second chance, and the store time
+    /// Returns a lower bound for the last use of each of a segment's blobs, and the store time
     /// until which all its blobs are leased.
     pub(crate) fn eviction_rank(&self, segment: u32) -> (u32, u32) {
         let live = self.live.lock();
         let live = live.get(&segment);
-        live.map_or((0, 0), |live| (live.last_use, live.leased_until))
+        live.map_or((0, 0), |live| (live.oldest_use, live.leased_until))
+    }
+
+    /// Moves the uses up to `until` into the past by `seconds`.
+    pub(crate) fn age(&self, until: u32, seconds: u32) {
+        let mut live = self.live.lock();
+        let uses = live
+            .values_mut()
+            .flat_map(|it| [&mut it.oldest_use, &mut it.newest_use]);
+        for time in uses.filter(|time| **time <= until) {
+            *time = time.saturating_sub(seconds);
+        }
     }
 
     /// Updates the counters for a newly added blob.
@@ -227,18 +235,16 @@ impl Counts {
         let mut live = self.live.lock();
         let live = live.entry(segment).or_insert(SegmentStats {
             blobs: 0,
-            last_use: 0,
+            oldest_use: u32::MAX,
             leased_until: u32::MAX,
-            any_use: 0,
+            newest_use: 0,
             backlog: 0,
         });
         live.blobs += 1;
         live.backlog += footprint.backlog;
         live.leased_until = live.leased_until.min(lease_state.protected_until());
-        live.any_use = live.any_use.max(lease_state.last_use());
-        if !lease_state.is_touched() {
-            live.last_use = live.last_use.max(lease_state.last_use());
-        }
+        live.newest_use = live.newest_use.max(lease_state.last_use());
+        live.oldest_use = live.oldest_use.min(lease_state.last_use());
     }
 
     /// Removes a small blob from the statistics of a segment.

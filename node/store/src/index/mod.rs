@@ -236,14 +236,12 @@ impl Index {
         }
     }
 
-    /// Clears the second-chance flag of these blobs.
-    pub(crate) fn clear_second_chance(&self, digests: &[Digest]) {
-        for digest in digests {
-            let shard = self.read(shard_of(&digest.hash));
-            if let Some(lease_state) = self.find_lease_state(&shard, digest) {
-                lease_state.clear_second_chance();
-            }
-        }
+    /// Calls `visit` for the lease state of each blob.
+    pub(crate) fn each_lease_state(&self, mut visit: impl FnMut(&AtomicLeaseState)) {
+        self.each_shard(|shard| {
+            shard.small.iter().for_each(|it| visit(&it.lease_state));
+            shard.large.iter().for_each(|it| visit(&it.lease_state));
+        });
     }
 
     /// Calls `visit` for each shard in turn, holding that shard's read lock.
@@ -258,8 +256,8 @@ impl Index {
         }
     }
 
-    /// Inserts small blobs from a checkpoint into one shard, after reserving capacity for `max_count` of
-    /// them. The blobs must not be in the shard yet.
+    /// Inserts small blobs from a checkpoint into one shard, after reserving capacity for
+    /// `max_count` of them. The blobs must not be in the shard yet.
     pub(crate) fn fill(
         &self,
         shard: usize,
@@ -332,7 +330,7 @@ pub(crate) fn shard_of(hash: &[u8; 32]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lease_state::{EvictionClass, LeaseGrant, Renewal, Unsaved};
+    use crate::lease_state::{LeaseGrant, Renewal, Unsaved};
 
     #[test]
     fn an_entry_stays_small() {
@@ -356,20 +354,20 @@ mod tests {
             pass: 0,
         };
         index.put_small(digest, Extent::example(here), lease_state);
-        let eviction_class = |now| {
+        let is_protected = |now| {
             let mut claims = Vec::new();
             index.each_shard(|shard| {
                 claims.extend(
                     shard
                         .small
                         .iter()
-                        .map(|entry| entry.lease_state.eviction_class(index.moment(now))),
+                        .map(|entry| entry.lease_state.load().is_protected(index.moment(now))),
                 );
             });
             claims
         };
-        assert_eq!(eviction_class(9), [EvictionClass::Leased]);
-        assert_eq!(eviction_class(10), [EvictionClass::Cold]);
+        assert_eq!(is_protected(9), [true]);
+        assert_eq!(is_protected(10), [false]);
         let renewal = Renewal {
             digest,
             unsaved: Unsaved {
@@ -378,12 +376,12 @@ mod tests {
             },
         };
         assert_eq!(index.touch(&digest, 12, until(14)), Touch::Renewed(renewal));
-        assert_eq!(eviction_class(13), [EvictionClass::Leased]);
-        assert_eq!(eviction_class(14), [EvictionClass::Touched]);
+        assert_eq!(is_protected(13), [true]);
+        assert_eq!(is_protected(14), [false]);
         index.leases_saved(&[renewal]);
         // A shorter lease does not shorten the existing one.
         assert_eq!(index.touch(&digest, 12, until(13)), Touch::Present);
-        assert_eq!(eviction_class(13), [EvictionClass::Leased]);
+        assert_eq!(is_protected(13), [true]);
         let there = Location {
             segment: 2,
             offset: 2,
@@ -392,7 +390,7 @@ mod tests {
         assert_eq!(index.locate(&digest), Some(here));
         index.move_small(&digest, here, Extent::example(there));
         assert_eq!(index.locate(&digest), Some(there));
-        assert_eq!(eviction_class(14), [EvictionClass::Cold]);
+        assert_eq!(is_protected(14), [false]);
         assert!(!index.remove_small_if(&digest, here, |_| true));
         assert!(!index.remove_small_if(&digest, there, |_| false));
         assert_eq!(index.counts().totals(), (1, 4));

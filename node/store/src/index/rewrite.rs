@@ -12,18 +12,8 @@ use crate::{
 };
 
 impl Index {
-    /// Records the new location of a small blob and clears its second chance. Does nothing if the
-    /// blob is no longer at `from`.
+    /// Records the new location of a small blob. Does nothing if the blob is no longer at `from`.
     pub(crate) fn move_small(&self, digest: &Digest, from: Location, to: Extent) {
-        self.change_small(digest, from, |entry| {
-            entry.lease_state.clear_second_chance();
-            let lease_state = entry.lease_state.load();
-            self.set_extent(entry, to, lease_state);
-        });
-    }
-
-    /// Like [`Self::move_small`], but the blob keeps its second chance.
-    pub(crate) fn replace_small(&self, digest: &Digest, from: Location, to: Extent) {
         self.change_small(digest, from, |entry| {
             let lease_state = entry.lease_state.load();
             self.set_extent(entry, to, lease_state);

@@ -42,7 +42,7 @@ pub(crate) use self::write::Leases;
 use crate::{
     error::{OpenError, UnknownFormat},
     index::Index,
-    layout::{Prefix, u32_at},
+    layout::{Prefix, checkpoint::Head, u32_at},
     lease_state::{LeaseState, Renewal},
     volume::Volume,
 };
@@ -117,11 +117,17 @@ impl JournalState {
         }
     }
 
+    /// Requests a checkpoint that begins after the store time `time`.
+    pub(crate) fn request_checkpoint_after(&self, time: u32) {
+        self.next_try.store(time + 1, Relaxed);
+        self.request_checkpoint();
+    }
+
     pub(crate) fn request_checkpoint(&self) {
         self.is_checkpoint_requested.store(true, Relaxed);
     }
 
-    /// Opens the journal and replays it into the index. `checkpoint` is the number of the
+    /// Opens the journal and replays it into the index. `checkpoint` is the head of the
     /// checkpoint that the index was loaded from. If the journal does not continue that checkpoint,
     /// starts a new journal.
     pub(crate) fn open(
@@ -129,17 +135,21 @@ impl JournalState {
         volume: &Volume,
         index: &Index,
         segment_bytes: u64,
-        checkpoint: Option<u64>,
+        checkpoint: Option<&Head>,
     ) -> Result<RestoredLeases, OpenError> {
         let disk = &*volume.disk;
         let marker = marker::read(disk).map_err(OpenError::io("cannot read the lease marker"))?;
-        let loaded = checkpoint.unwrap_or(0);
+        let (loaded, loaded_time) = checkpoint.map_or((0, 0), |it| (it.number, it.time));
         self.checkpoint
             .store(loaded.max(marker.unwrap_or(0)), Relaxed);
         if marker.is_some_and(|marker| marker <= loaded) {
             let (mut time, mut unknown) = (0, None);
-            let mut replay = |payload: &[u8]| match replay_record(index, payload) {
-                Ok(written) => time = time.max(written),
+            let mut replay = |payload: &[u8]| match replay_record(index, payload, loaded_time) {
+                Ok(written) => {
+                    time = time.max(written);
+                    // Otherwise the journal of a node that often crashes would keep growing.
+                    self.written.fetch_add(payload.len() as u64, Relaxed);
+                }
                 Err(error) => unknown = Some(error),
             };
             let begun = self.begin(volume, segment_bytes, &mut replay);
@@ -235,7 +245,13 @@ fn encode_record(renewals: &[Renewal], pass: u32, now: u32) -> Vec<u8> {
 }
 
 /// Replays a record into the index, and returns the record's store time.
-fn replay_record(index: &Index, payload: &[u8]) -> Result<u32, UnknownFormat> {
+///
+/// The checkpoint has the uses from before `checkpoint_time`, and they may have been aged there.
+fn replay_record(
+    index: &Index,
+    payload: &[u8],
+    checkpoint_time: u32,
+) -> Result<u32, UnknownFormat> {
     if payload.len() < HEAD || payload[0] != VERSION {
         let version = payload.first().copied().unwrap_or(0);
         return Err(UnknownFormat::Version(version.into()));
@@ -247,6 +263,7 @@ fn replay_record(index: &Index, payload: &[u8]) -> Result<u32, UnknownFormat> {
         prefix.copy_from_slice(&entry[..size_of::<Prefix>()]);
         let lease_end = u32_at(entry, size_of::<Prefix>());
         let written = match pass {
+            0 if time < checkpoint_time => LeaseState::used(0, lease_end),
             0 => LeaseState::used(time, lease_end),
             pass => LeaseState {
                 pass,
@@ -329,7 +346,7 @@ mod tests {
                 LeaseState::default(),
             );
         }
-        assert_eq!(replay_record(&index, &record), Ok(7));
+        assert_eq!(replay_record(&index, &record, 0), Ok(7));
         for digest in both {
             let restored = index.lease_state(&digest).map(|held| held.lease_end);
             assert_eq!(restored, Some(900));
@@ -337,7 +354,7 @@ mod tests {
         let marks = encode_record(&[renewal], 5, 8);
         let head = [1, 0, 1, 1, 0, 0, 0, 0, 5, 0, 0, 0, 8, 0, 0, 0];
         assert_eq!(marks, [&head[..], &[0xab; 16], &[0; 4]].concat());
-        assert_eq!(replay_record(&index, &marks), Ok(8));
+        assert_eq!(replay_record(&index, &marks, 0), Ok(8));
         let expected = LeaseState {
             pass: 5,
             ..LeaseState::used(7, 900)
@@ -346,7 +363,7 @@ mod tests {
         let changed = |at: usize, to: u8| {
             let mut record = record.clone();
             record[at] = to;
-            replay_record(&index, &record).unwrap_err()
+            replay_record(&index, &record, 0).unwrap_err()
         };
         assert_eq!(changed(0, 9), UnknownFormat::Version(9));
         for (at, to) in [(2, 9), (3, 2)] {

@@ -68,18 +68,34 @@ impl Inventory for LocalStore {
         let wanted = SlotSet::of(slots);
         let (blobs, _) = self.index.counts().totals();
         let visited = blobs / SHARDS as u64 * u64::from(wanted.shards.count_ones());
-        if visited <= MAX_INLINE_LISTING {
-            return Ok(list(&self.index, &self.clock, &wanted));
+        let (index, now) = (self.index.clone(), self.clock.now());
+        let mut blobs = match visited <= MAX_INLINE_LISTING {
+            true => list(&index, now, &wanted),
+            false => blocking(move || list(&index, now, &wanted)).await?,
+        };
+        self.uptime.hide_ended_leases(&mut blobs, now);
+        Ok(blobs)
+    }
+
+    fn cluster_uptime(&self) -> u32 {
+        self.uptime.seconds()
+    }
+
+    async fn follow_cluster_uptime(&self, seconds: u32) -> Result<(), Error> {
+        let uptime = self.uptime.clone();
+        match uptime.is_behind(seconds) {
+            true => blocking(move || uptime.catch_up(seconds)).await,
+            false => Ok(()),
         }
-        let (index, clock) = (self.index.clone(), self.clock.clone());
-        blocking(move || list(&index, &clock, &wanted)).await
     }
 
     async fn scan(&self, slots: &weir_core::SlotSet, position: u64) -> Result<ScanPage, Error> {
         let (index, segments) = (self.index.clone(), self.segments.clone());
         let (slots, now) = (slots.clone(), self.clock.now());
         let page = move || scan::page(&index, &segments, &slots, position, now);
-        self.reader.pool.run(Lane::Background, page).await
+        let mut page = self.reader.pool.run(Lane::Background, page).await?;
+        self.uptime.hide_ended_leases(&mut page.blobs, now);
+        Ok(page)
     }
 
     async fn idle(&self, digests: &[Digest]) -> Result<Vec<Option<u32>>, Error> {
@@ -231,8 +247,7 @@ impl LocalStore {
     }
 }
 
-fn list(index: &Index, clock: &Clock, wanted: &SlotSet) -> Vec<Held> {
-    let now = clock.now();
+fn list(index: &Index, now: u32, wanted: &SlotSet) -> Vec<Held> {
     let (moment, floor) = (index.moment(now), index.lease_floor(now));
     let mut held = Vec::new();
     let visit = |shard: &Shard| {

@@ -15,7 +15,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use weir_core::{
-    Error,
+    ClusterId, Error,
     blob::Lease,
     report::{Report, ScrubReport, VolumeState},
 };
@@ -41,6 +41,7 @@ use crate::{
     scrub::Scrub,
     segments::{Segments, queue::Queue},
     statistics::Statistics,
+    uptime::Uptime,
     volume::Volume,
     write::{large::LargeWriter, small::SmallWriter, speed::WriteSpeed},
 };
@@ -80,6 +81,7 @@ pub struct LocalStore {
     pub(crate) eraser: Arc<Eraser>,
     pub(crate) scrub: Arc<Scrub>,
     pub(crate) compressor: Arc<Compressor>,
+    pub(crate) uptime: Arc<Uptime>,
     write_speed: Arc<WriteSpeed>,
     /// The background threads, starting with the maintenance thread. The blocking mutex is held
     /// only to take the handles.
@@ -100,9 +102,10 @@ impl LocalStore {
             _ => (VolumeState::Ok, String::new()),
         };
         let now = self.clock.now();
-        let usage = self
+        let mut usage = self
             .statistics
             .usage(now, volume.used(), volume.high_water());
+        usage.stranded_bytes = self.candidates.stranded_bytes();
         let compression = self.compression();
         let report = Report {
             blobs,
@@ -172,7 +175,13 @@ impl LocalStore {
         let position = Location::at(self.segments.next(), 0);
         // No file that the checkpoint lists may be removed after it.
         self.names.wait_for_changes();
-        match self.checkpointer.write_at_shutdown(position) {
+        let written = match self.uptime.needs_checkpoint() {
+            true => self
+                .uptime
+                .with_checkpoint(|| self.checkpointer.write(position)),
+            false => self.checkpointer.write_at_shutdown(position),
+        };
+        match written {
             Ok(number) => {
                 if let Err(error) = clean_stop::write(&*self.volume.disk, number) {
                     tracing::warn!(%error, "cannot mark the store as stopped cleanly");
@@ -201,6 +210,12 @@ impl LocalStore {
         self.volume.stall.stop();
         threads.for_each(join);
         running
+    }
+
+    /// Names the cluster with whose nodes the store compares the ages of blobs. Blocks.
+    #[doc(hidden)]
+    pub fn set_cluster(&self, cluster: ClusterId) {
+        self.uptime.begin(cluster);
     }
 
     /// Informs the store that the cluster runs retention passes. Blobs may then have had marks even

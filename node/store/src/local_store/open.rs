@@ -34,9 +34,11 @@ use crate::{
         Reader, buffers::Buffers, decoded::DecodedCache, page_cache::PageCache, pool::ReadPool,
     },
     recovery::{Recovered, recover},
+    rewind,
     scrub::{Replicas, Scrub},
     segments::queue::Queue,
     statistics::Statistics,
+    uptime::Uptime,
     volume::Volume,
     write::{
         appender::{Appender, Tail},
@@ -70,8 +72,17 @@ impl LocalStore {
         let total = disk.total_bytes();
         let total = total.map_err(OpenError::io("cannot read the size of the volume"))?;
         let config = config.fitted_to(total);
-        let volume = Arc::new(Volume::new(disk, &config));
-        let recovered = recover(&config, &volume, open_files.segments)?;
+        let load = || {
+            let volume = Arc::new(Volume::new(disk.clone(), &config));
+            recover(&config, &volume, open_files.segments).map(|recovered| (volume, recovered))
+        };
+        let (mut volume, mut recovered) = load()?;
+        if rewind::is_due(&recovered) {
+            if let Err(error) = rewind::rewind(volume, recovered) {
+                tracing::warn!(%error, "cannot set the store's clock back; the next start tries again");
+            }
+            (volume, recovered) = load()?;
+        }
         volume.refresh_limit(recovered.index.checkpoint_len());
         let large_files = OpenFileLimit::new(open_files.large_blobs);
         let mut store = Self::assemble(&config, volume, recovered, large_files, may_evict);
@@ -131,7 +142,20 @@ impl LocalStore {
             control: control.clone(),
         }));
 
-        let candidates = Arc::new(CandidateList::new(index.clone(), segments.clone()));
+        let candidates = Arc::new(CandidateList::new(
+            config.segment_bytes,
+            index.clone(),
+            segments.clone(),
+        ));
+        let uptime = Arc::new(Uptime {
+            volume: volume.clone(),
+            clock: clock.clone(),
+            index: index.clone(),
+            leases: leases.clone(),
+            candidates: candidates.clone(),
+            state: Mutex::default(),
+            changing: Mutex::default(),
+        });
         let horizon = Arc::new(Horizon::default());
         let shares = Arc::new(Shares::new(
             config.segment_bytes,
@@ -141,6 +165,7 @@ impl LocalStore {
             segments.clone(),
         ));
         let remover = Arc::new(Remover {
+            segment_bytes: config.segment_bytes,
             volume: volume.clone(),
             clock: clock.clone(),
             index: index.clone(),
@@ -151,6 +176,9 @@ impl LocalStore {
             leases: leases.clone(),
             quarantine: quarantine.clone(),
             headroom: headroom.clone(),
+            purged: purged.clone(),
+            maintenance: maintenance.clone(),
+            candidates: candidates.clone(),
             results: ResultEvents::default(),
             emptying: Mutex::default(),
         });
@@ -168,6 +196,7 @@ impl LocalStore {
         });
         let eraser = Arc::new(Eraser {
             decoded,
+            remover: remover.clone(),
             volume: volume.clone(),
             index: index.clone(),
             names: names.clone(),
@@ -194,8 +223,6 @@ impl LocalStore {
             queue: queue.clone(),
             checkpointer: checkpointer.clone(),
             reader: reader.clone(),
-            maintenance: maintenance.clone(),
-            candidates: candidates.clone(),
             remover: remover.clone(),
             guard: guard.clone(),
             postponed: Mutex::default(),
@@ -272,6 +299,7 @@ impl LocalStore {
             eraser,
             scrub,
             compressor,
+            uptime,
             write_speed: Arc::default(),
             threads: Mutex::default(),
         }
@@ -301,6 +329,7 @@ impl LocalStore {
             checkpointer: self.checkpointer.clone(),
             candidates: self.candidates.clone(),
             remover: self.remover.clone(),
+            uptime: self.uptime.clone(),
             decoded: self.reader.decoded.clone(),
             evictor,
         };

@@ -22,6 +22,7 @@ use crate::{
     maintenance_queue::{EvictionScope, MaintenanceQueue},
     read::decoded::DecodedCache,
     segments::queue::Queue,
+    uptime::Uptime,
     volume::Volume,
 };
 
@@ -49,6 +50,7 @@ pub(crate) struct Maintenance {
     pub(crate) checkpointer: Arc<Checkpointer>,
     pub(crate) candidates: Arc<CandidateList>,
     pub(crate) remover: Arc<Remover>,
+    pub(crate) uptime: Arc<Uptime>,
     pub(crate) decoded: Arc<DecodedCache>,
     pub(crate) evictor: Evictor,
 }
@@ -106,8 +108,10 @@ impl Maintenance {
     fn start_checkpoint(&self) -> Option<JoinHandle<()>> {
         let (checkpointer, queue) = (self.checkpointer.clone(), self.queue.clone());
         let (remover, volume) = (self.remover.clone(), self.volume.clone());
+        let uptime = self.uptime.clone();
         let write = move || {
-            if let Err(error) = checkpointer.write_current(&queue, &remover.emptying)
+            let write = || checkpointer.write_current(&queue, &remover.emptying);
+            if let Err(error) = uptime.with_checkpoint(write)
                 && !volume.is_closed()
             {
                 tracing::warn!(%error, "cannot write a checkpoint of the index");

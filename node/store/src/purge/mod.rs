@@ -28,6 +28,7 @@ use weir_core::{Error, blob::SMALL_BLOB_BYTES};
 
 use crate::{
     compressor_control::CompressorControl,
+    eviction::removal::Remover,
     files::{FileNames, sync_directory},
     index::Index,
     maintenance_queue::MaintenanceQueue,
@@ -45,6 +46,7 @@ pub(crate) struct Eraser {
     pub(crate) segments: Arc<Segments>,
     pub(crate) queue: Arc<Queue>,
     pub(crate) purged: Arc<Purged>,
+    pub(crate) remover: Arc<Remover>,
     pub(crate) maintenance: Arc<MaintenanceQueue>,
     pub(crate) decoded: Arc<DecodedCache>,
     pub(crate) compressor: Arc<CompressorControl>,
@@ -56,7 +58,11 @@ impl Eraser {
         self.volume.check_writable()?;
         let _paused = self.compressor.pause();
         self.names.wait_for_changes();
-        let first_clean = self.queue.seal()?;
+        // A compaction that began before the purge may have copied purged blobs.
+        let first_clean = {
+            let _no_moves = self.remover.emptying.lock();
+            self.queue.seal()?
+        };
         // Writes that had already passed their purge check may have added purged blobs since.
         self.remove_from_index();
         let purges = self.purged.snapshot();

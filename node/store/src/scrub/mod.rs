@@ -29,6 +29,8 @@ mod records;
 mod state;
 mod throttle;
 
+pub(crate) use self::state::PATH as STATE_PATH;
+
 /// The interval between checks for whether a pass is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 

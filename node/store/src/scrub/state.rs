@@ -11,7 +11,7 @@ use weir_core::disk::{Disk, read_exact_at, replace_file};
 
 use crate::layout::{u32_at, u64_at};
 
-pub(super) const PATH: &str = "scrub.state";
+pub(crate) const PATH: &str = "scrub.state";
 
 const LEN: usize = 84;
 const MAGIC: u32 = u32::from_le_bytes(*b"WrSc");
@@ -31,8 +31,8 @@ pub(super) struct State {
     pub(super) running: bool,
     pub(super) on_demand: bool,
     pub(super) cursor: Cursor,
-    /// The number of the first segment that was created after the pass began. The pass stops before
-    /// it.
+    /// The number of the first segment that was created after the pass began. The pass stops
+    /// before it.
     pub(super) until: u32,
     /// The number of blobs verified in this pass. `bytes` is their total size.
     pub(super) blobs: u64,

@@ -32,11 +32,6 @@ pub(crate) enum Job {
         /// The permit that counts this job towards the queue's length limit.
         permit: OwnedSemaphorePermit,
     },
-    /// Moves blobs that survive the eviction of their segment to the active segment.
-    Copy {
-        records: Vec<(NewRecord, Location)>,
-        response: oneshot::Sender<Result<(), Error>>,
-    },
     /// Requests the position up to which all records are durable and in the index.
     DurablePosition {
         response: oneshot::Sender<Result<Location, Error>>,
@@ -94,11 +89,6 @@ impl Queue {
             permit,
         });
         receiver.await.map_err(|_| closed())?
-    }
-
-    /// Appends the records of existing blobs again, each with its old location. Blocks.
-    pub(crate) fn copy(&self, records: Vec<(NewRecord, Location)>) -> Result<(), Error> {
-        self.submit(|response| Job::Copy { records, response })
     }
 
     /// Returns the position before which all records are durable and in the index. Blocks.
@@ -187,7 +177,6 @@ impl Job {
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Put { records, .. } => records.iter().map(NewRecord::len).sum(),
-            Self::Copy { records, .. } => records.iter().map(|(record, _)| record.len()).sum(),
             Self::DurablePosition { .. } | Self::Seal { .. } => 0,
         }
     }

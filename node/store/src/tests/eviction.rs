@@ -126,7 +126,7 @@ mod slow {
         let (stored, _) = fill(&store, 0..1000).await;
         store.clock.advance(LEASE_OVER);
         let (loved, cold): (Vec<_>, Vec<_>) = stored.iter().partition(|digest| digest.hash[0] < 64);
-        // These blobs are used but not leased, so they have only a second chance.
+        // These blobs are used but not leased.
         let none = Lease::of(0);
         assert!(store.find_missing(&loved, none).await.unwrap().is_empty());
         store.clock.advance(10);

@@ -12,6 +12,7 @@ use weir_core::{
 
 use super::{Capacity, LocalStore, StoreConfig, eviction::policy::Demand};
 
+mod ageing;
 mod checkpoints;
 mod cold;
 mod compressed_uploads;

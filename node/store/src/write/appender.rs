@@ -79,8 +79,6 @@ pub(crate) struct Tail {
 /// Record that is to be written, and the job that it belongs to.
 struct PendingRecord<'a> {
     record: &'a NewRecord,
-    /// The previous location, if the blob is being moved.
-    from: Option<Location>,
     job: usize,
 }
 
@@ -141,7 +139,7 @@ impl Appender {
                         false => Ok(self.segments.next()),
                     }));
                 }
-                Job::Put { .. } | Job::Copy { .. } => {}
+                Job::Put { .. } => {}
             }
         }
     }
@@ -210,7 +208,7 @@ impl Appender {
             zeroed.map_err(|error| self.append_failed(&error))?;
             self.tail.zeroed = end + ahead;
         }
-        let records = items.iter().map(|PendingRecord { record, from, job }| {
+        let records = items.iter().map(|PendingRecord { record, job }| {
             let location = Location::at(active.segment.number, self.tail.end);
             self.tail.end += record.len();
             self.tail.contents.add(&record.digest, location.offset);
@@ -218,7 +216,7 @@ impl Appender {
                 digest: record.digest,
                 extent: record.extent(location),
                 lease_state: record.lease_state,
-                from: *from,
+
                 job: *job,
             }
         });
@@ -371,25 +369,8 @@ fn plan_group<'a>(group: &'a [Job], now: u32, index: &Index, purged: &Purged) ->
                         continue;
                     }
                     match index.renew(&record.digest, record.source, now) {
-                        Touch::Absent => items.push(PendingRecord {
-                            record,
-                            from: None,
-                            job,
-                        }),
+                        Touch::Absent => items.push(PendingRecord { record, job }),
                         here => renewed.extend(here.renewal()),
-                    }
-                }
-            }
-            Job::Copy { records, .. } => {
-                for (record, from) in records {
-                    if purged::covers(&purges, record) {
-                        index.remove_small_if(&record.digest, *from, |_| true);
-                    } else if index.locate(&record.digest) == Some(*from) {
-                        items.push(PendingRecord {
-                            record,
-                            from: Some(*from),
-                            job,
-                        });
                     }
                 }
             }

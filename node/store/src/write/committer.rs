@@ -1,9 +1,9 @@
 //! The second half of a group commit: syncs what the appender has written, adds it to the index,
 //! and responds.
 //!
-//! Nothing is visible before it is durable, so "present" never means "will be lost". For large groups
-//! this runs on a thread of its own, so that the disk is busy while the next group is copied into the
-//! page cache. One sync covers all groups that have been written by then.
+//! Nothing is visible before it is durable, so "present" never means "will be lost". For large
+//! groups this runs on a thread of its own, so that the disk is busy while the next group is copied
+//! into the page cache. One sync covers all groups that have been written by then.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -18,7 +18,7 @@ use crate::{
     clock::Clock,
     config::Durability,
     index::Index,
-    layout::{Extent, Location, segment::GROUP_BYTES},
+    layout::{Extent, segment::GROUP_BYTES},
     lease_state::{LeaseState, Renewal, Source},
     leases::Leases,
     segments::{Segment, queue::Job},
@@ -45,8 +45,6 @@ pub(super) struct WrittenRecord {
     pub(super) digest: Digest,
     pub(super) extent: Extent,
     pub(super) lease_state: LeaseState,
-    /// The previous location, if the blob is being moved.
-    pub(super) from: Option<Location>,
     /// The index of the record's job in the group.
     pub(super) job: usize,
 }
@@ -139,11 +137,6 @@ impl Committer {
         for record in written.records {
             let len = record.extent.stored_len();
             bytes += len;
-            if let Some(from) = record.from {
-                self.index.move_small(&record.digest, from, record.extent);
-                self.volume.add(len);
-                continue;
-            }
             self.index
                 .put_small(record.digest, record.extent, record.lease_state);
             last_end = last_end.max(record.lease_state.lease_end);
@@ -189,7 +182,6 @@ impl Committer {
                     drop((reservation, permit));
                     let _ = response.send(outcome.clone());
                 }
-                Job::Copy { response, .. } => drop(response.send(outcome.clone())),
                 other => others.push(other),
             }
         }

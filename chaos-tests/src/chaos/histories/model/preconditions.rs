@@ -19,7 +19,7 @@ impl Model {
         let all_up = self.down.is_none();
         let is_purged = |it: Release| it.files().any(|file| self.cluster.purges.contains(&file));
         match step {
-            Step::Push(_) | Step::Rules(_) | Step::Check | Step::Backup => true,
+            Step::Push(_) | Step::Rules(_) | Step::Check | Step::Backup | Step::Wait(_) => true,
             Step::PushFailure(_) | Step::PushRebuild(_) | Step::PushBad(_) => true,
             Step::RelayBad(it) => self.past.pushed.contains(&(it, Build::Bad)),
             Step::Revert => self.past.pushed.iter().any(|(_, it)| *it == Build::Bad),

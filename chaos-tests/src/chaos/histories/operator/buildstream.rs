@@ -13,7 +13,7 @@ use crate::{
     workloads::buildstream::{self, BuildStream, Deps, Machine, Project, Remotes},
 };
 
-pub(super) struct Builder {
+pub(in crate::chaos) struct Builder {
     trial: Trial,
     bst: BuildStream,
     project: Project,
@@ -34,7 +34,7 @@ impl Operator {
 }
 
 impl Builder {
-    fn build(trial: &Trial) -> Result<Builder> {
+    pub(in crate::chaos) fn build(trial: &Trial) -> Result<Builder> {
         let bst = BuildStream::install(trial, buildstream::Release::Two)?;
         let file = Release::BUILT.own_file();
         let images = [(file.to_string(), file.bytes().to_vec())];
@@ -52,7 +52,7 @@ impl Builder {
         })
     }
 
-    pub(super) fn push(&self, node: &Node) -> Result<()> {
+    pub(in crate::chaos) fn push(&self, node: &Node) -> Result<()> {
         self.machine.point_at(&Remotes::artifacts(&node.client))?;
         let queues = self
             .machine
@@ -61,7 +61,7 @@ impl Builder {
     }
 
     /// Pulls into an empty cache, and compares the checkout.
-    pub(super) fn pull(&self, node: &Node) -> Result<()> {
+    pub(in crate::chaos) fn pull(&self, node: &Node) -> Result<()> {
         let name = format!("reader-{}", self.pulls.replace(self.pulls.get() + 1));
         let reader = Machine::new(
             &self.trial,

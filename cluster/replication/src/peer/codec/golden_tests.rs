@@ -209,12 +209,14 @@ fn frames_stay_as_they_are() {
 #[test]
 fn inventories_stay_as_they_are() {
     let summaries = SummariesRequest {
+        cluster_uptime: 0,
         epoch: 4,
         known: version(),
         slots: bytes("s"),
     };
     check(&summaries, &[b"\x08\x04\x12", VERSION, b"\x1a\x01s"]);
     let summaries = SummariesResponse {
+        cluster_uptime: 0,
         version: version(),
         unchanged: true,
         filled: bytes("s"),

@@ -61,7 +61,8 @@ conversions! {
 conversions! {
     copied: [
         used_bytes, high_water_bytes, written_bytes_hour, evicted_bytes_hour, evicted_bytes_day,
-        evicted_bytes, evicted_blobs, evicted_idle_seconds, full_in_seconds,
+        evicted_bytes, evicted_blobs, evicted_idle_seconds, full_in_seconds, compacted_bytes,
+        stranded_bytes,
     ];
     fn volume_message(usage: &StoreUsage, report: &Report) -> Volume {
         state: state_message(report.volume).into(),

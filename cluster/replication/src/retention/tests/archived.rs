@@ -63,3 +63,21 @@ async fn it_is_not_removed_for_missing_blobs() {
     sleep(SWEEP + PAUSE).await;
     assert_eq!(cluster.refs().await, ["a"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_daily_pass_counts_and_marks_it_without_reading_its_manifest() {
+    let cluster = Cluster::start(1);
+    let artifact = cluster.artifact(10).await;
+    cluster.push_archived(artifact.files, &artifact).await;
+    cluster
+        .settle_rules("[[rule]]\nname = 'all'\nkeep = 'forever'")
+        .await;
+    sleep(PAUSE).await;
+    let usage = || cluster.consensus.state().borrow().retention.usage.clone();
+    let before = usage();
+    cluster.evict(artifact.manifest);
+    cluster.now.fetch_add(DAY, Ordering::Relaxed);
+    sleep(SWEEP + PAUSE).await;
+    assert_eq!(cluster.passes(artifact.files), [2]);
+    assert_eq!((usage().rules, usage().parts), (before.rules, before.parts));
+}

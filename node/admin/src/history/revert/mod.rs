@@ -60,8 +60,9 @@ const MAX_CONCURRENT_CHECKS: usize = 16;
 /// Maximum number of times that a ref is planned. A ref that others keep changing is then skipped.
 const MAX_ATTEMPTS: usize = 3;
 
-/// The history lanes that hold previous values and pins.
-const NEEDED_LANES: [Lane; 4] = [
+/// The history lanes that hold previous values and pins, and the causes of removals.
+const NEEDED_LANES: [Lane; 5] = [
+    Lane::Cleanup,
     Lane::Operators,
     Lane::ClientPins,
     Lane::Retained,
@@ -235,7 +236,8 @@ impl Run<'_> {
         for key in mem::take(&mut self.queue) {
             refs.push((cluster.applied(&key)?, key));
         }
-        // The index has to be at least as new as the refs, or a replacement would look like a creation.
+        // The index has to be at least as new as the refs, or a replacement would look like a
+        // creation.
         self.index
             .catch_up(consensus, writer)
             .await

@@ -175,7 +175,10 @@ impl Sources {
         } else {
             Vec::new()
         };
-        for (packs, at) in [(repairs.damaged, self.cluster.now()), (unreadable, 0)] {
+        for (packs, at) in [
+            (repairs.damaged, self.archive.start_of_grace()),
+            (unreadable, 0),
+        ] {
             if !packs.is_empty() {
                 let step = ArchiveStep::Retire {
                     round: None,

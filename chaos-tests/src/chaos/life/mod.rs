@@ -1,0 +1,228 @@
+//! The life of one cluster in [stepped time](crate::harness::stepped_time), with default schedules.
+//!
+//! Three nodes start on the last release, and are upgraded. They get a build every night and a
+//! pinned release every month, and have an archive and ACME certificates. The first node then runs
+//! without a restart, so that leaks show. The second restarts every month. The third is replaced
+//! once a year, and is off for the last month of each year.
+
+mod bucket_costs;
+mod builds;
+mod costs;
+mod logs;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+pub use self::bucket_costs::{ArchivingNode, check_push_costs};
+use self::{builds::MONTH, costs::Costs};
+use super::histories::Builder;
+use crate::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        last_release,
+        object_storage::Bucket,
+        program,
+        stepped_time::{AcmeCa, DAY, HOUR, MemoryBucket, SteppedTime},
+        wait::eventually,
+    },
+    workloads::client::BlockingClient,
+};
+
+const STEADY: usize = 0;
+const RESTARTED: usize = 1;
+const ABSENT: usize = 2;
+
+/// Time in which a call has to succeed, despite the election that follows a step.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The length of a life.
+#[derive(Clone, Copy)]
+pub struct Span {
+    pub years: u64,
+    /// At least 80, so that the stores are full before a node is absent.
+    pub nights_per_year: u64,
+}
+
+struct Life {
+    fleet: Fleet,
+    client: BlockingClient,
+    night: u64,
+    uploaded_bytes: u64,
+}
+
+/// Runs a life. Fails if a release is lost, or if age makes the cluster worse or more expensive.
+pub fn live(trial: &Trial, span: Span) -> Result<()> {
+    last_release::available()?;
+    let time = SteppedTime::new(trial)?;
+    let (bucket, ca) = (MemoryBucket::start(&time)?, AcmeCa::start(&time)?);
+    let builder = Builder::build(trial)?;
+    let mut life = Life::on_last_release(trial, &time, &ca)?;
+    builder.push(life.fleet.node(STEADY))?;
+    life.fleet.set_retention(builds::RULES)?;
+    command(
+        &life.fleet,
+        &["ref", "pin", "--project", "os", "--name", "first"],
+    )?;
+    set_archive(&life.fleet, &bucket, &[])?;
+    life.upgrade()?;
+
+    let mut years = Vec::new();
+    for year in 1..=span.years {
+        life.year(span.nights_per_year)?;
+        let costs = Costs::measure(&mut life)?;
+        let (traffic, issued) = (bucket.take_traffic(), ca.issued());
+        trial.step(format!(
+            "year {year}: {costs:?}, {traffic:?}, {issued} certificates"
+        ));
+        years.push(costs);
+    }
+    life.pull_releases(&life.fleet, &builder)?;
+    for night in builds::releases(life.night) {
+        eventually("an SDK", PATIENCE, || builds::sdk(night).pull(&life.client))?;
+    }
+    command(&life.fleet, &["archive", "verify"])?;
+    life.fleet.kill_all(&life.fleet.members())?;
+
+    trial.step("all volumes are lost");
+    let options = Options {
+        nodes: 1,
+        folder: "restored",
+        time: Some(time),
+        ..Options::plain()
+    };
+    let (url, flags) = (bucket.url(), bucket.args());
+    let words = ["--restore", &url]
+        .into_iter()
+        .chain(flags.iter().map(String::as_str));
+    let restored = Fleet::restored(trial, options, &Vec::from_iter(words))?;
+    life.pull_releases(&restored, &builder)?;
+    set_archive(&restored, &bucket, &["--take-over"])?;
+    bucket_costs::check_idle_requests(&restored, &bucket)?;
+
+    let certificates = life.night.div_ceil(70)..=life.night / 50 + 2;
+    ensure!(
+        certificates.contains(&(ca.issued() as u64)),
+        "expected {certificates:?} certificates"
+    );
+    costs::check(&years)?;
+    logs::check(&life.fleet)
+}
+
+impl Life {
+    fn on_last_release(trial: &Trial, time: &SteppedTime, ca: &AcmeCa) -> Result<Self> {
+        let settings = [
+            "store.capacity=16MiB",
+            "store.segment_bytes=256KiB",
+            "api.chunk_above_bytes=1MiB",
+            "raft.snapshot_entries=300",
+            "raft.heartbeat_ms=50",
+            "raft.election_min_ms=250",
+            "raft.election_max_ms=500",
+        ];
+        let options = Options {
+            nodes: 3,
+            settings: settings
+                .map(String::from)
+                .into_iter()
+                .chain(ca.settings())
+                .collect(),
+            time: Some(time.clone()),
+            program: Some(last_release::program(trial)?),
+            ..Options::default()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let client = BlockingClient::of(fleet.node(STEADY))?;
+        Ok(Self {
+            fleet,
+            client,
+            night: 0,
+            uploaded_bytes: 0,
+        })
+    }
+
+    fn upgrade(&mut self) -> Result<()> {
+        let weir = program::weir(self.fleet.trial())?;
+        for node in self.fleet.members() {
+            self.fleet.stop(node)?;
+            logs::set_aside(self.fleet.node(node))?;
+            self.fleet.set_program(node, Some(&weir));
+            self.fleet.start_all(&[node])?;
+        }
+        command(&self.fleet, &["finalize"])
+    }
+
+    fn year(&mut self, nights: u64) -> Result<()> {
+        for left in (0..nights).rev() {
+            self.next_night()
+                .with_context(|| format!("night {}", self.night))?;
+            if left == nights / 2 {
+                self.fleet.replace(ABSENT)?;
+                self.fleet.wait_settled()?;
+            } else if left == MONTH {
+                self.fleet.stop(ABSENT)?;
+            }
+        }
+        self.fleet.start_all(&[ABSENT])?;
+        // Repair has now done whatever it would do with the stale blobs.
+        self.fleet.wait_settled()?;
+        eventually("a healthy cluster", PATIENCE, || {
+            let healthy = try_command(&self.fleet, &["status", "--check"]);
+            healthy.or_else(|error| self.fleet.skip_time(HOUR).and(Err(error)))
+        })
+    }
+
+    fn next_night(&mut self) -> Result<()> {
+        self.night += 1;
+        self.fleet.skip_time(DAY)?;
+        self.uploaded_bytes += eventually("a build", PATIENCE, || {
+            builds::push(&self.client, self.night)
+        })?;
+        if self.night.is_multiple_of(MONTH) {
+            let (uri, name) = (builds::os(self.night).uri, self.night.to_string());
+            command(&self.fleet, &["ref", "pin", &uri, "--name", &name])?;
+            match self.night.is_multiple_of(2 * MONTH) {
+                true => self.fleet.stop(RESTARTED)?,
+                false => self.fleet.kill(RESTARTED),
+            }
+            self.fleet.start_all(&[RESTARTED])?;
+        }
+        Ok(())
+    }
+
+    /// Pulls every release from this cluster or a restored one, and the first with BuildStream.
+    fn pull_releases(&self, fleet: &Fleet, builder: &Builder) -> Result<()> {
+        let client = BlockingClient::of(fleet.node(STEADY))?;
+        for night in builds::releases(self.night) {
+            // The releases do not fit into the stores within one lease.
+            if night % (10 * MONTH) == MONTH {
+                fleet.skip_time(4 * HOUR)?;
+            }
+            eventually("a release", PATIENCE, || builds::os(night).pull(&client))?;
+        }
+        eventually("the first release", PATIENCE, || {
+            builder.pull(fleet.node(STEADY))
+        })
+    }
+}
+
+fn set_archive(fleet: &Fleet, bucket: &Bucket, more: &[&str]) -> Result<()> {
+    let (url, flags) = (bucket.url(), bucket.args());
+    let flags = Vec::from_iter(flags.iter().map(String::as_str));
+    command(
+        fleet,
+        &[&["archive", "set", &url], &flags[..], more].concat(),
+    )?;
+    command(fleet, &["archive", "sync"])
+}
+
+/// Repeats a command until it succeeds, since an election may interrupt it.
+fn command(fleet: &Fleet, words: &[&str]) -> Result<()> {
+    eventually("a command", PATIENCE, || try_command(fleet, words))
+}
+
+fn try_command(fleet: &Fleet, words: &[&str]) -> Result<()> {
+    let words = [words, &["--node", &fleet.node(STEADY).admin]].concat();
+    fleet.weir(STEADY, &words, 5 * PATIENCE).map(drop)
+}

@@ -1,0 +1,25 @@
+//! Protects: a cluster of ten years is as safe and as cheap as a new one.
+
+use weir_chaos_tests::{
+    Trial,
+    chaos::life::{Span, check_push_costs, live},
+    harness::stepped_time::HOUR,
+};
+
+#[test]
+fn ten_years_lose_no_release_and_raise_no_cost() {
+    Trial::run_exclusive("ten-years", 2 * HOUR, |trial| {
+        live(
+            trial,
+            Span {
+                years: 10,
+                nights_per_year: 365,
+            },
+        )
+    });
+}
+
+#[test]
+fn a_push_costs_no_more_with_a_hundred_times_the_refs() {
+    Trial::run("push-costs", HOUR, |trial| check_push_costs(trial, 200_000));
+}
