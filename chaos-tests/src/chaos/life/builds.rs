@@ -18,8 +18,8 @@ use crate::{
 pub(super) const MONTH: u64 = 30;
 
 /// Builds are retained for a week. Each release also has an SDK, which stays on the nodes forever.
-pub(super) const RULES: &str = "[[rule]]\nname = 'week'\nuri = '*/os/*'\nkeep = '7d'\n\
-                                [[rule]]\nname = 'sdk'\nuri = '*/sdk/*'\nkeep = 'forever'\n";
+pub(super) const RULES: &str = "[[rule]]\nname = 'week'\nelement = 'os'\nkeep = '7d'\n\
+                                [[rule]]\nname = 'sdk'\nelement = 'sdk'\nkeep = 'forever'\n";
 
 /// The zeros at the start of each image. They are one chunk, which compresses to almost nothing.
 const IMAGE_ZEROS: usize = 1 << 20;

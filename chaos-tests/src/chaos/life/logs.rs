@@ -6,17 +6,33 @@ use anyhow::{Result, ensure};
 
 use crate::harness::fleet::{Fleet, Node};
 
-/// Parts of the warnings that are true when a node is down, or when a step ends calls in flight.
-const OUTAGE_WARNINGS: &[&str] = &[];
+/// Parts of the warnings that truly describe the outages which the test causes.
+const OUTAGE_WARNINGS: &[&str] = &[
+    // A node is down, or a step has ended a call or a term.
+    "required nodes responded",
+    "not respond",
+    "no response",
+    "does not list its blobs",
+    "slots could not be compared",
+    "another round of archiving has begun",
+    "hears from the leader but cannot call it",
+    "waiting for a majority of voters to check in",
+    "until it has reached a leader",
+    // A node is stopping, or was killed.
+    "the store is closed",
+    "stopped in the middle of a batch",
+];
 
 /// Renames the log of a stopped node, so that what it has logged so far is not checked.
 pub(super) fn set_aside(node: &Node) -> Result<()> {
     Ok(fs::rename(node.log(), node.dir.join("last-release.log"))?)
 }
 
-pub(super) fn check(fleet: &Fleet) -> Result<()> {
+pub(super) fn check(fleet: &Fleet, nights: u64) -> Result<()> {
+    let mut passes = 0;
     for node in fleet.nodes() {
         for line in fs::read_to_string(node.log())?.lines() {
+            passes += u64::from(line.contains("a retention pass has ended"));
             let is_alarm = [" WARN ", " ERROR ", "was lost"]
                 .iter()
                 .any(|it| line.contains(it));
@@ -24,5 +40,10 @@ pub(super) fn check(fleet: &Fleet) -> Result<()> {
             ensure!(!is_alarm || is_outage, "{} logged: {line}", node.name);
         }
     }
+    // A step may interrupt a pass, but a life without them would prove little.
+    ensure!(
+        passes * 3 >= nights,
+        "only {passes} retention passes in {nights} nights"
+    );
     Ok(())
 }

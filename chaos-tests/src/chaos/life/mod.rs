@@ -20,7 +20,7 @@ use super::histories::Builder;
 use crate::{
     Trial,
     harness::{
-        fleet::{Fleet, Options},
+        fleet::{Fleet, Options, row},
         last_release,
         object_storage::Bucket,
         program,
@@ -36,6 +36,9 @@ const ABSENT: usize = 2;
 
 /// Time in which a call has to succeed, despite the election that follows a step.
 const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The real time that a round of repair gets before the next step interrupts it.
+const REPAIR_ROUND: Duration = Duration::from_secs(4);
 
 /// The length of a life.
 #[derive(Clone, Copy)]
@@ -58,7 +61,7 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
     let time = SteppedTime::new(trial)?;
     let (bucket, ca) = (MemoryBucket::start(&time)?, AcmeCa::start(&time)?);
     let builder = Builder::build(trial)?;
-    let mut life = Life::on_last_release(trial, &time, &ca)?;
+    let mut life = Life::on_last_release(trial, &time)?;
     builder.push(life.fleet.node(STEADY))?;
     life.fleet.set_retention(builds::RULES)?;
     command(
@@ -66,7 +69,7 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
         &["ref", "pin", "--project", "os", "--name", "first"],
     )?;
     set_archive(&life.fleet, &bucket, &[])?;
-    life.upgrade()?;
+    life.upgrade(&ca)?;
 
     let mut years = Vec::new();
     for year in 1..=span.years {
@@ -107,12 +110,13 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
         "expected {certificates:?} certificates"
     );
     costs::check(&years)?;
-    logs::check(&life.fleet)
+    logs::check(&life.fleet, life.night)
 }
 
 impl Life {
-    fn on_last_release(trial: &Trial, time: &SteppedTime, ca: &AcmeCa) -> Result<Self> {
+    fn on_last_release(trial: &Trial, time: &SteppedTime) -> Result<Self> {
         let settings = [
+            "listen.connections=256",
             "store.capacity=16MiB",
             "store.segment_bytes=256KiB",
             "api.chunk_above_bytes=1MiB",
@@ -123,11 +127,7 @@ impl Life {
         ];
         let options = Options {
             nodes: 3,
-            settings: settings
-                .map(String::from)
-                .into_iter()
-                .chain(ca.settings())
-                .collect(),
+            settings: settings.map(String::from).into(),
             time: Some(time.clone()),
             program: Some(last_release::program(trial)?),
             ..Options::default()
@@ -142,12 +142,16 @@ impl Life {
         })
     }
 
-    fn upgrade(&mut self) -> Result<()> {
+    fn upgrade(&mut self, ca: &AcmeCa) -> Result<()> {
         let weir = program::weir(self.fleet.trial())?;
         for node in self.fleet.members() {
             self.fleet.stop(node)?;
             logs::set_aside(self.fleet.node(node))?;
             self.fleet.set_program(node, Some(&weir));
+            // Clients run in real time, and would reject certificates from the future.
+            if node != STEADY {
+                self.fleet.use_acme(node, ca);
+            }
             self.fleet.start_all(&[node])?;
         }
         command(&self.fleet, &["finalize"])
@@ -165,11 +169,22 @@ impl Life {
             }
         }
         self.fleet.start_all(&[ABSENT])?;
-        // Repair has now done whatever it would do with the stale blobs.
-        self.fleet.wait_settled()?;
-        eventually("a healthy cluster", PATIENCE, || {
-            let healthy = try_command(&self.fleet, &["status", "--check"]);
-            healthy.or_else(|error| self.fleet.skip_time(HOUR).and(Err(error)))
+        // Afterwards, repair has done whatever it would do with the stale blobs.
+        self.settle()
+    }
+
+    /// Lets minutes pass until repair has ended and the cluster is healthy.
+    fn settle(&self) -> Result<()> {
+        eventually("a healthy cluster", 3 * PATIENCE, || {
+            self.fleet.skip_time(HOUR / 60)?;
+            eventually("the end of repair", REPAIR_ROUND, || {
+                let status = self.fleet.status(STEADY)?;
+                for node in self.fleet.nodes() {
+                    let repair = &row(&status, &node.name)["repair"];
+                    ensure!(repair["settled"] == true, "{}: {repair}", node.name);
+                }
+                try_command(&self.fleet, &["status", "--check"])
+            })
         })
     }
 

@@ -12,7 +12,10 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use super::{Cut, Fleet, clock};
-use crate::{faults::rig::faultdisk::Keep, harness::process::Process};
+use crate::{
+    faults::rig::faultdisk::Keep,
+    harness::{process::Process, stepped_time::AcmeCa},
+};
 
 /// From SIGTERM until a node has ended by itself.
 pub(super) const STOP_LIMIT: Duration = Duration::from_secs(45);
@@ -66,6 +69,11 @@ impl Fleet {
     /// Gives a stopped node another `weir`; none is that of the fleet.
     pub fn set_program(&mut self, number: usize, weir: Option<&Path>) {
         self.nodes[number].weir = weir.map(Path::to_owned);
+    }
+
+    /// Makes a stopped node obtain its certificate from this CA.
+    pub fn use_acme(&mut self, number: usize, ca: &AcmeCa) {
+        self.nodes[number].acme_settings = ca.settings().into();
     }
 
     /// Starts several nodes, which may need each other, and waits until they serve.

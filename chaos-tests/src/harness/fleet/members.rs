@@ -182,7 +182,12 @@ impl Fleet {
     pub fn with_config(&self, command: &str, number: usize) -> Vec<String> {
         let config = self.node(number).config().display().to_string();
         let mut words = vec![command.to_owned(), "--config".into(), config];
-        for setting in &self.options.settings {
+        for setting in self
+            .options
+            .settings
+            .iter()
+            .chain(&self.node(number).acme_settings)
+        {
             words.extend(["--set".into(), setting.clone()]);
         }
         words

@@ -44,6 +44,8 @@ pub struct Node {
     pub(super) capacity_bytes: u64,
     /// Its own `weir`, if it is not that of the fleet.
     pub(super) weir: Option<PathBuf>,
+    /// Its ACME configuration, as `section.key=value`. With one, its client port needs TLS.
+    pub(super) acme_settings: Vec<String>,
     pub(super) is_member: bool,
     pub(super) is_paused: bool,
     /// Bytes of its blobs were changed on purpose, since it had an empty disk.
@@ -106,6 +108,7 @@ impl Node {
             namespace_number: None,
             volume: None,
             weir: None,
+            acme_settings: Vec::new(),
             is_member: false,
             is_paused: false,
             is_rotten: false,

@@ -90,7 +90,7 @@ impl Fleet {
 
     /// `true` if a node serves clients; asked from its own namespace.
     pub fn serves(&self, number: usize) -> Result<bool> {
-        if self.options.secure {
+        if self.options.secure || !self.node(number).acme_settings.is_empty() {
             // Its CA is not known before it serves.
             return Ok(matches!(self.get(number, "/readyz"), Ok((200, _))));
         }

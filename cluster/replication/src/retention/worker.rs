@@ -12,7 +12,7 @@ use std::{
 
 use tokio::{
     sync::{mpsc, watch},
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 use weir_core::{Digest, Error, NodeId, background::Task, blob::ClusterBlobs, throttle::DutyCycle};
 use weir_state::{
@@ -36,8 +36,10 @@ const PAGE_DUTY_CYCLE: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(10)).at_least(Duration::from_secs(1));
 /// Delay before a failed retention pass is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Interval at which a follower checks whether it has become the leader, while a pass is due.
-const LEADER_CHECK: Duration = Duration::from_secs(1);
+/// Interval at which a sweep that is due checks whether an election has ended, and the longest
+/// wait.
+const ELECTION_CHECK: Duration = Duration::from_millis(50);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of refs in one proposal. With the longest keys that is 2 MiB, half of the
 /// proposal limit.
@@ -161,6 +163,10 @@ impl Worker {
     /// Processes the next page of the sweep if this node is the leader, and otherwise reschedules
     /// it.
     async fn sweep(&mut self) -> Result<(), Error> {
+        let began = Instant::now();
+        while self.consensus.roles().leader.is_none() && began.elapsed() < ELECTION_TIMEOUT {
+            sleep(ELECTION_CHECK).await;
+        }
         let roles = self.consensus.roles();
         if roles.leader != Some(self.me) {
             // Check again soon if a pass is due, because this node may become the leader before it
@@ -170,7 +176,7 @@ impl Worker {
                 .borrow()
                 .is_pass_due(self.clock.own(), PASS_SECONDS);
             let soon = if is_pass_due {
-                LEADER_CHECK
+                RETRY_DELAY
             } else {
                 self.interval
             };

@@ -1,7 +1,7 @@
 //! The long operations on the archive: sync, verify and remove. Each ends when its caller
 //! disconnects.
 
-use std::{mem, sync::Arc};
+use std::{mem, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tonic::Status;
@@ -25,6 +25,8 @@ use crate::{
 
 /// Maximum number of findings in one message. With keys of the maximum length, that is 2 MiB.
 const MAX_FINDINGS: usize = 128;
+
+const HEALING_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn update(message: String) -> ArchiveUpdate {
     ArchiveUpdate { message }
@@ -79,6 +81,7 @@ impl Sources {
                     format!("purged blobs are not yet erased from the bucket: {reason}")
                 }
                 (0, 0) => {
+                    admin.wait_until_healed().await;
                     let (refs, packs) = (done.archived_refs, done.packs);
                     let garbage = done
                         .undeleted
@@ -99,6 +102,25 @@ impl Sources {
             };
             Err(Status::failed_precondition(problem))
         })
+    }
+
+    /// Waits for the leader to notice that archived refs are whole again. Until then, they are
+    /// misses.
+    async fn wait_until_healed(&self) {
+        let mut states = self.cluster.consensus.state();
+        let healed = async {
+            loop {
+                let state = states.borrow_and_update().clone();
+                let is_archived = |key| matches!(self.cluster.applied(key), Ok(Some(found)) if state.is_archived(&found));
+                if !state.retention.damaged.refs.keys().any(is_archived)
+                    || states.changed().await.is_err()
+                {
+                    return;
+                }
+            }
+        };
+        // A ref may also have lost a blob that the archive does not cover.
+        let _ = tokio::time::timeout(HEALING_TIMEOUT, healed).await;
     }
 
     /// Requests a full round, and waits for its end.
