@@ -21,7 +21,8 @@ const LOW_LIMIT: u64 = 512 << 20;
 /// The option number of `mi_option_purge_delay`, whose value is in milliseconds.
 const PURGE_DELAY: c_int = 15;
 
-// SAFETY: these are their signatures in `mimalloc.h`. They take no pointers and check their arguments.
+// SAFETY: these are their signatures in `mimalloc.h`. They take no pointers and check their
+// arguments.
 #[expect(unsafe_code, reason = "the crate mimalloc has no bindings for them")]
 unsafe extern "C" {
     safe fn mi_collect(force: bool);
@@ -30,12 +31,38 @@ unsafe extern "C" {
     safe fn mi_option_get(option: c_int) -> c_long;
 }
 
+/// The allocator of the C library, which zstd and the TLS library use.
+#[cfg(target_env = "gnu")]
+mod glibc {
+    use std::{ffi::c_int, thread::available_parallelism};
+
+    const M_ARENA_MAX: c_int = -8;
+    const CORES_PER_ARENA: usize = 4;
+
+    // SAFETY: these are their signatures in `malloc.h`. They take no pointers, and are thread-safe.
+    #[expect(unsafe_code, reason = "the standard library has no bindings for them")]
+    unsafe extern "C" {
+        safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
+        pub(super) safe fn malloc_trim(keep_bytes: usize) -> c_int;
+    }
+
+    /// By default there are eight arenas for each core, and over the months each comes to hold the
+    /// freed megabytes of a zstd context.
+    pub(super) fn limit_arenas() {
+        let arenas =
+            available_parallelism().map_or(1, |cores| cores.get().div_ceil(CORES_PER_ARENA));
+        mallopt(M_ARENA_MAX, arenas as c_int);
+    }
+}
+
 /// Starts a thread that makes the allocator return free memory periodically and whenever the
 /// process nears `limit`. Must be called before other threads are started.
 pub(crate) fn stay_below(limit: u64) -> io::Result<()> {
     if limit < LOW_LIMIT {
         mi_option_set(PURGE_DELAY, 0);
     }
+    #[cfg(target_env = "gnu")]
+    glibc::limit_arenas();
     let watch = move || {
         let mut collected = Instant::now();
         loop {
@@ -43,6 +70,8 @@ pub(crate) fn stay_below(limit: u64) -> io::Result<()> {
                 resident_bytes().map_or(limit, |used| (limit / 4 * 3).saturating_sub(used));
             if headroom == 0 || collected.elapsed() >= MAX_PAUSE {
                 mi_collect(true);
+                #[cfg(target_env = "gnu")]
+                glibc::malloc_trim(0);
                 collected = Instant::now();
             }
             let pause = Duration::from_secs_f64(headroom as f64 / MAX_GROWTH_BYTES_PER_SECOND);

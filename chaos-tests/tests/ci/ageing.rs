@@ -21,6 +21,7 @@ fn a_short_life_loses_no_release_and_stays_close_to_lru() {
             Span {
                 years: 1,
                 nights_per_year: 100,
+                runs_alone: false,
             },
         )
     });

@@ -14,6 +14,7 @@ fn ten_years_lose_no_release_and_raise_no_cost() {
             Span {
                 years: 10,
                 nights_per_year: 365,
+                runs_alone: true,
             },
         )
     });

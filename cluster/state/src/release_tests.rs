@@ -289,3 +289,28 @@ proptest! {
         prop_assert!(old.records.is_empty());
     }
 }
+
+#[test]
+fn the_history_keeps_pushes_for_a_year_and_decisions_for_longer() {
+    let mut records = crate::records::Founding::default();
+    for (day, lane) in (1..=1_000).flat_map(|day| [(day, Lane::Pushes), (day, Lane::Admin)]) {
+        let event = Event::Admin(Default::default());
+        let entry = crate::history::Entry {
+            id: day,
+            revision: day,
+            at: day * 86_400,
+            author: Default::default(),
+            event,
+        };
+        records.add_entry(lane, entry).unwrap();
+    }
+    let records = records.finish().unwrap();
+    let count = |wanted| {
+        records
+            .iter()
+            .filter(|it| matches!(it.0, RecordKey::Entry(lane, _) if lane == wanted))
+            .count()
+    };
+    assert!((366..=366 + 16).contains(&count(Lane::Pushes)));
+    assert_eq!(count(Lane::Admin), 1_000);
+}

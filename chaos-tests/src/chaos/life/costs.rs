@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::{Life, PATIENCE, RESTARTED, STEADY, builds};
 use crate::harness::{
-    fleet::{Node, row},
+    fleet::{Fleet, row},
     wait::eventually,
 };
 
@@ -15,9 +15,8 @@ const BYTES_PER_KEPT_REF: u64 = 4 << 10;
 
 #[derive(Debug)]
 pub(super) struct Costs {
-    /// The number of the last nightly builds that are hits.
-    nights: usize,
-    exact_lru_nights: usize,
+    /// The hits in the middle of the year, and after the absent node has returned.
+    hits: [Hits; 2],
     uploaded_bytes: u64,
     compacted_bytes: u64,
     kept_refs: u64,
@@ -26,14 +25,18 @@ pub(super) struct Costs {
     start_read_bytes: u64,
 }
 
-impl Costs {
-    pub(super) fn measure(life: &mut Life) -> Result<Self> {
-        let (fleet, mut nights) = (&mut life.fleet, 0);
-        let memory_bytes = fleet.usage(STEADY)?.anonymous_bytes;
-        let status = fleet.status(STEADY)?;
-        let usage = &row(&status, &fleet.node(STEADY).name)["usage"];
-        let figure = |name| usage[name].as_u64().context(name);
-        for night in (1..=life.night).rev() {
+/// The number of the last nightly builds that are hits, up to the number that an exact LRU holds.
+#[derive(Debug)]
+pub(super) struct Hits {
+    nights: usize,
+    exact_lru: usize,
+}
+
+impl Hits {
+    pub(super) fn count(life: &Life) -> Result<Self> {
+        let exact_lru = builds::exact_lru_nights(life.night, usage(life, "high_water_bytes")?);
+        let mut nights = 0;
+        for night in (1..=life.night).rev().take(exact_lru) {
             let uri = builds::os(night).uri;
             let is_hit = eventually("a lookup", PATIENCE, || match life.client.fetch(&uri) {
                 Err(error) if error.is_absence() => Ok(false),
@@ -44,18 +47,22 @@ impl Costs {
             }
             nights += 1;
         }
-        fleet.stop(RESTARTED)?;
-        fleet.start_all(&[RESTARTED])?;
-        eventually("the refs", PATIENCE, || fleet.refs(RESTARTED))?;
+        Ok(Self { nights, exact_lru })
+    }
+}
+
+impl Costs {
+    pub(super) fn measure(life: &mut Life, midyear: Hits) -> Result<Self> {
+        let memory_bytes = life.fleet.usage(STEADY)?.anonymous_bytes;
+        let start_read_bytes = start_read_bytes(&mut life.fleet)?;
         Ok(Self {
-            nights,
-            exact_lru_nights: builds::exact_lru_nights(life.night, figure("high_water_bytes")?),
+            hits: [midyear, Hits::count(life)?],
             uploaded_bytes: life.uploaded_bytes,
-            compacted_bytes: figure("compacted_bytes")?,
+            compacted_bytes: usage(life, "compacted_bytes")?,
             kept_refs: 2 * builds::releases(life.night).count() as u64,
             memory_bytes,
-            metadata_bytes: metadata_bytes(&fleet.node(STEADY).data()),
-            start_read_bytes: read_bytes(fleet.node(RESTARTED))?,
+            metadata_bytes: metadata_bytes(&life.fleet.node(STEADY).data()),
+            start_read_bytes,
         })
     }
 }
@@ -63,7 +70,10 @@ impl Costs {
 pub(super) fn check(years: &[Costs]) -> Result<()> {
     for (year, costs) in (1..).zip(years) {
         ensure!(
-            costs.nights * 10 >= costs.exact_lru_nights * 9,
+            costs
+                .hits
+                .iter()
+                .all(|it| it.nights * 10 >= it.exact_lru * 9),
             "too few hits in year {year}: {costs:?}"
         );
         ensure!(
@@ -91,10 +101,34 @@ pub(super) fn check(years: &[Costs]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the bytes that a node has read from files since its start.
-fn read_bytes(node: &Node) -> Result<u64> {
-    let pid = node.pid().context("the node does not run")?;
+fn usage(life: &Life, name: &'static str) -> Result<u64> {
+    eventually(name, PATIENCE, || {
+        let status = life.fleet.status(STEADY)?;
+        row(&status, &life.fleet.node(STEADY).name)["usage"][name]
+            .as_u64()
+            .context(name)
+    })
+}
+
+/// Restarts a node, and returns the bytes that it has read from files when it first lists its refs.
+fn start_read_bytes(fleet: &mut Fleet) -> Result<u64> {
+    // The scrub is not part of a start, so its pass is completed beforehand.
+    let name = &fleet.node(RESTARTED).name;
+    let passes = row(&fleet.status(RESTARTED)?, name)["scrub"]["passes"].clone();
+    eventually("a scrub", PATIENCE, || fleet.scrub(RESTARTED))?;
+    fleet.wait_status(RESTARTED, "the end of the scrub", |status| {
+        let scrub = &row(status, name)["scrub"];
+        scrub["passes"] != passes && scrub["running"] == false
+    })?;
+    fleet.stop(RESTARTED)?;
+    fleet.start_all(&[RESTARTED])?;
+    eventually("the refs", PATIENCE, || fleet.refs(RESTARTED))?;
+    let pid = fleet
+        .node(RESTARTED)
+        .pid()
+        .context("the node does not run")?;
     let text = fs::read_to_string(format!("/proc/{pid}/io"))?;
+
     let figure = text.lines().find_map(|line| line.strip_prefix("rchar: "));
     Ok(figure.context("the kernel does not count reads")?.parse()?)
 }

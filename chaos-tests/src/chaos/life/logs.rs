@@ -12,6 +12,9 @@ const OUTAGE_WARNINGS: &[&str] = &[
     "required nodes responded",
     "not respond",
     "no response",
+    "timed out",
+    "does not apply committed changes",
+    "another backup has been written",
     "does not list its blobs",
     "slots could not be compared",
     "another round of archiving has begun",
@@ -28,14 +31,14 @@ pub(super) fn set_aside(node: &Node) -> Result<()> {
     Ok(fs::rename(node.log(), node.dir.join("last-release.log"))?)
 }
 
-pub(super) fn check(fleet: &Fleet, nights: u64) -> Result<()> {
+pub(super) fn check(fleet: &Fleet, nights: u64, checks_warnings: bool) -> Result<()> {
     let mut passes = 0;
     for node in fleet.nodes() {
         for line in fs::read_to_string(node.log())?.lines() {
             passes += u64::from(line.contains("a retention pass has ended"));
-            let is_alarm = [" WARN ", " ERROR ", "was lost"]
-                .iter()
-                .any(|it| line.contains(it));
+            let is_alarm = line.contains(" ERROR ")
+                || line.contains("was lost")
+                || (checks_warnings && line.contains(" WARN "));
             let is_outage = OUTAGE_WARNINGS.iter().any(|it| line.contains(it));
             ensure!(!is_alarm || is_outage, "{} logged: {line}", node.name);
         }

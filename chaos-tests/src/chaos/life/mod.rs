@@ -15,7 +15,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 pub use self::bucket_costs::{ArchivingNode, check_push_costs};
-use self::{builds::MONTH, costs::Costs};
+use self::{
+    builds::MONTH,
+    costs::{Costs, Hits},
+};
 use super::histories::Builder;
 use crate::{
     Trial,
@@ -46,6 +49,8 @@ pub struct Span {
     pub years: u64,
     /// At least 80, so that the stores are full before a node is absent.
     pub nights_per_year: u64,
+    /// `true` if no other test runs. Only then are warnings checked, since overload causes many.
+    pub runs_alone: bool,
 }
 
 struct Life {
@@ -73,8 +78,7 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
 
     let mut years = Vec::new();
     for year in 1..=span.years {
-        life.year(span.nights_per_year)?;
-        let costs = Costs::measure(&mut life)?;
+        let costs = life.year(span.nights_per_year)?;
         let (traffic, issued) = (bucket.take_traffic(), ca.issued());
         trial.step(format!(
             "year {year}: {costs:?}, {traffic:?}, {issued} certificates"
@@ -110,7 +114,7 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
         "expected {certificates:?} certificates"
     );
     costs::check(&years)?;
-    logs::check(&life.fleet, life.night)
+    logs::check(&life.fleet, life.night, span.runs_alone)
 }
 
 impl Life {
@@ -157,20 +161,25 @@ impl Life {
         command(&self.fleet, &["finalize"])
     }
 
-    fn year(&mut self, nights: u64) -> Result<()> {
-        for left in (0..nights).rev() {
-            self.next_night()
-                .with_context(|| format!("night {}", self.night))?;
-            if left == nights / 2 {
-                self.fleet.replace(ABSENT)?;
-                self.fleet.wait_settled()?;
-            } else if left == MONTH {
-                self.fleet.stop(ABSENT)?;
-            }
-        }
+    fn year(&mut self, nights: u64) -> Result<Costs> {
+        self.nights(nights / 2)?;
+        self.fleet.replace(ABSENT)?;
+        self.fleet.wait_settled()?;
+        let midyear = Hits::count(self)?;
+        self.nights(nights - nights / 2 - MONTH)?;
+        self.fleet.stop(ABSENT)?;
+        self.nights(MONTH)?;
         self.fleet.start_all(&[ABSENT])?;
         // Afterwards, repair has done whatever it would do with the stale blobs.
-        self.settle()
+        self.settle()?;
+        Costs::measure(self, midyear)
+    }
+
+    fn nights(&mut self, count: u64) -> Result<()> {
+        (0..count).try_for_each(|_| {
+            self.next_night()
+                .with_context(|| format!("night {}", self.night))
+        })
     }
 
     /// Lets minutes pass until repair has ended and the cluster is healthy.

@@ -54,6 +54,10 @@ use crate::raft::{
 /// Maximum number of bytes of entries in one read for a follower. This fills several messages.
 const READ_BYTES: usize = 4 << 20;
 
+/// Size of a journal segment. Purged entries stay on disk, and are read at every start, until their
+/// whole segment can be removed. A quiet cluster takes years to fill even this much.
+const SEGMENT_BYTES: u64 = 4 << 20;
+
 /// Settings of the Raft log.
 #[derive(Clone, Debug)]
 pub struct LogConfig {
@@ -71,7 +75,10 @@ impl Default for LogConfig {
     /// snapshot after 256 MiB. With ordinary pushes, `raft.snapshot_entries` is reached first.
     fn default() -> Self {
         Self {
-            journal: JournalConfig::new(PathBuf::from("log")),
+            journal: JournalConfig {
+                dir: PathBuf::from("log"),
+                segment_bytes: SEGMENT_BYTES,
+            },
             cache_bytes: 2 << 20,
             snapshot_bytes: 256 << 20,
         }

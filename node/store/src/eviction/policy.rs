@@ -87,6 +87,8 @@ pub(crate) struct EvictionOrder {
     /// The candidates that may no longer be retained. Those that have waited longest come first,
     /// so that each gets its turn however often retention passes end.
     released: VecDeque<Rank>,
+    /// The segments from which blobs were dropped.
+    shrunk: BTreeSet<Rank>,
     /// The bytes of each segment that were due for eviction when it was last examined, but were
     /// not worth copying the rest.
     stranded: BTreeMap<CandidateId, u64>,
@@ -137,6 +139,7 @@ impl EvictionOrder {
     /// Examines the evictable candidates in order until they satisfy `demand`.
     fn examine(&mut self, demand: Demand, now: u32, source: &mut impl CandidateSource) -> Plan {
         let (mut plan, mut at, mut copied) = (Plan::default(), None, 0);
+        let mut chosen = BTreeSet::new();
         while let Some(rank) = next(&self.idle, at, demand) {
             let is_short = copied > 0 && plan.freed + copied < self.min_copying_bytes;
             let is_as_old =
@@ -147,7 +150,10 @@ impl EvictionOrder {
                 break;
             }
             at = Some(rank);
-            if let Some(cut) = self.evaluate(rank, demand, now, source) {
+            // A segment that has shrunk may have two ranks.
+            if let Some(cut) = self.evaluate(rank, demand, now, source)
+                && chosen.insert(rank.1)
+            {
                 plan.victims.push((rank, cut));
                 plan.freed += cut.freed;
                 copied += cut.copied;
@@ -168,15 +174,15 @@ impl EvictionOrder {
     /// Schedules a candidate to be examined before its leases expire, because blobs were dropped
     /// from it.
     pub(crate) fn reconsider(&mut self, rank: Rank) {
-        if !self.released.contains(&rank) {
-            self.released.push_front(rank);
-        }
+        self.shrunk.insert(rank);
     }
 
-    /// Moves the next batch of released candidates into the evictable set.
+    /// Moves the next batch of released and shrunk candidates into the evictable set.
     fn take_released(&mut self, max_count: usize) {
         let released = std::iter::from_fn(|| self.released.pop_front());
-        self.idle.extend(released.take(max_count));
+        let shrunk = std::iter::from_fn(|| self.shrunk.pop_first());
+        self.idle
+            .extend(released.take(max_count).chain(shrunk.take(max_count)));
     }
 
     /// Plans an eviction that satisfies `demand`, or frees as much as possible if that cannot be
@@ -196,7 +202,7 @@ impl EvictionOrder {
         let mut released = RELEASE_BATCH_SIZE;
         self.take_released(released);
         let mut plan = self.examine(demand, now, source);
-        while plan.freed < demand.bytes && !self.released.is_empty() {
+        while plan.freed < demand.bytes && self.released.len() + self.shrunk.len() > 0 {
             // Examine all released candidates before a write is rejected. Growing the batch keeps
             // the number of steps small.
             released *= 4;
@@ -251,7 +257,9 @@ impl EvictionOrder {
     /// Discards the ranks of candidates that were removed without an eviction, once there may be
     /// many of them.
     pub(crate) fn sweep(&mut self, is_there: impl Fn(&CandidateId) -> bool) {
-        let ranks = |order: &Self| order.idle.len() + order.leased.len() + order.released.len();
+        let ranks = |order: &Self| {
+            order.idle.len() + order.leased.len() + order.released.len() + order.shrunk.len()
+        };
         if ranks(self) <= 2 * self.swept + MAX_STALE_RANKS {
             return;
         }
@@ -259,6 +267,7 @@ impl EvictionOrder {
         self.leased.retain(|(_, (_, id))| is_there(id));
 
         self.released.retain(|(_, id)| is_there(id));
+        self.shrunk.retain(|(_, id)| is_there(id));
         self.swept = ranks(self);
     }
 }
