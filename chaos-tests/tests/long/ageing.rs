@@ -13,6 +13,7 @@ fn ten_years_lose_no_release_and_raise_no_cost() {
             trial,
             Span {
                 years: 10,
+                capacity_mib: 16,
                 nights_per_year: 365,
                 runs_alone: true,
             },

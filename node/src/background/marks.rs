@@ -87,6 +87,8 @@ struct Follower {
     position: Position,
     /// `true` if the node has been out of contact since it last caught up.
     was_disconnected: bool,
+    /// `true` if the node has missed a retention pass, and has yet to request another.
+    needs_pass: bool,
     /// A sample of the applied log index and its time. The index becomes `position.pushes` after
     /// [`SETTLE_TIME`].
     sample: (u64, Instant),
@@ -106,6 +108,7 @@ pub(crate) fn start(parts: MarksParts) -> watch::Receiver<String> {
         parts,
         position,
         was_disconnected: true,
+        needs_pass: false,
         sample: (0, Instant::now()),
         latest_pin: None,
         pins_to_recheck: None,
@@ -141,6 +144,9 @@ impl Follower {
             if self.missed(&state).is_none() {
                 self.parts.store.permit_eviction(PERMIT);
                 self.advance(roles.last_applied);
+                if self.needs_pass {
+                    self.request_pass(&state).await;
+                }
                 last_check = Instant::now();
                 if let Ok(Err(_)) = timeout(TICK, states.changed()).await {
                     return;
@@ -231,9 +237,7 @@ impl Follower {
             };
             self.pins_to_recheck.get_or_insert(oldest).marked_at = marked_at;
         }
-        if self.was_disconnected && self.has_missed_pass(&state) {
-            self.request_pass(&state).await;
-        }
+        self.needs_pass |= self.was_disconnected && self.has_missed_pass(&state);
         self.position = Position {
             cluster: state.cluster,
             pushes: if has_pushes {
@@ -254,14 +258,16 @@ impl Follower {
         Ok(())
     }
 
-    /// Requests a retention pass if this node needs one. Only a pass that reaches the node releases
-    /// its old marks and can confirm damage.
-    async fn request_pass(&self, state: &ClusterState) {
+    /// Requests a retention pass as soon as that is allowed. Only a pass that reaches the node
+    /// releases its old marks and can confirm damage.
+    async fn request_pass(&mut self, state: &ClusterState) {
         let (consensus, retention) = (&*self.parts.consensus, &state.retention);
         let is_urgent = retention.damaged.is_unchecked && !retention.is_pass_pending();
-        let has_old_marks = retention.reached.contains_key(&self.parts.me);
-        if is_urgent || (has_old_marks && state.allows_pass_request(cluster_now(consensus))) {
-            let outcome = consensus.propose(Command::RequestPass).await;
+        let reached = retention.reached.get(&self.parts.me);
+        self.needs_pass = reached.is_some_and(|pass| *pass < retention.pass);
+        if is_urgent || (self.needs_pass && state.allows_pass_request(cluster_now(consensus))) {
+            self.needs_pass = false;
+            let outcome = timeout(RETRY, consensus.propose(Command::RequestPass)).await;
             tracing::info!(
                 ?outcome,
                 "this node has missed a retention pass: requesting another"

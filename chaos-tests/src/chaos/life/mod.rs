@@ -49,6 +49,8 @@ pub struct Span {
     pub years: u64,
     /// At least 80, so that the stores are full before a node is absent.
     pub nights_per_year: u64,
+    /// The capacity of each store. A night's build takes a third of a MiB.
+    pub capacity_mib: u64,
     /// `true` if no other test runs. Only then are warnings checked, since overload causes many.
     pub runs_alone: bool,
 }
@@ -66,7 +68,7 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
     let time = SteppedTime::new(trial)?;
     let (bucket, ca) = (MemoryBucket::start(&time)?, AcmeCa::start(&time)?);
     let builder = Builder::build(trial)?;
-    let mut life = Life::on_last_release(trial, &time)?;
+    let mut life = Life::on_last_release(trial, &time, span)?;
     builder.push(life.fleet.node(STEADY))?;
     life.fleet.set_retention(builds::RULES)?;
     command(
@@ -118,10 +120,10 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
 }
 
 impl Life {
-    fn on_last_release(trial: &Trial, time: &SteppedTime) -> Result<Self> {
+    fn on_last_release(trial: &Trial, time: &SteppedTime, span: Span) -> Result<Self> {
         let settings = [
             "listen.connections=256",
-            "store.capacity=16MiB",
+            &format!("store.capacity={}MiB", span.capacity_mib),
             "store.segment_bytes=256KiB",
             "api.chunk_above_bytes=1MiB",
             "raft.snapshot_entries=300",

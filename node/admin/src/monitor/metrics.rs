@@ -143,6 +143,11 @@ impl Page {
         if let Some(seconds) = usage.evicted_idle_seconds {
             let help = "Idle time of the blob that was evicted last";
             self.gauge("evicted_age_seconds", help, seconds);
+            let help = "Bytes that were copied out of evicted segments";
+            self.counter("compacted_bytes", help, usage.compacted_bytes);
+            let help =
+                "Bytes that are due for eviction, in segments that are not yet worth rewriting";
+            self.gauge("stranded_bytes", help, usage.stranded_bytes);
         }
         self.counter(
             "evicted_bytes",
@@ -153,16 +158,6 @@ impl Page {
             "evicted_blobs",
             "Blobs that were evicted",
             usage.evicted_blobs,
-        );
-        self.counter(
-            "compacted_bytes",
-            "Bytes that were copied out of evicted segments",
-            usage.compacted_bytes,
-        );
-        self.gauge(
-            "stranded_bytes",
-            "Bytes that are due for eviction, but not yet worth copying the rest of their segments",
-            usage.stranded_bytes,
         );
         self.counter(
             "unkept_pushes",
