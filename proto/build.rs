@@ -21,6 +21,7 @@ const FILES: &[&str] = &[
     "v1/builds.proto",
     "v1/history.proto",
     "v1/joining.proto",
+    "v1/login.proto",
     "v1/pins.proto",
     "v1/result.proto",
     "v1/upstream.proto",

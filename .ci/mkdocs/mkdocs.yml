@@ -51,6 +51,7 @@ nav:
   - operations/docker.md
   - operations/kubernetes.md
   - operations/tls.md
+  - operations/team.md
   - operations/access.md
   - operations/history.md
   - Sample files: deploy/index.md
@@ -139,3 +140,5 @@ nav:
     - adr/0052-eviction-by-comparable-ages.md
     - adr/0053-incremental-backups.md
     - adr/0054-limits-that-last.md
+    - adr/0055-sign-in-ends-in-a-client-token.md
+    - adr/0056-fallbacks-share-blobs.md

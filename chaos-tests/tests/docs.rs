@@ -18,9 +18,9 @@
 //! A `text` block directly after a block is its sample output. Each of its lines must resemble a
 //! printed one; `--nocapture` shows what was printed.
 //!
-//! The operations pages run in `first_year`, which has three more notes. It needs root, as the Docker
-//! page does. Inline commands and blocks that do not run are checked for arguments that `weir`,
-//! `chaos` or cargo would reject.
+//! The operations pages run in `first_year`, which has three more notes. It needs root, as the
+//! Docker page does. Inline commands and blocks that do not run are checked for arguments that
+//! `weir`, `chaos` or cargo would reject.
 
 #[path = "docs/blocks.rs"]
 mod blocks;
@@ -46,6 +46,8 @@ mod source_map;
 mod spelling;
 #[path = "docs/start_options.rs"]
 mod start_options;
+#[path = "docs/team.rs"]
+mod team;
 
 use std::{
     collections::BTreeSet,
@@ -97,7 +99,8 @@ fn commands_in_the_documents_work() {
         let bst = has_bst.then(|| BuildStream::install(trial, Release::Two));
         let runner = Runner::new(trial, Machines::new(trial)?, bst.transpose()?.as_ref())?;
         copy_from_checkout(EXAMPLE, &runner.home(LAPTOP)?)?;
-        let has_own_test = |path: &str| path == DOCKER_PAGE || describes_deployment(path);
+        let has_own_test =
+            |path: &str| [DOCKER_PAGE, team::PAGE].contains(&path) || describes_deployment(path);
         for (path, page) in pages()?.iter().filter(|(path, _)| !has_own_test(path)) {
             let first = FIRST_PAGES.iter().find(|(first, _)| first == path);
             let default = first.map_or(FIRST_NODE, |(_, machine)| machine);
@@ -136,7 +139,7 @@ fn docker_page_commands_work() {
 
 /// `true` for the pages whose commands are for the deployment of the guide.
 fn describes_deployment(path: &str) -> bool {
-    path.starts_with("docs/operations/") && ![SYSTEMD_PAGE, DOCKER_PAGE].contains(&path)
+    path.starts_with("docs/operations/") && ![SYSTEMD_PAGE, DOCKER_PAGE, team::PAGE].contains(&path)
 }
 
 /// Copies a directory of the repository to the same relative path in `home`.

@@ -184,7 +184,7 @@ async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn 
         if access.as_ref() != Some(&state.access) {
             access = Some(state.access.clone());
             // Rules that this version cannot parse are reported by access control, not here.
-            let rules = Access::parse(&state.access.text).unwrap_or_default();
+            let rules = Access::read(&state.access.text).unwrap_or_default();
             store.set_shares(rules.shares());
         }
         if state.members.contains_key(&me) {

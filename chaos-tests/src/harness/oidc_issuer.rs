@@ -1,8 +1,10 @@
 //! A mock OIDC issuer on loopback. It publishes its key, and hands out tokens as the runner of
-//! GitHub Actions does. Signs with `openssl`.
+//! GitHub Actions does. It also signs in whoever asks, with claims that a real provider would not
+//! send. Signs with `openssl`.
 
 use std::{
-    io::{BufRead, BufReader, Write},
+    collections::HashMap,
+    io::{BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
     path::PathBuf,
     process::Command,
@@ -13,7 +15,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::Trial;
 
@@ -35,6 +37,10 @@ pub struct State {
     /// Seconds that the next tokens last, the last for all further ones.
     pub lifetimes: Vec<i64>,
     pub is_down: bool,
+    /// Claims that are added to the standard ones, or replace them.
+    pub claims: Value,
+    /// The nonce of the last sign-in.
+    nonce: String,
 }
 
 impl Issuer {
@@ -48,11 +54,33 @@ impl Issuer {
             subject: subject.into(),
             lifetimes: vec![300],
             is_down: false,
+            claims: json!({}),
+            nonce: String::new(),
         }));
         state.lock().key_set()?;
         let weak = Arc::downgrade(&state);
         thread::spawn(move || serve(&listener, &weak));
         Ok(Self { url, state })
+    }
+
+    /// Starts an issuer whose name is its own URL, as signing in requires.
+    pub fn start_provider(trial: &Trial) -> Result<Self> {
+        let issuer = Self::start(trial, "", "1001")?;
+        issuer.state.lock().name.clone_from(&issuer.url);
+        Ok(issuer)
+    }
+
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Returns a token for the audience `weir` with these claims.
+    pub fn job_token(&self, claims: Value) -> Result<String> {
+        let mut state = self.state.lock();
+        let before = std::mem::replace(&mut state.claims, claims);
+        let token = state.token("weir");
+        state.claims = before;
+        token
     }
 
     pub fn keys_url(&self) -> String {
@@ -82,8 +110,13 @@ impl Drop for Issuer {
 
 fn serve(listener: &TcpListener, state: &Weak<Mutex<State>>) {
     for mut stream in listener.incoming().flatten() {
-        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        let mut reader = BufReader::new(&stream);
+        let lines = reader.by_ref().lines().map_while(Result::ok);
         let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+        let length = head
+            .iter()
+            .find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+        drop(reader.read_exact(&mut vec![0; length.unwrap_or(0)]));
         let Some(state) = state.upgrade().filter(|state| state.lock().dir.is_dir()) else {
             return;
         };
@@ -104,13 +137,42 @@ impl State {
         ensure!(!self.is_down, "down");
         let target = head.first().and_then(|line| line.split(' ').nth(1));
         let target = target.context("no request")?;
-        if target == "/keys" {
-            return self.key_set();
+        let url = &self.name;
+        match target.split('?').next().unwrap_or_default() {
+            "/keys" | "/oauth/discovery/keys" => return self.key_set(),
+            "/authorize" => return self.authorize(target),
+            "/redeem" => {
+                let token = self.token("weir-login")?;
+                let tokens =
+                    json!({"access_token": "a", "token_type": "bearer", "id_token": token});
+                return Ok(tokens.to_string());
+            }
+            "/.well-known/openid-configuration" => {
+                let metadata = json!({
+                    "issuer": url,
+                    "authorization_endpoint": format!("{url}/authorize"),
+                    "token_endpoint": format!("{url}/redeem"),
+                    "jwks_uri": format!("{url}/keys"),
+                });
+                return Ok(metadata.to_string());
+            }
+            _ => {}
         }
         let audience = target.strip_prefix("/token?api-version=2.0&audience=");
         let authorization = format!("authorization: Bearer {RUNNER_SECRET}");
         ensure!(head.contains(&authorization), "not authorized");
         Ok(json!({"count": 1, "value": self.token(audience.context("no audience")?)?}).to_string())
+    }
+
+    /// Returns the address to which a provider would redirect the browser that opens `url`.
+    pub fn authorize(&mut self, url: &str) -> Result<String> {
+        let query = url.split_once('?').context("no query")?.1;
+        let fields: HashMap<_, _> = url::form_urlencoded::parse(query.as_bytes()).collect();
+        self.nonce = fields["nonce"].to_string();
+        Ok(format!(
+            "{}?code=1&state={}",
+            fields["redirect_uri"], fields["state"]
+        ))
     }
 
     fn key_set(&self) -> Result<String> {
@@ -128,9 +190,17 @@ impl State {
         };
         let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?;
         let header = json!({"alg": "RS256", "typ": "JWT", "kid": self.key.to_string()});
-        let claims = json!({
+        let mut claims = json!({
             "iss": self.name, "aud": audience, "sub": self.subject, "iat": now, "exp": now + lifetime,
         });
+        claims["nonce"] = self.nonce.clone().into();
+        for (name, value) in self
+            .claims
+            .as_object()
+            .context("the claims are no object")?
+        {
+            claims[name] = value.clone();
+        }
         let print = "printf %s \"$1\"";
         let header = self.encoded(print, &header.to_string())?;
         let message = format!("{header}.{}", self.encoded(print, &claims.to_string())?);

@@ -3,14 +3,19 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
+use serde_json::{Value, json};
 use weir_chaos_tests::{
     Trial,
     checkers::tree,
     harness::{
         fleet::Fleet,
-        support::{ask, documents, one_node, refused, says},
+        support::{ask, documents, one_node, refused, sample, says, set_rules},
     },
-    workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+    workloads::{
+        buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+        client::BlockingClient,
+        load::content::Digest,
+    },
 };
 
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -132,6 +137,50 @@ fn a_pin_by_element_leaves_the_weak_key_moving() {
         site.machine("developer")?.bst(project, &words)?;
         tree::same(&newest, &tree::read(&dir)?)?;
         ask(&site.fleet, 0, &["ref", "verify", "--pin", "first"]).map(drop)
+    });
+}
+
+#[test]
+fn only_build_trees_publish_sources_and_the_printed_configuration_has_none() {
+    Trial::run("bst2-sources", TIMEOUT, |trial| {
+        let site = Site::start(trial)?;
+        let secret = sample(7, 200);
+        fs::create_dir(site.project.dir.join("files/app"))?;
+        fs::write(site.project.dir.join("files/app/main.c"), &secret)?;
+        let element = format!("{APP_ELEMENT}sources:\n- kind: local\n  path: files/app\n");
+        fs::write(site.project.dir.join("elements").join(APP), element)?;
+        set_rules(&site.fleet, "[[rule]]\nwho = 'anyone'\nmay = 'pull'")?;
+        let printed = ask(&site.fleet, 0, &["client-config", "--push"])?;
+        set_rules(&site.fleet, "[[rule]]\nwho = 'anyone'\nmay = 'push'")?;
+
+        let client = BlockingClient::of(site.fleet.node(0))?;
+        let check = |parts: Value| {
+            let listed = documents(&site.fleet, &["ref", "list", "--with-sources"])?;
+            ensure!(
+                listed
+                    .first()
+                    .map_or(&Value::Null, |it| &it["source_parts"])
+                    == &parts,
+                "{listed:?}"
+            );
+            ensure!(client.read(Digest::of(&secret)).is_ok() == parts.is_array());
+            ask(&site.fleet, 0, &["ref", "rm", "--element", APP])
+        };
+        let (good, faulty) = (site.machine("good")?, site.faulty_machine()?);
+        good.build(&site.project, APP)?;
+        check(Value::Null)?;
+        faulty.paste(&printed)?;
+        site.build_fails(&faulty, "--strict")?;
+        check(Value::Null)?;
+
+        let all = json!(["sources", "buildtree", "buildroot"]);
+        faulty.forget()?;
+        faulty.point_at(&site.remotes())?;
+        site.build_fails(&faulty, "--strict")?;
+        check(all.clone())?;
+        good.forget()?;
+        good.with_build_trees().build(&site.project, APP)?;
+        check(all).map(drop)
     });
 }
 

@@ -42,6 +42,7 @@ mod replaced_values;
 mod rot;
 mod routes;
 mod status;
+mod teams;
 mod tls;
 mod traces;
 mod upstream;

@@ -1,12 +1,12 @@
 //! The recipes for GitHub Actions and GitLab in the manual, against a mock issuer.
 //!
-//! Protects: a job pushes without a stored secret, through a rotation of the issuer's key, an outage
-//! and a restart; its token is renewed while it runs; an expired token still pulls.
+//! Protects: a job pushes without a stored secret, through a rotation of the issuer's key, an
+//! outage and a restart; its token is renewed while it runs; an expired token still pulls.
 
 use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use weir_chaos_tests::{
     Trial,
     harness::{
@@ -61,6 +61,8 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let main = "project_path:infra/os:ref_type:branch:ref:main";
         let issuer = follow_recipe(trial, &fleet, "gitlab", main)?;
+        issuer.state.lock().claims =
+            json!({"project_id": "21", "ref_protected": "true", "pipeline_source": "push"});
         let token = || issuer.state.lock().token("weir");
         ensure!(put_and_get(&fleet, &token()?)? == [200, 200]);
 
@@ -83,7 +85,12 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
         let (_, metrics) = fleet.get(0, "/metrics")?;
         ensure!(metrics.contains("weir_task_failing{task=\"issuer-keys\"} 1"));
 
-        // Other branches pull, whatever their names.
+        let mut fork = issuer.state.lock().claims.clone();
+        (fork["project_id"], fork["job_project_id"]) = ("99".into(), "21".into());
+        ensure!(put_and_get(&fleet, &issuer.job_token(fork)?)? == [403, 200]);
+
+        // Unprotected branches pull, whatever their names.
+        issuer.state.lock().claims["ref_protected"] = "false".into();
         for branch in ["fix-größe", "a b", &"long/".repeat(100)] {
             issuer.state.lock().subject = main.replace("main", branch);
             ensure!(put_and_get(&fleet, &token()?)? == [403, 200], "{branch}");
@@ -111,7 +118,17 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
 fn a_github_job_gets_tokens_for_as_long_as_it_runs() {
     Trial::run("rights-github", LIMIT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        let issuer = follow_recipe(trial, &fleet, "github", "repo:acme/os:ref:refs/heads/main")?;
+        let issuer = follow_recipe(
+            trial,
+            &fleet,
+            "github",
+            "repo:acme@123/os@456:ref:refs/heads/main",
+        )?;
+        let claims =
+            |event| json!({"repository_id": "456", "ref": "refs/heads/main", "event_name": event});
+        // A fork's pull request can start such a job, with the ref of its target.
+        ensure!(put_and_get(&fleet, &issuer.job_token(claims("pull_request_target"))?)?[0] == 403);
+        issuer.state.lock().claims = claims("push");
         let (variables, log) = (issuer.job_variables(), trial.dir().join("job.log"));
         let get = |variables: &[(&str, String)]| -> Result<Value> {
             let said = process::run(
@@ -133,9 +150,7 @@ fn a_github_job_gets_tokens_for_as_long_as_it_runs() {
         // A pull request from a fork, and a job that has not asked for tokens.
         for variables in [&variables[2..], &variables[..2]] {
             let response = get(variables)?;
-            ensure!(
-                response["headers"] == serde_json::json!({}) && response["expires"].is_string()
-            );
+            ensure!(response["headers"] == json!({}) && response["expires"].is_string());
         }
         let saved = trial.dir().join("saved.token");
         fs::write(&saved, "\u{feff}Bearer secret\r\n")?;

@@ -87,8 +87,13 @@ fn a_stale_copy_of_the_rules_is_refused_however_it_was_edited() {
             }
         }
         ask(&fleet, 0, &["access", "token", "colleague"])?;
+        set(
+            "access",
+            &format!("[[token]]\nname = 'own'\nsha256 = '{:064}'", 1),
+        )?;
         let said = set("access", &pulls.repeat(2))?;
-        ensure!(said.contains("does not have them: colleague"), "{said}");
+        ensure!(said.contains("does not have them: own"), "{said}");
+        ensure!(said.contains("until you revoke them: colleague"), "{said}");
         ensure!(said.contains("rule 2 never applies"), "{said}");
         Ok(())
     });

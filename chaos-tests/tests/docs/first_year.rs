@@ -31,7 +31,7 @@ use crate::{
     runner::Runner,
 };
 
-const GUIDE: &str = "docs/operations/deploy.md";
+pub(crate) const GUIDE: &str = "docs/operations/deploy.md";
 
 /// This includes the build of the last release.
 const YEAR_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -170,7 +170,7 @@ fn stop(block: &Block) -> Option<usize> {
 }
 
 /// Runs a block. The variables that it exports stay set, as they do in the reader's shell.
-fn follow(runner: &Runner<Deployment>, block: &Block) -> Result<()> {
+pub(crate) fn follow(runner: &Runner<Deployment>, block: &Block) -> Result<()> {
     for records in block.notes("dns") {
         runner.site.set_records(records)?;
     }

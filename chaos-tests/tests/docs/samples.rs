@@ -80,7 +80,7 @@ fn read_toml(text: &str, dir: &Path) -> Result<()> {
         ClusterDocument::parse(&text, dir)?;
     } else if has("[[rule]]") && !has("who") {
         Rules::parse(&text)?;
-    } else if has("[[") {
+    } else if has("[[") || has("[login]") {
         let mut whole = text.clone();
         for (number, name) in TOKENS.iter().enumerate() {
             whole += &format!("\n[[token]]\nname = '{name}'\nsha256 = '{number:064}'\n");

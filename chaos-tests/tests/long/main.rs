@@ -22,5 +22,6 @@ mod purge;
 mod retention;
 mod routes;
 mod samples;
+mod sign_in;
 mod status;
 mod upgrade;

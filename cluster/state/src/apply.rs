@@ -182,6 +182,32 @@ fn dispatch(
             let limit = MAX_ACCESS_BYTES;
             replace(&mut state.access, text, replaces, revision, limit)
         }
+        Command::EditTokens {
+            edit,
+            rules,
+            replaces,
+        } => {
+            check_revision(&state.access, replaces)?;
+            let tokens = state.client_tokens.edited(&edit)?;
+            if let Some(text) = rules {
+                replace(
+                    &mut state.access,
+                    text,
+                    replaces,
+                    revision,
+                    MAX_ACCESS_BYTES,
+                )?;
+            }
+            state.client_tokens = tokens;
+            Ok(CHANGED)
+        }
+        Command::SignIn { name, token } => {
+            state.client_tokens.sign_in(&name, &token).map(|()| CHANGED)
+        }
+        Command::TokensUsed { uses } => {
+            state.client_tokens.record_uses(uses);
+            Ok(CHANGED)
+        }
         Command::CreateJoinToken { name, token, now } => {
             join_tokens::create(state, name, token, now)
         }
@@ -426,12 +452,17 @@ fn replace(
     revision: u64,
     limit: usize,
 ) -> Result<Change, Rejection> {
-    if replaces != document.revision {
-        return Err("the rules were changed meanwhile; review them, and try again".into());
-    }
+    check_revision(document, replaces)?;
     check_rules(&text, limit)?;
     *document = Document { text, revision };
     Ok(CHANGED)
+}
+
+fn check_revision(document: &Document, expected: u64) -> Result<(), Rejection> {
+    match document.revision == expected {
+        true => Ok(()),
+        false => Err("the rules were changed meanwhile; review them, and try again".into()),
+    }
 }
 
 fn check_rules(text: &str, limit: usize) -> Result<(), Rejection> {

@@ -1,6 +1,6 @@
 //! Commands: the changes to the agreed state that Raft replicates.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use weir_core::{ClusterId, Digest, Epoch, NodeId};
@@ -18,6 +18,7 @@ use super::{
     retention::Usage,
     upstreams::Upstream,
 };
+use crate::client_tokens::{ClientToken, TokenEdit};
 
 /// The ID of a proposal, used to ensure that a retried proposal is applied only once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -261,6 +262,23 @@ pub enum Command {
     },
     /// Changes nothing. Inside [`Self::Recorded`], it describes a change that is made outside Raft.
     Note,
+    /// Atomically changes client tokens, and the access rules if `rules` is given. Rejected if the
+    /// revision of the access rules is no longer `replaces`.
+    #[doc(hidden)]
+    EditTokens {
+        edit: TokenEdit,
+        rules: Option<String>,
+        replaces: u64,
+    },
+    /// Adds the token of a person who has signed in.
+    #[doc(hidden)]
+    SignIn {
+        name: String,
+        token: Arc<ClientToken>,
+    },
+    /// Records the Unix times at which tokens were used, or with `None` forgets their uses.
+    #[doc(hidden)]
+    TokensUsed { uses: Vec<(String, Option<u64>)> },
 }
 
 impl Command {
@@ -340,6 +358,9 @@ impl Command {
                 step: ArchiveStep::ChangeSigning { .. },
             }
             | Self::Note => ClusterVersion::RELEASES,
+            Self::EditTokens { .. } | Self::SignIn { .. } | Self::TokensUsed { .. } => {
+                ClusterVersion::TEAMS
+            }
             Self::ReportDamage { .. }
             | Self::PurgeResultsAt { .. }
             | Self::PurgeChunkedBlobs { proof: Some(_), .. } => ClusterVersion::DELETION_PROOFS,
@@ -433,6 +454,11 @@ impl Command {
                 refs.iter().map(|it| it.key.text_bytes()).chain(pins).sum()
             }
             Self::RestorePins { batch, .. } => batch.text_bytes(),
+            Self::EditTokens { edit, rules, .. } => {
+                edit.text_bytes() + rules.as_ref().map_or(0, String::len)
+            }
+            Self::SignIn { name, token } => token.bytes(name),
+            Self::TokensUsed { uses } => uses.iter().map(|(name, _)| name.len()).sum(),
             Self::UpgradeRefs { refs } => refs.iter().map(|(key, ..)| key.text_bytes()).sum(),
             Self::BlockPushes { pushes, .. } => {
                 pushes.iter().map(|(key, _)| key.text_bytes()).sum()

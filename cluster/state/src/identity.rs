@@ -10,7 +10,8 @@
 //! certificate:ci
 //! ```
 //!
-//! Aliases are stored from cluster version 12 on. Show a stored identity only through [`displayed`].
+//! Aliases are stored from cluster version 12 on. Show a stored identity only through
+//! [`displayed`].
 
 use std::borrow::Cow;
 
@@ -43,6 +44,20 @@ pub fn with_aliases(mut stored: String, aliases: impl IntoIterator<Item = String
 #[must_use]
 pub fn displayed(stored: &str) -> &str {
     stored.split_once('\n').map_or(stored, |(name, _)| name)
+}
+
+/// Returns the aliases that say who was behind a stored identity: a CI job, its runner, or the
+/// name of a person.
+#[must_use]
+pub fn details(stored: &str) -> Vec<String> {
+    let is_detail =
+        |alias: &&str| matches!(alias.split_once(':'), Some(("job" | "runner" | "name", _)));
+    stored
+        .split('\n')
+        .skip(1)
+        .filter(is_detail)
+        .map(str::to_owned)
+        .collect()
 }
 
 impl RefValue {

@@ -16,6 +16,8 @@ pub mod archive;
 pub mod authority;
 pub mod blob_purges;
 mod chunk_purges;
+#[doc(hidden)]
+pub mod client_tokens;
 pub mod command;
 pub mod consensus;
 pub mod damage;
@@ -101,6 +103,9 @@ pub struct ClusterState {
     /// Number of blocked values. While it is zero, pushes skip the lookup of blocks.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub blocks: u64,
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "client_tokens::ClientTokens::is_empty")]
+    pub client_tokens: client_tokens::ClientTokens,
 }
 
 /// A secret that lets a limited number of nodes join the cluster for a limited time.

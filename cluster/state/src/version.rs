@@ -17,6 +17,13 @@ impl ClusterState {
         self.version >= ClusterVersion::RELEASES
     }
 
+    /// Returns `true` if the cluster version is at least [`ClusterVersion::TEAMS`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_teams(&self) -> bool {
+        self.version >= ClusterVersion::TEAMS
+    }
+
     /// Returns `value` for use as a command's precondition, or `None` if the cluster version does
     /// not support preconditions.
     pub fn precondition<T>(&self, value: T) -> Option<T> {

@@ -4,12 +4,10 @@
 //! Anyone who can connect to it may change the cluster, so it listens on loopback unless
 //! `listen.admin` names another address. Client ports can serve it too ([`public`]). Invariants:
 //!
-//! - a change is decided on state that is as new as the call: each begins with
-//!   a read barrier;
-//! - a command that could lose the last copy of a blob is rejected with advice,
-//!   unless the caller says that the blob may be lost;
-//! - reading the status changes nothing, and costs one small message for each
-//!   member at most.
+//! - a change is decided on state that is as new as the call: each begins with a read barrier;
+//! - a command that could lose the last copy of a blob is rejected with advice, unless the caller
+//!   says that the blob may be lost;
+//! - reading the status changes nothing, and costs one small message for each member at most.
 //!
 //! Internal to Weir, except for what `weir_node` exports.
 
@@ -25,6 +23,7 @@ pub mod joining;
 mod members;
 mod monitor;
 mod pages;
+mod privacy;
 mod progress;
 pub mod public;
 pub mod purges;
@@ -47,7 +46,7 @@ use tonic::{
 use tower::layer::layer_fn;
 use weir_api::browse::builds::BuildLogs;
 use weir_archive::Archive;
-use weir_auth::tls::NodeCa;
+use weir_auth::{access::AccessSource, tls::NodeCa};
 use weir_core::{ClusterId, Error, NodeId, background, disk::Disk, report::Report};
 use weir_proto::cluster::{
     admin_server::AdminServer, backups_server::BackupsServer, build_logs_server::BuildLogsServer,
@@ -284,6 +283,14 @@ impl Admin {
             .add_service(self.pins_service());
         // The layer covers all routes, so a new service cannot omit it.
         Routes::from(routes.into_axum_router().layer(layer_fn(Attributed)))
+    }
+
+    /// Starts the task that records the last use of each client token.
+    #[doc(hidden)]
+    pub fn record_token_uses(&self, access: AccessSource) {
+        background::spawn("token-uses", |task| {
+            configuration::tokens::record_uses(Arc::downgrade(&self.configuration), access, task)
+        });
     }
 
     /// Returns the Pins service, which client ports serve as well as the admin port.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{
-    Router,
+    Extension, Router,
     extract::{Request, State},
     http::StatusCode,
     middleware::{self, Next},
@@ -36,13 +36,17 @@ pub(crate) async fn check_pull(request: Request, next: Next) -> AxumResponse {
     }
 }
 
-async fn status_page(State(admin): State<Arc<Admin>>) -> axum::Json<ClusterStatus> {
-    axum::Json(admin.status().await)
+async fn status_page(
+    State(admin): State<Arc<Admin>>,
+    Extension(viewer): Extension<Connection>,
+) -> axum::Json<ClusterStatus> {
+    axum::Json(admin.status_for(&viewer).await)
 }
 
 async fn metrics_page(
     State(admin): State<Arc<Admin>>,
+    Extension(viewer): Extension<Connection>,
 ) -> ([(&'static str, &'static str); 1], String) {
-    let text = admin.monitor.metrics_text().await;
+    let text = admin.monitor.metrics_text(|it| viewer.may_see(it)).await;
     ([("content-type", metrics::CONTENT_TYPE)], text)
 }

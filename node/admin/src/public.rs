@@ -45,8 +45,8 @@ struct CombinedStatus {
 
 impl PublicAdmin {
     pub fn new(admin: Arc<Admin>, admin_port: Routes, usage: UsageSource, has_pages: bool) -> Self {
-        let status = move || async move {
-            let cluster = admin.status().await;
+        let status = move |Extension(viewer): Extension<Connection>| async move {
+            let cluster = admin.status_for(&viewer).await;
             Json(CombinedStatus {
                 node: usage().into(),
                 cluster,

@@ -84,7 +84,7 @@ impl Results {
         request: ExplainResultRequest,
     ) -> Result<ExplainResultResponse, Status> {
         let state = self.cluster.fresh_state().await?;
-        let access = Access::parse(&state.access.text);
+        let access = Access::read(&state.access.text);
         let access = access.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let ExplainResultRequest { instance, action } = request;
         let action = BlobHash::parse(&action);

@@ -11,13 +11,14 @@ use weir_auth::{access::Permission, tls::IssuedNames};
 use weir_proto::cluster::{
     AddPinRequest, AddUpstreamRequest, ApplyRequest, ApplyResponse, ArchiveUpdate, ChangeResponse,
     CreateJoinTokenRequest, CreateJoinTokenResponse, DiagnosticsRequest, DiagnosticsResponse,
-    DrainRequest, ExplainResultRequest, ExplainResultResponse, FinalizeRequest, GetAccessRequest,
-    GetArchiveRequest, GetArchiveResponse, GetRetentionRequest, LiftPurgesRequest,
-    ListPurgesRequest, ListPurgesResponse, ListUpstreamsRequest, ListUpstreamsResponse, NamedPin,
-    PinRefsRequest, PlanRequest, PlanResponse, PlanRetentionRequest, PlanRetentionResponse,
-    PurgeBlobsRequest, PurgeBlobsResponse, ReadBlobsRequest, ReadBlobsResponse, RefFilter, RefRow,
-    RelabelRequest, RemoveArchiveRequest, RemovePinsRequest, RemoveRequest, RemoveUpstreamRequest,
-    RemovedRef, RequestFilter, RequestRow, RestoreRefsResponse, ResultFilter, ResultRow,
+    DrainRequest, EditTokensRequest, ExplainResultRequest, ExplainResultResponse, FinalizeRequest,
+    GetAccessRequest, GetArchiveRequest, GetArchiveResponse, GetRetentionRequest, GetTokensRequest,
+    GetTokensResponse, LiftPurgesRequest, ListPurgesRequest, ListPurgesResponse,
+    ListUpstreamsRequest, ListUpstreamsResponse, NamedPin, PinRefsRequest, PlanRequest,
+    PlanResponse, PlanRetentionRequest, PlanRetentionResponse, PurgeBlobsRequest,
+    PurgeBlobsResponse, ReadBlobsRequest, ReadBlobsResponse, RefFilter, RefRow, RelabelRequest,
+    RemoveArchiveRequest, RemovePinsRequest, RemoveRequest, RemoveUpstreamRequest, RemovedRef,
+    RequestFilter, RequestRow, RestoreRefsResponse, ResultFilter, ResultRow,
     RevokeJoinTokensRequest, RotateCaRequest, RotateCaResponse, Rules, ScrubNodesRequest,
     SetArchiveRequest, SettleRequest, StatusRequest, StatusResponse, SyncArchiveRequest,
     VerifyArchiveRequest, VerifyArchiveResponse, VerifyRefsRequest, VerifyRefsResponse,
@@ -28,6 +29,7 @@ use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
 use crate::{
     Admin,
     configuration::apply::apply,
+    privacy,
     progress::{Updates, with_progress},
     refs::{Action, pins::Actor},
     sources::archive,
@@ -95,8 +97,8 @@ impl AdminApi for AdminService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        operator(&request, Permission::Pull)?;
-        let json = json(&self.admin.status().await)?;
+        let viewer = operator(&request, Permission::Pull)?;
+        let json = json(&self.admin.status_for(&viewer).await)?;
         let mut response = StatusResponse {
             json,
             cluster_time: self.admin.cluster.now(),
@@ -120,7 +122,7 @@ impl AdminApi for AdminService {
         operator(&request, Permission::Admin)?;
         let state = self.admin.cluster.consensus.state().borrow().clone();
         Ok(Response::new(DiagnosticsResponse {
-            metrics: self.admin.monitor.metrics_text().await,
+            metrics: self.admin.monitor.metrics_text(|_| true).await,
             access_rules: state.access.text.clone(),
             retention_rules: state.retention.rules.text.clone(),
         }))
@@ -532,15 +534,40 @@ impl AdminApi for AdminService {
         changed.map(change_response(operator))
     }
 
+    async fn get_tokens(
+        &self,
+        request: Request<GetTokensRequest>,
+    ) -> Result<Response<GetTokensResponse>, Status> {
+        operator(&request, Permission::Admin)?;
+        self.admin
+            .configuration
+            .tokens(&request.get_ref().name)
+            .await
+            .map(Response::new)
+    }
+
+    async fn edit_tokens(
+        &self,
+        request: Request<EditTokensRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let changed = self
+            .admin
+            .configuration
+            .edit_tokens(request.into_inner(), &operator.identity)
+            .await;
+        changed.map(change_response(operator))
+    }
+
     async fn get_retention(
         &self,
         request: Request<GetRetentionRequest>,
     ) -> Result<Response<Rules>, Status> {
-        operator(&request, Permission::Pull)?;
+        let viewer = operator(&request, Permission::Pull)?;
         let state = self.admin.cluster.fresh_state().await?;
         let rules = &state.retention.rules;
         Ok(Response::new(Rules {
-            text: rules.text.clone(),
+            text: privacy::retention_rules(&rules.text, &viewer),
             revision: rules.revision,
         }))
     }

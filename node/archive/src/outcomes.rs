@@ -4,10 +4,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use weir_core::Digest;
-use weir_reapi::inspect::{Build, Content, Error, Source};
+use weir_reapi::{
+    artifact::SOURCE_PREFIX,
+    inspect::{Build, Content, Error, Part, Source},
+};
 use weir_replication::retention::RetentionAdmin;
 use weir_service::sources::BlobSource;
-use weir_state::{Ref, RefFlags, RefKey};
+use weir_state::{Ref, RefFlags, RefKey, refs::artifact_name::ArtifactName};
 
 use crate::Archive;
 
@@ -26,6 +29,26 @@ impl Archive {
         match Build::read(&blobs, key.kind, found.value.digest).await {
             Ok(build) => Ok(found.flags | build.flags(key)),
             Err(Error::Missing(_)) => Ok(found.flags),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the parts of a ref that contain sources. Parts that a retention rule has dropped are
+    /// included, since they stay readable until they are evicted.
+    pub async fn source_parts(&self, key: &RefKey, found: &Ref) -> Result<Vec<Part>, Error> {
+        if key.uri.starts_with(SOURCE_PREFIX) {
+            return Ok(vec![Part::Sources]);
+        }
+        if ArtifactName::of(key).is_none() || found.value.index_only {
+            return Ok(Vec::new());
+        }
+        let blobs = PeekSource {
+            archive: self,
+            is_archived: self.state().is_archived(found),
+        };
+        match Build::read(&blobs, key.kind, found.value.digest).await {
+            Ok(build) => Ok(build.source_parts),
+            Err(Error::Missing(_)) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }

@@ -4,7 +4,8 @@
 //! A result is served only if every blob that it references is readable, and the leases of those
 //! blobs are renewed. If one were missing, some clients would fail the build and others would
 //! continue with empty files. Any uncertain lookup is a miss, after which the client runs the
-//! action. A confirmed miss is passed on to the upstreams, unless an operator removed the result.
+//! action. A confirmed miss is passed on to the instance's fallback, if any, and then to the
+//! upstreams, unless an operator removed the result.
 
 mod update;
 
@@ -126,7 +127,7 @@ impl ActionResults {
     ) -> Result<Reply<(Bytes, MemoryPermit)>, Error> {
         let action = action.within(caller.keyspace());
         let note = |outcome| caller.note(Noted::Actions, outcome, || action.to_string());
-        let found = match caller.check_pull() {
+        let mut found = match caller.check_pull() {
             Ok(()) => {
                 self.find_refreshed(caller, action, action_size, inline)
                     .await
@@ -137,6 +138,18 @@ impl ActionResults {
                 return Err(denied.into());
             }
         };
+        let is_miss = found
+            .as_ref()
+            .is_ok_and(|(it, _)| !matches!(it, Finding::Complete { .. }));
+        let fallback = is_miss.then(|| caller.fallback()).flatten();
+        if let Some(fallback) = &fallback {
+            // No call may wait for memory while it holds some.
+            drop(found);
+            found = self
+                .find_refreshed(fallback, action, action_size, inline)
+                .await;
+        }
+        let caller = fallback.as_ref().unwrap_or(caller);
         let is_removed = matches!(found, Ok((Finding::Removed { .. }, _)));
         let query_upstreams = |incomplete| {
             Box::pin(self.find_upstream(caller, action, action_size, inline, incomplete))

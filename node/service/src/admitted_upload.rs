@@ -22,12 +22,14 @@ use weir_server::listen::{
 };
 
 use super::compression::{Decompressing, decoder_bytes};
+use crate::demotion::Demotions;
 
 /// The destination of an upload, and whether its bytes arrive compressed.
 pub(super) struct Target {
     pub(super) store: Arc<dyn BlobStore>,
     pub(super) digest: Digest,
     pub(super) is_compressed: bool,
+    pub(super) demotions: Option<Demotions>,
 }
 
 pub(super) struct AdmittedUpload {
@@ -162,7 +164,12 @@ impl Upload for AdmittedUpload {
             true => Some(self.share.acquire(size * COPIES).await.map_err(exhausted)?),
             false => None,
         };
-        upload.commit().await
+        let Some(demotions) = self.target.demotions else {
+            return upload.commit().await;
+        };
+        let chunks = upload.commit_with_new_chunks().await?;
+        demotions.add(chunks.unwrap_or_else(|| vec![self.target.digest]));
+        Ok(())
     }
 
     fn record_progress(&mut self, name: &str) -> bool {

@@ -86,6 +86,13 @@ impl Blobs {
         for (digest, _) in &mut blobs {
             digest.space = caller.keyspace();
         }
+        let new = match self.demotions.of(caller) {
+            Some(it) => {
+                it.new_among(&Vec::from_iter(blobs.iter().map(|it| it.0)))
+                    .await
+            }
+            None => Vec::new(),
+        };
         let mut outcomes = Vec::with_capacity(blobs.len());
         let mut small = Vec::with_capacity(blobs.len());
         let mut small_at = Vec::with_capacity(blobs.len());
@@ -111,6 +118,7 @@ impl Blobs {
         for (index, blob) in large {
             outcomes[index] = put_blob(&*self.store, blob).await.map(drop);
         }
+        self.demotions.add(new);
         Ok(outcomes)
     }
 }

@@ -25,6 +25,7 @@ use super::{
     Error, read_through::Sources, readable::ReadCheck, resumable_uploads::ResumableUploads,
     settings::ClusterSettings,
 };
+use crate::demotion::{Demotions, lease_for};
 
 /// The blob service: access to the cluster's blobs, subject to the caller's permissions.
 pub struct Blobs {
@@ -36,6 +37,7 @@ pub struct Blobs {
     pub(super) chunked: Option<Chunked>,
     pub(super) resumable: Arc<ResumableUploads>,
     readable: ReadCheck,
+    pub(super) demotions: Demotions,
     pub(super) settings: ClusterSettings,
     pub(super) limits: Arc<Limits>,
     max_blob_bytes: u64,
@@ -76,6 +78,7 @@ impl Blobs {
     ) -> Self {
         Self {
             store: Arc::clone(&sources.transfers.store),
+            demotions: Demotions::new(Arc::clone(&sources.transfers.store)),
             sources,
             chunked,
             readable,
@@ -96,7 +99,7 @@ impl Blobs {
     ) -> Result<Vec<Digest>, Error> {
         caller.check_pull()?;
         let digests = within(caller, digests);
-        let lease = self.settings.lease();
+        let lease = lease_for(caller, self.settings.lease());
         let missing = self.store.find_missing(&digests, lease).await?;
         let missing = missing.into_iter();
         Ok(missing

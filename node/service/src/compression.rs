@@ -66,12 +66,16 @@ impl Upload for Decompressing {
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {
+        self.commit_with_new_chunks().await.map(drop)
+    }
+
+    async fn commit_with_new_chunks(self: Box<Self>) -> Result<Option<Vec<Digest>>, Error> {
         let Self { decoder, mut plain } = *self;
         let last = decoder.finish()?;
         if !last.is_empty() {
             plain.write(last).await?;
         }
-        plain.commit().await
+        plain.commit_with_new_chunks().await
     }
 }
 

@@ -60,6 +60,7 @@ mod completeness;
 mod compressed_reads;
 pub mod compression;
 mod copy_error;
+mod demotion;
 mod directories;
 pub mod downloads;
 pub mod error;
@@ -205,7 +206,12 @@ impl Services {
             settings: settings.clone(),
             consensus: Arc::clone(&consensus),
         };
-        let values = Values::new(results.clone(), reads.clone(), config.max_blob_bytes);
+        let values = Values::new(
+            results.clone(),
+            reads.clone(),
+            blobs.demotions.clone(),
+            config.max_blob_bytes,
+        );
         let results = ActionResults::new(results, blobs.clone(), closures, reads, config);
         let downloads = downloads::Downloads::new(downloads::DownloadParts {
             downloader: crate::origin::Downloader::new(spool),

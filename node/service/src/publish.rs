@@ -176,9 +176,9 @@ impl Publisher {
         let space = caller.keyspace();
         let (target, roots) = (target.within(space), roots.within(space));
         let index_only = self.settings.is_index_only(caller.instance());
-        let names = self
-            .settings
-            .pushed_names(names.keys(caller), RefFlags::empty());
+        let mut flags = RefFlags::empty();
+        flags.set(RefFlags::UNRETAINED, caller.is_provisional());
+        let names = self.settings.pushed_names(names.keys(caller), flags);
         let mut push = self.draft(names, target, self.settings.writer(caller), Some(caller));
         (push.value.index_only, push.value.expire_at) = (index_only, expire_at);
         let prepared = match self.prepare(&self.closures, push, target, &roots).await {
@@ -239,7 +239,7 @@ impl Publisher {
         // If the ref is already retained, it stays so, and the new blob has to get a retention
         // mark.
         let held = self.consensus.applied_ref(&key)?;
-        if caller.check(Permission::Push) != Ok(Permit::Keep)
+        if (caller.check(Permission::Push) != Ok(Permit::Keep) || caller.is_provisional())
             && self.consensus.state().borrow().has_releases()
             && held.is_none_or(|held| held.flags.contains(RefFlags::UNRETAINED))
         {

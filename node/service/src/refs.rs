@@ -4,7 +4,8 @@
 //! `refs.index_only`, other servers store the blobs, and closures are not checked.
 //!
 //! An archived ref counts as complete if the archive has its missing blobs. A confirmed miss is
-//! passed on to the upstreams.
+//! passed on to the instance's fallback, if it has one, and then to the upstreams of the instance
+//! that was searched last.
 //!
 //! Clients rebuild on a miss, but abort their build on any error. So in the mode `available`, a
 //! lookup that the cluster cannot complete is also a miss, marked as unconfirmed.
@@ -26,8 +27,7 @@ use weir_server::{
 use weir_state::{
     ReadMode, Ref, RefKey, RefKind, RefValue,
     consensus::{Consensus, cluster_now},
-    refs::ClosureId,
-    refs::artifact_name::PREFIX,
+    refs::{ClosureId, artifact_name::PREFIX},
 };
 
 use self::visibility::Viewpoint;
@@ -207,30 +207,28 @@ impl RefFinder {
         {
             caller.connection().note(|noted| noted.precedes_push = true);
         }
-        let keys = names.keys(caller);
-        let query = RefQuery {
-            keys: &keys,
-            space: caller.keyspace(),
-            oldest,
-        };
         let mut progress = Progress {
             hidden: Vec::new(),
             step: Unconfirmed::NoState,
         };
-        let mut found = self.find_stored(query, available, &mut progress).await;
-        if let (Ok(Some(hit)), Some(mirror)) = (&found, mirror)
-            && let Some(refresh) = mirror.refresh(caller, &keys[hit.index])
+        let fallback = caller.fallback();
+        let own_mirror = mirror.filter(|_| fallback.is_none());
+        let mut found = self
+            .find_in_instance(caller, names, oldest, own_mirror, &mut progress)
+            .await;
+        // Without a quorum, the first miss is an error, but the fallback may still have a hit.
+        if let Some(fallback) = &fallback
+            && found.as_ref().map_or(available, Result::is_err)
         {
-            refresh.await;
-            found = self.find_stored(query, available, &mut progress).await;
-        }
-        let found = match (found, mirror) {
-            // Boxed, so that a hit does not pay for the size of this future.
-            (Ok(None), Some(mirror)) => {
-                Ok(Box::pin(mirror.find(caller, &keys, oldest, &progress.hidden)).await)
+            // The archive may have the same closure for the fallback's ref.
+            progress.hidden.clear();
+            let second = self
+                .find_in_instance(fallback, names, oldest, mirror, &mut progress)
+                .await;
+            if found.is_ok() || matches!(second, Ok(Ok(_))) {
+                found = second;
             }
-            (found, _) => found.map(|hit| hit.ok_or(Miss::Absent)),
-        };
+        }
         let (outcome, found) = match found {
             Ok(Ok(hit)) => (Lookup::Hit, Ok(RefLookup::Hit(hit))),
             Ok(Err(_)) if !progress.hidden.is_empty() => (Lookup::Incomplete, Ok(RefLookup::Miss)),
@@ -245,6 +243,38 @@ impl RefFinder {
         self.lookups.count(Cache::Refs, outcome);
         names.note(caller, outcome.into());
         found
+    }
+
+    /// Searches the caller's instance, and with a `mirror` its upstreams.
+    async fn find_in_instance(
+        &self,
+        caller: &Caller,
+        names: &RefNames<'_>,
+        oldest: Option<u64>,
+        mirror: Option<&RefMirror>,
+        progress: &mut Progress,
+    ) -> Result<Result<Hit, Miss>, Error> {
+        let available = self.settings.ref_reads() == ReadMode::Available;
+        let keys = names.keys(caller);
+        let query = RefQuery {
+            keys: &keys,
+            space: caller.keyspace(),
+            oldest,
+        };
+        let mut found = self.find_stored(query, available, progress).await?;
+        if let (Some(hit), Some(mirror)) = (&found, mirror)
+            && let Some(refresh) = mirror.refresh(caller, &keys[hit.index])
+        {
+            refresh.await;
+            found = self.find_stored(query, available, progress).await?;
+        }
+        Ok(match (found, mirror) {
+            // Boxed, so that a hit does not pay for the size of this future.
+            (None, Some(mirror)) => {
+                Box::pin(mirror.find(caller, &keys, oldest, &progress.hidden)).await
+            }
+            (found, _) => found.ok_or(Miss::Absent),
+        })
     }
 
     /// Searches the cluster's own refs, in the read mode `available` if that flag is set, and

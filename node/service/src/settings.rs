@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use weir_core::{ClusterId, blob::Lease};
+use weir_core::{
+    ClusterId,
+    blob::{Lease, Recency},
+};
 use weir_proto::cluster::ActionRecord;
 use weir_replication::retention::RulesSource;
 use weir_server::listen::caller::Caller;
@@ -58,6 +61,13 @@ impl ClusterSettings {
             .any(|it| rules.keep_new_with(&it.key, it.flags))
         {
             lease.pass = self.state.borrow().retention.next_pass();
+        }
+        // The push must not undo the demotion of its uploads.
+        if names
+            .iter()
+            .all(|it| it.flags.contains(RefFlags::UNRETAINED))
+        {
+            lease.recency = Recency::Keep;
         }
         lease
     }

@@ -26,6 +26,7 @@ use super::{
     blobs::Blobs,
     resumable_uploads::ResumableUploads,
 };
+use crate::demotion::Demotions;
 
 /// Number of leading bytes of an upload that are copied, to be recorded if the upload is
 /// interrupted.
@@ -95,6 +96,9 @@ impl Blobs {
             store: Arc::clone(&self.store),
             digest: digest.within(caller.keyspace()),
             is_compressed,
+            demotions: self
+                .demotions_of_new(caller, digest.within(caller.keyspace()))
+                .await,
         };
         let opening = self.open(caller, target, name, start, span.clone());
         match opening.instrument(span).await {
@@ -120,7 +124,11 @@ impl Blobs {
     ) -> Result<(), Error> {
         if caller.permit(Permission::Store)? != Permit::Skip && !digest.is_empty_blob() {
             let blob = Verified::check(digest.within(caller.keyspace()), bytes)?;
-            put_blob(&*self.store, blob).await?;
+            let demotions = self.demotions_of_new(caller, blob.digest()).await;
+            let digest = put_blob(&*self.store, blob).await?;
+            if let Some(demotions) = demotions {
+                demotions.add(vec![digest]);
+            }
         }
         Ok(())
     }
@@ -159,6 +167,16 @@ impl Blobs {
             ..Digest::of(b"space probe").within(caller.keyspace())
         };
         Ok(self.store.put(probe).await.map(drop)?)
+    }
+
+    /// Returns the queue on which a blob is to be demoted after its upload, if any.
+    async fn demotions_of_new(&self, caller: &Caller, blob: Digest) -> Option<Demotions> {
+        let demotions = self.demotions.of(caller)?;
+        demotions
+            .new_among(&[blob])
+            .await
+            .pop()
+            .map(|_| demotions.clone())
     }
 
     /// Opens an upload at `start`.

@@ -59,6 +59,7 @@ use super::{
     record_reads::{RECORD_BYTES, RecordReads},
     result_finder::ResultFinder,
 };
+use crate::demotion::Demotions;
 
 /// Size of each piece of a value, except the last. A gateway holds one piece in memory for each
 /// upload.
@@ -77,6 +78,7 @@ const MAX_VALUE_BYTES: u64 =
 pub struct Values {
     finder: ResultFinder,
     reads: RecordReads,
+    demotions: Demotions,
     max_bytes: u64,
 }
 
@@ -139,10 +141,16 @@ impl FoundValue {
 }
 
 impl Values {
-    pub(super) fn new(finder: ResultFinder, reads: RecordReads, max_blob_bytes: u64) -> Self {
+    pub(super) fn new(
+        finder: ResultFinder,
+        reads: RecordReads,
+        demotions: Demotions,
+        max_blob_bytes: u64,
+    ) -> Self {
         Self {
             finder,
             reads,
+            demotions,
             max_bytes: max_blob_bytes.min(MAX_VALUE_BYTES),
         }
     }
@@ -191,8 +199,7 @@ impl Values {
         }
         let key = key.hash.within(caller.keyspace());
         let record = self.finder.new_record(caller, key, tool);
-        let call = caller.connection().call.clone();
-        Ok(Some(ValueUpload::new(self.clone(), key, record, call)))
+        Ok(Some(ValueUpload::new(self.clone(), key, record, caller)))
     }
 
     /// Removes a value. Returns `false` if there is none.
@@ -259,12 +266,44 @@ impl Values {
     /// Returns the newest value of a key, whether or not its pieces are present.
     async fn newest(&self, caller: &Caller, key: ValueKey) -> Result<Option<FoundValue>, Error> {
         caller.check_pull()?;
-        let (instance, space) = (caller.instance(), caller.keyspace());
         let _permit = self.reads.reserve(caller, RECORD_BYTES).await?;
-        let mut record = self.finder.newest(instance, key.hash.within(space)).await?;
-        if let (None, Some(fallback)) = (&record, key.fallback) {
-            record = self.finder.newest(instance, fallback.within(space)).await?;
+        let own = self.record(caller, key).await?;
+        // A value that the caller has deleted hides that of the fallback.
+        let is_deleted = own.iter().flat_map(|it| &it.value).any(|it| it.removed);
+        let found = self.value_of(caller, own)?;
+        match caller.fallback().filter(|_| !is_deleted) {
+            Some(fallback) if !self.is_usable(found.as_ref()).await? => {
+                self.value_of(&fallback, self.record(&fallback, key).await?)
+            }
+            _ => Ok(found),
         }
+    }
+
+    async fn is_usable(&self, found: Option<&FoundValue>) -> Result<bool, Error> {
+        match found {
+            Some(found) => self.is_complete(&found.pieces).await,
+            None => Ok(false),
+        }
+    }
+
+    async fn record(&self, caller: &Caller, key: ValueKey) -> Result<Option<ActionRecord>, Error> {
+        let (instance, space) = (caller.instance(), caller.keyspace());
+        Ok(
+            match (
+                self.finder.newest(instance, key.hash.within(space)).await?,
+                key.fallback,
+            ) {
+                (None, Some(other)) => self.finder.newest(instance, other.within(space)).await?,
+                (record, _) => record,
+            },
+        )
+    }
+
+    fn value_of(
+        &self,
+        caller: &Caller,
+        record: Option<ActionRecord>,
+    ) -> Result<Option<FoundValue>, Error> {
         let Some(mut record) = record.filter(|record| !self.finder.is_removed(record)) else {
             return Ok(None);
         };
@@ -297,10 +336,14 @@ impl Values {
         Ok(readable.absent().is_none())
     }
 
-    async fn write(&self, key: BlobHash, record: &ActionRecord) -> Result<(), Error> {
+    async fn write(&self, key: BlobHash, record: &ActionRecord) -> Result<Option<Digest>, Error> {
         let action = ActionKey::of(&record.instance, key);
         let record = self.finder.encode(record);
-        Ok(self.finder.cache.put(key.space, action, record).await?)
+        Ok(self
+            .finder
+            .cache
+            .put_with_digest(key.space, action, record)
+            .await?)
     }
 }
 

@@ -1,4 +1,5 @@
-//! Adds the routes for browsing the cache: the web pages, and the service behind `weir ref files`.
+//! Adds the routes for browsing the cache: the web pages, and the services behind `weir ref files`
+//! and `weir login`.
 
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ pub(crate) fn add_for_clients(routes: Routes, parts: &UiParts, limits: &Arc<Limi
         BrowseService::server(&parts.browser, limits),
         limits,
     );
+    let routes = grpc::add_admitted(routes, grpc::LoginService::server(&parts.sign_in), limits);
     let pages = ui::routes(parts.clone(), limits);
     Routes::from(routes.into_axum_router().merge(pages)).prepare()
 }

@@ -70,7 +70,7 @@ impl Checks {
     /// Returns the notices for a state of the cluster. This reads files, and so may block.
     fn run(&self, state: &ClusterState) -> Vec<String> {
         let mut notices = Vec::new();
-        if let Ok(access) = Access::parse(&state.access.text) {
+        if let Ok(access) = Access::read(&state.access.text) {
             notices.extend(self.private(&access));
             notices.extend(self.initial_token(&access));
         }
@@ -88,7 +88,8 @@ impl Checks {
     }
 
     fn private(&self, access: &Access) -> Option<String> {
-        let AnonymousAccess { may, text } = AnonymousAccess::of(access);
+        // Everyone who may read the status sees the notices, so they name no instance.
+        let AnonymousAccess { may, text } = AnonymousAccess::for_viewer(access, |_| false);
         (self.options.private && may.is_some()).then(|| match self.is_private {
             true => format!(
                 "WEIR_PRIVATE denies anonymous clients, although the access rules let them {text}; \
@@ -130,6 +131,11 @@ impl Checks {
             changed.set(name, value).is_ok() && changed == *settings
         };
         let is_applied = has_it(current) || self.founding.iter().any(|it| has_it(&it.settings));
+        let text = if name == "refs.index_only" {
+            "its value for refs.index_only"
+        } else {
+            text
+        };
         (!is_applied).then(|| {
             format!(
                 "WEIR_SETTINGS applies only to a new cluster, and this one does not have {text}; \

@@ -11,7 +11,10 @@ use weir_api::{
     ui::UiParts,
 };
 use weir_archive::{Archive, ArchiveParts};
-use weir_auth::{access::AccessSource, tls::Tls};
+use weir_auth::{
+    access::{AccessSource, SignIn},
+    tls::Tls,
+};
 use weir_core::{disk::RealDisk, task::spawn};
 use weir_replication::{
     action_cache::ActionCache,
@@ -134,7 +137,10 @@ impl Services {
             ca: Arc::clone(&cluster.ca),
         });
 
+        admin.record_token_uses(access.clone());
+
         let pages = UiParts {
+            sign_in: SignIn::new(access.clone(), Arc::clone(consensus) as _),
             browser: Browser::new(BrowserParts {
                 consensus: Arc::clone(consensus) as _,
                 blobs: Arc::clone(&cluster.blobs),

@@ -1,29 +1,25 @@
 //! `weir access`: shows and changes the access rules.
 
+pub(super) mod current;
 pub(super) mod tokens;
 
 use std::{path::PathBuf, sync::Arc};
 
 use clap::{Args, Subcommand};
-use rand::distr::{Alphanumeric, SampleString};
 use serde_json::json;
 use tonic::Code;
 use weir_auth::{
-    access::{self, Identity, Permission, StoredRules, edit, token_hash},
+    access::{self, Identity, Permission, Principal, StoredRules, edit, token_hash},
     tls::CertificateNames,
 };
 use weir_proto::cluster::{ApplyRequest, GetAccessRequest, Rules, apply_request};
+use weir_state::client_tokens::{Claims, ClientTokens, TokenEdit};
 
+use self::current::{Current, change};
 use super::{NodeArgs, Output, apply, rules_file, say, say_json, terminal::note};
 
 /// Sample that is printed while there are no rules.
 const SAMPLE: &str = include_str!("../../samples/access.toml");
-
-/// Number of letters and digits in a token, which gives 256 random bits.
-const TOKEN_CHARACTERS: usize = 43;
-
-/// Maximum number of attempts to change the rules while other clients change them too.
-const MAX_ATTEMPTS: usize = 8;
 
 /// Show or change the access rules
 ///
@@ -66,8 +62,11 @@ enum AccessCommand {
 /// contains this line is rejected if the rules have changed since. A document without
 /// it replaces them whatever their revision.
 ///
-/// Tokens that the document omits are revoked. A document with a token that was revoked
-/// or replaced is rejected. To keep the rules in version control, see `weir apply --help`.
+/// The command shows who gains and loses which permission, and which releases become hidden.
+///
+/// The token entries that the document omits are revoked; the tokens of `weir client-token create`
+/// stay. A document with a token that was revoked or replaced is rejected. To keep the rules in
+/// version control, see `weir apply --help`.
 #[derive(Args)]
 struct Set {
     /// The new document; - for standard input
@@ -101,9 +100,12 @@ struct Keys {
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 struct Explain {
-    /// anonymous, certificate:NAME or token:NAME
+    /// anonymous, certificate:NAME, token:NAME or person:PROVIDER:SUBJECT
     #[arg(value_parser = identity)]
     who: Identity,
+    /// A claim of the job or person; may be repeated. Default: those of the person's last sign-in
+    #[arg(long, value_name = "NAME=VALUE", value_parser = claim)]
+    claim: Vec<(String, String)>,
     #[arg(long, default_value = "", hide_default_value = true)]
     instance: String,
     /// Client port that the identity connects to
@@ -118,12 +120,22 @@ fn identity(text: &str) -> Result<Identity, String> {
     match text.split_once(':') {
         None if text == "anonymous" => Ok(Identity::Anonymous),
         Some(("token", name)) => Ok(Identity::Token(name.into())),
+        Some(("person", name)) => Ok(Identity::Person(name.into())),
         Some(("certificate", name)) => Ok(Identity::Certificate(Arc::new(CertificateNames {
             common: Some(name.into()),
             ..CertificateNames::default()
         }))),
-        _ => Err("expected anonymous, certificate:NAME or token:NAME".into()),
+        _ => Err(
+            "expected anonymous, certificate:NAME, token:NAME or person:PROVIDER:SUBJECT".into(),
+        ),
     }
+}
+
+fn claim(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text
+        .split_once('=')
+        .ok_or("expected NAME=VALUE, as in groups=os")?;
+    Ok((name.into(), value.into()))
 }
 
 impl Access {
@@ -144,33 +156,6 @@ async fn get(node: &NodeArgs) -> anyhow::Result<Rules> {
     Ok(admin.get_access(GetAccessRequest {}).await?.into_inner())
 }
 
-/// Applies `edit` to the current rules, and retries if somebody else has changed them in the
-/// meantime. Returns the new rules and the node's message.
-async fn change(
-    node: &NodeArgs,
-    edit: impl Fn(&str) -> anyhow::Result<String>,
-) -> anyhow::Result<(access::Access, String)> {
-    let mut admin = node.admin().await?;
-    let mut current = get(node).await?;
-    let mut attempts = 1..MAX_ATTEMPTS;
-    loop {
-        // Nodes of earlier releases do not record revocations themselves.
-        let stored = StoredRules::parse(&current.text);
-        let (text, revision) = (stored.replaced_by(&edit(&stored.text)?), current.revision);
-        let access = access::Access::parse(&text)?;
-        let status = match admin.set_access(Rules { text, revision }).await {
-            Ok(response) => return Ok((access, response.into_inner().message)),
-            Err(status) => status,
-        };
-        if status.code() == Code::FailedPrecondition && attempts.next().is_some() {
-            current = get(node).await?;
-        }
-        if current.revision == revision {
-            return Err(status.into());
-        }
-    }
-}
-
 async fn show(node: &NodeArgs, output: Output) -> anyhow::Result<()> {
     let mut rules = get(node).await?;
     rules.text = StoredRules::parse(&rules.text).text;
@@ -185,16 +170,22 @@ impl Set {
     async fn run(self, node: &NodeArgs, output: Output) -> anyhow::Result<()> {
         let document = rules_file::read_text(&self.file)?;
         let (text, printed) = rules_file::split(&document)?;
-        let current = get(node).await?;
+        let Current {
+            rules: current,
+            tokens,
+            ..
+        } = Current::read(&mut node.admin().await?, "").await?;
         // The revision makes the node reject the change if a token is revoked after this check.
         let revision = printed.unwrap_or(current.revision);
         let stored = StoredRules::parse(&current.text);
         stored.check_tokens(&text, printed.is_some())?;
         let text = stored.replaced_by(&text);
-        let new = access::Access::parse(&document);
+        let new = access::Access::read(&document)
+            .and_then(|it| it.with_tokens(&tokens).check_token_names());
         let mut warnings = Vec::from_iter(new.iter().flat_map(access::Access::warnings));
         if printed.is_none() {
             warnings.extend(token_warnings(&current.text, &document));
+            warnings.extend(new.iter().filter_map(tokens_without_rules));
         }
         let rules = Rules { text, revision };
         if self.dry_run {
@@ -216,8 +207,8 @@ impl Set {
     }
 }
 
-/// Shows what the rules would change. A flag on SetAccess would be simpler, but a node of an earlier
-/// release would ignore it and make the change.
+/// Shows what the rules would change. A flag on SetAccess would be simpler, but a node of an
+/// earlier release would ignore it and make the change.
 async fn preview(
     node: &NodeArgs,
     rules: Rules,
@@ -257,25 +248,39 @@ fn token_warnings(old: &str, new: &str) -> Vec<String> {
     warnings
 }
 
-/// Prints the node's message and the warnings. Lines of the message after the first are warnings
-/// too.
+/// Returns a warning about the tokens that the author of a document may expect it to revoke.
+fn tokens_without_rules(rules: &access::Access) -> Option<String> {
+    let stored = rules
+        .credentials()
+        .filter(|it| matches!(it.identity, Identity::Token(_)) && !rules.has_token(&it.name));
+    let mut names: Vec<_> = stored
+        .filter(|it| !rules.names_token(&it.identity))
+        .map(|it| &*it.name)
+        .collect();
+    names.sort_unstable();
+    (!names.is_empty()).then(|| {
+        format!(
+            "no rule names these tokens, but they stay valid until you revoke them: {}",
+            names.join(", ")
+        )
+    })
+}
+
+/// Prints the node's message and the warnings. Lines of the message after the first are effects and
+/// further warnings.
 fn report(message: &str, mut warnings: Vec<String>, output: Output) {
     let mut lines = message.split("\nwarning: ");
-    let message = lines.next().unwrap_or_default();
+    let text = lines.next().unwrap_or_default();
+    let mut effects = text.split("\neffect: ");
+    let (message, effects) = (effects.next(), Vec::from_iter(effects));
     warnings.extend(lines.map(str::to_owned));
     if output.json {
-        return say_json(&json!({"message": message, "warnings": warnings}));
+        return say_json(&json!({"message": message, "warnings": warnings, "effects": effects}));
     }
     for warning in warnings {
         note(&format!("warning: {warning}"));
     }
-    say(message);
-}
-
-/// Returns a new random token. It is alphanumeric, so no shell or program mistakes it for an
-/// option.
-pub(super) fn new_token() -> String {
-    Alphanumeric.sample_string(&mut rand::rng(), TOKEN_CHARACTERS)
+    say(text);
 }
 
 /// Returns the `[[token]]` entry for the access rules, which contains only the token's hash.
@@ -287,28 +292,57 @@ pub(super) fn token_entry(name: &str, token: &str) -> String {
 impl Keys {
     async fn run(self, node: &NodeArgs, output: Output) -> anyhow::Result<()> {
         let keys = rules_file::read_text(&self.file)?;
-        let replace = |rules: &str| edit::replace_keys(rules, &self.name, keys.trim());
-        report(&change(node, replace).await?.1, Vec::new(), output);
+        let replace = |rules: &str, _: &Current| {
+            Ok((
+                edit::replace_keys(rules, &self.name, keys.trim())?,
+                TokenEdit::default(),
+            ))
+        };
+        report(&change(node, "", replace).await?.1, Vec::new(), output);
         Ok(())
     }
 }
 
 impl Explain {
+    /// Returns the identity with its role or claims.
+    fn caller(&self, access: &access::Access) -> Identity {
+        let mut claims = Claims::new();
+        for (name, value) in self.claim.clone() {
+            claims.entry(name).or_default().push(value);
+        }
+        let known = access
+            .credentials()
+            .filter(|it| it.identity == self.who && claims.is_empty());
+        match (known.max_by_key(|it| it.expires_at), &self.who) {
+            (Some(token), _) => token.identity.clone(),
+            (_, Identity::Token(name)) => {
+                Identity::Token(Principal::new(name.to_string(), None, claims))
+            }
+            (_, Identity::Person(name)) => {
+                Identity::Person(Principal::new(name.to_string(), None, claims))
+            }
+            (_, other) => other.clone(),
+        }
+    }
+
     async fn run(self, node: &NodeArgs, output: Output) -> anyhow::Result<()> {
-        let text = match &self.file {
-            Some(file) => rules_file::read_text(file)?,
-            None => get(node).await?.text,
+        let (text, tokens) = match &self.file {
+            Some(file) => (rules_file::read_text(file)?, ClientTokens::default()),
+            None => {
+                let current = Current::read(&mut node.admin().await?, "").await?;
+                (current.rules.text, current.tokens)
+            }
         };
-        let access = access::Access::parse(&text)?;
+        let access = access::Access::read(&text)?.with_tokens(&tokens);
         if let Identity::Token(name) = &self.who
             && !name.contains(':')
-            && !access.has_token(name)
+            && access.credential(name).is_none()
         {
             note(&format!(
                 "warning: there is no token {name:?}; this is what it could do if there were"
             ));
         }
-        let verdict = access.decide(&self.who, self.port, &self.instance);
+        let verdict = access.decide(&self.caller(&access), self.port, &self.instance);
         let document = json!({
         "who": self.who.to_string(),
                 "instance": self.instance,

@@ -117,6 +117,7 @@ pub(super) fn report(response: &ApplyResponse, output: Output) {
             "applied": response.applied,
             "parts": Vec::from_iter(response.parts.iter().map(part)),
             "risks": response.risks,
+            "effects": response.effects,
             "warnings": response.warnings,
             "fingerprint": response.fingerprint,
         }));
@@ -136,6 +137,9 @@ pub(super) fn report(response: &ApplyResponse, output: Output) {
                 .iter()
                 .for_each(|it| say(format_args!("  {sign} {it}")));
         }
+    }
+    for effect in &response.effects {
+        say(format_args!("effect: {effect}"));
     }
     let label = if response.applied {
         "Confirmed"

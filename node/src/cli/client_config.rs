@@ -255,7 +255,7 @@ impl ClientConfig {
         let (_, port) = address.rsplit_once(':').context("an address has a port")?;
         let mut admin = self.node.admin().await?;
         let rules = admin.get_access(GetAccessRequest {}).await?.into_inner();
-        let access = Access::parse(&rules.text)?;
+        let access = Access::read(&rules.text)?;
         let verdict = access.decide(&Identity::Anonymous, port.parse()?, instance);
         Ok(verdict.may)
     }
@@ -270,6 +270,7 @@ impl ClientConfig {
             role: Role::ReadOnly,
             auth: Auth::None,
             instance: self.instance.clone(),
+            anonymous: cluster.anonymous,
             dir: self.dir(DEFAULT_DIR, tool.expands_home())?,
             other: match (&self.index, &self.storage) {
                 (_, Some(storage)) => Some(OtherServer::Storage(
@@ -291,7 +292,7 @@ impl ClientConfig {
         if self.push || (!self.read_only && anyone_may_push && takes_uploads) {
             client.role = Role::Push;
         }
-        let needed = tool.needed_auth(&client, cluster.anonymous);
+        let needed = tool.needed_auth(&client);
         client.auth = self.auth.unwrap_or(needed);
         tool.check(&client)?;
         Ok(client)

@@ -30,8 +30,8 @@ pub(super) struct ClientToken {
 enum Command {
     /// Create a token
     ///
-    /// Prints the token once: the cluster stores only its hash. With --may, also adds a
-    /// rule for it. Other rules and their comments are unchanged.
+    /// Prints the token once: the cluster stores only its hash. With --may, the token gets a role,
+    /// whose rule is added once. Other rules and their comments are unchanged.
     Create {
         /// Name for rules and logs
         name: String,
@@ -40,7 +40,7 @@ enum Command {
         #[command(flatten)]
         call: Call,
     },
-    /// List the tokens and their permissions
+    /// List the tokens with their permissions, expiry and last use
     #[command(alias = "ls")]
     List(Call),
     /// Revoke a token
@@ -48,7 +48,7 @@ enum Command {
     /// Removes the token, and the rules that apply only to it. Refs that were pushed with
     /// it remain; see `weir ref rm --by token:NAME`.
     Revoke {
-        /// Its name, with or without token:
+        /// Its name, with or without token:. A person's identity or name revokes all their tokens
         name: String,
         #[command(flatten)]
         removal: super::removal::Immediate,

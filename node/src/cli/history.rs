@@ -181,10 +181,8 @@ fn text(entry: &HistoryEntry) -> String {
         }
         None => ([None, None], ""),
     };
-    let author = match &*entry.address {
-        "" => entry.by.clone(),
-        address => format!("{} from {address}", entry.by),
-    };
+    let mut author = identity::with_details(&entry.by, &entry.by_details);
+    author.extend(non_empty(&entry.address).map(|it| format!(" from {it}")));
     let (id, at, event) = (entry.id, time_text(entry.at), event_name(entry));
     let mut lines = vec![format!("@{id}  {at}  {author}  {event} {subject}")];
     for (sign, value) in ['-', '+'].into_iter().zip(values) {
@@ -232,6 +230,7 @@ fn document(entry: &HistoryEntry) -> Value {
         "id": entry.id,
         "at": time_text(entry.at),
         "by": entry.by,
+        "by_details": entry.by_details,
         "address": non_empty(&entry.address),
         "event": event_name(entry),
         "refs": Value::from_iter(entry.refs.iter().map(name)),

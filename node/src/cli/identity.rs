@@ -35,3 +35,11 @@ pub(super) fn note_no_match(message: &str, by: &str) {
         note(&format!("hint: {}", printable(&hint)));
     }
 }
+
+/// Formats an identity with the job, runner or name behind it. `--by` accepts each of them.
+pub(super) fn with_details(identity: &str, details: &[String]) -> String {
+    match details {
+        [] => identity.into(),
+        _ => format!("{identity} ({})", details.join(", ")),
+    }
+}

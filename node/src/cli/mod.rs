@@ -33,6 +33,7 @@ mod import;
 mod init;
 mod join;
 mod key_value;
+mod login;
 mod manuals;
 mod node;
 mod overview;
@@ -129,6 +130,7 @@ enum Command {
     Import(import::Import),
     ClientConfig(client_config::ClientConfig),
     Doctor(doctor::Doctor),
+    Login(login::Login),
     Whoami(whoami::Whoami),
     Get(get::Get),
     CheckConfig(check_config::CheckConfig),
@@ -225,6 +227,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Recover(command) => command.run().boxed_local(),
         Command::ClientConfig(command) => command.run().boxed_local(),
         Command::Doctor(command) => command.run().boxed_local(),
+        Command::Login(command) => command.run().boxed_local(),
         Command::Whoami(command) => command.run().boxed_local(),
         Command::Get(command) => command.run().boxed_local(),
         Command::Certs(command) => command.run().boxed_local(),

@@ -20,7 +20,8 @@ const GROUPS: [Group; 7] = [
     ("Connect build tools", &[
         ("client-config", "Print the configuration of a build tool"),
         ("doctor", "Check that this machine can use the cache"),
-        ("whoami", "Show your identity and permissions"),
+        ("login", "Sign in, and save a token for builds"),
+("whoami", "Show your identity and permissions"),
     ]),
     ("Contents", &[
         ("ref", "List, inspect, pin and remove artifacts"),

@@ -172,7 +172,7 @@ async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<()> {
         selection.output.report(text, &document);
     }
     // Nodes do not remember the pins and the build outcome of a removed ref.
-    if with_removed && selection.pin.is_none() && !selection.failed {
+    if with_removed && selection.pin.is_none() && !selection.failed && !selection.with_sources {
         let mut removed = admin.list_removed(tally.filter.clone()).await?.into_inner();
         while let Some(removal) = removed.message().await? {
             tally.count(&removal.uri);

@@ -52,8 +52,8 @@ pub(crate) struct Admission {
     pub(crate) shares: Arc<Shares>,
     pub(crate) permit: Arc<EvictionPermit>,
     pub(crate) compressor: Arc<CompressorControl>,
-    /// A summary of what retention rules and pins retain, for error messages. The blocking mutex
-    /// is held only to copy it.
+    /// A summary of what retention rules and pins retain, for error messages. The blocking mutex is
+    /// held only to copy it.
     pub(crate) retention_summary: Mutex<String>,
 }
 
@@ -62,12 +62,6 @@ impl Admission {
     /// admitted only below the high-water mark, and evicts only blobs that were used less recently.
     /// Any other blob waits for the compressor if nothing can be evicted.
     pub(crate) async fn admit(&self, bytes: u64, source: Source) -> Result<Reservation, Error> {
-        // Until a node has caught up, it would take the expired marks of a returning node as valid.
-        if matches!(source, Source::Adopted(replica) if replica.pass > 0)
-            && self.volume.used().saturating_add(bytes) > self.volume.high_water()
-        {
-            let _ = self.permit.wait().await;
-        }
         let moment = self.index.moment(self.clock.now());
         let scope = match source {
             Source::Adopted(lease_state) if !lease_state.is_protected(moment) => {

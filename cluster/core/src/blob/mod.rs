@@ -86,6 +86,19 @@ pub struct Lease {
     /// Number of the retention pass that protects the blob until a later pass has ended, or 0 for
     /// none. See `weir_replication::retention`.
     pub pass: u32,
+    #[doc(hidden)]
+    pub recency: Recency,
+}
+
+/// How a lease changes a blob's place in the eviction order. The numbers are sent between nodes.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Recency {
+    /// The blob counts as used now, if the lease [is a use](Lease::is_use).
+    Refresh = 0,
+    Keep = 1,
+    /// The blob counts as unused for months, unless it is retained.
+    Demote = 2,
 }
 
 /// A store's response to a request to upload a blob.
@@ -185,6 +198,13 @@ pub trait Upload: Send {
     /// digest and the blob is durable and visible.
     async fn commit(self: Box<Self>) -> Result<(), Error>;
 
+    /// Like [`Self::commit`], but returns the chunks that the upload has added, or `None` if it has
+    /// stored the blob whole.
+    #[doc(hidden)]
+    async fn commit_with_new_chunks(self: Box<Self>) -> Result<Option<Vec<Digest>>, Error> {
+        self.commit().await.map(|()| None)
+    }
+
     /// Makes the upload record its progress in the cluster under the given name. Must be called
     /// before the first write. Returns `false` if this is unsupported: only a chunked upload stores
     /// anything before it completes.
@@ -223,13 +243,26 @@ impl Lease {
     /// Returns a lease of `seconds` without a retention mark, as granted when a blob is used.
     #[must_use]
     pub const fn of(seconds: u32) -> Self {
-        Self { seconds, pass: 0 }
+        Self {
+            seconds,
+            pass: 0,
+            recency: Recency::Refresh,
+        }
     }
 
     /// Returns a lease that consists only of the mark of retention pass `pass`.
     #[must_use]
     pub const fn kept(pass: u32) -> Self {
-        Self { seconds: 0, pass }
+        Self {
+            pass,
+            ..Self::of(0)
+        }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with(self, recency: Recency) -> Self {
+        Self { recency, ..self }
     }
 
     /// Returns `true` if the lease counts as a use of the blob. Only a bare retention mark does

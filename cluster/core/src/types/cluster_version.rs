@@ -38,7 +38,7 @@ impl ClusterVersion {
     /// raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest cluster version that this program supports. New clusters start at this version.
-    pub const NEWEST: Self = Self(12);
+    pub const NEWEST: Self = Self(13);
     /// First version with retention rules, pins and passes.
     #[doc(hidden)]
     pub const RETENTION: Self = Self(2);
@@ -83,6 +83,8 @@ impl ClusterVersion {
     /// First version with release records, build outcomes, immutable refs, the change history, and
     /// signed backups.
     pub const RELEASES: Self = Self(12);
+    /// First version with client tokens outside the access rules, sign-in, claims and fallbacks.
+    pub const TEAMS: Self = Self(13);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {

@@ -42,6 +42,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
+use weir_core::Digest;
 
 pub use self::find::ClusterPage;
 use weir_core::{
@@ -164,8 +165,19 @@ impl ActionCache {
         action: ActionKey,
         record: Bytes,
     ) -> Result<(), Error> {
+        self.put_with_digest(space, action, record).await.map(drop)
+    }
+
+    /// Like [`Self::put`], but returns the digest under which the record is stored.
+    #[doc(hidden)]
+    pub async fn put_with_digest(
+        &self,
+        space: Keyspace,
+        action: ActionKey,
+        record: Bytes,
+    ) -> Result<Option<Digest>, Error> {
         let stored = self.exchange(space.results(), action, Request::Write(&record));
-        stored.await.map(drop)
+        Ok(stored.await?.map(|it| it.digest()))
     }
 
     /// Like [`Self::put`], but takes a single round unless it conflicts with another record.

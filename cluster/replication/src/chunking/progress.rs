@@ -180,7 +180,7 @@ impl ProgressRecorder {
                 .map(|it| remainder.slice_ref(it))
                 .collect();
             let pieces = compute(move || Verified::of_all(pieces, blob.space)).await?;
-            self.chunks.extend(layer.store_window(pieces).await?);
+            self.chunks.extend(layer.store_window(pieces).await?.all);
         }
         let hash = tail_hash(blob, name, self.number, count);
         let (_, parts) = ChunkList::encode(hash, self.chunks, true);

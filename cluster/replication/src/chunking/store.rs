@@ -10,7 +10,8 @@ use tokio::time::timeout;
 use weir_core::{
     BlobHash, Digest, Error, Keyspace,
     blob::{
-        BlobStore, BlobStream, ByteRange, Copies, Frame, FrameStream, Lease, Put, Verified, collect,
+        BlobStore, BlobStream, ByteRange, Copies, Frame, FrameStream, Lease, Put, Recency,
+        Verified, collect,
     },
 };
 
@@ -89,7 +90,8 @@ impl Chunked {
 impl BlobStore for Chunked {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
         let candidates = self.candidates(digests);
-        if candidates.is_empty() {
+        // A demotion must not reach the chunks of a blob, since other blobs may share them.
+        if candidates.is_empty() || lease.recency == Recency::Demote {
             return self.inner.find_missing(digests, lease).await;
         }
         Box::pin(self.find_missing_in_both_forms(digests, candidates, lease)).await

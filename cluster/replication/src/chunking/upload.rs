@@ -50,7 +50,14 @@ pub(super) const MEMORY_BYTES: u64 = 2 * WINDOW_BYTES as u64;
 const WINDOWS_AHEAD: usize = 8;
 
 /// A task that stores a window, and returns its chunks.
-type WindowTask = JoinHandle<Result<Vec<Digest>, Error>>;
+type WindowTask = JoinHandle<Result<StoredChunks, Error>>;
+
+#[derive(Default)]
+pub(super) struct StoredChunks {
+    pub(super) all: Vec<Digest>,
+    /// The chunks that the cluster did not have.
+    new: Vec<Digest>,
+}
 
 impl Chunked {
     /// Like [`BlobStore::put`], but chunks the blob regardless of this gateway's size threshold,
@@ -108,23 +115,24 @@ impl Chunked {
     }
 
     /// Stores the chunks of a window that are not on a write quorum yet, and renews the leases of
-    /// the others. Returns the digests of all chunks.
+    /// the others.
     pub(super) async fn store_window(
         &self,
         mut chunks: Vec<Verified>,
-    ) -> Result<Vec<Digest>, Error> {
+    ) -> Result<StoredChunks, Error> {
         let lease = self.unfinished_lease();
         let digests: Vec<_> = chunks.iter().map(Verified::digest).collect();
         let missing = self.inner.find_missing(&digests, lease).await?;
         let mut missing = select(&digests, &missing);
         chunks.retain(|chunk| missing.remove(&chunk.digest()) && !self.is_purged(chunk.digest()));
-        let new_bytes = chunks.iter().map(|chunk| chunk.digest().size).sum();
+        let new: Vec<_> = chunks.iter().map(Verified::digest).collect();
+        let new_bytes = new.iter().map(|chunk| chunk.size).sum();
         self.store_parts(chunks, lease).await?;
         let bytes = digests.iter().map(|chunk| chunk.size).sum();
         let counters = &self.shared;
         counters.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
         counters.new_bytes.fetch_add(new_bytes, Ordering::Relaxed);
-        Ok(digests)
+        Ok(StoredChunks { all: digests, new })
     }
 
     /// Stores each of `parts` as a whole blob, regardless of its size.
@@ -162,18 +170,20 @@ async fn collect_chunks(
     mut progress: ProgressRecorder,
     interruption: oneshot::Receiver<Interruption>,
     _memory: OwnedSemaphorePermit,
-) -> Result<Vec<Digest>, Error> {
-    let (mut chunks, mut renewed) = (Vec::new(), Instant::now());
+) -> Result<StoredChunks, Error> {
+    let (mut chunks, mut renewed) = (StoredChunks::default(), Instant::now());
     while let Some(window) = windows.recv().await {
-        for chunk in window.await.map_err(task_failed)?? {
-            chunks.push(chunk);
+        let window = window.await.map_err(task_failed)??;
+        chunks.new.extend(window.new);
+        for chunk in window.all {
+            chunks.all.push(chunk);
             progress.add(chunk);
         }
         let lease = layer.unfinished_lease();
         if renewed.elapsed().as_secs() > u64::from(lease.seconds / 3) {
             renewed = Instant::now();
             // Ignore the result, because the commit checks for missing chunks.
-            let _ = layer.inner.find_missing(&chunks, lease).await;
+            let _ = layer.inner.find_missing(&chunks.all, lease).await;
         }
     }
     if let Ok(interruption) = interruption.await {
@@ -200,7 +210,7 @@ struct ChunkedUpload {
     /// The channel to the collector. It and `interrupt` are cleared when the commit starts.
     windows: Option<mpsc::Sender<WindowTask>>,
     interrupt: Option<oneshot::Sender<Interruption>>,
-    collector: Option<JoinHandle<Result<Vec<Digest>, Error>>>,
+    collector: Option<JoinHandle<Result<StoredChunks, Error>>>,
 }
 
 impl ChunkedUpload {
@@ -296,14 +306,18 @@ impl Upload for ChunkedUpload {
         Ok(())
     }
 
-    async fn commit(mut self: Box<Self>) -> Result<(), Error> {
+    async fn commit(self: Box<Self>) -> Result<(), Error> {
+        self.commit_with_new_chunks().await.map(drop)
+    }
+
+    async fn commit_with_new_chunks(mut self: Box<Self>) -> Result<Option<Vec<Digest>>, Error> {
         if self.received < self.blob.size {
             return Err(self.mismatch(Mismatch::TooShort { got: self.received }));
         }
         (self.windows, self.interrupt) = (None, None);
         self.stage.take().ok_or_else(ended)?.await?.finish()?;
         let collector = self.collector.take().ok_or_else(ended)?;
-        let chunks = collector.await.map_err(task_failed)??;
+        let StoredChunks { all: chunks, new } = collector.await.map_err(task_failed)??;
         let (layer, blob) = (&self.layer, self.blob);
         let purge = layer.check_no_purge(None)?;
         // The blob's lease starts now, and the leases of its first chunks may already have expired.
@@ -317,7 +331,7 @@ impl Upload for ChunkedUpload {
         layer.store_parts(parts.into(), Lease::WHOLE).await?;
         layer.check_no_purge(Some(purge))?;
         layer.shared.lists.insert(Arc::new(list), None);
-        Ok(())
+        Ok(Some(new))
     }
 
     fn record_progress(&mut self, name: &str) -> bool {

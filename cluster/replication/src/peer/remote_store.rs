@@ -208,6 +208,7 @@ impl RemoteStore {
             epoch: self.epoch.0,
             lease_seconds: lease.seconds,
             retention_pass: lease.pass,
+            recency: lease.recency as u32,
         };
         let traffic = match Traffic::of_blobs(message.digests.len() as u64) {
             Traffic::Small => Traffic::Lookups,

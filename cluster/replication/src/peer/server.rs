@@ -19,8 +19,8 @@ use tonic::{Request, Response, Status, Streaming};
 use weir_core::{
     ClusterId, Digest, Epoch, Error, NodeId,
     blob::{
-        BlobStore, ByteRange, CheckedFrame, Frame, FrameStream, Inventory, Lease, Put, Upload,
-        batch_outcome, plain_frames,
+        BlobStore, ByteRange, CheckedFrame, Frame, FrameStream, Inventory, Lease, Put, Recency,
+        Upload, batch_outcome, plain_frames,
     },
 };
 use weir_proto::cluster::{
@@ -134,6 +134,11 @@ impl PeerService {
         let lease = Lease {
             seconds: request.lease_seconds,
             pass: request.retention_pass,
+            recency: match request.recency {
+                1 => Recency::Keep,
+                2 => Recency::Demote,
+                _ => Recency::Refresh,
+            },
         };
         if lease.is_use() {
             self.foreground.bump();

@@ -86,13 +86,20 @@ impl Worker {
         self.progress.fetching_stopped();
     }
 
-    /// Fetches blobs that were just listed.
-    pub(super) async fn fetch(&self, mut missing: Vec<Wanted>) -> Outcome {
+    /// Fetches blobs that were listed after `view` was taken.
+    pub(super) async fn fetch(&self, view: &View, mut missing: Vec<Wanted>) -> Outcome {
         // A retention pass may mark the source's copy after it was listed, and end before it is
         // fetched. So a marked blob gets the mark of the next pass.
         let pass = self.consensus.state().borrow().retention.next_pass();
         for wanted in missing.iter_mut().filter(|it| it.blob.pass > 0) {
-            wanted.blob.pass = wanted.blob.pass.max(pass);
+            // A source that has missed several passes renews the marks that still apply by itself.
+            // Its other marks would push old builds over recent ones.
+            let is_stale = wanted.blob.pass < view.state().retention.pass.saturating_sub(1);
+            wanted.blob.pass = if is_stale {
+                0
+            } else {
+                wanted.blob.pass.max(pass)
+            };
         }
         let fetcher = Fetcher::new(&*self.local, &*self.peers, &self.throttle, &self.progress);
         fetcher.run(missing).await
@@ -226,7 +233,7 @@ impl Worker {
             listed.map(|comparison| comparison.lacking).sum(),
             missing.iter().map(|wanted| wanted.blob.digest.size),
         );
-        let outcome = self.fetch(missing).await;
+        let outcome = self.fetch(view, missing).await;
         round.moved += outcome.adopted.len() as u64;
         for (comparison, is_compared) in self.record_batch(batch, &lists, &outcome.adopted) {
             if is_compared {

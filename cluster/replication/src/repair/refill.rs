@@ -82,8 +82,9 @@ impl Step {
 }
 
 impl Worker {
-    /// Fetches the missing small blobs of these slots, from this node's zone as far as possible, and
-    /// lowers their estimates. Fails if the local store does, and stops when a new epoch begins.
+    /// Fetches the missing small blobs of these slots, from this node's zone as far as possible,
+    /// and lowers their estimates. Fails if the local store does, and stops when a new epoch
+    /// begins.
     pub(super) async fn refill(
         &self,
         view: &View,
@@ -106,7 +107,7 @@ impl Worker {
                 let sizes = wanted.iter().map(|wanted| wanted.blob.digest.size);
                 let backlog = self.progress.backlog();
                 self.progress.listed(wanted.len() as u64, sizes);
-                let outcome = self.fetch(wanted).await;
+                let outcome = self.fetch(view, wanted).await;
                 // What was not fetched goes back into the estimate, and the comparison lists it.
                 let mut estimated = 0;
                 for blob in &outcome.adopted {
@@ -163,7 +164,8 @@ impl Worker {
             page.blobs.retain(|blob| slots.contains(blob.digest.slot()));
             self.progress
                 .observe_sizes(page.blobs.iter().map(|blob| blob.digest.size));
-            // This also gives a copy from another source the lease and the mark that it has on this one.
+            // This also gives a copy from another source the lease and the mark that it has on this
+            // one.
             let stored = self.local.hold(&page.blobs).await;
             for (blob, is_stored) in page.blobs.into_iter().zip(stored) {
                 if !is_stored && !self.local.declines(&blob) && step.lock().add(source, blob, bytes)

@@ -58,12 +58,12 @@ impl RulesSource {
         let is_retained =
             is_retained && !found.is_some_and(|found| state.leaves_to_archive(key, found));
         Lease {
-            seconds: state.settings.lease_seconds,
             pass: if is_retained {
                 state.retention.next_pass()
             } else {
                 0
             },
+            ..Lease::of(state.settings.lease_seconds)
         }
     }
 }

@@ -30,6 +30,7 @@ use weir_state::{
         ScrubPosition,
         signing::{Signing, SigningKey, Trust},
     },
+    client_tokens::{ClientToken, ClientTokens, Person, TokenEdit},
     damage::Damage,
     history::{Author, Description},
     purges::ActionHash,
@@ -616,6 +617,52 @@ fn releases_and_the_history_stay_as_they_are() {
 }
 
 #[test]
+fn client_tokens_stay_as_they_are() {
+    let claims = [("g".into(), vec!["v".into()])].into();
+    let token = std::sync::Arc::new(ClientToken {
+        sha256: "h".into(),
+        created_at: 1,
+        expires_at: Some(2),
+        role: Some("r".into()),
+        person: Some(Person {
+            issuer: "i".into(),
+            subject: "s".into(),
+            claims,
+        }),
+    });
+    let edit = TokenEdit {
+        remove: vec!["a".into()],
+        add: [("b".into(), token.clone())].into(),
+    };
+    let tokens = ClientTokens {
+        by_name: edit.add.clone().into(),
+        last_used: BTreeMap::from([("b".into(), 3)]).into(),
+    };
+    let commands = [
+        Command::EditTokens {
+            edit,
+            rules: Some("t".into()),
+            replaces: 4,
+        },
+        Command::SignIn {
+            name: "c".into(),
+            token,
+        },
+        Command::TokensUsed {
+            uses: vec![("b".into(), Some(5)), ("a".into(), None)],
+        },
+    ];
+    commands.iter().for_each(|it| check("command", it));
+    check(
+        "state",
+        &ClusterState {
+            client_tokens: tokens,
+            ..snapshot_header().state
+        },
+    );
+}
+
+#[test]
 fn messages_stay_as_they_are() {
     let (vote, last) = (Vote::new(3, 9), Some(log_id(2, 5)));
     let request = VoteRequest::<TypeConfig>::new(vote, last);
@@ -685,6 +732,7 @@ fn snapshot_header() -> SnapshotHeader {
             cluster: Some(ClusterId(1)),
             version: ClusterVersion(1),
             blocks: 0,
+            client_tokens: ClientTokens::default(),
             settings: settings(),
             members: BTreeMap::from([(id, member())]),
             removed: [NodeId(9)].into(),

@@ -23,6 +23,27 @@ pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> 
         Command::SetAccess { text, .. } => {
             diff("access rules", rules(&state.access.text), rules(text))
         }
+        Command::EditTokens {
+            edit, rules: text, ..
+        } => {
+            let [mut old, mut new] = text
+                .as_ref()
+                .map(|text| [&state.access.text, text].map(|it| rules(it)))
+                .unwrap_or_default();
+            let removed = edit
+                .remove
+                .iter()
+                .filter_map(|name| state.client_tokens.by_name.get_key_value(name));
+            old.extend(removed.map(|(name, token)| Line::of_token(name, token)));
+            new.extend(
+                edit.add
+                    .iter()
+                    .map(|(name, token)| Line::of_token(name, token)),
+            );
+            diff("access rules", old, new)
+        }
+        // The sign-ins of a large team would displace the operators' changes. Nodes log them.
+        Command::SignIn { .. } | Command::TokensUsed { .. } => None,
         Command::SetRetention { text, .. } => diff(
             "retention rules",
             rules(&state.retention.rules.text),

@@ -6,7 +6,7 @@ use weir_proto::cluster::{self as proto, NamedPin, RefRow};
 use crate::{
     Pin, PinId, Ref, RefKey, RefKind, RefValue,
     archive::ArchiveId,
-    identity::displayed,
+    identity::{details, displayed},
     refs::{FirstPush, RefFlags, manifest::ArtifactParts},
 };
 
@@ -45,6 +45,8 @@ pub fn row(key: RefKey, found: Ref) -> RefRow {
         expire_at: value.expire_at.unwrap_or_default(),
         pushed_at: value.pushed_at,
         pushed_by: value.pusher().into(),
+        pusher_details: details(&value.pushed_by),
+        source_parts: Vec::new(),
         pin,
         pins,
         without: found.without.names().collect(),

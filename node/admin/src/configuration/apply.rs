@@ -1,8 +1,9 @@
 //! `weir apply`: validates several parts of the configuration, and then changes those that differ.
 //!
-//! Each part is a Raft command of its own. All are first applied to a copy of the state, so the state
-//! machine's limits reject a document before anything has changed. Only an outage or a concurrent
-//! change can interrupt the commands, and repeating the request then completes it (docs/adr/0046).
+//! Each part is a Raft command of its own. All are first applied to a copy of the state, so the
+//! state machine's limits reject a document before anything has changed. Only an outage or a
+//! concurrent change can interrupt the commands, and repeating the request then completes it
+//! (docs/adr/0046).
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use weir_state::{
     upstreams::MAX_UPSTREAMS,
 };
 
-use super::{access_change, change::Change, retention_change, risks, settings_change};
+use super::{access_change, change::Change, effects, retention_change, risks, settings_change};
 use crate::sources::{
     Sources,
     archive::{configure::ArchiveChange, from_message},
@@ -40,6 +41,7 @@ pub(crate) async fn apply(
     let has_archive = request.archive.is_some();
     let mut plan = Plan::new(sources, request).await?;
     let risks = risks::between(&plan.before, &plan.after, operator);
+    let effects = effects::of(&sources.cluster, &plan.before, &plan.after.access.text).await;
     let applied = !plan.steps.is_empty() && !is_dry_run && (is_confirmed || risks.is_empty());
     let mut state = Arc::clone(&plan.before);
     if applied {
@@ -57,6 +59,7 @@ pub(crate) async fn apply(
     let signing = archive.and_then(|it| it.signing.as_ref());
     Ok(ApplyResponse {
         parts: plan.parts,
+        effects,
         risks,
         warnings: plan.warnings,
         applied,
@@ -128,13 +131,14 @@ impl<'a> Plan<'a> {
         let change = access_change(&state, Rules { text, revision }).await;
         self.add(ACCESS, change.map(|it| ignoring_layout(&state, it)))?;
 
-        let [old, new] =
-            [&*state, &self.after].map(|it| Access::parse(&it.access.text).unwrap_or_default());
+        let [old, new] = [&*state, &self.after].map(|it| Access::of_state(it).unwrap_or_default());
         self.warnings
             .extend(new.warnings().iter().map(|it| format!("{ACCESS}: {it}")));
         // `weir client-token create --may` adds a rule that the applied document does not contain.
-        let mut demoted: Vec<_> = old.token_names().collect();
-        demoted.retain(|name| old.names_token(name) && !new.names_token(name));
+        let demoted = old
+            .credentials()
+            .filter(|it| old.names_token(&it.identity) && !new.names_token(&it.identity));
+        let mut demoted: Vec<_> = demoted.map(|it| &*it.name).collect();
         demoted.sort_unstable();
         if !demoted.is_empty() {
             self.warnings.push(format!(

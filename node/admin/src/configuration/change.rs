@@ -12,6 +12,7 @@ pub(crate) struct Change {
     /// The message that a `set` command prints on success.
     message: String,
     pub(crate) warnings: Vec<String>,
+    pub(crate) effects: Vec<String>,
 }
 
 impl Change {
@@ -29,13 +30,14 @@ impl Change {
         }
     }
 
-    /// Proposes the command. Returns the message, followed by one line for each warning.
+    /// Proposes the command. Returns the message, followed by one line for each effect and warning.
     pub(crate) async fn commit(self, cluster: &ClusterHandle) -> Result<String, Status> {
         if let Some(command) = self.command {
             cluster.propose(command).await?;
         }
-        Ok([vec![self.message], self.warnings]
+        let message = [vec![self.message], self.effects]
             .concat()
-            .join("\nwarning: "))
+            .join("\neffect: ");
+        Ok([vec![message], self.warnings].concat().join("\nwarning: "))
     }
 }

@@ -4,8 +4,10 @@
 
 pub(crate) mod apply;
 pub(crate) mod change;
+mod effects;
 pub(crate) mod retention;
 mod risks;
+pub(crate) mod tokens;
 
 use std::sync::Arc;
 
@@ -41,10 +43,11 @@ impl Configuration {
     /// current ones.
     pub(crate) async fn set_access(&self, rules: Rules) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
-        access_change(&state, rules)
-            .await?
-            .commit(&self.cluster)
-            .await
+        let mut change = access_change(&state, rules).await?;
+        if let Some(Command::SetAccess { text, .. }) = &change.command {
+            change.effects = effects::of(&self.cluster, &state, text).await;
+        }
+        change.commit(&self.cluster).await
     }
 
     /// Replaces the retention rules, under the same conditions as [`Self::set_access`].
@@ -85,7 +88,11 @@ fn settings_change(state: &ClusterState, pairs: &[String]) -> Result<Change, Sta
 async fn access_change(state: &ClusterState, mut rules: Rules) -> Result<Change, Status> {
     let stored = StoredRules::parse(&state.access.text);
     rules.text = stored.replaced_by(&rules.text);
-    let access = Access::parse(&rules.text).and_then(Access::check_instances);
+    let access = Access::read(&rules.text).and_then(|it| {
+        it.with_tokens(&state.client_tokens)
+            .check_token_names()?
+            .check_instances()
+    });
     let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
     // A node of the previous version could not parse these rules, and would deny everything.
     if access.has_limits() && !state.has_retention() {
@@ -107,6 +114,12 @@ async fn access_change(state: &ClusterState, mut rules: Rules) -> Result<Change,
                  the upgrade: nodes of the previous version cannot read them",
         ));
     }
+    if access.needs_teams && !state.has_teams() {
+        return Err(Status::failed_precondition(
+            "claims, roles, lists of instances, fallback and [login] need `weir finalize` after \
+             the upgrade: nodes of the previous version cannot read them",
+        ));
+    }
     if is_applied(&rules, &state.access, "access")? {
         return Ok(Change::none(UNCHANGED));
     }
@@ -124,7 +137,10 @@ async fn access_change(state: &ClusterState, mut rules: Rules) -> Result<Change,
             revived.join(", ")
         ));
     }
-    let previous = Access::parse(&stored.text).unwrap_or_default();
+    let previous = Access::read(&stored.text).unwrap_or_default();
+    change
+        .warnings
+        .extend(access.try_new_login(&previous).await);
     for failure in access.try_new_key_urls(&previous).await {
         change
             .warnings

@@ -14,10 +14,10 @@ pub(super) fn between(
     new: &ClusterState,
     operator: &Connection,
 ) -> Vec<String> {
-    let access = Arc::new(Access::parse(&new.access.text).unwrap_or_default());
+    let access = Arc::new(Access::read(&new.access.text).unwrap_or_default());
     let mut risks = Vec::new();
     if old.access != new.access {
-        match Access::parse(&old.access.text) {
+        match Access::read(&old.access.text) {
             Ok(before) => risks.extend(access.risks_since(&before)),
             Err(_) => risks.push("this node cannot read the access rules that are replaced".into()),
         }

@@ -23,7 +23,9 @@ use weir_api::ui::{
 use weir_core::clock::unix_now;
 use weir_server::listen::{Port, caller::Connection};
 
-use crate::{Admin, dashboard::search::Search, monitor::history::Period, pages::check_pull};
+use crate::{
+    Admin, dashboard::search::Search, monitor::history::Period, pages::check_pull, privacy,
+};
 
 /// Interval at which the browser reloads the overview.
 const REFRESH_SECONDS: u32 = 30;
@@ -58,10 +60,11 @@ async fn overview_page(
     Query(query): Query<OverviewQuery>,
     head: Parts,
 ) -> Response {
-    let status = admin.status().await;
+    let status = admin.status_for(&operator).await;
     let charts = chart::charts(&admin.monitor.history.lock(), query.last, unix_now());
     let state = admin.cluster.consensus.state().borrow().clone();
-    let content = overview::overview(&status, &charts, &state.retention.rules.text);
+    let rules = privacy::retention_rules(&state.retention.rules.text, &operator);
+    let content = overview::overview(&status, &charts, &rules);
     let mut page = Page::new(status.health().name(), content);
     page.refresh_seconds = Some(REFRESH_SECONDS);
     respond(&operator, &head, page)

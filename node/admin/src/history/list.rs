@@ -18,7 +18,7 @@ use weir_state::{
         Description, Entry, Event, Lane,
         reader::{Cursor, HistoryReader},
     },
-    identity::{IdentityPattern, displayed},
+    identity::{IdentityPattern, details, displayed},
     refs::{is_within, rows::named_pin},
 };
 
@@ -104,6 +104,7 @@ impl Filter {
             id: entry.id,
             at: entry.at,
             by: displayed(entry.by()).into(),
+            by_details: details(entry.by()),
             address: self.for_admins(entry.author.address),
             refs,
             change: Some(self.change(entry.event)),

@@ -24,8 +24,12 @@ pub(crate) struct OwnerPattern {
 impl OwnerPattern {
     pub(crate) async fn resolve(consensus: &dyn Consensus, text: &str) -> Result<Self, Error> {
         let (pattern, mut by_alias) = (IdentityPattern::new(text), BTreeSet::new());
-        // Only a pattern of the form `KIND:NAME` can match aliases.
-        if text.contains(':') {
+        // Only a pattern of the form `KIND:NAME` can match aliases. Many jobs and runners share one
+        // owner, so those select none.
+        if text
+            .split_once(':')
+            .is_some_and(|(kind, _)| !["job", "runner"].contains(&kind))
+        {
             consensus.opened().await?;
             consensus.barrier().await?;
             let cursor: Cursor = Lane::ALL.map(|lane| {

@@ -280,7 +280,7 @@ fn summary(state: &ClusterState, usages: &BTreeMap<NodeId, CaUsage>) -> String {
         ),
         "All join tokens were revoked; `weir join-token create` makes a new one.".to_owned(),
     ];
-    if Access::parse(&state.access.text).is_ok_and(|access| access.has_token(INITIAL_TOKEN)) {
+    if Access::read(&state.access.text).is_ok_and(|access| access.has_token(INITIAL_TOKEN)) {
         lines.push(format!(
             "Client tokens stay valid, and the first node's volume may have the initial one. If that \
              volume has leaked: weir client-token create {INITIAL_TOKEN} --replace"

@@ -34,9 +34,15 @@ use crate::{monitor::member_reports::MemberReports, status::certificates::expiri
 pub(crate) use prometheus_text::CONTENT_TYPE;
 
 /// Renders the page: this node as it is now, the cluster as of the latest reports.
-pub(crate) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &MemberReports) -> String {
+pub(crate) fn text(
+    me: NodeId,
+    metrics: &Metrics,
+    own: &Report,
+    reports: &MemberReports,
+    may_see: &dyn Fn(&str) -> bool,
+) -> String {
     let mut page = Page::new();
-    metrics.register(&mut page.0);
+    metrics.register_for(&mut page.0, may_see);
     page.node(own);
     page.incidents(own);
     if let Some(certificate) = &own.certificate {

@@ -132,13 +132,14 @@ impl Monitor {
         }
     }
 
-    pub(crate) async fn metrics_text(&self) -> String {
+    pub(crate) async fn metrics_text(&self, may_see: impl Fn(&str) -> bool) -> String {
         let reports = self.last_reports().await;
         metrics::text(
             self.cluster.me,
             &self.metrics,
             &(self.poller.report)(),
             &reports,
+            &may_see,
         ) + &metrics::upstreams_text(&self.upstreams)
     }
 

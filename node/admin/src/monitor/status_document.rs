@@ -24,8 +24,8 @@ use crate::{
     },
     status::{
         AnonymousStatus, ArchiveStatus, ClusterStatus, DamagedRef, DegradedGuarantee, EpochStatus,
-        NodeLoss, NodeStatus, Setting, UpstreamStatus, ZoneLoss, certificates::expiries,
-        guarantees_text,
+        ExpiringToken, NodeLoss, NodeStatus, Setting, UpstreamStatus, ZoneLoss,
+        certificates::expiries, guarantees_text,
     },
 };
 
@@ -73,6 +73,7 @@ pub(crate) fn document(
     let hidden = reports.hidden_pins.named.iter().map(|(it, _)| it.clone());
     ClusterStatus {
         tasks: background::list(),
+        expiring_tokens: ExpiringToken::among(&view.state().client_tokens, now),
         anonymous: Some(anonymous(reports)),
         cluster: cluster.id.to_string(),
         seen_by: reports.name(cluster.me),
@@ -115,7 +116,7 @@ pub(crate) fn document(
 fn anonymous(reports: &MemberReports) -> AnonymousStatus {
     let state = reports.view.state();
     let follows_rules = reports.by_node.values().flatten().any(|it| !it.private);
-    let AnonymousAccess { may, text } = match Access::parse(&state.access.text) {
+    let AnonymousAccess { may, text } = match Access::read(&state.access.text) {
         Ok(access) if follows_rules && state.cluster.is_some() => AnonymousAccess::of(&access),
         _ => AnonymousAccess::everywhere(None),
     };

@@ -7,7 +7,8 @@
 //! Blobs that may be stored as chunks are purged through `chunk_search`.
 //!
 //! The second search finds what was pushed during the first. Later pushes are discarded by their
-//! gateway (`service::publish`). From the purge on, the refs are misses even before they are removed.
+//! gateway (`service::publish`). From the purge on, the refs are misses even before they are
+//! removed.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -141,7 +142,7 @@ impl Run {
         sizes: Vec<Option<u64>>,
         confirmed: bool,
     ) -> Result<(), Status> {
-        let access = Access::parse(&state.access.text).unwrap_or_default();
+        let access = Access::read(&state.access.text).unwrap_or_default();
         let namespaces = access.namespaces();
         let mut are_all_small = true;
         for (hashes, given_size) in blobs.iter_mut().zip(sizes) {

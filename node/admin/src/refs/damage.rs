@@ -242,7 +242,7 @@ impl<'a> Checker<'a> {
 
 /// Parses the cluster's access rules, which decide the keyspace of each instance.
 pub(crate) fn access_rules(state: &ClusterState) -> Result<Access, Status> {
-    Access::parse(&state.access.text).map_err(|error| {
+    Access::read(&state.access.text).map_err(|error| {
         Status::failed_precondition(format!("the access rules cannot be read: {error}"))
     })
 }

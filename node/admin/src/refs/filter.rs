@@ -27,6 +27,7 @@ pub(crate) struct Filter {
     pub(super) pinned: Option<bool>,
     pin: Option<Glob>,
     pub(super) only_failures: bool,
+    pub(super) with_sources: bool,
     /// `true` if rows may leave out pins that the filter does not name.
     pub(super) is_brief: bool,
     /// The text of the pattern in [`Self::uri`].
@@ -47,6 +48,7 @@ impl Filter {
         Ok(Self {
             uri_text: filter.uri.clone(),
             only_failures: filter.failed,
+            with_sources: filter.with_sources,
             is_brief: filter.brief,
             uri: glob(filter.uri),
             pushed_by: (!filter.pushed_by.is_empty())

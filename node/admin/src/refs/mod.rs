@@ -15,7 +15,7 @@ pub(crate) mod verify;
 
 use std::{collections::HashMap, pin::pin, sync::Arc};
 
-use futures::{Stream, TryStreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::sync::Semaphore;
 use tonic::Status;
 use weir_archive::Archive;
@@ -134,6 +134,9 @@ impl Refs {
                     job.inspect_selected(&mut selected).await;
                     selected.retain(|one| !only_failures || one.found.is_failure());
                 }
+                if selection.filter.with_sources {
+                    selected = job.with_sources(selected).await?;
+                }
                 if judged && !selected.is_empty() {
                     let mut kept_by = job.kept_by(&page).await?;
                     for one in &mut selected {
@@ -143,6 +146,21 @@ impl Refs {
                 Ok(page.pop().map(|(last, _)| (selected, Some(last))))
             }
         })
+    }
+
+    /// Returns the refs that contain sources. Fails if that cannot be determined for one of them.
+    async fn with_sources(&self, page: Vec<Selected>) -> Result<Vec<Selected>, Status> {
+        let reads = stream::iter(page).map(|mut one| async move {
+            let parts = self.archive.source_parts(&one.key, &one.found).await;
+            let parts = parts.map_err(|error| Status::unavailable(error.to_string()))?;
+            one.source_parts = parts.iter().map(|it| it.name().into()).collect();
+            Ok::<_, Status>((!parts.is_empty()).then_some(one))
+        });
+        let read: Vec<_> = reads
+            .buffered(upgrade::MAX_CONCURRENT_READS)
+            .try_collect()
+            .await?;
+        Ok(read.into_iter().flatten().collect())
     }
 
     /// Completes the flags of the refs that an earlier cluster version wrote.

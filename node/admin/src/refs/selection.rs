@@ -42,6 +42,8 @@ pub(crate) struct Selected {
     pub(crate) found: Ref,
     /// Names of the retention rules that retain the ref, if they were requested.
     pub(crate) kept_by: Vec<String>,
+    /// The names of the parts that contain sources, if the filter asks for those.
+    pub(super) source_parts: Vec<String>,
     pins: Arc<VisiblePins>,
 }
 
@@ -65,8 +67,7 @@ impl Selection {
         }
     }
 
-    /// Returns the ref if it meets all conditions except [`Filter::only_failures`], which may
-    /// require reading a blob.
+    /// Returns the ref if it meets all conditions except those that require reading a blob.
     pub(super) fn select(&self, key: &RefKey, found: &Ref) -> Result<Option<Selected>, Error> {
         let is_pinned = || match self.actor.is_client() {
             true => self.pins.active.has_any(key, found),
@@ -84,6 +85,7 @@ impl Selection {
             key: key.clone(),
             found: found.clone(),
             kept_by: Vec::new(),
+            source_parts: Vec::new(),
             pins: Arc::clone(&self.pins),
         }))
     }
@@ -105,6 +107,7 @@ impl Selected {
         self.found.retain_pins(keep);
         Ok(RefRow {
             kept_by: self.kept_by,
+            source_parts: self.source_parts,
             ..row(self.key, self.found)
         })
     }

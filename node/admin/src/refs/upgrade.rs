@@ -18,7 +18,7 @@ use crate::to_status;
 const PACE: DutyCycle = DutyCycle::new(1.0, Duration::from_secs(10));
 
 /// Maximum number of artifacts that are read concurrently. Each artifact message takes up to 4 MiB.
-const MAX_CONCURRENT_READS: usize = 4;
+pub(super) const MAX_CONCURRENT_READS: usize = 4;
 
 impl Refs {
     /// Returns the flags of a ref, and reads its target if it has not been inspected yet. The flags

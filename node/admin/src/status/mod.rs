@@ -12,6 +12,7 @@ mod retention;
 mod summary;
 mod tasks;
 mod text;
+mod tokens;
 
 use std::collections::BTreeMap;
 
@@ -26,6 +27,7 @@ pub use plan::{Plan, PlanNode};
 pub use retention::{RetentionPlan, StoredEstimate, evicted_text, kept_text, usage_text};
 pub use summary::Health;
 pub use text::{bytes_text, duration_text, forecast_text, share_text, table, time_text, used_text};
+pub use tokens::ExpiringToken;
 pub use weir_core::{
     background::TaskStatus,
     report::{RepairReport as RepairStatus, ScrubReport as ScrubStatus},
@@ -38,8 +40,8 @@ pub struct ClusterStatus {
     pub cluster: String,
     /// Name of the responding node.
     pub seen_by: String,
-    /// Name of the leader; `None` while there is no quorum, or the responding node cannot reach the
-    /// leader.
+    /// Name of the leader; `None` while there is no quorum, or the responding node cannot reach
+    /// the leader.
     pub leader: Option<String>,
     /// Raft term on the responding node. It increases with every election.
     #[serde(default)]
@@ -54,8 +56,8 @@ pub struct ClusterStatus {
     #[serde(default)]
     pub cluster_version: u32,
     /// Number of slots (of 16,384) that may be missing a copy: an owner is down, its volume does
-    /// not work, or repair has not restored its copies yet. Copies that a full store evicted do not
-    /// count.
+    /// not work, or repair has not restored its copies yet. Copies that a full store evicted do
+    /// not count.
     pub under_replicated: u64,
     /// Degraded guarantees as text: the cause, then the numbers and names of the guarantees.
     pub weaker: Vec<String>,
@@ -128,6 +130,9 @@ pub struct ClusterStatus {
     /// What clients without credentials may do. Older nodes do not report it.
     #[serde(default)]
     pub anonymous: Option<AnonymousStatus>,
+    /// At most 20 tokens that are in use, and have expired or will soon.
+    #[serde(default)]
+    pub expiring_tokens: Vec<ExpiringToken>,
 }
 
 /// What clients without credentials may do.
@@ -207,8 +212,8 @@ pub struct NodeStatus {
     pub admin: String,
     #[serde(default)]
     pub weight: u32,
-    /// Membership status: `joining`, `active` or `draining`. Unlike `state`, it is also shown while
-    /// the node is down.
+    /// Membership status: `joining`, `active` or `draining`. Unlike `state`, it is also shown
+    /// while the node is down.
     #[serde(default)]
     pub status: String,
     /// Number of slots that the node owns in the current epoch.
@@ -258,8 +263,8 @@ pub struct NodeStatus {
     /// Age of the node's oldest write or sync that is still in progress.
     #[serde(default)]
     pub oldest_write_ms: u64,
-    /// Seconds by which the node's clock is ahead of the median of all nodes; `None` if the node is
-    /// down.
+    /// Seconds by which the node's clock is ahead of the median of all nodes; `None` if the node
+    /// is down.
     #[serde(default)]
     pub clock_offset_seconds: Option<i64>,
     /// Number of times since the node started that it set aside its state and reloaded it from the

@@ -70,6 +70,10 @@ impl Site {
             builds: admin.build_logs(),
         });
         let parts = UiParts {
+            sign_in: weir_auth::access::SignIn::new(
+                weir_auth::access::AccessSource::follow(admin.cluster.consensus.state()),
+                admin.cluster.consensus.clone(),
+            ),
             browser,
             me: NodeId(1),
             ca: admin.ca.clone(),

@@ -13,9 +13,9 @@ use weir_server::{
         requests::{Callers, RequestLayer},
     },
 };
-use weir_state::push::DropReason;
 use weir_state::{
     archive::{ArchiveConfig, ArchiveId, ArchiveStep, BucketConfig, CredentialSource},
+    push::DropReason,
     upstreams::Upstream,
 };
 
@@ -27,8 +27,13 @@ use crate::{
 
 pub(super) async fn page(cluster: &Cluster, own: &Report) -> String {
     let reports = MemberReports::collect(&cluster.admin.monitor.poller).await;
-    metrics::text(NodeId(1), &cluster.admin.monitor.metrics, own, &reports)
-        + &metrics::upstreams_text(&cluster.admin.monitor.upstreams)
+    metrics::text(
+        NodeId(1),
+        &cluster.admin.monitor.metrics,
+        own,
+        &reports,
+        &|_| true,
+    ) + &metrics::upstreams_text(&cluster.admin.monitor.upstreams)
 }
 
 #[tokio::test]

@@ -53,6 +53,8 @@ const NEEDED: &[(&str, &str)] = &[
     ("PlanRetention", "admin"),
     ("GetAccess", "admin"),
     ("SetAccess", "admin"),
+    ("GetTokens", "admin"),
+    ("EditTokens", "admin"),
     ("Scrub", "admin"),
     ("Finalize", "admin"),
     ("Tail", "admin"),

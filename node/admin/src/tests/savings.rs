@@ -83,6 +83,7 @@ async fn status_and_metrics_add_up_the_savings_of_all_copies() {
         &cluster.admin.monitor.metrics,
         &Report::default(),
         &reports,
+        &|_| true,
     );
     for line in [
         "weir_data_bytes{kind=\"logical\"} 2700",

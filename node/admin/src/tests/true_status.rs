@@ -89,7 +89,7 @@ impl Scene {
     fn exports(&self, line: &str) {
         let (me, counters) = (NodeId(1), &self.cluster.admin.monitor.metrics);
         let own = self.reports.report(me).unwrap();
-        let page = metrics::text(me, counters, own, &self.reports);
+        let page = metrics::text(me, counters, own, &self.reports, &|_| true);
         assert!(page.lines().any(|known| known == line), "{line} in\n{page}");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use weir_auth::access::Permission;
 use weir_service::publish::index_setting;
 
 use super::client::{Auth, CA, CERTIFICATE, Client, KEY, OtherServer, TOKEN, quoted, yaml_path};
@@ -22,8 +23,15 @@ const PULL_ONLY: &str =
 
 /// Disabled `push` setting for source caches. BuildStream 2.0 to 2.8 crash with a TypeError when
 /// the upload of a source is rejected.
-const PUSH_SOURCES: &str = "    # With this, BuildStream fails the build when the cache is full:
+const PUSH_SOURCES: &str =
+    "    # This publishes sources, and BuildStream then fails the build when the cache is full:
     # push: true
+";
+
+/// By default, BuildStream adds the sources, the build tree and the build root to a failed build.
+const NO_BUILD_TREES: &str = "cache:
+  # Without this, a failed build publishes its sources to everyone who may pull.
+  cache-buildtrees: never
 ";
 
 /// One entry of a `servers` list.
@@ -35,7 +43,8 @@ struct Server<'a> {
     keepalive_seconds: u32,
 }
 
-/// Returns the sections `artifacts` and `source-caches`.
+/// Returns the sections `artifacts` and `source-caches`, and `cache` for pushes to a public
+/// instance.
 pub(super) fn config(client: &Client) -> String {
     let servers = servers(client);
     let entry = |server: &Server<'_>, push: &str| {
@@ -64,6 +73,10 @@ pub(super) fn config(client: &Client) -> String {
             storage.url,
             index_setting(&client.instance)
         );
+    }
+    // Where anyone may push too, only the network protects the cache, so it has no public.
+    if client.pushes() && client.anonymous.is_some_and(|it| it < Permission::Push) {
+        out += NO_BUILD_TREES;
     }
     out + &format!("artifacts:\n  servers:\n{artifacts}source-caches:\n  servers:\n{sources}")
 }

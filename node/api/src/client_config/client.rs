@@ -2,6 +2,7 @@
 
 use clap::ValueEnum;
 use serde::Serialize;
+use weir_auth::access::Permission;
 
 /// Default directory of a client's CA, token and certificate files.
 pub const DEFAULT_DIR: &str = "~/.config/weir";
@@ -60,6 +61,8 @@ pub struct Client {
     /// The directory of the credential files. It may start with `~/`.
     pub dir: String,
     pub other: Option<OtherServer>,
+    /// The permission of a client without credentials in the instance.
+    pub anonymous: Option<Permission>,
 }
 
 impl Client {

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use weir_auth::access::SPACE_SEPARATOR;
 
 use super::client::{Auth, CA, Client, IDENTITY_PKCS12, quoted, shell_word};
 
@@ -12,7 +13,14 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 
 /// Returns the URL of a space of the key-value cache.
 pub(super) fn space_url(client: &Client, space: &str) -> String {
-    format!("{}/kv/{}", client.url, utf8_percent_encode(space, ENCODED))
+    let segments = space
+        .split('/')
+        .map(|it| utf8_percent_encode(it, ENCODED).to_string());
+    format!(
+        "{}/kv/{}",
+        client.url,
+        Vec::from_iter(segments).join(SPACE_SEPARATOR)
+    )
 }
 
 pub(super) fn ccache(client: &Client, space: &str) -> String {

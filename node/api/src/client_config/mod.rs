@@ -18,5 +18,6 @@ pub fn buildstream_config(url: &str, private_ca: bool, role: Role, auth: Auth) -
         instance: String::new(),
         dir: DEFAULT_DIR.to_owned(),
         other: None,
+        anonymous: None,
     })
 }

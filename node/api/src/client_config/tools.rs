@@ -102,10 +102,6 @@ impl Tool {
             client.other.is_none() || self == Self::BuildStream,
             "--index and --storage are for BuildStream: other tools have no refs"
         );
-        ensure!(
-            !(self.uses_spaces() && client.instance.contains('/')),
-            "--instance: {name} uses a space of the key-value cache, whose name cannot have a slash"
-        );
         match client.auth {
             Auth::None => {}
             Auth::Token => {
@@ -134,15 +130,14 @@ impl Tool {
         Ok(())
     }
 
-    /// Returns the authentication method that a client needs, given the highest permission of
-    /// anonymous clients.
-    pub fn needed_auth(self, client: &Client, anonymous: Option<Permission>) -> Auth {
+    /// Returns the authentication method that a client needs.
+    pub fn needed_auth(self, client: &Client) -> Auth {
         let needed = match client.role {
             Role::ReadOnly => Permission::Pull,
             Role::Push => Permission::Push,
         };
         let sends_token = client.has_tls() || !self.reads_token_file();
-        match anonymous < Some(needed) && sends_token {
+        match client.anonymous < Some(needed) && sends_token {
             true => Auth::Token,
             false => Auth::None,
         }

@@ -51,15 +51,16 @@ mod framing;
 mod get_tree;
 mod gzip;
 mod health;
+mod login;
 mod method;
 mod reference_storage;
 mod reflection;
 pub mod resource_name;
 pub(crate) mod status;
 
-pub use admission::admit_operators;
-pub use admission::with_permit;
+pub use admission::{admit_operators, with_permit};
 pub use health::Health;
+pub use login::LoginService;
 
 /// Maximum request size of the services whose messages carry only names and references.
 const MAX_REQUEST_BYTES: usize = 4 << 20;

@@ -42,8 +42,10 @@ use http::{
     request::Parts,
 };
 
-pub use self::pages::{Figures, Usage, UsageSource};
-pub use self::results::JsonMapping;
+pub use self::{
+    pages::{Figures, Usage, UsageSource},
+    results::JsonMapping,
+};
 use weir_server::listen::{
     admission::Limits,
     caller::{Caller, Connection},
@@ -140,11 +142,15 @@ impl HttpCache {
             Target::Status if is_read(method) => return Ok(pages::status((self.usage)())),
             Target::Welcome | Target::Status => return Err(Rejection::method("GET, HEAD")),
             Target::Value(instance, path) if turborepo::is_api(path.key()) => {
-                let caller = turborepo::caller(connection, instance, &head.headers)?;
+                let caller = turborepo::caller(
+                    connection,
+                    connection.instance_of_space(instance),
+                    &head.headers,
+                )?;
                 return self.respond_turborepo(&caller, &path, head, body).await;
             }
             Target::Value(instance, path) => {
-                let caller = connection.caller(instance)?;
+                let caller = connection.caller(connection.instance_of_space(instance))?;
                 let entry = Entry::at(&path);
                 return self.respond_value(&caller, entry, head, body).await;
             }

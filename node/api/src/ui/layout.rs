@@ -119,11 +119,15 @@ impl Frame<'_> {
 
     fn account(&self) -> Markup {
         let access = self.viewer.access.as_ref();
+        let name = match &self.viewer.identity {
+            Identity::Person(it) => it.personal_name().into(),
+            other => other.to_string(),
+        };
         let has_rules = access.is_some_and(|access| !access.rules.is_open());
         html! {
             @if self.has_session {
                 form method="post" action="logout" {
-                    span.note { (text(&self.viewer.identity.to_string())) }
+                    span.note { (text(&name)) }
                     button.plain { "Log out" }
                 }
             } @else if self.page.is_some() && has_rules && self.viewer.identity == Identity::Anonymous {

@@ -18,6 +18,7 @@ pub mod layout;
 pub mod link;
 mod releases;
 pub mod session;
+mod sign_in;
 mod space;
 mod widgets;
 
@@ -32,7 +33,10 @@ use axum::{
 };
 use http::{Method, StatusCode, request::Parts};
 use tokio::{sync::Semaphore, time::timeout};
-use weir_auth::{access::Permission, tls::NodeCa};
+use weir_auth::{
+    access::{Permission, SignIn},
+    tls::NodeCa,
+};
 use weir_core::NodeId;
 use weir_reapi::inspect::Part;
 use weir_server::{
@@ -64,6 +68,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct UiParts {
     pub browser: Arc<Browser>,
+    pub sign_in: Arc<SignIn>,
     pub me: NodeId,
     pub ca: Arc<NodeCa>,
     pub usage: UsageSource,
@@ -105,6 +110,8 @@ struct Query {
     by: space::Table,
     tool: String,
     push: bool,
+    /// The page to return to after a sign-in, with its query.
+    next: String,
 }
 
 /// Context of one page request.
@@ -134,9 +141,10 @@ impl Ui {
     async fn respond(&self, request: Request) -> Response {
         let (mut head, body) = request.into_parts();
         let call = self.limits.admit(&head.headers, &mut head.extensions);
-        let Some(viewer) = session::viewer(&head) else {
+        let Some(mut viewer) = session::viewer(&head) else {
             return StatusCode::INTERNAL_SERVER_ERROR.into_response();
         };
+        session::wait_for_token(&mut viewer, &head, &self.parts.sign_in.access).await;
         let mut visit = Visit {
             ui: self,
             head: &head,
@@ -166,6 +174,8 @@ impl Visit<'_> {
             .0;
         match (&self.head.method, self.page()) {
             (&Method::POST, "login") => return session::log_in(self, body).await,
+            (&Method::GET, "signin") => return sign_in::begin(self).await,
+            (&Method::GET, "callback") => return sign_in::callback(self).await,
             (&Method::POST, "logout") => return session::log_out(self),
             (&Method::GET | &Method::HEAD, "ca.pem") => return connect::ca(self),
             (&Method::GET | &Method::HEAD, _) => {}

@@ -19,10 +19,10 @@ use http::{
 use maud::{Markup, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use url::form_urlencoded;
-use weir_auth::access::Identity;
+use weir_auth::access::{AccessSource, Identity};
 use weir_server::listen::{Port, caller::Connection};
 
-use super::{Failure, Visit, layout::Page, link::Link};
+use super::{Failure, Visit, layout::Page, link::Link, sign_in};
 
 const COOKIE: &str = "weir_token";
 const COOKIE_SECONDS: u32 = 7 * 86_400;
@@ -58,11 +58,30 @@ pub fn distrust_foreign_name(connection: &mut Connection, headers: &HeaderMap) {
 }
 
 pub fn token(head: &Parts) -> Option<String> {
+    cookie_value(head, COOKIE).filter(|_| !head.headers.contains_key(AUTHORIZATION))
+}
+
+pub(super) fn cookie_value(head: &Parts, name: &str) -> Option<String> {
     let cookies = head.headers.typed_get::<Cookie>()?;
-    let token = cookies
-        .get(COOKIE)
-        .filter(|_| !head.headers.contains_key(AUTHORIZATION))?;
-    Some(percent_decode_str(token).decode_utf8_lossy().into_owned())
+    Some(
+        percent_decode_str(cookies.get(name)?)
+            .decode_utf8_lossy()
+            .into_owned(),
+    )
+}
+
+/// Identifies a viewer again whose token is unknown, since they may have just signed in at another
+/// node.
+pub(super) async fn wait_for_token(viewer: &mut Connection, head: &Parts, source: &AccessSource) {
+    if let (Identity::Rejected(_), Some(token)) = (&viewer.identity, token(head))
+        && viewer
+            .access
+            .as_ref()
+            .is_some_and(|it| it.rules.login().is_some())
+        && let Some(access) = source.with_token(&token).await
+    {
+        viewer.identity = access.rules.identify_token(&viewer.identity, Some(&token));
+    }
 }
 
 /// Returns the host and port that the browser used to reach this node.
@@ -80,8 +99,11 @@ pub(super) fn login_page(visit: &Visit<'_>) -> Page {
 
 /// Renders the login form. After the login, the browser returns to the page that showed the form.
 pub(super) fn login_form(visit: &Visit<'_>) -> Markup {
-    let returns = visit.head.method == Method::GET && !matches!(visit.page(), "login" | "download");
+    let returns = visit.head.method == Method::GET
+        && !matches!(visit.page(), "login" | "download" | "signin" | "callback");
+    let next = if returns { visit.here() } else { Link::to("") };
     html! {
+        (sign_in::link(visit, &next).unwrap_or_default())
         form method="post" action="login" {
             @if returns {
                 input type="hidden" name="page" value=(visit.page());
@@ -115,7 +137,7 @@ pub(super) async fn log_in(visit: &Visit<'_>, body: Body) -> Result<Response, Fa
         .rules
         .identify_token(&Identity::Anonymous, Some(token))
     {
-        Identity::Token(_) => {}
+        Identity::Token(_) | Identity::Person(_) => {}
         Identity::Rejected(reason) => return rejected(reason),
         Identity::Expired => return rejected("the token has expired"),
         _ => {
@@ -128,26 +150,44 @@ pub(super) async fn log_in(visit: &Visit<'_>, body: Body) -> Result<Response, Fa
     if value.len() > MAX_COOKIE_BYTES {
         return rejected("the token is too long for a cookie; use one from `weir client-token`");
     }
-    let is_page = page.bytes().all(|letter| letter.is_ascii_lowercase());
-    let next = Link::parse(if is_page { &page } else { "" }, &field("query"));
-    Ok(set_cookie(visit, &value, COOKIE_SECONDS, &next))
+    Ok(start(
+        visit,
+        token,
+        COOKIE_SECONDS,
+        &own_page(&page, &field("query")),
+    ))
+}
+
+/// Returns the page to show after a login. No input makes it lead to another site.
+pub(super) fn own_page(page: &str, query: &str) -> Link {
+    let is_page = page.bytes().all(|letter| letter.is_ascii_lowercase()) && page != "signin";
+    Link::parse(if is_page { page } else { "" }, query)
 }
 
 pub(super) fn log_out(visit: &Visit<'_>) -> Result<Response, Failure> {
     check_origin(visit.head)?;
-    Ok(set_cookie(visit, "", 0, &Link::to("")))
+    Ok(start(visit, "", 0, &Link::to("")))
 }
 
-/// Sets the login cookie and redirects to `next`. The cookie has no path, so it applies to the
-/// directory of the pages, whatever prefix a proxy adds.
-fn set_cookie(visit: &Visit<'_>, value: &str, seconds: u32, next: &Link) -> Response {
+/// Sets the login cookie and redirects to `next`.
+pub(super) fn start(visit: &Visit<'_>, token: &str, seconds: u32, next: &Link) -> Response {
+    (
+        [(SET_COOKIE, cookie(visit, COOKIE, token, seconds))],
+        Redirect::to(&next.to_string()),
+    )
+        .into_response()
+}
+
+/// Formats a cookie. It has no path, so it applies to the directory of the pages, whatever prefix a
+/// proxy adds.
+pub(super) fn cookie(visit: &Visit<'_>, name: &str, value: &str, seconds: u32) -> String {
     let secure = if visit.viewer.is_https() {
         "; Secure"
     } else {
         ""
     };
-    let cookie = format!("{COOKIE}={value}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}");
-    ([(SET_COOKIE, cookie)], Redirect::to(&next.to_string())).into_response()
+    let value = utf8_percent_encode(value, ENCODED);
+    format!("{name}={value}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
 }
 
 /// Rejects a form that another site has submitted. Without HTTPS, browsers send only `Origin`.

@@ -8,6 +8,7 @@ use weir_proto::cluster::{NamedPin, Pin, RefRow};
 use weir_state::{
     ClusterState, RefKey,
     archive::{ArchiveConfig, signing::Trust},
+    client_tokens::TokenTable,
     history::{Entry, Lane},
     push::Block,
     refs::FirstPush,
@@ -30,6 +31,9 @@ pub struct Head {
     pub settings: BTreeMap<String, String>,
     /// Text of the cluster's access rules.
     pub access: String,
+    /// The client tokens that the access rules do not contain, apart from those of people.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tokens: TokenTable,
     /// Text of the cluster's retention rules.
     #[serde(default)]
     pub retention: String,
@@ -171,6 +175,7 @@ impl Head {
             stale: false,
             settings: settings.map(|(name, value)| (name.into(), value)).collect(),
             access: state.access.text.clone(),
+            tokens: state.client_tokens.of_operators(),
             retention: state.retention.rules.text.clone(),
             nodes: nodes.collect(),
             purges: purges.collect(),

@@ -1,6 +1,6 @@
 //! Summarizes what the access rules allow clients without credentials.
 
-use super::{Access, Identity, Permission, document::Rule, identity::Who};
+use super::{Access, Identity, Permission, identity::Who, rule::Rule};
 
 /// Maximum number of instance-specific or port-specific rules that a summary lists.
 const MAX_NAMED_RULES: usize = 5;
@@ -26,15 +26,20 @@ impl AnonymousAccess {
     /// Summarizes the rules that match anonymous clients, apart from those that others shadow.
     #[must_use]
     pub fn of(access: &Access) -> Self {
+        Self::for_viewer(access, |_| true)
+    }
+
+    /// Like [`Self::of`], but names only the instances for which `may_see` returns `true`.
+    pub fn for_viewer(access: &Access, may_see: impl Fn(&str) -> bool) -> Self {
         let decide = |port, instance| access.decide(&Identity::Anonymous, port, instance);
         let mut specific = Vec::new();
         // Port 0 and the instance `*` never occur, so only general rules match them.
         let general = decide(0, "*");
-        for (number, rule) in (1..).zip(&access.rules) {
+        for rule in &access.rules {
             let (port, instance) = (rule.port.unwrap_or(0), rule.instance.as_deref());
             if rule.who.contains(&Who::Anyone)
-                && general.rule != Some(number)
-                && decide(port, instance.unwrap_or("*")).rule == Some(number)
+                && general.rule != Some(rule.number)
+                && decide(port, instance.unwrap_or("*")).rule == Some(rule.number)
             {
                 specific.push(rule);
             }
@@ -42,9 +47,13 @@ impl AnonymousAccess {
         if specific.iter().all(|rule| rule.may == general.may) {
             return Self::everywhere(general.may);
         }
-        let named = specific.iter().copied().take(MAX_NAMED_RULES);
+        let named = specific
+            .iter()
+            .copied()
+            .filter(|it| it.instance.as_deref().is_none_or(&may_see))
+            .take(MAX_NAMED_RULES);
         let mut parts: Vec<_> = named.map(describe).collect();
-        if specific.len() > MAX_NAMED_RULES {
+        if specific.len() > parts.len() {
             parts.push("do what further rules allow".into());
         }
         Self {

@@ -1,14 +1,11 @@
 //! Compares two documents of access rules: who loses a token, and who gains access.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weir_state::client_tokens::ClientTokens;
 
-use super::{Access, DocumentError, Identity, Permission, identity::Who};
-use crate::tls::CertificateNames;
+use super::{Access, DocumentError, Identity, effects::named_callers};
 
 /// The effects of replacing one access rules document with another. Each list is sorted.
 #[derive(Default, PartialEq, Eq, Debug, Serialize)]
@@ -27,11 +24,24 @@ pub struct AccessChanges {
 struct Issuers {
     #[serde(default)]
     jwt: Vec<toml::Table>,
+    login: Option<toml::Table>,
 }
 
 impl AccessChanges {
     pub fn between(old_text: &str, new_text: &str) -> Result<Self, DocumentError> {
-        let (old, new) = (Access::parse(old_text)?, Access::parse(new_text)?);
+        let none = &ClientTokens::default();
+        Self::with_tokens((old_text, none), (new_text, none))
+    }
+
+    /// Like [`Self::between`], for documents with the tokens that are stored beside them.
+    pub fn with_tokens(
+        (old_text, old): (&str, &ClientTokens),
+        (new_text, new): (&str, &ClientTokens),
+    ) -> Result<Self, DocumentError> {
+        let (old, new) = (
+            Access::read(old_text)?.with_tokens(old),
+            Access::read(new_text)?.with_tokens(new),
+        );
         Ok(Self {
             revoked_tokens: tokens_only_in(&old, &new),
             revived_tokens: tokens_only_in(&new, &old),
@@ -47,18 +57,24 @@ impl Access {
     #[must_use]
     pub fn are_equivalent(one: &str, other: &str) -> bool {
         let meaning = |text: &str| {
-            let access = Self::parse(text).ok()?;
+            let access = Self::read(text).ok()?;
             let issuers: Issuers = toml::from_str(&text.replace("\r\n", "\n")).ok()?;
-            Some((access.rules, access.tokens, access.instances, issuers.jwt))
+            Some((
+                access.rules,
+                access.tokens,
+                access.instances,
+                issuers.jwt,
+                issuers.login,
+            ))
         };
         meaning(one).is_some_and(|one| Some(one) == meaning(other))
     }
 }
 
 fn tokens_only_in(one: &Access, other: &Access) -> Vec<String> {
-    let tokens = one.tokens.iter();
-    let tokens = tokens.filter(|(hash, _)| !other.tokens.contains_key(*hash));
-    let names: BTreeSet<_> = tokens.map(|(_, name)| name.clone()).collect();
+    let tokens = one.credentials.iter();
+    let tokens = tokens.filter(|(hash, _)| !other.credentials.contains_key(*hash));
+    let names: BTreeSet<_> = tokens.map(|(_, it)| it.name.clone()).collect();
     names.into_iter().collect()
 }
 
@@ -66,32 +82,29 @@ fn tokens_only_in(one: &Access, other: &Access) -> Vec<String> {
 /// Both documents must be valid.
 fn issuers_only_in(one: &str, other: &str) -> Vec<String> {
     let [one, other] = [one, other].map(|text| toml::from_str::<Issuers>(text).unwrap_or_default());
-    let entries = one.jwt.iter().filter(|entry| !other.jwt.contains(entry));
+    let entries = one
+        .jwt
+        .iter()
+        .filter(|entry| !other.jwt.contains(entry))
+        .chain(one.login.iter().filter(|_| one.login != other.login));
     let names = entries.filter_map(|entry| entry.get("name")?.as_str());
     let names: BTreeSet<_> = names.map(str::to_owned).collect();
     names.into_iter().collect()
 }
 
-/// Describes the callers that have a higher permission under `new` than under `old`. Checks each
-/// caller, instance and port that either document mentions, and one that neither mentions.
+/// Describes the callers that have a higher permission somewhere under `new` than under `old`.
 fn gains(old: &Access, new: &Access) -> Vec<String> {
-    let rules = || old.rules.iter().chain(&new.rules);
-    let places = places(old, new);
-    let callers = rules().flat_map(|rule| &rule.who).chain([&Who::Anyone]);
-    let callers: BTreeMap<_, _> = callers.map(|who| (who.to_string(), example(who))).collect();
-    let is_revoked = |caller: &Identity| match caller {
-        Identity::Token(name) => !name.contains([':', '*']) && !new.has_token(name),
-        _ => false,
-    };
-    let gain = |caller: &Identity| -> Option<Permission> {
-        let gains = places.iter().filter_map(|&(port, instance)| {
-            let [before, after] = [old, new].map(|it| it.decide(caller, port, instance).may);
-            after.filter(|_| after > before)
-        });
-        gains.max()
-    };
-    let callers = callers.iter().filter(|(_, caller)| !is_revoked(caller));
-    let gains = callers.filter_map(|(who, it)| Some(format!("{who} may {}", gain(it)?.name())));
+    let callers = [("anyone".into(), Identity::Anonymous)]
+        .into_iter()
+        .chain(named_callers(old, new));
+    let gains = callers.filter_map(|(who, example)| {
+        let effects = new.effects_on(old, &who, &example).into_iter();
+        let highest = effects
+            .filter(|it| it.after > it.before)
+            .filter_map(|it| it.after)
+            .max()?;
+        Some(format!("{who} may {}", highest.name()))
+    });
     gains.collect()
 }
 
@@ -104,21 +117,4 @@ pub(super) fn places<'a>(old: &'a Access, new: &'a Access) -> Vec<(u16, &'a str)
     let ports: BTreeSet<_> = rules().filter_map(|rule| rule.port).chain([0]).collect();
     let on_each_port = |instance| ports.iter().map(move |port| (*port, instance));
     instances.into_iter().flat_map(on_each_port).collect()
-}
-
-/// Returns a sample identity that matches the pattern `who`, and as few other patterns as possible.
-fn example(who: &Who) -> Identity {
-    let certificate = |common: Option<&str>, issuer: Option<&str>| {
-        Identity::Certificate(Arc::new(CertificateNames {
-            alternative: Vec::new(),
-            common: common.map(str::to_owned),
-            issuer: issuer.map(str::to_owned),
-        }))
-    };
-    match who {
-        Who::Anyone => Identity::Anonymous,
-        Who::Certificate(glob) => certificate(Some(glob.pattern()), None),
-        Who::Ca(glob) => certificate(None, Some(glob.pattern())),
-        Who::Token(glob) => Identity::Token(glob.pattern().into()),
-    }
 }

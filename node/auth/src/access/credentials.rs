@@ -1,7 +1,5 @@
 //! Credentials in the headers of a request.
 
-use std::sync::Arc;
-
 use base64::{
     Engine, alphabet,
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
@@ -43,8 +41,8 @@ impl Access {
     /// could not be parsed.
     #[doc(hidden)]
     pub fn identify_token(&self, connection: &Identity, token: Option<&str>) -> Identity {
-        match token.map(|token| self.token_name(token)) {
-            Some(Ok(name)) => Identity::Token(Arc::from(&*name)),
+        match token.map(|token| self.authenticate(token)) {
+            Some(Ok(identity)) => identity,
             _ if self.rules.is_empty() => connection.clone(),
             Some(Err(TokenError::Expired)) => Identity::Expired,
             Some(Err(TokenError::Invalid(reason))) => Identity::Rejected(reason),

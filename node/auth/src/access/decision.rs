@@ -3,7 +3,7 @@
 
 use weir_state::refs::is_within;
 
-use super::{Access, Identity, Permission, document::Rule, identity::Who};
+use super::{Access, Identity, Permission, identity::Who, rule::Rule};
 
 /// The result of evaluating the access rules for one caller in one instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,15 +69,25 @@ impl Access {
                 limits: CallerLimits::default(),
             };
         }
-        let applies = |rule: &Rule| {
-            rule.is_for(identity, port)
-                && rule
-                    .instance
-                    .as_deref()
-                    .is_none_or(|prefix| is_within(instance, prefix))
+        let first_rule = |instance: &str| {
+            self.rules.iter().find(|rule| {
+                rule.is_for(identity, port)
+                    && rule
+                        .instance_of(identity)
+                        .is_some_and(|it| is_within(instance, &it))
+            })
         };
-        let rule = self.rules.iter().position(applies);
-        let decisive = rule.map(|index| &self.rules[index]);
+        let mut decisive = first_rule(instance);
+        // The two instances share their isolated blobs, so any access to one would reveal the
+        // other's.
+        if let Some(fallback) = self.fallback(instance)
+            && self.keyspace(instance).namespace != 0
+        {
+            let there = first_rule(&fallback);
+            if there.is_none_or(|rule| rule.may.is_none()) {
+                decisive = there;
+            }
+        }
         let may = decisive.and_then(|rule| rule.may);
         Verdict {
             // An expired token no longer matches its own rule. It must not gain write access from a
@@ -86,7 +96,7 @@ impl Access {
                 Identity::Expired => may.min(Some(Permission::Pull)),
                 _ => may,
             },
-            rule: rule.map(|index| index + 1),
+            rule: decisive.map(|rule| rule.number),
             skips: decisive.is_some_and(|rule| rule.skips),
             limits: decisive.map(|rule| rule.limits).unwrap_or_default(),
         }
@@ -114,7 +124,23 @@ impl Access {
     #[doc(hidden)]
     pub fn names(&self, identity: &Identity, port: u16) -> bool {
         let rule = self.decide(identity, port, "").rule;
-        rule.is_some_and(|number| !self.rules[number - 1].who.contains(&Who::Anyone))
+        self.rules
+            .iter()
+            .any(|it| Some(it.number) == rule && !it.who.contains(&Who::Anyone))
+    }
+
+    /// Returns the rules that decide some request of a caller, in document order.
+    pub(super) fn deciding_rules<'a>(
+        &'a self,
+        identity: &'a Identity,
+    ) -> impl Iterator<Item = &'a Rule> {
+        self.rules.iter().filter(|rule| {
+            let port = rule.port.unwrap_or(0);
+            rule.is_for(identity, port)
+                && rule
+                    .instance_of(identity)
+                    .is_some_and(|it| self.decide(identity, port, &it).rule == Some(rule.number))
+        })
     }
 
     /// Returns the highest permission that the caller has in any instance.
@@ -132,14 +158,6 @@ impl Access {
             }
         }
         highest
-    }
-}
-
-impl Rule {
-    /// Returns `true` if the rule matches this caller and port, regardless of the instance.
-    fn is_for(&self, identity: &Identity, port: u16) -> bool {
-        self.who.iter().any(|who| who.matches(identity))
-            && self.port.is_none_or(|only| only == port)
     }
 }
 
@@ -173,7 +191,7 @@ impl Verdict {
         Err(match (identity, self.may) {
             (Identity::Expired, _) => Denied::Unauthenticated(format!(
                 "the token has expired, and this needs permission to {needed}{place}: renew it \
-                 during the build (`weir client-token write --help`)"
+                 during the build (`weir client-token write --help`), or sign in again (`weir login`)"
             )),
             // An anonymous caller that has some permission is probably anonymous on purpose, so
             // only one with no permission is told to authenticate.

@@ -11,16 +11,19 @@ mod tests;
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use toml_edit::{DocumentMut, Item, Value};
+use weir_state::{client_tokens::Claims, refs::is_within};
 
 use self::splice::Text;
-use super::{Access, Identity, Permission, identity::Who, is_label, token_hash};
+use super::{
+    Access, Identity, Permission, Principal, identity::Who, is_label, rule::Rule, token_hash,
+};
 
 /// The access to grant to a new token.
 pub struct Grant {
     pub may: Permission,
     pub instance: Option<String>,
-    /// The permission for all other callers, required if this is the first rule. `Some(None)` means
-    /// no access.
+    /// The permission for all other callers, required if this is the first rule. `Some(None)`
+    /// means no access.
     pub others: Option<Option<Permission>>,
 }
 
@@ -41,34 +44,123 @@ pub fn add_token(
     token: &str,
     grant: Option<&Grant>,
 ) -> anyhow::Result<String> {
-    let access = Access::parse(rules)?;
-    ensure!(
-        is_label(name),
-        "{name:?}: expected a name of letters, digits, - _ . and @"
-    );
-    ensure!(
-        !access.has_token(name),
-        "the token {name:?} already exists; choose another name, or rotate it with --replace"
-    );
+    let access = Access::read(rules)?;
+    check_new_name(&access, name)?;
     let mut text = Text::new(rules);
     if let Some(grant) = grant {
-        add_rule(&mut text, &access, name, grant)?;
+        add_rule(
+            &mut text,
+            &access,
+            &Identity::Token(name.into()),
+            &format!("token:{name}"),
+            grant,
+        )?;
     }
     let entry = [("name", name.into()), ("sha256", token_hash(token).into())];
     text.insert("token", None, &entry)?;
     finish(text)
 }
 
+pub fn check_new_name(access: &Access, name: &str) -> anyhow::Result<()> {
+    ensure!(
+        is_label(name),
+        "{name:?}: expected a name of letters, digits, - _ . and @"
+    );
+    ensure!(
+        access.credential(name).is_none(),
+        "the token {name:?} already exists; choose another name, or rotate it with --replace"
+    );
+    Ok(())
+}
+
+/// Returns the rules that give a new token its grant, and the token's role. All tokens with one
+/// grant share a rule. A token gets its own instead if that rule would not apply to it as granted,
+/// or if adding that rule would affect the existing tokens of the role.
+pub fn grant(
+    rules: &str,
+    name: &str,
+    grant: &Grant,
+    is_in_use: impl Fn(&str) -> bool,
+) -> anyhow::Result<(String, Option<String>)> {
+    let (access, mut text) = (Access::read(rules)?, Text::new(rules));
+    let instance = grant.instance.as_deref();
+    let role = Vec::from_iter([grant.may.name()].into_iter().chain(instance)).join(":");
+    let token = Identity::Token(Principal::new(
+        name.into(),
+        Some(role.clone()),
+        Claims::new(),
+    ));
+    let shared = format!("role:{role}");
+    let names_role = |rule: &&Rule| rule.who.iter().any(|it| it.to_string() == shared);
+    let verdict = access.decide(&token, 0, instance.unwrap_or_default());
+    let mut of_role = access.rules.iter().filter(names_role).peekable();
+    if of_role.peek().is_none() && !is_in_use(&role) {
+        add_rule(&mut text, &access, &token, &shared, grant)?;
+    } else if verdict.may == Some(grant.may)
+        && of_role.any(|it| Some(it.number) == verdict.rule)
+        && !overrides_exception(&access, &token, verdict.rule, instance.unwrap_or_default())
+    {
+        add_others(&mut text, &access, grant)?;
+    } else {
+        add_rule(
+            &mut text,
+            &access,
+            &Identity::Token(name.into()),
+            &format!("token:{name}"),
+            grant,
+        )?;
+        return Ok((finish(text)?, None));
+    }
+    Ok((finish(text)?, Some(role)))
+}
+
+/// Returns `true` if the rule `number` precedes one for a narrower place, which would take
+/// precedence over a new rule for the token.
+fn overrides_exception(
+    access: &Access,
+    token: &Identity,
+    number: Option<usize>,
+    instance: &str,
+) -> bool {
+    let later = access
+        .rules
+        .iter()
+        .filter(|it| Some(it.number) > number && it.is_for(token, it.port.unwrap_or(0)));
+    let mut places = later.map(|it| (it.port, it.instance.as_deref().unwrap_or_default()));
+    let first = places.find(|(_, name)| is_within(name, instance) || is_within(instance, name));
+    first.is_some_and(|(port, name)| port.is_some() || !is_within(instance, name))
+}
+
 /// Inserts a rule for the token at the last position where it is not shadowed. Earlier rules for
 /// specific instances or ports, which may deny everybody, therefore still take precedence.
-fn add_rule(text: &mut Text, access: &Access, name: &str, grant: &Grant) -> anyhow::Result<()> {
-    let who = Who::parse(&format!("token:{name}")).map_err(anyhow::Error::msg)?;
-    let instance = grant.instance.as_deref();
+fn add_rule(
+    text: &mut Text,
+    access: &Access,
+    token: &Identity,
+    who: &str,
+    grant: &Grant,
+) -> anyhow::Result<()> {
+    let (who, instance) = (
+        Who::parse(who).map_err(anyhow::Error::msg)?,
+        grant.instance.as_deref(),
+    );
+    let shadows = |rule: &&Rule| {
+        rule.is_for(token, 0)
+            && is_within(
+                instance.unwrap_or_default(),
+                rule.instance.as_deref().unwrap_or_default(),
+            )
+    };
     let position = access
         .rules
         .iter()
-        .position(|rule| rule.covers(&who, instance, None));
+        .find(shadows)
+        .map(|rule| rule.number - 1);
     text.insert("rule", position, &rule(&who, instance, Some(grant.may)))?;
+    add_others(text, access, grant)
+}
+
+fn add_others(text: &mut Text, access: &Access, grant: &Grant) -> anyhow::Result<()> {
     match (access.rules.is_empty(), grant.others) {
         (true, Some(may)) => text.insert("rule", None, &rule(&Who::Anyone, None, may)),
         (true, None) => bail!(
@@ -106,12 +198,23 @@ pub fn replace_token(rules: &str, name: &str, token: &str) -> anyhow::Result<Str
 
 /// Removes a token, removes its name from all rules, and deletes the rules that applied only to it.
 pub fn remove_token(rules: &str, name: &str) -> anyhow::Result<String> {
-    let had_rules = !Access::parse(rules)?.rules.is_empty();
+    remove_from_rules(&remove_entry(rules, name)?, name)
+}
+
+/// Removes the entry of a token, but not its rules.
+pub fn remove_entry(rules: &str, name: &str) -> anyhow::Result<String> {
     let mut text = Text::new(rules);
     let index = token_index(&text, name)?;
     text.remove("token", index)?;
+    finish(text)
+}
+
+/// Removes a token's name from all rules, and deletes the rules that applied only to it.
+pub fn remove_from_rules(rules: &str, name: &str) -> anyhow::Result<String> {
+    let had_rules = Access::read(rules)?.has_rules();
+    let mut text = Text::new(rules);
     text.remove_from("rule", "who", &format!("token:{name}"))?;
-    if had_rules && Access::parse(text.as_str())?.rules.is_empty() {
+    if had_rules && Access::read(text.as_str())?.rules.is_empty() {
         // Without any rule, everybody could do everything.
         text.insert("rule", None, &rule(&Who::Anyone, None, None))?;
     }
@@ -152,7 +255,7 @@ fn token_index(text: &Text, name: &str) -> anyhow::Result<usize> {
 }
 
 fn finish(text: Text) -> anyhow::Result<String> {
-    Access::parse(text.as_str())?;
+    Access::read(text.as_str())?;
     Ok(text.as_str().to_owned())
 }
 
@@ -164,10 +267,9 @@ impl Access {
 
     /// Returns `true` if a rule other than one for `anyone` matches this token.
     #[doc(hidden)]
-    pub fn names_token(&self, name: &str) -> bool {
-        let token = Identity::Token(name.into());
+    pub fn names_token(&self, token: &Identity) -> bool {
         let mut patterns = self.rules.iter().flat_map(|rule| &rule.who);
-        patterns.any(|who| *who != Who::Anyone && who.matches(&token))
+        patterns.any(|who| *who != Who::Anyone && who.matches(token))
     }
 
     /// Returns `true` if the document has at least one rule.
@@ -179,23 +281,17 @@ impl Access {
     /// Returns the rules that apply to a token in some instance and on some port, in document
     /// order.
     #[doc(hidden)]
-    pub fn rules_for_token(&self, name: &str) -> Vec<TokenRule> {
-        let Ok(who) = Who::parse(&format!("token:{name}")) else {
-            return Vec::new();
+    pub fn rules_for_token(&self, token: &Identity) -> Vec<TokenRule> {
+        let describe = |rule: &Rule| TokenRule {
+            rule: rule.number,
+            may: rule.may.map_or("nothing", Permission::name),
+            instance: rule
+                .instance
+                .as_ref()
+                .and(rule.instance_of(token))
+                .map(String::from),
+            port: rule.port,
         };
-        let mut found = Vec::new();
-        for (index, rule) in self.rules.iter().enumerate() {
-            let mut all = self.rules.iter();
-            let first = all.position(|any| any.covers(&who, rule.instance.as_deref(), rule.port));
-            if first == Some(index) {
-                found.push(TokenRule {
-                    rule: index + 1,
-                    may: rule.may.map_or("nothing", Permission::name),
-                    instance: rule.instance.clone(),
-                    port: rule.port,
-                });
-            }
-        }
-        found
+        self.deciding_rules(token).map(describe).collect()
     }
 }

@@ -1,4 +1,5 @@
-//! Sends a single GET request to an identity provider, to fetch its public keys or a token.
+//! Sends a single request to an identity provider, to fetch its metadata, its public keys or a
+//! token.
 //!
 //! Only the configured address is called: redirects are not followed.
 
@@ -7,13 +8,13 @@ use std::{fmt, net::IpAddr, time::Duration};
 use anyhow::{anyhow, ensure};
 use bytes::Bytes;
 use http::{
-    Request, StatusCode, Uri,
+    Request, Response, StatusCode, Uri,
     header::{ACCEPT, AUTHORIZATION},
 };
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;
-use weir_net::outbound::http::Connector;
+use weir_net::outbound::http::{Connector, HttpClient};
 
 /// Timeout of the whole request. A build may be waiting for it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,41 +63,43 @@ impl SecureUrl {
         cas: &[CertificateDer<'static>],
         bearer: Option<&str>,
     ) -> anyhow::Result<Bytes> {
-        let response = timeout(TIMEOUT, self.request(cas, bearer)).await;
-        response
-            .map_err(|_| anyhow!("no complete response within {} seconds", TIMEOUT.as_secs()))?
-    }
-
-    async fn request(
-        &self,
-        cas: &[CertificateDer<'static>],
-        bearer: Option<&str>,
-    ) -> anyhow::Result<Bytes> {
         let mut request = Request::get(&self.uri).header(ACCEPT, "application/json");
         if let Some(token) = bearer {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        let response = Connector::trusting(cas)
-            .send_once(request.body(())?)
-            .await?;
+        let response = send(cas, request.body(Bytes::new())?).await?;
         let status = response.status();
+        ensure!(status == StatusCode::OK, "the response is {status}");
+        Ok(response.into_body())
+    }
+}
+
+/// Sends a request to a [`SecureUrl`], and reads the whole response.
+pub(super) async fn send(
+    cas: &[CertificateDer<'static>],
+    request: Request<Bytes>,
+) -> anyhow::Result<Response<Bytes>> {
+    SecureUrl::parse(&request.uri().to_string()).map_err(anyhow::Error::msg)?;
+    let exchange = async {
+        let client = HttpClient::new(Connector::trusting(cas));
+        let (head, body) = client.send(request.map(Full::new)).await?.into_parts();
+        let status = head.status;
         ensure!(
             !status.is_redirection(),
             "the response is {status}; use the URL that it leads to"
         );
-        ensure!(status == StatusCode::OK, "the response is {status}");
-        match Limited::new(response.into_body(), MAX_BYTES)
-            .collect()
-            .await
-        {
-            Ok(body) => Ok(body.to_bytes()),
+        match Limited::new(body, MAX_BYTES).collect().await {
+            Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
             Err(error) if error.is::<LengthLimitError>() => Err(anyhow!(
                 "the response is larger than {} KiB",
                 MAX_BYTES >> 10
             )),
             Err(error) => Err(anyhow::Error::from_boxed(error)),
         }
-    }
+    };
+    timeout(TIMEOUT, exchange)
+        .await
+        .map_err(|_| anyhow!("no complete response within {} seconds", TIMEOUT.as_secs()))?
 }
 
 /// Formats the URL without its query string, which may contain a secret.

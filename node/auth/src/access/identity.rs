@@ -1,11 +1,22 @@
 //! Authenticated caller identities, and the patterns that match them in rules.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    hash::{Hash, Hasher},
+    ops::Deref,
+    sync::Arc,
+};
 
 use weir_core::{NodeId, types::glob::Glob};
-use weir_state::identity::{displayed_token, with_aliases};
+use weir_state::{
+    client_tokens::Claims,
+    identity::{displayed_token, with_aliases},
+};
 
 use crate::tls::CertificateNames;
+
+/// Maximum length of a job's ID or a person's name, which are stored with every push.
+const MAX_DETAIL_BYTES: usize = 128;
 
 /// The identity of a caller.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -16,7 +27,9 @@ pub enum Identity {
     Certificate(Arc<CertificateNames>),
     /// The caller authenticated with a token. The value is the token's name in the access rules, or
     /// `ISSUER:SUBJECT` for a JWT.
-    Token(Arc<str>),
+    Token(Principal),
+    /// The caller has signed in. The name is `PROVIDER:SUBJECT`.
+    Person(Principal),
     /// The caller's token has expired. It may read what anonymous callers may read, but cannot
     /// write.
     Expired,
@@ -26,7 +39,100 @@ pub enum Identity {
     Rejected(&'static str),
 }
 
+/// The name of a token's bearer, and what else rules can match. Two are equal if their names are,
+/// so that all jobs of one branch share their limits and metrics.
+#[derive(Clone, Debug)]
+pub struct Principal(Arc<Attributes>);
+
+#[derive(Debug)]
+struct Attributes {
+    name: String,
+    role: Option<String>,
+    claims: Claims,
+}
+
+impl Principal {
+    #[must_use]
+    pub fn new(name: String, role: Option<String>, claims: Claims) -> Self {
+        Self(Arc::new(Attributes { name, role, claims }))
+    }
+
+    #[must_use]
+    pub fn claims(&self) -> &Claims {
+        &self.0.claims
+    }
+
+    /// Returns the value of the first of these claims that has exactly one.
+    pub(super) fn claim(&self, names: &[&str]) -> Option<&str> {
+        names
+            .iter()
+            .find_map(|name| match &self.0.claims.get(*name)?[..] {
+                [value] if !value.is_empty() => Some(&**value),
+                _ => None,
+            })
+    }
+
+    /// Returns the name by which colleagues know a person. It is only displayed, since people can
+    /// often choose it.
+    #[must_use]
+    pub fn personal_name(&self) -> &str {
+        let name = self.claim(&["email", "preferred_username", "name"]);
+        name.filter(|it| it.len() <= MAX_DETAIL_BYTES)
+            .unwrap_or(self)
+    }
+
+    /// Returns the job and the runner of a CI token, as far as its issuer names them.
+    fn job_aliases(&self) -> impl Iterator<Item = String> {
+        let ids = [
+            ("job", &["job_id", "check_run_id", "run_id"][..]),
+            ("runner", &["runner_id", "agent_id"]),
+        ];
+        ids.into_iter().filter_map(|(kind, claims)| {
+            let id = self
+                .claim(claims)
+                .filter(|id| id.len() <= MAX_DETAIL_BYTES)?;
+            Some(format!("{kind}:{}:{id}", self.split_once(':')?.0))
+        })
+    }
+}
+
+impl From<&str> for Principal {
+    fn from(name: &str) -> Self {
+        Self::new(name.into(), None, Claims::new())
+    }
+}
+
+impl Deref for Principal {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0.name
+    }
+}
+
+impl PartialEq for Principal {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other
+    }
+}
+
+impl Eq for Principal {}
+
+impl Hash for Principal {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.name.hash(state);
+    }
+}
+
 impl Identity {
+    #[must_use]
+    pub fn principal(&self) -> Option<&Principal> {
+        match self {
+            Self::Token(it) | Self::Person(it) => Some(it),
+            _ => None,
+        }
+    }
+
     /// Returns the [stored form](weir_state::identity), which has every name that a rule can match.
     #[doc(hidden)]
     #[must_use]
@@ -38,7 +144,16 @@ impl Identity {
                 let own = own.map(|name| format!("certificate:{name}"));
                 with_aliases(self.to_string(), issuers.chain(own))
             }
-            Self::Token(name) => with_aliases(self.to_string(), [format!("token:{name}")]),
+            Self::Token(it) => with_aliases(
+                self.to_string(),
+                [format!("token:{}", &**it)]
+                    .into_iter()
+                    .chain(it.job_aliases())
+                    .chain(it.0.role.iter().map(|role| format!("role:{role}"))),
+            ),
+            Self::Person(it) => {
+                with_aliases(self.to_string(), [format!("name:{}", it.personal_name())])
+            }
             _ => self.to_string(),
         }
     }
@@ -51,6 +166,7 @@ impl fmt::Display for Identity {
             Self::Anonymous => f.write_str("anonymous"),
             Self::Certificate(names) => write!(f, "certificate:{names}"),
             Self::Token(name) => write!(f, "token:{}", displayed_token(name)),
+            Self::Person(name) => write!(f, "person:{}", &**name),
             Self::Expired => f.write_str("expired"),
             Self::Node(id) => write!(f, "node:{id}"),
             Self::Rejected(_) => f.write_str("rejected"),
@@ -67,6 +183,9 @@ pub(super) enum Who {
     /// Matches the common name of the CA that issued a client certificate.
     Ca(Glob),
     Token(Glob),
+    Person(Glob),
+    /// Matches the tokens that were created with one grant, `PERMISSION` or `PERMISSION:INSTANCE`.
+    Role(Glob),
 }
 
 impl Who {
@@ -80,10 +199,12 @@ impl Who {
             "certificate" => Self::Certificate,
             "ca" => Self::Ca,
             "token" => Self::Token,
+            "person" => Self::Person,
+            "role" => Self::Role,
             _ => {
                 return Err(format!(
-                    "who = {text:?}: expected \"anyone\", \"certificate:NAME\", \"ca:NAME\" or \
-                     \"token:NAME\""
+                    "who = {text:?}: expected \"anyone\", \"certificate:NAME\", \"ca:NAME\", \
+                     \"token:NAME\", \"person:PROVIDER:SUBJECT\" or \"role:NAME\""
                 ));
             }
         };
@@ -105,7 +226,9 @@ impl Who {
             (Self::Ca(glob), Identity::Certificate(names)) => {
                 names.issuer_names().any(|name| glob.fits(name))
             }
-            (Self::Token(glob), Identity::Token(name)) => glob.fits(name),
+            (Self::Token(glob), Identity::Token(name))
+            | (Self::Person(glob), Identity::Person(name)) => glob.fits(name),
+            (Self::Role(glob), Identity::Token(it)) => it.0.role.iter().any(|role| glob.fits(role)),
             _ => false,
         }
     }
@@ -117,20 +240,50 @@ impl Who {
             // A `*` in the other pattern can only be matched by a `*` in this one.
             (Self::Certificate(own), Self::Certificate(other))
             | (Self::Ca(own), Self::Ca(other))
+            | (Self::Person(own), Self::Person(other))
+            | (Self::Role(own), Self::Role(other))
             | (Self::Token(own), Self::Token(other)) => own.fits(other.pattern()),
+            (Self::Token(own), Self::Role(_)) => own.pattern() == "*",
             _ => false,
         }
     }
 
-    /// Returns the token pattern if it refers to a specific token or issuer, which the document
-    /// must then define.
+    /// Returns the name of the one client token that this pattern matches.
     pub(super) fn token(&self) -> Option<&str> {
-        let Self::Token(glob) = self else {
+        match self {
+            Self::Token(glob) => Some(glob.pattern()).filter(|it| !it.contains([':', '*'])),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the one issuer or provider whose callers this pattern matches.
+    pub(super) fn issuer(&self) -> Option<&str> {
+        let (Self::Token(glob) | Self::Person(glob)) = self else {
             return None;
         };
-        let name = glob.pattern();
-        let (start, _) = name.split_once(':').unwrap_or((name, ""));
-        (!start.contains('*')).then_some(name)
+        Some(glob.pattern().split_once(':')?.0).filter(|it| !it.contains('*'))
+    }
+
+    /// Returns an identity that matches this pattern, and as few other patterns as possible.
+    pub(super) fn example(&self, claims: Claims) -> Identity {
+        let text = |glob: &Glob| glob.pattern().to_owned();
+        let certificate = |common, issuer| {
+            Identity::Certificate(Arc::new(CertificateNames {
+                alternative: Vec::new(),
+                common,
+                issuer,
+            }))
+        };
+        match self {
+            Self::Anyone => Identity::Anonymous,
+            Self::Certificate(glob) => certificate(Some(text(glob)), None),
+            Self::Ca(glob) => certificate(None, Some(text(glob))),
+            Self::Token(glob) => Identity::Token(Principal::new(text(glob), None, claims)),
+            Self::Person(glob) => Identity::Person(Principal::new(text(glob), None, claims)),
+            Self::Role(glob) => {
+                Identity::Token(Principal::new("*".into(), Some(text(glob)), claims))
+            }
+        }
     }
 }
 
@@ -142,6 +295,8 @@ impl fmt::Display for Who {
             Self::Certificate(glob) => write!(f, "certificate:{}", glob.pattern()),
             Self::Ca(glob) => write!(f, "ca:{}", glob.pattern()),
             Self::Token(glob) => write!(f, "token:{}", glob.pattern()),
+            Self::Person(glob) => write!(f, "person:{}", glob.pattern()),
+            Self::Role(glob) => write!(f, "role:{}", glob.pattern()),
         }
     }
 }

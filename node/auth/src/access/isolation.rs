@@ -1,4 +1,4 @@
-//! Per-instance settings: blob isolation and storage limits.
+//! Per-instance settings: blob isolation, fallbacks and storage limits.
 //!
 //! An isolated instance stores its blobs in its own namespace, so identical content in two
 //! instances is two separate blobs. Neither a response nor its timing reveals to other instances
@@ -17,10 +17,13 @@ use weir_core::{
 };
 use weir_state::refs::is_within;
 
-use super::Access;
+use super::{Access, DocumentError};
 
 /// The parent instance of all key-value cache spaces, which are named `kv/SPACE`.
 pub const SPACES: &str = "kv";
+
+/// Stands for a slash in the name of a space that has a fallback. In a URL, a slash begins the key.
+pub const SPACE_SEPARATOR: &str = "~";
 
 /// The settings of an instance, which also apply to the instances nested below it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,6 +37,9 @@ pub(super) struct Instance {
     /// The age at which the instance's key-value entries become cache misses, or `None` for no
     /// limit.
     max_age: Option<Duration>,
+    /// The instance in which a miss is looked up again. An entry with one has no other settings,
+    /// and inherits those of the enclosing entry.
+    pub(super) fallback: Option<String>,
 }
 
 /// An `[[instance]]` entry of the access rules.
@@ -47,6 +53,8 @@ pub(super) struct InstanceEntry {
     digest_function: DigestFunction,
     share: Option<String>,
     max_age: Option<String>,
+    #[serde(default)]
+    pub(super) fallback: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Deserialize)]
@@ -78,7 +86,15 @@ impl InstanceEntry {
             digest_function,
             share,
             max_age,
+            fallback,
         } = self;
+        let has_settings = cas != Cas::Shared
+            || digest_function != DigestFunction::default()
+            || share.is_some()
+            || max_age.is_some();
+        if fallback.is_some() && has_settings {
+            return Err("an entry with a fallback has no other settings, and inherits those of the instance above it".into());
+        }
         if name.is_empty() || name.split('/').any(str::is_empty) {
             return Err("expected an instance name, as clients send it".into());
         }
@@ -121,6 +137,7 @@ impl InstanceEntry {
             function: digest_function,
             share,
             max_age,
+            fallback,
         })
     }
 }
@@ -152,6 +169,12 @@ impl Access {
             .collect()
     }
 
+    /// Returns `true` if both documents have the same `[[instance]]` entries.
+    #[doc(hidden)]
+    pub fn has_instances_of(&self, other: &Self) -> bool {
+        self.instances == other.instances
+    }
+
     /// Returns `true` if any instance sets `share` or `max_age`.
     #[doc(hidden)]
     pub fn has_limits(&self) -> bool {
@@ -173,10 +196,72 @@ impl Access {
         self.nearest(instance)?.max_age
     }
 
-    fn nearest(&self, instance: &str) -> Option<&Instance> {
-        let enclosing = self.instances.iter();
-        let enclosing = enclosing.filter(|known| is_within(instance, &known.name));
-        enclosing.max_by_key(|known| known.name.len())
+    /// Returns the instance in which a miss in `instance` is looked up again. The key-value space
+    /// of an instance's name falls back in the same way.
+    #[doc(hidden)]
+    pub fn fallback(&self, instance: &str) -> Option<String> {
+        let nearest = |name| {
+            self.enclosing(name)
+                .max_by_key(|it| it.name.len())?
+                .fallback
+                .as_ref()
+        };
+        nearest(instance).cloned().or_else(|| {
+            let space = instance.strip_prefix(SPACES)?.strip_prefix('/')?;
+            Some(format!(
+                "{SPACES}/{}",
+                nearest(space).filter(|it| !it.is_empty())?
+            ))
+        })
+    }
+
+    /// Returns the instance that `kv/SPACE` in a URL stands for.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn instance_of_space(&self, name: String) -> String {
+        let nested = name
+            .contains(SPACE_SEPARATOR)
+            .then(|| name.replace(SPACE_SEPARATOR, "/"));
+        nested
+            .filter(|it| self.fallback(it).is_some())
+            .unwrap_or(name)
+    }
+
+    pub(super) fn check_fallbacks(&self) -> Result<(), DocumentError> {
+        for Instance { name, fallback, .. } in &self.instances {
+            let Some(fallback) = fallback else { continue };
+            let fault = if [name, fallback]
+                .iter()
+                .any(|it| it.contains(['*', '{']) || it.ends_with('/'))
+            {
+                "expected plain instance names; the entry also applies to the instances below its name".into()
+            } else if self.fallback(fallback).is_some() {
+                format!("{fallback:?} has a fallback itself, and fallbacks cannot be chained")
+            } else if self.keyspace(name) != self.keyspace(fallback) {
+                format!(
+                    "it could not read the blobs of {fallback:?}, whose cas or digest_function differs; choose a name below that instance"
+                )
+            } else {
+                continue;
+            };
+            return Err(DocumentError::Instance {
+                name: name.clone(),
+                fault,
+            });
+        }
+        Ok(())
+    }
+
+    fn nearest<'a>(&'a self, instance: &'a str) -> Option<&'a Instance> {
+        self.enclosing(instance)
+            .filter(|it| it.fallback.is_none())
+            .max_by_key(|it| it.name.len())
+    }
+
+    fn enclosing<'a>(&'a self, instance: &'a str) -> impl Iterator<Item = &'a Instance> {
+        self.instances
+            .iter()
+            .filter(move |it| is_within(instance, &it.name))
     }
 }
 

@@ -22,7 +22,7 @@ use self::{
     fetched::{FetchedKeys, KeySource},
     keys::{ExpectedClaims, Key},
 };
-use super::{Access, https::SecureUrl};
+use super::{Access, Principal, claims, https::SecureUrl};
 
 /// Maximum length of the `sub` claim in bytes. OpenID Connect allows 255 bytes, but providers put
 /// names of any length into it.
@@ -30,6 +30,8 @@ const MAX_SUBJECT_BYTES: usize = 4_096;
 
 /// The default for [`IssuerEntry::leeway_seconds`].
 const LEEWAY_SECONDS: u64 = 60;
+
+pub(super) type Payload = serde_json::Map<String, serde_json::Value>;
 
 /// An identity provider whose tokens are accepted.
 #[derive(Clone, Debug)]
@@ -52,14 +54,6 @@ pub(crate) enum TokenError {
     /// The token has a valid signature but has expired.
     Expired,
     Invalid(&'static str),
-}
-
-#[derive(Deserialize)]
-struct Claims {
-    /// The token's subject. It has a default so that validation reports a missing subject like any
-    /// other missing claim.
-    #[serde(default)]
-    sub: String,
 }
 
 /// A `[[jwt]]` entry of the access rules.
@@ -197,9 +191,9 @@ impl Access {
     }
 }
 
-/// Verifies a JWT. Returns the caller's name in the form `ISSUER:SUBJECT`, or the reason why the
-/// token is rejected.
-pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenError> {
+/// Verifies a JWT. Returns its claims and the caller's name in the form `ISSUER:SUBJECT`, or the
+/// reason why the token is rejected.
+pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<Principal, TokenError> {
     use TokenError::{Expired, Invalid};
     let unknown = Invalid("the token is unknown to this cluster, or was removed");
     let Ok(header) = decode_header(token) else {
@@ -214,9 +208,10 @@ pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenErr
         {
             // The signature is verified first, so any other error means that this key did sign the
             // token.
-            reason = Some(match decode::<Claims>(token, &key.key, &key.validation) {
-                Ok(token) if is_valid(&token.claims.sub) => {
-                    return Ok(format!("{}:{}", issuer.name, token.claims.sub));
+            reason = Some(match decode::<Payload>(token, &key.key, &key.validation) {
+                Ok(token) if is_valid(subject(&token.claims)) => {
+                    let name = format!("{}:{}", issuer.name, subject(&token.claims));
+                    return Ok(Principal::new(name, None, claims::of_payload(token.claims)));
                 }
                 Ok(_) => Invalid(
                     "the token's subject is empty, has control characters, or exceeds 4096 bytes",
@@ -246,6 +241,37 @@ pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenErr
     )
 }
 
+/// Verifies the ID token of a sign-in with the keys at `url`, and returns its payload.
+pub(super) async fn verify_id_token(
+    url: SecureUrl,
+    issuer: &str,
+    audience: &str,
+    token: &str,
+) -> anyhow::Result<Payload> {
+    let expected = ExpectedClaims {
+        issuer: issuer.into(),
+        audience: audience.into(),
+        leeway_seconds: LEEWAY_SECONDS,
+    };
+    let (_, keys) = KeySource {
+        url,
+        cas: Vec::new(),
+        expected,
+    }
+    .fetch()
+    .await?;
+    let issuer = Issuer {
+        name: String::new(),
+        url: issuer.into(),
+        keys: Keys::Fixed(Arc::new(keys)),
+    };
+    match verify(&[issuer], token) {
+        Ok(_) => Ok(insecure_decode_claims(token)?),
+        Err(TokenError::Expired) => anyhow::bail!("the ID token has expired; check the clocks"),
+        Err(TokenError::Invalid(reason)) => anyhow::bail!("the ID token is invalid: {reason}"),
+    }
+}
+
 /// Looks for a signing key that the token's issuer may have published since the last fetch. Returns
 /// a future that completes when the token should be verified again, or `None` if no key is missing.
 pub(super) fn missing_key(issuers: &[Issuer], token: &str) -> Option<BoxFuture<'static, ()>> {
@@ -273,6 +299,13 @@ fn claimed_issuers<'a>(
     issuers
         .iter()
         .filter(move |issuer| Some(&issuer.url) == url.as_ref())
+}
+
+pub(super) fn subject(payload: &Payload) -> &str {
+    payload
+        .get("sub")
+        .and_then(|it| it.as_str())
+        .unwrap_or_default()
 }
 
 fn is_valid(subject: &str) -> bool {

@@ -12,20 +12,29 @@
 
 mod anonymous;
 mod changes;
+mod claims;
 mod credentials;
 mod decision;
 mod document;
 pub mod edit;
+mod effects;
 mod grpc_status;
 pub mod https;
 mod identity;
 mod isolation;
 mod jwt;
+mod login;
 mod revocations;
 mod risks;
+mod rule;
+mod sign_in;
 mod source;
+mod strangers;
+#[cfg(test)]
+mod team_tests;
 #[cfg(test)]
 mod tests;
+mod tokens;
 mod warnings;
 
 use document::is_label;
@@ -35,10 +44,13 @@ pub use anonymous::AnonymousAccess;
 pub use changes::AccessChanges;
 pub use decision::{CallerLimits, Denied, Permit, Verdict};
 pub use document::{Access, Document, DocumentError, token_hash};
-pub use identity::Identity;
-pub use isolation::SPACES;
+pub use effects::Effect;
+pub use identity::{Identity, Principal};
+pub use isolation::{SPACE_SEPARATOR, SPACES};
 pub use revocations::StoredRules;
+pub use sign_in::{Attempt, Channel, SignIn, SignInError, SignedIn};
 pub use source::{AccessSource, AppliedAccess};
+pub use tokens::{Credential, new_token};
 
 #[doc(hidden)]
 pub use Permission as Right;

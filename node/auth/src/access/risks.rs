@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use weir_state::refs::is_within;
 
-use super::{Access, CallerLimits, Identity, changes::places};
+use super::{Access, CallerLimits, Identity, changes::places, strangers::Opening};
 
 impl Access {
     /// Describes each consequence of replacing `old` with these rules that needs confirmation.
@@ -58,12 +58,30 @@ impl Access {
         if after.may.is_some() && is_any_raised(before.limits, after.limits) {
             return Some("anonymous callers get higher limits".into());
         }
-        self.public_issuers().find_map(|(url, _, outsider)| {
-            let known = old.public_issuers().filter(|(known, ..)| *known == url);
-            let had = known.map(|(.., outsider)| old.decide(&outsider, port, instance).may);
-            let may = self.decide(&outsider, port, instance).may?;
-            (Some(may) > had.fold(before.may, Ord::max))
-                .then(|| format!("every project of {url} may {}", may.name()))
+        // The highest permission of an issuer's strangers, by the rules that no earlier one
+        // overrides here.
+        let of_strangers = |access: &Self, openings: &[Opening<'_>], issuer: &str| {
+            let own = openings.iter().filter(|it| it.issuer == issuer);
+            own.filter(|it| {
+                it.rule.examples().iter().any(|(_, caller)| {
+                    let place = it
+                        .rule
+                        .instance_of(caller)
+                        .filter(|_| it.rule.instance.as_deref() == Some(instance));
+                    access
+                        .decide(caller, port, place.as_deref().unwrap_or(instance))
+                        .rule
+                        == Some(it.rule.number)
+                })
+            })
+            .filter_map(|it| it.rule.may)
+            .max()
+        };
+        let (earlier, openings) = (old.openings(), self.openings());
+        openings.iter().find_map(|&Opening { issuer, .. }| {
+            let may = of_strangers(self, &openings, issuer)?;
+            (Some(may) > before.may.max(of_strangers(old, &earlier, issuer)))
+                .then(|| format!("every project of {issuer} may {}", may.name()))
         })
     }
 
@@ -74,6 +92,8 @@ impl Access {
             Some("is no longer isolated, and loses access to the blobs that it has stored")
         } else if before != after {
             Some("changes its isolation or digest function, so its stored data becomes unreachable")
+        } else if self.fallback(instance).is_some() && old.fallback(instance).is_none() {
+            Some("gets a fallback, so no retention rule keeps its new refs")
         } else if is_lower(share(self), share(old)) {
             Some("gets a smaller share of the stores")
         } else if is_lower(self.max_age(instance), old.max_age(instance)) {

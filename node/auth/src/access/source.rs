@@ -16,6 +16,9 @@ use super::Access;
 /// Maximum time that a request waits for a newly created node to receive the access rules.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time within which a healthy node applies a token that another node has created.
+const NEW_TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Provides the latest access rules to each request. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AccessSource {
@@ -64,7 +67,8 @@ impl AccessSource {
         Self::of_node(states, cache, false)
     }
 
-    /// Like [`Self::follow_with_key_cache`]. A private node denies anonymous callers under any rules.
+    /// Like [`Self::follow_with_key_cache`]. A private node denies anonymous callers under any
+    /// rules.
     #[doc(hidden)]
     #[must_use]
     pub fn of_node(
@@ -75,17 +79,20 @@ impl AccessSource {
         let first = states.borrow_and_update().clone();
         // Compare the whole document, not its revision: after a reload from the leader, the same
         // revision may have different text.
-        let mut document = first.access.clone();
+        let mut known = Arc::clone(&first);
         let (sender, receiver) =
             watch::channel(read(&first, &Rules::Unknown, cache.as_deref(), is_private));
         spawn(async move {
             while states.changed().await.is_ok() {
                 let state = states.borrow_and_update().clone();
                 let is_known = !matches!(*sender.borrow(), Rules::Unknown);
-                if is_known && state.access == document {
+                if is_known
+                    && state.access == known.access
+                    && state.client_tokens.by_name == known.client_tokens.by_name
+                {
                     continue;
                 }
-                document = state.access.clone();
+                known = Arc::clone(&state);
                 let previous = sender.borrow().clone();
                 sender.send_replace(read(&state, &previous, cache.as_deref(), is_private));
             }
@@ -117,6 +124,16 @@ impl AccessSource {
         }
     }
 
+    /// Waits briefly for the rules that have a client token, which another node may have just
+    /// created.
+    #[doc(hidden)]
+    pub async fn with_token(&self, token: &str) -> Option<AppliedAccess> {
+        let mut rules = self.rules.clone();
+        let known = rules.wait_for(|it| matches!(it, Rules::Known(it) if it.has_secret(token)));
+        drop(timeout(NEW_TOKEN_TIMEOUT, known).await);
+        self.now()
+    }
+
     /// Like [`Self::now`], but first waits a few seconds if the node has not received the rules
     /// yet.
     #[doc(hidden)]
@@ -132,13 +149,16 @@ fn read(state: &ClusterState, previous: &Rules, cache: Option<&Path>, is_private
     if state.cluster.is_none() {
         return Rules::Unknown;
     }
-    match Access::parse(&state.access.text) {
+    match Access::of_state(state) {
         Ok(mut access) => {
             let previous = match previous {
                 Rules::Known(previous) => Some(&**previous),
                 Rules::Unknown | Rules::Unreadable => None,
             };
             access.follow_keys(previous, cache);
+            if let Some(previous) = previous {
+                access.follow_uses(previous);
+            }
             access.denies_anonymous = is_private;
             Rules::Known(Arc::new(access))
         }

@@ -293,3 +293,10 @@ async fn rules_that_change_while_a_node_starts_are_applied() {
     let verdict = rules.decide(&Identity::Anonymous, PORT, "");
     assert_eq!(verdict.may, Some(Permission::Pull));
 }
+
+impl Access {
+    /// Returns the name under which a token is accepted.
+    pub(super) fn token_name(&self, token: &str) -> Result<String, super::jwt::TokenError> {
+        Ok(self.authenticate(token)?.principal().unwrap().to_string())
+    }
+}

@@ -2,24 +2,7 @@
 
 use weir_core::types::instance_name;
 
-use weir_state::refs::is_within;
-
-use super::{Access, Identity, Permission, document::Rule, identity::Who};
-
-/// Issuers that sign tokens for anybody with an account. Each entry has the issuer's URL, the
-/// prefix of its subjects, and the rest of a sample subject for an unrelated project's job.
-const PUBLIC_ISSUERS: [(&str, &str, &str); 2] = [
-    (
-        "https://token.actions.githubusercontent.com",
-        "repo:",
-        "?/?:ref:refs/heads/main",
-    ),
-    (
-        "https://gitlab.com",
-        "project_path:",
-        "?/?:ref_type:branch:ref:main",
-    ),
-];
+use super::{Access, SPACES, identity::Who, rule::Rule, strangers::Opening};
 
 impl Access {
     /// Returns one warning for each rule that never applies, or that allows more than it appears
@@ -28,18 +11,26 @@ impl Access {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if self.rules.is_empty()
-            && (self.token_names().next().is_some() || !self.issuers.is_empty())
+            && (!self.credentials.is_empty() || !self.issuers.is_empty() || self.login.is_some())
         {
             warnings.push("there are tokens but no [[rule]], so everyone may do everything".into());
         }
+        let openings = self.openings();
         for (index, rule) in self.rules.iter().enumerate() {
             let found = self
                 .shadowed(index)
                 .into_iter()
-                .chain(self.public_issuer_warning(rule))
-                .chain(rule.instance.as_deref().and_then(unlikely_instance));
-            warnings.extend(found.map(|text| format!("rule {} {text}", index + 1)));
+                .chain(
+                    openings
+                        .iter()
+                        .find(|it| it.rule == rule)
+                        .and_then(opening_warning),
+                )
+                .chain(self.open_space(rule))
+                .chain(unlikely_instance(rule));
+            warnings.extend(found.map(|text| format!("rule {} {text}", rule.number)));
         }
+        warnings.dedup();
         warnings
     }
 
@@ -48,7 +39,7 @@ impl Access {
     fn shadowed(&self, index: usize) -> Option<String> {
         let rule = &self.rules[index];
         let earlier = |who: &Who| {
-            let covers = |earlier: &Rule| earlier.covers(who, rule.instance.as_deref(), rule.port);
+            let covers = |earlier: &Rule| earlier.number < rule.number && earlier.covers(who, rule);
             self.rules[..index].iter().position(covers)
         };
         let hidden: Vec<_> = rule
@@ -56,60 +47,84 @@ impl Access {
             .iter()
             .filter_map(|who| Some((who, earlier(who)?)))
             .collect();
-        let first = hidden.iter().map(|(_, earlier)| earlier + 1).min()?;
+        let first = hidden
+            .iter()
+            .map(|(_, earlier)| self.rules[*earlier].number)
+            .min()?;
         let names: Vec<_> = hidden.iter().map(|(who, _)| who.to_string()).collect();
-        let whom = match hidden.len() == rule.who.len() {
+        let mut whom = match hidden.len() == rule.who.len() {
             true => String::new(),
             false => format!(" to {}", names.join(", ")),
         };
+        if self
+            .rules
+            .iter()
+            .any(|it| it.number == rule.number && it != rule)
+        {
+            whom += &format!(" in instance {:?}", rule.instance.as_ref()?);
+        }
         Some(format!(
             "never applies{whom}: the first matching rule decides, and rule {first} matches \
              before it. Move it above rule {first}, or delete it"
         ))
     }
 
-    /// For each issuer that signs tokens for anybody, returns its URL, the prefix of its
-    /// identities, and a sample identity of an unrelated project's job.
-    pub(super) fn public_issuers(&self) -> impl Iterator<Item = (&'static str, String, Identity)> {
-        self.issuers.iter().filter_map(|issuer| {
-            let (url, kind, rest) = PUBLIC_ISSUERS.iter().find(|(url, ..)| *url == issuer.url)?;
-            let prefix = format!("{}:{kind}", issuer.name);
-            let outsider = Identity::Token(format!("{prefix}{rest}").into());
-            Some((*url, prefix, outsider))
-        })
-    }
-
-    fn public_issuer_warning(&self, rule: &Rule) -> Option<String> {
-        let may = rule.may.filter(|may| *may > Permission::Pull)?;
-        self.public_issuers().find_map(|(url, prefix, outsider)| {
-            let mut patterns = rule.who.iter().filter(|who| **who != Who::Anyone);
-            let who = patterns.find(|who| who.matches(&outsider))?;
+    /// Returns a warning if a rule restricts an instance, but not the key-value space of that name.
+    fn open_space(&self, rule: &Rule) -> Option<String> {
+        let name = rule
+            .instance
+            .as_deref()
+            .filter(|it| !it.contains('/') && !["", SPACES].contains(it))?;
+        let (space, port) = (format!("{SPACES}/{name}"), rule.port.unwrap_or(0));
+        let is_general = |it: &&Rule| {
+            it.instance
+                .as_deref()
+                .is_none_or(|it| it == SPACES || it.is_empty())
+        };
+        let mut wider = self
+            .rules
+            .iter()
+            .filter(|it| it.number > rule.number && it.may > rule.may)
+            .filter(is_general);
+        wider.find_map(|wider| {
+            let mut callers = wider.examples().into_iter().chain(rule.examples());
+            let (who, _) = callers.find(|(_, it)| {
+                [name, &space].map(|place| self.decide(it, port, place).rule)
+                    == [rule.number, wider.number].map(Some)
+            })?;
             Some(format!(
-                "lets every project of {url} {}, since {who} also matches other people's \
-                 projects. Name the owner: token:{prefix}OWNER/*",
-                may.name()
+                "restricts instance {name:?}, but rule {} still lets {who} {} in its key-value \
+                 space. Write instance = [{name:?}, {space:?}]",
+                wider.number,
+                wider.may?.name()
             ))
         })
     }
 }
 
 /// Returns a warning if no client is likely to send this instance name.
-fn unlikely_instance(name: &str) -> Option<String> {
-    let advice = instance_name::unlikely_instance(name)?;
+fn unlikely_instance(rule: &Rule) -> Option<String> {
+    let name = rule.instance.as_deref()?;
+    let advice = match name.contains('{') && rule.claims.is_none() {
+        true => "Braces stand for claims only in a rule that has the key claims",
+        false => instance_name::unlikely_instance(name)?,
+    };
     Some(format!(
         "applies only to an instance named exactly {name:?}, and those below it. {advice}"
     ))
 }
 
-impl Rule {
-    /// Returns `true` if this rule matches every request from `who` in `instance` and on `port`.
-    /// `None` stands for all instances or all ports.
-    pub(super) fn covers(&self, who: &Who, instance: Option<&str>, port: Option<u16>) -> bool {
-        let own = self.instance.as_deref().unwrap_or_default();
-        self.who.iter().any(|own| own.covers(who))
-            && is_within(instance.unwrap_or_default(), own)
-            && (self.port.is_none() || self.port == port)
-    }
+fn opening_warning(&Opening { rule, who, issuer }: &Opening<'_>) -> Option<String> {
+    let may = rule.may?.name();
+    Some(match who {
+        Who::Person(_) => {
+            format!("lets every user of {issuer} {may}. Name a group or a domain in claims")
+        }
+        _ => format!(
+            "lets every project of {issuer} {may}, since {who} also matches other people's \
+             projects. Name the owner in claims, such as repository_owner_id or namespace_id"
+        ),
+    })
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use weir_core::Digest;
 use weir_state::{RefFlags, RefKey, RefKind, refs::artifact_name::ArtifactName};
 
-use super::{Artifact, Error, Source, Target};
+use super::{Artifact, Error, Part, Source, Target};
 
 /// The build outcome and weak key recorded in an artifact.
 #[derive(Clone, Default, Debug)]
@@ -11,6 +11,8 @@ pub struct Build {
     has_failed: bool,
     /// The weak key, unless it is also the strong key.
     weak_key: Option<String>,
+    /// The trees that BuildStream stages sources in, unless they are absent or empty.
+    pub source_parts: Vec<Part>,
 }
 
 impl Build {
@@ -44,6 +46,10 @@ impl Build {
 impl From<Artifact> for Build {
     fn from(artifact: Artifact) -> Self {
         Self {
+            source_parts: [Part::Sources, Part::Buildtree, Part::Buildroot]
+                .into_iter()
+                .filter(|part| artifact.tree(*part).is_ok_and(|root| !root.is_empty_blob()))
+                .collect(),
             has_failed: !artifact.succeeded,
             weak_key: Some(artifact.weak_key).filter(|key| *key != artifact.strong_key),
         }

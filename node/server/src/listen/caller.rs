@@ -62,6 +62,14 @@ impl Connection {
         Ok(self.within(InstanceScope::new(instance)?))
     }
 
+    /// Returns the instance that `kv/SPACE` in a URL stands for.
+    pub fn instance_of_space(&self, name: String) -> String {
+        match &self.access {
+            Some(access) => access.rules.instance_of_space(name),
+            None => name,
+        }
+    }
+
     /// Returns `true` if the client uses TLS, either to this node or to a proxy.
     pub fn is_https(&self) -> bool {
         self.route.is_https.unwrap_or(self.is_tls)
@@ -107,12 +115,12 @@ impl Connection {
         let rules = &self.access.as_ref().ok_or(Denied::NoRules)?.rules;
         let reason = match &self.identity {
             // An issuer such as GitHub signs tokens (`ISSUER:SUBJECT`) for anybody.
-            Identity::Token(name)
+            Identity::Token(name) | Identity::Person(name)
                 if name.contains(':') && !rules.names(&self.identity, self.local_port) =>
             {
                 return forbidden("operators need an access rule that names their OIDC token");
             }
-            Identity::Token(_) | Identity::Certificate(_) => return Ok(()),
+            Identity::Token(_) | Identity::Person(_) | Identity::Certificate(_) => return Ok(()),
             Identity::Rejected(reason) => *reason,
             Identity::Expired => "the token has expired",
             Identity::Anonymous | Identity::Node(_) => {
@@ -144,7 +152,10 @@ impl Connection {
         match self.identity {
             Identity::Rejected(_) | Identity::Expired => true,
             Identity::Anonymous => may < Some(Permission::Store) || !self.is_secure,
-            Identity::Certificate(_) | Identity::Token(_) | Identity::Node(_) => may.is_none(),
+            Identity::Certificate(_)
+            | Identity::Token(_)
+            | Identity::Person(_)
+            | Identity::Node(_) => may.is_none(),
         }
     }
 
@@ -243,6 +254,28 @@ impl Caller {
             (_, false) => Permission::Pull,
         };
         verdict.may.map(|permission| permission.min(limit))
+    }
+
+    /// Returns this caller in the instance to which its lookups fall back, if it may pull there.
+    pub fn fallback(&self) -> Option<Self> {
+        let name = self
+            .connection
+            .access
+            .as_ref()?
+            .rules
+            .fallback(self.instance())?;
+        let caller = Self {
+            scope: InstanceScope::new(name).ok()?,
+            ..self.clone()
+        };
+        caller.check_pull().is_ok().then_some(caller)
+    }
+
+    /// Returns `true` if the caller's instance has a fallback. No rule retains what is written
+    /// there, and it is evicted first.
+    pub fn is_provisional(&self) -> bool {
+        let access = self.connection.access.as_ref();
+        access.is_some_and(|it| it.rules.fallback(self.instance()).is_some())
     }
 
     /// Returns `true` if anonymous callers may read in the caller's instance.

@@ -32,7 +32,7 @@ impl Load {
         let _ = self.0.set((shares, limits, index));
     }
 
-    pub(super) fn register(&self, page: &mut Registry) {
+    pub(super) fn register(&self, page: &mut Registry, may_see: &dyn Fn(&str) -> bool) {
         let Some((shares, limits, index)) = self.0.get() else {
             return;
         };
@@ -55,7 +55,7 @@ impl Load {
         );
         let help = "Bytes of slow clients that wait in temporary files";
         page.register("spooled_bytes", help, gauge(limits.spooled_bytes()));
-        register_callers(page, limits);
+        register_callers(page, limits, may_see);
     }
 }
 
@@ -70,10 +70,15 @@ fn by_share(values: impl IntoIterator<Item = (&'static str, u64)>) -> Family<Lab
     family
 }
 
-fn register_callers(page: &mut Registry, limits: &Limits) {
+fn register_callers(page: &mut Registry, limits: &Limits, may_see: &dyn Fn(&str) -> bool) {
     let [requests, bytes] = [(); 2].map(|()| Family::<Labels, Counter>::default());
     let waited = Family::<Labels, Counter<f64, AtomicU64>>::default();
-    for row in limits.usage().rows() {
+    for row in limits
+        .usage()
+        .rows()
+        .into_iter()
+        .filter(|it| it.is_other() || may_see(&it.instance))
+    {
         let labels = vec![
             ("instance_name", escaped(&row.instance)),
             ("identity", escaped(&row.identity)),

@@ -82,9 +82,13 @@ impl Upload for MeteredUpload {
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {
-        self.inner.commit().await?;
+        self.commit_with_new_chunks().await.map(drop)
+    }
+
+    async fn commit_with_new_chunks(self: Box<Self>) -> Result<Option<Vec<Digest>>, Error> {
+        let chunks = self.inner.commit_with_new_chunks().await?;
         self.sizes.observe([self.size]);
-        Ok(())
+        Ok(chunks)
     }
 
     fn record_progress(&mut self, name: &str) -> bool {

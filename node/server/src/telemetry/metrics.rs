@@ -73,6 +73,12 @@ impl Metrics {
     /// Registers all these metrics in a registry.
     #[doc(hidden)]
     pub fn register(&self, page: &mut Registry) {
+        self.register_for(page, &|_| true);
+    }
+
+    /// Like [`Self::register`], without the instances that the reader may not see.
+    #[doc(hidden)]
+    pub fn register_for(&self, page: &mut Registry, may_see: &dyn Fn(&str) -> bool) {
         page.register(
             "requests_seconds",
             "Time from the start of a request to the end of its response",
@@ -107,7 +113,7 @@ impl Metrics {
         );
         self.connections.register(page);
         self.peer_bytes.register(page);
-        self.load.register(page);
+        self.load.register(page, may_see);
     }
 }
 

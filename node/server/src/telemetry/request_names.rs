@@ -161,6 +161,8 @@ const OTHER_SERVICES: &[Service] = &[
             "PlanRetention",
             "GetAccess",
             "SetAccess",
+            "GetTokens",
+            "EditTokens",
             "Plan",
             "Tail",
             "Diagnostics",
@@ -191,6 +193,7 @@ const OTHER_SERVICES: &[Service] = &[
         "History",
         &["ListHistory", "Revert", "Blocks"],
     ),
+    ("weir.cluster.v1", "Login", &["BeginLogin", "FinishLogin"]),
     ("weir.cluster.v1", "Acme", &["Exchange"]),
     (
         "weir.cluster.v1",

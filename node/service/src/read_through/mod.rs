@@ -71,8 +71,8 @@ pub(super) struct Source {
     yield_token: Option<CancellationToken>,
 }
 
-/// Reads a non-empty blob from the archive without storing it. If the bytes do not match the digest,
-/// the stream fails before its last buffer.
+/// Reads a non-empty blob from the archive without storing it. If the bytes do not match the
+/// digest, the stream fails before its last buffer.
 pub async fn peek_archived(
     archive: Arc<dyn BlobSource>,
     blob: Digest,
@@ -155,6 +155,9 @@ impl Sources {
     /// Returns the store that a caller reads from: the cluster's own, with a fallback to the
     /// archive and the caller's upstreams if there are any.
     pub(super) fn store_for(&self, caller: &Caller) -> Cow<'_, Arc<dyn BlobStore>> {
+        // The lookups that lead to these reads use the upstreams of the fallback.
+        let fallback = caller.fallback();
+        let caller = fallback.as_ref().unwrap_or(caller);
         let upstreams = self.upstreams.for_caller(caller).into_iter();
         let upstreams = upstreams.map(|upstream| Source::upstream(upstream, caller));
         let sources: Vec<_> = self.archive().into_iter().chain(upstreams).collect();

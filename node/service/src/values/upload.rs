@@ -9,8 +9,9 @@ use weir_core::{
     types::digest,
 };
 use weir_proto::cluster::{ActionRecord, StoredHeader, Value};
-use weir_server::listen::admission::{
-    COPIES, backlog::Backlog, calls::Call, memory_budget::MemoryPermit,
+use weir_server::listen::{
+    admission::{COPIES, backlog::Backlog, calls::Call, memory_budget::MemoryPermit},
+    caller::Caller,
 };
 
 use super::{Error, PIECE_BYTES, Values};
@@ -33,6 +34,8 @@ pub struct ValueUpload {
     call: Option<Arc<Call>>,
     /// Received bytes that have not been stored in a piece yet.
     rest: Backlog,
+    /// The pieces that the cluster did not have, if the upload is to be demoted.
+    new_pieces: Option<Vec<Digest>>,
 }
 
 impl ValueUpload {
@@ -40,9 +43,11 @@ impl ValueUpload {
         values: Values,
         key: BlobHash,
         record: ActionRecord,
-        call: Option<Arc<Call>>,
+        caller: &Caller,
     ) -> Self {
+        let call = caller.connection().call.clone();
         Self {
+            new_pieces: caller.is_provisional().then(Vec::new),
             rest: values.reads.limits.backlog(call.as_ref()),
             values,
             record,
@@ -87,7 +92,12 @@ impl ValueUpload {
             removed: false,
             headers,
         });
-        self.values.write(self.key, &self.record).await
+        let record = self.values.write(self.key, &self.record).await?;
+        if let Some(mut new) = self.new_pieces {
+            new.extend(record);
+            self.values.demotions.add(new);
+        }
+        Ok(())
     }
 
     async fn take_rest(&mut self) -> Result<(Bytes, MemoryPermit), Error> {
@@ -100,6 +110,9 @@ impl ValueUpload {
     async fn store_piece(&mut self, bytes: Bytes) -> Result<(), Error> {
         let piece = Verified::of_within(bytes, self.key.space);
         self.pieces.push(piece.digest());
+        if let Some(new) = &mut self.new_pieces {
+            new.extend(self.values.demotions.new_among(&[piece.digest()]).await);
+        }
         let stored = self
             .values
             .finder

@@ -1,17 +1,28 @@
 //! Creates, lists and revokes client tokens. Also defines `weir access token`, the former name of
 //! `weir client-token`.
 
-use anyhow::{bail, ensure};
+use std::collections::BTreeSet;
+
+use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weir_admin::status::table;
+use weir_admin::status::{table, time_text};
+use weir_api::client_config::client::shell_word;
 use weir_auth::access::{
-    Access, Permission,
+    Access, Credential, Identity, Permission, Principal,
     edit::{self, Grant, TokenRule},
+    new_token, token_hash,
 };
+use weir_state::client_tokens::{ClientToken, TokenEdit};
 
-use super::{change, get, new_token};
-use crate::cli::{NodeArgs, Output, removal::Immediate, say, say_json, terminal::note};
+use super::{Current, change};
+use crate::cli::{
+    NodeArgs, Output,
+    removal::Immediate,
+    say, say_json,
+    terminal::{note, warn_once},
+    times,
+};
 
 /// Create, list and revoke the tokens of clients
 ///
@@ -31,8 +42,8 @@ pub(super) struct Tokens {
 enum TokenCommand {
     /// Create a token
     ///
-    /// Prints the token once: the cluster stores only its hash. With --may, also adds a
-    /// rule for it. Other rules and their comments are unchanged.
+    /// Prints the token once: the cluster stores only its hash. With --may, the token gets a role,
+    /// whose rule is added once. Other rules and their comments are unchanged.
     #[command(alias = "add")]
     Create {
         /// Name for rules and logs
@@ -40,7 +51,7 @@ enum TokenCommand {
         #[command(flatten)]
         options: CreateOptions,
     },
-    /// List the tokens and their permissions
+    /// List the tokens with their permissions, expiry and last use
     #[command(aliases = ["ls", "show"])]
     List,
     /// Revoke a token
@@ -49,7 +60,7 @@ enum TokenCommand {
     /// it remain; see `weir ref rm --by token:NAME`.
     #[command(aliases = ["rm", "remove", "delete"])]
     Revoke {
-        /// Its name, with or without token:
+        /// Its name, with or without token:. A person's identity or name revokes all their tokens
         name: String,
         #[command(flatten)]
         removal: Immediate,
@@ -58,7 +69,7 @@ enum TokenCommand {
 
 #[derive(Args, Default, PartialEq, Eq)]
 pub(in crate::cli) struct CreateOptions {
-    /// Add a rule that grants this permission: pull, store, push or admin
+    /// Grant this permission through a rule: pull, store, push or admin
     #[arg(long, value_name = "PERMISSION", value_parser = permission)]
     may: Option<Permission>,
     /// Limit that rule to an instance and those below it
@@ -70,10 +81,25 @@ pub(in crate::cli) struct CreateOptions {
     /// Rotate an existing token: its rules remain, and the old secret stops working immediately
     #[arg(long, conflicts_with = "may")]
     replace: bool,
+    /// When the token expires: 90d, a date, or never. Default: never, or with --replace after as
+    /// long as before
+    #[arg(long, value_name = "TIME", value_parser = expiry)]
+    expires: Option<Expiry>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Others(Option<Permission>);
+
+/// A Unix time, or `None` for never.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Expiry(Option<u64>);
+
+fn expiry(text: &str) -> Result<Expiry, String> {
+    (text != "never")
+        .then(|| times::end(text))
+        .transpose()
+        .map(Expiry)
+}
 
 fn permission(text: &str) -> Result<Permission, String> {
     Permission::parse(text)?.ok_or_else(|| "expected pull, store, push or admin".into())
@@ -111,45 +137,133 @@ pub(in crate::cli) async fn create(
 ) -> anyhow::Result<()> {
     let name = without_prefix(name);
     let token = new_token();
-    let grant = options.may.map(|may| Grant {
-        may,
-        instance: options.instance,
-        others: options.others.map(|others| others.0),
-    });
-    let (access, _) = change(node, |rules| match options.replace {
-        true => edit::replace_token(rules, name, &token),
-        false => edit::add_token(rules, name, &token, grant.as_ref()),
+    let (access, _) = change(node, name, |rules, current| {
+        options.edit(rules, current, name, &token)
     })
     .await?;
+    let created = access
+        .credential(name)
+        .context("the token was not created")?;
+    let expires_at = created.expires_at.map(time_text);
     if output.json {
-        say_json(&json!({"name": name, "token": token, "rules": access.rules_for_token(name)}));
+        let rules = access.rules_for_token(&created.identity);
+        say_json(&json!({"name": name, "token": token, "rules": rules, "expires_at": expires_at}));
         return Ok(());
     }
     let mut text = format!(
         "This is shown once. token:{name} may: {}.",
-        permissions_text(&access, name)
+        permissions_text(&access, created)
     );
-    if grant.is_none() && !options.replace {
+    if options.may.is_none() && !options.replace {
         text += &format!(" To change that, add a rule with who = \"token:{name}\".");
     }
+    text.extend(expires_at.map(|at| format!(" It expires at {at}.")));
     note(&text);
     say(token);
     Ok(())
 }
 
+impl CreateOptions {
+    fn edit(
+        &self,
+        rules: &str,
+        current: &Current,
+        name: &str,
+        secret: &str,
+    ) -> anyhow::Result<(String, TokenEdit)> {
+        let grant = self.may.map(|may| Grant {
+            may,
+            instance: self.instance.clone(),
+            others: self.others.map(|others| others.0),
+        });
+        let mut change = TokenEdit::default();
+        let Some(now) = current.now else {
+            ensure!(
+                self.expires.and_then(|it| it.0).is_none(),
+                "--expires needs `weir finalize` after the upgrade"
+            );
+            return Ok(match self.replace {
+                true => (edit::replace_token(rules, name, secret)?, change),
+                false => (
+                    edit::add_token(rules, name, secret, grant.as_ref())?,
+                    change,
+                ),
+            });
+        };
+        let (tokens, mut rules) = (&current.tokens.by_name, rules.to_owned());
+        let mut token = ClientToken {
+            sha256: token_hash(secret),
+            created_at: now,
+            ..ClientToken::default()
+        };
+        match (self.replace, tokens.get(name)) {
+            (true, Some(old)) => {
+                token.role.clone_from(&old.role);
+                token.expires_at = old
+                    .expires_at
+                    .map(|at| now + at.saturating_sub(old.created_at));
+                change.remove.push(name.into());
+            }
+            (true, None) => rules = edit::remove_entry(&rules, name)?,
+            (false, _) => edit::check_new_name(&current.access()?, name)?,
+        }
+        if let Some(grant) = &grant {
+            let is_in_use = |role: &str| tokens.values().any(|it| it.role.as_deref() == Some(role));
+            (rules, token.role) = edit::grant(&rules, name, grant, is_in_use)?;
+        }
+        token.expires_at = self.expires.map_or(token.expires_at, |it| it.0);
+        ensure!(
+            token.expires_at.is_none_or(|at| at > now),
+            "--expires is not in the future"
+        );
+        change.add.insert(name.into(), token.into());
+        Ok((rules, change))
+    }
+}
+
 pub(in crate::cli) async fn list(node: &NodeArgs, output: Output) -> anyhow::Result<()> {
-    let access = Access::parse(&get(node).await?.text)?;
-    let mut names: Vec<_> = access.token_names().collect();
-    names.sort_unstable();
+    let current = Current::read(&mut node.admin().await?, "").await?;
+    let access = current.access()?;
+    let mut tokens: Vec<_> = access.credentials().collect();
+    tokens.sort_unstable_by_key(|it| &it.name);
+    let last_use = |it: &Credential| {
+        current
+            .tokens
+            .last_used
+            .get(&it.name)
+            .copied()
+            .map(time_text)
+    };
     if output.json {
-        let entry = |name| json!({"name": name, "rules": access.rules_for_token(name)});
-        say_json(&Vec::from_iter(names.into_iter().map(entry)));
-    } else if names.is_empty() {
+        let entry = |it: &Credential| {
+            json!({
+                "name": it.name,
+                "rules": access.rules_for_token(&it.identity),
+                "identity": it.identity.to_string(),
+                "claims": it.identity.principal().map(Principal::claims),
+                "expires_at": it.expires_at.map(time_text),
+                "last_used_at": last_use(it),
+            })
+        };
+        say_json(&Vec::from_iter(tokens.into_iter().map(entry)));
+    } else if tokens.is_empty() {
         note("there are no tokens; create one with `weir client-token create NAME --may push`");
     } else {
-        let row = |name: &str| [name.to_owned(), permissions_text(&access, name)];
-        let rows = names.into_iter().map(row).collect();
-        say(table(["NAME", "MAY"].map(str::to_owned), rows).trim_end());
+        let row = |it: &Credential| {
+            let expires = match it.expires_at {
+                None => "never".into(),
+                at if at <= current.now => "expired".into(),
+                Some(at) => time_text(at),
+            };
+            [
+                it.name.clone(),
+                permissions_text(&access, it),
+                expires,
+                last_use(it).unwrap_or("-".into()),
+            ]
+        };
+        let head = ["NAME", "MAY", "EXPIRES", "LAST USED"].map(str::to_owned);
+        say(table(head, tokens.into_iter().map(row).collect()).trim_end());
     }
     Ok(())
 }
@@ -161,28 +275,93 @@ pub(in crate::cli) async fn revoke(
     output: Output,
 ) -> anyhow::Result<()> {
     let name = without_prefix(name);
+    let access = Current::read(&mut node.admin().await?, "")
+        .await?
+        .access()?;
+    let first = select(&access, name)?[0];
+    let (who, document) = (
+        &first.identity,
+        json!({"name": name, "revoked": !removal.dry_run}),
+    );
+    let what = match who {
+        Identity::Person(_) if first.name != name => format!("Every token of {who}"),
+        Identity::Person(_) => format!("One token of {who}"),
+        _ => format!("token:{name}"),
+    };
     if removal.dry_run {
-        let rules = get(node).await?.text;
-        edit::remove_token(&rules, name)?;
-        let permissions = permissions_text(&Access::parse(&rules)?, name);
-        let document = json!({"name": name, "revoked": false});
+        let permissions = permissions_text(&access, first);
         output.report(
-            format_args!("token:{name} would be revoked. It may: {permissions}."),
+            format_args!("{what} would be revoked. It may: {permissions}."),
             &document,
         );
         return Ok(());
     }
-    let (access, _) = change(node, |rules| edit::remove_token(rules, name)).await?;
+    let (access, _) = change(node, "", |rules, current| {
+        let (access, mut change) = (current.access()?, TokenEdit::default());
+        if access.has_token(name) {
+            return Ok((edit::remove_token(rules, name)?, change));
+        }
+        change
+            .remove
+            .extend(select(&access, name)?.iter().map(|it| it.name.clone()));
+        let is_named = access
+            .credential(name)
+            .is_some_and(|it| matches!(it.identity, Identity::Token(_)));
+        Ok((
+            if is_named {
+                edit::remove_from_rules(rules, name)?
+            } else {
+                rules.into()
+            },
+            change,
+        ))
+    })
+    .await?;
     if !access.has_rules() {
         note("warning: there are no rules, so everyone may do everything, also without a token");
     }
-    let document = json!({"name": name, "revoked": true});
-    let text = format!(
-        "token:{name} is revoked. To see what was pushed with it: \
-         weir ref list --by token:{name}"
+    let by = shell_word(&who.to_string());
+    output.report(
+        format_args!("{what} is revoked. To see what was pushed with it: weir ref list --by {by}"),
+        &document,
     );
-    output.report(text, &document);
     Ok(())
+}
+
+/// Returns the token with this name, or else all tokens of the person with this identity or name.
+/// The result is never empty.
+fn select<'a>(access: &'a Access, name: &str) -> anyhow::Result<Vec<&'a Credential>> {
+    let is_known_as = |it: &&Credential| match (&it.identity, name.strip_prefix("person:")) {
+        (Identity::Person(person), Some(subject)) => **person == *subject,
+        (Identity::Person(person), None) => person.personal_name().eq_ignore_ascii_case(name),
+        _ => false,
+    };
+    let people: BTreeSet<_> = access
+        .credentials()
+        .filter(is_known_as)
+        .map(|it| it.identity.to_string())
+        .collect();
+    let identities = Vec::from_iter(people.clone()).join(", ");
+    if let Some(token) = access.credential(name) {
+        if !people.is_empty() {
+            warn_once(&format!(
+                "this name is also that of {identities}, whose tokens stay valid"
+            ));
+        }
+        return Ok(vec![token]);
+    }
+    ensure!(
+        !people.is_empty(),
+        "there is no token {name:?}; see `weir client-token list`"
+    );
+    ensure!(
+        people.len() == 1,
+        "several people have this name; choose one of {identities}"
+    );
+    Ok(access
+        .credentials()
+        .filter(|it| people.contains(&it.identity.to_string()))
+        .collect())
 }
 
 /// Removes the prefix from `token:NAME`, the form in which rules and logs name a token.
@@ -192,7 +371,7 @@ fn without_prefix(name: &str) -> &str {
 
 /// Describes the permissions of a token, as in `nothing in instance "secret" (rule 1), else push
 /// (rule 2)`.
-fn permissions_text(access: &Access, name: &str) -> String {
+fn permissions_text(access: &Access, token: &Credential) -> String {
     let describe = |rule: &TokenRule| {
         let instance = rule
             .instance
@@ -202,7 +381,8 @@ fn permissions_text(access: &Access, name: &str) -> String {
         let place: String = instance.into_iter().chain(port).collect();
         format!("{}{place} (rule {})", rule.may, rule.rule)
     };
-    match &access.rules_for_token(name)[..] {
+    match &access.rules_for_token(&token.identity)[..] {
+        _ if token.identity.principal().is_none() => "nothing (its provider is not trusted)".into(),
         _ if !access.has_rules() => "everything, like everyone (there are no rules)".into(),
         [] => "nothing (no rule matches it)".into(),
         rules => Vec::from_iter(rules.iter().map(describe)).join(", else "),

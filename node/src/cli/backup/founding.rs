@@ -12,6 +12,7 @@ use weir_state::{
     BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
     Settings,
     archive::{Archive, CredentialSource, History, signing::Signing},
+    client_tokens::ClientTokens,
     records::{self, Row, RowKey},
     refs::{RefCounts, rows::ref_of_row},
     settings::MAX_INITIAL_NODES,
@@ -104,7 +105,7 @@ impl Restorable {
             is_authentic,
             missing,
         } = source.open().await?;
-        let access = Access::parse(&backup.summary.head.access);
+        let access = Access::read(&backup.summary.head.access);
         let is_open = access.context("the access rules of the backup")?.is_open();
         let mut purges = BlobPurges::default();
         for purge in &backup.summary.head.purges {
@@ -242,6 +243,10 @@ impl Restorable {
             version: ClusterVersion::NEWEST,
             settings: founding.settings.clone(),
             access: document(&head.access),
+            client_tokens: ClientTokens {
+                by_name: head.tokens.clone().into(),
+                ..ClientTokens::default()
+            },
             blob_purges: self.purges,
             retention: Retention {
                 rules: document(&head.retention),

@@ -50,6 +50,7 @@ pub(super) async fn write(
         purged_chunks,
         trust: None,
         base: None,
+        tokens: Default::default(),
         sequence: 0,
         nodes: nodes.collect(),
         upstreams,

@@ -9,12 +9,13 @@ use weir_admin::sources::{archive, upstreams};
 use weir_archive::backup_format::{BackupNode, Head, SavedRef};
 use weir_auth::access::AccessChanges;
 use weir_proto::cluster::{
-    AddUpstreamRequest, GetAccessRequest, GetRetentionRequest, Pin, RefRow, RelabelRequest, Rules,
-    SavedValue, SetArchiveRequest, SettleRequest,
+    AddUpstreamRequest, GetRetentionRequest, Pin, RefRow, RelabelRequest, Rules, SavedValue,
+    SetArchiveRequest, SettleRequest,
 };
 use weir_state::{
     RefFlags,
     archive::{ArchiveConfig, signing::Fingerprint},
+    client_tokens::TokenEdit,
     membership::labels::check_label,
     ring::WEIGHT_LIMIT,
 };
@@ -29,6 +30,7 @@ use super::{
 };
 use crate::cli::{
     NodeArgs, Output,
+    access::current::Current,
     admin_client::Client,
     archive::{BucketArgs, current_config},
     errors::{explain, explain_status},
@@ -135,7 +137,7 @@ impl Restore {
         let target = self.node.target()?;
         let is_local = target.token.is_none() && target.endpoint.is_loopback();
         if is_local {
-            report.access = set_access(&mut admin, &head.access).await?;
+            report.access = set_access(&mut admin, head).await?;
         }
         let settings = head.settings.iter();
         let settings = settings.filter(|(name, _)| *name != INITIAL_NODES_SETTING);
@@ -171,7 +173,7 @@ impl Restore {
             admin.set_retention(Rules { text, revision }).await?;
         }
         if !is_local {
-            report.access = set_access(&mut admin, &head.access).await?;
+            report.access = set_access(&mut admin, head).await?;
         }
         Ok(report)
     }
@@ -363,20 +365,32 @@ async fn set_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::Resu
     Ok(())
 }
 
-/// Sets the access rules. If the backup has none, the cluster's rules stay in force.
+/// Sets the access rules and the operators' tokens. If the backup has no rules, the cluster's rules
+/// stay in force.
 ///
 /// Prints the warnings about the changes immediately, because a later step may fail.
-async fn set_access(admin: &mut Client, text: &str) -> anyhow::Result<AccessChanges> {
-    if text.is_empty() {
+async fn set_access(admin: &mut Client, head: &Head) -> anyhow::Result<AccessChanges> {
+    if head.access.is_empty() && head.tokens.is_empty() {
         return Ok(AccessChanges::default());
     }
-    let current = admin.get_access(GetAccessRequest {}).await?.into_inner();
-    let rules = Rules {
-        text: text.to_owned(),
-        revision: current.revision,
+    let current = Current::read(admin, "").await?;
+    if head.access.is_empty() && !current.rules.text.is_empty() {
+        return Ok(AccessChanges::default());
+    }
+    let (mut old, mut add) = (current.tokens.of_operators(), head.tokens.clone());
+    add.retain(|name, token| old.get(name) != Some(token));
+    old.retain(|name, token| head.tokens.get(name) != Some(token));
+    let edit = TokenEdit {
+        remove: old.into_keys().collect(),
+        add,
     };
-    admin.set_access(rules).await?;
-    let changes = AccessChanges::between(&current.text, text).unwrap_or_else(|error| {
+    let tokens = current.tokens.edited(&edit).map_err(anyhow::Error::msg)?;
+    current.replace(admin, head.access.clone(), &edit).await?;
+    let changes = AccessChanges::with_tokens(
+        (&current.rules.text, &current.tokens),
+        (&head.access, &tokens),
+    )
+    .unwrap_or_else(|error| {
         note(&format!(
             "warning: this weir cannot read the access rules, so it cannot know which \
              revocations are undone: {error}"

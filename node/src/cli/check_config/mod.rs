@@ -15,7 +15,8 @@ use weir_replication::retention::rules::Rules;
 use weir_state::Settings;
 
 use super::{
-    ConfigArgs, Output, init::apply_setting, runner::Exit, say, say_json, terminal::note, variables,
+    ConfigArgs, Output, init::apply_setting, rules_file, runner::Exit, say, say_json,
+    terminal::note, variables,
 };
 use crate::config::{Config, ConfigError};
 
@@ -70,7 +71,14 @@ impl CheckConfig {
         findings.check_settings(&self.settings);
         if let Some(file) = &self.access {
             findings.check_rules(file, |text| {
-                Access::parse(text).map(|rules| rules.warnings())
+                // A copy from `weir access` may name tokens that only its cluster has.
+                let is_copy = rules_file::split(text).is_ok_and(|(_, revision)| revision.is_some());
+                let rules = if is_copy {
+                    Access::read(text)
+                } else {
+                    Access::parse(text)
+                };
+                rules.map(|rules| rules.warnings())
             });
         }
         if let Some(file) = &self.retention {

@@ -11,17 +11,13 @@ use std::{
 use anyhow::{Context, bail};
 use clap::Args;
 use weir_auth::{
-    access::{Access, INITIAL_TOKEN, Identity, Permission},
+    access::{Access, INITIAL_TOKEN, Identity, Permission, new_token},
     tls::authority::{self, PRIVATE},
 };
 use weir_core::text_file;
 
 use crate::{
-    cli::{
-        ConfigArgs, Output,
-        access::{new_token, token_entry},
-        terminal::note,
-    },
+    cli::{ConfigArgs, Output, access::token_entry, terminal::note},
     config::{Config, PRIVATE_RULES},
     data_dir::INITIAL_TOKEN_FILE,
 };

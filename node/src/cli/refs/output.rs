@@ -11,7 +11,7 @@ use weir_proto::cluster::{NamedPin, RefRow, RemovedRef};
 use weir_state::refs::{RefFlags, rows::pins_of_row};
 
 use super::Selection;
-use crate::cli::{Output, say, terminal::note};
+use crate::cli::{Output, identity::with_details, say, terminal::note};
 
 /// Widths of the identity and instance columns on a terminal. They are fixed, because rows are
 /// printed as they arrive.
@@ -105,7 +105,11 @@ pub(super) fn details(row: &RefRow) -> String {
         [] => "evicted when least recently used".to_owned(),
         rules => format!("by {}", rules.join(", ")),
     };
-    let pushed = format!("{} by {}", time_text(row.pushed_at), row.pushed_by);
+    let pushed = format!(
+        "{} by {}",
+        time_text(row.pushed_at),
+        with_details(&row.pushed_by, &row.pusher_details)
+    );
     let mut fields = vec![
         ("instance", row.instance.clone()),
         ("blob", row.digest.clone()),
@@ -118,6 +122,9 @@ pub(super) fn details(row: &RefRow) -> String {
     }
     if has_flag(row, RefFlags::FAILED) {
         fields.push(("build", "failed".into()));
+    }
+    if !row.source_parts.is_empty() {
+        fields.push(("sources", row.source_parts.join(", ")));
     }
     if has_flag(row, RefFlags::WEAK) {
         fields.push(("key", "weak".into()));
@@ -180,6 +187,8 @@ pub(super) fn row_document(row: &RefRow) -> Value {
         "digest": row.digest,
         "pushed_at": time_text(row.pushed_at),
         "pushed_by": row.pushed_by,
+        "pusher_details": row.pusher_details,
+        "source_parts": Some(&row.source_parts).filter(|it| !it.is_empty()),
         "pin": pin,
         "pins": pins_of_row(row).iter().map(pin_document).collect::<Vec<_>>(),
         "without": row.without,

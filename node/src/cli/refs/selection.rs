@@ -64,6 +64,9 @@ pub(in crate::cli) struct Selection {
     /// Only BuildStream artifacts of failed builds
     #[arg(long)]
     pub(super) failed: bool,
+    /// Only artifacts with sources, a build tree or a build root, and the refs of source caches
+    #[arg(long)]
+    pub(super) with_sources: bool,
     #[command(flatten)]
     pub(in crate::cli) output: Output,
     #[arg(skip)]
@@ -117,7 +120,8 @@ impl Selection {
             names.iter().any(|name| name.is_some())
                 || self.keys.is_some()
                 || self.since.is_some()
-                || self.failed,
+                || self.failed
+                || self.with_sources,
             "select refs with a URI, --element, --keys, --by or --since; the URI '*' is every ref"
         );
         Ok(())
@@ -152,6 +156,7 @@ impl Selection {
             judged,
             stale: self.stale,
             failed: self.failed,
+            with_sources: self.with_sources,
             brief: false,
         };
         Ok(Tally {
@@ -254,9 +259,9 @@ impl Tally<'_> {
         Ok(None)
     }
 
-    /// Fails if the node ignores `--failed`, so that a change would affect good artifacts too.
+    /// Fails if the node ignores a condition, so that a change would affect other artifacts too.
     pub(super) async fn check_node(&self) -> anyhow::Result<()> {
-        if !self.selection.failed {
+        if !self.selection.failed && !self.selection.with_sources {
             return Ok(());
         }
         // This preview is the only listing that the client port also serves.
@@ -275,11 +280,15 @@ impl Tally<'_> {
             .map_or(Ok(()), |row| self.check_row(&row))
     }
 
-    /// Fails if the row shows that the node ignores `--failed`.
+    /// Fails if the row shows that the node ignores `--failed` or `--with-sources`.
     pub(super) fn check_row(&self, row: &RefRow) -> anyhow::Result<()> {
         ensure!(
             !self.selection.failed || has_flag(row, RefFlags::FAILED),
             "this node is too old for --failed; upgrade it first"
+        );
+        ensure!(
+            !self.selection.with_sources || !row.source_parts.is_empty(),
+            "this node is too old for --with-sources; upgrade it first"
         );
         Ok(())
     }
@@ -309,7 +318,8 @@ impl Tally<'_> {
         self.selected - self.failed
     }
 
-    /// Reports what was not found. Fails if a ref has failed, or if `empty` does not allow the result.
+    /// Reports what was not found. Fails if a ref has failed, or if `empty` does not allow the
+    /// result.
     pub(in crate::cli) fn finish(self, empty: OnEmpty) -> anyhow::Result<()> {
         // A plain listing of everything is expected to span instances.
         if self.selection.require_condition().is_ok() {

@@ -82,7 +82,7 @@ pub(in crate::cli) async fn run(
 }
 
 /// Replaces the file atomically, so that a reader never sees a partial token.
-fn write(file: &Path, token: &str) -> anyhow::Result<()> {
+pub(in crate::cli) fn write(file: &Path, token: &str) -> anyhow::Result<()> {
     if let Some(directory) = file.parent() {
         let created = fs::create_dir_all(directory);
         created.with_context(|| format!("cannot create {}", directory.display()))?;

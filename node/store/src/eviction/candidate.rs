@@ -31,6 +31,8 @@ pub(crate) struct Candidate {
     idle: Vec<(u32, u64)>,
     /// The end of the protection and the size of each other blob.
     protected: Vec<(u32, u64)>,
+    /// The last use and the lease end of the leased blob that was used longest ago.
+    pub(crate) oldest_lease: Option<(u32, u32)>,
 }
 
 /// A way to evict from a candidate.
@@ -57,6 +59,7 @@ impl Candidate {
             oldest_use: u32::MAX,
             idle: Vec::new(),
             protected: Vec::new(),
+            oldest_lease: None,
         }
     }
 
@@ -68,6 +71,8 @@ impl Candidate {
             true => {
                 let until = moment.without_expired_mark(lease_state).protected_until();
                 self.protected.push((until, bytes));
+                let lease = (until != RETAINED).then_some((lease_state.last_use(), until));
+                self.oldest_lease = self.oldest_lease.into_iter().chain(lease).min();
             }
             false => self.idle.push((lease_state.last_use(), bytes)),
         }

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use weir_core::Digest;
+use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
 
 use super::{
     candidate::Candidate,
@@ -86,6 +86,26 @@ impl CandidateList {
         let (last_use, leased_until) = self.index.counts().eviction_rank(number);
         let rank = (last_use, CandidateId::Segment(number));
         self.arrived().push((rank, leased_until));
+    }
+
+    /// Moves blobs to the front of the eviction order. They still wait for the end of their leases.
+    pub(crate) fn demote(&self, digests: &[Digest], now: u32) {
+        for digest in digests {
+            let Some(lease_state) = self.index.demote(digest, now) else {
+                continue;
+            };
+            if digest.size > SMALL_BLOB_BYTES {
+                self.add_file(digest, lease_state);
+            } else if let Some(number) = self.index.locate(digest).map(|it| it.segment)
+                && self
+                    .index
+                    .counts()
+                    .lower_oldest_use(number, lease_state.last_use())
+                && self.segments.get(number).is_some_and(|it| !it.is_active())
+            {
+                self.add_segment(number);
+            }
+        }
     }
 
     /// Schedules a sealed segment to be examined again, because blobs were dropped from it.

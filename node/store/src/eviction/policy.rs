@@ -150,7 +150,7 @@ impl EvictionOrder {
                 break;
             }
             at = Some(rank);
-            // A segment that has shrunk may have two ranks.
+            // A candidate that has shrunk or was demoted may have two ranks.
             if let Some(cut) = self.evaluate(rank, demand, now, source)
                 && chosen.insert(rank.1)
             {
@@ -246,6 +246,12 @@ impl EvictionOrder {
             Some(cut) => self.idle.insert((cut.rank, id)),
             None => self.leased.insert((candidate.evictable_at(), rank)),
         };
+        // A demoted blob is leased although it is old, so the end of its lease lowers the rank.
+        if let Some((last_use, until)) = candidate.oldest_lease
+            && cut.is_some_and(|cut| last_use < cut.rank)
+        {
+            self.leased.insert((until, rank));
+        }
         let due = self.frontier.max(time);
         let stranded = candidate.bytes_unused_since(due + tolerance(due, now));
         if stranded > 0 && cut.is_none_or(|cut| cut.copied > 0) {

@@ -169,6 +169,13 @@ impl Counts {
         live.map_or((0, 0), |live| (live.oldest_use, live.leased_until))
     }
 
+    /// Records that a blob's last use was moved back. Returns `true` if the segment's rank changes.
+    pub(crate) fn lower_oldest_use(&self, segment: u32, last_use: u32) -> bool {
+        let mut live = self.live.lock();
+        let stats = live.get_mut(&segment).filter(|it| last_use < it.oldest_use);
+        stats.map(|it| it.oldest_use = last_use).is_some()
+    }
+
     /// Moves the uses up to `until` into the past by `seconds`.
     pub(crate) fn age(&self, until: u32, seconds: u32) {
         let mut live = self.live.lock();

@@ -2,7 +2,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use weir_core::{Digest, blob::Lease};
+use weir_core::{
+    Digest,
+    blob::{Lease, Recency},
+};
 
 use super::{Index, Shard, shard_of};
 use crate::{
@@ -17,6 +20,10 @@ const UNKNOWN: u32 = u32::MAX;
 /// Maximum number of lookups per acquisition of a shard's lock. Writers wait for the lock, and a
 /// client may send only digests of one shard.
 const LOOKUPS_PER_LOCK: usize = 1_024;
+
+/// The idle time that a demoted blob starts with. Few caches reach back as far. With more, segments
+/// would be rewritten for ever smaller parts.
+const DEMOTION_SECONDS: u32 = 90 * 86_400;
 
 /// The result of using a blob or renewing its lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,7 +160,10 @@ impl Index {
         self.note_mark(lease.pass);
         let grant = lease.is_use().then(|| LeaseGrant::of(now, lease.seconds));
         let change = |lease_state: &AtomicLeaseState| Unsaved {
-            lease_end: grant.map_or(0, |grant| use_blob(lease_state, now, grant)),
+            lease_end: grant.map_or(0, |grant| match lease.recency {
+                Recency::Refresh => use_blob(lease_state, now, grant),
+                Recency::Keep | Recency::Demote => lease_state.extend_lease(grant),
+            }),
             pass: match lease.pass {
                 0 => 0,
                 pass => lease_state.mark_retained(pass),
@@ -175,6 +185,21 @@ impl Index {
         }
         missing.sort_unstable();
         (missing, renewed)
+    }
+
+    /// Moves a blob's last use [`DEMOTION_SECONDS`] into the past, and returns its new state.
+    /// Returns `None` if the blob is absent, retained, or already that old.
+    pub(crate) fn demote(&self, digest: &Digest, now: u32) -> Option<LeaseState> {
+        let shard = self.read(shard_of(&digest.hash));
+        let lease_state = self.find_lease_state(&shard, digest)?;
+        let before = lease_state.load();
+        let seconds = before
+            .last_use()
+            .saturating_sub(now.saturating_sub(DEMOTION_SECONDS));
+        (seconds > 0 && !self.moment(now).is_valid_mark(before.pass)).then(|| {
+            lease_state.age(before.last_use(), seconds);
+            lease_state.load()
+        })
     }
 
     /// Renews the lease of a blob that was uploaded again, if it is stored.

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use weir_core::{
     BlobHash, Digest, Error,
     blob::{
-        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, SMALL_BLOB_BYTES,
-        Verified, put_verified,
+        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, Recency,
+        SMALL_BLOB_BYTES, Verified, put_verified,
     },
 };
 
@@ -24,6 +24,9 @@ impl BlobStore for LocalStore {
             self.compressor
                 .control
                 .note_read(digests.len() as u64 * LOOKUP_BYTES);
+        }
+        if lease.recency == Recency::Demote {
+            self.candidates.demote(digests, now);
         }
         let (missing, renewed) = self.index.lease_all(digests, lease, now);
         self.leases.persist(&renewed).await?;

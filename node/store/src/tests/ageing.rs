@@ -131,6 +131,7 @@ mod slow {
                 let mark = Lease {
                     seconds: 0,
                     pass: 1,
+                    ..Lease::SHORT
                 };
                 assert_eq!(store.find_missing(&release, mark).await.unwrap(), [0; 0]);
                 pinned.extend(release);

@@ -4,15 +4,18 @@
 use std::{mem, sync::Arc};
 
 use tracing::Instrument;
-use weir_core::Digest;
+use weir_core::{Digest, blob::Recency};
 
 use super::Search;
 
 impl Search<'_> {
     /// Sends the messages that could decide every digest, and defers the others.
     pub(super) fn send_first(&mut self) {
-        // Retention marks, and searches that involve a dead node, go to every owner immediately.
-        if self.lease.pass > 0 || self.messages.iter().any(|message| message.to_dead) {
+        // Marks, demotions, and searches that involve a dead node go to every owner immediately.
+        if self.lease.pass > 0
+            || self.lease.recency == Recency::Demote
+            || self.messages.iter().any(|message| message.to_dead)
+        {
             (0..self.messages.len()).for_each(|number| self.send(number));
             return;
         }

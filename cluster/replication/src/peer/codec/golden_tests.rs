@@ -32,6 +32,7 @@ fn questions_stay_as_they_are() {
         epoch: 4,
         lease_seconds: 5,
         retention_pass: 0,
+        recency: 0,
     };
     check(&find_missing, &[b"\x0a\x01d\x10\x04\x18\x05"]);
     let keeping = FindMissingRequest {

@@ -8,6 +8,8 @@ use std::{collections::HashSet, fmt::Display};
 use serde::Serialize;
 use toml::{Table, Value};
 
+use crate::client_tokens::ClientToken;
+
 /// The fields that hold token hashes, keys or certificates.
 const HIDDEN_FIELDS: [&str; 4] = ["sha256", "keys", "keys_ca", "ca"];
 const HIDDEN: &str = "(hidden)";
@@ -25,6 +27,14 @@ impl Line {
         let compared = format!("{name} = {value}");
         let shown = without_credentials(&compared);
         Self { compared, shown }
+    }
+
+    pub(super) fn of_token(name: &str, token: &ClientToken) -> Self {
+        let shown = format!("token {name:?} = {}", token.summary());
+        Self {
+            compared: format!("{shown} {}", token.sha256),
+            shown,
+        }
     }
 
     fn of_value(name: &str, label: &str, mut value: Value) -> Self {

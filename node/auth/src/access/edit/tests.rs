@@ -44,7 +44,9 @@ fn a_rule_goes_above_the_one_that_would_hide_it() {
         token_hash("t")
     );
     assert_eq!(added, DOCUMENT.replace("# Everybody pulls.", rule) + &entry);
-    let rules = Access::parse(&added).unwrap().rules_for_token("ci");
+    let rules = Access::parse(&added)
+        .unwrap()
+        .rules_for_token(&Identity::Token("ci".into()));
     let rules = Vec::from_iter(rules.iter().map(|rule| (rule.rule, rule.may)));
     assert_eq!(rules, [(1, "nothing"), (2, "push")]);
     assert_eq!(remove_token(&added, "ci").unwrap(), DOCUMENT);

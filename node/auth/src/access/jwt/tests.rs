@@ -59,7 +59,7 @@ impl Scene {
     }
 
     fn identify(&self, token: &str) -> Result<String, TokenError> {
-        self.access.token_name(token).map(Into::into)
+        self.access.token_name(token)
     }
 }
 
@@ -132,7 +132,7 @@ fn any_subject_is_accepted_and_long_ones_are_kept_shortened() {
         );
         let name = scene.identify(&token).unwrap();
         assert_eq!(name, format!("gitlab:{subject}"));
-        Identity::Token(name.into()).to_string()
+        Identity::Token(name.as_str().into()).to_string()
     };
     for subject in [
         "environment:Release builds",

@@ -67,6 +67,13 @@ pub struct UsageRow {
     pub waited: Duration,
 }
 
+impl UsageRow {
+    /// Returns `true` for the row of all pairs that have no labels of their own.
+    pub(crate) fn is_other(&self) -> bool {
+        self.identity == OTHER
+    }
+}
+
 impl Default for Usage {
     fn default() -> Self {
         Self {

@@ -1,0 +1,415 @@
+//! Protects: every kind of caller gets exactly its permissions on every route, and learns nothing
+//! of a private instance. A route without a row in [`ROUTES`] fails a test.
+
+use std::{collections::BTreeSet, fs};
+
+use anyhow::{Result, anyhow, ensure};
+use prost::Message;
+use serde_json::json;
+use tonic::Code;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::Fleet,
+        oidc_issuer::Issuer,
+        program,
+        support::{ask, one_node, says, set_rules},
+        wait::{eventually, until},
+    },
+    workloads::{load::content::Digest, requests},
+};
+
+use self::{Level::*, Scope::*};
+use super::{STEP_TIMEOUT, TIMEOUT, Visitor, create_token, sign_in, trusting};
+
+#[derive(Clone, Copy, PartialEq, PartialOrd, Debug)]
+enum Level {
+    Nothing,
+    Pull,
+    Store,
+    Push,
+    Admin,
+}
+
+/// Where a route needs its permission.
+#[derive(Clone, Copy, PartialEq)]
+enum Scope {
+    Instance,
+    /// In the instance, but admins see and pin everything.
+    InstanceOrAdmin,
+    Cluster,
+    /// The route is served only to other nodes.
+    PeerPort,
+}
+
+/// HTTP routes are `METHOD:PATH`, in which `@` is the instance and `#` a hash. A gRPC service
+/// stands before its methods, and stands for all of them on the peer port.
+const ROUTES: &[(Scope, Level, &str)] = &[
+    (Instance, Nothing, "Capabilities GetCapabilities ReferenceStorage Status Login BeginLogin FinishLogin
+         GET:/ GET:/status GET:/healthz GET:/readyz GET:/readyz/quorum GET:/ui GET:/ui/login
+         GET:/ui/signin GET:/ui/callback?state=terminal.x GET:/ui/connect GET:/ui/ca.pem
+         POST:/ui/logout"),
+    (Instance, Pull, "ContentAddressableStorage FindMissingBlobs BatchReadBlobs GetTree SplitBlob ByteStream Read
+         ActionCache GetActionResult Fetch FetchBlob FetchDirectory ReferenceStorage GetReference
+         GET:/@/cas/# HEAD:/@/cas/# GET:/@/ac/# HEAD:/@/ac/# GET:/kv/@/a HEAD:/kv/@/a
+         PROPFIND:/kv/@/a GET:/kv/@/v8/artifacts/# GET:/kv/@/v8/artifacts/status"),
+    (Instance, Store, "ContentAddressableStorage BatchUpdateBlobs SpliceBlob ByteStream Write QueryWriteStatus
+         PUT:/@/cas/#"),
+    (Instance, Push, "ActionCache UpdateActionResult Push PushBlob PushDirectory ReferenceStorage UpdateReference
+         PUT:/@/ac/# PUT:/kv/@/a DELETE:/kv/@/a MKCOL:/kv/@/b/ PUT:/kv/@/v8/artifacts/#"),
+    (InstanceOrAdmin, Pull, "Browse FindArtifacts FindPrevious PeekBlobs Pins ListPins GET:/ui/ GET:/ui/project
+         GET:/ui/find GET:/ui/element GET:/ui/artifact GET:/ui/action GET:/ui/files GET:/ui/compare
+         GET:/ui/rebuilds GET:/ui/builds GET:/ui/build GET:/ui/space GET:/ui/releases
+         GET:/ui/release GET:/ui/download"),
+    (InstanceOrAdmin, Push, "Pins AddPin RemovePins PreviewRemovePins"),
+    (Cluster, Pull, "Admin Status ListRefs Plan ListRemoved ListResults ExplainResult GetRetention
+         History ListHistory GET:/metrics GET:/ui/dashboard GET:/ui/search"),
+    (Cluster, Admin, "Admin CreateJoinToken RevokeJoinTokens RotateCa Drain Remove Relabel Settle Apply RemoveRefs
+         RestoreRefs PinRefs ReadBlobs PurgeBlobs ListPurges LiftPurges PurgeResults SetRetention
+         PlanRetention GetAccess SetAccess GetTokens EditTokens Scrub Finalize Tail Diagnostics
+         AddUpstream RemoveUpstream ListUpstreams GetArchive SetArchive RemoveArchive SyncArchive
+         VerifyArchive VerifyRefs History Revert Blocks
+         Backups WriteBackup PrepareRestore InspectValues RestorePins RestoreBlocks"),
+    (PeerPort, Admin, "Peer Raft Acme BuildLogs CaRotation Joining"),
+];
+
+/// The services in the protocol files that no port serves.
+const UNSERVED: [&str; 2] = ["Execution", "Operations"];
+
+const RULES: &str = "
+instance = [{ name = 'skunk', cas = 'isolated' }, { name = 'own/mr', fallback = 'own' }]
+rule = [
+  { who = 'token:ci:*', claims = { project_id = 5 }, instance = ['skunk', 'kv/skunk'], may = 'push' },
+  { who = 'anyone', instance = ['skunk', 'kv/skunk'], may = 'nothing' },
+  { who = 'certificate:ci', may = 'push' },
+  { who = 'token:ci:*', claims = { project_id = 1, ref_protected = true }, instance = ['own', 'kv/own'], may = 'push' },
+  { who = 'token:ci:*', claims = { project_id = 1 }, instance = 'own/mr/{user_id}', may = 'push' },
+  { who = 'token:ci:*', claims = { project_id = 1 }, instance = ['own', 'kv/own'], may = 'pull' },
+  { who = 'person:staff:*', claims = { groups = 'operators' }, may = 'admin' },
+  { who = 'person:staff:*', claims = { groups = 'developers' }, instance = ['own', 'kv/own'], may = 'pull' },
+]";
+
+/// Returns the path of every gRPC method, with the names of its service and itself.
+fn methods() -> Vec<(String, String, String)> {
+    let files = prost_types::FileDescriptorSet::decode(weir_proto::DESCRIPTORS).unwrap();
+    let mut methods = Vec::new();
+    for file in &files.file {
+        for service in file
+            .service
+            .iter()
+            .filter(|it| !UNSERVED.contains(&it.name()))
+        {
+            for method in &service.method {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                methods.push((path, service.name().into(), method.name().into()));
+            }
+        }
+    }
+    methods
+}
+
+fn rows() -> Vec<(Scope, Level, String)> {
+    let (methods, mut rows, mut service) = (methods(), Vec::new(), "");
+    for &(scope, level, words) in ROUTES {
+        for word in words.split_whitespace() {
+            if word.contains(':') {
+                rows.push((scope, level, word.replace(':', " ")));
+            } else if methods.iter().any(|it| it.1 == word) {
+                service = word;
+            }
+            let named = methods
+                .iter()
+                .filter(|it| it.1 == service && (it.2 == word || scope == PeerPort));
+            rows.extend(named.map(|it| (scope, level, it.0.clone())));
+        }
+    }
+    rows
+}
+
+#[test]
+fn every_route_has_a_row() -> Result<()> {
+    let rows = rows();
+    let known: BTreeSet<_> = rows.iter().flat_map(|it| it.2.split([' ', '?'])).collect();
+    let mut routes: Vec<_> = methods().into_iter().map(|it| it.0).collect();
+    // The HTTP routes are the string literals where requests are dispatched.
+    for (file, prefix) in [
+        ("api/src/ui/mod.rs", "/ui/"),
+        ("api/src/http/mod.rs", ""),
+        ("api/src/http/values.rs", ""),
+        ("admin/src/pages.rs", ""),
+        ("admin/src/public.rs", ""),
+        ("admin/src/dashboard/mod.rs", ""),
+    ] {
+        let text = fs::read_to_string(program::workspace().join("node").join(file))?;
+        let before = routes.len();
+        for line in text.lines() {
+            let is_method =
+                |it: &&str| !prefix.is_empty() || it.bytes().all(|it| it.is_ascii_uppercase());
+            let patterns = line
+                .split_once("=>")
+                .unwrap_or_default()
+                .0
+                .split('"')
+                .skip(1)
+                .step_by(2);
+            routes.extend(patterns.filter(is_method).map(|it| format!("{prefix}{it}")));
+            routes.extend(
+                line.split(".route(\"")
+                    .skip(1)
+                    .filter_map(|it| it.split('"').next())
+                    .map(String::from),
+            );
+        }
+        ensure!(
+            routes.len() > before,
+            "{file} no longer dispatches requests"
+        );
+    }
+    // On the admin port, `/search` is another name of `/ui/search`.
+    routes.retain(|it| !known.contains(&**it) && !["/ui/{page}", "/search"].contains(&&**it));
+    ensure!(routes.is_empty(), "these routes have no row: {routes:?}");
+    Ok(())
+}
+
+fn field(number: u32, value: impl AsRef<[u8]>) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    prost::encoding::bytes::encode(number, &value.as_ref().to_vec(), &mut encoded);
+    encoded
+}
+
+/// Returns a request that is valid, since arguments are checked before permissions.
+fn message(path: &str, instance: &str) -> Vec<u8> {
+    let blob = Digest::of(b"");
+    let (hash, uri) = (blob.hex(), "urn:test");
+    let (name, digest) = (field(1, instance), field(1, &hash));
+    match path.rsplit('/').next().unwrap_or_default() {
+        "ListPins" => field(4, instance),
+        "AddPin" | "RemovePins" | "PreviewRemovePins" => {
+            field(1, [field(1, uri), field(4, instance)].concat())
+        }
+        _ if path.starts_with("/weir.") && !path.contains("Browse") => Vec::new(),
+        "Read" => field(1, format!("{instance}/blobs/{hash}/0")),
+        "Write" | "QueryWriteStatus" => field(1, format!("{instance}/uploads/1/blobs/{hash}/0")),
+        "GetTree" | "SplitBlob" | "GetActionResult" => [name, field(2, digest)].concat(),
+        "SpliceBlob" => [name, field(2, &digest), field(3, &digest)].concat(),
+        "UpdateActionResult" => [name, field(2, digest), field(3, "")].concat(),
+        "FetchBlob" | "FetchDirectory" => [name, requests::fetch(&[uri]).encode_to_vec()].concat(),
+        "PushBlob" | "PushDirectory" => [name, field(2, uri), field(5, digest)].concat(),
+        "GetReference" => [name, field(2, "a/b/c")].concat(),
+        "UpdateReference" => [name, field(2, "a/b/c"), field(3, digest)].concat(),
+        _ => name,
+    }
+}
+
+fn is_served(caller: &Visitor, scope: Scope, route: &str, instance: &str) -> Result<bool> {
+    if route.starts_with('/') {
+        let code = caller.call(route, &message(route, instance))?;
+        return Ok(match scope {
+            PeerPort => code != Code::Unimplemented,
+            _ => ![Code::PermissionDenied, Code::Unauthenticated].contains(&code),
+        });
+    }
+    let mut route = route
+        .replace('@', instance)
+        .replace('#', &Digest::of(b"").hex());
+    if route.contains("/ui/") && !route.contains('?') {
+        route += &format!("?instance={instance}");
+    }
+    Ok(![401, 403].contains(&caller.send(&route, "")?.status().as_u16()))
+}
+
+fn start(trial: &Trial) -> Result<(Fleet, Issuer)> {
+    let mut options = one_node(true);
+    options.settings.push("listen.public_admin=true".into());
+    let (fleet, provider) = (
+        Fleet::on_loopback(trial, options)?,
+        Issuer::start_provider(trial)?,
+    );
+    set_rules(&fleet, &(trusting(&fleet, &provider) + RULES))?;
+    Ok((fleet, provider))
+}
+
+#[test]
+fn every_kind_of_caller_has_its_permissions_on_every_route() {
+    Trial::run("permissions", TIMEOUT, |trial| {
+        let (fleet, provider) = start(trial)?;
+        fleet.certs(&["client", "ci"])?;
+        let anonymous = || Visitor::of(&fleet, 0);
+        let token =
+            |options| anyhow::Ok(anonymous()?.with_token(&create_token(&fleet, 0, options)?));
+        let job = |claims| anyhow::Ok(anonymous()?.with_token(&provider.job_token(claims)?));
+        let person = |group: &str| {
+            provider.state.lock().claims = json!({"sub": group, "groups": [group]});
+            sign_in(&fleet, &provider, str::to_owned)?.map_err(|page| anyhow!(page))
+        };
+        let (expired, operator) = (
+            token("old --may admin --expires 10s")?,
+            person("operators")?,
+        );
+        // Each caller has a permission in the instance `own`, and one in the cluster.
+        let callers = [
+            ("anonymous", anonymous()?, Nothing, Nothing),
+            (
+                "unknown token",
+                anonymous()?.with_token("wrong"),
+                Nothing,
+                Nothing,
+            ),
+            ("token without a rule", token("plain")?, Nothing, Nothing),
+            (
+                "revoked token",
+                token("gone --may admin")?,
+                Nothing,
+                Nothing,
+            ),
+            ("pull token", token("pull --may pull")?, Pull, Pull),
+            ("store token", token("store --may store")?, Store, Store),
+            ("push token", token("push --may push")?, Push, Push),
+            (
+                "certificate",
+                Visitor::with_certificate(&fleet, 0, Some("ci"))?,
+                Push,
+                Push,
+            ),
+            (
+                "protected branch",
+                job(json!({"project_id": "1", "ref_protected": "true"}))?,
+                Push,
+                Nothing,
+            ),
+            (
+                "merge request",
+                job(json!({"project_id": "1", "user_id": "7"}))?,
+                Pull,
+                Nothing,
+            ),
+            (
+                "fork",
+                job(json!({"project_id": "2", "ref_protected": "true", "groups": "operators"}))?,
+                Nothing,
+                Nothing,
+            ),
+            (
+                "developer",
+                anonymous()?.with_token(&person("developers")?),
+                Pull,
+                Nothing,
+            ),
+            ("operator", anonymous()?.with_token(&operator), Admin, Admin),
+            (
+                "cookie",
+                anonymous()?.with_cookie(&format!("weir_token={operator}")),
+                Admin,
+                Admin,
+            ),
+            ("admin token", token("admin --may admin")?, Admin, Admin),
+        ];
+        ask(&fleet, 0, &["client-token", "revoke", "gone"])?;
+        until("the expiry", STEP_TIMEOUT, || {
+            Ok((expired.get("/kv/own/a")?.status() == 401).then_some(()))
+        })?;
+        let (rows, mut wrong, mut count) = (rows(), Vec::new(), 0);
+        for (name, caller, own, cluster) in
+            callers
+                .into_iter()
+                .chain([("expired token", expired, Nothing, Nothing)])
+        {
+            for (scope, needed, route) in &rows {
+                for (instance, here) in [("own", own), ("skunk", Nothing)] {
+                    let has = match scope {
+                        _ if name == "cookie" && !route.contains(" /ui/") => Nothing,
+                        InstanceOrAdmin if cluster == Admin => Admin,
+                        Instance | InstanceOrAdmin => here,
+                        Cluster => cluster,
+                        PeerPort => Nothing,
+                    };
+                    count += 1;
+                    if is_served(&caller, *scope, route, instance)? != (has >= *needed) {
+                        wrong.push(format!("{name}, who has {has:?}: {route} in {instance}"));
+                    }
+                }
+            }
+        }
+        trial.step(format!("{count} requests on {} routes", rows.len()));
+        ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+        Ok(())
+    });
+}
+
+#[test]
+fn only_those_who_may_pull_there_see_the_name_of_an_instance() {
+    Trial::run("private-names", TIMEOUT, |trial| {
+        let (fleet, provider) = start(trial)?;
+        let job = Visitor::of(&fleet, 0)?
+            .with_token(&provider.job_token(json!({"sub": "skunk-branch", "project_id": 5}))?);
+        let push = [
+            field(1, "skunk"),
+            requests::push(&["urn:skunk"], Digest::of(b"")).encode_to_vec(),
+        ]
+        .concat();
+        ensure!(job.call("/build.bazel.remote.asset.v1.Push/PushBlob", &push)? == Code::Ok);
+        ask(
+            &fleet,
+            0,
+            &[
+                "ref",
+                "pin",
+                "urn:skunk",
+                "--instance",
+                "skunk",
+                "--name",
+                "1.0",
+            ],
+        )?;
+        ask(
+            &fleet,
+            0,
+            &["settings", "set", "refs.index_only=skunk/index"],
+        )?;
+        fleet.set_retention("[[rule]]\nname = 'month'\ninstance = 'skunk'\nkeep = '30d'")?;
+
+        // Ending the isolation hides the release, which the status then reports.
+        let rules = RULES
+            .replace(", cas = 'isolated'", "")
+            .replace("\n]", "\n{ who = 'anyone', may = 'pull' }]");
+        let file = trial.dir().join("rules.toml").display().to_string();
+        fs::write(&file, trusting(&fleet, &provider) + &rules)?;
+        for more in [&["--dry-run"][..], &[]] {
+            let printed = ask(&fleet, 0, &[&["access", "set", &file], more].concat())?;
+            says(&printed, "effect: anyone gains pull (had nothing)")?;
+            says(
+                &printed,
+                "1 pinned refs in instance \"skunk\" become hidden from all clients; their releases: 1.0",
+            )?;
+        }
+        let visitor = |options| {
+            anyhow::Ok(Visitor::of(&fleet, 0)?.with_token(&create_token(&fleet, 0, options)?))
+        };
+        let (admin, outsider) = (
+            visitor("admin --may admin")?,
+            visitor("outsider --may pull")?,
+        );
+        eventually("the hidden pin and the usage", STEP_TIMEOUT, || {
+            let status = admin.get("/status")?.into_body();
+            says(&status, "urn:skunk is pinned").and(says(&status, r#""name":"skunk""#))
+        })?;
+        says(admin.get("/metrics")?.body(), "skunk-branch")?;
+        for (_, _, route) in rows()
+            .into_iter()
+            .filter(|it| it.0 != PeerPort && it.1 <= Pull && !it.2.contains('@'))
+        {
+            let empty_message = if route.starts_with('/') {
+                &[0; 5][..]
+            } else {
+                &[]
+            };
+            let response =
+                outsider.send(&route.replace("search", "search?q=urn"), empty_message)?;
+            ensure!(
+                !format!("{response:?}").contains("skunk"),
+                "{route}: {response:?}"
+            );
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,196 @@
+//! Protects: only a valid sign-in gives a token, and tokens expire, are revoked and are restored.
+
+use anyhow::{Result, anyhow, ensure};
+use serde_json::json;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        oidc_issuer::Issuer,
+        stepped_time::{DAY, SteppedTime},
+        support::{ask, one_node, put_and_get, refused, report, says, set_rules},
+        wait::eventually,
+    },
+};
+
+use super::{STEP_TIMEOUT, TIMEOUT, Visitor, create_token, sign_in, trusting};
+
+const RULES: &str = "
+rule = [
+  { who = 'token:*', may = 'admin' },
+  { who = 'person:staff:*', claims = { groups = 'os' }, may = 'push' },
+  { who = 'anyone', may = 'pull' },
+]";
+
+#[test]
+fn a_person_signs_in_through_any_node_until_revoked() {
+    Trial::run("sign-in", TIMEOUT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let provider = Issuer::start_provider(trial)?;
+        set_rules(&fleet, &(trusting(&fleet, &provider) + RULES))?;
+        let claims = json!({"groups": ["os"], "email": "dev@example.com", "email_verified": true});
+        provider.state.lock().claims = claims.clone();
+        let valid = |fleet: &Fleet| {
+            eventually("a sign-in", STEP_TIMEOUT, || {
+                sign_in(fleet, &provider, str::to_owned)?.map_err(|page| anyhow!(page))
+            })
+        };
+        let tokens = [valid(&fleet)?, valid(&fleet)?];
+
+        let page = |outcome: Result<String, String>| outcome.err().unwrap_or_default();
+        for (suffix, reason) in [
+            ("x", "another attempt"),
+            ("&iss=https://other.example", "another issuer"),
+            ("&error=access_denied", "reports access_denied"),
+        ] {
+            says(
+                &page(sign_in(&fleet, &provider, |it| format!("{it}{suffix}"))?),
+                reason,
+            )?;
+        }
+        for (claim, value, reason) in [
+            ("nonce", json!("other"), "wrong nonce"),
+            ("aud", json!("weir"), "another audience"),
+            ("aud", json!(["weir-login", "other"]), "another client"),
+            ("iss", json!("https://other.example"), "another issuer"),
+            ("exp", json!(1), "has expired"),
+            (
+                "groups",
+                json!(["sales"]),
+                "no access rule lets person:staff:1001 sign in",
+            ),
+            (
+                "groups",
+                json!(["os", "g".repeat(20_000)]),
+                "claims exceed 16 KiB",
+            ),
+        ] {
+            provider.state.lock().claims[claim] = value;
+            says(&page(sign_in(&fleet, &provider, str::to_owned)?), reason)?;
+            provider.state.lock().claims = claims.clone();
+        }
+        let renewal = Visitor::of(&fleet, 0)?
+            .with_token(&tokens[0])
+            .get("/ui/callback?code=1")?;
+        ensure!(renewal.status() == 403);
+
+        provider.state.lock().is_down = true;
+        fleet.kill_all(&[0, 1, 2])?;
+        fleet.start_all(&[0, 1, 2])?;
+        fleet.wait_settled()?;
+        ensure!(put_and_get(&fleet, &tokens[0])? == [200, 200]);
+        says(
+            &page(sign_in(&fleet, &provider, str::to_owned)?),
+            "cannot sign in now",
+        )?;
+        says(
+            &ask(&fleet, 1, &["access", "explain", "person:staff:1001"])?,
+            "may push: rule 2",
+        )?;
+        ask(&fleet, 0, &["client-token", "revoke", "dev@example.com"])?;
+        for token in &tokens {
+            ensure!(put_and_get(&fleet, token)? == [401, 401]);
+            fleet.check_logs(token)?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn tokens_that_are_created_at_once_share_a_rule_and_are_restored() {
+    Trial::run("many-tokens", TIMEOUT, |trial| {
+        let fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let mut commands = Vec::new();
+        for number in 0..24 {
+            let (may, node) = (["push", "pull"][number % 2], &fleet.node(number % 3).admin);
+            let line =
+                format!("client-token create t{number} --may {may} --others nothing --node {node}");
+            commands.push(fleet.begin_weir(0, &Vec::from_iter(line.split(' ')))?);
+        }
+        let mut tokens = Vec::new();
+        for command in commands {
+            let (status, printed) = command.end(STEP_TIMEOUT)?;
+            ensure!(status.success(), "{printed}");
+            tokens.extend(printed.lines().last().map(str::to_owned));
+        }
+        let rules = ask(&fleet, 0, &["access"])?;
+        ensure!(rules.matches("[[").count() == 3, "{rules}");
+        ensure!(
+            put_and_get(&fleet, &tokens[0])? == [200, 200]
+                && put_and_get(&fleet, &tokens[1])? == [403, 200]
+        );
+        refused(
+            &fleet,
+            0,
+            &["client-token", "create", "t0"],
+            "already exists",
+        )?;
+
+        let backup = trial.dir().join("backup.json").display().to_string();
+        ask(&fleet, 0, &["backup", &backup])?;
+        ask(&fleet, 0, &["client-token", "revoke", "t0"])?;
+        let later = create_token(&fleet, 0, "t100 --may push")?;
+        let (_, restored) = report(&fleet, 0, &["restore", &backup])?;
+        ensure!(
+            restored["revived_tokens"] == json!(["t0"])
+                && restored["revoked_tokens"] == json!(["t100"])
+        );
+        ensure!(
+            put_and_get(&fleet, &tokens[0])? == [200, 200]
+                && put_and_get(&fleet, &later)? == [401, 401]
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn the_status_warns_before_a_token_in_use_expires() {
+    Trial::run("token-expiry", TIMEOUT, |trial| {
+        let time = Some(SteppedTime::new(trial)?);
+        let fleet = Fleet::on_loopback(
+            trial,
+            Options {
+                time,
+                ..one_node(false)
+            },
+        )?;
+        let token = create_token(&fleet, 0, "ci --may admin --others pull --expires 30d")?;
+        create_token(&fleet, 0, "unused --may push --expires 30d")?;
+        ensure!(put_and_get(&fleet, &token)? == [200, 200]);
+        eventually("the last use", STEP_TIMEOUT, || {
+            let (_, listed) = report(&fleet, 0, &["client-token", "list"])?;
+            ensure!(listed[0]["last_used_at"].is_string() && listed[1]["last_used_at"].is_null());
+            Ok(())
+        })?;
+        let status = || ask(&fleet, 0, &["status"]);
+        ensure!(!status()?.contains("token:"));
+
+        fleet.skip_time(21 * DAY)?;
+        eventually("the warning", STEP_TIMEOUT, || {
+            says(&status()?, "token:ci expires at")
+        })?;
+        ensure!(!status()?.contains("token:unused"));
+        let renewal = [
+            "client-token",
+            "create",
+            "ci",
+            "--replace",
+            "--expires",
+            "never",
+            "--token",
+            &token,
+        ];
+        eventually("a leader", STEP_TIMEOUT, || {
+            refused(&fleet, 0, &renewal, "cannot extend its own life")
+        })?;
+
+        fleet.skip_time(10 * DAY)?;
+        ensure!(put_and_get(&fleet, &token)? == [401, 200]);
+        eventually("the report", STEP_TIMEOUT, || {
+            says(&status()?, "token:ci expired at")
+        })?;
+        let token = create_token(&fleet, 0, "ci --replace")?;
+        ensure!(put_and_get(&fleet, &token)? == [200, 200] && !status()?.contains("token:"));
+        Ok(())
+    });
+}

@@ -1,0 +1,90 @@
+//! Removes the instances in which a viewer may not pull from the status and the retention rules.
+
+use toml::{Table, Value};
+use weir_auth::access::{AnonymousAccess, Permission};
+use weir_core::types::printable::printable;
+use weir_server::listen::caller::Connection;
+
+use crate::{Admin, status::ClusterStatus};
+
+/// The text that replaces a name.
+const PRIVATE: &str = "(private)";
+
+impl Admin {
+    /// Returns the status as a viewer may see it. Its health and its totals are the same for all.
+    pub(crate) async fn status_for(&self, viewer: &Connection) -> ClusterStatus {
+        let mut status = self.status().await;
+        if viewer.check_operator(Permission::Admin).is_ok() {
+            return status;
+        }
+        status
+            .retention
+            .instances
+            .retain(|row| viewer.may_see(&row.name));
+        hide_refs(&mut status, viewer);
+        for setting in status
+            .settings
+            .iter_mut()
+            .filter(|it| it.name == "refs.index_only")
+        {
+            let names = setting.value.split(',').map(|it| {
+                if viewer.may_see(it.trim()) {
+                    it
+                } else {
+                    PRIVATE
+                }
+            });
+            setting.value = Vec::from_iter(names).join(",");
+        }
+        if let Some((anonymous, access)) = status.anonymous.as_mut().zip(viewer.access.as_ref())
+            && anonymous.may != "nothing"
+        {
+            let text = AnonymousAccess::for_viewer(&access.rules, |it| viewer.may_see(it)).text;
+            anonymous.text = format!("anonymous clients may {text}");
+        }
+        // Tokens are often named after their teams, and only admins may list them.
+        status
+            .expiring_tokens
+            .iter_mut()
+            .for_each(|it| it.name = PRIVATE.into());
+        status
+    }
+}
+
+fn hide_refs(status: &mut ClusterStatus, viewer: &Connection) {
+    for damaged in status
+        .damaged_refs
+        .iter_mut()
+        .filter(|it| !viewer.may_see(&it.instance))
+    {
+        let uri = printable(&damaged.uri).into_owned();
+        let texts = status
+            .promises
+            .iter_mut()
+            .flat_map(|it| [&mut it.what, &mut it.until]);
+        for text in texts.chain(&mut status.weaker) {
+            *text = text
+                .replace(&uri.replace('\'', r"'\''"), PRIVATE)
+                .replace(&uri, PRIVATE);
+        }
+        [damaged.instance, damaged.uri, damaged.blob] = [PRIVATE; 3].map(String::from);
+    }
+}
+
+/// Returns the retention rules without those for private instances. If there are such rules, all
+/// comments are omitted too.
+pub(crate) fn retention_rules(text: &str, viewer: &Connection) -> String {
+    let mut document: Table = text.parse().unwrap_or_default();
+    let is_visible = |rule: &Value| {
+        rule.get("instance")
+            .and_then(Value::as_str)
+            .is_none_or(|it| viewer.may_see(it))
+    };
+    match document.get_mut("rule").and_then(Value::as_array_mut) {
+        Some(rules) if !rules.iter().all(is_visible) => {
+            rules.retain(is_visible);
+            format!("# The rules for instances in which you may not pull are omitted.\n{document}")
+        }
+        _ => text.into(),
+    }
+}

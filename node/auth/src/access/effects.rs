@@ -1,0 +1,154 @@
+//! Describes who gains and who loses which permission when the access rules change.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use weir_state::refs::is_within;
+
+use super::{Access, Identity, Permission, rule::Rule};
+
+/// A change of the permission that one kind of caller has in one place.
+#[derive(Clone, Debug)]
+pub struct Effect {
+    /// The callers, as the rules name them.
+    pub who: String,
+    /// One of those callers.
+    pub example: Identity,
+    /// The port, or 0 for those that no rule names.
+    pub port: u16,
+    instance: String,
+    pub before: Option<Permission>,
+    pub after: Option<Permission>,
+}
+
+impl Access {
+    /// Returns the effects of replacing `old`, lazily and for one kind of caller at a time. A
+    /// change that applies to anyone, or also to the enclosing instance, is not repeated.
+    ///
+    /// The existing tokens are compared too, since somebody in two groups is affected by
+    /// combinations of rules that no example has.
+    #[doc(hidden)]
+    pub fn effects_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = Vec<Effect>> {
+        let mut tokens = BTreeMap::new();
+        for it in self
+            .credentials()
+            .filter(|it| it.identity.principal().is_some())
+        {
+            tokens.insert(it.identity.to_string(), it.identity.clone());
+        }
+        let callers = [("anyone".into(), Identity::Anonymous)]
+            .into_iter()
+            .chain(named_callers(old, self));
+        let callers = callers
+            .map(|it| (it, true))
+            .chain(tokens.into_iter().map(|it| (it, false)));
+        let mut seen = BTreeSet::new();
+        callers.map(move |((who, example), is_named)| {
+            let mut effects = self.effects_on(old, &who, &example);
+            effects.retain(|it| {
+                let of_anyone = [old, self].map(|rules| {
+                    rules
+                        .decide(&Identity::Anonymous, it.port, &it.instance)
+                        .may
+                });
+                let rules =
+                    [old, self].map(|rules| rules.decide(&example, it.port, &it.instance).rule);
+                let is_new = seen.insert(rules);
+                example == Identity::Anonymous
+                    || (of_anyone != [it.before, it.after] && (is_named || is_new))
+            });
+            effects
+        })
+    }
+
+    pub(super) fn effects_on(&self, old: &Self, who: &str, example: &Identity) -> Vec<Effect> {
+        let rules = old
+            .rules
+            .iter()
+            .chain(&self.rules)
+            .filter(|it| it.is_for(example, it.port.unwrap_or(0)));
+        let ports: BTreeSet<_> = rules.clone().filter_map(|it| it.port).chain([0]).collect();
+        let instances: BTreeSet<_> = rules
+            .filter_map(|it| it.instance_of(example))
+            .chain(["".into()])
+            .collect();
+        let change =
+            |port, instance: &str| [old, self].map(|it| it.decide(example, port, instance).may);
+        let mut effects = Vec::new();
+        for instance in &instances {
+            let parent = instances
+                .iter()
+                .rfind(|it| *it != instance && is_within(instance, it));
+            for &port in &ports {
+                let [before, after] = change(port, instance);
+                let mut wider = parent
+                    .map(|it| (port, it))
+                    .into_iter()
+                    .chain((port != 0).then_some((0, instance)));
+                if before != after
+                    && wider.all(|(port, instance)| change(port, instance) != [before, after])
+                {
+                    let (who, example, instance) =
+                        (who.into(), example.clone(), instance.to_string());
+                    effects.push(Effect {
+                        who,
+                        example,
+                        port,
+                        instance,
+                        before,
+                        after,
+                    });
+                }
+            }
+        }
+        effects
+    }
+}
+
+/// Returns the kinds of callers that either document names, apart from `anyone` and revoked tokens.
+pub(super) fn named_callers(old: &Access, new: &Access) -> BTreeMap<String, Identity> {
+    let tokens: BTreeMap<_, _> = new
+        .credentials()
+        .map(|it| (&*it.name, &it.identity))
+        .collect();
+    let claims = |it: &Identity| it.principal().map(|it| it.claims().len());
+    let mut examples: Vec<_> = old
+        .rules
+        .iter()
+        .chain(&new.rules)
+        .flat_map(Rule::examples)
+        .collect();
+    // Of the examples with the same description, the last one counts.
+    examples.sort_by_key(|(_, it)| claims(it));
+    let callers = examples
+        .into_iter()
+        .filter_map(|(who, example)| match &example {
+            Identity::Anonymous => None,
+            Identity::Token(name) if !name.contains([':', '*']) => {
+                Some((who, (*tokens.get(&**name)?).clone()))
+            }
+            _ => Some((who, example)),
+        });
+    callers.collect()
+}
+
+impl fmt::Display for Effect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [before, after] =
+            [self.before, self.after].map(|it| it.map_or("nothing", Permission::name));
+        let (change, rest) = match self.after > self.before {
+            true => (format!("gains {after}"), format!("had {before}")),
+            false => (format!("loses {before}"), format!("keeps {after}")),
+        };
+        write!(f, "{} {change}", self.who)?;
+        if !self.instance.is_empty() {
+            write!(f, " in instance {:?}", self.instance)?;
+        }
+        if self.port != 0 {
+            write!(f, " on port {}", self.port)?;
+        }
+        write!(f, " ({rest})")
+    }
+}
