@@ -34,6 +34,7 @@ weir() {
 "#;
 
 const BAZELRC: &str = "startup --batch
+common --repo_contents_cache=
 build --spawn_strategy=local --symlink_prefix=/ --tls_certificate=/etc/ssl/certs/ca-certificates.crt
 ";
 

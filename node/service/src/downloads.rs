@@ -158,6 +158,9 @@ impl Downloads {
         for key in names.keys(caller) {
             if let Ok(Some(held)) = self.parts.consensus.applied_ref(&key)
                 && held.flags.contains(RefFlags::UNRETAINED)
+                // The pushes of merge requests have that flag too.
+                && held.value.manifest.is_none()
+                && !caller.is_provisional()
                 // Without a leader, the lookup would wait for the proposal to time out.
                 && self.parts.consensus.roles().leader.is_some()
                 && let Err(error) = Box::pin(self.parts.publisher.keep_download(caller, key, held.value.digest)).await

@@ -342,7 +342,11 @@ impl Explain {
                 "warning: there is no token {name:?}; this is what it could do if there were"
             ));
         }
-        let verdict = access.decide(&self.caller(&access), self.port, &self.instance);
+        let verdict = access.decide(
+            &self.caller(&access),
+            self.port,
+            &access.canonical_instance(self.instance.clone()),
+        );
         let document = json!({
         "who": self.who.to_string(),
                 "instance": self.instance,

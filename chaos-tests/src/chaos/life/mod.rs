@@ -115,8 +115,8 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
         certificates.contains(&(ca.issued() as u64)),
         "expected {certificates:?} certificates"
     );
-    costs::check(&years)?;
-    logs::check(&life.fleet, life.night, span.runs_alone)
+    logs::check(&life.fleet, life.night, span.runs_alone)?;
+    costs::check(&years)
 }
 
 impl Life {

@@ -177,7 +177,7 @@ fn merge_requests_are_evicted_before_older_builds_of_main() {
         ];
         let options = Options {
             settings: settings.map(String::from).into(),
-            cluster: vec!["lease=2s".into()],
+            cluster: vec!["lease=5s".into()],
             ..Options::plain()
         };
         let (fleet, issuer) = (

@@ -38,6 +38,10 @@ enum Scope {
     /// In the instance, but admins see and pin everything.
     InstanceOrAdmin,
     Cluster,
+    /// In any instance. The response omits the others.
+    Anywhere,
+    /// In the instance, unless the caller may view the cluster, which filters the response.
+    InstanceOrViewer,
     /// The route is served only to other nodes.
     PeerPort,
 }
@@ -57,9 +61,9 @@ const ROUTES: &[(Scope, Level, &str)] = &[
          PUT:/@/cas/#"),
     (Instance, Push, "ActionCache UpdateActionResult Push PushBlob PushDirectory ReferenceStorage UpdateReference
          PUT:/@/ac/# PUT:/kv/@/a DELETE:/kv/@/a MKCOL:/kv/@/b/ PUT:/kv/@/v8/artifacts/#"),
-    (InstanceOrAdmin, Pull, "Browse FindArtifacts FindPrevious PeekBlobs Pins ListPins GET:/ui/ GET:/ui/project
+    (InstanceOrAdmin, Pull, "Browse FindArtifacts FindPrevious PeekBlobs GET:/ui/ GET:/ui/project
          GET:/ui/find GET:/ui/element GET:/ui/artifact GET:/ui/action GET:/ui/files GET:/ui/compare
-         GET:/ui/rebuilds GET:/ui/builds GET:/ui/build GET:/ui/space GET:/ui/releases
+         GET:/ui/rebuilds GET:/ui/build GET:/ui/space GET:/ui/releases
          GET:/ui/release GET:/ui/download"),
     (InstanceOrAdmin, Push, "Pins AddPin RemovePins PreviewRemovePins"),
     (Cluster, Pull, "Admin Status ListRefs Plan ListRemoved ListResults ExplainResult GetRetention
@@ -70,7 +74,7 @@ const ROUTES: &[(Scope, Level, &str)] = &[
          AddUpstream RemoveUpstream ListUpstreams GetArchive SetArchive RemoveArchive SyncArchive
          VerifyArchive VerifyRefs History Revert Blocks
          Backups WriteBackup PrepareRestore InspectValues RestorePins RestoreBlocks"),
-    (PeerPort, Admin, "Peer Raft Acme BuildLogs CaRotation Joining"),
+    (Anywhere, Pull, "GET:/ui/builds"), (InstanceOrViewer, Push, "Pins ListPins"), (PeerPort, Admin, "Peer Raft Acme BuildLogs CaRotation Joining"),
 ];
 
 /// The services in the protocol files that no port serves.
@@ -319,7 +323,9 @@ fn every_kind_of_caller_has_its_permissions_on_every_route() {
                     let has = match scope {
                         _ if name == "cookie" && !route.contains(" /ui/") => Nothing,
                         InstanceOrAdmin if cluster == Admin => Admin,
-                        Instance | InstanceOrAdmin => here,
+                        InstanceOrViewer if cluster >= Pull => Admin,
+                        Instance | InstanceOrAdmin | InstanceOrViewer => here,
+                        Anywhere => own,
                         Cluster => cluster,
                         PeerPort => Nothing,
                     };
@@ -396,7 +402,7 @@ fn only_those_who_may_pull_there_see_the_name_of_an_instance() {
         says(admin.get("/metrics")?.body(), "skunk-branch")?;
         for (_, _, route) in rows()
             .into_iter()
-            .filter(|it| it.0 != PeerPort && it.1 <= Pull && !it.2.contains('@'))
+            .filter(|it| (it.1 <= Pull || it.0 == InstanceOrViewer) && !it.2.contains('@'))
         {
             let empty_message = if route.starts_with('/') {
                 &[0; 5][..]

@@ -3,24 +3,20 @@
 use std::fmt::Write;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use weir_auth::access::SPACE_SEPARATOR;
 
 use super::client::{Auth, CA, Client, IDENTITY_PKCS12, quoted, shell_word};
 
 /// Characters that are percent-encoded in the name of a space. The others have no special meaning
 /// in any of the configuration formats.
-const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 
 /// Returns the URL of a space of the key-value cache.
 pub(super) fn space_url(client: &Client, space: &str) -> String {
-    let segments = space
-        .split('/')
-        .map(|it| utf8_percent_encode(it, ENCODED).to_string());
-    format!(
-        "{}/kv/{}",
-        client.url,
-        Vec::from_iter(segments).join(SPACE_SEPARATOR)
-    )
+    format!("{}/kv/{}", client.url, utf8_percent_encode(space, ENCODED))
 }
 
 pub(super) fn ccache(client: &Client, space: &str) -> String {

@@ -102,6 +102,11 @@ impl Tool {
             client.other.is_none() || self == Self::BuildStream,
             "--index and --storage are for BuildStream: other tools have no refs"
         );
+        ensure!(
+            !(self.uses_spaces() && client.instance.contains('/')),
+            "--instance: {name} uses a space of the key-value cache, whose name cannot have a slash; \
+             in a space with a fallback, write ~ instead"
+        );
         match client.auth {
             Auth::None => {}
             Auth::Token => {

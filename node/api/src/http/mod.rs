@@ -42,10 +42,8 @@ use http::{
     request::Parts,
 };
 
-pub use self::{
-    pages::{Figures, Usage, UsageSource},
-    results::JsonMapping,
-};
+pub use self::pages::{Figures, Usage, UsageSource};
+pub use self::results::JsonMapping;
 use weir_server::listen::{
     admission::Limits,
     caller::{Caller, Connection},
@@ -142,15 +140,11 @@ impl HttpCache {
             Target::Status if is_read(method) => return Ok(pages::status((self.usage)())),
             Target::Welcome | Target::Status => return Err(Rejection::method("GET, HEAD")),
             Target::Value(instance, path) if turborepo::is_api(path.key()) => {
-                let caller = turborepo::caller(
-                    connection,
-                    connection.instance_of_space(instance),
-                    &head.headers,
-                )?;
+                let caller = turborepo::caller(connection, instance, &head.headers)?;
                 return self.respond_turborepo(&caller, &path, head, body).await;
             }
             Target::Value(instance, path) => {
-                let caller = connection.caller(connection.instance_of_space(instance))?;
+                let caller = connection.caller(instance)?;
                 let entry = Entry::at(&path);
                 return self.respond_value(&caller, entry, head, body).await;
             }

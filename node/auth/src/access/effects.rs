@@ -31,7 +31,10 @@ impl Access {
     /// combinations of rules that no example has.
     #[doc(hidden)]
     pub fn effects_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = Vec<Effect>> {
-        let mut tokens = BTreeMap::new();
+        let mut tokens: BTreeMap<_, _> = [old, self]
+            .iter()
+            .flat_map(|it| it.callers_of_fallbacks())
+            .collect();
         for it in self
             .credentials()
             .filter(|it| it.identity.principal().is_some())
@@ -55,12 +58,26 @@ impl Access {
                 });
                 let rules =
                     [old, self].map(|rules| rules.decide(&example, it.port, &it.instance).rule);
-                let is_new = seen.insert(rules);
+                let is_new = seen.insert((rules, self.fallback(&it.instance)));
                 example == Identity::Anonymous
                     || (of_anyone != [it.before, it.after] && (is_named || is_new))
             });
             effects
         })
+    }
+
+    /// Returns examples that meet both the claims for an instance and those for its fallback, since
+    /// an isolated instance requires both.
+    fn callers_of_fallbacks(&self) -> Vec<(String, Identity)> {
+        let combined = self.rules.iter().filter_map(|rule| {
+            let (mut rule, fallback) = (rule.clone(), self.fallback(rule.instance.as_ref()?)?);
+            let there = self.rules.iter().rfind(|it| {
+                it.who == rule.who && it.may.is_some() && it.instance.as_ref() == Some(&fallback)
+            })?;
+            rule.claims.as_mut()?.0.extend(there.claims.clone()?.0);
+            Some(rule.examples())
+        });
+        combined.flatten().collect()
     }
 
     pub(super) fn effects_on(&self, old: &Self, who: &str, example: &Identity) -> Vec<Effect> {

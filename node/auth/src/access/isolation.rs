@@ -23,7 +23,7 @@ use super::{Access, DocumentError};
 pub const SPACES: &str = "kv";
 
 /// Stands for a slash in the name of a space that has a fallback. In a URL, a slash begins the key.
-pub const SPACE_SEPARATOR: &str = "~";
+const SPACE_SEPARATOR: &str = "~";
 
 /// The settings of an instance, which also apply to the instances nested below it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -215,12 +215,11 @@ impl Access {
         })
     }
 
-    /// Returns the instance that `kv/SPACE` in a URL stands for.
+    /// Returns the instance that a client's name stands for, which differs only for nested spaces.
     #[doc(hidden)]
     #[must_use]
-    pub fn instance_of_space(&self, name: String) -> String {
-        let nested = name
-            .contains(SPACE_SEPARATOR)
+    pub fn canonical_instance(&self, name: String) -> String {
+        let nested = (is_within(&name, SPACES) && name.contains(SPACE_SEPARATOR))
             .then(|| name.replace(SPACE_SEPARATOR, "/"));
         nested
             .filter(|it| self.fallback(it).is_some())

@@ -46,7 +46,7 @@ pub use decision::{CallerLimits, Denied, Permit, Verdict};
 pub use document::{Access, Document, DocumentError, token_hash};
 pub use effects::Effect;
 pub use identity::{Identity, Principal};
-pub use isolation::{SPACE_SEPARATOR, SPACES};
+pub use isolation::SPACES;
 pub use revocations::StoredRules;
 pub use sign_in::{Attempt, Channel, SignIn, SignInError, SignedIn};
 pub use source::{AccessSource, AppliedAccess};

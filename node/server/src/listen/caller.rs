@@ -59,15 +59,11 @@ pub struct Caller {
 impl Connection {
     /// Validates an instance name, and returns the caller scoped to that instance.
     pub fn caller(&self, instance: impl Into<String>) -> Result<Caller, InstanceError> {
-        Ok(self.within(InstanceScope::new(instance)?))
-    }
-
-    /// Returns the instance that `kv/SPACE` in a URL stands for.
-    pub fn instance_of_space(&self, name: String) -> String {
-        match &self.access {
-            Some(access) => access.rules.instance_of_space(name),
-            None => name,
-        }
+        let name = match &self.access {
+            Some(access) => access.rules.canonical_instance(instance.into()),
+            None => instance.into(),
+        };
+        Ok(self.within(InstanceScope::new(name)?))
     }
 
     /// Returns `true` if the client uses TLS, either to this node or to a proxy.

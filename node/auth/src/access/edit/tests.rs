@@ -72,7 +72,8 @@ fn in_any_layout_a_token_gets_its_right_and_others_keep_theirs() {
             );
             let access = Access::parse(&added).unwrap();
             assert_eq!(access.token_name("t").unwrap(), "ci");
-            assert_eq!(access.warnings(), [""; 0], "{added}");
+            let before = Access::parse(document).unwrap().warnings();
+            assert_eq!(access.warnings().len(), before.len(), "{added}");
             for (other, place) in [(None, ""), (None, "secret"), (Some("other"), "main")] {
                 assert_eq!(
                     may(&added, other, place),
