@@ -61,7 +61,9 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
 
         let token = weir(&fleet, &["access", "token", "ci"])?;
         let hash = Digest::of(token.lines().last().unwrap_or_default().as_bytes()).hex();
-        ensure!(weir(&fleet, &["access"])?.contains(&hash));
+        let backup = trial.dir().join("backup.json");
+        weir(&fleet, &["backup", &backup.to_string_lossy()])?;
+        ensure!(fs::read_to_string(backup)?.contains(&hash));
         for (killed, code) in [(None, 0), (Some(2), 3), (Some(1), 4)] {
             fleet.kill_all(killed.as_slice())?;
             until(format!("exit code {code}"), STEP_LIMIT, || {

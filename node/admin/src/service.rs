@@ -121,9 +121,16 @@ impl AdminApi for AdminService {
     ) -> Result<Response<DiagnosticsResponse>, Status> {
         operator(&request, Permission::Admin)?;
         let state = self.admin.cluster.consensus.state().borrow().clone();
+        // The rules match tokens by their names and roles. People stay out of a bug report.
+        let mut access_rules = state.access.text.clone();
+        for (name, token) in state.client_tokens.of_operators() {
+            let [name, role] =
+                [&name, token.role.as_deref().unwrap_or_default()].map(serde_json::Value::from);
+            access_rules += &format!("\n[[client_token]]\nname = {name}\nrole = {role}\n");
+        }
         Ok(Response::new(DiagnosticsResponse {
             metrics: self.admin.monitor.metrics_text(|_| true).await,
-            access_rules: state.access.text.clone(),
+            access_rules,
             retention_rules: state.retention.rules.text.clone(),
         }))
     }

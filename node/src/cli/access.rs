@@ -159,6 +159,14 @@ async fn get(node: &NodeArgs) -> anyhow::Result<Rules> {
 async fn show(node: &NodeArgs, output: Output) -> anyhow::Result<()> {
     let mut rules = get(node).await?;
     rules.text = StoredRules::parse(&rules.text).text;
+    // Scripts create a token and then append its rules to this output, where the sample's rules
+    // would take precedence.
+    if rules.text.trim().is_empty() && !output.json {
+        let current = Current::read(&mut node.admin().await?, "").await?;
+        if !current.tokens.by_name.is_empty() {
+            rules.text = "# There are no rules, so everyone may do everything.".into();
+        }
+    }
     match output.json {
         true => say_json(&json!({"revision": rules.revision, "text": rules.text})),
         false => rules_file::print(&rules, "everyone may do everything", SAMPLE),

@@ -105,7 +105,22 @@ fn gains(old: &Access, new: &Access) -> Vec<String> {
             .max()?;
         Some(format!("{who} may {}", highest.name()))
     });
-    gains.collect()
+    // A revived token regains the access of its role, although no rule changes.
+    let places = places(old, new);
+    let revived = new
+        .credentials()
+        .filter(|it| old.credential(&it.name).is_none());
+    let of_roles = revived.filter_map(|token| {
+        let without_role = Identity::Token(token.name.as_str().into());
+        let gains = places.iter().filter_map(|&(port, instance)| {
+            let after = new.decide(&token.identity, port, instance).may;
+            after.filter(|_| after > old.decide(&without_role, port, instance).may)
+        });
+        Some(format!("{} may {}", token.identity, gains.max()?.name()))
+    });
+    BTreeSet::from_iter(gains.chain(of_roles))
+        .into_iter()
+        .collect()
 }
 
 /// Returns every combination of the ports and instances that the two documents mention. Port 0 and
