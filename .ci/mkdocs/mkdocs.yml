@@ -38,9 +38,11 @@ nav:
 - Clients:
   - clients.md
   - buildstream.md
+  - buildstream-full.md
   - bazel.md
   - remote-execution.md
   - key-value.md
+  - nix-and-yocto.md
   - http.md
   - browsing.md
 - Deploy:
@@ -142,3 +144,5 @@ nav:
     - adr/0054-limits-that-last.md
     - adr/0055-sign-in-ends-in-a-client-token.md
     - adr/0056-fallbacks-share-blobs.md
+    - adr/0057-slow-is-not-silent.md
+    - adr/0058-the-build-reserve.md

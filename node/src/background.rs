@@ -15,7 +15,8 @@ use weir_core::{
     blob::Lease,
     disk::Disk,
     report::VolumeState,
-    task::spawn,
+    task::{spawn, spawn_blocking},
+    throttle::DutyCycle,
 };
 use weir_replication::{
     chunking::{Chunked, purge::ChunkPurger},
@@ -41,6 +42,10 @@ const RETRY: Duration = Duration::from_secs(10);
 
 /// Interval at which the volume is checked for the end of a stall.
 const STALL_CHECK: Duration = Duration::from_secs(1);
+
+/// The scans for retained bytes take at most a hundredth of one core.
+const COUNT_DUTY_CYCLE: DutyCycle =
+    DutyCycle::new(99.0, Duration::from_secs(300)).at_least(Duration::from_secs(1));
 
 /// The dependencies of the background tasks.
 pub(crate) struct BackgroundParts {
@@ -107,6 +112,7 @@ pub(crate) fn start(
     background::spawn("full-store", |task| {
         request_passes_while_full(store(), Arc::clone(&consensus), task)
     });
+    spawn(count_retained(store(), Arc::clone(&consensus)));
     spawn(follow_settings(parts.me, parts.store, consensus));
     (repair, offered)
 }
@@ -154,9 +160,28 @@ async fn catch_up_after_stalls(store: Arc<LocalStore>, repair: Arc<Repair>, task
     }
 }
 
-/// Requests retention passes while the store rejects uploads. Blobs marked by a push stay protected
-/// for two passes, even if their ref is replaced immediately. With only the daily passes, such
-/// blobs could keep a node full for two days.
+/// Keeps the store's count of retained bytes current while the setting `build_reserve` is on.
+async fn count_retained(store: Arc<LocalStore>, consensus: Arc<dyn Consensus>) {
+    let mut states = consensus.state();
+    loop {
+        let percent = states.borrow().settings.build_reserve_percent;
+        store.set_build_reserve(percent);
+        let mut pause = Duration::MAX;
+        if percent > 0 {
+            let (store, begun) = (Arc::clone(&store), tokio::time::Instant::now());
+            let _ = spawn_blocking(move || store.count_retained()).await;
+            pause = COUNT_DUTY_CYCLE.pause(begun.elapsed());
+        }
+        let changed = states.wait_for(|it| it.settings.build_reserve_percent != percent);
+        if let Ok(Err(_)) = tokio::time::timeout(pause, changed).await {
+            return;
+        }
+    }
+}
+
+/// Requests retention passes while the store rejects uploads, or may retain no more. Blobs marked
+/// by a push stay protected for two passes, even if their ref is replaced immediately. With only
+/// the daily passes, such blobs could keep a node full for two days.
 async fn request_passes_while_full(
     store: Arc<LocalStore>,
     consensus: Arc<dyn Consensus>,
@@ -166,7 +191,8 @@ async fn request_passes_while_full(
         tokio::time::sleep(RETRY).await;
         let now = cluster_now(&*consensus);
         let is_wanted = consensus.state().borrow().allows_early_pass(now);
-        if is_wanted && store.report().rejects_uploads() {
+        let report = store.report();
+        if is_wanted && (report.rejects_uploads() || report.usage.retainable_bytes() == Some(0)) {
             let outcome = task.run(consensus.propose(Command::RequestPass)).await;
             tracing::info!(?outcome, "the store is full: requesting a retention pass");
         }

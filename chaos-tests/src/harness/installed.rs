@@ -95,6 +95,29 @@ pub fn from_debian(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathB
     })
 }
 
+/// Unpacks a program of Debian unstable, and returns a directory from which it runs on this
+/// machine.
+pub fn from_debian_sid(trial: &Trial, package: &str, program: &str) -> Result<PathBuf> {
+    let dir = folder(trial, &format!("sid-{program}"), &[package], |dir| {
+        fs::create_dir(dir)?;
+        let mut unpack = Command::new("bash");
+        unpack
+            .args([
+                "-c",
+                include_str!("unpack_sid.sh"),
+                "unpack",
+                package,
+                program,
+            ])
+            .current_dir(dir);
+        let log = trial.dir().join(format!("{program}-install.log"));
+        let unpacked = run(trial, "apt-get", unpack, &log, DOWNLOAD_LIMIT);
+        unpacked.map_err(|error| refused(&[package], &error))?;
+        Ok(())
+    })?;
+    Ok(dir.join("bin"))
+}
+
 /// Installs moon, and returns the directory of its program.
 pub fn moon(trial: &Trial) -> Result<PathBuf> {
     from_npm(trial, "moon-2.5.5", &["@moonrepo/cli@2.5.5"])

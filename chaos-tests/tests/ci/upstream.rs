@@ -1,7 +1,7 @@
 //! Mirrors of upstream caches.
 //!
-//! Protects: what a client has pulled through a mirror outlives the upstream and costs it no further
-//! blob request; a mirror uses its own credentials; an upstream that hangs fails no build.
+//! Protects: what a client has pulled through a mirror outlives the upstream and costs it no
+//! further blob request; a mirror uses its own credentials; an upstream that hangs fails no build.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -13,7 +13,9 @@ use weir_chaos_tests::{
         casd::Casd,
         fleet::{Fleet, Options},
         random,
-        support::{ask, one_node, report, sample, set_rules, tls_remotes, write_file},
+        support::{
+            ask, one_node, refused, report, sample, says, set_rules, tls_remotes, write_file,
+        },
         wait::{eventually, until},
     },
     workloads::{
@@ -124,7 +126,7 @@ fn a_mirror_of_weir_fetches_compressed_bytes_and_only_the_chunks_that_it_lacks()
 }
 
 #[test]
-fn artifacts_that_were_pulled_from_buildbox_casd_outlive_it() {
+fn artifacts_that_were_pulled_or_pinned_from_buildbox_casd_outlive_it() {
     Trial::run("upstream-casd", LIMIT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let casd = Casd::start(trial, &bst)?;
@@ -134,10 +136,33 @@ fn artifacts_that_were_pulled_from_buildbox_casd_outlive_it() {
 
         puller(&mirror, 0, &bst, "first")?.pull(&sdk.project, "app.bst", Deps::All)?;
         wait_mirrored(&mirror, &sdk.keys)?;
+
+        trial.step("another mirror pins the keys without a pull");
+        let pinned = single_node(trial, "pinned", false)?;
+        add_upstream(&pinned, &casd.url, &[])?;
+        let file = write_file(trial, "keys", &sdk.keys.join("\n"))?;
+        let pin = ["ref", "pin", "--name", "1.0", "--keys", &file];
+        refused(&pinned, 0, &pin, "only by its name")?;
+        // Only the last key has its element. The artifact of that one names the others.
+        fs::write(&file, sdk.keys.join("\n") + " app.bst")?;
+        let uri = mirror.refs(0)?.remove(0).uri;
+        let project = uri
+            .rsplit([':', '/'])
+            .nth(2)
+            .context("an artifact has a project")?;
+        says(
+            &ask(&pinned, 0, &[&pin[..], &["--project", project]].concat())?,
+            "3 artifacts were copied",
+        )?;
+
         drop(casd);
-        let reader = puller(&mirror, 0, &bst, "clean")?;
-        reader.pull(&sdk.project, "app.bst", Deps::All)?;
-        tree::same(&sdk.files, &reader.checkout(&sdk.project, "app.bst")?)
+        says(&ask(&pinned, 0, &pin)?, "3 refs are pinned")?;
+        for (fleet, name) in [(&mirror, "clean"), (&pinned, "release")] {
+            let reader = puller(fleet, 0, &bst, name)?;
+            reader.pull(&sdk.project, "app.bst", Deps::All)?;
+            tree::same(&sdk.files, &reader.checkout(&sdk.project, "app.bst")?)?;
+        }
+        Ok(())
     });
 }
 
@@ -225,6 +250,13 @@ fn a_frozen_upstream_is_a_miss_and_the_build_goes_on() {
         queues.insist("Push", 1, 0)?;
 
         origin.resume(0)?;
+        // No request is needed for the mirror to notice.
+        eventually("the upstream to be up", 2 * STEP_LIMIT, || {
+            says(
+                &mirror.get(0, "/metrics")?.1,
+                "weir_upstream_up{upstream=\"origin\"} 1",
+            )
+        })?;
         eventually("the upstream to be used again", 2 * STEP_LIMIT, || {
             artifact.pull(&client)
         })
@@ -262,8 +294,8 @@ fn upstreams_are_restored_from_a_backup() {
     });
 }
 
-/// A project of three elements whose artifacts are in an upstream. Its sources are gone, so a client
-/// can neither build it nor find its files anywhere else.
+/// A project of three elements whose artifacts are in an upstream. Its sources are gone, so a
+/// client can neither build it nor find its files anywhere else.
 struct Sdk {
     project: Project,
     keys: Vec<String>,

@@ -376,6 +376,9 @@ impl Command {
                 upstream: Some(upstream),
                 ..
             } if upstream.drop_absent => ClusterVersion::RELEASES,
+            Self::ChangeSettings { settings, .. } if settings.build_reserve_percent > 0 => {
+                ClusterVersion::TEAMS
+            }
             Self::ChangeSettings { settings, .. } if !settings.downloads.is_default() => {
                 ClusterVersion::OUTSIDE_SOURCES
             }

@@ -57,8 +57,9 @@ pub struct RefValue {
     /// `None` if the closure is just the target blob.
     #[serde(rename = "m", default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<Digest>,
-    /// `true` if the ref was pushed to an index-only instance ([`super::Settings::is_index_only`]),
-    /// so its closure was never checked. The ref is hidden if the instance is no longer index-only.
+    /// `true` if the ref was pushed to an index-only instance
+    /// ([`super::Settings::is_index_only`]), so its closure was never checked. The ref is
+    /// hidden if the instance is no longer index-only.
     #[serde(rename = "x")]
     pub index_only: bool,
     /// Unix time at which the ref expires and is no longer served.
@@ -103,6 +104,9 @@ bitflags! {
         /// No retention rule applies, because the ref was downloaded on behalf of a caller without
         /// push permission.
         const UNRETAINED = 8;
+        /// No rule retains the ref, because it was pushed while retained blobs took all the space
+        /// that the setting `build_reserve` leaves them.
+        const OVER_LIMIT = 16;
     }
 }
 
@@ -138,7 +142,8 @@ pub struct Ref {
     /// Revision at which the ref last gained a pin; see [`super::Retention::pinned`].
     #[serde(rename = "k", default, skip_serializing_if = "super::is_zero")]
     pub pinned: u64,
-    /// The artifact parts that a retention rule has trimmed, and that the ref no longer guarantees.
+    /// The artifact parts that a retention rule has trimmed, and that the ref no longer
+    /// guarantees.
     #[serde(rename = "o", default, skip_serializing_if = "ArtifactParts::is_empty")]
     pub without: ArtifactParts,
     /// The archive that contains the ref's closure; see [`super::ClusterState::is_archived`].

@@ -36,6 +36,9 @@ pub const MIN_REPAIR_RATE: u64 = 1 << 20;
 pub const MIN_SCRUB_SECONDS: u32 = 3_600;
 /// Maximum number of prefixes in [`Settings::index_only`]. Every push and fetch checks all of them.
 pub const MAX_INDEX_PREFIXES: usize = 32;
+/// Maximum value of [`Settings::build_reserve_percent`].
+const MAX_BUILD_RESERVE: u64 = 90;
+
 /// Wildcard for every instance in [`Settings::index_only`].
 pub(super) const ALL_INSTANCES: &str = "*";
 
@@ -69,6 +72,10 @@ pub struct Settings {
     pub index_only: Vec<String>,
     #[serde(default, skip_serializing_if = "Downloads::is_default")]
     pub downloads: Downloads,
+    /// The percentage of each store that new pins and retained pushes leave to running builds, or
+    /// 0.
+    #[serde(default, skip_serializing_if = "super::is_zero")]
+    pub build_reserve_percent: u64,
 }
 
 /// Consistency of ref reads (guarantee P4).
@@ -164,6 +171,12 @@ impl Settings {
                 "ref_patience_ms is {timeout_ms}, expected at most {MAX_REF_PATIENCE_MS}"
             ));
         }
+        let reserve = self.build_reserve_percent;
+        if reserve > MAX_BUILD_RESERVE {
+            return Err(format!(
+                "build_reserve_percent is {reserve}, expected at most {MAX_BUILD_RESERVE}"
+            ));
+        }
         self.downloads.check()
     }
 }
@@ -183,6 +196,7 @@ impl Default for Settings {
             compress_between_zones: false,
             index_only: Vec::new(),
             downloads: Downloads::default(),
+            build_reserve_percent: 0,
         }
     }
 }

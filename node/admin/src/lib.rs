@@ -62,8 +62,8 @@ use weir_replication::{
 };
 use weir_server::{readiness::Readiness, telemetry::metrics::Metrics};
 use weir_service::{
-    grpc_status::from_error, read_through::Transfers, removals::RemovalLog,
-    result_finder::ResultFinder,
+    grpc_status::from_error, publish::Publisher, read_through::Transfers, refs::RefFinder,
+    removals::RemovalLog, result_finder::ResultFinder,
 };
 use weir_state::{consensus::Consensus, placement::view::View};
 use weir_upstream::UpstreamClients;
@@ -110,6 +110,10 @@ pub struct AdminParts {
     pub archive: Arc<Archive>,
     #[doc(hidden)]
     pub transfers: Transfers,
+    /// The client port's services for refs, which copy from upstreams and observe the build
+    /// reserve.
+    #[doc(hidden)]
+    pub client_refs: Option<(RefFinder, Publisher)>,
     /// Builds this node's own report.
     pub report: ReportSource,
     /// Starts a scrub of this node's copies.
@@ -180,7 +184,16 @@ impl Admin {
             history: Mutex::new(History::load(&*parts.history_folder)),
             last: Mutex::default(),
         });
+        let (finder, publisher) = parts.client_refs.unzip();
+        if let Some(publisher) = publisher {
+            let monitor = Arc::downgrade(&monitor);
+            publisher.limit_retention(move || {
+                monitor.upgrade().is_some_and(|it| it.is_retention_full())
+            });
+        }
         let refs = Arc::new(Refs {
+            finder,
+            monitor: monitor.clone(),
             cluster: cluster.clone(),
             archive: parts.archive.clone(),
             removal_log: parts.removal_log.clone(),

@@ -114,6 +114,7 @@ impl Cluster {
         let admin = Admin::start(AdminParts {
             archive,
             transfers,
+            client_refs: None,
             chunks: ChunkPurger::new(node.replicated),
             retention: RetentionAdmin::new(blobs.clone(), consensus.state()),
             results,

@@ -43,8 +43,10 @@ impl Comparison {
         if is_released || saved.found.is_pinned_at(now) {
             return is_same && self.has_pins(&found, saved, table).unwrap_or(false);
         }
-        // Without a pin, a restore keeps the cluster's ref even if it differs, unless it is a failure.
-        let is_success = saved.found.flags & !RefFlags::UNRETAINED == RefFlags::INSPECTED;
+        // Without a pin, a restore keeps the cluster's ref even if it differs, unless it is a
+        // failure.
+        let is_success = saved.found.flags & !(RefFlags::UNRETAINED | RefFlags::OVER_LIMIT)
+            == RefFlags::INSPECTED;
         let would_heal = is_success && found.is_failure() && !found.is_pinned_at(now);
         !would_heal && (self.has_rules || found.archive == saved.found.archive)
     }

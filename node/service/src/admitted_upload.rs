@@ -16,7 +16,7 @@ use weir_server::listen::{
     admission::{
         COPIES, Limits,
         backlog::Backlog,
-        memory_budget::{MemoryPermit, Overloaded, Share},
+        memory_budget::{MemoryPermit, Share},
     },
     caller::Caller,
 };
@@ -126,10 +126,6 @@ impl AdmittedUpload {
     }
 }
 
-fn exhausted(error: Overloaded) -> Error {
-    Error::Exhausted(error.to_string())
-}
-
 #[async_trait]
 impl Upload for AdmittedUpload {
     async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
@@ -139,7 +135,7 @@ impl Upload for AdmittedUpload {
             State::Waiting(backlog) => backlog,
         };
         let bytes = self.target.memory_bytes();
-        backlog.push(buffer, bytes).await.map_err(exhausted)?;
+        backlog.push(buffer, bytes).await?;
         match backlog
             .take_permit()
             .or_else(|| self.share.try_reserve(bytes))
@@ -152,7 +148,7 @@ impl Upload for AdmittedUpload {
     async fn commit(mut self: Box<Self>) -> Result<(), Error> {
         if let State::Waiting(backlog) = &mut self.state {
             let permit = backlog.admit(self.target.memory_bytes()).await;
-            Box::pin(self.catch_up(permit.map_err(exhausted)?)).await?;
+            Box::pin(self.catch_up(permit?)).await?;
         }
         let State::Streaming { upload, permit } = self.state else {
             return Ok(());
@@ -161,7 +157,7 @@ impl Upload for AdmittedUpload {
         // now.
         let size = self.target.digest.size;
         let _working_memory = match permit.is_reserved() && size <= SMALL_BLOB_BYTES {
-            true => Some(self.share.acquire(size * COPIES).await.map_err(exhausted)?),
+            true => Some(self.share.acquire(size * COPIES).await?),
             false => None,
         };
         let Some(demotions) = self.target.demotions else {

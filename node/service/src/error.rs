@@ -13,7 +13,7 @@ pub enum Error {
     /// An error from the store or from Raft. Invalid arguments are also reported this way, as
     /// [`weir_core::Error::Invalid`].
     #[error(transparent)]
-    Cluster(#[from] weir_core::Error),
+    Cluster(weir_core::Error),
 
     /// The caller does not have the required permission.
     #[error(transparent)]
@@ -86,6 +86,12 @@ pub fn explain(error: &weir_core::Error) -> String {
             format!("{error}; try again, or see `weir status`")
         }
         Error::Io { source, .. } => format!("{error}: {source}; try again, or see `weir status`"),
+    }
+}
+
+impl From<weir_core::Error> for Error {
+    fn from(error: weir_core::Error) -> Self {
+        Overloaded::within(&error).map_or(Self::Cluster(error), Self::Overloaded)
     }
 }
 

@@ -5,10 +5,13 @@
 
 use tonic::{Code, Status};
 use weir_core::Error;
-use weir_server::listen::grpc_status::retry_later;
+use weir_server::listen::{admission::memory_budget::Overloaded, grpc_status::retry_later};
 
-use crate::sources::{ABSENT_KEY, Miss};
-use crate::{downloads::Busy, error::explain};
+use crate::{
+    downloads::Busy,
+    error::explain,
+    sources::{ABSENT_KEY, Miss},
+};
 
 /// A push whose target is absent gets NOT_FOUND: clients know this code for an absent blob, do not
 /// retry without an upload, and learn that nothing happened. The tempting alternatives have other
@@ -42,7 +45,10 @@ impl From<Busy> for Status {
 /// Converts an error to the status for a client. Also logs it, at level ERROR if it needs an
 /// operator's attention.
 pub fn from_error(error: &Error) -> Status {
-    Status::new(code(error), explain(error))
+    match Overloaded::within(error) {
+        Some(overload) => overload.into(),
+        None => Status::new(code(error), explain(error)),
+    }
 }
 
 fn code(error: &Error) -> Code {

@@ -11,7 +11,7 @@
 mod guard;
 
 use std::sync::{
-    Arc,
+    Arc, OnceLock,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
@@ -45,10 +45,15 @@ use super::{
 /// Function that reports whether any node has recently rejected an upload because it is full.
 pub type RejectionSource = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
+/// Function that returns `true` while retained blobs take all the space that they may.
+type RetentionLimit = Box<dyn Fn() -> bool + Send + Sync>;
+
 /// Outcome of a push that is acknowledged with OK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Published {
     Kept,
+    /// The refs are stored, but their rule does not retain them, because of the build reserve.
+    NotRetained,
     /// The push was dropped, for the given reason: the store has no space for its blobs, one of
     /// them is purged, it would replace a protected ref, or an access rule discards it.
     NotKept(&'static str),
@@ -79,6 +84,7 @@ pub struct Publisher {
     settings: ClusterSettings,
     rejections: RejectionSource,
     guard: Arc<PushGuard>,
+    retention_limit: Arc<OnceLock<RetentionLimit>>,
     unkept: Arc<AtomicU64>,
     dropped: DroppedPushes,
 }
@@ -98,9 +104,16 @@ impl Publisher {
             store,
             rejections,
             guard: Arc::new(guard),
+            retention_limit: Arc::default(),
             unkept: Arc::default(),
             dropped: DroppedPushes::default(),
         }
+    }
+
+    /// Makes rules retain no new refs while `is_reached` returns `true`. Only the first call
+    /// counts.
+    pub fn limit_retention(&self, is_reached: impl Fn() -> bool + Send + Sync + 'static) {
+        let _ = self.retention_limit.set(Box::new(is_reached));
     }
 
     /// Returns the counter of pushes that were acknowledged but dropped because the store is full.
@@ -155,7 +168,7 @@ impl Publisher {
     ) -> Result<Published, Error> {
         let published = self.push(caller, names, target, roots, expire_at).await?;
         let outcome = match published {
-            Published::Kept => Outcome::Pushed,
+            Published::Kept | Published::NotRetained => Outcome::Pushed,
             Published::NotKept(_) => Outcome::Dropped,
         };
         names.note(caller, outcome);
@@ -291,6 +304,19 @@ impl Publisher {
             true => Ok(None),
             false => self.guard.inspect(&mut push.names, target.digest()).await,
         };
+        let is_at_limit = || {
+            self.retention_limit
+                .get()
+                .is_some_and(|is_reached| is_reached())
+        };
+        if !push.value.index_only
+            && self.settings.lease_of_push(&push.names).pass > 0
+            && is_at_limit()
+        {
+            push.names
+                .iter_mut()
+                .for_each(|it| it.flags |= RefFlags::OVER_LIMIT);
+        }
         let basis = self.basis(&push.names);
         if !push.value.index_only {
             let informed = inspected
@@ -324,10 +350,32 @@ impl Publisher {
             roots,
             basis,
         } = prepared;
-        let (names, index_only) = (push.names.clone(), push.value.index_only);
+        let (mut names, index_only) = (push.names.clone(), push.value.index_only);
         match self.guard.commit(push).await? {
             Ok(_) if index_only => {}
-            Ok(revision) => self.catch_up(names, revision, target, roots, basis).await?,
+            Ok(revision) => {
+                // A name that was retained before stays so, and its new closure then needs marks.
+                let is_over_limit = |it: &PushedName| it.flags.contains(RefFlags::OVER_LIMIT);
+                for name in names.iter_mut().filter(|it| is_over_limit(it)) {
+                    let stored = self
+                        .consensus
+                        .applied_ref(&name.key)?
+                        .filter(|it| it.revision == revision);
+                    name.flags = stored.map_or(name.flags, |it| it.flags);
+                }
+                let unretained = names
+                    .first()
+                    .filter(|it| is_over_limit(it))
+                    .map(|it| it.key.uri.clone());
+                self.catch_up(names, revision, target, roots, basis).await?;
+                if let Some(uri) = unretained {
+                    tracing::warn!(
+                        ?uri,
+                        "a push is cached but not retained, because of build_reserve"
+                    );
+                    return Ok(Published::NotRetained);
+                }
+            }
             Err(reason) => {
                 self.dropped.count(reason);
                 let uri = names.first().map_or("", |name| &name.key.uri);

@@ -170,6 +170,29 @@ impl RefFinder {
         self.look_up(caller, names, oldest, mirror).await
     }
 
+    /// Copies a ref from an upstream unless it is complete in the cluster, and returns `true` if it
+    /// has done so. The caller's permissions are not checked.
+    pub async fn copy_if_missing(&self, caller: &Caller, key: &RefKey) -> Result<bool, String> {
+        let query = RefQuery {
+            keys: std::slice::from_ref(key),
+            space: caller.keyspace(),
+            oldest: None,
+        };
+        let mut progress = Progress {
+            hidden: Vec::new(),
+            step: Unconfirmed::NoState,
+        };
+        match self.find_applied(query, &mut progress).await {
+            Ok(Some(_)) => Ok(false),
+            Ok(None) => self
+                .mirror
+                .copy(caller, key, &progress.hidden)
+                .await
+                .map_err(|it| it.to_string()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
     /// Finds a ref like [`Self::find`], but without querying upstreams. This is for names that must
     /// not leave the cluster.
     pub(super) async fn find_local(

@@ -163,10 +163,27 @@ impl Blobs {
     /// otherwise detect these problems only with their first bytes.
     pub async fn check_space(&self, caller: &Caller, size: u64) -> Result<(), Error> {
         let probe = Digest {
-            size: size.clamp(1, SMALL_BLOB_BYTES),
+            size: size.max(1),
             ..Digest::of(b"space probe").within(caller.keyspace())
         };
-        Ok(self.store.put(probe).await.map(drop)?)
+        let checked = match &self.chunked {
+            Some(chunked) => chunked.check_space(probe).await,
+            None => self.store.put(probe).await.map(drop),
+        };
+        Ok(checked?)
+    }
+
+    /// Returns the bytes for which an upload that has begun may still lack space. A large blob
+    /// reserves its space at the start, unless it is chunked.
+    pub fn unreserved_bytes(&self, digest: Digest) -> u64 {
+        match self
+            .chunked
+            .as_ref()
+            .is_some_and(|it| it.should_chunk(digest))
+        {
+            true => digest.size,
+            false => digest.size.min(SMALL_BLOB_BYTES),
+        }
     }
 
     /// Returns the queue on which a blob is to be demoted after its upload, if any.

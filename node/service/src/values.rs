@@ -186,6 +186,22 @@ impl Values {
         opened.map(|(_, found)| found)
     }
 
+    /// Returns the first bytes of a value, up to `length`.
+    pub async fn beginning(&self, found: FoundValue, length: u64) -> Result<Vec<u8>, Error> {
+        let bytes = stream(
+            Arc::clone(&self.finder.store),
+            found,
+            ByteRange { offset: 0, length },
+        );
+        Ok(bytes.await?.map_ok(Vec::from).try_concat().await?)
+    }
+
+    /// Counts a lookup whose value is a miss because another value that it needs is absent.
+    pub fn count_incomplete(&self, caller: &Caller) {
+        self.reads.lookups.count(Cache::Values, Lookup::Incomplete);
+        caller.note(Noted::Values, Lookup::Incomplete.into(), String::new);
+    }
+
     /// Begins to store a value, which replaces any previous one. Returns `None` if an access rule
     /// discards the upload.
     pub fn upload(

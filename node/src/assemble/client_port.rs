@@ -16,12 +16,18 @@ use weir_server::{
     config::ApiConfig,
     listen::admission::Limits,
     spool::Spool,
-    telemetry::metrics::DroppedPushes,
-    telemetry::{metrics::Lookups, requests::is_grpc},
+    telemetry::{
+        metrics::{DroppedPushes, Lookups},
+        requests::is_grpc,
+    },
 };
 use weir_service::{
-    ServiceParts, Services, publish::RejectionSource, read_through::Transfers,
-    result_finder::ResultFinder, sources::BlobSource,
+    ServiceParts, Services,
+    publish::{Publisher, RejectionSource},
+    read_through::Transfers,
+    refs::RefFinder,
+    result_finder::ResultFinder,
+    sources::BlobSource,
 };
 use weir_state::consensus::Consensus;
 use weir_upstream::UpstreamClients;
@@ -63,6 +69,7 @@ pub struct ClientPort {
     pub(crate) results: ResultFinder,
     pub(crate) upstreams: Arc<UpstreamClients>,
     pub(crate) transfers: Transfers,
+    pub(crate) refs: (RefFinder, Publisher),
     /// Admission control, for services that are added to the routes.
     pub(crate) limits: Arc<Limits>,
 }
@@ -91,6 +98,7 @@ impl ClientPort {
         let lookups = services.finder.lookups();
         let results = services.results.finder();
         let transfers = services.transfers.clone();
+        let refs = (services.finder.clone(), services.publisher.clone());
         let json = JsonMapping::new();
         let http = Arc::new(HttpCache {
             blobs: Arc::clone(&services.blobs),
@@ -115,6 +123,7 @@ impl ClientPort {
             results,
             upstreams,
             transfers,
+            refs,
             limits,
         })
     }

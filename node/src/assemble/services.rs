@@ -130,6 +130,7 @@ impl Services {
             upstreams: client.upstreams,
             archive: Arc::clone(&archive),
             transfers: client.transfers,
+            client_refs: Some(client.refs),
             report: reporter.into_source(),
             scrub: scrub_trigger(cluster),
             readiness: Arc::clone(&readiness),

@@ -71,8 +71,8 @@ pub(super) struct ClientConfig {
     /// Address that clients use, such as a load balancer. Default: the client address of --node
     #[arg(long, value_name = "URL", conflicts_with_all = ["index", "storage"])]
     url: Option<Address>,
-    /// Instance name that clients use; none by default. For ccache, sccache, Gradle, Turborepo
-    /// and Nx, the space of the key-value cache
+    /// Instance name that clients use; none by default. For ccache, sccache, Gradle, Turborepo,
+    /// Nx, Nix and Yocto, the space of the key-value cache
     #[arg(
         long,
         value_name = "NAME",
@@ -98,6 +98,10 @@ pub(super) struct ClientConfig {
     /// Client address of the server that stores the blobs
     #[arg(long, value_name = "URL")]
     storage: Option<Address>,
+    /// Address of a buildbox-casd that executes BuildStream's builds. Prints the full set-up, with
+    /// storage-service and recc, and implies --push
+    #[arg(long, value_name = "URL", conflicts_with_all = ["read_only", "index", "storage"])]
+    executor: Option<Address>,
     /// Print the CA of the cluster's certificates instead
     #[arg(long)]
     print_ca: bool,
@@ -272,6 +276,12 @@ impl ClientConfig {
             instance: self.instance.clone(),
             anonymous: cluster.anonymous,
             dir: self.dir(DEFAULT_DIR, tool.expands_home())?,
+            executor: self
+                .executor
+                .as_ref()
+                .map(client_url)
+                .transpose()
+                .context("--executor")?,
             other: match (&self.index, &self.storage) {
                 (_, Some(storage)) => Some(OtherServer::Storage(
                     client_url(storage).context("--storage")?,
@@ -289,7 +299,10 @@ impl ClientConfig {
         let is_offline = self.index.is_some() && self.storage.is_some();
         let takes_uploads = client.has_tls() || is_loopback(&client.url) || is_offline;
         let anyone_may_push = cluster.anonymous >= Some(Permission::Push);
-        if self.push || (!self.read_only && anyone_may_push && takes_uploads) {
+        if self.push
+            || self.executor.is_some()
+            || (!self.read_only && anyone_may_push && takes_uploads)
+        {
             client.role = Role::Push;
         }
         let needed = tool.needed_auth(&client);

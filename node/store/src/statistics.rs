@@ -97,6 +97,8 @@ impl Statistics {
             evicted_blobs: counters.evicted_blobs,
             compacted_bytes: counters.compacted_bytes,
             stranded_bytes: 0,
+            retained_bytes: None,
+            retained_limit_bytes: None,
             evicted_idle_seconds: counters.evicted_idle.map(Into::into),
             full_in_seconds: full_in.map(|seconds| seconds.try_into().unwrap_or(u64::MAX)),
         }

@@ -50,8 +50,8 @@ pub(crate) struct Volume {
     /// The bytes reserved for the rest of the active segment and for blobs that survive an
     /// eviction.
     reserve: u64,
-    /// Maximum number of bytes that blobs may use, derived from the configured capacity or from the
-    /// volume's space if that is less. It is 0 before the first [`Self::refresh_limit`].
+    /// Maximum number of bytes that blobs may use, derived from the configured capacity or from
+    /// the volume's space if that is less. It is 0 before the first [`Self::refresh_limit`].
     limit: AtomicU64,
     /// The disk's size and free space, if the disk rather than the configured capacity determines
     /// the limit. The blocking mutex is held only to read or replace it.
@@ -168,9 +168,8 @@ impl Volume {
             shortage::note(Resource::OpenFiles);
         }
         if is_process_limit(error) {
-            return Error::Exhausted(format!(
-                "this node may open no more files or take no more memory: {doing}: {error}"
-            ));
+            let doing = format!("this node may open no more files or take no more memory: {doing}");
+            return Error::io(doing, io::Error::new(error.kind(), error.to_string()));
         }
         if is_full(error) {
             return self.reject_write(None, format!("no space on the disk: {doing}: {error}"));

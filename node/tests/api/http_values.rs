@@ -321,3 +321,50 @@ async fn a_value_keeps_its_content_encoding() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_nix_path_is_complete_or_absent_and_its_cache_always_exists() {
+    let server = Server::start().await;
+    let info = "/kv/nix/stable/nix-cache-info";
+    assert!(
+        get(&server, info)
+            .await
+            .unwrap()
+            .starts_with(b"WantMassQuery")
+    );
+    put(&server, info, "Priority: 1\n").await;
+    assert_eq!(get(&server, info).await.unwrap(), "Priority: 1\n");
+
+    let (narinfo, nar) = ("/kv/nix/stable/a.narinfo", "/kv/nix/stable/nar/b.nar");
+    let archive = sample(1, 100 << 10);
+    // The second narinfo is too large to be stored inside its record.
+    for references in [0, 100_000] {
+        let text = format!(
+            "StorePath: /nix/store/a\nURL: nar/b.nar\nReferences: {}\n",
+            "c".repeat(references)
+        );
+        put(&server, nar, archive.clone()).await;
+        put(&server, narinfo, text.clone()).await;
+        assert_eq!(get(&server, narinfo).await.unwrap(), text);
+        assert!(
+            server
+                .store
+                .inner
+                .remove(weir_cluster::Digest::of(&archive))
+        );
+        for method in ["GET", "HEAD"] {
+            assert_eq!(status(&server, method, narinfo).await, 404, "{method}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_asks_first_is_not_invited_to_send_more_than_fits() {
+    let server = Server::start().await;
+    server.store.inner.set_limit(Some(2 << 20));
+    let body = StreamBody::new(tokio_stream::pending::<Result<Frame<Bytes>, Infallible>>());
+    let request = Request::put("/kv/a/b")
+        .header("expect", "100-continue")
+        .header("content-length", 8 << 20);
+    assert_eq!(server.send(request.body(body).unwrap()).await.status(), 202);
+}

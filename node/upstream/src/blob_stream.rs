@@ -15,7 +15,6 @@ use weir_service::{
 };
 
 use super::{
-    breaker::Admission,
     failure::{Failure, Kind},
     instance::RemoteInstance,
 };
@@ -117,10 +116,7 @@ impl Reader {
             Err(failure) => failure,
         };
         if failure.kind != Kind::Interrupted || self.resumes == MAX_RESUMES {
-            remote
-                .client
-                .storage
-                .record(Admission::Regular, Err(&failure));
+            remote.client.storage.record(Err(&failure));
             remote.report_bad_blob(*blob, &failure.cause);
             return Err(failure);
         }

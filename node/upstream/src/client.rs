@@ -24,10 +24,10 @@ pub struct Client {
     pub counts: Arc<Counts>,
     /// The link for lookups. It is separate from `storage` even for the same URL, so that lookups
     /// do not queue behind blobs.
-    pub(super) index: Link,
-    pub(super) storage: Link,
+    pub(super) index: Arc<Link>,
+    pub(super) storage: Arc<Link>,
     /// The link to the action cache of a separate storage server, which is where Buildbarn has it.
-    storage_index: Option<Link>,
+    storage_index: Option<Arc<Link>>,
     pub(super) rate: RateLimit,
     pub(super) background_transfers: Arc<Semaphore>,
     pub(super) downloads: Semaphore,
@@ -77,15 +77,17 @@ impl Client {
 
     /// Returns the links to the servers that may have an action cache, in order of preference.
     pub(super) fn action_caches(&self) -> impl Iterator<Item = &Link> {
-        [&self.index].into_iter().chain(&self.storage_index)
+        [&*self.index]
+            .into_iter()
+            .chain(self.storage_index.as_deref())
     }
 
     fn links(&self) -> impl Iterator<Item = &Link> {
-        self.action_caches().chain([&self.storage])
+        self.action_caches().chain([&*self.storage])
     }
 
     /// Returns the failure that opened a circuit breaker, or the problem with the credentials. It
-    /// is cleared when a request succeeds.
+    /// is cleared when the server responds.
     pub fn outage(&self) -> Option<String> {
         self.links().find_map(Link::fault)
     }

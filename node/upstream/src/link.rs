@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -12,13 +12,16 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Code, Status, transport::Channel};
-use weir_core::{Keyspace, task::spawn_blocking};
+use weir_core::{
+    Keyspace,
+    task::{spawn, spawn_blocking},
+};
 use weir_net::retry::Backoff;
 use weir_reapi::client::Client;
 use weir_state::upstreams::Upstream;
 
 use super::{
-    breaker::{Admission, Breaker, Outcome},
+    breaker::Breaker,
     credentials::Credentials,
     failure::{Failure, Kind},
     instance::RemoteInstance,
@@ -39,6 +42,9 @@ const STALL_FACTOR: u32 = 5;
 /// Maximum delay between two attempts of a request.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
+/// The interval between the probes of a server that does not respond.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The timeout and retry policy of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RetryPolicy {
@@ -54,6 +60,7 @@ pub(super) enum RetryPolicy {
 }
 
 pub(super) struct Link {
+    this: Weak<Self>,
     upstream: String,
     pub(super) url: String,
     config: Arc<Upstream>,
@@ -80,8 +87,9 @@ struct Session {
 }
 
 impl Link {
-    pub(super) fn new(upstream: &str, url: &str, config: &Upstream) -> Self {
-        Self {
+    pub(super) fn new(upstream: &str, url: &str, config: &Upstream) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             upstream: upstream.into(),
             url: url.into(),
             config: Arc::new(config.clone()),
@@ -90,7 +98,7 @@ impl Link {
             must_reconnect: AtomicBool::new(false),
             is_weir: Mutex::default(),
             credential_fault: Mutex::default(),
-        }
+        })
     }
 
     pub(super) fn lookup_timeout(&self) -> Duration {
@@ -100,14 +108,13 @@ impl Link {
     /// Returns the problem that an operator has to fix: the cause of an open breaker, or unusable
     /// credentials.
     pub(super) fn fault(&self) -> Option<String> {
-        let outage = self.breaker.lock().cause().map(str::to_owned);
-        outage.or_else(|| self.credential_fault.lock().clone())
+        self.rejection()
+            .or_else(|| self.credential_fault.lock().clone())
     }
 
-    /// Returns the cause of an open breaker, or `None` if the breaker is closed or a probe is due.
+    /// Returns the cause of an open breaker, or `None` if the breaker is closed.
     pub(super) fn rejection(&self) -> Option<String> {
-        let breaker = self.breaker.lock();
-        breaker.rejection(Instant::now()).map(str::to_owned)
+        self.breaker.lock().cause().map(str::to_owned)
     }
 
     /// Makes a request unless the breaker is open, and records the outcome in the breaker.
@@ -118,17 +125,18 @@ impl Link {
         attempt: impl Fn() -> F,
     ) -> Result<T, Failure> {
         let (start, limit) = (Instant::now(), self.lookup_timeout());
-        let admission = self.breaker.lock().admit(start);
+        if let Some(cause) = self.rejection() {
+            return Err(Failure::new(Kind::Unsent, cause));
+        }
         let is_limited = policy == RetryPolicy::Lookup;
         let mut request = Admitted {
             link: self,
-            admission: admission.map_err(|cause| Failure::new(Kind::Unsent, cause))?,
+
             overdue_at: is_limited.then(|| start + limit / 2),
             result: None,
         };
-        let retry_for = match (request.admission, policy) {
-            (Admission::Probe, _) => Duration::ZERO,
-            (_, RetryPolicy::Blob) => limit * STALL_FACTOR,
+        let retry_for = match policy {
+            RetryPolicy::Blob => limit * STALL_FACTOR,
             _ => limit * 2 / 3,
         };
         let attempts = self.retry(retry_for, attempt);
@@ -199,17 +207,39 @@ impl Link {
     }
 
     /// Records the outcome of a request in the breaker.
-    pub(super) fn record(&self, admission: Admission, result: Result<(), &Failure>) {
-        let outcome = match result {
+    pub(super) fn record(&self, result: Result<(), &Failure>) {
+        match result {
             Err(failure) if failure.is_outage() => {
-                let is_timeout = failure.kind == Kind::Timeout;
-                self.must_reconnect.fetch_or(is_timeout, Relaxed);
-                Outcome::Failure(&failure.cause)
+                self.must_reconnect
+                    .fetch_or(failure.kind == Kind::Timeout, Relaxed);
+                self.update(|breaker| breaker.note_failure(&failure.cause));
             }
-            Err(failure) if failure.kind == Kind::Unsent => Outcome::Cancelled,
-            _ => Outcome::Response,
+            Err(failure) if failure.kind == Kind::Unsent => {}
+            _ => self.update(Breaker::note_response),
+        }
+    }
+
+    /// Asks for the server's capabilities, and closes the breaker unless the outage continues.
+    async fn probe(&self) {
+        let instance = self
+            .config
+            .upstream_instance
+            .as_ref()
+            .unwrap_or(&self.config.instance);
+        let call = async {
+            // The call is never forwarded, so it needs no route.
+            let transport = self.transport(&HeaderValue::from_static("")).await;
+            let transport =
+                transport.map_err(|error| Failure::new(Kind::Unsent, error.to_string()))?;
+            Ok(Client::new(transport, instance)
+                .without_retries()
+                .capabilities()
+                .await?)
         };
-        self.update(|breaker| breaker.record(admission, outcome, Instant::now()));
+        match within(Instant::now(), self.lookup_timeout(), call).await {
+            Err(failure) if failure.is_no_response() => self.must_reconnect.store(true, Relaxed),
+            _ => self.update(Breaker::note_probe_response),
+        }
     }
 
     fn set_credential_fault(&self, failure: Option<&Failure>) {
@@ -228,7 +258,13 @@ impl Link {
         let was_open = breaker.cause().is_some();
         change(&mut breaker);
         match (was_open, breaker.cause()) {
-            (false, Some(cause)) => tracing::warn!(upstream, url, cause, "an upstream is failing"),
+            (false, Some(cause)) => {
+                tracing::warn!(upstream, url, cause, "an upstream is failing");
+                // A request also ends here when the runtime shuts down.
+                if tokio::runtime::Handle::try_current().is_ok() {
+                    spawn(probe_while_open(self.this.clone(), breaker.pause()));
+                }
+            }
             (true, None) => tracing::info!(upstream, url, "an upstream has recovered"),
             _ => {}
         }
@@ -288,6 +324,19 @@ impl Link {
     }
 }
 
+/// Probes a server until it responds, or its upstream is removed or changed.
+async fn probe_while_open(link: Weak<Link>, first_pause: Duration) {
+    tokio::time::sleep(first_pause).await;
+    while let Some(link) = link.upgrade().filter(|it| it.rejection().is_some()) {
+        link.probe().await;
+        if link.rejection().is_none() {
+            return;
+        }
+        drop(link);
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+}
+
 /// Runs `work`, and fails with a timeout if it has not finished within `limit` after `start`.
 pub(super) async fn within<T>(
     start: Instant,
@@ -298,11 +347,11 @@ pub(super) async fn within<T>(
     timeout_at(start + limit, work).await.map_err(silence)?
 }
 
-/// A request that the breaker has admitted. It reports its outcome on drop, so that a cancelled
-/// probe is reported too.
+/// A request that the breaker has admitted. It reports its outcome on drop, so that a cancellation
+/// is reported too.
 struct Admitted<'a> {
     link: &'a Link,
-    admission: Admission,
+
     /// The time after which a cancellation counts as a timeout. A cluster that mirrors this one
     /// gives up just before this one would, and the breaker must still open.
     overdue_at: Option<Instant>,
@@ -320,6 +369,6 @@ impl Drop for Admitted<'_> {
             };
             Err(Failure::new(kind, "no response before the client gave up"))
         });
-        self.link.record(self.admission, result.as_ref().copied());
+        self.link.record(result.as_ref().copied());
     }
 }

@@ -18,7 +18,6 @@ use weir_service::{
 use weir_state::{RefKind, upstreams::Upstream};
 
 use super::{
-    breaker::Admission,
     failure::{Failure, Kind},
     instance::{RemoteInstance, parse_digest},
     link::{Link, RetryPolicy, within},
@@ -168,7 +167,7 @@ impl RemoteInstance {
                 let ping = self.capabilities(index);
                 match within(Instant::now(), index.lookup_timeout(), ping).await {
                     Err(failure) if failure.is_no_response() => return failure,
-                    _ => index.record(Admission::Regular, Ok(())),
+                    _ => index.record(Ok(())),
                 }
             }
         };

@@ -31,7 +31,7 @@ impl Fleet {
     }
 
     /// Joins with a token that a member creates.
-    pub(super) fn join_by_token(&self, number: usize, through: usize) -> Result<String> {
+    pub(crate) fn join_by_token(&self, number: usize, through: usize) -> Result<String> {
         let token = token_in(&self.weir(through, &["token", "create"], LIMIT)?)?;
         let mut words = self.with_config("join", number);
         words.push(token);

@@ -91,6 +91,8 @@ pub struct Setup {
     pub trusts_proxy: bool,
     /// `true` to give the proxy a CA that did not issue the nodes' certificates.
     pub has_wrong_ca: bool,
+    /// `true` for nodes without TLS, on the route [`Route::Dns`].
+    pub is_plain: bool,
 }
 
 /// A machine of the testbed that is not a node.
@@ -125,7 +127,8 @@ impl RoutedCluster {
         let options = Options {
             nodes: 0,
             settings: setup.settings.clone(),
-            secure: true,
+            secure: !setup.is_plain,
+            host_names: setup.is_plain,
             may_fill: true,
             volume: VolumeSpec {
                 bytes: VOLUME_BYTES,
@@ -145,7 +148,11 @@ impl RoutedCluster {
         start_nodes(&mut fleet)?;
         publish_names(&fleet, proxy.as_ref().map(|(host, _)| host))?;
         let cluster_ca = trial.dir().join("cluster-ca.pem");
-        fs::write(&cluster_ca, fleet.cluster_ca()?)?;
+        let (scheme, ca) = match setup.is_plain {
+            true => ("http", String::new()),
+            false => ("https", fleet.cluster_ca()?),
+        };
+        fs::write(&cluster_ca, ca)?;
         let proxy = match proxy {
             Some((host, proxy)) => {
                 let process = proxy.start(&fleet, &host, &cluster_ca, setup)?;
@@ -158,7 +165,7 @@ impl RoutedCluster {
             _inside: fleet.testbed()?.namespace(CLIENTS).enter_with_mounts()?,
             proxy,
             route,
-            url: format!("https://{CLUSTER_NAME}:{port}"),
+            url: format!("{scheme}://{CLUSTER_NAME}:{port}"),
             ca: match route.terminates_tls() {
                 true => fleet.certificate("ca.pem"),
                 false => cluster_ca,
@@ -181,6 +188,19 @@ impl RoutedCluster {
     /// Makes the name server follow the members. A proxy keeps its list of nodes.
     pub fn publish_names(&self) -> Result<()> {
         publish_names(&self.fleet, self.proxy())
+    }
+
+    /// Makes the name lead to this node first.
+    pub fn prefer(&self, node: usize) -> Result<()> {
+        let (testbed, mut members) = (self.fleet.testbed()?, self.fleet.members());
+        members.rotate_left(node);
+        let addresses = members
+            .into_iter()
+            .map(|it| Ok(testbed.address(self.fleet.namespace_number(it)?)));
+        testbed
+            .name_server()?
+            .set_addresses(CLUSTER_NAME, addresses.collect::<Result<_>>()?);
+        Ok(())
     }
 
     /// The machine of the proxy, on routes that have one.
@@ -228,7 +248,8 @@ fn start_nodes(fleet: &mut Fleet) -> Result<()> {
     fleet.start_all(&[first])?;
     for _ in 0..2 {
         let number = fleet.make()?;
-        fleet.join(number)?;
+        fleet.join_by_token(number, first)?;
+        fleet.set_member(number, true);
         fleet.start_node(number)?;
     }
     fleet.wait_all_serving()?;

@@ -93,18 +93,16 @@ impl<'a> Machine<'a> {
         for need in &printed.needs {
             machine.provide(access, need)?;
         }
+        append(&machine.toolchain(), b"")?;
+        if !tool.setup.is_empty() {
+            machine.prepare(&tool.setup)?;
+        }
         Ok(machine)
     }
 
     /// Builds the project from this input, and returns its output. A warning is an error.
     pub(super) fn build(&self, input: &str) -> Result<Vec<u8>> {
-        self.trial.step(format!("{}: build {input}", self.name));
-        fs::write(self.path(self.tool.input), format!("int {input};\n"))?;
-        let setup = match self.runs.get() {
-            0 => self.tool.setup.as_str(),
-            _ => "",
-        };
-        let log = self.run(&format!("{setup}\n{}", self.tool.build))?;
+        let (output, log) = self.build_with_log(input)?;
         let is_warning = |line: &&str| {
             let lower = line.to_lowercase();
             let words = ["warn", "error", "could not", "failed to", "unable to"];
@@ -112,19 +110,53 @@ impl<'a> Machine<'a> {
         };
         let warning = log.lines().find(is_warning);
         ensure!(warning.is_none(), "{}: {warning:?} in\n{log}", self.name);
+        Ok(output)
+    }
+
+    /// Returns the output of a build that may warn, or `None` if it fails. Only a hang is an error.
+    pub(super) fn try_build(&self, input: &str) -> Result<Option<Vec<u8>>> {
+        let begun = std::time::Instant::now();
+        match self.build_with_log(input) {
+            Err(error) if begun.elapsed() >= BUILD_LIMIT => Err(error),
+            Err(error) => {
+                self.trial.step(format!("{error:#}"));
+                Ok(None)
+            }
+            Ok((output, _)) => Ok(Some(output)),
+        }
+    }
+
+    /// Builds the project from this input, and returns its output and what the tool has printed.
+    pub(super) fn build_with_log(&self, input: &str) -> Result<(Vec<u8>, String)> {
+        self.trial.step(format!("{}: build {input}", self.name));
+        fs::write(
+            self.path(self.tool.input),
+            format!("#include <system.h>\nint {input};\n"),
+        )?;
+        let log = self.run(self.tool.build)?;
         let output = fs::read(self.path(self.tool.output)).context(self.tool.output)?;
         ensure!(!output.is_empty(), "the output is empty");
-        Ok(output)
+        Ok((output, log))
+    }
+
+    /// The file that stands for the compiler in the projects that have none.
+    pub(super) fn toolchain(&self) -> PathBuf {
+        self.path(self.tool.input).with_file_name("toolchain")
     }
 
     /// Runs a shell script in the workspace, and returns what it printed.
     pub(super) fn run(&self, script: &str) -> Result<String> {
+        self.prepare(&format!("{}{script}", self.profile))
+    }
+
+    /// Like [`Self::run`], but without the configuration for the shell.
+    pub(super) fn prepare(&self, script: &str) -> Result<String> {
         let dirs = [self.home.join("bin")].into_iter();
         let dirs = dirs.chain(self.tool.path.iter().cloned());
         let system = ["/usr/bin", "/bin", "/usr/sbin", "/sbin"].map(PathBuf::from);
         let mut shell = Command::new("sh");
         shell
-            .args(["-ec", &format!("{}{script}", self.profile)])
+            .args(["-ec", script])
             .current_dir(self.path(""))
             .env_clear()
             .env("PATH", env::join_paths(dirs.chain(system))?)
@@ -136,11 +168,17 @@ impl<'a> Machine<'a> {
             ])
             .envs(self.tool.variables.iter().cloned())
             .envs(self.variables.iter().cloned());
+        let log = self.next_log();
         self.runs.set(self.runs.get() + 1);
-        let log = format!("{}-{}.log", self.name, self.runs.get());
-        let log = self.trial.dir().join(log);
         let _inside = self.network.as_ref().map(|it| it.enter()).transpose()?;
         run(&self.trial, self.tool.name, shell, &log, BUILD_LIMIT)
+    }
+
+    /// The file that gets the output of the next script.
+    pub(super) fn next_log(&self) -> PathBuf {
+        self.trial
+            .dir()
+            .join(format!("{}-{}.log", self.name, self.runs.get() + 1))
     }
 
     fn provide(&mut self, access: &Access<'_>, need: &Need) -> Result<()> {
@@ -160,6 +198,8 @@ impl<'a> Machine<'a> {
             ("file", "ca.pem") => append(&path, &fs::read(&access.ca)?)?,
             ("file", "client.crt") => append(&path, &issued("ci.crt")?)?,
             ("file", "client.key") => append(&path, &issued("ci.key")?)?,
+            // The tool's setup fills them.
+            ("file", "nix.key" | "nix.pub") => append(&path, b"")?,
             // A printed command makes it from these two.
             ("file", "client.p12") => {
                 append(&self.path("client.crt"), &issued("ci.crt")?)?;
@@ -184,8 +224,7 @@ impl Drop for Machine<'_> {
     /// next machine does.
     fn drop(&mut self) {
         if !self.tool.stop.is_empty() {
-            self.profile.clear();
-            let _ = self.run(self.tool.stop);
+            let _ = self.prepare(self.tool.stop);
         }
         let _ = fs::rename(&self.home, self.home.with_file_name(&self.name));
     }

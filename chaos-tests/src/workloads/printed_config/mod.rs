@@ -4,8 +4,12 @@
 //! machines have the same output only after a cache hit. Everything runs with telemetry off, in a
 //! network that leads nowhere but to the cache.
 
+mod full_setup;
 mod machine;
 mod routed;
+mod states;
+mod system_tools;
+mod team;
 mod tool;
 
 use std::{fs, process::Command, time::Duration};
@@ -14,7 +18,9 @@ use anyhow::{Context, Result, ensure};
 
 use self::machine::{Access, Machine, Printed};
 pub use self::{
+    full_setup::check_full_setup,
     routed::{Transfers, check_route},
+    states::check_states,
     tool::Tool,
 };
 use crate::{

@@ -14,10 +14,14 @@ use crate::{
 };
 
 /// A command that prints something else each time.
-const RANDOM: &str = "cat /proc/sys/kernel/random/uuid";
+pub(super) const RANDOM: &str = "cat /proc/sys/kernel/random/uuid";
 
 const GIT_COMMIT: &str = "git init -q -b main && git add . && \
                           git -c user.name=weir -c user.email=weir@example commit -q -m all";
+
+/// Installs a compiler that reports another version.
+const NEWER_COMPILER: &str = r#"printf '%s\n' '#!/bin/sh' '[ "$1" != --version ] || echo newer' \
+    'exec /usr/bin/cc "$@"' > ~/bin/cc; chmod +x ~/bin/cc"#;
 
 /// An installed build tool with a project of one task. Paths are relative to the workspace.
 pub struct Tool {
@@ -35,6 +39,12 @@ pub struct Tool {
     pub(super) stop: &'static str,
     /// Options of `weir client-config` for a developer; none if the default will do.
     pub(super) developer_options: &'static [&'static str],
+    /// Further options of `weir client-config` for CI.
+    pub(super) ci_options: &'static [&'static str],
+    /// Shell commands, each of which changes a part of the compiler. If there is none, the tool
+    /// knows nothing of compilers, and the project declares the file `toolchain` beside its
+    /// input.
+    pub(super) compiler_changes: &'static [&'static str],
     pub(super) supports_tls: bool,
     pub(super) supports_certificates: bool,
     pub(super) has_read_only_setting: bool,
@@ -63,6 +73,7 @@ impl Tool {
             build: "rm -rf out; bst build app.bst; \
                     bst artifact checkout --deps none --directory out app.bst",
             supports_certificates: true,
+            compiler_changes: &["echo >> base/bin/busybox"],
             ..Tool::new("bst", [directory_of(bst)?])
         })
     }
@@ -70,7 +81,7 @@ impl Tool {
     /// The output depends on an intermediate file, and on the file `suffix`.
     pub fn bazel(trial: &Trial, version: Version) -> Result<Tool> {
         let build = format!(
-            "genrule(name = 'a', srcs = ['input'], outs = ['random'], cmd = '{RANDOM} > $@')\n\
+            "genrule(name = 'a', srcs = ['input', 'toolchain'], outs = ['random'], cmd = '{RANDOM} > $@')\n\
              genrule(name = 'b', srcs = ['random', 'suffix'], outs = ['id'], cmd = 'cat $(SRCS) > $@')\n"
         );
         let name = match version {
@@ -94,7 +105,7 @@ impl Tool {
     pub fn moon(trial: &Trial) -> Result<Tool> {
         let task = format!(
             "tasks:\n  make:\n    script: 'mkdir -p out && {RANDOM} > out/id'\n    \
-             inputs: ['input']\n    outputs: ['out']\n"
+             inputs: ['input', 'toolchain']\n    outputs: ['out']\n"
         );
         require("git", "git")?;
         Ok(Tool {
@@ -124,7 +135,7 @@ impl Tool {
                       watch_filesystem = false\n[anonymous-telemetry]\nenabled = false\n";
         // Pants runs the command while it asks the cache, and takes the first result.
         let build = format!(
-            "file(name = 'in', source = 'input')\n\
+            "files(name = 'in', sources = ['input', 'toolchain'])\n\
              shell_command(name = 'make', execution_dependencies = [':in'], tools = ['cat', 'sleep'],\n    \
              command = 'sleep 10; {RANDOM} > id', output_files = ['id'])\n"
         );
@@ -147,7 +158,7 @@ impl Tool {
         let prefix = conda::environment(trial, "gradle-9.3.1", &packages, |_| Ok(()))?;
         require("openssl", "openssl")?;
         let build = format!(
-            "tasks.register('make', Exec) {{\n  inputs.file('input')\n  outputs.file('out/id')\n  \
+            "tasks.register('make', Exec) {{\n  inputs.files('input', 'toolchain')\n  outputs.file('out/id')\n  \
              outputs.cacheIf {{ true }}\n  commandLine('sh', '-c', '{RANDOM} > out/id')\n}}\n"
         );
         // Runs the commands in the printed comments. Each machine has its own trust store in
@@ -178,7 +189,7 @@ impl Tool {
     pub fn ccache() -> Result<Tool> {
         let ccache = directory_of(require("ccache", "ccache")?)?;
         Ok(Tool {
-            build: "ccache cc -c input.c -o id.o",
+            build: "ccache cc -isystem ~/include -c input.c -o id.o",
             supports_tls: false,
             ..Tool::compiler_cache("ccache", ccache)?
         })
@@ -187,7 +198,7 @@ impl Tool {
     pub fn sccache(trial: &Trial) -> Result<Tool> {
         Ok(Tool {
             // Stopping the server waits for its uploads.
-            build: "sccache cc -c input.c -o id.o; sccache --stop-server > /dev/null",
+            build: "sccache cc -isystem ~/include -c input.c -o id.o; sccache --stop-server > /dev/null",
             stop: "sccache --stop-server",
             ..Tool::compiler_cache("sccache", pypi::sccache(trial)?)?
         })
@@ -224,7 +235,7 @@ impl Tool {
         Ok(tool)
     }
 
-    fn new(name: &'static str, path: impl Into<Vec<PathBuf>>) -> Tool {
+    pub(super) fn new(name: &'static str, path: impl Into<Vec<PathBuf>>) -> Tool {
         Tool {
             name,
             path: path.into(),
@@ -236,6 +247,8 @@ impl Tool {
             build: "",
             stop: "",
             developer_options: &[],
+            ci_options: &[],
+            compiler_changes: &[],
             supports_tls: true,
             supports_certificates: false,
             has_read_only_setting: true,
@@ -244,14 +257,20 @@ impl Tool {
     }
 
     /// Compilers are deterministic, so a wrapper of the assembler adds a random symbol.
-    fn compiler_cache(name: &'static str, programs: PathBuf) -> Result<Tool> {
+    pub(super) fn compiler_cache(name: &'static str, programs: PathBuf) -> Result<Tool> {
         require("cc", "gcc libc6-dev")?;
         let assembler = format!(
             "#!/bin/sh\nexec '{}' --defsym \"id_$({RANDOM} | tr - _)=1\" \"$@\"\n",
             require("as", "binutils")?.display()
         );
         Ok(Tool {
-            files: vec![("~/bin/as", assembler), ("input.c", String::new())],
+            files: vec![
+                ("~/bin/as", assembler),
+                ("input.c", String::new()),
+                ("~/include/system.h", "int old;\n".into()),
+            ],
+
+            compiler_changes: &["echo 'int new;' > ~/include/system.h", NEWER_COMPILER],
             input: "input.c",
             output: "id.o",
             setup: "chmod +x ~/bin/as".into(),
@@ -291,6 +310,6 @@ fn node() -> Result<PathBuf> {
     directory_of(require("node", "nodejs")?)
 }
 
-fn directory_of(path: PathBuf) -> Result<PathBuf> {
+pub(super) fn directory_of(path: PathBuf) -> Result<PathBuf> {
     Ok(path.parent().context("a path has a parent")?.to_owned())
 }

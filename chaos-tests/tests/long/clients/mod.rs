@@ -10,3 +10,4 @@ mod key_value;
 mod moon;
 mod printed_config;
 mod sandboxes;
+mod states;

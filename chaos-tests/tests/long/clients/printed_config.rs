@@ -8,7 +8,8 @@ use weir_chaos_tests::{
     workloads::{
         bazel::Version,
         printed_config::{
-            Tool, check_full_cache, check_killed_node, check_open_cluster, check_reader_and_writer,
+            Tool, check_full_cache, check_full_setup, check_killed_node, check_open_cluster,
+            check_reader_and_writer,
         },
     },
 };
@@ -101,4 +102,16 @@ fn sccache_pulls_and_pushes() {
     Trial::run("printed-sccache", LIMIT, |trial| {
         check_reader_and_writer(trial, &Tool::sccache(trial)?)
     });
+}
+
+#[test]
+fn recc_pulls_and_pushes() {
+    Trial::run("printed-recc", LIMIT, |trial| {
+        check_reader_and_writer(trial, &Tool::recc(trial)?)
+    });
+}
+
+#[test]
+fn the_full_setup_of_buildstream_survives_a_lost_node() {
+    Trial::run("printed-full-setup", LIMIT, check_full_setup);
 }

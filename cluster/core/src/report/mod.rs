@@ -222,6 +222,10 @@ pub struct StoreUsage {
     pub compacted_bytes: u64,
     /// Bytes that are due for eviction, but not yet worth copying the rest of their segments.
     pub stranded_bytes: u64,
+    /// Bytes that rules and pins retain. They are counted only if there is a limit.
+    pub retained_bytes: Option<u64>,
+    /// The bytes that the setting `build_reserve` leaves to retained blobs, if it is on.
+    pub retained_limit_bytes: Option<u64>,
     /// Idle time of the blob that was evicted last.
     pub evicted_idle_seconds: Option<u64>,
     /// Estimated time until the store is full, at the write rate of the last hour; 0 if it is full
@@ -231,6 +235,18 @@ pub struct StoreUsage {
 
 #[doc(hidden)]
 pub use StoreUsage as Usage;
+
+impl StoreUsage {
+    /// Returns how many more bytes may be retained, or `None` if there is no limit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retainable_bytes(&self) -> Option<u64> {
+        Some(
+            self.retained_limit_bytes?
+                .saturating_sub(self.retained_bytes?),
+        )
+    }
+}
 
 impl VolumeState {
     /// Returns `true` unless the volume has failed or is stalled. A full volume counts as working.

@@ -83,7 +83,8 @@ impl ClusterVersion {
     /// First version with release records, build outcomes, immutable refs, the change history, and
     /// signed backups.
     pub const RELEASES: Self = Self(12);
-    /// First version with client tokens outside the access rules, sign-in, claims and fallbacks.
+    /// First version with client tokens outside the access rules, sign-in, claims, fallbacks and
+    /// the build reserve.
     pub const TEAMS: Self = Self(13);
 
     /// Fails unless this program supports the version.

@@ -163,8 +163,28 @@ impl Chunked {
             && self.may_have_records()
     }
 
+    /// Fails unless the nodes can make space for a blob of this size whose parts are spread over
+    /// all of them. The owners of `probe` reserve their share, and release it at once.
+    #[doc(hidden)]
+    pub async fn check_space(&self, probe: Digest) -> Result<(), weir_core::Error> {
+        let (copies, nodes) = {
+            let state = self.state.borrow();
+            (
+                u64::from(state.settings.replicas),
+                state.members.len() as u64,
+            )
+        };
+        let size = probe
+            .size
+            .saturating_mul(copies)
+            .div_ceil(nodes.max(copies));
+        self.inner.put(Digest { size, ..probe }).await.map(drop)
+    }
+
     /// Returns `true` if this gateway would chunk an upload of the blob.
-    fn should_chunk(&self, blob: Digest) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn should_chunk(&self, blob: Digest) -> bool {
         let is_large = self.config.above_bytes.is_some_and(|it| blob.size > it);
         is_large && self.may_be_chunked(blob) && self.is_available()
     }

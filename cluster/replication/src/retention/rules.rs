@@ -310,7 +310,7 @@ impl Rule {
 
     fn accepts(&self, flags: RefFlags) -> bool {
         let is_failure = flags.contains(RefFlags::FAILED);
-        !flags.contains(RefFlags::UNRETAINED)
+        !flags.intersects(RefFlags::UNRETAINED | RefFlags::OVER_LIMIT)
             && self.failed.is_none_or(|wanted| wanted == is_failure)
     }
 

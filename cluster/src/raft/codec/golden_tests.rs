@@ -78,6 +78,7 @@ fn settings() -> Settings {
         repair_bytes_per_second: 6,
         scrub_seconds: 7,
         compress_between_zones: false,
+        build_reserve_percent: 0,
         index_only: vec!["t".into()],
         downloads: Settings::default().downloads,
     }

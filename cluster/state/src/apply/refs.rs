@@ -81,6 +81,16 @@ fn pushed_row(value: &RefValue, name: &PushedName, held: Option<&Ref>, revision:
     if held.is_some_and(|held| !held.flags.contains(RefFlags::UNRETAINED)) {
         new.flags.remove(RefFlags::UNRETAINED);
     }
+    // What was retained stays so. A weak key that moves would retain one more build.
+    let stays_retained = |held: &Ref| {
+        !held
+            .flags
+            .intersects(RefFlags::OVER_LIMIT | RefFlags::UNRETAINED)
+            && (held.value.digest == value.digest || name.holds_strong_success(held))
+    };
+    if held.is_some_and(stays_retained) {
+        new.flags.remove(RefFlags::OVER_LIMIT);
+    }
     if let Some(held) = held.filter(|held| held.value.digest == value.digest) {
         let (by, at) = held.origin();
         new.first_push = Some(FirstPush {

@@ -37,10 +37,11 @@ pub enum SettingError {
 
 impl Settings {
     /// The setting names that [`Self::set`] accepts.
-    pub const NAMES: [&str; 14] = [
+    pub const NAMES: [&str; 15] = [
         "replicas",
         "write_quorum",
         "lease",
+        "build_reserve",
         "refs.reads",
         "refs.patience",
         "initial_nodes",
@@ -70,6 +71,13 @@ impl Settings {
             "lease" => match parse_seconds(value)? {
                 seconds @ 5..=YEAR_SECONDS => self.lease_seconds = seconds,
                 _ => return Err(invalid_value("a duration from 5s to 1y, e.g. 3h")),
+            },
+            "build_reserve" if value == "off" => self.build_reserve_percent = 0,
+            "build_reserve" => match value.strip_suffix('%').map(|it| it.trim().parse()) {
+                Some(Ok(percent @ 0..=super::MAX_BUILD_RESERVE)) => {
+                    self.build_reserve_percent = percent
+                }
+                _ => return Err(invalid_value("off, or a percentage up to 90%, e.g. 25%")),
             },
             "refs.reads" => {
                 self.ref_reads = match value {
@@ -147,6 +155,9 @@ impl Settings {
         if version < ClusterVersion::COMPRESSION {
             list.retain(|(name, _)| *name != "compress_between_zones");
         }
+        if version < ClusterVersion::TEAMS {
+            list.retain(|(name, _)| *name != "build_reserve");
+        }
         if version < ClusterVersion::OUTSIDE_SOURCES {
             list.retain(|(name, _)| !name.starts_with("downloads."));
         }
@@ -162,6 +173,13 @@ impl Settings {
             ("replicas", self.replicas.to_string()),
             ("write_quorum", self.write_quorum.to_string()),
             ("lease", duration_text(self.lease_seconds)),
+            (
+                "build_reserve",
+                off(
+                    format!("{}%", self.build_reserve_percent),
+                    self.build_reserve_percent == 0,
+                ),
+            ),
             ("refs.reads", self.ref_reads.name().into()),
             ("refs.patience", format!("{}ms", self.ref_patience_ms)),
             ("initial_nodes", self.initial_nodes.to_string()),
@@ -225,6 +243,7 @@ mod tests {
             ("replicas", "5"),
             ("write_quorum", "3"),
             ("lease", "90m"),
+            ("build_reserve", "25 %"),
             ("refs.reads", "linearizable"),
             ("refs.patience", "750ms"),
             ("initial_nodes", "3"),
@@ -243,6 +262,7 @@ mod tests {
             replicas: 5,
             write_quorum: 3,
             lease_seconds: 5_400,
+            build_reserve_percent: 25,
             ref_reads: ReadMode::Linearizable,
             ref_patience_ms: 750,
             initial_nodes: 3,
@@ -273,6 +293,8 @@ mod tests {
             ("repair.rate", "1KiB"),
             ("scrub.every", "5m"),
             ("compress_between_zones", "zstd"),
+            ("build_reserve", "91%"),
+            ("build_reserve", "20GiB"),
             ("downloads.allow", ""),
             ("downloads.allow", "on"),
             ("downloads.allow", "10.0.0.0/8"),

@@ -86,6 +86,7 @@ impl Configuration {
         let state = self.cluster.consensus.state().borrow().clone();
         let copies = u64::from(state.settings.replicas).min(state.members.len() as u64);
         let capacity = reports.high_water_bytes() / copies.max(1);
+        let capacity = capacity - capacity / 100 * state.settings.build_reserve_percent;
         let compression = reports.compression();
         let plan = RetentionPlan {
             usage: survey.usage(rules, self.cluster.now()),

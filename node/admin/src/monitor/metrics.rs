@@ -155,6 +155,18 @@ impl Page {
                 "Bytes that are due for eviction, in segments that are not yet worth rewriting";
             self.gauge("stranded_bytes", help, usage.stranded_bytes);
         }
+        if let Some((bytes, limit)) = usage.retained_bytes.zip(usage.retained_limit_bytes) {
+            self.gauge(
+                "retained_bytes",
+                "Stored bytes that rules and pins retain",
+                bytes,
+            );
+            self.gauge(
+                "retained_limit_bytes",
+                "Bytes that build_reserve leaves to retained blobs",
+                limit,
+            );
+        }
         self.counter(
             "evicted_bytes",
             "Bytes that were evicted",

@@ -1,6 +1,7 @@
 //! Polls all members, and holds the data that the status, metrics and dashboard show.
 
 pub(crate) mod build_logs;
+mod build_reserve;
 pub(crate) mod capacities;
 pub(crate) mod clocks;
 pub(crate) mod copies;

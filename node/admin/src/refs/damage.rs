@@ -35,6 +35,8 @@ pub(crate) enum Obstacle {
     Lost(Digest),
     #[error("it is a miss for clients: {0}")]
     Hidden(Hidden),
+    #[error("retained blobs take all the space that build_reserve allows; see `weir status`")]
+    OverLimit,
 }
 
 impl Refs {

@@ -22,12 +22,12 @@ use weir_archive::Archive;
 use weir_core::task::spawn_blocking;
 use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
 use weir_replication::retention::{RetentionAdmin, RulesSource};
-use weir_service::removals::RemovalLog;
+use weir_service::{refs::RefFinder, removals::RemovalLog};
 use weir_state::{Ref, RefKey, refs::artifact_name::ArtifactName};
 
 use self::filter::Filter;
 pub(crate) use self::selection::{Selected, Selection};
-use crate::{cluster_handle::ClusterHandle, refs::pins::Actor, to_status};
+use crate::{cluster_handle::ClusterHandle, monitor::Monitor, refs::pins::Actor, to_status};
 pub(crate) use weir_state::refs::rows::row;
 
 /// Number of refs that are read per page.
@@ -53,6 +53,8 @@ pub(crate) struct Refs {
     pub(crate) removal_log: RemovalLog,
     pub(crate) retention: RetentionAdmin,
     pub(crate) client_permits: Semaphore,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) finder: Option<RefFinder>,
 }
 
 impl Refs {

@@ -6,6 +6,7 @@
 
 mod actor;
 mod add;
+mod copy;
 mod quota;
 mod service;
 mod summary;
@@ -17,8 +18,10 @@ use futures::{
     stream::{self, BoxStream},
 };
 use tonic::Status;
-use weir_core::blocking::in_place;
-use weir_core::types::{glob::Glob, printable::printable, units::display::time_text};
+use weir_core::{
+    blocking::in_place,
+    types::{glob::Glob, printable::printable, units::display::time_text},
+};
 use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest};
 use weir_replication::retention::rules::PINS;
 use weir_state::{Command, NewPin, Pin, PinId, Ref, pins::MAX_NAME_BYTES, refs::rows::named_pin};
@@ -91,6 +94,9 @@ impl Refs {
                 "named pins and pins of clients need `weir finalize` after the upgrade; until \
                  then, an operator can pin without a name",
             ));
+        }
+        if self.monitor.has_build_reserve() {
+            self.monitor.poll_members().await;
         }
         let allows_failures =
             request.allow_failed || request.filter.as_ref().is_some_and(|it| it.failed);

@@ -156,6 +156,28 @@ fn tables(usage: &Usage, stored: Option<&StoredEstimate>) -> String {
     .join("\n")
 }
 
+/// Returns a warning if a node has used three quarters of the space that `build_reserve` leaves to
+/// retained blobs. At the limit, a degraded guarantee takes its place.
+pub(super) fn limit_warning(nodes: &[super::NodeStatus]) -> Option<String> {
+    let shares = nodes.iter().filter_map(|node| {
+        let limit = node.usage.retained_limit_bytes?;
+        Some((
+            node.usage
+                .retained_bytes?
+                .saturating_mul(100)
+                .checked_div(limit)?,
+            limit,
+            &node.name,
+        ))
+    });
+    let (percent, limit, name) = shares.max().filter(|it| (75..100).contains(&it.0))?;
+    Some(format!(
+        "{name} retains {percent}% of the {} that build_reserve allows; at the limit, new pins are \
+         rejected and new pushes are not retained (see `weir retention plan`)",
+        bytes_text(limit)
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

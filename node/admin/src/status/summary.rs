@@ -160,6 +160,7 @@ impl ClusterStatus {
         lines.extend(certificates::differing_domains(&self.nodes));
         lines.extend(self.nodes.iter().flat_map(incidents));
         lines.extend(self.notices());
+        lines.extend(super::retention::limit_warning(&self.nodes));
         lines.extend(self.expiring_tokens.iter().map(super::ExpiringToken::text));
         lines.extend(self.ca_text());
         lines.extend(self.purge_text());

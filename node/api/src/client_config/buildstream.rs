@@ -5,7 +5,9 @@ use std::fmt::Write;
 use weir_auth::access::Permission;
 use weir_service::publish::index_setting;
 
-use super::client::{Auth, CA, CERTIFICATE, Client, KEY, OtherServer, TOKEN, quoted, yaml_path};
+use super::client::{
+    Auth, CA, CERTIFICATE, Client, KEY, OtherServer, TOKEN, quoted, shell_word, yaml_path,
+};
 
 /// Idle time in seconds after which a client pings Weir, to detect a node that has lost its
 /// network.
@@ -29,10 +31,23 @@ const PUSH_SOURCES: &str =
 ";
 
 /// By default, BuildStream adds the sources, the build tree and the build root to a failed build.
-const NO_BUILD_TREES: &str = "cache:
-  # Without this, a failed build publishes its sources to everyone who may pull.
+const NO_BUILD_TREES: &str =
+    "  # Without this, a failed build publishes its sources to everyone who may pull.
   cache-buildtrees: never
 ";
+
+/// The settings of a project that compiles with recc. A project can patch its compiler without
+/// changing the version, so the key has the hash of the programs.
+const RECC: &str = r#"# For recc, add this to project.conf, and write commands as: "%{with-recc} make CC='recc gcc'"
+#   sandbox:
+#     remote-apis-socket: {path: /tmp/casd.sock, action-cache-enable-update: true}
+#   variables:
+#     with-recc: >-
+#       env RECC_SERVER=unix:/tmp/casd.sock RECC_CACHE_ONLY=1 RECC_FALLBACK_TO_LOCAL=1
+#       RECC_CACHE_UPLOAD_LOCAL_BUILD=1 RECC_CACHE_UPLOAD_FAILED_BUILD=0 RECC_DEPS_GLOBAL_PATHS=1
+#       RECC_REMOTE_PLATFORM_compiler="$(for it in gcc cc1 cc1plus as; do
+#       command -v "$(gcc -print-prog-name=$it)" || true; done | xargs cat | sha256sum | cut -c -64)"
+"#;
 
 /// One entry of a `servers` list.
 struct Server<'a> {
@@ -43,8 +58,7 @@ struct Server<'a> {
     keepalive_seconds: u32,
 }
 
-/// Returns the sections `artifacts` and `source-caches`, and `cache` for pushes to a public
-/// instance.
+/// Returns the sections `artifacts` and `source-caches`, and `cache` where it is needed.
 pub(super) fn config(client: &Client) -> String {
     let servers = servers(client);
     let entry = |server: &Server<'_>, push: &str| {
@@ -55,11 +69,14 @@ pub(super) fn config(client: &Client) -> String {
         entry + &instance(client) + push + &server.auth + &connection(server.keepalive_seconds)
     };
     let entries = |push| -> String { servers.iter().map(|it| entry(it, push)).collect() };
+    // Where anyone may push too, only the network protects the cache, so it has no public.
+    let is_public = client.anonymous.is_some_and(|it| it < Permission::Push);
+    let pushes_sources = client.executor.is_some() && !is_public;
     let (artifacts, sources) = match client.pushes() {
         // BuildStream probes only the server that stores the refs.
         true => (
             entries(PUSH) + PULL_ONLY + &entry(&servers[0], ""),
-            entries(PUSH_SOURCES),
+            entries(if pushes_sources { PUSH } else { PUSH_SOURCES }),
         ),
         false => (entries(""), entries("")),
     };
@@ -74,37 +91,82 @@ pub(super) fn config(client: &Client) -> String {
             index_setting(&client.instance)
         );
     }
-    // Where anyone may push too, only the network protects the cache, so it has no public.
-    if client.pushes() && client.anonymous.is_some_and(|it| it < Permission::Push) {
-        out += NO_BUILD_TREES;
+    let mut cache = String::from(if client.pushes() && is_public {
+        NO_BUILD_TREES
+    } else {
+        ""
+    });
+    if client.executor.is_some() {
+        cache += "  # This uploads all sources. Whoever may pull can read them by their digests.\n";
+        cache += &format!("  storage-service:\n{}", service(client));
+    }
+    if !cache.is_empty() {
+        out += &format!("cache:\n{cache}");
     }
     out + &format!("artifacts:\n  servers:\n{artifacts}source-caches:\n  servers:\n{sources}")
 }
 
-/// Returns the section `remote-execution`, commented out, or an empty string if blobs and refs are
-/// on different servers.
-pub(super) fn sandboxes(client: &Client) -> String {
-    if client.other.is_some() {
+/// Returns the section `remote-execution`, which is commented out unless there is an executor.
+/// BuildStream uploads every output with it, so it is not for clients that only pull.
+pub(super) fn remote_execution(client: &Client) -> String {
+    if let Some(executor) = &client.executor {
+        let service = format!("    url: {executor}\n") + &instance(client);
+        return format!(
+            "remote-execution:\n  execution-service:\n{service}  action-cache-service:\n{service}\
+             # Start the executor with this command. Whoever reaches its address can run commands and push.\n\
+             # $ {}\n{RECC}",
+            casd_command(client, executor)
+        );
+    }
+    if client.other.is_some() || !client.pushes() {
         return String::new();
     }
-    let url = &client.url;
-    let service = format!("    url: {url}\n")
-        + &instance(client)
-        + &auth(client)
-        + &connection(KEEPALIVE_SECONDS);
-    let push = if client.pushes() { PUSH } else { "" };
+    let service = service(client);
     let section = format!(
-        "remote-execution:\n  storage-service:\n{service}  action-cache-service:\n{service}{push}"
+        "remote-execution:\n  storage-service:\n{service}  action-cache-service:\n{service}{PUSH}"
     );
     let mut out = String::from(
         "# The action cache, for recc and others in elements with a `remote-apis-socket`, from\n\
-         # BuildStream 2.6 on. Then nothing is built while this server is down.\n",
+         # BuildStream 2.6 on. With it, builds fail while this server is down or full (see the setting\n\
+         # build_reserve), and for callers who may only pull.\n",
     );
     let is_setting = |line: &&str| !line.trim_start().starts_with('#');
     for line in section.lines().filter(is_setting) {
         let _ = writeln!(out, "# {line}");
     }
     out
+}
+
+/// Returns the command for a buildbox-casd that executes actions, and stores everything in Weir.
+fn casd_command(client: &Client, executor: &str) -> String {
+    let bind = shell_word(executor.trim_start_matches("http://"));
+    let url = shell_word(&client.url);
+    let mut command = format!(
+        "buildbox-casd --bind {bind} --buildbox-run \"$(command -v buildbox-run)\" --cas-remote {url} \
+         --ac-remote {url} --keepalive-time {KEEPALIVE_SECONDS} --retry-limit 5 --retry-delay 1000"
+    );
+    if !client.instance.is_empty() {
+        let _ = write!(
+            command,
+            " --instance {0} --proxy-instance {0}",
+            shell_word(&client.instance)
+        );
+    }
+    for (flag, file) in credential_files(client) {
+        let _ = write!(command, " --{flag} {}", client.shell_file(file));
+    }
+    if client.auth == Auth::Token {
+        command += " --token-reload-interval 1m";
+    }
+    command + " ~/.cache/executor"
+}
+
+/// Returns the keys with which a service of BuildStream reaches Weir.
+fn service(client: &Client) -> String {
+    format!("    url: {}\n", client.url)
+        + &instance(client)
+        + &auth(client)
+        + &connection(KEEPALIVE_SECONDS)
 }
 
 /// Returns the servers to configure, beginning with the one that stores the refs.
@@ -148,23 +210,23 @@ fn instance(client: &Client) -> String {
     }
 }
 
-fn auth(client: &Client) -> String {
-    let line = |key, file| format!("      {key}: {}\n", yaml_path(&client.file(file)));
-    let mut keys = String::new();
-    if client.private_ca {
-        keys += &line("server-cert", CA);
-    }
+/// Returns the client's files, each with its name as a key of BuildStream and a flag of casd.
+fn credential_files(client: &Client) -> Vec<(&'static str, &'static str)> {
+    let mut files = Vec::from_iter(client.private_ca.then_some(("server-cert", CA)));
     match client.auth {
         Auth::None => {}
-        Auth::Token => {
-            keys += &line("access-token", TOKEN);
-            // BuildStream otherwise reads the file once, and CI tokens expire within minutes.
-            keys += "      access-token-reload-interval: 1  # minute\n";
-        }
-        Auth::Certificate => {
-            keys += &line("client-cert", CERTIFICATE);
-            keys += &line("client-key", KEY);
-        }
+        Auth::Token => files.push(("access-token", TOKEN)),
+        Auth::Certificate => files.extend([("client-cert", CERTIFICATE), ("client-key", KEY)]),
+    }
+    files
+}
+
+fn auth(client: &Client) -> String {
+    let line = |(key, file)| format!("      {key}: {}\n", yaml_path(&client.file(file)));
+    let mut keys: String = credential_files(client).into_iter().map(line).collect();
+    if client.auth == Auth::Token {
+        // BuildStream otherwise reads the file once, and CI tokens expire within minutes.
+        keys += "      access-token-reload-interval: 1  # minute\n";
     }
     match keys.is_empty() {
         true => keys,

@@ -61,6 +61,8 @@ pub struct Client {
     /// The directory of the credential files. It may start with `~/`.
     pub dir: String,
     pub other: Option<OtherServer>,
+    /// The URL of the buildbox-casd that executes the builds of BuildStream.
+    pub executor: Option<String>,
     /// The permission of a client without credentials in the instance.
     pub anonymous: Option<Permission>,
 }

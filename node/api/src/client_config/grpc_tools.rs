@@ -57,6 +57,7 @@ pub(super) fn buck2(client: &Client) -> String {
     let mut out = format!(
         "[buck2]\n\
          digest_algorithms = SHA256\n\
+         restarter = true\n\
          default_allow_cache_upload = {}\n\n\
          [buck2_re_client]\n\
          engine_address = {url}\n\
@@ -97,7 +98,16 @@ pub(super) fn recc(client: &Client) -> String {
          export RECC_SERVER={}\n\
          export RECC_INSTANCE={}\n\
          export RECC_CACHE_ONLY=1\n\
-         export RECC_RETRY_LIMIT=5\n",
+         # Make system headers and the compilers part of the cache key. Set CC and CXX first if you\n\
+         # use another compiler, and run these lines again whenever one changes.\n\
+         export RECC_DEPS_GLOBAL_PATHS=1\n\
+         export RECC_REMOTE_PLATFORM_compiler=\"$(for it in cc gcc clang as \"${{CC:-cc}}\" \"${{CXX:-c++}}\"; do\n  \
+           LC_ALL=C sh -c \"${{it#*recc }} --version\" 2> /dev/null || true; done | sha256sum | cut -c -64)\"\n\
+         # A compiler can fail for a local reason, such as a lack of memory.\n\
+         export RECC_CACHE_UPLOAD_FAILED_BUILD=0\n\
+         # Every file pays for these timeouts again, so give up soon and compile locally.\n\
+         export RECC_RETRY_LIMIT=1 RECC_RETRY_DELAY=100 RECC_FALLBACK_TO_LOCAL=1\n\
+         export RECC_KEEPALIVE_TIME=10 RECC_REQUEST_TIMEOUT=5 RECC_MIN_THROUGHPUT=100K\n",
         shell_word(&client.url),
         shell_word(&client.instance)
     );
@@ -106,12 +116,21 @@ pub(super) fn recc(client: &Client) -> String {
         false => "unset RECC_CACHE_UPLOAD_LOCAL_BUILD\n",
     };
     if client.private_ca {
-        let ca = client.shell_file(CA);
-        let _ = writeln!(out, "export GRPC_DEFAULT_SSL_ROOTS_FILE_PATH={ca}");
+        // Older versions of recc have no RECC_SERVER_CERT.
+        let _ = writeln!(
+            out,
+            "export GRPC_DEFAULT_SSL_ROOTS_FILE_PATH={}",
+            client.shell_file(CA)
+        );
     }
-    if client.auth == Auth::Token {
-        let token = client.shell_file(TOKEN);
-        let _ = writeln!(out, "export RECC_ACCESS_TOKEN_PATH={token}");
+    let mut files = Vec::new();
+    match client.auth {
+        Auth::None => {}
+        Auth::Token => files.push(("ACCESS_TOKEN_PATH", TOKEN)),
+        Auth::Certificate => files.extend([("CLIENT_CERT", CERTIFICATE), ("CLIENT_KEY", KEY)]),
+    }
+    for (name, file) in files {
+        let _ = writeln!(out, "export RECC_{name}={}", client.shell_file(file));
     }
     out
 }

@@ -14,6 +14,16 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'~');
 
+/// Shell commands that start sccache. Its start timeout can be set only in a file.
+const SCCACHE_START: &str = r#"# sccache does not start without its cache, and then every compilation fails. This starts it for
+# good, with time to pass over a silent node, and falls back to a local cache if all are down:
+weir_conf=$(mktemp)
+echo 'server_startup_timeout_ms = 90000' > "$weir_conf"
+grep -sv server_startup_timeout_ms "${SCCACHE_CONF:-${XDG_CONFIG_HOME:-$HOME/.config}/sccache/config}" >> "$weir_conf" || true
+SCCACHE_CONF=$weir_conf SCCACHE_IDLE_TIMEOUT=0 sccache --zero-stats > /dev/null || unset SCCACHE_WEBDAV_ENDPOINT
+rm -f "$weir_conf"
+"#;
+
 /// Returns the URL of a space of the key-value cache.
 pub(super) fn space_url(client: &Client, space: &str) -> String {
     format!("{}/kv/{}", client.url, utf8_percent_encode(space, ENCODED))
@@ -51,10 +61,7 @@ pub(super) fn sccache(client: &Client, space: &str) -> String {
     if client.auth == Auth::Token {
         out += "export SCCACHE_WEBDAV_TOKEN=\"$WEIR_TOKEN\"\n";
     }
-    out + &trust_ca(client)
-        + "# sccache does not start without its cache, and then every compilation fails. This\n\
-           # starts it, and falls back to a local cache if the server is down:\n\
-           sccache --zero-stats > /dev/null || unset SCCACHE_WEBDAV_ENDPOINT\n"
+    out + &trust_ca(client) + SCCACHE_START
 }
 
 pub(super) fn gradle(client: &Client, space: &str) -> String {
@@ -93,6 +100,9 @@ pub(super) fn gradle(client: &Client, space: &str) -> String {
         let token = "password = System.getenv(\"WEIR_TOKEN\")";
         lines.push(format!("credentials {{ username = \"weir\"; {token} }}"));
     }
+    out += "// Without this unofficial property, one lost node ends all caching for the build. With it,\n\
+            // each task waits for a timeout while all nodes are silent.\n\
+            System.setProperty(\"org.gradle.unsafe.build-cache.remote-continue-on-error\", \"true\")\n";
     out += "buildCache {\n    remote<HttpBuildCache> {\n";
     for line in lines {
         let _ = writeln!(out, "        {line}");

@@ -2,8 +2,10 @@
 
 mod buildstream;
 pub mod client;
+mod distribution_tools;
 mod grpc_tools;
 mod key_value_tools;
+mod limits;
 pub mod tools;
 
 use self::client::{Auth, Client, DEFAULT_DIR, Role};
@@ -18,6 +20,7 @@ pub fn buildstream_config(url: &str, private_ca: bool, role: Role, auth: Auth) -
         instance: String::new(),
         dir: DEFAULT_DIR.to_owned(),
         other: None,
+        executor: None,
         anonymous: None,
     })
 }

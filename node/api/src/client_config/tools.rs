@@ -11,7 +11,8 @@ use super::{
     client::{
         Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, IDENTITY_PKCS12, KEY, Role, TOKEN, shell_word,
     },
-    grpc_tools, key_value_tools,
+    distribution_tools::{self, NIX_PUBLIC_KEY, NIX_SECRET_KEY},
+    grpc_tools, key_value_tools, limits,
 };
 
 /// A build tool that can use the cache.
@@ -40,6 +41,10 @@ pub enum Tool {
     #[value(alias = "turborepo")]
     Turbo,
     Nx,
+    /// A binary cache for Nix
+    Nix,
+    /// A mirror of BitBake's shared state
+    Yocto,
 }
 
 /// A generated configuration with instructions for using it. `--json` prints this structure.
@@ -69,7 +74,9 @@ impl Tool {
     pub fn output(self, client: &Client) -> Output {
         let space = || key_value_tools::space_url(client, &self.space(&client.instance));
         let body = match self {
-            Self::BuildStream => buildstream::config(client) + &buildstream::sandboxes(client),
+            Self::BuildStream => {
+                buildstream::config(client) + &buildstream::remote_execution(client)
+            }
             Self::Bazel => grpc_tools::bazel(client) + grpc_tools::BAZEL_FALLBACK,
             Self::Bazel7 => grpc_tools::bazel(client) + grpc_tools::BAZEL_7_FALLBACK,
             Self::Buck2 => grpc_tools::buck2(client),
@@ -82,6 +89,8 @@ impl Tool {
             Self::Gradle => key_value_tools::gradle(client, &space()),
             Self::Turbo => key_value_tools::turbo(client, &space()),
             Self::Nx => key_value_tools::nx(client, &space()),
+            Self::Nix => distribution_tools::nix(client, &space()),
+            Self::Yocto => distribution_tools::yocto(client, &space()),
         };
         let needs = self.needs(client);
         Output {
@@ -101,6 +110,17 @@ impl Tool {
         ensure!(
             client.other.is_none() || self == Self::BuildStream,
             "--index and --storage are for BuildStream: other tools have no refs"
+        );
+        ensure!(
+            client.executor.is_none() || self == Self::BuildStream,
+            "--executor is for BuildStream"
+        );
+        ensure!(
+            !client
+                .executor
+                .as_ref()
+                .is_some_and(|it| it.starts_with("https:")),
+            "--executor: buildbox-casd has no TLS; expected http://HOST:PORT or unix:PATH"
         );
         ensure!(
             !(self.uses_spaces() && client.instance.contains('/')),
@@ -170,16 +190,19 @@ impl Tool {
     }
 
     fn supports_certificates(self) -> bool {
-        !matches!(
-            self,
-            Self::Recc | Self::Ccache | Self::Sccache | Self::Turbo | Self::Nx
-        )
+        !self.uses_spaces() || self == Self::Gradle
     }
 
     pub(crate) fn uses_spaces(self) -> bool {
         matches!(
             self,
-            Self::Ccache | Self::Sccache | Self::Gradle | Self::Turbo | Self::Nx
+            Self::Ccache
+                | Self::Sccache
+                | Self::Gradle
+                | Self::Turbo
+                | Self::Nx
+                | Self::Nix
+                | Self::Yocto
         )
     }
 
@@ -208,7 +231,8 @@ impl Tool {
             Self::Moon => ".moon/workspace.yml",
             Self::Ccache => "~/.config/ccache/ccache.conf",
             Self::Gradle => "settings.gradle.kts",
-            Self::Recc | Self::MoonEnv | Self::Sccache | Self::Turbo | Self::Nx => {
+            Self::Yocto => "conf/local.conf",
+            Self::Recc | Self::MoonEnv | Self::Sccache | Self::Turbo | Self::Nx | Self::Nix => {
                 "the shell that runs the build"
             }
         }
@@ -248,6 +272,14 @@ impl Tool {
                 needs.push(file(CERTIFICATE, "the client certificate"));
                 needs.push(file(KEY, "its private key"));
             }
+        }
+        if self == Self::Nix {
+            needs.push(file(NIX_PUBLIC_KEY, "the public key that verifies paths"));
+            needs.extend(
+                client
+                    .pushes()
+                    .then(|| file(NIX_SECRET_KEY, "the key that signs them")),
+            );
         }
         needs
     }
@@ -299,6 +331,7 @@ impl Tool {
         if !client.has_tls() && client.pushes() {
             lines.push("Pushes from other machines need TLS or tls.allow_insecure_push.".into());
         }
+        lines.extend(limits::of(self, client).into_iter().map(String::from));
         lines.push(format!(
             "To test the connection: {}",
             self.doctor(client, needs)

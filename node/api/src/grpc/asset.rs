@@ -37,6 +37,9 @@ const MAX_HEADER_BYTES: usize = 128 << 10;
 /// Response metadata key that carries the reason why a push was not stored.
 const NOT_KEPT_KEY: &str = "weir-not-kept";
 
+/// Response metadata key that carries the reason why a stored push is not retained by its rule.
+const NOT_RETAINED_KEY: &str = "weir-not-retained";
+
 /// Validates the arguments of a call that identify refs. Header qualifiers are not part of a ref's
 /// name.
 ///
@@ -88,10 +91,14 @@ pub(super) fn hit(found: RefLookup, miss: &'static str) -> Result<Hit, Status> {
 /// Builds the response to a push. If the push was not stored, the metadata gives the reason.
 pub(super) fn push_response<T>(published: Published, message: T) -> Response<T> {
     let mut response = Response::new(message);
-    if let Published::NotKept(reason) = published {
-        let reason = MetadataValue::from_static(reason);
-        response.metadata_mut().insert(NOT_KEPT_KEY, reason);
-    }
+    let (key, reason) = match published {
+        Published::Kept => return response,
+        Published::NotRetained => (NOT_RETAINED_KEY, "the limit of build_reserve is reached"),
+        Published::NotKept(reason) => (NOT_KEPT_KEY, reason),
+    };
+    response
+        .metadata_mut()
+        .insert(key, MetadataValue::from_static(reason));
     response
 }
 

@@ -122,7 +122,8 @@ impl HttpCache {
             None => self.blobs.upload_whole(caller, digest).await?,
         };
         if let Some(mut upload) = upload {
-            self.check_expectation(caller, headers, size).await?;
+            self.check_expectation(caller, headers, self.blobs.unreserved_bytes(digest))
+                .await?;
             while let Some(data) = body.next().await? {
                 upload.write(data).await.map_err(upload_rejection)?;
             }

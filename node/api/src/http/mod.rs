@@ -24,6 +24,7 @@
 mod blobs;
 mod coding;
 pub mod error_status;
+mod nix;
 mod pages;
 mod range;
 mod results;
@@ -42,8 +43,10 @@ use http::{
     request::Parts,
 };
 
-pub use self::pages::{Figures, Usage, UsageSource};
-pub use self::results::JsonMapping;
+pub use self::{
+    pages::{Figures, Usage, UsageSource},
+    results::JsonMapping,
+};
 use weir_server::listen::{
     admission::Limits,
     caller::{Caller, Connection},
@@ -142,6 +145,10 @@ impl HttpCache {
             Target::Value(instance, path) if turborepo::is_api(path.key()) => {
                 let caller = turborepo::caller(connection, instance, &head.headers)?;
                 return self.respond_turborepo(&caller, &path, head, body).await;
+            }
+            Target::Value(instance, path) if is_read(method) && nix::is_nix_file(path.key()) => {
+                let caller = connection.caller(instance)?;
+                return Box::pin(self.read_nix_file(&caller, &path, head, body)).await;
             }
             Target::Value(instance, path) => {
                 let caller = connection.caller(instance)?;

@@ -230,7 +230,7 @@ fn content_coding(headers: &HeaderMap) -> Result<Option<StoredHeader>, Rejection
 }
 
 /// Turns a failure of the cluster into a miss.
-fn miss(rejection: Rejection) -> Rejection {
+pub(super) fn miss(rejection: Rejection) -> Rejection {
     match rejection.is_cluster_fault() {
         true => rejection.with_status(StatusCode::NOT_FOUND),
         false => rejection,

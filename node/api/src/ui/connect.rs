@@ -110,6 +110,7 @@ fn client(visit: &Visit<'_>, tool: Tool) -> Result<Client, Failure> {
         }
         .to_owned(),
         other: None,
+        executor: None,
         anonymous: None,
     };
     client.private_ca = has_own_tls && parts.ca.issued_names().cover(client.host());

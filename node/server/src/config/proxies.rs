@@ -13,11 +13,15 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of trusted proxy entries. Each new connection is compared with all of them.
 const MAX_PROXIES: usize = 1_024;
 
+/// Maximum number of header entries that a chain of proxies adds.
+const MAX_HOPS: u8 = 8;
+
 const EXPECTED: &str = "an IP address or network and one of x-forwarded-for, forwarded and \
                         proxy-protocol, such as \"10.0.0.0/24 x-forwarded-for\"";
 
 /// The network of a trusted proxy, and how the proxy reports its clients. Written as
-/// `ADDRESS[/BITS] MECHANISM`.
+/// `ADDRESS[/BITS] MECHANISM
+/// [hops=N]`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TrustedProxy {
@@ -25,24 +29,39 @@ pub struct TrustedProxy {
     mechanism: ProxyMechanism,
 }
 
-/// The way in which a proxy passes on the address and the scheme of a client.
+/// The way in which a proxy passes on the address and the scheme of a client. `hops` is the
+/// position of the client's entry in the header, counted from the end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ProxyMechanism {
     /// The headers `X-Forwarded-For` and `X-Forwarded-Proto`.
-    XForwardedFor,
+    XForwardedFor { hops: u8 },
     /// The header `Forwarded` (RFC 7239).
-    Forwarded,
+    Forwarded { hops: u8 },
     /// A PROXY protocol header, version 1 or 2, sent before the client's first byte.
     ProxyProtocol,
 }
 
 impl ProxyMechanism {
-    const ALL: [Self; 3] = [Self::XForwardedFor, Self::Forwarded, Self::ProxyProtocol];
+    fn named(name: &str, hops: u8) -> Option<Self> {
+        let all = [
+            Self::XForwardedFor { hops },
+            Self::Forwarded { hops },
+            Self::ProxyProtocol,
+        ];
+        all.into_iter().find(|it| it.name() == name)
+    }
+
+    fn hops(self) -> u8 {
+        match self {
+            Self::XForwardedFor { hops } | Self::Forwarded { hops } => hops,
+            Self::ProxyProtocol => 1,
+        }
+    }
 
     fn name(self) -> &'static str {
         match self {
-            Self::XForwardedFor => "x-forwarded-for",
-            Self::Forwarded => "forwarded",
+            Self::XForwardedFor { .. } => "x-forwarded-for",
+            Self::Forwarded { .. } => "forwarded",
             Self::ProxyProtocol => "proxy-protocol",
         }
     }
@@ -101,13 +120,23 @@ impl FromStr for TrustedProxy {
     fn from_str(text: &str) -> Result<Self, String> {
         let reject = |cause: &str| format!("{text:?}: {cause}; expected {EXPECTED}");
         let words = text.split(|letter: char| letter.is_whitespace() || letter == '=');
-        let (address, name) = match words.filter(|it| !it.is_empty()).collect::<Vec<_>>()[..] {
-            [address, name] => (address, name.to_ascii_lowercase().replace('_', "-")),
+        let (address, name, hops) = match words.filter(|it| !it.is_empty()).collect::<Vec<_>>()[..]
+        {
+            [address, name] => (address, name, "1"),
+            [address, name, key, hops] if key.eq_ignore_ascii_case("hops") => (address, name, hops),
             [] => return Err(reject("the entry is empty")),
             [_] => return Err(reject("the address or the mechanism is missing")),
             _ => return Err(reject("an entry has one address and one mechanism")),
         };
-        let mechanism = ProxyMechanism::ALL.into_iter().find(|it| it.name() == name);
+        let Ok(hops @ 1..=MAX_HOPS) = hops.parse() else {
+            return Err(format!("{text:?}: expected 1 to {MAX_HOPS} hops"));
+        };
+        let mechanism = ProxyMechanism::named(&name.to_ascii_lowercase().replace('_', "-"), hops);
+        if mechanism.is_some_and(|it| it.hops() != hops) {
+            return Err(format!(
+                "{text:?}: the PROXY protocol has one address, so it takes no hops"
+            ));
+        }
         let address = address.replace(['[', ']'], "");
         let single = address.parse().map(|it: IpAddr| it.to_canonical().into());
         let network = single.or_else(|_| address.parse::<IpNet>());
@@ -136,7 +165,11 @@ impl From<TrustedProxy> for String {
 
 impl fmt::Display for TrustedProxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.network, self.mechanism.name())
+        write!(f, "{} {}", self.network, self.mechanism.name())?;
+        match self.mechanism.hops() {
+            1 => Ok(()),
+            hops => write!(f, " hops={hops}"),
+        }
     }
 }
 
@@ -171,11 +204,30 @@ mod tests {
     }
 
     #[test]
+    fn hops_are_limited_and_only_for_headers() {
+        let parse = |rest| format!("10.0.0.0/8 {rest}").parse::<TrustedProxy>();
+        assert_eq!(
+            parse("Forwarded Hops = 2").unwrap().to_string(),
+            "10.0.0.0/8 forwarded hops=2"
+        );
+        for rest in [
+            "forwarded hops=0",
+            "forwarded hops=9",
+            "proxy-protocol hops=2",
+        ] {
+            assert!(parse(rest).unwrap_err().ends_with(" hops"), "{rest}");
+        }
+    }
+
+    #[test]
     fn the_narrowest_entry_decides() {
         let proxies = ["10.0.0.5 forwarded", "10.0.0.0/8 proxy-protocol"];
         let proxies = proxies.map(|text| text.parse().unwrap());
         let of = |address: &str| ProxyMechanism::of(address.parse().unwrap(), &proxies);
-        assert_eq!(of("::ffff:10.0.0.5"), Some(ProxyMechanism::Forwarded));
+        assert_eq!(
+            of("::ffff:10.0.0.5"),
+            Some(ProxyMechanism::Forwarded { hops: 1 })
+        );
         assert_eq!(of("10.0.0.6"), Some(ProxyMechanism::ProxyProtocol));
         assert_eq!(of("11.0.0.5"), None);
     }

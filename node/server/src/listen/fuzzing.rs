@@ -30,7 +30,9 @@ fn headers(input: &[u8]) {
         for name in names {
             headers.insert(name, value.clone());
         }
-        let _ = (forwarded(&headers), x_forwarded(&headers));
+        for hops in [1, 2] {
+            let _ = (forwarded(&headers, hops), x_forwarded(&headers, hops));
+        }
         let _ = (deadline_of(&headers), Via::of(&headers));
         check_appended(input);
     }
@@ -39,11 +41,11 @@ fn headers(input: &[u8]) {
 /// Checks that the entry that a proxy appends determines the address, whatever the client sent.
 fn check_appended(sent: &[u8]) {
     let address = SocketAddr::from(([192, 0, 2, 1], 0));
-    let check = |name, entry: &str, parse: fn(&HeaderMap) -> ProxiedClient| {
+    let check = |name, entry: &str, parse: fn(&HeaderMap, u8) -> ProxiedClient| {
         let value = HeaderValue::from_bytes(&[sent, b", ", entry.as_bytes()].concat());
         let mut headers = HeaderMap::new();
         headers.insert(name, value.expect("both parts are valid"));
-        assert_eq!(parse(&headers).address, Some(address));
+        assert_eq!(parse(&headers, 1).address, Some(address));
     };
     check("forwarded", "for=\"192.0.2.1\";proto=https", forwarded);
     check("x-forwarded-for", "192.0.2.1", x_forwarded);

@@ -103,7 +103,7 @@ impl Handshake {
         let mut connection = self.connection(&stream, address);
         let client = match connection.route.trusted {
             None => Some(address),
-            Some(ProxyMechanism::XForwardedFor | ProxyMechanism::Forwarded) => None,
+            Some(ProxyMechanism::XForwardedFor { .. } | ProxyMechanism::Forwarded { .. }) => None,
             Some(ProxyMechanism::ProxyProtocol) => {
                 self.read_proxy_header(&mut stream, &mut connection).await?;
                 connection.address

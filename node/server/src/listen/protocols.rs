@@ -1,12 +1,17 @@
 //! The task that serves one connection: it detects HTTP/1.1 or HTTP/2, and dispatches the requests.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
 use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderValue, Request, Response, header::DATE};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::BoxError;
@@ -22,7 +27,10 @@ use super::{
     proxies::Proxies,
     request_end::after_request_end,
 };
-use crate::telemetry::requests::is_grpc;
+use crate::{readiness::READY_PATH, telemetry::requests::is_grpc};
+
+/// The longest interval between the health checks of common load balancers.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The function that handles every request on a port.
 pub(super) type Respond =
@@ -36,25 +44,40 @@ pub(super) struct Protocols {
     pub(super) proxies: Proxies,
     pub(super) connections: Arc<Connections>,
     pub(super) respond: Respond,
-    /// When cancelled, closes each connection after its requests in progress have finished.
-    pub(super) stop: CancellationToken,
+    /// The time of the last health check. The blocking mutex is held only to copy it.
+    pub(super) checked_at: Mutex<Option<Instant>>,
 }
 
 impl Protocols {
-    /// Serves a connection until it is closed.
-    pub(super) async fn serve(self: Arc<Self>, stream: Accepted) {
-        if let Err(error) = self.detect_and_serve(Box::new(stream)).await {
+    /// Returns `true` if a load balancer appears to check the health of this port.
+    pub(super) fn has_health_checks(&self) -> bool {
+        self.checked_at
+            .lock()
+            .is_some_and(|at| at.elapsed() <= MAX_CHECK_INTERVAL)
+    }
+
+    /// Serves a connection until it is closed, or until its requests have finished after `stop`.
+    pub(super) async fn serve(self: Arc<Self>, stream: Accepted, stop: CancellationToken) {
+        if let Err(error) = self.detect_and_serve(Box::new(stream), stop).await {
             tracing::debug!(%error, "a connection failed");
         }
     }
 
-    async fn detect_and_serve(&self, mut stream: Box<Accepted>) -> Result<(), BoxError> {
+    async fn detect_and_serve(
+        &self,
+        mut stream: Box<Accepted>,
+        stop: CancellationToken,
+    ) -> Result<(), BoxError> {
         let (connection, link) = (stream.connection().clone(), stream.link.clone());
         let speed = link.socket.speed.clone();
         let respond = |mut request: Request<Body>| {
             let mut connection = connection.clone();
             if connection.port == Port::Peer {
                 request = request.map(http2::prefixes_apart);
+            }
+            let path = request.uri().path();
+            if path.starts_with(READY_PATH) || path.starts_with("/grpc.health.") {
+                *self.checked_at.lock() = Some(Instant::now());
             }
             self.proxies.resolve(&mut connection, request.headers());
             request.extensions_mut().insert(connection);
@@ -63,8 +86,6 @@ impl Protocols {
             }
             after_request_end(request, |request| with_deadline(request, &self.respond))
         };
-        // Use a child token, because otherwise all connections would contend for one mutex.
-        let stop = self.stop.child_token();
         let is_http2 = tokio::select! {
             is_http2 = stream.is_http2() => is_http2,
             () = first_request_deadline(stop.clone()) => return Ok(()),

@@ -1,7 +1,7 @@
 //! Clients behind proxies: their address and scheme, as far as a trusted proxy vouches for them.
 //!
-//! A client can send any header, and proxies append to what they receive. So only the last entry is
-//! used, and only from the one header that `listen.trusted_proxies` specifies for the proxy.
+//! A client can send any header, and proxies append to what they receive. So only one entry is
+//! used: that in the header and at the distance from its end which `listen.trusted_proxies` gives.
 //! Following the chain through entries that name other trusted proxies would let any client in a
 //! trusted network choose its address.
 
@@ -22,7 +22,8 @@ const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto
 const SIDECAR_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
 
 /// Returns `true` if a connection was opened by a caller on this machine. A loopback source alone
-/// does not show that, because the sidecar of a service mesh connects from one to the pod's address.
+/// does not show that, because the sidecar of a service mesh connects from one to the pod's
+/// address.
 pub(super) fn is_local(source: IpAddr, destination: IpAddr) -> bool {
     let (source, destination) = (source.to_canonical(), destination.to_canonical());
     source.is_loopback() && destination.is_loopback() && source != SIDECAR_SOURCE
@@ -80,8 +81,10 @@ impl Proxies {
         let added = [X_FORWARDED_FOR, X_FORWARDED_PROTO, FORWARDED, VIA];
         connection.route.is_forwarded = added.iter().any(|name| headers.contains_key(name));
         match connection.route.trusted {
-            Some(ProxyMechanism::XForwardedFor) => x_forwarded(headers).apply(connection),
-            Some(ProxyMechanism::Forwarded) => forwarded(headers).apply(connection),
+            Some(ProxyMechanism::XForwardedFor { hops }) => {
+                x_forwarded(headers, hops).apply(connection)
+            }
+            Some(ProxyMechanism::Forwarded { hops }) => forwarded(headers, hops).apply(connection),
             Some(ProxyMechanism::ProxyProtocol) => {}
             None => {
                 // If no trusted proxies are configured, believe the header. It only results in
@@ -98,15 +101,16 @@ impl Proxies {
     }
 }
 
-pub(super) fn x_forwarded(headers: &HeaderMap) -> ProxiedClient {
+pub(super) fn x_forwarded(headers: &HeaderMap, hops: u8) -> ProxiedClient {
     ProxiedClient {
-        address: last_entry(headers, &X_FORWARDED_FOR).and_then(parse_address),
-        is_https: last_entry(headers, &X_FORWARDED_PROTO).map(is_https),
+        address: entry(headers, &X_FORWARDED_FOR, hops).and_then(parse_address),
+        // Proxies replace this header instead of appending to it.
+        is_https: entry(headers, &X_FORWARDED_PROTO, 1).map(is_https),
     }
 }
 
-pub(super) fn forwarded(headers: &HeaderMap) -> ProxiedClient {
-    let entry = last_entry(headers, &FORWARDED).unwrap_or_default();
+pub(super) fn forwarded(headers: &HeaderMap, hops: u8) -> ProxiedClient {
+    let entry = entry(headers, &FORWARDED, hops).unwrap_or_default();
     let parameter = |wanted: &str| {
         let mut pairs = split_from_end(entry.as_bytes(), b';');
         pairs.find_map(|pair| {
@@ -121,11 +125,13 @@ pub(super) fn forwarded(headers: &HeaderMap) -> ProxiedClient {
     }
 }
 
-/// Returns the last entry of a comma-separated header that may span several lines.
-fn last_entry<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
-    let line = headers.get_all(name).iter().next_back()?;
-    let entry = split_from_end(line.as_bytes(), b',').next()?;
-    str::from_utf8(entry).ok().map(str::trim)
+/// Returns an entry of a comma-separated header that may span several lines. The last has `hops` 1.
+fn entry<'a>(headers: &'a HeaderMap, name: &HeaderName, hops: u8) -> Option<&'a str> {
+    let lines = headers.get_all(name).iter().rev();
+    let mut entries = lines.flat_map(|line| split_from_end(line.as_bytes(), b','));
+    str::from_utf8(entries.nth(usize::from(hops) - 1)?)
+        .ok()
+        .map(str::trim)
 }
 
 /// Splits `text` at the separators outside quotes, starting from the end. The proxy's entry is at
@@ -148,4 +154,29 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
 
 fn is_https(scheme: &str) -> bool {
     scheme.eq_ignore_ascii_case("https")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chain_gives_the_entry_of_its_first_proxy_whatever_the_client_sends() {
+        let client = Some(SocketAddr::from(([198, 51, 100, 1], 0)));
+        for (lines, expected) in [
+            (&["198.51.100.1,203.0.113.9"][..], client),
+            (&["\"10.0.0.1, 198.51.100.1, 203.0.113.9"], client),
+            (&["10.0.0.1", "198.51.100.1", "203.0.113.9"], client),
+            (&["203.0.113.9"], None),
+        ] {
+            let headers = lines
+                .iter()
+                .map(|it| (X_FORWARDED_FOR, it.parse().unwrap()));
+            assert_eq!(
+                x_forwarded(&headers.collect(), 2).address,
+                expected,
+                "{lines:?}"
+            );
+        }
+    }
 }

@@ -19,6 +19,9 @@ use super::{
     identify::Identified, port::PortSettings, protocols::Protocols,
 };
 
+/// The end of the grace period, in which the port is closed so that its last requests can finish.
+const LAST_REQUESTS: Duration = Duration::from_secs(1);
+
 /// A bound port, on which nothing is served yet.
 pub struct Listener {
     settings: PortSettings,
@@ -132,24 +135,58 @@ impl Listener {
             proxies,
             connections,
             respond: Box::new(respond),
-            stop: stop.clone(),
+            checked_at: Default::default(),
         });
-        let server = async move {
-            let (all_closed, open) = watch::channel(());
-            let mut accepted = pin!(accept(self.socket, handshake, protocols.stop.clone()));
-            while let Some(stream) = accepted.next().await {
-                let open = open.clone();
-                spawn(Arc::clone(&protocols).serve(stream).map(|()| drop(open)));
-            }
-            drop(open);
-            all_closed.closed().await;
-        };
+        let server = run(self.socket, handshake, protocols, stop.clone(), stop_limit);
         RunningServer {
             task: spawn(server),
             stop,
             stop_limit,
         }
     }
+}
+
+/// Serves a port until all connections have ended after `stop`.
+///
+/// A balancer ends the running calls of a node whose health check gets no response, so a port with
+/// health checks stays open until those calls have ended. Any other port closes at once, since only
+/// that makes its clients try the next node.
+async fn run(
+    socket: TcpListener,
+    handshake: Handshake,
+    protocols: Arc<Protocols>,
+    stop: CancellationToken,
+    stop_limit: Duration,
+) {
+    let close = CancellationToken::new();
+    // Each connection holds a receiver, depending on whether it began before or after `stop`.
+    let (earlier, later) = (watch::Sender::new(()), watch::Sender::new(()));
+    let accepting = async {
+        let mut accepted = pin!(accept(socket, handshake, close.clone()));
+        while let Some(stream) = accepted.next().await {
+            let (open, end) = match stop.is_cancelled() {
+                false => (earlier.subscribe(), &stop),
+                true => (later.subscribe(), &close),
+            };
+            // Use a child token, because otherwise all connections would contend for one mutex.
+            spawn(
+                Arc::clone(&protocols)
+                    .serve(stream, end.child_token())
+                    .map(|()| drop(open)),
+            );
+        }
+    };
+    let closing = async {
+        stop.cancelled().await;
+        if protocols.has_health_checks() {
+            let _ =
+                tokio::time::timeout(stop_limit.saturating_sub(LAST_REQUESTS), earlier.closed())
+                    .await;
+        }
+        close.cancel();
+    };
+    tokio::join!(accepting, closing);
+    tokio::join!(earlier.closed(), later.closed());
 }
 
 impl RunningServer {
@@ -198,6 +235,49 @@ mod tests {
         assert!(response.ends_with(&own), "{response}");
         server.stop().await;
         assert!(TcpStream::connect(address).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_port_with_health_checks_stays_open_until_its_last_call_has_ended() {
+        for (path, stays_open) in [("/readyz/quorum", true), ("/status", false)] {
+            let settings = PortSettings::client(([127, 0, 0, 1], 0).into())
+                .with_stop_limit(Duration::from_secs(600));
+            let listener = Listener::bind(settings).await.unwrap();
+            let address = listener.address().unwrap();
+            let service = tower::service_fn(async |request: Request<Body>| {
+                http_body_util::BodyExt::collect(request.into_body())
+                    .await
+                    .unwrap();
+                Ok::<_, Infallible>(Response::new(Body::empty()))
+            });
+            let server = listener.serve(service, AccessSource::fixed(Access::default()));
+            let finish = async |mut client: TcpStream, text: &str| {
+                client.write_all(text.as_bytes()).await.ok()?;
+                let mut response = String::new();
+                client.read_to_string(&mut response).await.ok()?;
+                response.contains(" 200 OK").then_some(())
+            };
+            let check = async || {
+                finish(
+                    TcpStream::connect(address).await.ok()?,
+                    &format!("GET {path} HTTP/1.0\r\n\r\n"),
+                )
+                .await
+            };
+            let mut upload = TcpStream::connect(address).await.unwrap();
+            upload
+                .write_all(b"PUT / HTTP/1.0\r\ncontent-length: 2\r\n\r\na")
+                .await
+                .unwrap();
+            check().await.unwrap();
+            tokio::join!(biased; server.stop(), async {
+                // The first one may come before the server's task has noticed the stop.
+                let checks = [check().await, check().await];
+                assert_eq!(checks[1].is_some(), stays_open, "{path}");
+                finish(upload, "b").await.unwrap();
+            });
+            assert_eq!(check().await, None);
+        }
     }
 
     #[tokio::test]

@@ -135,6 +135,39 @@ impl RefMirror {
         self.hit(keys, &found, incomplete)
     }
 
+    /// Copies a ref with its closure from the first upstream that has it, and waits for that.
+    /// Returns `false` if none has it.
+    pub(crate) async fn copy(
+        &self,
+        caller: &Caller,
+        key: &RefKey,
+        incomplete: &[ClosureId],
+    ) -> Result<bool, CopyError> {
+        let request = Request {
+            keys: [key.clone()].into(),
+            space: caller.keyspace(),
+            oldest: None,
+        };
+        let mut outcome = Ok(false);
+        if !self.may_mirror(key) {
+            return outcome;
+        }
+        for remote in Remote::all(&self.sources, caller) {
+            let copied = match look_up(Arc::clone(&self.consensus), remote, request.clone()).await {
+                Ok(Ok(found)) if !self.shadows_retained(&found, incomplete) => {
+                    Arc::clone(&self.copier).copy(found).await
+                }
+                Ok(_) => continue,
+                Err(error) => Err(error),
+            };
+            outcome = copied.map(|()| true);
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    }
+
     /// Returns `true` if serving a hit would hide a different, successful build that this cluster
     /// retains under a strong key. `incomplete` lists the closures that the cluster cannot serve
     /// now.

@@ -18,8 +18,15 @@ const STATES: [&str; 7] = [
     "junction",
 ];
 
+#[derive(Default, Debug)]
+pub(super) struct KeyList {
+    pub(super) entries: BTreeSet<String>,
+    /// The element on the line of each key that has one.
+    pub(super) elements: Vec<(String, String)>,
+}
+
 /// Reads the entries of a file, or of standard input for `-`.
-pub(super) fn read(file: &Path) -> anyhow::Result<BTreeSet<String>> {
+pub(super) fn read(file: &Path) -> anyhow::Result<KeyList> {
     let (name, text) = match file == Path::new("-") {
         true => {
             let text = text_file::read_from(std::io::stdin(), text_file::MAX_BYTES);
@@ -28,16 +35,16 @@ pub(super) fn read(file: &Path) -> anyhow::Result<BTreeSet<String>> {
         false => (file.display().to_string(), text_file::read(file)),
     };
     let text = text.with_context(|| format!("cannot read {name}"))?;
-    let entries = parse(&text).with_context(|| name.clone())?;
-    ensure!(!entries.is_empty(), "there are no keys in {name}");
-    Ok(entries)
+    let list = parse(&text).with_context(|| name.clone())?;
+    ensure!(!list.entries.is_empty(), "there are no keys in {name}");
+    Ok(list)
 }
 
 /// Parses a key list. An unrecognized word stays in the list and is later reported as not found,
 /// because skipping it could leave a release incomplete.
-fn parse(text: &str) -> anyhow::Result<BTreeSet<String>> {
+fn parse(text: &str) -> anyhow::Result<KeyList> {
     let text = anstream::adapter::strip_str(text).to_string();
-    let mut entries = BTreeSet::new();
+    let (mut entries, mut elements) = (BTreeSet::new(), Vec::new());
     for (number, line) in text.replace("\r\n", "\n").split(['\n', '\r']).enumerate() {
         let line = line.split('#').next().unwrap_or_default();
         let words = line.split(|c: char| c.is_whitespace() || ",;\"'[]".contains(c));
@@ -49,7 +56,9 @@ fn parse(text: &str) -> anyhow::Result<BTreeSet<String>> {
                 number + 1
             );
         }
-        let has_key = words.iter().any(|word| is_key(word));
+        let key = words.iter().find(|word| is_key(word)).cloned();
+        let has_key = key.is_some();
+        elements.extend(key.zip(words.iter().find(|word| word.ends_with(".bst")).cloned()));
         let is_label = |word: &String| word.ends_with(".bst") || STATES.contains(&&**word);
         entries.extend(
             words
@@ -62,7 +71,7 @@ fn parse(text: &str) -> anyhow::Result<BTreeSet<String>> {
         "there are {} keys, and one command takes at most {MAX_KEYS}",
         entries.len()
     );
-    Ok(entries)
+    Ok(KeyList { entries, elements })
 }
 
 /// Normalizes a word to the form that nodes expect: `KEY` or `PROJECT/ELEMENT/KEY`.
@@ -126,7 +135,7 @@ mod tests {
             let text = text_file::decode(text.replace("KEY", &key).as_bytes()).unwrap();
             let expected = expected.replace("KEY", &key);
             let expected: BTreeSet<_> = expected.split(' ').map(str::to_owned).collect();
-            assert_eq!(parse(&text).unwrap(), expected, "{text:?}");
+            assert_eq!(parse(&text).unwrap().entries, expected, "{text:?}");
         }
     }
 

@@ -129,6 +129,12 @@ pub(super) fn details(row: &RefRow) -> String {
     if has_flag(row, RefFlags::WEAK) {
         fields.push(("key", "weak".into()));
     }
+    if has_flag(row, RefFlags::OVER_LIMIT) {
+        fields.push((
+            "rules",
+            "do not retain it: it was pushed beyond the limit of build_reserve".into(),
+        ));
+    }
     if row.archive > 0 {
         fields.push(("archived", "yes".into()));
     }
@@ -196,6 +202,7 @@ pub(super) fn row_document(row: &RefRow) -> Value {
         "archived": row.archive > 0,
         "failed": has_flag(row, RefFlags::FAILED),
         "weak": has_flag(row, RefFlags::WEAK),
+        "over_limit": has_flag(row, RefFlags::OVER_LIMIT),
     })
 }
 

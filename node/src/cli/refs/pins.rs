@@ -29,12 +29,15 @@ use super::{
 use crate::cli::{
     admin_client,
     errors::{RpcResult, Unsupported},
-    terminal::{note, say_json, warn_once},
+    terminal::{ProgressLine, note, say_json, warn_once},
     times,
 };
 
 /// Maximum number of distinct pins that a summary lists.
 const MAX_LISTED_PINS: usize = 10;
+
+/// The elements of a longer key list are not sent, because the request could exceed 4 MiB.
+const MAX_KEYS_WITH_ELEMENTS: usize = 10_000;
 
 type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 
@@ -47,6 +50,8 @@ type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 /// Reports keys without an artifact, failed builds, and artifacts with a missing blob.
 /// The exit code is then 1, and the other refs are still pinned. A weak key is pinned
 /// only if --keys or the URI names it.
+///
+/// With --keys, missing artifacts are first copied from the upstreams of the cluster.
 ///
 /// --node may be the client address. There, pinning needs the permission to push, and a pin
 /// belongs to the identity that set it.
@@ -183,6 +188,13 @@ impl Add {
             note: self.note.clone(),
             force: self.force,
             allow_failed: self.allow_failed,
+            copy_missing: true,
+            elements: tally
+                .elements
+                .iter()
+                .filter(|_| tally.filter.keys.len() <= MAX_KEYS_WITH_ELEMENTS)
+                .cloned()
+                .collect(),
         };
         let connection = selection.node.connect().await?;
         let mut client = PinsClient::new(connection.clone())
@@ -194,7 +206,22 @@ impl Add {
         };
         let mut lines = Lines::new(selection, false);
         let (mut replaced, mut longer) = (PinCounts::default(), PinCounts::default());
+        let (mut progress, mut copied) = (ProgressLine::default(), 0);
         while let Some(outcome) = outcomes.try_next().await? {
+            if let Some(copying) = outcome.copying {
+                copied = copying.copied;
+                progress.show(&format!(
+                    "{} of {} artifacts are in the cluster",
+                    copying.present,
+                    tally.filter.keys.len()
+                ));
+                if !copying.warning.is_empty() {
+                    progress.end();
+                    warn_once(&copying.warning);
+                }
+                continue;
+            }
+            progress.end();
             let row = outcome.row.unwrap_or_default();
             tally.count_row(&row);
             replaced.add(&outcome.removed);
@@ -203,6 +230,10 @@ impl Add {
                 "" => lines.print(&row),
                 reason => tally.fail(&row.uri, &format!("is not pinned: {reason}")),
             }
+        }
+        progress.end();
+        if copied > 0 {
+            note(&format!("{copied} artifacts were copied from an upstream"));
         }
         let pin = pin_text(&NamedPin {
             name: request.name,

@@ -106,6 +106,8 @@ pub(in crate::cli) struct Tally<'a> {
     selection: &'a Selection,
     pub(super) filter: RefFilter,
     keys: ArtifactKeys,
+    /// The keys whose element the list names, with that element.
+    pub(super) elements: Vec<(String, String)>,
     unmatched_keys: BTreeSet<String>,
     instances: Instances,
     pub(in crate::cli) selected: u64,
@@ -138,9 +140,12 @@ impl Selection {
             "the URI, --element, --project, --by or --pin is empty; '*' matches everything"
         );
         let text = |option: &Option<String>| option.clone().unwrap_or_default();
-        let keys = match &self.keys {
+        let key_list::KeyList {
+            entries: keys,
+            elements,
+        } = match &self.keys {
             Some(file) => key_list::read(file)?,
-            None => BTreeSet::new(),
+            None => key_list::KeyList::default(),
         };
         let since = Moment::resolve(self.since, &self.node).await?;
         let filter = RefFilter {
@@ -164,6 +169,7 @@ impl Selection {
             filter,
             keys: ArtifactKeys::new(keys.iter().cloned()),
             unmatched_keys: keys,
+            elements,
             instances: Instances::default(),
             selected: 0,
             failed: 0,

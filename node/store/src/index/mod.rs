@@ -6,6 +6,7 @@
 
 mod counts;
 mod lookup;
+mod retained;
 mod rewrite;
 mod table;
 mod touch;
@@ -78,6 +79,7 @@ pub(crate) struct Index {
     /// The retention pass that will restore the marks lost in a crash, or 0 if none were lost.
     marks_lost_until: AtomicU32,
     counts: Counts,
+    retained: retained::Retained,
     /// The segments from which superseded records were dropped. The blocking mutex is held only to
     /// add or take entries.
     superseded: Mutex<BTreeSet<u32>>,
@@ -118,6 +120,7 @@ impl Index {
             has_encodings: AtomicBool::new(false),
             expects_passes: AtomicBool::new(false),
             marks_lost_until: AtomicU32::new(0),
+            retained: retained::Retained::default(),
             counts: Counts::new(),
             superseded: Mutex::default(),
         }

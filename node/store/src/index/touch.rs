@@ -177,6 +177,7 @@ impl Index {
             let shard = self.read(shard_at(&indices[0]));
             for index in indices {
                 let digest = &digests[*index as usize];
+                self.count_new_mark(&shard, digest, lease.pass);
                 match self.change_in(&shard, digest, change) {
                     Touch::Absent if !digest.is_empty_blob() => missing.push(*index),
                     here => renewed.extend(here.renewal()),

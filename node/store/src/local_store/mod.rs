@@ -106,6 +106,8 @@ impl LocalStore {
             .statistics
             .usage(now, volume.used(), volume.high_water());
         usage.stranded_bytes = self.candidates.stranded_bytes();
+        (usage.retained_bytes, usage.retained_limit_bytes) =
+            self.index.retained_and_limit(volume.high_water()).unzip();
         let compression = self.compression();
         let report = Report {
             blobs,
@@ -247,6 +249,19 @@ impl LocalStore {
     /// is already larger keeps its size.
     pub fn limit_index(&self, bytes: u64) {
         self.admission.headroom.limit_index(bytes);
+    }
+
+    /// Sets the percentage of this store that is not for retained blobs. The store only reports the
+    /// limit.
+    #[doc(hidden)]
+    pub fn set_build_reserve(&self, percent: u64) {
+        self.index.set_build_reserve(percent);
+    }
+
+    /// Counts the retained bytes for the report, with a scan of the index. This blocks.
+    #[doc(hidden)]
+    pub fn count_retained(&self) {
+        self.index.count_retained();
     }
 
     /// Sets the shares of isolated instances, as percentages of this store keyed by namespace.

@@ -113,8 +113,8 @@ async fn flip(disk: &SimDisk, path: &Path, mut check: impl AsyncFnMut(SimDisk, u
     }
 }
 
-/// Checks that every blob is intact, missing or reported as damaged, and that at most `max_lost` are
-/// not intact.
+/// Checks that every blob is intact, missing or reported as damaged, and that at most `max_lost`
+/// are not intact.
 async fn check_damaged(disk: SimDisk, stored: &[Digest], max_lost: usize, context: &str) {
     let store = open(&disk).unwrap();
     let mut lost = Vec::new();
@@ -295,7 +295,7 @@ async fn a_lack_of_handles_is_told_and_leaves_nothing() {
         match stored {
             // The last round has enough file descriptors.
             Ok(_) => assert_eq!(handles, 4),
-            Err(error) => assert!(matches!(error, Error::Exhausted(_)), "{handles}: {error}"),
+            Err(error) => assert!(matches!(error, Error::Io { .. }), "{handles}: {error}"),
         }
         assert_eq!(store.report().volume, VolumeState::Ok);
         if handles < 4 {

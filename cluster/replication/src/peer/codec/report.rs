@@ -62,7 +62,7 @@ conversions! {
     copied: [
         used_bytes, high_water_bytes, written_bytes_hour, evicted_bytes_hour, evicted_bytes_day,
         evicted_bytes, evicted_blobs, evicted_idle_seconds, full_in_seconds, compacted_bytes,
-        stranded_bytes,
+        stranded_bytes, retained_bytes, retained_limit_bytes,
     ];
     fn volume_message(usage: &StoreUsage, report: &Report) -> Volume {
         state: state_message(report.volume).into(),

@@ -34,8 +34,8 @@ struct Candidate {
 struct Report {
     selected: Selected,
     outcome: PinOutcome,
-    /// The blob to report as missing. The CLI of earlier releases recognizes a failure only by this
-    /// field.
+    /// The blob to report as missing. The CLI of earlier releases recognizes a failure only by
+    /// this field.
     missing_blob: Option<Digest>,
 }
 
@@ -90,7 +90,7 @@ impl Refs {
                 Some(lost @ Obstacle::Lost(blob)) => {
                     Ok(candidate.rejected(lost.to_string(), Some(blob)))
                 }
-                Some(hidden) => Ok(candidate.rejected(hidden.to_string(), None)),
+                Some(other) => Ok(candidate.rejected(other.to_string(), None)),
             });
         reports.extend(in_place(|| others.collect::<Result<Vec<_>, _>>())?);
         Ok(stream::iter(reports).map(Report::into_outcome).boxed())
@@ -129,11 +129,32 @@ impl Refs {
         for Candidate { selected: one, .. } in refs {
             marks.push(async move {
                 let _permit = self.client_permit(actor).await;
+                if self.is_over_limit(one)? {
+                    return Ok(Some(Obstacle::OverLimit));
+                }
                 checker.prepare_pin(&one.key, &one.found).await
             });
         }
-        let marks = stream::iter(marks).buffered(CLOSURE_BATCH_SIZE);
-        marks.try_collect().await
+        // With a limit, each ref has to be counted before the next one is checked.
+        let concurrency = if self.monitor.has_build_reserve() {
+            1
+        } else {
+            CLOSURE_BATCH_SIZE
+        };
+        stream::iter(marks)
+            .buffered(concurrency)
+            .try_collect()
+            .await
+    }
+
+    /// Returns `true` if a pin of this ref would need space that the build reserve does not leave.
+    fn is_over_limit(&self, one: &Selected) -> Result<bool, Status> {
+        if !self.monitor.is_retention_full() {
+            return Ok(false);
+        }
+        let (_, found) = self.unchanged(one)?;
+        let is_archived = self.cluster.consensus.state().borrow().is_archived(&found);
+        Ok(!(is_archived || found.value.index_only || found.is_pinned_at(self.cluster.now())))
     }
 
     /// Determines the outcome of the proposal for one ref from the applied state.

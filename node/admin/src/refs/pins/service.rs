@@ -34,7 +34,14 @@ impl Pins for PinsService {
         let request = request.into_inner();
         let actor = Actor::changing(caller.clone(), instance(request.filter.as_ref()))?;
         let (name, until, force) = (request.name.clone(), request.until, request.force);
-        let outcomes = self.0.add_pin(request, actor).await?;
+        // This validates the request at once, but selects the refs only after the copy.
+        let outcomes = self.0.add_pin(request.clone(), actor).await?;
+        let outcomes = self
+            .0
+            .copy_missing(request, caller.clone())
+            .await?
+            .chain(outcomes)
+            .boxed();
         tracing::info!(%caller, ?name, until, force, "adding a pin");
         Ok(Response::new(outcomes))
     }

@@ -50,8 +50,12 @@ pub(super) const BYTES_PER_YIELD: u64 = 64 << 10;
 /// How long the node still counts as shared after a call from a different caller.
 const SHARED_FOR: Duration = Duration::from_secs(1);
 
-/// Maximum length of a single rate limit delay. It is half the usual timeout of proxies.
-const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// Maximum time for which rate limits delay the start of a response. The nginx sample gives up
+/// after 15 s, and the rest of an upload may have taken 4 s.
+const MAX_RESPONSE_DELAY: Duration = Duration::from_secs(6);
+
+/// The bytes that a call may transfer without waiting for the byte rate. They are still charged.
+const SMALL_CALL_BYTES: u64 = 16 << 10;
 
 /// The accounts of all callers on a port.
 pub(super) struct Callers {
@@ -70,8 +74,8 @@ struct Table {
     calls: usize,
     /// The number of accounts with calls in progress.
     active: usize,
-    /// The number of the account that made the latest call, and the time at which that account last
-    /// changed.
+    /// The number of the account that made the latest call, and the time at which that account
+    /// last changed.
     latest: (u64, Option<Instant>),
     /// The number of consecutive calls from that account.
     consecutive_calls: usize,
@@ -101,9 +105,24 @@ pub struct Call {
     /// then, in microseconds.
     early_bytes: AtomicU64,
     early_wait: AtomicU64,
+    /// The bytes that the call has received and sent.
+    transferred: AtomicU64,
     /// The permit for the memory of the current request message, held until the response. The
     /// blocking mutex is held only to replace it.
     message: Mutex<Option<MemoryPermit>>,
+}
+
+/// A point in a call at which it may have to wait.
+#[derive(Clone, Copy)]
+pub(super) enum Step {
+    /// The handler is about to start.
+    Begin,
+    /// This many bytes of the request have just been read.
+    Received(u64),
+    /// The response is about to start.
+    Respond,
+    /// A part of the response is about to be sent.
+    Send,
 }
 
 struct InstanceAccounting {
@@ -243,6 +262,7 @@ impl Limits {
             accounting: OnceLock::new(),
             early_bytes: AtomicU64::new(0),
             early_wait: AtomicU64::new(0),
+            transferred: AtomicU64::new(0),
             message: Mutex::default(),
         });
         if let Some(connection) = connection {
@@ -266,9 +286,9 @@ impl CallPermit {
         &self.call
     }
 
-    /// Waits until rate limits and fair scheduling allow the caller to start a request.
+    /// Waits until fair scheduling allows the caller to start a request.
     pub async fn begin(&self) {
-        if let Some(pause) = self.call.pause(&self.limits, BYTES_PER_YIELD) {
+        if let Some(pause) = self.call.pause(&self.limits, Step::Begin, BYTES_PER_YIELD) {
             pause.await;
         }
     }
@@ -321,6 +341,7 @@ impl Call {
     }
 
     pub(super) fn add_bytes(&self, direction: Direction, bytes: u64) {
+        self.transferred.fetch_add(bytes, Relaxed);
         match (self.accounting.get(), direction) {
             (Some(InstanceAccounting { tally, rates }), _) => {
                 tally.add_bytes(direction, bytes);
@@ -340,6 +361,7 @@ impl Call {
     pub(super) fn pause(
         self: &Arc<Self>,
         limits: &Limits,
+        step: Step,
         bytes: u64,
     ) -> Option<futures::future::BoxFuture<'static, ()>> {
         let is_heavy = self.account.is_heavy.load(Relaxed);
@@ -347,7 +369,7 @@ impl Call {
             true => bytes / BYTES_PER_YIELD,
             false => 0,
         };
-        let delay = self.delay();
+        let delay = self.delay(step);
         let call = (yields > 0 || !delay.is_zero()).then(|| Arc::clone(self))?;
         Some(Box::pin(async move {
             let since = Instant::now();
@@ -364,13 +386,41 @@ impl Call {
         }))
     }
 
-    fn delay(&self) -> Duration {
-        let Some(rates) = self.accounting.get().and_then(|it| it.rates.as_ref()) else {
+    /// Returns the most bytes of the response that may be sent between two pauses.
+    pub(super) fn step_bytes(&self) -> usize {
+        let bytes = self
+            .rates()
+            .and_then(|it| it.step_bytes(self.account.calls.load(Relaxed)));
+        bytes.map_or(usize::MAX, |bytes| bytes as usize)
+    }
+
+    fn rates(&self) -> Option<&RuleRates> {
+        self.accounting.get()?.rates.as_deref()
+    }
+
+    fn delay(&self, step: Step) -> Duration {
+        let Some(rates) = self.rates() else {
             return Duration::ZERO;
         };
-        let until = rates.paid_at();
-        let until = self.unpaced_from.map_or(until, |latest| until.min(latest));
-        (until - Instant::now()).min(MAX_PAUSE)
+        let is_large = self.transferred.load(Relaxed) > SMALL_CALL_BYTES;
+        let delay = match step {
+            Step::Received(bytes) if is_large => rates.upload_delay(bytes),
+            Step::Send if is_large => rates.download_delay(),
+            Step::Respond => {
+                // A gRPC message names its instance, so it was read before its rate was known.
+                let unpaced = self
+                    .early_bytes
+                    .load(Relaxed)
+                    .saturating_sub(SMALL_CALL_BYTES);
+                rates
+                    .request_delay()
+                    .max(rates.upload_delay(unpaced))
+                    .min(MAX_RESPONSE_DELAY)
+            }
+            Step::Begin | Step::Received(_) | Step::Send => Duration::ZERO,
+        };
+        self.unpaced_from
+            .map_or(delay, |latest| delay.min(latest - Instant::now()))
     }
 }
 

@@ -116,8 +116,8 @@ struct Reader {
     end: u64,
     /// The offset at which the latest burst started.
     burst_start: u64,
-    /// The current burst, or `None` once it has expired. This is an async mutex, because it is held
-    /// while waiting for the source.
+    /// The current burst, or `None` once it has expired. This is an async mutex, because it is
+    /// held while waiting for the source.
     burst: Arc<Mutex<Option<Burst>>>,
 }
 
@@ -148,8 +148,7 @@ impl Reader {
                 self.offset += slice.len() as u64;
                 return Ok(Some(slice));
             }
-            let permit = self.share.acquire(BURST_BYTES).await;
-            let permit = permit.map_err(|error| Error::Exhausted(error.to_string()))?;
+            let permit = self.share.acquire(BURST_BYTES).await?;
             self.begin_burst(permit).await?;
         }
         self.burst.lock().await.take();

@@ -95,6 +95,23 @@ pub struct Overloaded {
     pub(crate) limit_bytes: u64,
 }
 
+/// Carries an overload through the interfaces of blobs, whose `Exhausted` means a full cache.
+impl From<Overloaded> for weir_core::Error {
+    fn from(error: Overloaded) -> Self {
+        Self::io(error.to_string(), std::io::Error::other(error))
+    }
+}
+
+impl Overloaded {
+    /// Returns the overload that was converted into this error, if any.
+    pub fn within(error: &weir_core::Error) -> Option<Self> {
+        match error {
+            weir_core::Error::Io { source, .. } => source.get_ref()?.downcast_ref().copied(),
+            _ => None,
+        }
+    }
+}
+
 /// A part of a [`MemoryBudget`], which is released when the permit is dropped.
 pub struct MemoryPermit {
     budget: Arc<Budget>,
@@ -317,8 +334,8 @@ impl Share {
         self.budget.permit(self.caller_id(), Kind::Reserved, 0)
     }
 
-    /// Like [`Self::try_reserve`], for a call that cannot continue without the memory. The permit is
-    /// capped at a quarter of the budget.
+    /// Like [`Self::try_reserve`], for a call that cannot continue without the memory. The permit
+    /// is capped at a quarter of the budget.
     pub fn reserve_or_fail(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
         let reserved = self.try_reserve(bytes.min(self.budget.bytes / 4));
         reserved.ok_or(self.overloaded())

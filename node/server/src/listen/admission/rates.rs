@@ -1,6 +1,7 @@
 //! The rate limits of access rules, for one caller on this node.
 //!
-//! Work is charged as it happens. The caller's calls then pause until the rate has paid for it.
+//! Work is charged as it happens. The caller's calls then pause until the rate has paid for it, but
+//! never for so long that a client or a proxy could take the node for dead (docs/adr/0057).
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,6 +16,14 @@ const BURST: Duration = Duration::from_secs(1);
 /// Maximum time that a caller can owe. The debt grows this far only through calls that cannot be
 /// paused for long enough.
 const MAX_DEBT: Duration = Duration::from_secs(60);
+
+/// The bytes per second to which a single upload can be slowed. A client that has sent its last
+/// byte hears nothing while the node reads its flow control window, which takes 4 s at this rate.
+const MIN_UPLOAD_RATE: u64 = 64 << 10;
+
+/// Maximum pause before each step of a download, and the minimum size of a step.
+const MAX_STEP_PAUSE: Duration = Duration::from_secs(1);
+const MIN_STEP_BYTES: u64 = 1 << 10;
 
 /// The token buckets of one caller, for each access rule that has limited its rate.
 // A blocking mutex: held only to find or add an entry.
@@ -74,7 +83,37 @@ impl RuleRates {
         }
     }
 
-    pub(super) fn paid_at(&self) -> Instant {
+    /// Returns the time until the caller's requests are paid for.
+    pub(super) fn request_delay(&self) -> Duration {
+        self.buckets.lock()[0].debt(self.origin.elapsed())
+    }
+
+    /// Returns the pause after `bytes` of an upload have been read.
+    pub(super) fn upload_delay(&self, bytes: u64) -> Duration {
+        let slowest = self
+            .limits
+            .bytes_per_second
+            .unwrap_or(u64::MAX)
+            .clamp(1, MIN_UPLOAD_RATE);
+        self.byte_debt()
+            .min(Duration::from_secs_f64(bytes as f64 / slowest as f64))
+    }
+
+    /// Returns the pause before a step of a download.
+    pub(super) fn download_delay(&self) -> Duration {
+        self.byte_debt().min(MAX_STEP_PAUSE)
+    }
+
+    /// Returns the size of a step, so that each of `calls` downloads advances four times a second.
+    pub(super) fn step_bytes(&self, calls: usize) -> Option<u64> {
+        Some(MIN_STEP_BYTES.max(self.limits.bytes_per_second? / 4 / calls.max(1) as u64))
+    }
+
+    fn byte_debt(&self) -> Duration {
+        self.buckets.lock()[1].debt(self.origin.elapsed())
+    }
+
+    fn paid_at(&self) -> Instant {
         let [requests, bytes] = *self.buckets.lock();
         self.origin + requests.paid_until().max(bytes.paid_until())
     }

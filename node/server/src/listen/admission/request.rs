@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::{
     Limits,
     backlog::Backlog,
-    calls::{Call, CallPermit},
+    calls::{Call, CallPermit, Step},
     memory_budget::Overloaded,
     usage::Direction,
 };
@@ -53,6 +53,8 @@ pub struct RequestBody<B> {
     notes: Option<Arc<CallNotes>>,
     /// The number of bytes read since the last pause.
     unpaced: u64,
+    /// The size of the previous read.
+    last_read: u64,
 }
 
 impl<B: Body<Data = Bytes> + Unpin> RequestBody<B> {
@@ -63,6 +65,7 @@ impl<B: Body<Data = Bytes> + Unpin> RequestBody<B> {
             call: Arc::clone(&permit.call),
             notes: request.get::<Connection>().and_then(|it| it.notes.clone()),
             unpaced: 0,
+            last_read: 0,
         }
     }
 
@@ -79,7 +82,9 @@ impl<B: Body<Data = Bytes> + Unpin> RequestBody<B> {
     /// an error.
     pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError<B::Error>> {
         if self.unpaced > 0
-            && let Some(pause) = self.call.pause(&self.limits, self.unpaced)
+            && let Some(pause) =
+                self.call
+                    .pause(&self.limits, Step::Received(self.last_read), self.unpaced)
         {
             self.unpaced = 0;
             pause.await;
@@ -100,6 +105,7 @@ impl<B: Body<Data = Bytes> + Unpin> RequestBody<B> {
             if let Some(data) = frame.into_data().ok().filter(|data| !data.is_empty()) {
                 let bytes = data.len() as u64;
                 self.unpaced += bytes;
+                self.last_read = bytes;
                 self.call.add_bytes(Direction::Received, bytes);
                 self.notes
                     .iter()

@@ -22,7 +22,11 @@ use tonic::{Status, body::Body};
 use weir_core::task::spawn;
 
 use super::{
-    OWN_BYTES, backlog::Backlog, calls::CallPermit, memory_budget::MemoryPermit, usage::Direction,
+    OWN_BYTES,
+    backlog::Backlog,
+    calls::{CallPermit, Step},
+    memory_budget::MemoryPermit,
+    usage::Direction,
 };
 
 /// How long a working permit may be held while waiting for a client. A client that reads within
@@ -77,7 +81,7 @@ impl CallPermit {
             let backlog = (self.limits).backlog_within(&self.limits.responses, Some(&self.call));
             response = response.map(|body| spill_unread(body, working, backlog));
         }
-        if let Some(pause) = self.call.pause(&self.limits, 0) {
+        if let Some(pause) = self.call.pause(&self.limits, Step::Respond, 0) {
             pause.await;
         }
         response.map(|inner| {
@@ -86,6 +90,7 @@ impl CallPermit {
                 length,
                 permit,
                 paused: None,
+                rest: Bytes::new(),
                 call: self,
             })
         })
@@ -98,6 +103,8 @@ struct ResponseBody {
     length: Option<u64>,
     permit: Option<Arc<MemoryPermit>>,
     paused: Option<(BoxFuture<'static, ()>, Bytes)>,
+    /// The part of the latest frame that a rate limit has left for later steps.
+    rest: Bytes,
     call: CallPermit,
 }
 
@@ -117,13 +124,18 @@ impl http_body::Body for ResponseBody {
                 this.paused = None;
                 break data;
             }
-            let data = match ready!(Pin::new(&mut this.inner).poll_frame(context)) {
-                Some(Ok(frame)) if frame.is_data() => frame.into_data().unwrap_or_default(),
-                other => return Poll::Ready(other),
-            };
+            if this.rest.is_empty() {
+                this.rest = match ready!(Pin::new(&mut this.inner).poll_frame(context)) {
+                    Some(Ok(frame)) if frame.is_data() => frame.into_data().unwrap_or_default(),
+                    other => return Poll::Ready(other),
+                };
+            }
+            let data = this
+                .rest
+                .split_to(this.rest.len().min(this.call.call.step_bytes()));
             let (CallPermit { limits, call }, bytes) = (&this.call, data.len() as u64);
             call.add_bytes(Direction::Sent, bytes);
-            match call.pause(limits, bytes) {
+            match call.pause(limits, Step::Send, bytes) {
                 Some(pause) => this.paused = Some((pause, data)),
                 None => break data,
             }
@@ -136,7 +148,7 @@ impl http_body::Body for ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.paused.is_none() && self.inner.is_end_stream()
+        self.paused.is_none() && self.rest.is_empty() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

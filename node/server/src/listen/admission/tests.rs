@@ -247,3 +247,56 @@ async fn calls_have_a_limit_of_memory_that_no_caller_can_use_up() {
     drop(calls);
     assert_eq!(limits.memory_in_use()[0], ("calls", 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_caller_is_never_left_in_silence_and_its_small_calls_do_not_wait() {
+    let rules = r#"rule = [{ who = "anyone", may = "push", bytes_per_second = "512KiB/s" }]"#;
+    let limits = Limits::new(&ApiConfig::default());
+    // Returns the longest silence, for a client that has sent its whole request at once.
+    let transfer = async |sent: usize, received: usize| {
+        let (call, connection) = call_of(&limits, 1, rules);
+        connection.caller("").unwrap();
+        let (mut last, mut silence) = (Instant::now(), Duration::ZERO);
+        let body = |len| Body::new(Full::new(Bytes::from(vec![0; len])));
+        let mut request = RequestBody::new(body(sent), &call, &Extensions::new());
+        while request.next().await.unwrap().is_some() {}
+        let mut response = call
+            .respond(Response::new(body(received)))
+            .await
+            .into_body();
+        while response.frame().await.is_some() {
+            silence = silence.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+        }
+        silence.as_secs()
+    };
+    let many = async |sent, received| {
+        let all = futures::future::join_all((0..100).map(|_| transfer(sent, received)));
+        all.await.into_iter().max().unwrap()
+    };
+    let start = Instant::now();
+    assert!(many(0, MIB / 4).await <= 1);
+    assert_eq!(
+        start.elapsed().as_secs_f64().round(),
+        49.0,
+        "the rate holds"
+    );
+    assert_eq!(many(MIB / 4, 10).await, 5);
+    let start = Instant::now();
+    transfer(1_000, 10_000).await;
+    assert_eq!(start.elapsed(), Duration::ZERO);
+}
+
+#[test]
+fn an_overload_is_recognized_after_it_has_passed_through_an_upload() {
+    use super::memory_budget::Overloaded;
+
+    let overload = Overloaded { limit_bytes: 1 };
+    assert_eq!(Overloaded::within(&overload.into()), Some(overload));
+    assert_eq!(
+        Overloaded::within(&weir_core::Error::io(
+            "a write",
+            std::io::Error::other("failed")
+        )),
+        None
+    );
+}

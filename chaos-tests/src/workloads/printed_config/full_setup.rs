@@ -1,0 +1,64 @@
+//! BuildStream's full set-up: artifacts, sources, `storage-service`, casd as the executor, and
+//! recc.
+
+use std::{fs, thread};
+
+use anyhow::{Result, ensure};
+
+use super::{
+    COMMAND_LIMIT, Tool,
+    team::{Role, Team},
+};
+use crate::{
+    Trial,
+    harness::{
+        support::{says, write_file},
+        wait::eventually,
+    },
+};
+
+/// Checks that builds survive the loss of their node and the limit of retention, that recc gets
+/// hits only from the same compiler, and that a developer who may only pull can build the same
+/// project.
+pub fn check_full_setup(trial: &Trial) -> Result<()> {
+    let tool = Tool::buildstream_with_recc(trial)?;
+    let mut team = Team::start(trial, &tool, 200)?;
+    let weir = |team: &Team<'_>, words: &[&str]| team.cluster.fleet.weir(1, words, COMMAND_LIMIT);
+    let rules = write_file(
+        trial,
+        "retention.toml",
+        "[[rule]]\nname = 'all'\nkeep = 'forever'\n",
+    )?;
+    weir(&team, &["retention", "set", &rules])?;
+    // The compiler takes more than this leaves.
+    weir(&team, &["settings", "set", "build_reserve=90%"])?;
+
+    let ci = team.machine(Role::Ci)?;
+    let log = ci.next_log();
+    let (first, printed) = thread::scope(|scope| {
+        let build = scope.spawn(move || ci.build_with_log("first"));
+        eventually("the remote build", 5 * COMMAND_LIMIT, || {
+            says(&fs::read_to_string(&log)?, "Waiting for the remote build")
+        })?;
+        team.cluster.fleet.kill(0);
+        build.join().expect("the build does not panic")
+    })?;
+    says(&printed, "Src-push Queue: processed 2")?;
+    says(&weir(&team, &["status"])?, "cached but not retained")?;
+
+    let ci = team.machine(Role::Ci)?;
+    ensure!(ci.build_with_log("second")?.0 == first, "recc got no hit");
+    ci.prepare("echo >> base/usr/bin/gcc")?;
+    ensure!(
+        ci.build_with_log("second")?.0 != first,
+        "recc got the hit of another compiler"
+    );
+    drop(ci);
+
+    let developer = team.machine(Role::Developer)?;
+    ensure!(
+        developer.build_with_log("second")?.0 == first,
+        "the developer got no hit"
+    );
+    developer.build_with_log("third").map(drop)
+}

@@ -1,0 +1,183 @@
+//! Takes a build tool through every role and every state of the cache, and compares what happens
+//! with its row of the table in the manual.
+
+use std::{collections::BTreeSet, fs, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{
+    Tool,
+    machine::Machine,
+    team::{Role, Team},
+};
+use crate::{
+    Trial,
+    faults::rig::{Link, testbed::both},
+    harness::{support::says, wait::eventually},
+};
+
+const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/clients.md");
+
+/// A bound for a hang, including the installation.
+const LIMIT: Duration = Duration::from_secs(2_400);
+
+/// The input that CI builds first.
+const CACHED: &str = "cached";
+
+/// The cells of the table. `BUILDS` is also right for a tool that gets a hit only sometimes.
+const HIT: &str = "hit";
+const BUILDS: &str = "builds";
+const IF_DECLARED: &str = "builds if declared";
+const FAILS: &str = "**fails**";
+
+/// For each column, the best outcome, and what the printed configuration has to say about any
+/// other.
+const COLUMNS: [(&str, &str); 8] = [
+    (HIT, "no tool may miss on another node"),
+    (BUILDS, "no tool may fail for a changed input"),
+    (BUILDS, "only if the project declares it"),
+    (BUILDS, "fail with a token that may only pull"),
+    (HIT, "node that is down"),
+    (HIT, "silent"),
+    (HIT, "fail while the cache is full"),
+    (BUILDS, "fail while no node responds"),
+];
+
+/// Checks the row of the table whose first cell is `name`. A wrong output or a hang is always an
+/// error.
+pub fn check_states(trial: &'static str, name: &'static str, install: fn(&Trial) -> Result<Tool>) {
+    Trial::run(trial, LIMIT, move |trial| {
+        check_row(trial, name, &install(trial)?)
+    });
+}
+
+fn check_row(trial: &Trial, name: &str, tool: &Tool) -> Result<()> {
+    let mut team = Team::start(trial, tool, 24)?;
+    let cached = team.machine(Role::Ci)?.build(CACHED)?;
+    let mut run = Run {
+        team,
+        outputs: BTreeSet::from([cached.clone()]),
+        cached,
+    };
+    let mut cells = run.while_healthy(tool)?;
+    cells.extend(run.during_faults()?);
+    let row = format!("| {name} | {} |", cells.join(" | "));
+    trial.step(&row);
+
+    let manual = fs::read_to_string(MANUAL)?;
+    let documented = manual
+        .lines()
+        .find_map(|line| line.strip_prefix(&format!("| {name} | ")));
+    let mut documented = documented.unwrap_or_default().split('|').map(str::trim);
+    for (cell, (best, caveat)) in cells.into_iter().zip(COLUMNS) {
+        let stated = documented.next().unwrap_or_default();
+        ensure!(
+            stated == cell || (stated, cell) == (BUILDS, HIT),
+            "the manual should have: {row}"
+        );
+        if stated != best {
+            says(&run.team.ci.config, caveat)?;
+        }
+    }
+    Ok(())
+}
+
+struct Run<'a> {
+    team: Team<'a>,
+    cached: Vec<u8>,
+    /// All outputs so far. A real build adds one.
+    outputs: BTreeSet<Vec<u8>>,
+}
+
+impl Run<'_> {
+    fn while_healthy(&mut self, tool: &Tool) -> Result<Vec<&'static str>> {
+        self.team.cluster.prefer(1)?;
+        let developer = self.team.machine(Role::Developer)?;
+        let mut cells = vec![
+            self.build(&developer, CACHED)?,
+            self.build(&developer, "changed")?,
+        ];
+        let declared = format!("echo newer > '{}'", developer.toolchain().display());
+        let (changes, cell) = match tool.compiler_changes {
+            [] => (&[&*declared][..], IF_DECLARED),
+            changes => (changes, BUILDS),
+        };
+        drop(developer);
+        for change in changes {
+            let developer = self.team.machine(Role::Developer)?;
+            developer.prepare(change)?;
+            ensure!(
+                self.build(&developer, CACHED)? == BUILDS,
+                "no new output after: {change}"
+            );
+        }
+        let denied = self.team.machine(Role::PullOnlyCi)?;
+        cells.extend([cell, self.build(&denied, "denied")?]);
+        Ok(cells)
+    }
+
+    fn during_faults(&mut self) -> Result<[&'static str; 4]> {
+        self.team.cluster.prefer(0)?;
+        self.team.cluster.fleet.kill(0);
+        self.wait_for_quorum()?;
+        let killed = self.in_both_roles("killed")?;
+
+        let fleet = &self.team.cluster.fleet;
+        let (testbed, first) = (fleet.testbed()?, fleet.namespace_number(0)?);
+        let cuts = (0..testbed.namespaces())
+            .flat_map(|it| both(first, it))
+            .map(|it| (it, Link::CUT));
+        let silence = testbed.switch().lay("silent node", cuts);
+        let silent = self.in_both_roles("silent")?;
+        self.team.cluster.fleet.testbed()?.switch().lift(silence);
+        self.team.cluster.fleet.start_all(&[0])?;
+        self.team.cluster.fleet.wait_settled()?;
+
+        for size in [1 << 20, 128 << 10, 16 << 10, 2 << 10, 256, 32] {
+            eventually("a full cache", super::COMMAND_LIMIT, || {
+                while self.team.upload(size)? {}
+                Ok(())
+            })?;
+        }
+        let full = self.in_both_roles("full")?;
+
+        self.team.cluster.fleet.kill_all(&[0, 1, 2])?;
+        Ok([killed, silent, full, self.in_both_roles("down")?])
+    }
+
+    fn wait_for_quorum(&self) -> Result<()> {
+        let fleet = &self.team.cluster.fleet;
+        eventually("a quorum", super::COMMAND_LIMIT, || {
+            fleet.weir(1, &["ref", "list"], super::COMMAND_LIMIT)
+        })
+        .map(drop)
+    }
+
+    /// Returns the outcome for a developer who builds the cached input, unless CI fails on a new
+    /// one.
+    fn in_both_roles(&mut self, new_input: &str) -> Result<&'static str> {
+        let developer = self.team.machine(Role::Developer)?;
+        let pulled = self.build(&developer, CACHED)?;
+        drop(developer);
+        let ci = self.team.machine(Role::Ci)?;
+        Ok(if self.build(&ci, new_input)? == FAILS {
+            FAILS
+        } else {
+            pulled
+        })
+    }
+
+    fn build(&mut self, machine: &Machine<'_>, input: &str) -> Result<&'static str> {
+        let Some(output) = machine.try_build(input).context("the build hangs")? else {
+            return Ok(FAILS);
+        };
+        if input == CACHED && output == self.cached {
+            return Ok(HIT);
+        }
+        ensure!(
+            self.outputs.insert(output),
+            "the input {input:?} gives the output of another build"
+        );
+        Ok(BUILDS)
+    }
+}

@@ -1,0 +1,146 @@
+//! The tools that build operating systems: recc, Nix, Yocto, and BuildStream with an executor.
+
+use std::{env, path::PathBuf};
+
+use anyhow::Result;
+
+use super::tool::{RANDOM, Tool, directory_of};
+use crate::{
+    Trial,
+    harness::{
+        conda, installed,
+        tools::{Missing, require},
+    },
+    workloads::buildstream::{BuildStream, Release},
+};
+
+/// Gives a machine the signing keys that all machines of the trial share.
+const MAKE_NIX_KEYS: &str =
+    "[ -e ../../nix.key ] || nix key generate-secret --key-name weir-1 > ../../nix.key
+    cp ../../nix.key ~/.config/weir/
+    nix key convert-secret-to-public < ../../nix.key > ~/.config/weir/nix.pub";
+
+/// Runs the printed command of the executor, if there is one, for the time of a build.
+const BUILD_ON_EXECUTOR: &str = r#"command=$(sed -n 's/^# \$ //p' ~/.config/buildstream.conf)
+    if [ -n "$command" ]; then
+        sh -c "exec $command" >> ~/executor.log 2>&1 &
+        trap 'kill -9 $!' EXIT
+        until ss -Htln sport 50051 | grep -q .; do kill -0 $! || { cat ~/executor.log; exit 1; }; sleep 0.1; done
+    fi
+    rm -rf out; bst build app.bst; bst artifact checkout --deps none --directory out app.bst"#;
+
+/// Copies gcc and recc with their libraries into the sandbox, whose assembler adds a random symbol.
+const STAGE_COMPILER: &str = r#"
+    mkdir -p base/tmp base/usr/include base/usr/bin
+    for it in env cat cut tr xargs sha256sum sleep; do ln -s busybox base/bin/$it; done
+    recc=$(command -v recc); programs="/usr/bin/gcc /usr/bin/as $(gcc -print-prog-name=cc1)"
+    libraries=$({ ldd $programs; sed 's/--library-path/--list &/' "$recc" | sh; } | grep -o '/[^ ]* (' | tr -d '(' | sort -u)
+    cp -L --parents $programs $libraries "${recc%/bin/recc}/root/usr/bin/recc" base
+    cp "$recc" base/bin; mv base/usr/bin/as base/usr/bin/real-as
+    printf '%s\n' '#!/bin/sh' 'exec real-as --defsym id_$(tr - _ < /proc/sys/kernel/random/uuid)=1 "$@"' > base/usr/bin/as
+    chmod +x base/usr/bin/as
+    [ -e ../../recc.conf ] || sed -n 's/^#   //p' ~/.config/buildstream.conf > ../../recc.conf
+    cat ../../recc.conf >> project.conf"#;
+
+impl Tool {
+    pub fn recc(trial: &Trial) -> Result<Tool> {
+        Ok(Tool {
+            // The compiler has the same path, whichever it is.
+            build: "ln -sf \"$(command -v cc)\" ~/gcc; recc ~/gcc -B ~/bin -isystem ~/include -c input.c -o id.o",
+            supports_certificates: true,
+            ..Tool::compiler_cache(
+                "recc",
+                installed::from_debian_sid(trial, "buildbox", "recc")?,
+            )?
+        })
+    }
+
+    /// With a store of its own, and a path that refers to another.
+    pub fn nix(trial: &Trial) -> Result<Tool> {
+        let busybox = require("busybox", "busybox-static")?;
+        // Nix would turn off substitution and retries on a machine without a network.
+        let config = format!(
+            "experimental-features = nix-command\nstore = {}/machines/home/root\nsubstituters =\n\
+             substitute = true\nbuild-users-group =\nbuilders =\nsandbox-paths = /bin/sh={}\n",
+            trial.dir().display(),
+            busybox.display()
+        );
+        let project = format!(
+            "let make = name: script: derivation {{\n  inherit name; system = builtins.currentSystem;\n  \
+               builder = \"/bin/sh\"; args = [ \"-c\" \"{{ {RANDOM}; ${{script}}; }} > $out\" ];\n}};\n\
+             in make \"app\" \"cat ${{./input}}; echo ${{make \"compiler\" \"cat ${{./toolchain}}\"}}\"\n"
+        );
+        Ok(Tool {
+            variables: vec![("AWS_EC2_METADATA_DISABLED", "true".into())],
+            files: vec![("~/.config/nix/nix.conf", config), ("default.nix", project)],
+            output: "id",
+            setup: MAKE_NIX_KEYS.into(),
+            build: "nix build --file .; cat ~/root\"$(readlink result)\" > id; \
+                    ! command -v weir_push || weir_push \"$(readlink result)\"",
+            compiler_changes: &["echo newer > toolchain"],
+            ..Tool::new(
+                "nix",
+                [installed::from_debian_sid(trial, "nix-bin", "nix")?],
+            )
+        })
+    }
+
+    /// No registry has OpenEmbedded-Core, so `WEIR_TEST_PEERS` names a directory with it and
+    /// BitBake.
+    pub fn yocto(trial: &Trial) -> Result<Tool> {
+        let advice = "Yocto is missing: put bitbake and openembedded-core into WEIR_TEST_PEERS";
+        let dir = env::var_os("WEIR_TEST_PEERS").map(PathBuf::from);
+        let dir = dir
+            .filter(|it| it.join("bitbake").is_dir())
+            .ok_or_else(|| Missing(advice.into()))?;
+        let rclone = conda::environment(trial, "rclone", &["rclone"], |_| Ok(()))?;
+        let layers = format!(
+            "BBPATH = '${{TOPDIR}}'\nBBLAYERS = '{}/openembedded-core/meta'\n",
+            dir.display()
+        );
+        let config = "MACHINE = 'qemux86-64'\nBBFILES = '${TOPDIR}/*.bb'\nBBFILE_PATTERN_IGNORE_EMPTY_core = '1'\n\
+                      INHERIT:remove = 'uninative create-spdx'\nASSUME_PROVIDED += 'quilt-native'\n\
+                      HOSTTOOLS:remove = 'chrpath diffstat cpio rpcgen gawk'\n";
+        let recipe = format!(
+            "LICENSE = 'MIT'\nINHIBIT_DEFAULT_DEPS = '1'\ninherit deploy nopackages\n\
+             do_deploy() {{\n  {RANDOM} > ${{DEPLOYDIR}}/id\n}}\naddtask deploy\n\
+             do_deploy[sstate-outputdirs] = '${{TOPDIR}}/out'\n\
+             do_deploy[file-checksums] = '${{TOPDIR}}/input:True ${{TOPDIR}}/toolchain:True'\n"
+        );
+        Ok(Tool {
+            files: vec![
+                ("conf/bblayers.conf", layers),
+                ("conf/local.conf", config.into()),
+                // Its checks reject root, and connect to the project's servers.
+                ("conf/sanity.conf", String::new()),
+                ("app.bb", recipe),
+            ],
+            setup: "sed -n '/rclone/!s/^#   //p' conf/local.conf | sh -e".into(),
+            build: "bitbake -c deploy app; sed -n '/rclone/s/^#   //p' conf/local.conf | sh -e",
+            ..Tool::new("yocto", [dir.join("bitbake/bin"), rclone.join("bin")])
+        })
+    }
+
+    /// BuildStream, with the full set-up on the machines that push.
+    pub fn buildstream_with_executor(trial: &Trial) -> Result<Tool> {
+        let mut tool = Tool::buildstream(trial)?;
+        tool.path.push(directory_of(
+            BuildStream::install(trial, Release::Two)?.casd()?,
+        )?);
+        tool.ci_options = &["--executor", "http://localhost:50051"];
+        tool.build = BUILD_ON_EXECUTOR;
+        Ok(tool)
+    }
+
+    /// The same, with an element whose output recc compiles from a source other than its input.
+    pub(super) fn buildstream_with_recc(trial: &Trial) -> Result<Tool> {
+        let mut tool = Tool::buildstream_with_executor(trial)?;
+        tool.path
+            .push(installed::from_debian_sid(trial, "buildbox", "recc")?);
+        tool.setup += STAGE_COMPILER;
+        let commands = "  - sleep 5; echo 'int a;' > a.c; %{with-recc} recc gcc -c a.c -o a.o\n  \
+                        - cat a.o > '%{install-root}/id'\n";
+        tool.files.push(("app.bst", commands.into()));
+        Ok(tool)
+    }
+}

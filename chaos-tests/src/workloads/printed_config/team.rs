@@ -1,0 +1,132 @@
+//! Three nodes under one DNS name, with the configurations and tokens of CI and of a developer.
+
+use anyhow::{Context, Result, ensure};
+
+use super::{
+    COMMAND_LIMIT, Tool,
+    machine::{Access, Machine, Printed},
+};
+use crate::{
+    Trial,
+    harness::{
+        random,
+        routes::{Host, Route, RoutedCluster, Setup},
+        support::write_file,
+    },
+    workloads::load::content::Digest,
+};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Role {
+    Ci,
+    Developer,
+    /// The configuration of CI with the token of a developer.
+    PullOnlyCi,
+}
+
+pub(super) struct Team<'a> {
+    pub(super) cluster: RoutedCluster,
+    pub(super) ci: Printed,
+    developer: Printed,
+    pull_token: String,
+    host: Host,
+    tool: &'a Tool,
+    machines: u32,
+    fillers: u64,
+}
+
+impl<'a> Team<'a> {
+    pub(super) fn start(trial: &Trial, tool: &'a Tool, capacity_mib: u64) -> Result<Self> {
+        let setup = Setup {
+            settings: vec![
+                format!("store.capacity={capacity_mib}MiB"),
+                "store.segment_bytes=2MiB".into(),
+            ],
+            is_plain: !tool.supports_tls,
+            ..Setup::default()
+        };
+        let mut cluster = RoutedCluster::start(trial, Route::Dns, &setup)?;
+        let host = cluster.add_host()?;
+        let weir = |words: &[&str]| cluster.fleet.weir(0, words, COMMAND_LIMIT);
+        let created = weir(&["client-token", "create", "developer", "--may", "pull"])?;
+        let pull_token = created
+            .lines()
+            .find(|it| !it.contains(' '))
+            .context("no token")?
+            .to_owned();
+        // Only an instance without public pulls gets sources.
+        let rules = weir(&["access"])?.replace("\"anyone\"", "\"token:developer\"");
+        weir(&["access", "set", &write_file(trial, "access.toml", &rules)?])?;
+        let print = |role, options: &[&str]| {
+            let words = [
+                "client-config",
+                tool.name,
+                role,
+                "--json",
+                "--instance=team",
+                "--url",
+                &cluster.url,
+            ];
+            let json = weir(&[&words, options].concat())?;
+            serde_json::from_str(&json).context(json)
+        };
+        let (ci, developer) = (
+            print("--push", tool.ci_options)?,
+            print("--read-only", &[])?,
+        );
+        Ok(Self {
+            cluster,
+            ci,
+            developer,
+            pull_token,
+            host,
+            tool,
+            machines: 0,
+            fillers: 0,
+        })
+    }
+
+    /// Returns a machine that has never built.
+    pub(super) fn machine(&mut self, role: Role) -> Result<Machine<'a>> {
+        let (printed, token) = match role {
+            Role::Ci => (&self.ci, &self.cluster.token),
+            Role::Developer => (&self.developer, &self.pull_token),
+            Role::PullOnlyCi => (&self.ci, &self.pull_token),
+        };
+        let access = Access {
+            fleet: &self.cluster.fleet,
+            ca: self.cluster.ca.clone(),
+            token,
+            network: Some(self.host.namespace.clone()),
+        };
+        self.machines += 1;
+        Machine::new(
+            &access,
+            self.tool,
+            &format!("{}-{role:?}", self.machines),
+            printed,
+        )
+    }
+
+    /// Uploads a new blob, and returns `false` if the cache is too full for it.
+    pub(super) fn upload(&mut self, size: usize) -> Result<bool> {
+        self.fillers += 1;
+        let (data, file) = (
+            random::bytes(self.fillers, size),
+            self.cluster.fleet.trial().dir().join("filler"),
+        );
+        std::fs::write(&file, &data)?;
+        let path = format!("/cas/{}", Digest::of(&data).hex());
+        let options = [
+            "--oauth2-bearer",
+            &self.cluster.token,
+            "-T",
+            &file.to_string_lossy(),
+            "-w",
+            "%{http_code}",
+        ];
+        let response = self.cluster.curl(&path, &options)?;
+        ensure!(response == "200" || response.ends_with("507"), "{response}");
+        Ok(response == "200")
+    }
+}

@@ -1,0 +1,94 @@
+//! Protects: with `build_reserve`, neither rules nor pins take the space that builds need, and
+//! nothing that they have protected is lost.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        support::{ask, documents, refused, sample},
+        wait::eventually,
+    },
+    workloads::{
+        client::{BlockingClient, displace},
+        synthetic_artifact::Element,
+    },
+};
+
+/// Bounds for a hang.
+const LIMIT: Duration = Duration::from_secs(600);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+#[test]
+fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
+    Trial::run("build-reserve", LIMIT, |trial| {
+        let options = Options {
+            settings: ["store.capacity=20MiB", "store.segment_bytes=512KiB"]
+                .map(String::from)
+                .into(),
+            may_fill: true,
+            ..Options::plain()
+        };
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        fleet.set("build_reserve=60%")?;
+        fleet.set("lease=5s")?;
+        fleet.set_retention("[[rule]]\nname = 'all'\nkeep = 'forever'\n")?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        // All versions share a weak key.
+        let version = |it| {
+            Element::named("os")
+                .in_version(it)
+                .success([sample(it, 800_000)])
+        };
+        let mut statuses = String::new();
+        for number in 0..14 {
+            version(number).push(&client)?;
+            version(number).pull(&client)?;
+            if number == 0 {
+                ask(&fleet, 0, &["ref", "pin", &version(0).uri])?;
+            }
+            statuses += &ask(&fleet, 0, &["status"])?;
+        }
+        let [warned, degraded] =
+            ["% of the", "cached but not retained"].map(|it| statuses.find(it));
+        ensure!(warned.is_some() && warned < degraded, "{statuses}");
+        let mut rows = documents(&fleet, &["ref", "list"])?;
+        rows.retain(|it| it["over_limit"] == false);
+        let retained = rows.len() as u64;
+        ensure!(
+            (7..12).contains(&retained) && rows.iter().all(|it| it["weak"] == false),
+            "{rows:?}"
+        );
+
+        trial.step("only new pins are rejected, also after a crash");
+        fleet.kill(1);
+        fleet.start_all(&[1])?;
+        fleet.wait_members()?;
+        refused(
+            &fleet,
+            1,
+            &["ref", "pin", &version(13).uri],
+            "build_reserve",
+        )?;
+        ask(
+            &fleet,
+            1,
+            &["ref", "pin", &version(0).uri, "--name", "again"],
+        )?;
+        version(1).push(&client)?;
+
+        trial.step("more space admits a few more pins, and not the whole selection");
+        fleet.set("build_reserve=50%")?;
+        eventually("a pin", STEP_LIMIT, || {
+            ask(&fleet, 0, &["ref", "pin", &version(13).uri])
+        })?;
+        refused(&fleet, 0, &["ref", "pin", "*"], "build_reserve")?;
+
+        displace(&fleet.node(0).client, 1, 20)?;
+        (0..retained)
+            .chain([13])
+            .try_for_each(|it| version(it).pull(&client))
+    });
+}
