@@ -33,6 +33,7 @@ pub fn check_full_setup(trial: &Trial) -> Result<()> {
     // The compiler takes more than this leaves.
     weir(&team, &["settings", "set", "build_reserve=90%"])?;
 
+    team.prefer(0)?;
     let ci = team.machine(Role::Ci)?;
     let log = ci.next_log();
     let (first, printed) = thread::scope(|scope| {

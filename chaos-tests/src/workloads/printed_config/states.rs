@@ -53,6 +53,7 @@ pub fn check_states(trial: &'static str, name: &'static str, install: fn(&Trial)
 
 fn check_row(trial: &Trial, name: &str, tool: &Tool) -> Result<()> {
     let mut team = Team::start(trial, tool, 24)?;
+    team.prefer(0)?;
     let cached = team.machine(Role::Ci)?.build(CACHED)?;
     let mut run = Run {
         team,
@@ -91,7 +92,7 @@ struct Run<'a> {
 
 impl Run<'_> {
     fn while_healthy(&mut self, tool: &Tool) -> Result<Vec<&'static str>> {
-        self.team.cluster.prefer(1)?;
+        self.team.prefer(1)?;
         let developer = self.team.machine(Role::Developer)?;
         let mut cells = vec![
             self.build(&developer, CACHED)?,
@@ -117,7 +118,7 @@ impl Run<'_> {
     }
 
     fn during_faults(&mut self) -> Result<[&'static str; 4]> {
-        self.team.cluster.prefer(0)?;
+        self.team.prefer(0)?;
         self.team.cluster.fleet.kill(0);
         self.wait_for_quorum()?;
         let killed = self.in_both_roles("killed")?;
@@ -131,7 +132,7 @@ impl Run<'_> {
         let silent = self.in_both_roles("silent")?;
         self.team.cluster.fleet.testbed()?.switch().lift(silence);
         self.team.cluster.fleet.start_all(&[0])?;
-        self.team.cluster.fleet.wait_settled()?;
+        self.team.cluster.fleet.wait_members()?;
 
         for size in [1 << 20, 128 << 10, 16 << 10, 2 << 10, 256, 32] {
             eventually("a full cache", super::COMMAND_LIMIT, || {

@@ -33,7 +33,7 @@ const BUILD_ON_EXECUTOR: &str = r#"command=$(sed -n 's/^# \$ //p' ~/.config/buil
 const STAGE_COMPILER: &str = r#"
     mkdir -p base/tmp base/usr/include base/usr/bin
     for it in env cat cut tr xargs sha256sum sleep; do ln -s busybox base/bin/$it; done
-    recc=$(command -v recc); programs="/usr/bin/gcc /usr/bin/as $(gcc -print-prog-name=cc1)"
+    recc=$(realpath "$(command -v recc)"); programs="/usr/bin/gcc /usr/bin/as $(gcc -print-prog-name=cc1)"
     libraries=$({ ldd $programs; sed 's/--library-path/--list &/' "$recc" | sh; } | grep -o '/[^ ]* (' | tr -d '(' | sort -u)
     cp -L --parents $programs $libraries "${recc%/bin/recc}/root/usr/bin/recc" base
     cp "$recc" base/bin; mv base/usr/bin/as base/usr/bin/real-as
@@ -46,7 +46,7 @@ impl Tool {
     pub fn recc(trial: &Trial) -> Result<Tool> {
         Ok(Tool {
             // The compiler has the same path, whichever it is.
-            build: "ln -sf \"$(command -v cc)\" ~/gcc; recc ~/gcc -B ~/bin -isystem ~/include -c input.c -o id.o",
+            build: "ln -sf \"$(command -v cc)\" ~/gcc; recc ~/gcc -isystem ~/include -c input.c -o id.o",
             supports_certificates: true,
             ..Tool::compiler_cache(
                 "recc",
@@ -57,13 +57,16 @@ impl Tool {
 
     /// With a store of its own, and a path that refers to another.
     pub fn nix(trial: &Trial) -> Result<Tool> {
+        let programs = installed::from_debian_sid(trial, "nix-bin", "nix")?;
         let busybox = require("busybox", "busybox-static")?;
         // Nix would turn off substitution and retries on a machine without a network.
         let config = format!(
             "experimental-features = nix-command\nstore = {}/machines/home/root\nsubstituters =\n\
-             substitute = true\nbuild-users-group =\nbuilders =\nsandbox-paths = /bin/sh={}\n",
+             substitute = true\nbuild-users-group =\nbuilders =\nsandbox-paths = /bin/sh={}\n\
+             build-hook = {}/nix __build-remote\n",
             trial.dir().display(),
-            busybox.display()
+            busybox.display(),
+            programs.display()
         );
         let project = format!(
             "let make = name: script: derivation {{\n  inherit name; system = builtins.currentSystem;\n  \
@@ -78,10 +81,7 @@ impl Tool {
             build: "nix build --file .; cat ~/root\"$(readlink result)\" > id; \
                     ! command -v weir_push || weir_push \"$(readlink result)\"",
             compiler_changes: &["echo newer > toolchain"],
-            ..Tool::new(
-                "nix",
-                [installed::from_debian_sid(trial, "nix-bin", "nix")?],
-            )
+            ..Tool::new("nix", [programs])
         })
     }
 
@@ -99,7 +99,7 @@ impl Tool {
             dir.display()
         );
         let config = "MACHINE = 'qemux86-64'\nBBFILES = '${TOPDIR}/*.bb'\nBBFILE_PATTERN_IGNORE_EMPTY_core = '1'\n\
-                      INHERIT:remove = 'uninative create-spdx'\nASSUME_PROVIDED += 'quilt-native'\n\
+                      INHERIT:remove = 'uninative create-spdx'\nASSUME_PROVIDED += 'quilt-native patch-replacement-native'\n\
                       HOSTTOOLS:remove = 'chrpath diffstat cpio rpcgen gawk'\n";
         let recipe = format!(
             "LICENSE = 'MIT'\nINHIBIT_DEFAULT_DEPS = '1'\ninherit deploy nopackages\n\

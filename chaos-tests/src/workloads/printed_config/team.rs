@@ -10,7 +10,7 @@ use crate::{
     Trial,
     harness::{
         random,
-        routes::{Host, Route, RoutedCluster, Setup},
+        routes::{Route, RoutedCluster, Setup},
         support::write_file,
     },
     workloads::load::content::Digest,
@@ -29,7 +29,7 @@ pub(super) struct Team<'a> {
     pub(super) ci: Printed,
     developer: Printed,
     pull_token: String,
-    host: Host,
+
     tool: &'a Tool,
     machines: u32,
     fillers: u64,
@@ -41,12 +41,18 @@ impl<'a> Team<'a> {
             settings: vec![
                 format!("store.capacity={capacity_mib}MiB"),
                 "store.segment_bytes=2MiB".into(),
+                // Each rejection would wait for the compressor.
+                "store.compression=false".into(),
+                // Other tests install tools meanwhile, which stalls the disk.
+                "raft.heartbeat_ms=400".into(),
+                "raft.election_min_ms=2000".into(),
+                "raft.election_max_ms=4000".into(),
             ],
             is_plain: !tool.supports_tls,
             ..Setup::default()
         };
-        let mut cluster = RoutedCluster::start(trial, Route::Dns, &setup)?;
-        let host = cluster.add_host()?;
+        let cluster = RoutedCluster::start(trial, Route::Dns, &setup)?;
+
         let weir = |words: &[&str]| cluster.fleet.weir(0, words, COMMAND_LIMIT);
         let created = weir(&["client-token", "create", "developer", "--may", "pull"])?;
         let pull_token = created
@@ -79,7 +85,6 @@ impl<'a> Team<'a> {
             ci,
             developer,
             pull_token,
-            host,
             tool,
             machines: 0,
             fillers: 0,
@@ -97,7 +102,9 @@ impl<'a> Team<'a> {
             fleet: &self.cluster.fleet,
             ca: self.cluster.ca.clone(),
             token,
-            network: Some(self.host.namespace.clone()),
+            // Resolvers prefer addresses near their own, and the first two nodes are equally near
+            // to this one.
+            network: None,
         };
         self.machines += 1;
         Machine::new(
@@ -106,6 +113,22 @@ impl<'a> Team<'a> {
             &format!("{}-{role:?}", self.machines),
             printed,
         )
+    }
+
+    /// Makes the name lead to this node first, and checks that the machines' resolver keeps that
+    /// order.
+    pub(super) fn prefer(&self, node: usize) -> Result<()> {
+        self.cluster.prefer(node)?;
+        let fleet = &self.cluster.fleet;
+        let expected = fleet.testbed()?.address(fleet.namespace_number(node)?);
+        let used = self
+            .cluster
+            .curl("/status", &["-o", "/dev/null", "-w", "%{remote_ip}"])?;
+        ensure!(
+            used == expected.to_string(),
+            "clients use {used}, not {expected}"
+        );
+        Ok(())
     }
 
     /// Uploads a new blob, and returns `false` if the cache is too full for it.

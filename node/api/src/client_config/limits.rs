@@ -15,11 +15,13 @@ const SLOW_FAILOVER: &str = "A node that goes silent causes delays or misses, un
 pub(super) fn of(tool: Tool, client: &Client) -> Vec<&'static str> {
     let mut limits = match tool {
         Tool::BuildStream if client.executor.is_some() => vec![PULL_ONLY, FULL, NO_NODE],
-        Tool::BuildStream | Tool::Ccache | Tool::Sccache | Tool::Nix => Vec::new(),
+        Tool::BuildStream => vec![PULL_ONLY],
+Tool::Ccache | Tool::Sccache | Tool::Nix => Vec::new(),
         Tool::Buck2 => {
             vec!["This configuration is untested. Expect builds to fail while no node responds."]
         }
-        Tool::Recc | Tool::Yocto => vec![SLOW_FAILOVER],
+        Tool::Recc => vec![SLOW_FAILOVER],
+Tool::Yocto => vec![UNDECLARED_COMPILER, SLOW_FAILOVER],
         Tool::Bazel
         | Tool::Bazel7
         | Tool::Pants
