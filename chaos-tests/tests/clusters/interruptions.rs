@@ -1,9 +1,14 @@
 //! Uploads that a client or a shutdown interrupts.
 //!
-//! Protects: every attempt of a resumed upload begins further on, through whichever node; and a node
-//! that is asked to stop first fails its readiness checks, and finishes what it has begun.
+//! Protects: every attempt of a resumed upload begins further on, through whichever node; and a
+//! node that is asked to stop first fails its readiness checks, and finishes what it has begun.
 
-use std::{net::TcpStream, ops::Range, time::Duration};
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    ops::Range,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -147,11 +152,22 @@ fn a_stopping_node_fails_its_checks_keeps_serving_and_finishes_its_calls() {
         wait_for(StatusCode::SERVICE_UNAVAILABLE)?;
         BlockingClient::at(&url)?.upload(sample(2, KIB))?;
 
-        // It ends the delay.
+        // The second signal ends the delay, and the grace period begins by closing idle
+        // connections.
+        let check = || -> Result<TcpStream> {
+            let (mut stream, mut status) = (
+                TcpStream::connect(url.trim_start_matches("http://"))?,
+                [0; 12],
+            );
+            stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: weir\r\n\r\n")?;
+            stream.read_exact(&mut status)?;
+            ensure!(status.ends_with(b"503"), "{}", status.escape_ascii());
+            Ok(stream)
+        };
+        let mut idle = check()?;
         kill_process(pid, Signal::INT)?;
-        until("a closed port", STEP_LIMIT, || {
-            Ok(TcpStream::connect(url.trim_start_matches("http://")).err())
-        })?;
+        idle.read_to_end(&mut Vec::new())?;
+        check().context("a health check during the grace period")?;
         sender.blocking_send(parts.remove(0))?;
         drop(sender);
         runtime.block_on(upload)??;

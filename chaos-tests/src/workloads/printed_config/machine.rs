@@ -104,7 +104,7 @@ impl<'a> Machine<'a> {
     pub(super) fn build(&self, input: &str) -> Result<Vec<u8>> {
         let (output, log) = self.build_with_log(input)?;
         let is_warning = |line: &&str| {
-            let lower = line.to_lowercase();
+            let lower = line.to_lowercase().replace(" 0 errors", "");
             let words = ["warn", "error", "could not", "failed to", "unable to"];
             words.iter().any(|word| lower.contains(word))
         };

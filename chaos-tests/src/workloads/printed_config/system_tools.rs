@@ -99,7 +99,7 @@ impl Tool {
             dir.display()
         );
         let config = "MACHINE = 'qemux86-64'\nBBFILES = '${TOPDIR}/*.bb'\nBBFILE_PATTERN_IGNORE_EMPTY_core = '1'\n\
-                      INHERIT:remove = 'uninative create-spdx'\nASSUME_PROVIDED += 'quilt-native patch-replacement-native'\n\
+                      INHERIT:remove = 'uninative create-spdx'\nASSUME_PROVIDED += 'quilt-native patch-replacement-native binutils-cross-x86_64 virtual/fakeroot-native'\n\
                       HOSTTOOLS:remove = 'chrpath diffstat cpio rpcgen gawk'\n";
         let recipe = format!(
             "LICENSE = 'MIT'\nINHIBIT_DEFAULT_DEPS = '1'\ninherit deploy nopackages\n\

@@ -567,7 +567,7 @@ fn releases_and_the_history_stay_as_they_are() {
         push(b"good", RefFlags::empty()),
         push(b"bad", RefFlags::FAILED),
         Command::UpgradeRefs {
-            refs: vec![(key(), 7, RefFlags::all())],
+            refs: vec![(key(), 7, RefFlags::all() - RefFlags::OVER_LIMIT)],
         },
         recorded(
             None,

@@ -145,6 +145,8 @@ async fn every_metric_is_documented() {
     let own = Report {
         usage: StoreUsage {
             evicted_idle_seconds: Some(1),
+            retained_bytes: Some(1),
+            retained_limit_bytes: Some(2),
             full_in_seconds: Some(1),
             ..StoreUsage::default()
         },

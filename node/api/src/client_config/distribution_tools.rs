@@ -25,7 +25,7 @@ pub(super) fn nix(client: &Client, space: &str) -> String {
         "extra-substituters = {space}\n\
          extra-trusted-public-keys = $(cat {public})\n\
          fallback = true\n\
-         connect-timeout = 5\n\
+         connect-timeout = 15\n\
          stalled-download-timeout = 30\n\
          http2 = false\n\
          # Keep this below the lease of the cache, so that an evicted path is uploaded again.\n\

@@ -16,20 +16,15 @@ pub(super) fn of(tool: Tool, client: &Client) -> Vec<&'static str> {
     let mut limits = match tool {
         Tool::BuildStream if client.executor.is_some() => vec![PULL_ONLY, FULL, NO_NODE],
         Tool::BuildStream => vec![PULL_ONLY],
-Tool::Ccache | Tool::Sccache | Tool::Nix => Vec::new(),
+        Tool::Ccache | Tool::Sccache | Tool::Nix => Vec::new(),
         Tool::Buck2 => {
             vec!["This configuration is untested. Expect builds to fail while no node responds."]
         }
         Tool::Recc => vec![SLOW_FAILOVER],
-Tool::Yocto => vec![UNDECLARED_COMPILER, SLOW_FAILOVER],
-        Tool::Bazel
-        | Tool::Bazel7
-        | Tool::Pants
-        | Tool::Moon
-        | Tool::MoonEnv
-        | Tool::Gradle
-        | Tool::Turbo
-        | Tool::Nx => vec![UNDECLARED_COMPILER],
+        Tool::Pants | Tool::Moon | Tool::MoonEnv | Tool::Turbo | Tool::Yocto => {
+            vec![UNDECLARED_COMPILER, SLOW_FAILOVER]
+        }
+        Tool::Bazel | Tool::Bazel7 | Tool::Gradle | Tool::Nx => vec![UNDECLARED_COMPILER],
     };
     limits.retain(|limit| client.pushes() || *limit != PULL_ONLY);
     limits

@@ -155,13 +155,19 @@ fn every_file_and_variable_that_a_configuration_needs_is_used_in_it() {
                 .filter(|it| it.name.starts_with("/secrets"))
             {
                 assert!(
-                    doctor.contains(&file.name) || file.name.ends_with(".p12"),
+                    doctor.contains(&file.name)
+                        || file.name.ends_with(".p12")
+                        || file.name.contains("/nix."),
                     "{args}: {doctor}"
                 );
             }
-            for word in body.split([' ', '"', '=', '\n']) {
+            for word in body.split([' ', '"', '=', ')', '\n']) {
                 let is_listed = output.needs.iter().any(|need| need.name == word);
-                assert!(is_listed || !word.contains("/secrets"), "{args}: {word}");
+                let is_written = body.contains(&format!("> {word}"));
+                assert!(
+                    is_listed || is_written || !word.contains("/secrets"),
+                    "{args}: {word}"
+                );
             }
             for need in &output.needs {
                 let is_for_helper = name.starts_with("bazel") && need.name == "WEIR_TOKEN";

@@ -32,6 +32,9 @@ use crate::{
 /// Maximum number of known projects in which an element is tried.
 const MAX_PROJECTS: usize = 16;
 
+/// Maximum length of a name that is tried.
+const MAX_NAME_BYTES: usize = 1_024;
+
 struct Copying {
     refs: Arc<Refs>,
     finder: RefFinder,
@@ -167,7 +170,8 @@ impl Copying {
     }
 
     fn is_missing(&self, name: &str) -> bool {
-        let name = ArtifactName::parse(name).filter(|it| it.key.len() == KEY_DIGITS);
+        let name = ArtifactName::parse(name)
+            .filter(|it| it.key.len() == KEY_DIGITS && name.len() <= MAX_NAME_BYTES);
         name.is_some_and(|it| {
             self.selection
                 .filter
