@@ -71,13 +71,13 @@ nav:
   - operations/backup.md
   - operations/disaster-recovery.md
   - operations/upgrade.md
-  - operations/format-1.md
   - operations/troubleshooting.md
 - Reference:
   - configuration.md
   - commands.md
   - metrics.md
   - guarantees.md
+  - guarantee-details.md
   - known-issues.md
   - performance.md
   - changelog.md
