@@ -26,48 +26,6 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// One command of `weir`, or one call.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Artifacts that were pushed to one node are pulled from every other, while a node is
-/// killed, while it is away and after it came back.
-#[test]
-fn artifacts_survive_a_node_that_is_killed() {
-    Trial::run("bst2-kill", LIMIT, |trial| {
-        let bst = BuildStream::install(trial, Release::Two)?;
-        let project = Project::for_trial(trial, SourceKind::Local, 2001)?;
-        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
-        let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
-
-        let builder = Machine::new(trial, &bst, "builder", &Remotes::none())?;
-        builder.build(&project, "app.bst")?;
-        builder.point_at(&Remotes::artifacts(&one))?;
-        builder.push(&project, "app.bst", Deps::All)?;
-        let built = builder.checkout(&project, "app.bst")?;
-
-        let check = |name: &str, node: &str, expected: &tree::Tree| {
-            let machine = Machine::new(trial, &bst, name, &Remotes::artifacts(node))?;
-            machine.pull(&project, "app.bst", Deps::All)?;
-            tree::same(expected, &machine.checkout(&project, "app.bst")?)
-        };
-        check("reader-at-three", &three, &built)?;
-
-        fleet.kill(0);
-        check("reader-at-two-one-is-dead", &two, &built)?;
-
-        project.change()?;
-        builder.point_at(&Remotes::artifacts(&two))?;
-        // The unchanged base is there already, pushed to the node that is dead.
-        builder.build(&project, "app.bst")?.insist("Push", 2, 1)?;
-        let changed = builder.checkout(&project, "app.bst")?;
-        assert!(
-            tree::same(&built, &changed).is_err(),
-            "the change changed nothing"
-        );
-        check("reader-at-three-one-is-dead", &three, &changed)?;
-
-        fleet.start_all(&[0])?;
-        check("reader-at-one-again", &one, &changed)
-    });
-}
-
 /// A cache that has nothing to evict refuses what is pushed to it, and no build
 /// fails for that: not before a crash of the cache, nor after it.
 #[test]
@@ -195,6 +153,48 @@ mod long {
             let reader = Machine::new(trial, &bst, "reader", &Remotes::everything(&two))?;
             reader.pull(&project, "app.bst", Deps::All)?;
             tree::same(&built, &reader.checkout(&project, "app.bst")?)
+        });
+    }
+
+    /// Artifacts that were pushed to one node are pulled from every other, while a node is
+    /// killed, while it is away and after it came back.
+    #[test]
+    fn artifacts_survive_a_node_that_is_killed() {
+        Trial::run("bst2-kill", LIMIT, |trial| {
+            let bst = BuildStream::install(trial, Release::Two)?;
+            let project = Project::for_trial(trial, SourceKind::Local, 2001)?;
+            let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+            let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
+
+            let builder = Machine::new(trial, &bst, "builder", &Remotes::none())?;
+            builder.build(&project, "app.bst")?;
+            builder.point_at(&Remotes::artifacts(&one))?;
+            builder.push(&project, "app.bst", Deps::All)?;
+            let built = builder.checkout(&project, "app.bst")?;
+
+            let check = |name: &str, node: &str, expected: &tree::Tree| {
+                let machine = Machine::new(trial, &bst, name, &Remotes::artifacts(node))?;
+                machine.pull(&project, "app.bst", Deps::All)?;
+                tree::same(expected, &machine.checkout(&project, "app.bst")?)
+            };
+            check("reader-at-three", &three, &built)?;
+
+            fleet.kill(0);
+            check("reader-at-two-one-is-dead", &two, &built)?;
+
+            project.change()?;
+            builder.point_at(&Remotes::artifacts(&two))?;
+            // The unchanged base is there already, pushed to the node that is dead.
+            builder.build(&project, "app.bst")?.insist("Push", 2, 1)?;
+            let changed = builder.checkout(&project, "app.bst")?;
+            assert!(
+                tree::same(&built, &changed).is_err(),
+                "the change changed nothing"
+            );
+            check("reader-at-three-one-is-dead", &three, &changed)?;
+
+            fleet.start_all(&[0])?;
+            check("reader-at-one-again", &one, &changed)
         });
     }
 }

@@ -56,92 +56,96 @@ fn listed(fleet: &Fleet, options: &[&str]) -> Result<Vec<usize>> {
     Ok((0..NIGHTS).filter(is_listed).collect())
 }
 
-#[test]
-fn ten_images_fit_where_two_would_and_survive_a_lost_volume_and_a_drain() {
-    Trial::run("nightly-images", LIMIT, |trial| {
-        let bst = BuildStream::install(trial, Release::Two)?;
-        let images = images();
-        ensure!(3 * images[0].1.len() as u64 > CAPACITY_MIB << 20);
-        let project = Project::write_images(&trial.dir().join("project"), &images)?;
-        let digests: Vec<_> = images
-            .into_iter()
-            .map(|(_, image)| Digest::of(&image))
-            .collect();
-        let options = Options {
-            settings: vec![
-                "store.segment_bytes=1048576".into(),
-                format!("store.capacity={}", CAPACITY_MIB << 20),
-            ],
-            cluster: vec!["lease=5s".into()],
-            may_fill: true,
-            ..Options::plain()
-        };
-        let mut fleet = Fleet::on_loopback(trial, options)?;
-        let machine =
-            |name: &str, url: &str| Machine::new(trial, &bst, name, &Remotes::artifacts(url));
-        // Checks out an element with its dependencies, and compares these images.
-        let verify = |machine: &Machine, element: &str, nights: &[usize]| -> Result<()> {
-            let dir = trial.dir().join(format!("checkout-{element}"));
-            let to = dir.display().to_string();
-            let checkout = ["artifact", "checkout", "--no-integrate", "--directory"];
-            machine.bst(&project, &[&checkout[..], &[&to, element]].concat())?;
-            for night in nights {
-                let image = fs::read(dir.join(format!("image-{night}")))?;
-                ensure!(Digest::of(&image) == digests[*night], "image-{night}");
-            }
+mod long {
+    use super::*;
+
+    #[test]
+    fn ten_images_fit_where_two_would_and_survive_a_lost_volume_and_a_drain() {
+        Trial::run("nightly-images", LIMIT, |trial| {
+            let bst = BuildStream::install(trial, Release::Two)?;
+            let images = images();
+            ensure!(3 * images[0].1.len() as u64 > CAPACITY_MIB << 20);
+            let project = Project::write_images(&trial.dir().join("project"), &images)?;
+            let digests: Vec<_> = images
+                .into_iter()
+                .map(|(_, image)| Digest::of(&image))
+                .collect();
+            let options = Options {
+                settings: vec![
+                    "store.segment_bytes=1048576".into(),
+                    format!("store.capacity={}", CAPACITY_MIB << 20),
+                ],
+                cluster: vec!["lease=5s".into()],
+                may_fill: true,
+                ..Options::plain()
+            };
+            let mut fleet = Fleet::on_loopback(trial, options)?;
+            let machine =
+                |name: &str, url: &str| Machine::new(trial, &bst, name, &Remotes::artifacts(url));
+            // Checks out an element with its dependencies, and compares these images.
+            let verify = |machine: &Machine, element: &str, nights: &[usize]| -> Result<()> {
+                let dir = trial.dir().join(format!("checkout-{element}"));
+                let to = dir.display().to_string();
+                let checkout = ["artifact", "checkout", "--no-integrate", "--directory"];
+                machine.bst(&project, &[&checkout[..], &[&to, element]].concat())?;
+                for night in nights {
+                    let image = fs::read(dir.join(format!("image-{night}")))?;
+                    ensure!(Digest::of(&image) == digests[*night], "image-{night}");
+                }
+                Ok(())
+            };
+
+            let builder = machine("builder", &fleet.node(0).client)?;
+            builder
+                .build(&project, "image-0.bst")?
+                .insist("Push", 1, 0)?;
+            let pin = ["ref", "pin", "--element", "image-0.bst", "--name", "1.0"];
+            ask(&fleet, 0, &pin)?;
+            let one_by_one = ["--pushers", "1", "build", "all.bst"];
+            builder
+                .bst(&project, &one_by_one)?
+                .insist("Push", NIGHTS as u32, 1)?;
+            builder.remove()?;
+            fleet.wait_settled()?;
+
+            trial.step("a volume is lost and replaced");
+            fleet.replace(1)?;
+            fleet.wait_settled()?;
+
+            trial.step("a node joins, and the one in its zone is drained");
+            let zone = fleet.node(2).zone.clone();
+            let added = fleet.add(&zone)?;
+            fleet.drain(2)?;
+            fleet.remove(2)?;
+            fleet.kill(2);
+            fleet.wait_settled()?;
+
+            trial.step("only the nodes that got everything from repair serve the pull");
+            let nights = listed(&fleet, &[])?;
+            ensure!(nights.len() == NIGHTS, "only {nights:?} are listed");
+            ensure!(listed(&fleet, &["--pinned"])? == [0]);
+            fleet.stop(0)?;
+            fleet.wait_other_leader(0)?;
+            let reader = machine("reader", &fleet.node(added).client)?;
+            let pulled = reader.bst(&project, &["artifact", "pull", "--deps", "all", "all.bst"])?;
+            pulled.insist("Pull", NIGHTS as u32 + 1, 0)?;
+            verify(&reader, "all.bst", &nights)?;
+            reader.remove()?;
+            fleet.start_all(&[0])?;
+
+            trial.step("other builds displace all but the release");
+            until("a retention pass", STEP_LIMIT, || {
+                Ok((fleet.status(0)?["retention_pass_pending"] == false).then_some(()))
+            })?;
+            // Blobs that were read get a second chance, so the volumes have to fill twice. The rest
+            // makes up for uploads that a full node misses while the two others take them.
+            displace(&fleet.node(0).client, 1, CAPACITY_MIB * 5 / 2)?;
+            let reader = machine("late-reader", &fleet.node(1).client)?;
+            reader.pull(&project, "image-0.bst", Deps::None)?;
+            verify(&reader, "image-0.bst", &[0])?;
+            let is_there = reader.try_pull(&project, "image-9.bst", Deps::None)?;
+            ensure!(!is_there, "nothing was evicted");
             Ok(())
-        };
-
-        let builder = machine("builder", &fleet.node(0).client)?;
-        builder
-            .build(&project, "image-0.bst")?
-            .insist("Push", 1, 0)?;
-        let pin = ["ref", "pin", "--element", "image-0.bst", "--name", "1.0"];
-        ask(&fleet, 0, &pin)?;
-        let one_by_one = ["--pushers", "1", "build", "all.bst"];
-        builder
-            .bst(&project, &one_by_one)?
-            .insist("Push", NIGHTS as u32, 1)?;
-        builder.remove()?;
-        fleet.wait_settled()?;
-
-        trial.step("a volume is lost and replaced");
-        fleet.replace(1)?;
-        fleet.wait_settled()?;
-
-        trial.step("a node joins, and the one in its zone is drained");
-        let zone = fleet.node(2).zone.clone();
-        let added = fleet.add(&zone)?;
-        fleet.drain(2)?;
-        fleet.remove(2)?;
-        fleet.kill(2);
-        fleet.wait_settled()?;
-
-        trial.step("only the nodes that got everything from repair serve the pull");
-        let nights = listed(&fleet, &[])?;
-        ensure!(nights.len() == NIGHTS, "only {nights:?} are listed");
-        ensure!(listed(&fleet, &["--pinned"])? == [0]);
-        fleet.stop(0)?;
-        fleet.wait_other_leader(0)?;
-        let reader = machine("reader", &fleet.node(added).client)?;
-        let pulled = reader.bst(&project, &["artifact", "pull", "--deps", "all", "all.bst"])?;
-        pulled.insist("Pull", NIGHTS as u32 + 1, 0)?;
-        verify(&reader, "all.bst", &nights)?;
-        reader.remove()?;
-        fleet.start_all(&[0])?;
-
-        trial.step("other builds displace all but the release");
-        until("a retention pass", STEP_LIMIT, || {
-            Ok((fleet.status(0)?["retention_pass_pending"] == false).then_some(()))
-        })?;
-        // Blobs that were read get a second chance, so the volumes have to fill twice. The rest
-        // makes up for uploads that a full node misses while the two others take them.
-        displace(&fleet.node(0).client, 1, CAPACITY_MIB * 5 / 2)?;
-        let reader = machine("late-reader", &fleet.node(1).client)?;
-        reader.pull(&project, "image-0.bst", Deps::None)?;
-        verify(&reader, "image-0.bst", &[0])?;
-        let is_there = reader.try_pull(&project, "image-9.bst", Deps::None)?;
-        ensure!(!is_there, "nothing was evicted");
-        Ok(())
-    });
+        });
+    }
 }

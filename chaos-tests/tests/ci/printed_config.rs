@@ -25,13 +25,6 @@ fn buildstream_pulls_and_pushes() {
 }
 
 #[test]
-fn bazel_9_pulls_and_pushes() {
-    Trial::run("printed-bazel-9", LIMIT, |trial| {
-        check_reader_and_writer(trial, &Tool::bazel(trial, Version::Nine)?)
-    });
-}
-
-#[test]
 fn ccache_pulls_and_pushes_in_plain_text() {
     Trial::run("printed-ccache", LIMIT, |trial| {
         check_reader_and_writer(trial, &Tool::ccache()?)
@@ -43,4 +36,15 @@ fn ccache_compiles_without_a_cache_that_has_tls() {
     Trial::run("printed-ccache-tls", LIMIT, |trial| {
         check_unsupported_tls(trial, &Tool::ccache()?)
     });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn bazel_9_pulls_and_pushes() {
+        Trial::run("printed-bazel-9", LIMIT, |trial| {
+            check_reader_and_writer(trial, &Tool::bazel(trial, Version::Nine)?)
+        });
+    }
 }

@@ -1,5 +1,5 @@
-//! Protects: `chaos run --target` measures a secure cluster through its balancer, finds lost writes,
-//! undoes its faults, and leaves nothing but blobs behind.
+//! Protects: `chaos run --target` measures a secure cluster through its balancer, finds lost
+//! writes, undoes its faults, and leaves nothing but blobs behind.
 
 mod cluster;
 
@@ -42,42 +42,6 @@ fn the_examples_are_valid_targets_with_valid_commands() -> Result<()> {
         }
     }
     Ok(())
-}
-
-#[test]
-fn a_rehearsal_measures_a_secure_cluster_and_touches_nothing_else() {
-    Trial::run("rehearsal", 3 * LIMIT, |trial| {
-        let mut cluster = SecureCluster::start(trial)?;
-        for instance in FOREIGN_INSTANCES {
-            cluster.push(instance, FIRST_URI)?;
-        }
-        fs::write(
-            cluster.file("rules.toml"),
-            "[[rule]]\nname = 'all'\nkeep = '1d'",
-        )?;
-        cluster.weir("retention set rules.toml")?;
-        let before = foreign_state(&cluster)?;
-
-        trial.step("missing credentials");
-        missing_credentials_end_the_run_before_any_write(&mut cluster)?;
-        trial.step("a file and flags of release 1.1");
-        a_scenario_runs_on_listed_nodes_and_its_refs_are_deleted(&mut cluster)?;
-        trial.step("faults");
-        outages_and_lost_writes_are_reported_per_fault(&mut cluster)?;
-        trial.step("Ctrl-C");
-        an_interrupted_run_heals_and_cleans_up(&mut cluster)?;
-        trial.step("a command that fails");
-        a_failed_injection_is_healed_and_ends_the_run(&mut cluster)?;
-        trial.step("the write limit");
-        writes_end_at_the_limit(&mut cluster)?;
-
-        let after = foreign_state(&cluster)?;
-        ensure!(before == after, "before:\n{before}\nafter:\n{after}");
-        for instance in FOREIGN_INSTANCES {
-            ensure!(cluster.serves(instance, &[FIRST_URI.into()])?, "{instance}");
-        }
-        Ok(())
-    });
 }
 
 fn missing_credentials_end_the_run_before_any_write(cluster: &mut SecureCluster) -> Result<()> {
@@ -277,5 +241,45 @@ impl Run {
         let status = status.with_context(|| output.clone())?;
         ensure!(status.code() == Some(code), "{status}:\n{output}");
         Ok(output)
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_rehearsal_measures_a_secure_cluster_and_touches_nothing_else() {
+        Trial::run("rehearsal", 3 * LIMIT, |trial| {
+            let mut cluster = SecureCluster::start(trial)?;
+            for instance in FOREIGN_INSTANCES {
+                cluster.push(instance, FIRST_URI)?;
+            }
+            fs::write(
+                cluster.file("rules.toml"),
+                "[[rule]]\nname = 'all'\nkeep = '1d'",
+            )?;
+            cluster.weir("retention set rules.toml")?;
+            let before = foreign_state(&cluster)?;
+
+            trial.step("missing credentials");
+            missing_credentials_end_the_run_before_any_write(&mut cluster)?;
+            trial.step("a file and flags of release 1.1");
+            a_scenario_runs_on_listed_nodes_and_its_refs_are_deleted(&mut cluster)?;
+            trial.step("faults");
+            outages_and_lost_writes_are_reported_per_fault(&mut cluster)?;
+            trial.step("Ctrl-C");
+            an_interrupted_run_heals_and_cleans_up(&mut cluster)?;
+            trial.step("a command that fails");
+            a_failed_injection_is_healed_and_ends_the_run(&mut cluster)?;
+            trial.step("the write limit");
+            writes_end_at_the_limit(&mut cluster)?;
+
+            let after = foreign_state(&cluster)?;
+            ensure!(before == after, "before:\n{before}\nafter:\n{after}");
+            for instance in FOREIGN_INSTANCES {
+                ensure!(cluster.serves(instance, &[FIRST_URI.into()])?, "{instance}");
+            }
+            Ok(())
+        });
     }
 }

@@ -63,8 +63,3 @@ fn nx() {
 fn nix() {
     check_states("states-nix", "Nix 2.34", Tool::nix);
 }
-
-#[test]
-fn yocto() {
-    check_states("states-yocto", "Yocto, BitBake 2.19", Tool::yocto);
-}

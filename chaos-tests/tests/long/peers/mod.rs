@@ -6,3 +6,4 @@ mod differential;
 mod origin;
 mod remote_execution;
 mod servers;
+mod yocto;

@@ -60,7 +60,7 @@ pub enum SignInError {
     Unavailable(String),
 }
 
-/// The sign-in service of a node. See the [module](self).
+/// The sign-in service of a node.
 pub struct SignIn {
     pub access: AccessSource,
     consensus: Arc<dyn Consensus>,
