@@ -78,6 +78,23 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
             &["ref", "pin", &version(0).uri, "--name", "again"],
         )?;
         version(1).push(&client)?;
+        version(0).push(&client)?;
+        // The node logs in order, so the warning for this push follows any for the two above.
+        let last = Element::named("last").success([sample(20, 100)]);
+        last.push(&client)?;
+        let warnings = eventually("a warning", STEP_LIMIT, || {
+            let log = std::fs::read_to_string(fleet.node(0).log())?;
+            let warnings: String = log
+                .lines()
+                .filter(|it| it.contains("not retained"))
+                .collect();
+            ensure!(warnings.contains(&last.uri), "{warnings}");
+            Ok(warnings)
+        })?;
+        ensure!(
+            (0..2).all(|it| !warnings.contains(&version(it).uri)),
+            "{warnings}"
+        );
 
         trial.step("more space admits a few more pins, and not the whole selection");
         fleet.set("build_reserve=50%")?;

@@ -310,8 +310,8 @@ impl Publisher {
                 .is_some_and(|is_reached| is_reached())
         };
         if !push.value.index_only
-            && self.settings.lease_of_push(&push.names).pass > 0
             && is_at_limit()
+            && self.settings.lease_of_push(&push.names).pass > 0
         {
             push.names
                 .iter_mut()
@@ -354,19 +354,7 @@ impl Publisher {
         match self.guard.commit(push).await? {
             Ok(_) if index_only => {}
             Ok(revision) => {
-                // A name that was retained before stays so, and its new closure then needs marks.
-                let is_over_limit = |it: &PushedName| it.flags.contains(RefFlags::OVER_LIMIT);
-                for name in names.iter_mut().filter(|it| is_over_limit(it)) {
-                    let stored = self
-                        .consensus
-                        .applied_ref(&name.key)?
-                        .filter(|it| it.revision == revision);
-                    name.flags = stored.map_or(name.flags, |it| it.flags);
-                }
-                let unretained = names
-                    .first()
-                    .filter(|it| is_over_limit(it))
-                    .map(|it| it.key.uri.clone());
+                let unretained = self.confirm_over_limit(&mut names, revision)?;
                 self.catch_up(names, revision, target, roots, basis).await?;
                 if let Some(uri) = unretained {
                     tracing::warn!(
@@ -384,6 +372,30 @@ impl Publisher {
             }
         }
         Ok(Published::Kept)
+    }
+
+    /// Gives names that were pushed beyond the limit their stored flags: one that was retained
+    /// before stays so, and its new closure needs marks. Returns the first URI if its ref is
+    /// not retained.
+    fn confirm_over_limit(
+        &self,
+        names: &mut [PushedName],
+        revision: u64,
+    ) -> Result<Option<String>, ClosureError> {
+        let mut unretained = None;
+        for (position, name) in names.iter_mut().enumerate() {
+            // The push has not changed a pinned ref, so there is nothing to report about it.
+            if name.flags.contains(RefFlags::OVER_LIMIT)
+                && let Some(stored) = self.consensus.applied_ref(&name.key)?
+                && stored.revision == revision
+            {
+                name.flags = stored.flags;
+                if position == 0 && stored.flags.contains(RefFlags::OVER_LIMIT) {
+                    unretained = Some(name.key.uri.clone());
+                }
+            }
+        }
+        Ok(unretained)
     }
 
     fn basis(&self, names: &[PushedName]) -> Basis {

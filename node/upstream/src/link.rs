@@ -131,7 +131,6 @@ impl Link {
         let is_limited = policy == RetryPolicy::Lookup;
         let mut request = Admitted {
             link: self,
-
             overdue_at: is_limited.then(|| start + limit / 2),
             result: None,
         };
@@ -351,7 +350,6 @@ pub(super) async fn within<T>(
 /// is reported too.
 struct Admitted<'a> {
     link: &'a Link,
-
     /// The time after which a cancellation counts as a timeout. A cluster that mirrors this one
     /// gives up just before this one would, and the breaker must still open.
     overdue_at: Option<Instant>,

@@ -55,7 +55,7 @@ impl Tool {
         })
     }
 
-    /// With a store of its own, and a path that refers to another.
+    /// Returns Nix with a store of its own, and a project whose path refers to another.
     pub fn nix(trial: &Trial) -> Result<Tool> {
         let programs = installed::from_debian_sid(trial, "nix-bin", "nix")?;
         let busybox = require("busybox", "busybox-static")?;
@@ -111,7 +111,7 @@ impl Tool {
             files: vec![
                 ("conf/bblayers.conf", layers),
                 ("conf/local.conf", config.into()),
-                // Its checks reject root, and connect to the project's servers.
+                // This disables the sanity checks, which reject root and use the internet.
                 ("conf/sanity.conf", String::new()),
                 ("app.bb", recipe),
             ],
@@ -132,7 +132,7 @@ impl Tool {
         Ok(tool)
     }
 
-    /// The same, with an element whose output recc compiles from a source other than its input.
+    /// Returns the full set-up, with an element in which recc always compiles the same source.
     pub(super) fn buildstream_with_recc(trial: &Trial) -> Result<Tool> {
         let mut tool = Tool::buildstream_with_executor(trial)?;
         tool.path
