@@ -71,7 +71,7 @@ pub struct LogConfig {
 }
 
 impl Default for LogConfig {
-    /// Uses the directory `log`, segments of 64 MiB, a cache of 2 MiB (about 10,000 pushes), and a
+    /// Uses the directory `log`, segments of 4 MiB, a cache of 2 MiB (about 10,000 pushes), and a
     /// snapshot after 256 MiB. With ordinary pushes, `raft.snapshot_entries` is reached first.
     fn default() -> Self {
         Self {
@@ -96,7 +96,7 @@ struct Inner {
     snapshot_bytes: u64,
     /// The in-memory index. A blocking mutex: callers and the journal's writer only hold it for
     /// short synchronous sections.
-    index: Mutex<Index>,
+    index: Arc<Mutex<Index>>,
     /// Held from a change of the index until its records are queued, so that the index and the
     /// journal see changes in the same order.
     order: tokio::sync::Mutex<()>,
@@ -123,7 +123,7 @@ impl LogStore {
             inner: Arc::new(Inner {
                 journal,
                 snapshot_bytes: config.snapshot_bytes,
-                index: Mutex::new(index),
+                index: Arc::new(Mutex::new(index)),
                 order: tokio::sync::Mutex::new(()),
             }),
         })
@@ -320,11 +320,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             records.splice(0..0, mark);
             (index.append(encoded), marks)
         };
-        let inner = Arc::downgrade(&self.inner);
+        // The writer gets the index alone. If it held the whole log, even for a moment, it could
+        // be the last owner, and the log would still be open after its user had dropped it.
+        let index = self.inner.index.clone();
         let done: Done = Box::new(move |written| {
-            if let (Ok(positions), Some(first), Some(inner)) = (&written, first, inner.upgrade()) {
+            if let (Ok(positions), Some(first)) = (&written, first) {
                 let positions = &positions[marks..];
-                inner.index().written(append, first.index, positions);
+                index.lock().written(append, first.index, positions);
             }
             callback.io_completed(written.map(drop).map_err(io::Error::from));
         });
