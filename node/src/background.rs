@@ -84,6 +84,7 @@ pub(crate) fn start(
         lists,
         parts.chunked,
         search,
+        Arc::clone(&parts.peers),
     );
     // The receiver can be taken only once. A second call for the same gateway gets an empty
     // channel.

@@ -3,7 +3,7 @@
 //! Protects: the chunks that only a purged blob uses are on no disk afterwards, also of a node that
 //! was down; other blobs stay whole; a corrected blob is cached during the erasure and after it.
 
-use std::time::Duration;
+use std::{fs, thread, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -189,5 +189,56 @@ fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
             })?;
         }
         Ok(())
+    });
+}
+
+#[test]
+fn chunking_resumes_soon_after_the_node_that_runs_a_purge_dies() {
+    Trial::run("purge-abandoned", LIMIT, |trial| {
+        let mut options = Options::plain();
+        options
+            .settings
+            .push("api.chunk_above_bytes=1048576".into());
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        fleet.wait_settled()?;
+        let mut seed = 0;
+        let mut is_chunking = |fleet: &Fleet| {
+            seed += 1;
+            let blob = sample(seed, (1 << 20) + 1);
+            upload(fleet, 0, &blob)?;
+            anyhow::Ok(chunks_of(fleet, &blob)?.is_some())
+        };
+        ensure!(is_chunking(&fleet)?);
+
+        // A search lasts for a second. If the kill comes too late, the purge is repeated.
+        let mut round = 0;
+        until("a kill during the search", LIMIT, || {
+            round += 1;
+            let hash = Digest::of(&sample(round, 32)).hex();
+            let admin = fleet.node(2).admin.clone();
+            let searches = |fleet: &Fleet| {
+                let log = fs::read_to_string(fleet.node(2).log())?;
+                anyhow::Ok(log.matches("searching for the chunks").count())
+            };
+            let before = searches(&fleet)?;
+            let purge =
+                fleet.begin_weir(2, &["blob", "purge", &hash, "--yes", "--node", &admin])?;
+            until("the search", STEP_LIMIT, || {
+                Ok((searches(&fleet)? > before).then_some(()))
+            })?;
+            fleet.kill(2);
+            drop(purge);
+            fleet.wait_other_leader(2)?;
+            if !ask(&fleet, 0, &["blob", "purges", "--json"])?.contains(&hash) {
+                return Ok(Some(()));
+            }
+            fleet.start_node(2)?;
+            fleet.wait_settled().map(|()| None)
+        })?;
+        until("chunking to resume", STEP_LIMIT * 2, || {
+            // Each attempt stores a megabyte.
+            thread::sleep(Duration::from_secs(2));
+            Ok(is_chunking(&fleet)?.then_some(()))
+        })
     });
 }

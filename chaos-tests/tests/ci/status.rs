@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 use weir_chaos_tests::{
     faults::rig::{self, Link},
-    harness::{fleet::Options, support::in_a_testbed},
+    harness::{fleet::Options, support::in_a_testbed, tools::require},
 };
 
 /// A bound for a hang.
@@ -38,6 +38,37 @@ fn a_broken_link_between_two_nodes_shows_on_the_third() {
         fleet.testbed()?.switch().lift(layer);
         fleet.wait_status(third, "that any node may stop", |status| {
             status["safe_to_stop"] == json!(["n1", "n2", "n3"]) && status["weaker"] == json!([])
+        })?;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_firewall_that_rejects_only_new_connections_shows_in_the_status() {
+    let options = Options {
+        nodes: 2,
+        ..Options::default()
+    };
+    in_a_testbed("status-new-connections", LIMIT, options, |fleet| {
+        let iptables = require("iptables", "iptables")?;
+        fleet.wait_settled()?;
+        let namespace = fleet.testbed()?.namespace(fleet.namespace_number(1)?);
+        let port = fleet.node(1).peer().rsplit(':').next().unwrap_or_default();
+        let rule = |action| {
+            let words = format!("{action} INPUT -p tcp --syn --dport {port} -j REJECT");
+            let words: Vec<_> = words.split(' ').collect();
+            namespace.command(&iptables.to_string_lossy(), &words)
+        };
+        rule("--append")?;
+        for node in [0, 1] {
+            fleet.wait_status(node, "the broken link", |status| {
+                let degraded = status["weaker"].to_string();
+                degraded.contains("n1 cannot reach n2 (new connections fail")
+            })?;
+        }
+        rule("--delete")?;
+        fleet.wait_status(1, "the repaired link", |status| {
+            !status["weaker"].to_string().contains("cannot reach")
         })?;
         Ok(())
     });

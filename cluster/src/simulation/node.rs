@@ -229,7 +229,11 @@ pub(super) async fn start(
     );
     let mut blobs: Arc<dyn ClusterBlobs> = Arc::new(gateway.clone());
     if let Some(config) = identity.chunking {
-        blobs = Arc::new(Chunked::new(blobs, consensus.state(), config));
+        blobs = Arc::new(Chunked::following(
+            blobs,
+            Arc::clone(&consensus) as _,
+            config,
+        ));
     }
     let (offered, offers) = mpsc::channel(64);
     let retention = RetentionTask::start(RetentionParts {

@@ -132,7 +132,11 @@ impl Cluster {
         let local = Arc::clone(&store) as _;
         let replicated = Replicated::new(me, local, Arc::clone(&peers), view.clone());
         let chunking = config.api.chunking_config();
-        let chunked = Chunked::new(Arc::new(replicated.clone()), consensus.state(), chunking);
+        let chunked = Chunked::following(
+            Arc::new(replicated.clone()),
+            Arc::clone(&consensus) as _,
+            chunking,
+        );
         // Clients, retention and admin commands share this, so none of them bypasses a layer.
         let blobs: Arc<dyn ClusterBlobs> = Arc::new(chunked.clone());
         let parts = BackgroundParts {

@@ -12,7 +12,10 @@ use weir_auth::tls::{Claims, Tls, acme::Acme};
 use weir_cluster::raft::DeferredConsensus;
 use weir_core::{clock::unix_now, report::Report, shortage};
 use weir_replication::{
-    chunking::Chunked, peer::server::ReportSource, repair::Repair, retention::RetentionTask,
+    chunking::{Chunked, purge::ChunkPurger},
+    peer::server::ReportSource,
+    repair::Repair,
+    retention::RetentionTask,
 };
 use weir_server::telemetry::metrics::Metrics;
 use weir_state::ClusterVersion;
@@ -29,6 +32,7 @@ use crate::{
 pub(super) struct Reporter {
     store: Arc<LocalStore>,
     chunked: Chunked,
+    purger: ChunkPurger,
     consensus: Arc<DeferredConsensus>,
     raft_files: Arc<RaftFiles>,
     repair: Arc<Repair>,
@@ -59,6 +63,7 @@ impl Reporter {
         Self {
             store: Arc::clone(&cluster.store),
             chunked: cluster.chunked.clone(),
+            purger: ChunkPurger::new(cluster.replicated.clone()),
             consensus: Arc::clone(&cluster.consensus),
             raft_files: Arc::clone(&cluster.raft_files),
             repair: Arc::clone(&cluster.repair),
@@ -104,6 +109,7 @@ impl Reporter {
             acme_trouble: self.acme.trouble(),
             acme_domains: self.acme.domains(),
             untrusted_domains: self.acme.untrusted_domains(),
+            searches_chunks: self.purger.is_searching(),
             ..self.store.report()
         }
     }

@@ -3,20 +3,21 @@
 //! Applying and erasing are separate tasks, so that a long erasure does not delay the next purge
 //! from taking effect.
 
+mod abandoned_searches;
 mod chunk_lists;
 
 use std::{future::pending, mem, sync::Arc, time::Duration};
 
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 use weir_core::{
     NodeId,
     background::{self, Task},
     task::spawn,
 };
-use weir_replication::chunking::Chunked;
+use weir_replication::{chunking::Chunked, peer::Peers};
 use weir_state::{BlobPurges, ClusterState, Command, Response, consensus::Consensus};
 
 pub(super) use self::chunk_lists::ChunkLists;
@@ -37,9 +38,6 @@ const SEARCH_RETRY: Duration = Duration::from_secs(5);
 /// Interval at which the leases of the lists of purged chunks are renewed.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Time after which a search for chunks counts as abandoned, so that chunking resumes.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(60 * 60);
-
 /// Starts the purge tasks. The purges in the cached cluster state are applied before this returns,
 /// so that the node never serves their blobs, even without a quorum.
 pub(super) fn start(
@@ -49,6 +47,7 @@ pub(super) fn start(
     lists: ChunkLists,
     chunked: Chunked,
     search: ChunkSearch,
+    peers: Arc<dyn Peers>,
 ) {
     let has_old_blobs = store.report().blobs > 0;
     let known = consensus.state().borrow().blob_purges.clone();
@@ -73,6 +72,7 @@ pub(super) fn start(
     background::spawn("purge-removals", |task| {
         follow_removals(me, search.clone(), task)
     });
+    spawn(abandoned_searches::watch(me, search.clone(), peers));
     let search = has_old_blobs.then_some(search);
     background::spawn("purge-erasure", |task| {
         erase(me, store, consensus, numbers, search, task)
@@ -146,10 +146,10 @@ impl Follower {
     }
 }
 
-/// Protects the lists of purged chunks from eviction, and ends a chunk search whose node has died.
+/// Protects the lists of purged chunks from eviction.
 async fn maintain_lists(consensus: Arc<dyn Consensus>, lists: ChunkLists, task: Task) {
     let mut states = consensus.state();
-    let (mut watched, mut all) = ((None, Instant::now()), None);
+    let mut all = None;
     loop {
         let has_new_list = |state: &Arc<ClusterState>| state.blob_purges.purged_chunks() != all;
         if timeout(UPKEEP_INTERVAL, states.wait_for(has_new_list))
@@ -159,18 +159,10 @@ async fn maintain_lists(consensus: Arc<dyn Consensus>, lists: ChunkLists, task: 
             return;
         }
         let purges = states.borrow().blob_purges.clone();
-        let (search, erasure) = (purges.chunk_search(), purges.chunk_erasure());
+        let erasure = purges.chunk_erasure();
         all = purges.purged_chunks();
         if let Err(error) = task.run(lists.renew(erasure.map(|it| it.list), all)).await {
             tracing::warn!(%error, "cannot renew a list of purged chunks; will retry");
-        }
-        if watched.0 != search {
-            watched = (search, Instant::now());
-        } else if let Some(search) = search
-            && watched.1.elapsed() >= SEARCH_TIMEOUT
-        {
-            let outcome = consensus.propose(Command::EndChunkSearch { search }).await;
-            tracing::info!(?outcome, "ending an abandoned search for chunks to purge");
         }
     }
 }
@@ -222,7 +214,8 @@ async fn erase(
     }
 }
 
-/// While this node is the leader, repeats any purge that a removed member had missed.
+/// Sees to it that a purge is repeated which a removed member had missed. Every node waits for
+/// that, so that it can take over if it becomes the leader.
 async fn follow_removals(me: NodeId, search: ChunkSearch, task: Task) {
     let mut states = search.consensus.state();
     let mut last = states.borrow_and_update().clone();
@@ -232,11 +225,18 @@ async fn follow_removals(me: NodeId, search: ChunkSearch, task: Task) {
         let removed = members.find(|id| {
             !last.members.contains_key(id) && before.blob_purges.missed_by(*id).is_some()
         });
-        let Some(node) = removed.filter(|_| search.consensus.roles().leader == Some(me)) else {
-            continue;
-        };
-        while let Err(error) = task.run(repeat_missed_purge(node, &search)).await {
-            tracing::warn!(%error, "cannot erase the chunks of purged blobs; will retry");
+        let Some(node) = removed else { continue };
+        // A repeated purge has a new number.
+        let missed = before.blob_purges.missed_by(node);
+        while states.borrow().blob_purges.missed_by(node) == missed {
+            if search.consensus.roles().leader == Some(me) {
+                match task.run(repeat_missed_purge(node, &search)).await {
+                    Ok(_) => break,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot erase the chunks of purged blobs; will retry");
+                    }
+                }
+            }
             sleep(SEARCH_RETRY).await;
         }
     }

@@ -94,6 +94,9 @@ pub struct Report {
     pub acme_domains: Vec<String>,
     /// The ACME domains for which the node has no valid certificate.
     pub untrusted_domains: Vec<String>,
+    /// `true` while the node runs a purge's search for chunks. Releases that do not support
+    /// [`ClusterVersion::TEAMS`] do not report it.
+    pub searches_chunks: bool,
 }
 
 impl Report {

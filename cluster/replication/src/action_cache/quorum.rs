@@ -4,6 +4,10 @@
 //! owners in each to overlap any W of them. A reader therefore sees every acknowledged write, even
 //! if the reader or the writer does not know the newest epoch yet. Fallback replicas do not count,
 //! because a reader could not query all of them.
+//!
+//! An owner that was removed from the cluster never responds again, and its copies are lost. Where
+//! too few owners remain for a quorum, all that remain form one. The exception is a write in the
+//! newest epoch, which always needs W copies.
 
 use weir_core::{NodeId, Slot};
 use weir_state::placement::view::View;
@@ -15,7 +19,10 @@ pub(super) struct JointQuorum {
 
 /// The owners of the slot in one epoch.
 struct Owners {
+    /// The owners that are still members.
     nodes: Vec<NodeId>,
+    /// Size of the read quorum.
+    read: usize,
     /// Size of the write quorum: W, or the number of owners if that is smaller.
     write: usize,
 }
@@ -24,9 +31,16 @@ impl JointQuorum {
     pub(super) fn of(view: &View, slot: Slot) -> Self {
         let wanted = view.state().settings.write_quorum as usize;
         let epochs = view.placements().iter().map(|placement| {
-            let nodes: Vec<_> = placement.owners(slot).collect();
-            let write = wanted.clamp(1, nodes.len().max(1));
-            Owners { nodes, write }
+            let mut nodes: Vec<_> = placement.owners(slot).collect();
+            let mut write = wanted.clamp(1, nodes.len().max(1));
+            let read = nodes.len() + 1 - write;
+            nodes.retain(|node| view.member(*node).is_some());
+            let mut read = read.min(nodes.len());
+            match placement.epoch() == view.epoch() {
+                true => read = read.max(1),
+                false => write = write.min(nodes.len()),
+            }
+            Owners { nodes, read, write }
         });
         Self {
             epochs: epochs.collect(),
@@ -46,7 +60,7 @@ impl JointQuorum {
 
     /// Returns `true` if these nodes form a read quorum, which overlaps every acknowledged write.
     pub(super) fn is_met_by(&self, responders: &[NodeId]) -> bool {
-        self.all(responders, |epoch| epoch.nodes.len() + 1 - epoch.write)
+        self.all(responders, |epoch| epoch.read)
     }
 
     /// Returns `true` if `holders` form a write quorum in every live epoch.
@@ -57,7 +71,7 @@ impl JointQuorum {
     fn all(&self, nodes: &[NodeId], needed: impl Fn(&Owners) -> usize) -> bool {
         let enough = |epoch: &Owners| {
             let count = epoch.nodes.iter().filter(|owner| nodes.contains(owner));
-            !epoch.nodes.is_empty() && count.count() >= needed(epoch)
+            count.count() >= needed(epoch)
         };
         !self.epochs.is_empty() && self.epochs.iter().all(enough)
     }

@@ -106,6 +106,31 @@ async fn a_minority_of_owners_answers_nothing() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn results_are_read_and_replaced_during_the_handoff_after_two_owners_were_removed() {
+    let network = Network::with(&["a", "b", "c", "a", "b"], 3, 3, 2);
+    let space = Keyspace::SHARED;
+    cache(&network, 3)
+        .put(space, ACTION, "old".into())
+        .await
+        .unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let mut state = epoch_of(&network.state, &[3, 4, 5]);
+    for id in [1, 2] {
+        network.down(node(id));
+        Arc::make_mut(&mut state).members.remove(&node(id));
+    }
+    (3..=5).for_each(|id| network.show(id, &state));
+
+    let (reader, writer) = (cache(&network, 4), cache(&network, 5));
+    assert_eq!(reader.get(space, ACTION).await.unwrap().unwrap(), "old");
+    writer.put(space, ACTION, "new".into()).await.unwrap();
+    assert_eq!(reader.get(space, ACTION).await.unwrap().unwrap(), "new");
+    // Until the handoff ends, the last former owner may have the only copy of a result.
+    network.down(node(3));
+    reader.get(space, ACTION).await.unwrap_err();
+}
+
 /// One of its two holders is down, and the third owner is full.
 #[tokio::test(start_paused = true)]
 async fn a_read_needs_no_owner_that_can_write() {

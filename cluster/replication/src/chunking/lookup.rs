@@ -9,7 +9,7 @@ use weir_core::{
 };
 
 use super::{
-    ChunkList, Chunked, ListRecord,
+    ChunkList, Chunked, ListRecord, chunkable,
     lists::{Access, groups},
 };
 
@@ -52,7 +52,11 @@ impl Chunked {
         mut candidates: Vec<Digest>,
         lease: Lease,
     ) -> Result<Vec<u32>, Error> {
-        let records = candidates.iter().map(|blob| ListRecord::key(*blob));
+        // A node of a release without chunking would reject the whole request because of a record.
+        let records = self
+            .candidates(&candidates)
+            .into_iter()
+            .map(ListRecord::key);
         let queried: Vec<_> = digests.iter().copied().chain(records).collect();
         let mut missing = self.inner.find_missing(&queried, lease).await?;
         let absent = select(&queried, &missing);
@@ -95,7 +99,7 @@ impl Chunked {
         mut copies: Copies,
         lease: Lease,
     ) -> Result<Copies, Error> {
-        let candidates = self.candidates(copies.unseen.iter().map(|at| &digests[*at as usize]));
+        let candidates = chunkable(copies.unseen.iter().map(|at| &digests[*at as usize]));
         let (mut seen, mut repairable) = (HashSet::new(), HashSet::new());
         for group in groups(&candidates) {
             let lists = self.readable_lists(group).await;

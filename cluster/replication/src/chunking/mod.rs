@@ -22,6 +22,7 @@
 //! completes.
 
 mod cut;
+mod lag;
 mod lists;
 mod lookup;
 mod progress;
@@ -37,7 +38,7 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -47,7 +48,7 @@ use weir_core::{
     blob::{ClusterBlobs, Lease},
     types::key::BlobKind,
 };
-use weir_state::{ClusterState, ClusterVersion};
+use weir_state::{ClusterState, ClusterVersion, consensus::Consensus};
 
 pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES, chunk_lengths};
 use self::lists::ListCache;
@@ -65,6 +66,8 @@ const UNFINISHED_LEASE: Lease = Lease::of(15 * 60);
 pub struct Chunked {
     inner: Arc<dyn ClusterBlobs>,
     state: watch::Receiver<Arc<ClusterState>>,
+    /// The source of `state`, if that can lag behind the cluster.
+    consensus: Option<Arc<dyn Consensus>>,
     config: ChunkingConfig,
     shared: Arc<Resources>,
 }
@@ -99,6 +102,8 @@ struct Resources {
     spare_mib: Arc<Semaphore>,
     /// The interrupted uploads whose final progress (their tail) is currently being stored.
     interrupted: watch::Sender<BTreeSet<BlobHash>>,
+    /// `true` if the last attempt to confirm the cluster state with the leader failed.
+    failed_to_catch_up: AtomicBool,
     uploaded_bytes: AtomicU64,
     new_bytes: AtomicU64,
 }
@@ -113,6 +118,8 @@ impl Default for ChunkingConfig {
 }
 
 impl Chunked {
+    /// Creates a layer that takes `state` to be up to date. A cluster's nodes use
+    /// [`Self::following`] instead.
     #[must_use]
     pub fn new(
         inner: Arc<dyn ClusterBlobs>,
@@ -126,12 +133,14 @@ impl Chunked {
             uploads: permits(config.memory_bytes / upload::MEMORY_BYTES),
             spare_mib: permits((config.memory_bytes / 4) >> 20),
             interrupted: watch::Sender::default(),
+            failed_to_catch_up: AtomicBool::new(false),
             uploaded_bytes: AtomicU64::new(0),
             new_bytes: AtomicU64::new(0),
         });
         Self {
             inner,
             state,
+            consensus: None,
             config,
             shared,
         }
@@ -158,9 +167,7 @@ impl Chunked {
     }
 
     fn may_be_chunked(&self, blob: Digest) -> bool {
-        (MAX_CHUNK_BYTES + 1..=MAX_CHUNKED_BYTES).contains(&blob.size)
-            && blob.space.kind == BlobKind::Cas
-            && self.may_have_records()
+        is_chunkable(blob) && self.may_have_records()
     }
 
     /// Fails unless the nodes can make space for a blob of this size whose parts are spread over
@@ -191,10 +198,8 @@ impl Chunked {
 
     /// Returns those of `blobs` that may be stored as chunks, sorted and without duplicates.
     fn candidates<'a>(&self, blobs: impl IntoIterator<Item = &'a Digest>) -> Vec<Digest> {
-        let blobs = blobs.into_iter().copied();
-        let mut candidates: Vec<_> = blobs.filter(|blob| self.may_be_chunked(*blob)).collect();
-        candidates.sort_unstable();
-        candidates.dedup();
+        let mut candidates = chunkable(blobs);
+        candidates.retain(|_| self.may_have_records());
         candidates
     }
 
@@ -206,4 +211,19 @@ impl Chunked {
     fn lease(&self) -> Lease {
         Lease::of(self.state.borrow().settings.lease_seconds)
     }
+}
+
+/// Returns `true` if blobs of this size and kind can be stored as chunks.
+fn is_chunkable(blob: Digest) -> bool {
+    (MAX_CHUNK_BYTES + 1..=MAX_CHUNKED_BYTES).contains(&blob.size)
+        && blob.space.kind == BlobKind::Cas
+}
+
+/// Returns those of `blobs` that can be stored as chunks, sorted and without duplicates.
+fn chunkable<'a>(blobs: impl IntoIterator<Item = &'a Digest>) -> Vec<Digest> {
+    let blobs = blobs.into_iter().copied();
+    let mut chunkable: Vec<_> = blobs.filter(|blob| is_chunkable(*blob)).collect();
+    chunkable.sort_unstable();
+    chunkable.dedup();
+    chunkable
 }

@@ -14,6 +14,7 @@ mod tests;
 use std::{
     cmp::Reverse,
     collections::{BTreeSet, HashSet},
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -56,6 +57,19 @@ impl ChunkPurger {
     #[must_use]
     pub fn new(blobs: Replicated) -> Self {
         Self(blobs)
+    }
+
+    /// Makes [`Self::is_searching`] true on this node until the returned value is dropped.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn announce_search(&self) -> impl Send + use<> {
+        Arc::clone(self.0.chunk_searches())
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_searching(&self) -> bool {
+        Arc::strong_count(self.0.chunk_searches()) > 1
     }
 
     /// Determines the effect of purging `hashes` in addition to `purges`. Does not count as a use

@@ -15,7 +15,7 @@ use weir_core::{
     },
 };
 
-use super::{Chunked, ListRecord, lists::Access, read::for_blob};
+use super::{Chunked, ListRecord, chunkable, is_chunkable, lists::Access, read::for_blob};
 
 /// Delay after which the less likely form of a blob (whole or chunked) is also tried. A hung owner
 /// delays the proof that one form is absent, and must not delay reading the other.
@@ -62,7 +62,7 @@ impl Chunked {
         convert: fn(Bytes) -> T,
     ) -> Vec<Result<T, Error>> {
         for (blob, read) in digests.iter().zip(&mut reads) {
-            if read.is_err() && self.may_be_chunked(*blob) {
+            if read.is_err() && is_chunkable(*blob) {
                 let chunked = async { collect(self.get_chunked(*blob, 0..blob.size).await?).await };
                 match chunked.await {
                     Err(Error::NotFound(_)) => {}
@@ -75,6 +75,9 @@ impl Chunked {
 
     async fn size_in_record(&self, blob: BlobHash) -> Result<u64, Error> {
         let key = ListRecord::key(blob);
+        if self.has_no_records().await {
+            return Err(Error::NotFound(key));
+        }
         // Most lookups that reach this point are misses, which `size_of` detects much faster than a
         // read.
         let size = self.inner.size_of(key.into()).await?;
@@ -89,7 +92,7 @@ impl Chunked {
 #[deny(clippy::missing_trait_methods)]
 impl BlobStore for Chunked {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
-        let candidates = self.candidates(digests);
+        let candidates = chunkable(digests);
         // A demotion must not reach the chunks of a blob, since other blobs may share them.
         if candidates.is_empty() || lease.recency == Recency::Demote {
             return self.inner.find_missing(digests, lease).await;
@@ -106,9 +109,6 @@ impl BlobStore for Chunked {
     }
 
     async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
-        if !self.may_have_records() {
-            return self.inner.size_of(blob).await;
-        }
         let absent = Error::NotFound(blob.with_size(0));
         let whole = async { self.inner.size_of(blob).await?.ok_or(absent) };
         match either(Box::pin(whole), Box::pin(self.size_in_record(blob))).await {
@@ -119,7 +119,7 @@ impl BlobStore for Chunked {
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
         let whole = self.inner.get(digest, range);
-        if !self.may_be_chunked(digest) {
+        if !is_chunkable(digest) {
             return whole.await;
         }
         let chunked = Box::pin(self.get_chunked(digest, range.bytes_of(digest)?));
@@ -128,7 +128,7 @@ impl BlobStore for Chunked {
 
     async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
         let whole = self.inner.get_frames(digest);
-        if !self.may_be_chunked(digest) {
+        if !is_chunkable(digest) {
             return whole.await;
         }
         let chunked = Box::pin(self.get_chunked_frames(digest));

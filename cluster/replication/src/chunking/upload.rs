@@ -26,7 +26,9 @@ use tokio::{
 use tracing::Instrument;
 use weir_core::{
     Digest, Error,
-    blob::{BlobStore, Lease, Put, SMALL_BLOB_BYTES, Stage, Upload, Verified, put_blob},
+    blob::{
+        BlobStore, Lease, Put, SMALL_BLOB_BYTES, Stage, Upload, Verified, copy_stream, put_blob,
+    },
     task::spawn,
     types::error::{Mismatch, QuorumError},
 };
@@ -34,7 +36,7 @@ use weir_core::{
 use super::{
     ChunkList, Chunked, MAX_CHUNK_BYTES,
     cut::chunk_lengths,
-    lists::{compute, task_failed},
+    lists::{Access, compute, task_failed},
     lookup::{distinct, select},
     progress::{Interruption, ProgressRecorder},
 };
@@ -133,6 +135,35 @@ impl Chunked {
         counters.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
         counters.new_bytes.fetch_add(new_bytes, Ordering::Relaxed);
         Ok(StoredChunks { all: digests, new })
+    }
+
+    /// Makes a blob present whose chunks are stored. If a purge may have overlooked that the blob
+    /// uses them, it is stored whole. [`Error::NotFound`] means that a chunk has disappeared.
+    async fn commit_chunks(&self, blob: Digest, chunks: Vec<Digest>) -> Result<(), Error> {
+        let Some(purge) = self.last_finished_purge() else {
+            return self.store_whole(blob, &chunks).await;
+        };
+        // The blob's lease starts now, and the leases of its first chunks may already have expired.
+        // Purged chunks are skipped: the upload succeeds, but the blob is a miss.
+        let renewed = distinct(chunks.iter().copied().filter(|it| !self.is_purged(*it)));
+        self.check_readable(&renewed, self.lease()).await?;
+        let (list, parts) = compute(move || ChunkList::encode(blob.into(), chunks, false)).await?;
+        self.store_parts(parts.into(), Lease::WHOLE).await?;
+        if !self.catch_up().await || self.last_finished_purge() != Some(purge) {
+            // Failing instead would not help: the client's retry would find the blob present.
+            return self.store_whole(blob, list.chunks()).await;
+        }
+        self.shared.lists.insert(Arc::new(list), None);
+        Ok(())
+    }
+
+    /// Stores the concatenation of `chunks` as a whole blob.
+    async fn store_whole(&self, blob: Digest, chunks: &[Digest]) -> Result<(), Error> {
+        if let Put::Upload(upload) = self.inner.put(blob).await? {
+            let content = self.read_range(blob, chunks, 0..blob.size, Access::Peek);
+            copy_stream(content, upload).await?;
+        }
+        Ok(())
     }
 
     /// Stores each of `parts` as a whole blob, regardless of its size.
@@ -318,20 +349,10 @@ impl Upload for ChunkedUpload {
         self.stage.take().ok_or_else(ended)?.await?.finish()?;
         let collector = self.collector.take().ok_or_else(ended)?;
         let StoredChunks { all: chunks, new } = collector.await.map_err(task_failed)??;
-        let (layer, blob) = (&self.layer, self.blob);
-        let purge = layer.check_no_purge(None)?;
-        // The blob's lease starts now, and the leases of its first chunks may already have expired.
-        // Purged chunks are skipped: the upload succeeds, but the blob is a miss.
-        let renewed = distinct(chunks.iter().copied().filter(|it| !layer.is_purged(*it)));
-        match layer.check_readable(&renewed, layer.lease()).await {
-            Err(Error::NotFound(_)) => return Err(chunk_vanished()),
-            checked => checked?,
+        match self.layer.commit_chunks(self.blob, chunks).await {
+            Err(Error::NotFound(_)) => Err(chunk_vanished()),
+            committed => committed.map(|()| Some(new)),
         }
-        let (list, parts) = compute(move || ChunkList::encode(blob.into(), chunks, false)).await?;
-        layer.store_parts(parts.into(), Lease::WHOLE).await?;
-        layer.check_no_purge(Some(purge))?;
-        layer.shared.lists.insert(Arc::new(list), None);
-        Ok(Some(new))
     }
 
     fn record_progress(&mut self, name: &str) -> bool {

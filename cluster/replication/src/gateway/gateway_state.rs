@@ -39,6 +39,8 @@ pub(super) struct GatewayState {
     pub(super) finishing: Arc<Semaphore>,
     /// Limits concurrent compression jobs; see [`super::compression::permits`].
     pub(super) compressors: Arc<Semaphore>,
+    /// Each search for purged chunks that runs on this node holds a clone.
+    pub(super) chunk_searches: Arc<()>,
     pub(super) missing_sender: mpsc::Sender<MissingReplica>,
     /// The receiver of missing-replica reports, until repair takes it. A blocking mutex, held only
     /// for that `take`.

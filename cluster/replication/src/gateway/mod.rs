@@ -84,13 +84,13 @@ pub(crate) use quorum_error::{indeterminate_error, quorum_error};
 pub(crate) use spares::{SPARE_DELAY, Spares};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tracing::Instrument;
-use weir_core::memory;
 use weir_core::{
     BlobHash, Digest, Error, Keyspace, NodeId,
     blob::{
         BlobStore, BlobStream, ByteRange, ChunkList, ClusterBlobs, Copies, CopyStatus, Frame,
         FrameStream, Inventory, Lease, MarkOutcome, Presence, Put, Verified,
     },
+    memory,
 };
 use weir_state::placement::view::View;
 
@@ -147,10 +147,15 @@ impl Replicated {
                 in_flight: Mutex::default(),
                 finishing: Arc::new(Semaphore::new(memory::scaled(FINISHING_BYTES).max(8 << 20))),
                 compressors: compression::permits(),
+                chunk_searches: Arc::default(),
                 missing_sender,
                 missing_receiver: Mutex::new(Some(missing_receiver)),
             }),
         }
+    }
+
+    pub(crate) fn chunk_searches(&self) -> &Arc<()> {
+        &self.gateway.chunk_searches
     }
 
     /// Returns the view that the next request will use.

@@ -100,6 +100,14 @@ impl GrpcPeers {
         }
     }
 
+    /// Returns a client that opens its own connections, and closes them when it is dropped.
+    pub(super) fn without_connections(&self) -> Self {
+        Self {
+            links: Arc::default(),
+            ..self.clone()
+        }
+    }
+
     /// Returns the link to a member at its current address, and drops links to nodes that have left
     /// the node table.
     fn link(&self, node: NodeId) -> Result<Arc<Link>, Error> {

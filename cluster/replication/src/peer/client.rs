@@ -137,6 +137,10 @@ impl Peers for GrpcPeers {
         Ok(report_of(response))
     }
 
+    async fn probe(&self, to: NodeId) -> Result<(), Error> {
+        self.without_connections().report(to).await.map(drop)
+    }
+
     async fn summaries(
         &self,
         to: NodeId,

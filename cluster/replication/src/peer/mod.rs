@@ -131,6 +131,13 @@ pub trait Peers: Send + Sync + 'static {
     /// Fetches a node's status report.
     async fn report(&self, to: NodeId) -> Result<Report, Error>;
 
+    /// Checks that a node responds on a new connection. A changed firewall rule, DNS record or
+    /// certificate does not affect the connections that are already open.
+    #[doc(hidden)]
+    async fn probe(&self, to: NodeId) -> Result<(), Error> {
+        self.report(to).await.map(drop)
+    }
+
     /// Fetches a node's summaries of `slots`; all other slots are returned as empty. Returns `None`
     /// if nothing has changed since the version `known`. The node only responds once it has reached
     /// `epoch`, after which it rejects writes under older epochs (`epoch_fence`).

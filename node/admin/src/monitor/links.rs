@@ -1,30 +1,82 @@
 //! The members that this node cannot reach.
 //!
 //! A link can fail in one direction, or between two nodes only, and a third node cannot see
-//! that. So each node lists these members in its report.
+//! that. So each node lists these members in its report. Polls use a connection that stays open,
+//! so the members are also probed in turn with new connections.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Weak, time::Duration};
 
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use weir_core::{NodeId, types::units::display::names_text};
+use tokio::time::{Instant, sleep};
+use weir_core::{Error, NodeId, types::units::display::names_text};
 use weir_state::placement::degraded::Degraded;
 
-use crate::monitor::member_reports::{MemberReports, Poller, fetch_report};
+use crate::monitor::{
+    Monitor,
+    member_reports::{MemberReports, Poller, fetch_report},
+};
 
 /// Maximum length of the error text that is stored for a member. This bounds the size of a report.
 const MAX_CAUSE_CHARS: usize = 160;
 
+/// Interval at which the next member is probed with a new connection.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// Pause before a failed probe is repeated.
+const PROBE_RETRY: Duration = Duration::from_secs(1);
+/// Number of probes in a row that must fail before a link is reported. A busy node can miss the
+/// deadline of a handshake.
+const MAX_FAILED_PROBES: u32 = 5;
+
 #[derive(Default)]
 pub(crate) struct Links {
-    // A blocking mutex: held for map operations only, never across an await.
+    // Blocking mutexes: held for map operations only, never across an await.
     unreachable: Mutex<BTreeMap<NodeId, String>>,
+    /// The members whose last probe failed, with the number of failures in a row and the error.
+    failed_probes: Mutex<BTreeMap<NodeId, (u32, String)>>,
 }
 
 impl Links {
-    /// Returns the members that did not respond to the last poll, each with the error.
+    /// Returns the members that did not respond to the last poll or accept no new connections, each
+    /// with the error.
     pub(crate) fn unreachable(&self) -> BTreeMap<NodeId, String> {
-        self.unreachable.lock().clone()
+        let mut all = self.unconnectable();
+        all.extend(self.unreachable.lock().clone());
+        all
+    }
+
+    /// Returns the members that accept no new connections, each with the error.
+    pub(crate) fn unconnectable(&self) -> BTreeMap<NodeId, String> {
+        let failed = self.failed_probes.lock().clone().into_iter();
+        let lasting = failed.filter(|(_, (count, _))| *count >= MAX_FAILED_PROBES);
+        lasting.map(|(id, (_, cause))| (id, cause)).collect()
+    }
+
+    /// Probes `next`, and the members whose last probe failed.
+    async fn probe(&self, poller: &Poller, next: Option<NodeId>) {
+        let mut due = self.failed_probes.lock().clone();
+        due.extend(
+            next.filter(|id| !due.contains_key(id))
+                .map(|id| (id, <_>::default())),
+        );
+        due.retain(|id, _| poller.view.borrow().member(*id).is_some());
+        let probe = async |id, failures: u32| {
+            let Err(Error::Unreachable { cause, .. }) = poller.peers.probe(id).await else {
+                return None;
+            };
+            // A member that is down is reported by the polls, which also notice its return.
+            if failures < MAX_FAILED_PROBES {
+                fetch_report(poller, id).await.ok()?;
+            }
+            let cause = format!("new connections fail: {cause:.MAX_CAUSE_CHARS$}");
+            Some((id, (failures.saturating_add(1), cause)))
+        };
+        let failed = join_all(
+            due.into_iter()
+                .map(|(id, (failures, _))| probe(id, failures)),
+        )
+        .await;
+        *self.failed_probes.lock() = failed.into_iter().flatten().collect();
     }
 
     /// Records the outcome of a poll of all members.
@@ -40,12 +92,30 @@ impl Links {
     pub(crate) async fn retry(&self, poller: &Poller) {
         let fetch = |id| async move { (id, fetch_report(poller, id).await) };
         let mut responses: FuturesUnordered<_> =
-            self.unreachable().into_keys().map(fetch).collect();
+            self.unreachable.lock().keys().copied().map(fetch).collect();
         while let Some((id, response)) = responses.next().await {
             if response.is_ok() {
                 self.unreachable.lock().remove(&id);
             }
         }
+    }
+}
+
+/// Probes one member after the other, so that the cost does not grow with the cluster.
+pub(crate) async fn probe_in_background(weak: Weak<Monitor>) {
+    let (mut turn, mut probed) = (0, Instant::now());
+    loop {
+        sleep(PROBE_RETRY).await;
+        let Some(job) = weak.upgrade() else { return };
+        let mut next = None;
+        if probed.elapsed() >= PROBE_INTERVAL {
+            let view = job.poller.view.borrow().clone();
+            let members = view.state().members.keys().copied();
+            let others: Vec<_> = members.filter(|id| *id != view.me()).collect();
+            (turn, probed) = ((turn + 1) % others.len().max(1), Instant::now());
+            next = others.get(turn).copied();
+        }
+        job.links.probe(&job.poller, next).await;
     }
 }
 

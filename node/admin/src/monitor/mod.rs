@@ -146,10 +146,12 @@ impl Monitor {
 
     /// Fetches the report of every member, and caches the result.
     pub(crate) async fn poll_members(&self) -> Arc<MemberReports> {
-        let reports = Arc::new(MemberReports {
-            hidden_pins: self.tracker.hidden_pins(),
-            ..MemberReports::collect(&self.poller).await
-        });
+        let mut reports = MemberReports::collect(&self.poller).await;
+        reports.hidden_pins = self.tracker.hidden_pins();
+        if let Some(Ok(own)) = reports.by_node.get_mut(&self.poller.me) {
+            own.unreachable.extend(self.links.unconnectable());
+        }
+        let reports = Arc::new(reports);
         self.links.record(&reports);
         let degradations = degraded::promises(&reports);
         self.tracker.record(Instant::now(), &degradations);
@@ -181,6 +183,7 @@ impl Monitor {
 }
 
 pub(crate) async fn poll_in_background(weak: Weak<Monitor>, task: Task) {
+    spawn(links::probe_in_background(weak.clone()));
     let (started, mut saved) = (Instant::now(), Instant::now());
     while let Some(job) = weak.upgrade() {
         let run = task.begin();

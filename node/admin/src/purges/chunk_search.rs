@@ -15,7 +15,8 @@ use weir_state::{
     ChunkProof, ClusterState, Command, ContentHash, Ref, RefKey, Response, consensus::Consensus,
 };
 
-/// Time for the other gateways to learn that chunking is suspended, before the search begins.
+/// Time for the other gateways to learn that chunking is suspended, before the search begins. Those
+/// of release 1.2.0 and earlier do not confirm their state with the leader.
 const SUSPENSION_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of scans of the refs. Each scan after the first covers only the refs that changed
@@ -144,10 +145,12 @@ impl ChunkSearch {
         blobs: &[BTreeSet<ContentHash>],
         at: u64,
     ) -> Result<ChunkSurvey, SearchError> {
+        let _announced = self.chunks.announce_search();
         let search = self.propose(Command::BeginChunkSearch).await?;
+        tracing::info!("searching for the chunks of purged blobs; large uploads are stored whole");
         let outcome = self.search_and_purge(search, blobs, at).await;
         if outcome.is_err() {
-            // If this fails too, the search times out.
+            // If this fails too, the leader ends the search.
             let _ = self.propose(Command::EndChunkSearch { search }).await;
         }
         outcome

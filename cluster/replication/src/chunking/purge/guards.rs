@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use weir_core::{Digest, Error, blob::ClusterBlobs, types::error::QuorumError};
+use weir_core::{Digest, Error, blob::ClusterBlobs};
 
 use crate::chunking::Chunked;
 
@@ -33,28 +33,19 @@ impl Chunked {
         self.state.borrow().blob_purges.contains(&blob.hash)
     }
 
-    /// Returns `true` while a purge has suspended chunking, so that large uploads must be stored
-    /// whole.
+    /// Returns `true` if large uploads must be stored whole, because a purge has suspended chunking
+    /// or there is no leader to confirm that none has.
     pub(in crate::chunking) fn is_suspended(&self) -> bool {
-        self.state.borrow().blob_purges.suspends_chunking()
+        self.last_finished_purge().is_none() || self.is_cut_off()
     }
 
-    /// Returns the number of the latest purge. Fails with a retryable error if a purge may erase an
-    /// upload's chunks, because chunking is suspended or there was a purge after number `since`.
+    /// Returns the number of the latest purge, or `None` while a purge may erase chunks.
     ///
-    /// A commit calls this before it checks its chunks, and again after it has stored its record.
-    /// If both calls succeed, any later search for chunks finds the record.
-    pub(in crate::chunking) fn check_no_purge(&self, since: Option<u64>) -> Result<u64, Error> {
-        let state = self.state.borrow();
-        let latest = state.blob_purges.latest();
-        if !state.blob_purges.suspends_chunking() && since.is_none_or(|since| since == latest) {
-            return Ok(latest);
-        }
-        Err(Error::NoQuorum(QuorumError {
-            doing: "store the chunks of an upload during a purge",
-            needed: 1,
-            got: 0,
-            causes: Vec::new(),
-        }))
+    /// A commit calls this before it checks its chunks, and again after it has stored its record
+    /// and caught up with the leader. If it gets the same number twice, any later search for chunks
+    /// finds the record.
+    pub(in crate::chunking) fn last_finished_purge(&self) -> Option<u64> {
+        let purges = &self.state.borrow().blob_purges;
+        (!purges.suspends_chunking()).then(|| purges.latest())
     }
 }

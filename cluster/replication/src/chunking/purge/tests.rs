@@ -1,5 +1,5 @@
-//! Tests that a purge erases exactly the chunks that no other blob uses, and that no upload with
-//! such a chunk is acknowledged.
+//! Tests that a purge erases exactly the chunks that no other blob uses, and that no
+//! acknowledged upload depends on such a chunk.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -167,7 +167,7 @@ fn gateway(network: &Network) -> (Chunked, impl Fn(Command)) {
 }
 
 #[tokio::test]
-async fn an_upload_that_a_search_overtakes_fails_and_its_retry_is_stored_whole() {
+async fn an_upload_that_a_search_overtakes_is_stored_whole() {
     let network = network();
     let (gateway, run) = gateway(&network);
     let bytes = sample(1, 3 << 19);
@@ -175,11 +175,9 @@ async fn an_upload_that_a_search_overtakes_fails_and_its_retry_is_stored_whole()
     let Put::Upload(mut upload) = gateway.put(blob).await.unwrap() else {
         panic!("{blob} is present");
     };
-    upload.write(bytes.clone()).await.unwrap();
+    upload.write(bytes).await.unwrap();
     run(Command::BeginChunkSearch);
-    assert!(matches!(upload.commit().await, Err(Error::NoQuorum(_))));
-
-    put_bytes(&gateway, bytes).await.unwrap();
+    upload.commit().await.unwrap();
     network.held_by(blob, 3).await;
     assert!(network.holders(ListRecord::key(blob)).is_empty());
 }

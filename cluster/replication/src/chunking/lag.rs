@@ -1,0 +1,55 @@
+//! Decisions that stay correct on a gateway whose cluster state lags behind.
+//!
+//! Blobs need no Raft leader, so a gateway may serve them without having applied a recent command.
+//! Two commands matter to chunking: the one that enables it, and the start of a purge.
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, atomic::Ordering};
+
+use weir_core::blob::ClusterBlobs;
+use weir_state::consensus::Consensus;
+
+use super::{Chunked, ChunkingConfig};
+
+impl Chunked {
+    /// Creates the layer of a node that gets its cluster state from `consensus`.
+    #[must_use]
+    pub fn following(
+        inner: Arc<dyn ClusterBlobs>,
+        consensus: Arc<dyn Consensus>,
+        config: ChunkingConfig,
+    ) -> Self {
+        let layer = Self::new(inner, consensus.state(), config);
+        Self {
+            consensus: Some(consensus),
+            ..layer
+        }
+    }
+
+    /// Returns `true` if this node failed to catch up the last time, and still has no leader. It
+    /// then does not wait for one again. An ordinary election is worth waiting for.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.shared.failed_to_catch_up.load(Ordering::Relaxed)
+            && (self.consensus.as_ref()).is_some_and(|it| it.roles().leader.is_none())
+    }
+
+    /// Waits until this node has applied every acknowledged command. Returns `false` if it cannot.
+    pub(super) async fn catch_up(&self) -> bool {
+        let Some(consensus) = &self.consensus else {
+            return true;
+        };
+        let failed = self.is_cut_off() || consensus.barrier().await.is_err();
+        (self.shared.failed_to_catch_up).store(failed, Ordering::Relaxed);
+        !failed
+    }
+
+    /// Returns `true` if the leader confirms that the cluster version does not allow chunking yet.
+    ///
+    /// Always looking for a list record would be simpler, but nodes of releases without chunking
+    /// reject the request, which would turn every miss into an error during their upgrade.
+    pub(super) async fn has_no_records(&self) -> bool {
+        !self.may_have_records() && self.catch_up().await && !self.may_have_records()
+    }
+}
