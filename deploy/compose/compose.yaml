@@ -7,6 +7,8 @@ services:
     container_name: weir
     hostname: ${WEIR_NODE__NAME:?set it in .env}
     restart: unless-stopped
+    # Docker's default of 10 s would leave no margin for the node's own shutdown.
+    stop_grace_period: 20s
     read_only: true
     tmpfs: [/tmp]
     cap_drop: [ALL]

@@ -1,9 +1,15 @@
-//! `weir dev` after a crash of all its nodes.
+//! `weir dev`: the configuration that it prints, and a crash of all its nodes.
 
 use std::time::Duration;
 
 use weir_chaos_tests::{
-    Trial, checkers::invariants::promises, harness::dev::DevCluster, workloads::load::Load,
+    Trial,
+    checkers::invariants::promises,
+    harness::{dev::DevCluster, wait::until},
+    workloads::{
+        buildstream::{BuildStream, Machine, Project, Release, Remotes, SourceKind},
+        load::Load,
+    },
 };
 
 const LIMIT: Duration = Duration::from_secs(600);
@@ -13,6 +19,28 @@ const STEP_LIMIT: Duration = Duration::from_secs(60);
 
 mod long {
     use super::*;
+
+    #[test]
+    fn buildstream_pushes_and_pulls_with_the_configuration_in_the_banner() {
+        Trial::run("dev-banner", LIMIT, |trial| {
+            let bst = BuildStream::install(trial, Release::Two)?;
+            let project = Project::for_trial(trial, SourceKind::Local, 4000)?;
+            let mut cluster = DevCluster::start(trial)?;
+            let dev = cluster.dev()?;
+            let config = until("the banner", STEP_LIMIT, || {
+                let banner = dev.output();
+                let mut paragraphs = banner.split("\n\n").map(str::to_owned);
+                Ok(paragraphs.find(|it| it.starts_with("artifacts:")))
+            })?;
+            for (name, queue) in [("pusher", "Push"), ("puller", "Pull")] {
+                let machine = Machine::new(trial, &bst, name, &Remotes::none())?;
+                machine.paste(&config)?;
+                let queues = machine.bst(&project, &["build", "--deps", "all", "app.bst"])?;
+                queues.insist(queue, 3, 0)?;
+            }
+            Ok(())
+        });
+    }
 
     /// Every node is killed in the same instant, in the middle of pushes: what
     /// was acknowledged is there again, whole, through every node.

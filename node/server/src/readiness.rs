@@ -47,7 +47,10 @@ impl Readiness {
             return Some("this node is stopping");
         }
         let begun = self.view.borrow().current().is_some();
-        (!begun).then_some("this node does not know yet which nodes have the blobs")
+        (!begun).then_some(
+            "this node does not know yet which nodes have the blobs: it is waiting for the leader, \
+             or for as many nodes as the setting initial_nodes requires",
+        )
     }
 
     /// Returns the reason why this node is not ready or has no quorum, or `None` if it is ready and

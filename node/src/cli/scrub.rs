@@ -143,7 +143,8 @@ fn text(nodes: &[&NodeStatus]) -> String {
             state.into(),
             scrub.verified_blobs.to_string(),
             bytes_text(scrub.verified_bytes),
-            bytes_text(node.bytes),
+            // The scrub counts blobs with their uncompressed size.
+            bytes_text(node.uncompressed_bytes.max(node.bytes)),
             scrub.damaged.to_string(),
             scrub.passes.to_string(),
         ]

@@ -75,7 +75,7 @@ impl Comparison {
         old: (&str, &Artifact),
         new: (&str, &Artifact),
     ) -> Result<Self, Error> {
-        let mut root = Changed::between(Vec::new(), old.0, new.0);
+        let mut root = Changed::between(Vec::new(), &strong_name(old), &strong_name(new));
         root.compare(source, old.1, new.1).await?;
         let (mut elements, mut seen, mut followed) = (vec![root], HashSet::new(), 0);
         while followed < elements.len() && seen.len() <= MAX_FOLLOWED {
@@ -262,6 +262,17 @@ impl Changed {
             old: old.map(short),
             new: new.map(short),
         });
+    }
+}
+
+/// Replaces the weak key in an artifact's name with its strong key. Only strong keys tell whether
+/// two builds had the same inputs.
+fn strong_name((name, artifact): (&str, &Artifact)) -> String {
+    match name.rsplit_once('/') {
+        Some((element, key)) if key == artifact.weak_key => {
+            format!("{element}/{}", artifact.strong_key)
+        }
+        _ => name.to_owned(),
     }
 }
 

@@ -181,6 +181,12 @@ async fn a_rebuild_is_traced_to_the_dependency_where_it_began() {
     );
     let further: Vec<_> = comparison.further_causes().collect();
     assert_eq!((further.len(), further[0].differences.len()), (1, 2));
+
+    // The two keys of one artifact are no change.
+    let weak = format!("{}/{}", old.rsplit_once('/').unwrap().0, first.weak_key);
+    let same = Comparison::of(&memory, (&weak, &first), (old, &first)).await;
+    let verdict = same.unwrap().elements[0].verdict().unwrap();
+    assert!(weak != old && verdict.contains("same key"), "{verdict}");
 }
 
 #[tokio::test]

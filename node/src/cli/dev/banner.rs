@@ -3,33 +3,32 @@
 use std::{fmt::Write, path::Path};
 
 use weir_admin::status::ClusterStatus;
-use weir_api::client_config::{
-    buildstream_config,
-    client::{Auth, Role},
-};
 
 use super::Layout;
 
-/// Returns the start banner, which lists the nodes and a client configuration to paste.
-pub(super) fn text(dir: &Path, layout: &Layout, status: &ClusterStatus) -> String {
-    let mut out = format!(
-        "\n{} nodes are running; their files are in {}\n\n{}",
-        layout.nodes.len(),
-        dir.display(),
-        status.nodes_text()
-    );
-    let first = &layout.nodes[0];
-    let _ = write!(
-        out,
-        "\nBuildStream: paste this into ~/.config/buildstream.conf (any node's URL will \
-         do)\n\n{}\nOther tools: weir client-config bazel --node {admin}\nStatus: weir status \
-         --node {admin}\nDashboard: {admin}\nArtifacts and builds: {client}/ui/\n\
-         Stop with Ctrl-C.\n",
-        buildstream_config(&first.client_url(), false, Role::Push, Auth::None),
-        client = first.client_url(),
-        admin = first.admin_url()
-    );
-    out
+/// Returns the start banner: the nodes, the shortest BuildStream configuration, and the next step.
+pub(super) fn text(dir: &Path, layout: &Layout) -> String {
+    let urls: Vec<_> = layout.nodes.iter().map(|node| node.client_url()).collect();
+    let (client, admin) = (&urls[0], layout.nodes[0].admin_url());
+    format!(
+        "
+Weir is running at {urls}
+Its files are in {dir}. Stop it with Ctrl-C.
+
+To use it with BuildStream, put this into ~/.config/buildstream.conf:
+
+artifacts:
+  servers:
+  - url: {client}
+    push: true
+
+Then run `bst build`, and see what it pushed at {client}/ui/
+Other tools: weir client-config bazel --push --node {admin}
+Dashboard:   {admin}
+",
+        urls = urls.join(", "),
+        dir = dir.display(),
+    )
 }
 
 /// Returns the state of the cluster in one line, which changes only when a node or the leader does.

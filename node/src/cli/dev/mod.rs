@@ -137,9 +137,9 @@ impl Dev {
         let _ = std::fs::remove_file(&dev_file);
         let layout = Layout::plan(&dir, self, &overrides)?;
         self.start(&layout, settings, processes).await?;
-        let status = wait_until_ready(&layout, processes).await?;
+        wait_until_ready(&layout, processes).await?;
         write_dev_file(&dir, &layout, processes)?;
-        say(banner::text(&dir, &layout, &status));
+        say(banner::text(&dir, &layout));
         watch(&layout, processes).await
     }
 
@@ -213,24 +213,18 @@ async fn wait_for_leader(node: &DevNode, processes: &mut NodeProcesses) -> anyho
 }
 
 /// Waits until every node serves and owns blobs.
-async fn wait_until_ready(
-    layout: &Layout,
-    processes: &mut NodeProcesses,
-) -> anyhow::Result<ClusterStatus> {
+async fn wait_until_ready(layout: &Layout, processes: &mut NodeProcesses) -> anyhow::Result<()> {
     let what = "some nodes are still not ready";
-    let mut last = None;
     for node in &layout.nodes {
-        let status = wait(processes, what, async || {
+        wait(processes, what, async || {
             let status = node.admin().status().await.ok()?;
             let all_active = status.nodes.len() >= layout.nodes.len()
                 && status.nodes.iter().all(|node| node.state == "active");
-            (status.leader.is_some() && all_active && status.under_replicated == 0)
-                .then_some(status)
+            (status.leader.is_some() && all_active && status.under_replicated == 0).then_some(())
         })
         .await?;
-        last = Some(status);
     }
-    last.context("a cluster has at least one node")
+    Ok(())
 }
 
 /// Polls until the query returns a value. Fails if a node process exits or the timeout passes.

@@ -102,7 +102,7 @@ pub(super) fn end_text(until: u64) -> String {
 
 pub(super) fn details(row: &RefRow) -> String {
     let kept = match &row.kept_by[..] {
-        [] => "evicted when least recently used".to_owned(),
+        [] => "until its space is needed; least recently used first".to_owned(),
         rules => format!("by {}", rules.join(", ")),
     };
     let pushed = format!(
