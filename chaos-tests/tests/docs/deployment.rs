@@ -112,8 +112,8 @@ impl Deployment {
             ),
             ("EXAMPLEKEYID", object_storage::ACCESS_KEY.into()),
             ("example-secret", object_storage::SECRET_KEY.into()),
-            ("sdk.example:11001", format!("{host}:11001")),
-            ("hq.example:8980", format!("{host}:11001")),
+            ("sdk.example:11001", format!("{host}:9001")),
+            ("hq.example:8980", format!("{host}:9001")),
         ];
         Self {
             pebble,
