@@ -35,7 +35,10 @@ nav:
   - index.md
   - getting-started.md
   - concepts.md
-- Clients:
+  - guarantees.md
+  - performance.md
+  - changelog.md
+- Use a cache:
   - clients.md
   - buildstream.md
   - buildstream-full.md
@@ -45,46 +48,65 @@ nav:
   - nix-and-yocto.md
   - http.md
   - browsing.md
-- Deploy:
-  - operations/deploy.md
+  - cache-misses.md
+- Run a cache:
   - operations/sizing.md
+  - operations/deploy.md
+  - operations/team.md
+  - operations/monitoring.md
+  - operations/retention.md
+  - operations/releases.md
+  - operations/archive.md
+  - operations/upgrade.md
+  - operations/cluster.md
+  - operations/history.md
+  - operations/disaster-recovery.md
+  - operations/troubleshooting.md
+- More tasks:
   - operations/machines.md
-  - operations/load-balancers.md
   - operations/docker.md
   - operations/kubernetes.md
+  - operations/load-balancers.md
   - operations/tls.md
-  - operations/team.md
   - operations/access.md
-  - operations/history.md
-  - Sample files: deploy/index.md
-- Operate:
-  - operations/cluster.md
   - operations/apply.md
-  - operations/retention.md
   - operations/storage.md
   - operations/upstream.md
   - operations/outbound.md
-  - operations/archive.md
-  - operations/monitoring.md
-  - operations/alerts.md
-  - operations/failover-rehearsal.md
   - operations/backup.md
-  - operations/disaster-recovery.md
-  - operations/upgrade.md
-  - operations/troubleshooting.md
+  - operations/purge.md
+  - operations/failover-rehearsal.md
 - Reference:
   - configuration.md
   - commands.md
   - metrics.md
-  - guarantees.md
+  - operations/alerts.md
   - guarantee-details.md
   - known-issues.md
-  - performance.md
-  - changelog.md
   - glossary.md
   - SECURITY.md
+  - Sample files: deploy/index.md
+  - Clients:
+    - reference/buildstream.md
+    - reference/reapi.md
+    - reference/web-pages.md
+  - Cluster:
+    - reference/membership.md
+    - reference/status.md
+    - reference/access.md
+    - reference/tls.md
+    - reference/proxies.md
+    - reference/kubernetes.md
+  - Data:
+    - reference/retention.md
+    - reference/history.md
+    - reference/purges.md
+    - reference/archive.md
+    - reference/recovery.md
+    - reference/upstreams.md
 - Develop:
   - architecture.md
+  - internals/storage.md
   - formats.md
   - testing.md
   - contributing.md
@@ -146,3 +168,4 @@ nav:
     - adr/0056-fallbacks-share-blobs.md
     - adr/0057-slow-is-not-silent.md
     - adr/0058-the-build-reserve.md
+    - adr/0059-chunked-uploads-ask-the-leader.md
