@@ -172,6 +172,7 @@ mod slow {
             let shorter = ["ref", "pin", "*", "--until", "2999-01-01"];
             let said = ask(&fleet, 0, &shorter)?;
             ensure!(end()?.is_null(), "the pin was shortened");
+            says(&said, "0 refs are pinned until")?;
             says(&said, "1 refs stay pinned forever: 4.2")?;
             let said = ask(&fleet, 0, &[&shorter[..], &["--force"]].concat())?;
             says(&said, "1 refs are pinned until 2999-01-01T00:00:00Z")?;

@@ -256,6 +256,7 @@ impl Selection {
 impl Explain {
     /// Prints the explanation. Exits with 1 if the action is a cache miss for clients.
     async fn call(self, admin: &mut Client, output: Output) -> anyhow::Result<()> {
+        let is_default_instance = self.instance.is_empty();
         let request = ExplainResultRequest {
             instance: self.instance,
             action: self.action.to_string(),
@@ -271,6 +272,9 @@ impl Explain {
             "events": explained.events.iter().map(event_document).collect::<Value>(),
         });
         output.report(format_args!("{}{details}", explained.why), &document);
+        if is_default_instance && details.is_empty() {
+            note("Only the default instance was searched; select another with --instance.");
+        }
         ensure!(explained.found, Exit::FAILURE);
         Ok(())
     }

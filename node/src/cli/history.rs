@@ -112,6 +112,9 @@ impl History {
             }
             if !std::mem::replace(&mut has_reported, true) {
                 identity::note_no_match("no entry matches", &request.by);
+                if request.uri.matches('*').count() > 1 {
+                    note("Only one * in a URI is a wildcard.");
+                }
             }
             if !self.follow {
                 return Ok(());

@@ -1,6 +1,9 @@
 //! `weir init`: creates the first node of a new cluster.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
@@ -187,7 +190,7 @@ impl Init {
         };
         // The CA is read first, because `id_for` may move its file out of the way.
         let ca = match &self.ca {
-            Some(file) => ClusterCa::read(file)?.without_rotation(),
+            Some(file) => read_ca(file)?,
             None => ClusterCa::create()?,
         };
         let node = id_for(&config, self.keep_blobs)?;
@@ -310,6 +313,20 @@ pub(super) fn apply_setting(settings: &mut Settings, text: &str) -> anyhow::Resu
         .map_err(|error| anyhow::anyhow!("--setting {text}: {error}"))
 }
 
+/// Reads the CA of an earlier cluster, and checks that it can sign. The file that clients get has
+/// the same name, but no key.
+fn read_ca(file: &Path) -> anyhow::Result<ClusterCa> {
+    let ca = ClusterCa::read(file)?.without_rotation();
+    let signed = ca.issue_for_clients(vec!["localhost".into()]);
+    signed.map(|_| ca).with_context(|| {
+        format!(
+            "{} does not contain a CA with its private key; use ca.pem from a node's data \
+             directory, not the certificate for clients",
+            file.display()
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -349,5 +366,16 @@ mod tests {
         let held = open().list(&[kept.slot()]).await.unwrap()[0];
         assert_eq!(held.pass, 0);
         assert!(held.lease_seconds > 6 * 24 * 60 * 60, "{held:?}");
+    }
+
+    #[test]
+    fn a_ca_without_its_private_key_is_rejected() {
+        let (dir, ca) = (tempfile::tempdir().unwrap(), ClusterCa::create().unwrap());
+        let file = dir.path().join("ca.pem");
+        ca.write(&file).unwrap();
+        assert_eq!(read_ca(&file).unwrap().pem(), ca.pem());
+        std::fs::write(&file, ca.public_pem()).unwrap();
+        let error = read_ca(&file).map(drop).unwrap_err().to_string();
+        assert!(error.contains("private key"), "{error}");
     }
 }

@@ -68,7 +68,8 @@ pub fn check_new_name(access: &Access, name: &str) -> anyhow::Result<()> {
     );
     ensure!(
         access.credential(name).is_none(),
-        "the token {name:?} already exists; choose another name, or rotate it with --replace"
+        "the token {name:?} already exists; choose another name, or rotate it with --replace \
+         and without --may"
     );
     Ok(())
 }

@@ -58,7 +58,10 @@ impl DevNode {
     }
 
     pub(super) fn client_url(&self) -> String {
-        format!("http://{}", self.config.listen.client)
+        let tls = &self.config.tls;
+        let has_tls = tls.is_issued() || tls.certificate.is_some();
+        let scheme = if has_tls { "https" } else { "http" };
+        format!("{scheme}://{}", self.config.listen.client)
     }
 
     /// Returns the arguments for calling the node's admin port.

@@ -244,10 +244,8 @@ impl Add {
             0 => String::new(),
             end => format!(" (in {})", duration_text(seconds_until(end))),
         };
-        note(&format!(
-            "{} refs are pinned {pin}{left}",
-            tally.succeeded()
-        ));
+        let pinned = tally.succeeded().saturating_sub(longer.0.values().sum());
+        note(&format!("{pinned} refs are pinned {pin}{left}"));
         replaced.print("were previously pinned");
         longer.print("stay pinned");
         if !longer.0.is_empty() {
@@ -340,7 +338,9 @@ impl Unpin {
                 "no pin was removed; select one with --name, or add --allow-empty"
             );
         }
-        note(&format!("{unpinned} refs {after} pinned any more"));
+        if unpinned > 0 || left.0.is_empty() {
+            note(&format!("{unpinned} refs {after} pinned any more"));
+        }
         tally.finish(OnEmpty::of_removal(self.allow_empty))
     }
 }
