@@ -33,7 +33,6 @@ fn clocks_step_under_a_running_node() {
     };
     in_a_testbed("fleet-clock", LIMIT, options, |fleet| {
         let day = 24 * 3600;
-        fleet.step_clock(0, 400 * day)?;
         // Its own words: every line of its log begins with the date.
         let year = |fleet: &Fleet| -> Result<String> {
             let log = std::fs::read_to_string(fleet.node(0).log())?;
@@ -41,6 +40,7 @@ fn clocks_step_under_a_running_node() {
             Ok(last.chars().filter(char::is_ascii_digit).take(4).collect())
         };
         let before = year(fleet)?;
+        fleet.step_clock(0, 400 * day)?;
         fleet.stop(0)?;
         let after = year(fleet)?;
         ensure!(after > before, "a log of {before} ends in {after}");

@@ -66,7 +66,7 @@ fn a_release_is_pulled_whole_after_the_pins_of_later_ones_are_gone() {
 
         // A mark outlasts the pass during which it was set.
         for _ in 0..2 {
-            fleet.set_retention("# no rules\n")?;
+            fleet.start_retention_pass("# no rules\n")?;
             until("a retention pass", STEP_LIMIT, || {
                 Ok((fleet.status(0)?["retention_pass_pending"] == false).then_some(()))
             })?;

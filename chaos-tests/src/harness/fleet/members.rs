@@ -84,6 +84,12 @@ impl Fleet {
         self.ask(None, &["retention", "set", &file], MOVE_LIMIT)
     }
 
+    /// Sets these rules with a new comment, because only a changed document starts a retention
+    /// pass.
+    pub fn start_retention_pass(&self, rules: &str) -> Result<()> {
+        self.set_retention(&format!("# {}\n{rules}", rand::random::<u64>()))
+    }
+
     /// `weir scrub --now`: a node begins to read all its copies.
     pub fn scrub(&self, number: usize) -> Result<()> {
         let node = self.node(number);

@@ -138,7 +138,7 @@ fn evict(fleet: &Fleet, releases: &[&SyntheticArtifact]) -> Result<()> {
             .step(format!("filling the volumes, round {round}"));
         // A mark outlasts the pass during which it was set.
         for _ in 0..2 {
-            fleet.set_retention(RULES)?;
+            fleet.start_retention_pass(RULES)?;
             fleet.wait_status(0, "a retention pass", |status| {
                 status["retention_pass_pending"] == false
             })?;

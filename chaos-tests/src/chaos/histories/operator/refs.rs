@@ -80,7 +80,7 @@ impl Operator {
         };
         // A mark outlasts the pass during which it was set.
         for _ in 0..2 {
-            self.fleet.set_retention(&rules)?;
+            self.fleet.start_retention_pass(&rules)?;
             if self.model.down.is_none() {
                 self.fleet
                     .wait_status(self.gateway(), "a retention pass", |status| {
