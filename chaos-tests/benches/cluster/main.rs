@@ -8,6 +8,7 @@ mod alone;
 mod baseline;
 mod blobs;
 mod buildstream;
+mod chart;
 #[path = "../common/mod.rs"]
 mod common;
 mod comparison;
@@ -18,7 +19,8 @@ mod peers;
 mod servers;
 
 use std::{
-    cell::RefCell, num::NonZeroUsize, path::PathBuf, process::ExitCode, sync::mpsc, time::Duration,
+    cell::RefCell, fs, num::NonZeroUsize, path::PathBuf, process::ExitCode, sync::mpsc,
+    time::Duration,
 };
 
 use anyhow::{Result, ensure};
@@ -68,10 +70,11 @@ struct Arguments {
     /// buildbox-casd, which is measured only without TLS
     #[arg(long, value_name = "PROGRAM", requires = "plaintext")]
     casd: Option<PathBuf>,
-    /// Real files, for BuildStream to push and pull, for the table `files`, and for more lines of --baseline
+    /// Real files, for BuildStream to push and pull, for the table `files`, and for more lines of
+    /// --baseline
     #[arg(long, value_name = "DIR")]
     tree: Option<PathBuf>,
-    /// Put the tables into docs/performance.md
+    /// Put the tables into docs/performance.md, and redraw its chart
     #[arg(long, conflicts_with_all = ["only", "deployment", "plaintext"])]
     write: bool,
     /// Compare with this other build of weir instead, and fail if a line has become slower
@@ -182,6 +185,10 @@ impl Bench<'_> {
             if self.arguments.write {
                 let page = program::workspace().join("docs/performance.md");
                 self.report("--write", table.write(&format!("{topic:?}"), &page));
+                if topic == Topic::Peers {
+                    let save = |chart| Ok(fs::write(page.with_extension("svg"), chart)?);
+                    self.report("the chart", chart::svg(table).and_then(save));
+                }
             }
         }
         table.rows.len()
