@@ -27,6 +27,15 @@ use weir_proto::reapi::{
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
+/// Returns the options of a cluster that chunks every blob above 1 MiB.
+fn chunking_options() -> Options {
+    let mut options = Options::plain();
+    options
+        .settings
+        .push("api.chunk_above_bytes=1048576".into());
+    options
+}
+
 fn upload(fleet: &Fleet, node: usize, blob: &Bytes) -> Result<()> {
     single_threaded()?.block_on(async {
         let connection = Connection::at(0, &fleet.node(node).client, STEP_LIMIT)?;
@@ -55,11 +64,8 @@ fn chunks_of(fleet: &Fleet, blob: &Bytes) -> Result<Option<(u64, u64)>> {
 #[test]
 fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
     Trial::run("purge-chunks", LIMIT, |trial| {
-        let mut options = Options::plain();
+        let mut options = chunking_options();
         options.settings.push("store.segment_bytes=1048576".into());
-        options
-            .settings
-            .push("api.chunk_above_bytes=1048576".into());
         let mut fleet = Fleet::on_loopback(trial, options)?;
         let data = [0, 1, 2].map(|node| fleet.node(node).data_outside());
 
@@ -150,11 +156,7 @@ fn first_chunk(fleet: &Fleet, blob: &Bytes) -> Result<Bytes> {
 #[test]
 fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
     Trial::run("purge-chunks-returned", LIMIT, |trial| {
-        let mut options = Options::plain();
-        options
-            .settings
-            .push("api.chunk_above_bytes=1048576".into());
-        let mut fleet = Fleet::on_loopback(trial, options)?;
+        let mut fleet = Fleet::on_loopback(trial, chunking_options())?;
         let data = fleet.node(0).data_outside();
         let leaky = sample(4, 3 << 20);
         let secret = &leaky[100..132];
@@ -195,11 +197,7 @@ fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
 #[test]
 fn chunking_resumes_soon_after_the_node_that_runs_a_purge_dies() {
     Trial::run("purge-abandoned", LIMIT, |trial| {
-        let mut options = Options::plain();
-        options
-            .settings
-            .push("api.chunk_above_bytes=1048576".into());
-        let mut fleet = Fleet::on_loopback(trial, options)?;
+        let mut fleet = Fleet::on_loopback(trial, chunking_options())?;
         fleet.wait_settled()?;
         let mut seed = 0;
         let mut is_chunking = |fleet: &Fleet| {
