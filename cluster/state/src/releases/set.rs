@@ -35,7 +35,7 @@ impl ReleaseSet {
             .filter(|(_, (_, bits))| *bits != 0);
         runs.flat_map(|(index, &(end, bits))| {
             let start = index.checked_sub(1).map_or(0, |before| self.0[before].0);
-            let numbers = start * WORD_BITS..end * WORD_BITS;
+            let numbers = start.saturating_mul(WORD_BITS)..end.saturating_mul(WORD_BITS);
             numbers.filter(move |number| bits >> (number % WORD_BITS) & 1 == 1)
         })
     }
