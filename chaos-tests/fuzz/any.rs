@@ -9,6 +9,7 @@ static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
     let name = env::var("WEIR_TARGET").unwrap_or_default();
     let all = [
         weir_archive::fuzzing::TARGETS,
+        weir_auth::access::fuzzing::TARGETS,
         weir_cluster::fuzzing::TARGETS,
         weir_node::fuzzing::TARGETS,
         weir_server::listen::fuzzing::TARGETS,

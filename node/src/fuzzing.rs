@@ -1,6 +1,7 @@
 //! Fuzz targets of the node: see [`weir_core::testing::fuzzing`].
 
 use std::{
+    path::Path,
     sync::{Arc, LazyLock},
     time::Duration,
 };
@@ -24,12 +25,14 @@ use weir_api::{
     grpc::{find_missing_codec::FindMissingRequest, resource_name},
     http::Usage,
 };
-use weir_auth::access::{Access, AccessSource, Identity};
+use weir_auth::access::{Access, AccessSource, Identity, StoredRules};
 use weir_cluster::fuzzing::{Damage, Target};
 use weir_core::{
-    Digest, Error, NodeId,
-    blob::{CheckedFrame, FRAME_BYTES, Frame, put_bytes},
+    ClusterId, Digest, Error, NodeId,
+    blob::{BlobStore, CheckedFrame, FRAME_BYTES, Frame, Verified, put_bytes},
+    disk::Disk,
     testing::{MemoryStore, SimDisk, sample},
+    text_file,
 };
 use weir_proto::reapi::FindMissingBlobsRequest;
 use weir_reapi::{
@@ -50,7 +53,7 @@ use weir_state::{
 
 use crate::{
     assemble::{ClientPort, ClientPortParts},
-    cli::ClusterDocument,
+    cli::{self, ClusterDocument},
     config::Config,
     store::{Capacity, LocalStore, OpenError, StoreConfig, fsck},
 };
@@ -67,8 +70,10 @@ pub const TARGETS: &[Target] = &[
     ("find_missing", find_missing),
     ("frame", frame),
     ("http", http_request),
+    ("key_list", key_list),
     ("resource_name", resource_name),
     ("store", store),
+    ("store_increment", store_increment),
 ];
 
 /// Access rules with a signing service, a token and an isolated instance.
@@ -83,11 +88,16 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         .expect("threads can be started")
 });
 
-/// Fuzzes the parser of access rules.
+/// Fuzzes the parser of access rules. Storing them with their revocations must preserve the text.
 fn access(input: &[u8]) {
-    if let Ok(text) = str::from_utf8(input)
-        && let Ok(access) = Access::parse(text)
-    {
+    let Ok(text) = str::from_utf8(input) else {
+        return;
+    };
+    let stored = StoredRules::parse(text);
+    let again = StoredRules::parse(&stored.replaced_by(text));
+    assert_eq!(again.text.trim_end(), stored.text.trim_end());
+    if let Ok(access) = Access::parse(text) {
+        drop(access.warnings());
         for instance in ["", "a", "a/b"] {
             let _ = access.decide(&Identity::Anonymous, 1, instance);
             access.keyspace(instance);
@@ -154,6 +164,20 @@ fn cluster_document(input: &[u8]) {
                 rules.map(|it| toml::Value::Table(parse(&it))),
                 whole.remove(name)
             );
+        }
+    }
+}
+
+/// Fuzzes lists of cache keys. Each entry must be one word, and each element must belong to one.
+fn key_list(input: &[u8]) {
+    if let Ok(text) = text_file::decode(input)
+        && let Ok(list) = cli::key_list::parse(&text)
+    {
+        for entry in &list.entries {
+            assert!(!entry.is_empty() && !entry.contains(char::is_whitespace));
+        }
+        for (key, _) in &list.elements {
+            assert!(list.entries.contains(key));
         }
     }
 }
@@ -284,6 +308,10 @@ fn http_request(input: &[u8]) {
     if let Ok(request) = request.body(Body::new(body)) {
         let (head, _) = send_request(request);
         assert_ne!(head.status, StatusCode::INTERNAL_SERVER_ERROR);
+        // Some uploads, such as a narinfo, are parsed only when they are read.
+        if method == b"PUT" && head.status.is_success() {
+            http_request(&[&b"GET "[..], path].concat());
+        }
     }
 }
 
@@ -362,10 +390,34 @@ fn store(input: &[u8]) {
         let directory = format!("files/{}", &digest.hash_hex()[..2]);
         Damage::of(&disk, &["", "segments", "leases", &directory])
     });
+    recover(&WRITTEN.apply(input));
+}
+
+/// Like [`store`], for the index and the markers of a store that is large enough to write an
+/// increment when it is closed.
+fn store_increment(input: &[u8]) {
+    static WRITTEN: LazyLock<Damage> = LazyLock::new(|| {
+        let disk = SimDisk::new();
+        for seeds in [0..1_300, 1_300..1_310] {
+            let store = open(&disk).expect("the disk is undamaged");
+            store.set_cluster(ClusterId(1));
+            let blobs = seeds.map(|seed| Verified::of(sample(seed, 20))).collect();
+            let results = RUNTIME.block_on(async { store.put_batch(blobs).await });
+            assert!(results.iter().all(Result::is_ok));
+            store.close();
+        }
+        assert!(disk.open(Path::new("index.increment")).is_ok());
+        Damage::of(&disk, &[""])
+    });
+    recover(&WRITTEN.apply(input));
+}
+
+/// Checks a damaged store, and then opens and closes it.
+fn recover(disk: &SimDisk) {
     let _entered = RUNTIME.enter();
-    let disk = WRITTEN.apply(input);
-    drop(fsck::check(&disk));
-    if let Ok(store) = open(&disk) {
+    drop(fsck::check(disk));
+    if let Ok(store) = open(disk) {
+        store.set_cluster(ClusterId(1));
         store.close();
     }
 }

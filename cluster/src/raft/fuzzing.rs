@@ -4,7 +4,11 @@ use std::{io, sync::Arc};
 
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use weir_core::disk::Disk;
-use weir_state::{Ref, RefKey, records::Row};
+use weir_state::{
+    ClusterState, Ref, RefKey,
+    command::Command,
+    records::{Record, RecordKey, Row},
+};
 
 use super::{
     codec::{Codec, decode, encode},
@@ -22,7 +26,7 @@ pub(crate) fn value(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else {
         return;
     };
-    let check = match kind % 14 {
+    let check = match kind % 17 {
         0 => check::<Entry>,
         1 => check::<Vote>,
         2 => check::<Candidacy>,
@@ -36,7 +40,10 @@ pub(crate) fn value(input: &[u8]) {
         10 => check::<Proposal>,
         11 => check::<CommittedState>,
         12 => check::<ForwardResponse>,
-        _ => check::<ReadIndexResponse>,
+        13 => check::<ReadIndexResponse>,
+        14 => check::<Vec<Command>>,
+        15 => check::<Vec<(RecordKey, Record)>>,
+        _ => check::<ClusterState>,
     };
     check(bytes);
 }

@@ -1,16 +1,23 @@
 //! Fuzz targets of the objects in a bucket: see [`weir_core::testing::fuzzing`].
 
+use std::io::Write;
+
 use bytes::Bytes;
-use weir_core::{Digest, testing::fuzzing::Target};
+use sha2::{Digest as _, Sha256};
+use weir_core::{Digest, testing::fuzzing::Target, types::digest::hex};
 use weir_state::archive::PackId;
 
 use crate::{
-    backup_format::{Head, SavedRef, VERSION, Writer, scan},
+    backup_format::{Head, SavedRef, VERSION, Verified, Writer, scan},
     pack::{PackBuilder, PackFile, Table},
 };
 
 /// The fuzz targets of this crate.
-pub const TARGETS: &[Target] = &[("backup", backup), ("pack", pack)];
+pub const TARGETS: &[Target] = &[
+    ("backup", backup),
+    ("backup_chain", backup_chain),
+    ("pack", pack),
+];
 
 /// Fuzzes the reader of plain and compressed backups. The refs that it reads must survive being
 /// written to a new backup, whether or not the input's checksum matches.
@@ -38,12 +45,52 @@ fn backup(input: &[u8]) {
         assert_eq!((&row.uri, &row.blob), (&before.uri, &before.blob));
         Ok(())
     });
-    if (1..=VERSION).contains(&head.weir_backup) && head.trust.is_none_or(|it| it.check().is_ok()) {
+    if (1..=VERSION).contains(&head.weir_backup)
+        && head.base.is_none()
+        && head.trust.is_none_or(|it| it.check().is_ok())
+    {
         assert_eq!(
             scanned.expect("it was just written").count,
             rows.len() as u64
         );
     }
+}
+
+/// Fuzzes the merging of an increment with its bases. The input is up to four backups without their
+/// last lines, newest first and separated by empty lines. A chain that is accepted must be readable
+/// to its end, and have at least the refs of its newest backup.
+fn backup_chain(input: &[u8]) {
+    let text = String::from_utf8_lossy(input);
+    let mut parts = text.split("\n\n").take(4).map_while(read_completed);
+    let Some(newest) = parts.next() else {
+        return;
+    };
+    let own = newest.summary.count;
+    let Ok(chain) = newest.with_bases(parts.collect()) else {
+        return;
+    };
+    let (table, mut count) = (&chain.summary.releases, 0_u64);
+    for saved in chain.refs().expect("it was verified") {
+        let releases = saved.expect("it was verified").releases;
+        assert_eq!(table.at(&releases).count(), releases.iter().count());
+        count += 1;
+    }
+    assert!(count == chain.summary.count && count >= own);
+    let mut records = chain.records().expect("it was verified");
+    assert!(records.all(|record| record.is_ok()));
+}
+
+/// Appends a last line with the correct count and checksum to a backup, and reads the result.
+fn read_completed(text: &str) -> Option<Verified> {
+    let (text, mut refs) = (format!("{}\n", text.trim_end()), 0_u64);
+    let _ = scan(text.as_bytes(), |_, _| {
+        refs += 1;
+        Ok(())
+    });
+    let sha256 = hex(&Sha256::digest(&text));
+    let mut file = tempfile::tempfile().expect("a temporary file can be created");
+    writeln!(file, r#"{text}{{"refs":{refs},"sha256":"{sha256}"}}"#).expect("the disk has space");
+    Verified::read(file).ok()
 }
 
 /// Fuzzes the pack parser. The input is the length of the table (u16) followed by the pack; a

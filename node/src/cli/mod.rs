@@ -71,6 +71,8 @@ use weir_core::types::units::parse_duration as duration;
 #[doc(hidden)]
 pub use self::apply::document::ClusterDocument;
 pub use self::connection::{Authorization, CredentialArgs, Dialer, DialerError};
+#[cfg(any(test, fuzzing))]
+pub(crate) use self::refs::key_list;
 use weir_net::outbound::Outbound;
 
 use self::{

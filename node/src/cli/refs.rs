@@ -3,7 +3,7 @@
 mod contents;
 mod diff;
 mod instances;
-mod key_list;
+pub(crate) mod key_list;
 mod output;
 mod pins;
 mod remote;

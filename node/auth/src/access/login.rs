@@ -256,7 +256,7 @@ impl Login {
         Ok(())
     }
 
-    fn person(&self, mut payload: Payload) -> anyhow::Result<Person> {
+    pub(super) fn person(&self, mut payload: Payload) -> anyhow::Result<Person> {
         let subject = jwt::subject(&payload).to_owned();
         ensure!(
             subject.len() <= MAX_SUBJECT_BYTES,

@@ -18,6 +18,9 @@ mod decision;
 mod document;
 pub mod edit;
 mod effects;
+#[cfg(any(test, fuzzing))]
+#[doc(hidden)]
+pub mod fuzzing;
 mod grpc_status;
 pub mod https;
 mod identity;

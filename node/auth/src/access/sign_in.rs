@@ -91,7 +91,11 @@ impl Attempt {
     }
 
     /// Returns the authorization code, if the response belongs to this attempt.
-    fn authorization_code(&self, response: &str, login: &Login) -> Result<String, SignInError> {
+    pub(super) fn authorization_code(
+        &self,
+        response: &str,
+        login: &Login,
+    ) -> Result<String, SignInError> {
         let mut fields = match self.channel {
             Channel::Browser => fields(response)?,
             Channel::Terminal => {

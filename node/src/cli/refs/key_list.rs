@@ -19,10 +19,10 @@ const STATES: [&str; 7] = [
 ];
 
 #[derive(Default, Debug)]
-pub(super) struct KeyList {
-    pub(super) entries: BTreeSet<String>,
+pub(crate) struct KeyList {
+    pub(crate) entries: BTreeSet<String>,
     /// The element on the line of each key that has one.
-    pub(super) elements: Vec<(String, String)>,
+    pub(crate) elements: Vec<(String, String)>,
 }
 
 /// Reads the entries of a file, or of standard input for `-`.
@@ -42,7 +42,7 @@ pub(super) fn read(file: &Path) -> anyhow::Result<KeyList> {
 
 /// Parses a key list. An unrecognized word stays in the list and is later reported as not found,
 /// because skipping it could leave a release incomplete.
-fn parse(text: &str) -> anyhow::Result<KeyList> {
+pub(crate) fn parse(text: &str) -> anyhow::Result<KeyList> {
     let text = anstream::adapter::strip_str(text).to_string();
     let (mut entries, mut elements) = (BTreeSet::new(), Vec::new());
     for (number, line) in text.replace("\r\n", "\n").split(['\n', '\r']).enumerate() {
