@@ -12,7 +12,7 @@ use weir_state::{
 
 use super::{
     codec::{Codec, decode, encode},
-    ref_store::{Position, decode_key, encode_key},
+    ref_store::{Position, decode_key, decode_record_key, encode_key, encode_record_key},
     snapshot::{SnapshotHeader, Snapshots},
     state_machine::CommittedState,
     transport::messages::{
@@ -57,10 +57,13 @@ fn check<T: Codec>(bytes: &[u8]) {
     }
 }
 
-/// Fuzzes the decoding of ref keys, and checks that each key has exactly one encoding.
+/// Fuzzes the decoding of row keys, and checks that each ref key has exactly one encoding.
 pub(crate) fn ref_key(input: &[u8]) {
     if let Ok(key) = decode_key(input) {
         assert_eq!(encode_key(&key), input, "{key:?}");
+    }
+    if let Ok(key) = decode_record_key(input) {
+        assert_eq!(decode_record_key(&encode_record_key(&key)).ok(), Some(key));
     }
 }
 

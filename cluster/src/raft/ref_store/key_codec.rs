@@ -57,7 +57,7 @@ pub(crate) fn decode_key(bytes: &[u8]) -> io::Result<RefKey> {
 }
 
 /// Encodes the key of a record: [`RECORDS`], a byte for the variant, and its fields.
-pub(super) fn encode_record_key(key: &RecordKey) -> Vec<u8> {
+pub(crate) fn encode_record_key(key: &RecordKey) -> Vec<u8> {
     let (variant, fields) = match key {
         RecordKey::Block(key, target) => {
             // Digests sort by hash, size and keyspace.
@@ -82,7 +82,7 @@ pub(super) fn encode_record_key(key: &RecordKey) -> Vec<u8> {
     [&[RECORDS, variant][..], &fields].concat()
 }
 
-pub(super) fn decode_record_key(bytes: &[u8]) -> io::Result<RecordKey> {
+pub(crate) fn decode_record_key(bytes: &[u8]) -> io::Result<RecordKey> {
     let number = |bytes: &[u8]| bytes.try_into().map(u64::from_be_bytes).map_err(|_| bad());
     let [RECORDS, variant, fields @ ..] = bytes else {
         return Err(bad());

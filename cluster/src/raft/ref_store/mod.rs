@@ -43,7 +43,7 @@ use crate::raft::{
 pub(crate) use base::DamagedBase;
 pub(crate) use directory::RefStoreDirectory;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) use key_codec::{decode_key, encode_key};
+pub(crate) use key_codec::{decode_key, decode_record_key, encode_key, encode_record_key};
 
 /// The last applied log entry, and the Raft membership as of that entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
