@@ -169,3 +169,4 @@ nav:
     - adr/0057-slow-is-not-silent.md
     - adr/0058-the-build-reserve.md
     - adr/0059-chunked-uploads-ask-the-leader.md
+    - adr/0060-request-ids-expire.md

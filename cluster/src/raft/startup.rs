@@ -280,6 +280,7 @@ impl RaftConsensus {
             compaction::run(Arc::clone(&this), log, snapshot_entries, task)
         });
         background::spawn("leader-search", |task| search::run(Arc::clone(&this), task));
+        spawn(proposals::expiry::run(Arc::clone(&this)));
         spawn(relay::run(Arc::clone(&this)));
         Ok(this)
     }

@@ -43,6 +43,7 @@ impl fmt::Display for Proposal {
             Command::SetAccess { .. } => "set access rules",
             Command::EditTokens { .. } => "edit client tokens",
             Command::SignIn { .. } => "sign in",
+            Command::ExpireRequests { .. } => "expire request ids",
             Command::TokensUsed { .. } => "record uses of tokens",
             Command::CreateJoinToken { .. } => "create join token",
             Command::SpendJoinToken { .. } => "spend join token",

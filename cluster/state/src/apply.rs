@@ -208,6 +208,10 @@ fn dispatch(
             state.client_tokens.record_uses(uses);
             Ok(CHANGED)
         }
+        Command::ExpireRequests { before } => {
+            state.first_request = state.first_request.max(before.min(revision));
+            Ok(CHANGED)
+        }
         Command::CreateJoinToken { name, token, now } => {
             join_tokens::create(state, name, token, now)
         }

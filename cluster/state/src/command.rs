@@ -279,6 +279,9 @@ pub enum Command {
     /// Records the Unix times at which tokens were used, or with `None` forgets their uses.
     #[doc(hidden)]
     TokensUsed { uses: Vec<(String, Option<u64>)> },
+    /// Forgets the request IDs of the proposals that were applied before this log index.
+    #[doc(hidden)]
+    ExpireRequests { before: u64 },
 }
 
 impl Command {
@@ -361,6 +364,7 @@ impl Command {
             Self::EditTokens { .. } | Self::SignIn { .. } | Self::TokensUsed { .. } => {
                 ClusterVersion::TEAMS
             }
+            Self::ExpireRequests { .. } => ClusterVersion::REQUEST_EXPIRY,
             Self::ReportDamage { .. }
             | Self::PurgeResultsAt { .. }
             | Self::PurgeChunkedBlobs { proof: Some(_), .. } => ClusterVersion::DELETION_PROOFS,
@@ -509,6 +513,7 @@ impl Command {
             | Self::SetUpstream { .. }
             | Self::ChangeArchive { .. }
             | Self::PurgeResultsAt { .. }
+            | Self::ExpireRequests { .. }
             | Self::Note
             | Self::PurgeResults { .. } => 0,
         }

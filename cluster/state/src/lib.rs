@@ -106,6 +106,10 @@ pub struct ClusterState {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "client_tokens::ClientTokens::is_empty")]
     pub client_tokens: client_tokens::ClientTokens,
+    /// The log index before which the request IDs of proposals have expired.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub first_request: u64,
 }
 
 /// A secret that lets a limited number of nodes join the cluster for a limited time.

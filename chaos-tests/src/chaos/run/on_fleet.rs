@@ -50,8 +50,8 @@ const LIMIT: Duration = Duration::from_secs(900);
 /// Interval of the samples of resource usage.
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 
-/// Pushes before a run that repeats its faults. A node remembers the requests of the last 131,072
-/// entries of the log, so until then its memory grows without any leak.
+/// Pushes before a run that repeats its faults. They fill the cache of the log and the largest
+/// window of request ids, whose growth would otherwise look like a leak.
 const EARLIER_PUSHES: usize = 140_000;
 
 /// Retention rules of clusters whose stores fill up: a tenth of the artifacts is kept beside

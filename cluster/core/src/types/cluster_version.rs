@@ -38,7 +38,7 @@ impl ClusterVersion {
     /// raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest cluster version that this program supports. New clusters start at this version.
-    pub const NEWEST: Self = Self(13);
+    pub const NEWEST: Self = Self(14);
     /// First version with retention rules, pins and passes.
     #[doc(hidden)]
     pub const RETENTION: Self = Self(2);
@@ -86,6 +86,9 @@ impl ClusterVersion {
     /// First version with client tokens outside the access rules, sign-in, claims, fallbacks and
     /// the build reserve.
     pub const TEAMS: Self = Self(13);
+    /// First version in which nodes forget the request IDs of proposals that nobody can resend.
+    #[doc(hidden)]
+    pub const REQUEST_EXPIRY: Self = Self(14);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {

@@ -664,6 +664,16 @@ fn client_tokens_stay_as_they_are() {
 }
 
 #[test]
+fn the_encoding_of_expired_requests_is_stable() {
+    check("command", &Command::ExpireRequests { before: 5 });
+    let state = ClusterState {
+        first_request: 5,
+        ..snapshot_header().state
+    };
+    check("state", &state);
+}
+
+#[test]
 fn messages_stay_as_they_are() {
     let (vote, last) = (Vote::new(3, 9), Some(log_id(2, 5)));
     let request = VoteRequest::<TypeConfig>::new(vote, last);
@@ -734,6 +744,7 @@ fn snapshot_header() -> SnapshotHeader {
             version: ClusterVersion(1),
             blocks: 0,
             client_tokens: ClientTokens::default(),
+            first_request: 0,
             settings: settings(),
             members: BTreeMap::from([(id, member())]),
             removed: [NodeId(9)].into(),

@@ -8,6 +8,7 @@
 //! A batch is resent until all its proposals are applied on this node or no caller is waiting.
 //! Proposals keep their request ids, so resending is safe.
 
+pub(crate) mod expiry;
 pub(crate) mod in_flight;
 pub(crate) mod read_index;
 pub(crate) mod relay;

@@ -15,7 +15,7 @@ use weir_state::{
 
 use super::{
     RemovedRefsSink,
-    dedup::AppliedRequests,
+    dedup::{AppliedRequests, window_start},
     state_cache::StateCache,
     trail::{self, Checkpoint},
 };
@@ -155,7 +155,8 @@ impl AppliedState {
                 EntryPayload::Normal(proposal) => {
                     let request = proposal.request;
                     let batch = &overlay.batch.requests;
-                    if let Some(revision) = self.recent.find(request, index, batch) {
+                    let start = window_start(&state, index);
+                    if let Some(revision) = self.recent.find(request, start, batch) {
                         Response::Done { revision }
                     } else {
                         let effects =
@@ -177,7 +178,7 @@ impl AppliedState {
         }
         let mut batch = overlay.batch;
         if let Some(last) = &position.last {
-            batch.forget = self.recent.outdated(last.index);
+            batch.forget = self.recent.outdated(window_start(&state, last.index));
         }
         batch.state = changed.then(|| state.clone());
         before_change(&batch)?;

@@ -1,11 +1,10 @@
 //! Deduplicates resent proposals by their request ids.
 //!
 //! This is part of the replicated state. The window is measured in log entries, so every node makes
-//! the same decision.
+//! the same decision. On a quiet cluster, the leader [shortens](crate::raft::proposals::expiry) it.
 //!
-//! On a quiet cluster the window takes hours to turn over, and small allocations that live so long
-//! fragment the heap. So it is stored in two flat allocations, whose size does not depend on how
-//! entries were batched.
+//! Small allocations that live as long as the window would fragment the heap. So it is stored in
+//! two flat allocations, whose size does not depend on how entries were batched.
 
 use std::{
     collections::VecDeque,
@@ -13,17 +12,26 @@ use std::{
 };
 
 use hashbrown::HashTable;
-use weir_state::RequestId;
+use weir_state::{ClusterState, RequestId};
 
 use crate::raft::ref_store::RequestBatch;
 
-/// Size of the deduplication window, in log entries. A proposal that is resent within the window is
+/// Maximum size of the deduplication window, in log entries. A proposal that is resent within it is
 /// not applied again. At 30,000 entries per second it covers four seconds of retries. All nodes
 /// must use the same value, because it affects the replicated state.
 const WINDOW_ENTRIES: u64 = 131_072;
 
 /// Number of requests by which the queue's capacity grows. Doubling could waste a whole window.
 const GROWTH: usize = 4_096;
+
+/// Maximum number of outdated batches that one transaction removes, so that an expiry of the whole
+/// window does not delay pushes.
+const REMOVED_AT_ONCE: usize = 512;
+
+/// Returns the first log index of the window that applies to the entry at index `now`.
+pub(crate) fn window_start(state: &ClusterState, now: u64) -> u64 {
+    now.saturating_sub(WINDOW_ENTRIES).max(state.first_request)
+}
 
 /// Request ids of the proposals applied within the window, with their revisions.
 #[derive(Default)]
@@ -68,19 +76,19 @@ impl AppliedRequests {
     }
 
     /// Returns the revision at which `request` was applied, in the current `batch` or earlier, or
-    /// `None` if it is new. Only requests within the window before index `now` count, even if older
-    /// ones are still in memory, so that all nodes make the same decision.
+    /// `None` if it is new. Only requests from index `start` on count, even if older ones are still
+    /// in memory, so that all nodes make the same decision.
     pub(crate) fn find(
         &self,
         request: RequestId,
-        now: u64,
+        start: u64,
         batch: &[(u64, RequestId)],
     ) -> Option<u64> {
         let in_batch = batch.iter().find(|(_, known)| *known == request);
         in_batch
             .map(|(index, _)| *index)
             .or_else(|| self.index_of(request))
-            .filter(|index| index + WINDOW_ENTRIES >= now)
+            .filter(|index| *index >= start)
     }
 
     fn index_of(&self, request: RequestId) -> Option<u64> {
@@ -92,15 +100,13 @@ impl AppliedRequests {
         Some(applied(number).index)
     }
 
-    /// Returns the last log index of each batch that is outside the window at index `now`.
-    pub(crate) fn outdated(&self, now: u64) -> Vec<u64> {
-        let outside = self
-            .queue
-            .iter()
-            .take_while(|it| it.index + WINDOW_ENTRIES < now);
+    /// Returns the last log index of each of the oldest batches that end before index `start`.
+    pub(crate) fn outdated(&self, start: u64) -> Vec<u64> {
+        let outside = self.queue.iter().take_while(|it| it.index < start);
         outside
             .filter(|it| it.ends_batch)
             .map(|it| it.index)
+            .take(REMOVED_AT_ONCE)
             .collect()
     }
 
@@ -151,17 +157,21 @@ impl AppliedRequests {
 mod tests {
     use super::*;
 
+    fn start(now: u64) -> u64 {
+        window_start(&ClusterState::default(), now)
+    }
+
     #[test]
     fn requests_are_known_within_the_window_and_take_no_memory_beyond_it() {
         let request = |index| RequestId(u128::from(index));
         let mut recent = AppliedRequests::default();
         let last = WINDOW_ENTRIES + 100;
         for index in 1..=last {
-            let forget = recent.outdated(index);
+            let forget = recent.outdated(start(index));
             recent.advance(&[(index, request(index))], &forget);
         }
-        assert_eq!(recent.find(request(100), last, &[]), Some(100));
-        assert_eq!(recent.find(request(100), last + 1, &[]), None);
+        assert_eq!(recent.find(request(100), start(last), &[]), Some(100));
+        assert_eq!(recent.find(request(100), start(last + 1), &[]), None);
         assert_eq!(
             (recent.numbers.len(), recent.queue.len()),
             (131_073, 131_073)
@@ -186,11 +196,11 @@ mod tests {
         }
         assert_eq!(recent.batches(), batches);
         assert_eq!(AppliedRequests::restore(batches.clone()).batches(), batches);
-        assert!(recent.outdated(again).is_empty());
-        assert_eq!(recent.outdated(again + 1), [2]);
+        assert!(recent.outdated(start(again)).is_empty());
+        assert_eq!(recent.outdated(start(again + 1)), [2]);
         recent.advance(&[], &[2]);
         assert_eq!(recent.batches(), batches[1..]);
-        let found = [a, b, c].map(|request| recent.find(request, again + 2, &[]));
+        let found = [a, b, c].map(|request| recent.find(request, start(again + 2), &[]));
         assert_eq!(found, [Some(again), None, Some(again + 1)]);
     }
 }

@@ -246,6 +246,22 @@ async fn a_proposal_that_is_sent_again_is_applied_once() {
 }
 
 #[tokio::test]
+async fn expired_requests_leave_the_disk_and_later_ones_are_still_recognized() {
+    let mut node = Node::new();
+    node.found().await;
+    node.set(2, 1).await;
+    node.set(3, 2).await;
+    node.apply(4, 4, Command::ExpireRequests { before: 3 })
+        .await;
+    node.open();
+    let stored = node.machine().shared.rows().unwrap().recent().unwrap();
+    assert_eq!(Vec::from_iter(stored.iter().map(|it| it.0)), [3, 4]);
+    node.apply(5, 2, set(1, 5)).await;
+    node.apply(6, 3, set(2, 6)).await;
+    assert_eq!(node.rows(), revisions(&[(1, 5), (2, 3)]));
+}
+
+#[tokio::test]
 async fn a_snapshot_holds_what_was_applied_when_it_began() {
     let (mut node, mut other) = (Node::new(), Node::new());
     node.found().await;

@@ -128,6 +128,7 @@ pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> 
         | Command::RemovePin { .. }
         | Command::BlockPushes { .. }
         | Command::Recorded { .. }
+        | Command::ExpireRequests { .. }
         | Command::Note => None,
         // This is the cluster's own bookkeeping.
         Command::InitCluster { .. }
