@@ -8,7 +8,7 @@ use weir_chaos_tests::{
     checkers::tree,
     harness::{
         fleet::{Fleet, Options},
-        support::ask,
+        support::{ask, refused},
         wait::until,
     },
     workloads::{
@@ -87,6 +87,9 @@ mod long {
             let built = builder.checkout(&project, "app.bst")?;
             fleet.wait_settled()?;
             ask(&fleet, 0, &["ready", "--quorum"])?;
+            // Without ACME, the command fails instead of waiting.
+            let certificate = ["ready", "--certificate", "--wait", "1h"];
+            refused(&fleet, 0, &certificate, "has no acme.domains")?;
 
             fleet.kill_all(&[1, 2])?;
             fleet.stop(0)?;

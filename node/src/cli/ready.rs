@@ -52,6 +52,12 @@ pub(super) struct Ready {
     safe_to_stop: Option<Option<String>>,
 }
 
+/// The error of `--certificate` on a node without ACME. Waiting does not help, because a node reads
+/// `acme.domains` only when it starts.
+#[derive(Debug, thiserror::Error)]
+#[error("not ready: this node has no acme.domains; set that key, or leave out --certificate")]
+struct AcmeDisabled;
+
 impl Ready {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let mut member = self.safe_to_stop.clone();
@@ -74,6 +80,7 @@ impl Ready {
                         return Ok(());
                     }
                 }
+                Err(error) if error.is::<AcmeDisabled>() => return Err(error),
                 Err(error) if began.elapsed() >= self.wait => return Err(error),
                 Err(error) => {
                     passing_since = None;
@@ -107,9 +114,9 @@ impl Ready {
         check_page(&self.node, path).await?;
         if self.certificate {
             let status = self.node.status().await?;
-            let own = status.node(&status.seen_by);
-            let trouble = own.and_then(|own| own.acme_trouble.as_ref());
-            let trouble = trouble.context("not ready: this node has no acme.domains")?;
+            let own = status.node(&status.seen_by).filter(|own| own.is_up());
+            let own = own.context("not ready: the status has no report from this node yet")?;
+            let trouble = own.acme_trouble.as_ref().ok_or(AcmeDisabled)?;
             ensure!(trouble.is_empty(), "not ready: {trouble}");
         }
         Ok(())
