@@ -43,7 +43,8 @@ pub(super) const CA_NAME: &str = "Weir CA for servers and clients";
 const CA_CERTIFICATE: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
 const ISSUED: &str = "issued.pem";
-const REVOKED: &str = "crl.pem";
+/// The file name of the revocation list.
+pub const REVOKED: &str = "crl.pem";
 
 /// The file mode of certificates. Files that contain a private key use `PRIVATE`.
 pub const PUBLIC: u32 = 0o644;
