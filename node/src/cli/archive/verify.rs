@@ -43,7 +43,7 @@ impl Verify {
             (sum.packs, sum.bytes, sum.refs) = (packs, update.bytes, refs);
         }
         progress.end();
-        output.report(text(&sum, repair), &document(&sum));
+        output.report(text(&sum, quick, repair), &document(&sum));
         ensure!(is_intact(&sum), Exit::FAILURE);
         Ok(())
     }
@@ -53,7 +53,7 @@ fn is_intact(sum: &VerifyArchiveResponse) -> bool {
     sum.damaged.is_empty() && sum.incomplete.is_empty()
 }
 
-fn text(sum: &VerifyArchiveResponse, is_repaired: bool) -> String {
+fn text(sum: &VerifyArchiveResponse, is_quick: bool, is_repaired: bool) -> String {
     let damaged = sum.damaged.iter();
     let damaged = damaged.map(|it| format!("damaged: {}: {}", it.name, it.problem));
     let incomplete = sum.incomplete.iter().map(|it| {
@@ -67,7 +67,12 @@ fn text(sum: &VerifyArchiveResponse, is_repaired: bool) -> String {
     let findings = damaged.chain(incomplete);
     let mut text: String = findings.map(|it| format!("{}\n", printable(&it))).collect();
     let (packs, bytes, refs) = (sum.packs, bytes_text(sum.bytes), sum.refs);
-    text += &format!("{packs} packs ({bytes}) and {refs} refs were verified: ");
+    // A quick check counts only the bytes of the tables, which is not the size of the packs.
+    let size = match is_quick {
+        true => "tables only",
+        false => bytes.as_str(),
+    };
+    text += &format!("{packs} packs ({size}) and {refs} refs were verified: ");
     if is_intact(sum) {
         return text + "the archive is intact";
     }
@@ -92,4 +97,21 @@ fn document(sum: &VerifyArchiveResponse) -> Value {
         "damaged": Vec::from_iter(damaged),
         "incomplete": Vec::from_iter(incomplete),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_full_check_prints_a_size() {
+        let sum = VerifyArchiveResponse {
+            packs: 2,
+            bytes: 4096,
+            refs: 3,
+            ..VerifyArchiveResponse::default()
+        };
+        assert!(text(&sum, false, false).starts_with("2 packs (4.0 KiB) and 3 refs were"));
+        assert!(text(&sum, true, false).starts_with("2 packs (tables only) and 3 refs were"));
+    }
 }
