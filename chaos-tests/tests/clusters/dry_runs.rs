@@ -25,9 +25,9 @@ fn unpinning_and_revoking_change_nothing_in_a_dry_run() {
         run("ref pin urn:release --name 1.0")?;
         says(
             &run("ref unpin --name 1.0 -n")?,
-            "1 refs would not be pinned",
+            "1 ref would not be pinned",
         )?;
-        says(&run("ref unpin --name 1.0 --yes")?, "1 refs are not pinned")?;
+        says(&run("ref unpin --name 1.0 --yes")?, "1 ref is not pinned")?;
         refused(
             &fleet,
             0,

@@ -173,9 +173,9 @@ mod slow {
             let said = ask(&fleet, 0, &shorter)?;
             ensure!(end()?.is_null(), "the pin was shortened");
             says(&said, "0 refs are pinned until")?;
-            says(&said, "1 refs stay pinned forever: 4.2")?;
+            says(&said, "1 ref stays pinned forever: 4.2")?;
             let said = ask(&fleet, 0, &[&shorter[..], &["--force"]].concat())?;
-            says(&said, "1 refs are pinned until 2999-01-01T00:00:00Z")?;
+            says(&said, "1 ref is pinned until 2999-01-01T00:00:00Z")?;
             ensure!(end()? == "2999-01-01T00:00:00Z");
             Ok(())
         });
@@ -217,7 +217,7 @@ mod slow {
             ensure!(pinned[0]["kept_by"] == json!(["pins"]), "{pinned:?}");
 
             let dry_run = ask(&fleet, 0, &["ref", "remove", "urn:other", "--dry-run"])?;
-            says(&dry_run, "1 refs would be removed")?;
+            says(&dry_run, "1 ref would be removed")?;
             says(&ask(&fleet, 0, &["ref", "list"])?, "2 refs")?;
 
             let rules = "[[rule]]\nname = 'everything'\ninstance = '*'\nkeep = '6m'\n";

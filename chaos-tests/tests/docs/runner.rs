@@ -201,7 +201,23 @@ fn resembles(line: &str, sample: &str) -> bool {
     };
     let mut words = line.split_whitespace();
     let mut expected = sample.split_whitespace().filter(|word| !varies(word));
-    expected.all(|expected| words.any(|word| word == expected))
+    // A count may be 1 on only one side, which changes the words that agree with it.
+    let has_one = |text: &str| text.split_whitespace().any(|word| word == "1");
+    let ignores_plural = has_one(line) || has_one(sample);
+    expected.all(|expected| {
+        words.any(|word| {
+            word == expected || (ignores_plural && singular(word) == singular(expected))
+        })
+    })
+}
+
+fn singular(word: &str) -> &str {
+    match word {
+        "are" => "is",
+        "were" => "was",
+        "pushes" => "push",
+        _ => word.strip_suffix('s').unwrap_or(word),
+    }
 }
 
 /// Returns 3 for `cache-3`.
@@ -244,6 +260,8 @@ fn names_are_replaced_once() {
 fn output_may_differ_from_its_sample_only_in_figures_and_omitted_words() {
     let line = "healthy · 3 nodes · used 12 KiB, up 5s";
     assert!(resembles(line, "healthy … used 1.5 GiB, up 3d"));
+    assert!(resembles("1 ref is in 2 packs", "3 refs are in 1 pack"));
+    assert!(!resembles("2 ref is pinned", "3 refs are pinned"));
     assert!(!resembles(line, "degraded · 3 nodes"));
     assert!(!resembles(line, "used 12 KiB, healthy"));
 }

@@ -58,7 +58,7 @@ fn a_release_is_pulled_whole_after_the_pins_of_later_ones_are_gone() {
         release(2, "4.3", "10s")?;
         release(3, "4.4", "30d")?;
         let unpinned = ask(&fleet, 0, &["ref", "unpin", "--name", "4.4"])?;
-        says(&unpinned, "1 refs are still pinned as 4.2")?;
+        says(&unpinned, "1 ref is still pinned as 4.2")?;
         until("the end of the pin of 4.3", STEP_LIMIT, || {
             let pinned = documents(&fleet, &["ref", "list", "--pinned"])?;
             Ok((pinned.len() == 3).then_some(()))

@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use tonic::Streaming;
 use weir_admin::{
     sources::archive::{from_message, to_message},
-    status::ArchiveStatus,
+    status::{ArchiveStatus, count_text},
 };
 use weir_archive::bucket::Location;
 use weir_core::types::{
@@ -158,8 +158,9 @@ impl Archive {
                     false => "their evicted blobs would be copied back first",
                 };
                 output.confirm(&format!(
-                    "the archive {} would be removed. It has {} refs, and {consequence}; nothing was changed",
-                    archive.url, archive.archived_refs
+                    "the archive {} would be removed. It has {}, and {consequence}; nothing was changed",
+                    archive.url,
+                    count_text(archive.archived_refs, "ref")
                 ));
             }
             ArchiveCommand::Remove { force, .. } => {

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
+use weir_admin::status::{count_phrase, count_text};
 use weir_core::clock::unix_now;
 use weir_state::refs::rows::pins_of_row;
 
@@ -159,7 +160,7 @@ async fn list(selection: &Selection) -> anyhow::Result<()> {
     while let Some(row) = tally.next(&mut rows).await? {
         lines.print(&row);
     }
-    note(&format!("{} refs", tally.selected));
+    note(&count_text(tally.selected, "ref"));
     tally.finish(OnEmpty::Allowed)
 }
 
@@ -179,7 +180,7 @@ async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<()> {
             output::print_removed(&removal, selection.output);
         }
     }
-    note(&format!("{} refs", tally.selected));
+    note(&count_text(tally.selected, "ref"));
     tally.finish(OnEmpty::Allowed)
 }
 
@@ -213,8 +214,11 @@ impl Remove {
         }
         let count = tally.succeeded();
         note(&match self.removal.dry_run {
-            true => format!("{count} refs would be removed; nothing was changed"),
-            false => format!("{count} refs were removed"),
+            true => format!(
+                "{} would be removed; nothing was changed",
+                count_text(count, "ref")
+            ),
+            false => format!("{} removed", count_phrase(count, "ref was", "refs were")),
         });
         tally.finish(OnEmpty::of_removal(self.allow_empty))
     }

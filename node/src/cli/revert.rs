@@ -3,6 +3,7 @@
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::{Value, json};
+use weir_admin::status::{count_phrase, count_text};
 use weir_core::types::{printable::printable, units::display::time_text};
 use weir_proto::cluster::{
     BlocksRequest, RevertRequest, RevertSummary, RevertedRef, revert_response::Event,
@@ -83,7 +84,10 @@ impl Revert {
             let message = events.message().await.or_unsupported(Unsupported::History);
             match message.context(INTERRUPTED)?.context(INTERRUPTED)?.event {
                 Some(Event::Searched(count)) => {
-                    progress.show(&format!("searched {count} refs and results"));
+                    progress.show(&format!(
+                        "searched {}",
+                        count_phrase(count, "ref or result", "refs and results")
+                    ));
                 }
                 Some(Event::Ref(reverted)) => {
                     progress.end();
@@ -202,19 +206,24 @@ impl Revert {
         }
         if unchecked_refs > 0 {
             note(&format!(
-                "{unchecked_refs} refs could not be checked; repeat the command after the outage \
-                 to restore them"
+                "{} could not be checked; repeat the command after the outage to finish the revert",
+                count_text(unchecked_refs, "ref")
             ));
         }
         if unblocked_pushes > 0 {
             note(&format!(
-                "{unblocked_pushes} pushes cannot be blocked, because the limit is {MAX_BLOCKS} blocks"
+                "{} cannot be blocked, because the limit is {MAX_BLOCKS} blocks",
+                count_phrase(unblocked_pushes, "push", "pushes")
             ));
         }
         if admin_changes > 0 {
             note(&format!(
-                "warning: this writer also made {admin_changes} administrative changes, which are \
-                 not reverted; review them with `weir history`"
+                "warning: this writer also made {} not reverted; see `weir history`",
+                count_phrase(
+                    admin_changes,
+                    "administrative change, which is",
+                    "administrative changes, which are"
+                )
             ));
         }
     }
@@ -247,8 +256,14 @@ impl Revert {
         }
         match (count, self.dry_run) {
             (0, _) => identity::note_no_match("no block matches", &self.by),
-            (_, true) => note(&format!("{count} pushes are blocked; nothing was changed")),
-            (_, false) => note(&format!("{count} blocks were lifted")),
+            (_, true) => note(&format!(
+                "{} blocked; nothing was changed",
+                count_phrase(count, "push is", "pushes are")
+            )),
+            (_, false) => note(&format!(
+                "{} lifted",
+                count_phrase(count, "block was", "blocks were")
+            )),
         }
         Ok(())
     }

@@ -113,7 +113,7 @@ fn a_release_comes_back_from_the_backups_in_a_bucket() {
         says(&restore("1.0")?, &format!("warning: skipping {damaged}"))?;
         let expected = ["urn:app 1.0", "urn:library 1.0"];
         ensure!(pins(&new)? == expected, "{:?}", pins(&new)?);
-        says(&restore("urn:ruled")?, "1 refs were restored")?;
+        says(&restore("urn:ruled")?, "1 ref was restored")?;
         let client = BlockingClient::of(new.node(0))?;
         for artifact in [&library, &corrected, &ruled] {
             artifact.pull(&client)?;

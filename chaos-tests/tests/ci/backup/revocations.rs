@@ -103,7 +103,7 @@ fn a_new_cluster_keeps_or_names_the_purges_of_a_backup_and_cannot_know_later_one
         let printed = ask(&merged, 0, &["restore", &unpinned])?;
         says(&printed, &format!("weir blob purge {hash}"))?;
         says(&printed, CANNOT_KNOW)?;
-        says(&printed, "The blobs of 1 unpinned refs were not checked")?;
+        says(&printed, "The blobs of 1 unpinned ref were not checked")?;
         let (exit, done) = report(&merged, 0, &["restore", &pinned])?;
         ensure!(exit.code() == Some(1), "{exit}: {done}");
         says(&done["lost_pins"].to_string(), "urn:nightly")?;
@@ -121,8 +121,8 @@ fn a_new_cluster_keeps_or_names_the_purges_of_a_backup_and_cannot_know_later_one
         let printed = init(&["--restore", &pinned])?;
         for expected in [
             CANNOT_KNOW,
-            "1 purges",
-            "1 pinned refs",
+            "1 purge of blobs stays",
+            "1 pinned ref is",
             "no access rules, so",
         ] {
             says(&printed, expected)?;

@@ -32,6 +32,7 @@ use crate::{
     progress::{UpdateSender, Updates, run_to_completion},
     purges::{self, Purges, chunks},
     refs::{PAGE_REFS, REF_BATCH_SIZE, row},
+    status::count_phrase,
     to_status,
 };
 
@@ -181,8 +182,9 @@ impl Run {
             let pinned = self.list(Ref::has_pins).await?;
             if pinned > 0 {
                 return Err(Status::failed_precondition(format!(
-                    "nothing was purged: {pinned} pinned refs contain the blob, or cannot be \
-                     checked; add --include-pinned to remove pinned refs too"
+                    "nothing was purged: {} the blob, or cannot be \
+                     checked; add --include-pinned to remove pinned refs too",
+                    count_phrase(pinned, "pinned ref contains", "pinned refs contain")
                 )));
             }
         }

@@ -22,6 +22,7 @@ use weir_state::{Command, ContentHash, blob_purges::MAX_BLOB_PURGES};
 use crate::{
     cluster_handle::ClusterHandle,
     monitor::member_reports::{Poller, fetch_report},
+    status::count_text,
 };
 
 /// Time to wait for a read barrier, after which the list is read from this node's own state.
@@ -104,8 +105,8 @@ impl Purges {
         lifted.retain(|_, purged| !purged.is_disjoint(&hashes));
         self.cluster.propose(Command::LiftPurges { hashes }).await?;
         let mut message = format!(
-            "lifted {} purges: clients can upload these blobs again",
-            lifted.len()
+            "lifted {}: clients can upload these blobs again",
+            count_text(lifted.len(), "purge")
         );
         for (id, member) in &state.members {
             if lifted

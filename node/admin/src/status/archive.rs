@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use weir_core::types::printable::printable;
 use weir_state::{ClusterState, archive::DEFAULT_SCRUB_BYTES};
 
-use super::{bytes_text, duration_text, summary::count_text};
+use super::{bytes_text, count_text, duration_text};
 
 /// Time after which a waiting ref or a late backup is a problem, rather than work in progress.
 const OVERDUE_SECONDS: u64 = 15 * 60;
@@ -170,7 +170,7 @@ impl ArchiveStatus {
 }
 
 fn refs_text(count: u64) -> String {
-    count_text(count as usize, "ref")
+    count_text(count, "ref")
 }
 
 #[cfg(test)]

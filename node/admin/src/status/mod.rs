@@ -8,6 +8,7 @@ pub(crate) mod certificates;
 mod data_sizes;
 mod guarantees;
 mod plan;
+mod plural;
 mod retention;
 mod summary;
 mod tasks;
@@ -24,6 +25,8 @@ pub use archive::ArchiveStatus;
 pub use data_sizes::DataSizes;
 pub use guarantees::{GUARANTEES, guarantee_name, guarantees_text};
 pub use plan::{Plan, PlanNode};
+#[doc(hidden)]
+pub use plural::{count_phrase, count_text};
 pub use retention::{RetentionPlan, StoredEstimate, evicted_text, kept_text, usage_text};
 pub use summary::Health;
 pub use text::{bytes_text, duration_text, forecast_text, share_text, table, time_text, used_text};

@@ -6,8 +6,8 @@ use weir_auth::access::ISSUER_KEYS_TASK;
 use weir_core::types::{printable::printable, units::display::names_text};
 
 use super::{
-    ArchiveStatus, ClusterStatus, NodeStatus, ZoneLoss, bytes_text, certificates, duration_text,
-    forecast_text,
+    ArchiveStatus, ClusterStatus, NodeStatus, ZoneLoss, bytes_text, certificates, count_text,
+    duration_text, forecast_text,
     guarantees::guarantees_text,
     share_text,
     text::{costs, losses_text},
@@ -101,7 +101,7 @@ impl ClusterStatus {
 
     fn copies_text(&self) -> String {
         let owners = self.epochs.first().map_or(0, |epoch| epoch.owners);
-        let wanted = count_text(owners.min(self.replicas.into()) as usize, "copy");
+        let wanted = count_text(owners.min(self.replicas.into()), "copy");
         let is_settled = |node: &NodeStatus| node.repair.settled;
         match self.copies {
             copies if copies.none > 0 => {
@@ -293,13 +293,13 @@ impl ClusterStatus {
 fn incidents(node: &NodeStatus) -> Vec<String> {
     let (name, mut lines) = (&node.name, Vec::new());
     if node.state_reloads > 0 {
-        let times = count_text(node.state_reloads as usize, "time");
+        let times = count_text(node.state_reloads, "time");
         lines.push(format!(
             "{name} has reloaded its state from the leader {times} since its start; its log says why"
         ));
     }
     if node.dropped_log_lines > 0 {
-        let dropped = count_text(node.dropped_log_lines as usize, "log line");
+        let dropped = count_text(node.dropped_log_lines, "log line");
         lines.push(format!(
             "{name} has dropped {dropped} since its start, because its standard error was not read"
         ));
@@ -325,14 +325,6 @@ fn node_text(node: &NodeStatus) -> String {
         text += &format!("  {used}");
     }
     text
-}
-
-pub(super) fn count_text(count: usize, noun: &str) -> String {
-    match (count, noun.strip_suffix('y')) {
-        (1, _) => format!("1 {noun}"),
-        (_, Some(stem)) => format!("{count} {stem}ies"),
-        (_, None) => format!("{count} {noun}s"),
-    }
 }
 
 #[cfg(test)]

@@ -125,7 +125,11 @@ async fn refs_that_contain_the_blob_are_removed_and_pinned_ones_need_a_flag() {
         lines,
         ["contains leaky", "contains pinned", "contains was-pinned"]
     );
-    assert_rejected(purge(&cluster, true, false).await, NOT_NOW, "1 pinned refs");
+    assert_rejected(
+        purge(&cluster, true, false).await,
+        NOT_NOW,
+        "1 pinned ref contains",
+    );
     assert!(cluster.state().blob_purges.is_empty());
     assert_eq!(uris(&cluster).await.len(), 5);
 

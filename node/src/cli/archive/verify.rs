@@ -3,6 +3,7 @@
 use anyhow::ensure;
 use clap::Args;
 use serde_json::{Value, json};
+use weir_admin::status::{count_phrase, count_text};
 use weir_core::types::{printable::printable, units::display::bytes_text};
 use weir_proto::cluster::{VerifyArchiveRequest, VerifyArchiveResponse};
 
@@ -37,7 +38,8 @@ impl Verify {
         let (mut sum, mut progress) = (VerifyArchiveResponse::default(), ProgressLine::default());
         while let Some(mut update) = next(&mut updates).await? {
             let (packs, total, refs) = (update.packs, update.total_packs, update.refs);
-            progress.show(&format!("{packs} of {total} packs, {refs} refs"));
+            let total = count_text(total, "pack");
+            progress.show(&format!("{packs} of {total}, {}", count_text(refs, "ref")));
             sum.damaged.append(&mut update.damaged);
             sum.incomplete.append(&mut update.incomplete);
             (sum.packs, sum.bytes, sum.refs) = (packs, update.bytes, refs);
@@ -62,17 +64,21 @@ fn text(sum: &VerifyArchiveResponse, is_quick: bool, is_repaired: bool) -> Strin
             instance => format!(" in {instance}"),
         };
         let (uri, missing) = (&it.uri, it.missing_blobs);
-        format!("incomplete: {uri}{place}: {missing} blobs are missing")
+        format!(
+            "incomplete: {uri}{place}: {} missing",
+            count_phrase(missing, "blob is", "blobs are")
+        )
     });
     let findings = damaged.chain(incomplete);
     let mut text: String = findings.map(|it| format!("{}\n", printable(&it))).collect();
-    let (packs, bytes, refs) = (sum.packs, bytes_text(sum.bytes), sum.refs);
+    let (packs, refs) = (count_text(sum.packs, "pack"), count_text(sum.refs, "ref"));
+    let bytes = bytes_text(sum.bytes);
     // A quick check counts only the bytes of the tables, which is not the size of the packs.
     let size = match is_quick {
         true => "tables only",
         false => bytes.as_str(),
     };
-    text += &format!("{packs} packs ({size}) and {refs} refs were verified: ");
+    text += &format!("{packs} ({size}) and {refs} were verified: ");
     if is_intact(sum) {
         return text + "the archive is intact";
     }
@@ -80,8 +86,9 @@ fn text(sum: &VerifyArchiveResponse, is_quick: bool, is_repaired: bool) -> Strin
         true => "Run `weir archive sync`, then verify again",
         false => "To repair what can be repaired: weir archive verify --repair",
     };
-    let (damaged, incomplete) = (sum.damaged.len(), sum.incomplete.len());
-    text + &format!("{damaged} damaged objects, {incomplete} incomplete refs\n{next_step}")
+    let damaged = count_text(sum.damaged.len(), "damaged object");
+    let incomplete = count_text(sum.incomplete.len(), "incomplete ref");
+    text + &format!("{damaged}, {incomplete}\n{next_step}")
 }
 
 fn document(sum: &VerifyArchiveResponse) -> Value {
@@ -106,12 +113,12 @@ mod tests {
     #[test]
     fn only_a_full_check_prints_a_size() {
         let sum = VerifyArchiveResponse {
-            packs: 2,
+            packs: 1,
             bytes: 4096,
             refs: 3,
             ..VerifyArchiveResponse::default()
         };
-        assert!(text(&sum, false, false).starts_with("2 packs (4.0 KiB) and 3 refs were"));
-        assert!(text(&sum, true, false).starts_with("2 packs (tables only) and 3 refs were"));
+        assert!(text(&sum, false, false).starts_with("1 pack (4.0 KiB) and 3 refs were"));
+        assert!(text(&sum, true, false).starts_with("1 pack (tables only) and 3 refs were"));
     }
 }

@@ -4,6 +4,7 @@ use std::{cell::RefCell, collections::BTreeMap, io, iter};
 
 use anyhow::{Context, anyhow};
 use serde::Serialize;
+use weir_admin::status::{count_phrase, count_text};
 use weir_archive::backup_format::{Positions, SavedRecord, Verified};
 use weir_auth::{access::Access, tls::ClusterCa};
 use weir_cluster::raft::recovery;
@@ -70,8 +71,8 @@ impl Caveats {
         }
         if self.purges > 0 {
             lines.push(format!(
-                "Its {} purges of blobs stay in force.",
-                self.purges
+                "Its {} in force.",
+                count_phrase(self.purges, "purge of blobs stays", "purges of blobs stay")
             ));
         }
         lines.push(self.unknown_history.clone());
@@ -89,9 +90,12 @@ impl Caveats {
         );
         if self.unarchived_pins > 0 {
             lines.push(format!(
-                "{} pinned refs are not archived, and need the old volumes. Once the nodes run: \
-                 weir ref verify --pinned",
-                self.unarchived_pins
+                "{} the old volumes. Once the nodes run: weir ref verify --pinned",
+                count_phrase(
+                    self.unarchived_pins,
+                    "pinned ref is not archived, and needs",
+                    "pinned refs are not archived, and need"
+                )
             ));
         }
         lines
@@ -181,7 +185,10 @@ impl Restorable {
             0 => String::new(),
             at => format!(" of {}", time_text(at)),
         };
-        format!("It starts from the backup{taken}: {refs} refs ({pinned} pinned), and {rules}.")
+        format!(
+            "It starts from the backup{taken}: {} ({pinned} pinned), and {rules}.",
+            count_text(refs, "ref")
+        )
     }
 
     /// Returns which protections of the old cluster carry over, and what the backup cannot

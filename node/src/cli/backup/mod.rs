@@ -20,6 +20,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
 use tonic::{Code, Response};
+use weir_admin::status::count_phrase;
 use weir_archive::backup_format::{BackupPurge, Head, Writer};
 use weir_core::{
     clock::unix_now,
@@ -98,7 +99,10 @@ impl Backup {
                 "--json needs a file: the backup itself goes to standard output"
             );
             let saved = self.write(&mut io::stdout().lock()).await?;
-            note(&format!("{} refs were written", saved.counts.refs));
+            note(&format!(
+                "{} written",
+                count_phrase(saved.counts.refs, "ref was", "refs were")
+            ));
             saved
         } else {
             let saved = self.write_file().await?;
@@ -109,8 +113,10 @@ impl Backup {
                 "pinned_refs": saved.counts.pinned,
                 "stale": saved.is_stale,
             });
-            self.output
-                .report(format_args!("{refs} refs are in {file}"), &document);
+            self.output.report(
+                format_args!("{} in {file}", count_phrase(refs, "ref is", "refs are")),
+                &document,
+            );
             saved
         };
         if is_stale {

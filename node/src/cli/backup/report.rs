@@ -2,6 +2,7 @@
 
 use anyhow::bail;
 use serde::Serialize;
+use weir_admin::status::{count_phrase, count_text};
 use weir_auth::access::AccessChanges;
 use weir_core::types::printable::printable;
 use weir_proto::cluster::RestoreRefsResponse;
@@ -79,36 +80,54 @@ impl Report {
         for lost in &self.lost_pins {
             note(&format!("{}: {}", printable(&lost.uri), lost.why));
         }
-        note(&format!("{} pins were not restored", self.lost_pins.len()));
+        note(&format!(
+            "{} not restored",
+            count_phrase(self.lost_pins.len(), "pin was", "pins were")
+        ));
         bail!(Exit::FAILURE)
     }
 
     fn text(&self) -> String {
         let (restored, kept) = (self.restored, self.kept);
-        let mut text = format!("{restored} refs were restored, and {kept} already existed");
+        let mut text = format!(
+            "{} restored, and {kept} already existed",
+            count_phrase(restored, "ref was", "refs were")
+        );
         if self.unchecked_refs > 0 {
             text += &format!(
-                "\nThe blobs of {} unpinned refs were not checked. A backup has none: a ref \
+                "\nThe blobs of {} were not checked. A backup has none: a ref \
                  without its blobs is a miss until a build pushes it again.",
-                self.unchecked_refs
+                count_text(self.unchecked_refs, "unpinned ref")
             );
         }
         if self.restored_blocks > 0 {
             text += &format!(
-                "\n{} reverted values are blocked again: see `weir revert --help`",
-                self.restored_blocks
+                "\n{} blocked again: see `weir revert --help`",
+                count_phrase(
+                    self.restored_blocks,
+                    "reverted value is",
+                    "reverted values are"
+                )
             );
         }
         if self.blocked_refs > 0 {
             text += &format!(
-                "\n{} refs were left out, because their values are blocked",
-                self.blocked_refs
+                "\n{} blocked",
+                count_phrase(
+                    self.blocked_refs,
+                    "ref was left out, because its value is",
+                    "refs were left out, because their values are"
+                )
             );
         }
         if self.ended_pins > 0 {
             text += &format!(
-                "\nThe pin of {} refs has expired, so it does not keep them: see `weir ref pin`",
-                self.ended_pins
+                "\nThe pin of {}: see `weir ref pin`",
+                count_phrase(
+                    self.ended_pins,
+                    "ref has expired, so it does not keep that ref",
+                    "refs has expired, so it does not keep them"
+                )
             );
         }
         text

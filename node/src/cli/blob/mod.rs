@@ -5,6 +5,7 @@ mod purge;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use weir_admin::status::count_text;
 use weir_core::types::units::display::time_text;
 use weir_proto::cluster::{
     LiftPurgesRequest, ListPurgesRequest, ListPurgesResponse, list_purges_response::Node,
@@ -86,7 +87,7 @@ async fn list(node: &NodeArgs, output: Output) -> anyhow::Result<()> {
         }
     }
     note_remains(&list);
-    note(&format!("{} purges", list.purges.len()));
+    note(&count_text(list.purges.len(), "purge"));
     if list.unconfirmed {
         note("this node reaches no majority, so the list may be out of date");
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
+use weir_admin::status::{count_phrase, count_text};
 use weir_proto::cluster::{
     BlobHashes, PurgeBlobsRequest, PurgedChunks, RefRow, list_purges_response::Node,
     purge_blobs_response::Event, purged_chunks,
@@ -79,8 +80,8 @@ impl Purge {
         let found = self.search(&mut admin, blobs).await?;
         if found.unchecked > 0 {
             note(&format!(
-                "{} refs cannot be checked now; run the command again when all nodes are up",
-                found.unchecked
+                "{} cannot be checked now; run the command again when all nodes are up",
+                count_text(found.unchecked, "ref")
             ));
         }
         if !self.yes {
@@ -89,16 +90,24 @@ impl Purge {
                 _ => "--yes --include-pinned",
             };
             note(&format!(
-                "{} refs would be removed, {} of them pinned. Nothing was changed: add {flags} to purge",
-                found.containing, found.pinned
+                "{} would be removed, {} of them pinned. Nothing was changed: add {flags} to purge",
+                count_text(found.containing, "ref"),
+                found.pinned
             ));
             return Ok(());
         }
-        note(&format!("purged; {} refs were removed", found.removed));
+        note(&format!(
+            "purged; {} removed",
+            count_phrase(found.removed, "ref was", "refs were")
+        ));
         if found.containing > 0 {
             note(&format!(
-                "{} refs were pinned meanwhile and stay, but cannot be pulled; remove them with --include-pinned",
-                found.containing
+                "{}, but cannot be pulled; remove pinned refs with --include-pinned",
+                count_phrase(
+                    found.containing,
+                    "ref was pinned meanwhile and stays",
+                    "refs were pinned meanwhile and stay"
+                )
             ));
         }
         let is_erased = self.wait_for_nodes(&mut admin, &found.hashes).await?;
@@ -134,7 +143,9 @@ impl Purge {
                 return Ok(found);
             };
             match event {
-                Some(Event::SearchedRefs(refs)) => progress.show(&format!("searched {refs} refs")),
+                Some(Event::SearchedRefs(refs)) => {
+                    progress.show(&format!("searched {}", count_text(refs, "ref")));
+                }
                 Some(Event::Blob(blob)) => {
                     self.print_blob(&blob);
                     found.hashes.extend(blob.hashes);
@@ -238,8 +249,14 @@ impl Purge {
         }
         if chunks.erased + chunks.shared > 0 {
             say(format!(
-                "chunks: {} to erase, {} stay because {} other blobs share them",
-                chunks.erased, chunks.shared, chunks.sharing_blobs
+                "chunks: {} to erase, {} stay because {} them",
+                chunks.erased,
+                chunks.shared,
+                count_phrase(
+                    chunks.sharing_blobs,
+                    "other blob shares",
+                    "other blobs share"
+                )
             ));
         }
         for blob in &chunks.sharing {
@@ -249,9 +266,10 @@ impl Purge {
             ));
         }
         if chunks.incomplete_blobs > 0 {
-            say(format!(
-                "{} other blobs have a purged blob as a chunk, and become misses",
-                chunks.incomplete_blobs
+            say(count_phrase(
+                chunks.incomplete_blobs,
+                "other blob has a purged blob as a chunk, and becomes a miss",
+                "other blobs have a purged blob as a chunk, and become misses",
             ));
         }
         for blob in &chunks.incomplete {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weir_admin::status::count_text;
 use weir_core::types::printable::printable;
 
 /// Maximum number of instances, and of keys per instance, that a warning names.
@@ -32,7 +33,7 @@ impl Instances {
         let counts = self
             .0
             .iter()
-            .map(|(name, it)| format!("{name:?} ({} refs)", it.refs));
+            .map(|(name, it)| format!("{name:?} ({})", count_text(it.refs, "ref")));
         let mut warnings = vec![format!(
             "the selection spans {} instances: {}; narrow it with --instance or --by",
             self.0.len(),
@@ -73,7 +74,7 @@ mod tests {
         instances.add("main", &["base-key"]);
         let [spans, missing] = instances.warnings().try_into().unwrap();
         assert!(
-            spans.contains(r#""main" (1 refs), "mr" (2 refs)"#),
+            spans.contains(r#""main" (1 ref), "mr" (2 refs)"#),
             "{spans}"
         );
         assert!(

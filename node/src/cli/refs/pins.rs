@@ -9,6 +9,7 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use futures::{TryStreamExt, stream::BoxStream};
 use tonic::Status;
+use weir_admin::status::count_phrase;
 use weir_proto::cluster::{
     AddPinRequest, NamedPin, PinOutcome, RemovePinsRequest, pins_client::PinsClient,
 };
@@ -155,9 +156,10 @@ impl PinCounts {
         }
     }
 
-    fn print(&self, what: &str) {
+    fn print(&self, [singular, plural]: [&str; 2]) {
         for (pin, count) in self.0.iter().take(MAX_LISTED_PINS) {
-            note(&format!("{count} refs {what} {pin}"));
+            let refs = count_phrase(count, singular, plural);
+            note(&format!("{refs} pinned {pin}"));
         }
         if self.0.len() > MAX_LISTED_PINS {
             note("and more pins, which `weir ref pins` lists");
@@ -211,9 +213,9 @@ impl Add {
             if let Some(copying) = outcome.copying {
                 copied = copying.copied;
                 progress.show(&format!(
-                    "{} of {} artifacts are in the cluster",
+                    "{} of {} in the cluster",
                     copying.present,
-                    tally.filter.keys.len()
+                    count_phrase(tally.filter.keys.len(), "artifact is", "artifacts are")
                 ));
                 if !copying.warning.is_empty() {
                     progress.end();
@@ -233,7 +235,10 @@ impl Add {
         }
         progress.end();
         if copied > 0 {
-            note(&format!("{copied} artifacts were copied from an upstream"));
+            note(&format!(
+                "{} copied from an upstream",
+                count_phrase(copied, "artifact was", "artifacts were")
+            ));
         }
         let pin = pin_text(&NamedPin {
             name: request.name,
@@ -245,9 +250,12 @@ impl Add {
             end => format!(" (in {})", duration_text(seconds_until(end))),
         };
         let pinned = tally.succeeded().saturating_sub(longer.0.values().sum());
-        note(&format!("{pinned} refs are pinned {pin}{left}"));
-        replaced.print("were previously pinned");
-        longer.print("stay pinned");
+        note(&format!(
+            "{} pinned {pin}{left}",
+            count_phrase(pinned, "ref is", "refs are")
+        ));
+        replaced.print(["ref was previously", "refs were previously"]);
+        longer.print(["ref stays", "refs stay"]);
         if !longer.0.is_empty() {
             note("To shorten a pin, add --force.");
         }
@@ -322,8 +330,16 @@ impl Unpin {
             }
         }
         let [before, still, after] = match self.removal.dry_run {
-            true => ["are pinned", "would still be pinned", "would not be"],
-            false => ["were pinned", "are still pinned", "are not"],
+            true => [
+                ["ref is", "refs are"],
+                ["ref would still be", "refs would still be"],
+                ["ref would not be", "refs would not be"],
+            ],
+            false => [
+                ["ref was", "refs were"],
+                ["ref is still", "refs are still"],
+                ["ref is not", "refs are not"],
+            ],
         };
         removed.print(before);
         left.print(still);
@@ -339,7 +355,9 @@ impl Unpin {
             );
         }
         if unpinned > 0 || left.0.is_empty() {
-            note(&format!("{unpinned} refs {after} pinned any more"));
+            let [singular, plural] = after;
+            let refs = count_phrase(unpinned, singular, plural);
+            note(&format!("{refs} pinned any more"));
         }
         tally.finish(OnEmpty::of_removal(self.allow_empty))
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use clap::Args;
 use serde_json::{Value, json};
+use weir_admin::status::{count_phrase, count_text};
 use weir_core::types::{printable::printable, units::display::bytes_text};
 use weir_proto::cluster::{RefRow, VerifiedRef, VerifyRefsRequest};
 use weir_state::refs::RefFlags;
@@ -86,16 +87,24 @@ impl Verify {
                 }
             } else if started.elapsed() >= PROGRESS_DELAY {
                 let (refs, blobs) = (tally.selected, update.checked_blobs);
-                progress.show(&format!("checked {refs} refs and {blobs} blobs"));
+                progress.show(&format!(
+                    "checked {} and {}",
+                    count_text(refs, "ref"),
+                    count_text(blobs, "blob")
+                ));
             }
         }
         progress.end();
         let (intact, all) = (tally.succeeded(), tally.selected);
         let copies = fewest.map(|(copies, zones)| {
-            format!("; the fewest copies on the nodes are {copies}, in {zones} zones")
+            format!(
+                "; the fewest copies on the nodes are {copies}, in {}",
+                count_text(zones, "zone")
+            )
         });
         note(&format!(
-            "{intact} of {all} refs are intact{}",
+            "{intact} of {} intact{}",
+            count_phrase(all, "ref is", "refs are"),
             copies.unwrap_or_default()
         ));
         tally.finish(OnEmpty::of_keeping(self.allow_empty))
@@ -124,7 +133,10 @@ impl Verdict {
             let named = verified.missing_blobs.join(", ");
             (
                 "damaged",
-                format!("lacks {missing} blobs, among them {named}"),
+                format!(
+                    "lacks {} {named}",
+                    count_phrase(missing, "blob:", "blobs, among them")
+                ),
             )
         } else if !miss.is_empty() {
             ("miss", format!("is a miss for clients: {miss}"))
@@ -138,7 +150,10 @@ impl Verdict {
         } else if *unknown > 0 {
             (
                 on_nodes,
-                format!("has {unknown} blobs that may be on a node that is down"),
+                format!(
+                    "has {} that may be on a node that is down",
+                    count_text(unknown, "blob")
+                ),
             )
         } else if verified.archive == "damaged" {
             (
@@ -152,7 +167,14 @@ impl Verdict {
             };
         };
         if *damaged_copies > 0 {
-            problem += &format!("; {damaged_copies} copies on the nodes were damaged");
+            problem += &format!(
+                "; {} damaged",
+                count_phrase(
+                    damaged_copies,
+                    "copy on the nodes was",
+                    "copies on the nodes were"
+                )
+            );
         }
         Self {
             state,
@@ -166,7 +188,8 @@ fn note_caveats(row: &RefRow, verified: &VerifiedRef) {
     let uri = printable(&row.uri);
     if let count @ 1.. = verified.damaged_copies {
         note(&format!(
-            "{uri} had {count} damaged copies; each blob still has an intact one"
+            "{uri} had {}; each blob still has an intact one",
+            count_text(count, "damaged copy")
         ));
     }
     if row.index_only {

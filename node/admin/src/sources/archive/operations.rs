@@ -20,6 +20,7 @@ use super::failure;
 use crate::{
     progress::{Updates, with_progress},
     sources::Sources,
+    status::{count_phrase, count_text},
     to_status,
 };
 
@@ -70,7 +71,10 @@ impl Sources {
         let (admin, state) = (Arc::clone(self), self.cluster.consensus.state());
         let progress = move || {
             let waiting = progress_of(&state.borrow()).map_or(0, |it| it.waiting_refs);
-            update(format!("{waiting} refs are waiting"))
+            update(format!(
+                "{} waiting",
+                count_phrase(waiting, "ref is", "refs are")
+            ))
         };
         with_progress(progress, |_| async move {
             let purge = admin.cluster.fresh_state().await?.blob_purges.latest();
@@ -88,16 +92,22 @@ impl Sources {
                         .map(|reason| format!("; garbage stays: {reason}"));
                     let garbage = garbage.unwrap_or_default();
                     return Ok(update(format!(
-                        "{refs} refs are archived in {packs} packs{garbage}"
+                        "{} archived in {}{garbage}",
+                        count_phrase(refs, "ref is", "refs are"),
+                        count_text(packs, "pack")
                     )));
                 }
                 (waiting, 0) => {
                     format!(
-                        "{waiting} refs cannot be archived: a blob is lost, purged or unreachable; see `weir ref verify --pinned`"
+                        "{} cannot be archived: a blob is lost, purged or unreachable; see `weir ref verify --pinned`",
+                        count_text(waiting, "ref")
                     )
                 }
                 (_, damaged) => {
-                    format!("{damaged} archived refs are damaged; run `weir archive verify`")
+                    format!(
+                        "{} damaged; run `weir archive verify`",
+                        count_phrase(damaged, "archived ref is", "archived refs are")
+                    )
                 }
             };
             Err(Status::failed_precondition(problem))
@@ -218,7 +228,10 @@ impl Sources {
     pub(crate) fn remove_archive(self: &Arc<Self>, force: bool) -> Updates<ArchiveUpdate> {
         let (admin, copied) = (Arc::clone(self), Arc::new(Mutex::new(0_u64)));
         let so_far = Arc::clone(&copied);
-        let progress = move || update(format!("{} refs are back on the nodes", so_far.lock()));
+        let progress = move || {
+            let refs = count_phrase(*so_far.lock(), "ref is", "refs are");
+            update(format!("{refs} back on the nodes"))
+        };
         with_progress(progress, |_| async move {
             let mut pass = None;
             // Marks last only until the next retention pass has ended, so copy again if one ended
