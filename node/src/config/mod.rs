@@ -150,6 +150,11 @@ impl Default for LogConfig {
 }
 
 impl Config {
+    /// Returns `true` if the client port serves TLS, with an issued certificate or one from a file.
+    pub(crate) fn has_client_tls(&self) -> bool {
+        self.tls.is_issued() || self.tls.certificate.is_some()
+    }
+
     /// Reads a file; environment variables of the form `WEIR_SECTION__KEY` override it, and
     /// `overrides` of the form `section.key=value` override both.
     pub fn load(path: &Path, overrides: &[String]) -> Result<Self, ConfigError> {

@@ -232,7 +232,9 @@ fn acme_needs_only_a_domain_and_the_terms_and_rejects_what_no_ca_would_issue() {
     assert_eq!(config.acme.domains, ["cache.example.com"]);
     assert_eq!(config.addresses().client, "cache.example.com:443");
     assert!(config.tls.is_issued());
-    parse(&format!("{typed}\n[tls]\ncertificate = 'a.pem'")).unwrap();
+    let with_file = parse(&format!("{typed}\n[tls]\ncertificate = 'a.pem'")).unwrap();
+    assert!(config.has_client_tls() && with_file.has_client_tls());
+    assert!(!parse("").unwrap().has_client_tls());
 
     for (keys, cause) in [
         (

@@ -40,8 +40,7 @@ fn data_directory(path: &Path) -> anyhow::Result<()> {
 }
 
 fn no_pushes(config: &Config) -> Option<String> {
-    let tls = &config.tls;
-    let takes_pushes = tls.certificate.is_some() || tls.is_issued() || tls.allow_insecure_push;
+    let takes_pushes = config.has_client_tls() || config.tls.allow_insecure_push;
     (!takes_pushes && !config.listen.client.ip().is_loopback()).then(|| {
         "tls: without TLS, other machines can pull but not push; set tls.names or tls.certificate"
             .into()

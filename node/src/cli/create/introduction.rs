@@ -75,7 +75,7 @@ pub(super) fn introduction(
     let port = config.listen.client.port();
     let advertised = config.advertise.client.clone();
     let address = advertised.unwrap_or_else(|| format!("localhost:{port}"));
-    let has_tls = config.tls.is_issued() || config.tls.certificate.is_some();
+    let has_tls = config.has_client_tls();
     let is_issued = config.tls.is_issued() && !config.acme.is_enabled();
     let url = format!("{}://{address}", if has_tls { "https" } else { "http" });
     let mut text = String::from("\nThis cache is new.");

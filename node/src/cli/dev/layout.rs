@@ -58,8 +58,7 @@ impl DevNode {
     }
 
     pub(super) fn client_url(&self) -> String {
-        let tls = &self.config.tls;
-        let has_tls = tls.is_issued() || tls.certificate.is_some();
+        let has_tls = self.config.has_client_tls();
         let scheme = if has_tls { "https" } else { "http" };
         format!("{scheme}://{}", self.config.listen.client)
     }

@@ -82,10 +82,7 @@ pub(crate) async fn migrate(config: &Config) -> anyhow::Result<()> {
         data.join(WORK).display()
     );
     info!("the data directory is migrated; when all nodes run, run `weir finalize`");
-    if config.tls.certificate.is_none()
-        && !config.tls.is_issued()
-        && !config.tls.allow_insecure_push
-    {
+    if !config.has_client_tls() && !config.tls.allow_insecure_push {
         warn!("pushes from other machines now need TLS, or tls.allow_insecure_push = true");
     }
     Ok(())
