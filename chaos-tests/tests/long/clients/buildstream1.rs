@@ -48,9 +48,9 @@ fn artifacts_pushed_to_one_node_are_pulled_from_another() {
         reader.build(&project, "app.bst")?.insist("Push", 1, 0)?;
         let explained = ask(&fleet, 1, &["ref", "diff", "app.bst"])?;
         says(&explained, "First cause: src.bst")?;
-        // The two artifacts have a strong key each, and share the weak one.
+        // The two artifacts have a strong key each, and their shared weak key is not pinned.
         let pinned = ask(&fleet, 1, &["ref", "pin", "--element", "app.bst"])?;
-        says(&pinned, "3 refs are pinned")?;
+        says(&pinned, "2 refs are pinned")?;
         says(&fleet.get(1, "/ui/find?q=app.bst")?.1, "./element?")
     });
 }
