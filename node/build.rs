@@ -8,24 +8,13 @@ use std::{env, path::PathBuf};
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rerun-if-changed=src/allocator.c");
     let include = env::var_os("DEP_MIMALLOC_INCLUDE_DIR").expect("set by libmimalloc-sys");
     let include = PathBuf::from(include);
-    let mut build = cc::Build::new();
-    // Kernels for other processors may have pages of 64 KiB, and could not release part of one.
-    if env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "x86_64") {
-        build
-            .define("MI_ARENA_SLICE_SHIFT", "14")
-            // With slices of 16 KiB, each arena must be smaller than 1 GiB, so all arenas together
-            // hold about 10 GiB. Blocks above 32 MiB, such as the tables of a large index, are
-            // allocated outside the arenas so that they do not fill them. Both sizes are in KiB.
-            .define("MI_BCHUNK_BITS_SHIFT", "9")
-            .define("MI_DEFAULT_ARENA_RESERVE", "(768*1024)")
-            .define("MI_DEFAULT_ARENA_MAX_OBJECT_SIZE", "(32*1024)");
-    }
-    build
-        .file(include.join("../src/static.c"))
+    cc::Build::new()
+        .file("src/allocator.c")
         .include(&include)
-        .define("MI_ENABLE_LARGE_PAGES", "0")
+        .include(include.join("../src"))
         // The rest is what libmimalloc-sys sets with the feature `no_thp`.
         .define("MI_NO_THP", "1")
         .define("MI_DEBUG", "0")
