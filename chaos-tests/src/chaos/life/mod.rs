@@ -221,8 +221,9 @@ impl Life {
     fn pull_releases(&self, fleet: &Fleet, builder: &Builder) -> Result<()> {
         let client = BlockingClient::of(fleet.node(STEADY))?;
         for night in builds::releases(self.night) {
-            // The releases do not fit into the stores within one lease.
-            if night % (10 * MONTH) == MONTH {
+            // The releases do not fit into the stores within one lease. Their copies from the
+            // archive run in the background, so some of them count towards the next lease.
+            if night % (4 * MONTH) == MONTH {
                 fleet.skip_time(4 * HOUR)?;
             }
             eventually("a release", PATIENCE, || builds::os(night).pull(&client))?;
