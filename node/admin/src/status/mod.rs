@@ -25,7 +25,6 @@ pub use archive::ArchiveStatus;
 pub use data_sizes::DataSizes;
 pub use guarantees::{GUARANTEES, guarantee_name, guarantees_text};
 pub use plan::{Plan, PlanNode};
-#[doc(hidden)]
 pub use plural::{count_phrase, count_text};
 pub use retention::{RetentionPlan, StoredEstimate, evicted_text, kept_text, usage_text};
 pub use summary::Health;
