@@ -331,6 +331,9 @@ impl RowStore for SledRefStore {
             self.while_open(|| writer.extend(&frame?))?;
             throttle.pause();
         }
+        // sled buffers its writes. If the process were killed, a base that is ahead of them would
+        // look like damage.
+        self.while_open(|| Ok(self.db.flush()?))?;
         let new = Arc::new(self.while_open(|| writer.finish(head))?);
         let old = loop {
             match self.base.try_write_for(SWAP_TIMEOUT) {

@@ -312,6 +312,23 @@ fn rows_read_like_a_map_while_they_are_changed_and_compacted() {
 }
 
 #[test]
+fn a_kill_right_after_a_compaction_does_not_look_like_damage() {
+    let [dir, killed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (_, rows) = open(dir.path());
+    (1..=2).for_each(|index| set(&*rows, index));
+    compact(&*rows, 1, &[(key(1), row(1))].into());
+    // A copy of the files lacks what sled still buffers.
+    let name = database_dirs(dir.path()).remove(0);
+    fs::create_dir(killed.path().join(&name)).unwrap();
+    for file in ["../current", "conf", "db", base::NAME] {
+        let [from, to] = [&dir, &killed].map(|it| it.path().join(&name).join(file));
+        fs::copy(from, to).unwrap();
+    }
+    let (_, rows) = open(killed.path());
+    assert_eq!(rows.position().unwrap(), position(2));
+}
+
+#[test]
 fn a_power_cut_leaves_the_base_and_a_lost_base_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (_, rows) = open(dir.path());
