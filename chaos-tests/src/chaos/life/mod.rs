@@ -87,6 +87,9 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
         ));
         years.push(costs);
     }
+    // The fetches that counted the hits retain those builds for two retention passes, and so leave
+    // no space for the releases.
+    life.nights(7)?;
     life.pull_releases(&life.fleet, &builder)?;
     for night in builds::releases(life.night) {
         eventually("an SDK", PATIENCE, || builds::sdk(night).pull(&life.client))?;
@@ -221,9 +224,8 @@ impl Life {
     fn pull_releases(&self, fleet: &Fleet, builder: &Builder) -> Result<()> {
         let client = BlockingClient::of(fleet.node(STEADY))?;
         for night in builds::releases(self.night) {
-            // The releases do not fit into the stores within one lease. Their copies from the
-            // archive run in the background, so some of them count towards the next lease.
-            if night % (4 * MONTH) == MONTH {
+            // The releases do not fit into the stores within one lease.
+            if night % (10 * MONTH) == MONTH {
                 fleet.skip_time(4 * HOUR)?;
             }
             eventually("a release", PATIENCE, || builds::os(night).pull(&client))?;
