@@ -213,8 +213,8 @@ fn resembles(line: &str, sample: &str) -> bool {
 
 fn singular(word: &str) -> &str {
     match word {
-        "are" => "is",
-        "were" => "was",
+        "is" | "are" => "is",
+        "was" | "were" => "was",
         "pushes" => "push",
         _ => word.strip_suffix('s').unwrap_or(word),
     }
