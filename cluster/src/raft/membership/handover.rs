@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use openraft::{ServerState, async_runtime::WatchReceiver};
 use weir_core::NodeId;
 
-use super::leader_liveness::quorum_age;
+use super::{leader_liveness::quorum_age, reconciler::last_heard};
 use crate::raft::consensus::RaftConsensus;
 
 /// Interval between checks that a majority is still available to elect another leader.
@@ -31,14 +31,16 @@ impl RaftConsensus {
         }
     }
 
-    /// Returns the node among `voters` that has replicated the most of the log.
+    /// Returns the node among `voters` that has replicated the most of the log. In a quiet cluster
+    /// a stopped node has the whole log too, so the latest response to a heartbeat breaks a tie.
     fn most_up_to_date(&self, voters: &BTreeSet<u64>) -> Option<u64> {
         let metrics = self.metrics();
-        let matched = |id: &&u64| {
+        let matched = |id: u64| {
             let replication = metrics.replication.as_ref()?;
-            replication.get(id)?.as_ref().map(|log| log.index)
+            replication.get(&id)?.as_ref().map(|log| log.index)
         };
-        voters.iter().copied().max_by_key(|id| matched(&id))
+        let voters = voters.iter().copied();
+        voters.max_by_key(|id| (matched(*id), last_heard(&metrics, *id)))
     }
 
     async fn transfer(&self, to: u64) {

@@ -197,7 +197,10 @@ pub(crate) fn is_responsive(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool 
 }
 
 /// Returns the time at which this leader sent the latest heartbeat that the node responded to.
-fn last_heard(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<InstantOf<TypeConfig>> {
+pub(super) fn last_heard(
+    metrics: &RaftMetrics<TypeConfig>,
+    id: u64,
+) -> Option<InstantOf<TypeConfig>> {
     metrics.heartbeat.as_ref()?.get(&id)?.map(|at| *at)
 }
 

@@ -66,6 +66,26 @@ mod long {
     }
 
     #[test]
+    fn a_quiet_leader_hands_over_to_the_follower_that_still_runs() {
+        for (stopped, running) in [(1, 2), (2, 1)] {
+            check(|cluster| async move {
+                cluster.begin(3).await;
+                let old = leader(&cluster);
+                let leading = raft_of(&cluster, old);
+                until("all vote", async || leading.roles().voters.len() == 3).await;
+                sleep(Duration::from_secs(5)).await;
+                cluster.end((old + stopped) % 3, false);
+                sleep(Duration::from_secs(1)).await;
+                leading.hand_over().await;
+                assert_eq!(
+                    leading.leader(),
+                    Some(id_of(&cluster, (old + running) % 3).0)
+                );
+            });
+        }
+    }
+
+    #[test]
     fn a_leader_whose_successor_cannot_win_is_elected_again() {
         check(|cluster| async move {
             cluster.begin(3).await;
