@@ -58,6 +58,7 @@ pub struct Span {
 struct Life {
     fleet: Fleet,
     client: BlockingClient,
+    ca: AcmeCa,
     night: u64,
     uploaded_bytes: u64,
 }
@@ -66,7 +67,7 @@ struct Life {
 pub fn live(trial: &Trial, span: Span) -> Result<()> {
     last_release::available()?;
     let time = SteppedTime::new(trial)?;
-    let (bucket, ca) = (MemoryBucket::start(&time)?, AcmeCa::start(&time)?);
+    let bucket = MemoryBucket::start(&time)?;
     let builder = Builder::build(trial)?;
     let mut life = Life::on_last_release(trial, &time, span)?;
     builder.push(life.fleet.node(STEADY))?;
@@ -76,12 +77,12 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
         &["ref", "pin", "--project", "os", "--name", "first"],
     )?;
     set_archive(&life.fleet, &bucket, &[])?;
-    life.upgrade(&ca)?;
+    life.upgrade()?;
 
     let mut years = Vec::new();
     for year in 1..=span.years {
         let costs = life.year(span.nights_per_year)?;
-        let (traffic, issued) = (bucket.take_traffic(), ca.issued());
+        let (traffic, issued) = (bucket.take_traffic(), life.ca.issued());
         trial.step(format!(
             "year {year}: {costs:?}, {traffic:?}, {issued} certificates"
         ));
@@ -115,7 +116,7 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
 
     let certificates = life.night.div_ceil(70)..=life.night / 50 + 2;
     ensure!(
-        certificates.contains(&(ca.issued() as u64)),
+        certificates.contains(&(life.ca.issued() as u64)),
         "expected {certificates:?} certificates"
     );
     logs::check(&life.fleet, life.night, span.runs_alone)?;
@@ -146,12 +147,13 @@ impl Life {
         Ok(Self {
             fleet,
             client,
+            ca: AcmeCa::start(time)?,
             night: 0,
             uploaded_bytes: 0,
         })
     }
 
-    fn upgrade(&mut self, ca: &AcmeCa) -> Result<()> {
+    fn upgrade(&mut self) -> Result<()> {
         let weir = program::weir(self.fleet.trial())?;
         for node in self.fleet.members() {
             self.fleet.stop(node)?;
@@ -159,7 +161,7 @@ impl Life {
             self.fleet.set_program(node, Some(&weir));
             // Clients run in real time, and would reject certificates from the future.
             if node != STEADY {
-                self.fleet.use_acme(node, ca);
+                self.fleet.use_acme(node, &self.ca);
             }
             self.fleet.start_all(&[node])?;
         }
@@ -204,6 +206,7 @@ impl Life {
 
     fn next_night(&mut self) -> Result<()> {
         self.night += 1;
+        self.ca.wait_idle()?;
         self.fleet.skip_time(DAY)?;
         self.uploaded_bytes += eventually("a build", PATIENCE, || {
             builds::push(&self.client, self.night)

@@ -1,6 +1,11 @@
 //! An ACME CA that issues certificates for 90 days of stepped time. It validates nothing.
 
-use std::{fs, path::PathBuf, sync::Arc};
+use std::{
+    fs,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result};
 use base64::prelude::*;
@@ -15,6 +20,10 @@ use serde_json::{Value, json};
 use tokio_rustls::rustls::{ServerConfig, crypto::aws_lc_rs};
 
 use super::{DAY, SteppedTime, server::Server};
+use crate::harness::wait::until;
+
+/// The real time without a request after which a node is taken to have finished its order.
+const IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// A running CA. It stops when it is dropped.
 pub struct AcmeCa {
@@ -28,6 +37,7 @@ struct State {
     issuer: CertifiedIssuer<'static, KeyPair>,
     /// The certificate of each order, once it is issued.
     orders: Vec<Option<String>>,
+    last_request: Instant,
 }
 
 impl AcmeCa {
@@ -51,6 +61,7 @@ impl AcmeCa {
             time: time.clone(),
             issuer,
             orders: Vec::new(),
+            last_request: Instant::now(),
         }));
         let shared = state.clone();
         let handler = Arc::new(move |request| shared.lock().respond(&request));
@@ -73,6 +84,13 @@ impl AcmeCa {
         ]
     }
 
+    /// Waits until no order is in progress, since a step in time would make the order time out.
+    pub fn wait_idle(&self) -> Result<()> {
+        until("the end of an ACME order", 60 * IDLE_TIME, || {
+            Ok((self.state.lock().last_request.elapsed() > IDLE_TIME).then_some(()))
+        })
+    }
+
     /// Returns the number of certificates that it has issued.
     #[must_use]
     pub fn issued(&self) -> usize {
@@ -82,6 +100,7 @@ impl AcmeCa {
 
 impl State {
     fn respond(&mut self, request: &Request<Bytes>) -> Result<Response<Bytes>> {
+        self.last_request = Instant::now();
         let (resource, order) = request.uri().path()[1..]
             .split_once('/')
             .context("unknown path")?;
