@@ -45,10 +45,10 @@ fn backup(input: &[u8]) {
         assert_eq!((&row.uri, &row.blob), (&before.uri, &before.blob));
         Ok(())
     });
-    if (1..=VERSION).contains(&head.weir_backup)
-        && head.base.is_none()
-        && head.trust.is_none_or(|it| it.check().is_ok())
-    {
+    let is_full = (1..=VERSION).contains(&head.weir_backup);
+    if is_full && head.base.is_some() {
+        assert!(scanned.is_err(), "only an increment may name a base");
+    } else if is_full && head.trust.is_none_or(|it| it.check().is_ok()) {
         assert_eq!(
             scanned.expect("it was just written").count,
             rows.len() as u64
