@@ -1,5 +1,6 @@
 """Clicks through the pages of the client port in Chromium, for browser.rs."""
 
+import re
 import tarfile
 from pathlib import Path
 
@@ -183,7 +184,10 @@ def restricted():
     log_in("wrong")
     expect(page.get_by_role("alert")).to_contain_text("token")
     log_in(token)
-    expect(page.get_by_role("main").get_by_role("link")).to_have_text(["firmware"])
+    # The home page has the project and the two builds of the token's instance, and no others.
+    started = re.compile("UTC$")
+    links = page.get_by_role("main").get_by_role("link")
+    expect(links).to_have_text(["firmware", "All builds", started, started])
     click("firmware", "base")
     follow(row("succeeded"))
     assert download("Download as tar").stat().st_size > 1 << 20
