@@ -2,6 +2,7 @@
 //! blobs, catching up with retention marks, and requests for retention passes.
 
 pub(crate) mod marks;
+mod pin_check;
 mod purges;
 
 use std::{sync::Arc, time::Duration};
@@ -112,6 +113,9 @@ pub(crate) fn start(
     });
     background::spawn("full-store", |task| {
         request_passes_while_full(store(), Arc::clone(&consensus), task)
+    });
+    background::spawn("pin-check", |task| {
+        pin_check::request_passes(parts.me, Arc::clone(&consensus), task)
     });
     spawn(count_retained(store(), Arc::clone(&consensus)));
     spawn(follow_settings(parts.me, parts.store, consensus));

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use weir_core::Digest;
+use weir_core::{Digest, NodeId};
 
 use super::{ClusterState, Ref, RefKey};
 
@@ -76,6 +76,22 @@ impl ClusterState {
     #[must_use]
     pub fn may_have_pins(&self) -> bool {
         self.retention.pinned > 0 || !self.has_deletion_proofs()
+    }
+
+    /// Returns `true` if `node` should request a retention pass, because the pinned refs are
+    /// unchecked and no pass is scheduled that would check them.
+    ///
+    /// Only a pass that reaches every member checks them, so the request is left to the members
+    /// that the last pass has missed. If those have been removed since, any node may request it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_pin_check_from(&self, node: NodeId) -> bool {
+        let retention = &self.retention;
+        let was_missed = |id| retention.reached.get(id).copied().unwrap_or(0) < retention.pass;
+        retention.damaged.is_unchecked
+            && !retention.is_pass_pending()
+            && !self.has_lost_owner()
+            && (was_missed(&node) || !self.members.keys().any(was_missed))
     }
 
     /// Returns `true` if a live placement includes a node that is no longer a member, or if there

@@ -91,12 +91,26 @@ fn pins_count_as_unchecked_from_a_lost_volume_until_a_pass_after_the_handoff() {
         is_unchecked(&machine),
         "absence cannot be confirmed during the handoff"
     );
+    let requesting = |machine: &Machine| {
+        Vec::from_iter((1..=2).filter(|id| machine.state.needs_pin_check_from(NodeId(*id))))
+    };
+    assert!(requesting(&machine).is_empty());
     machine.hand_off(&[1, 2]);
     assert!(machine.state.retention.is_pass_pending());
     machine.end_pass(&[1]);
     assert!(is_unchecked(&machine), "the pass has missed a node");
+    assert_eq!(requesting(&machine), [2]);
+    machine.done(Command::RequestPass);
+    assert!(requesting(&machine).is_empty());
+
+    let (id, member) = (NodeId(4), member("never-started", "z4"));
+    machine.done(Command::AddMember { id, member });
     machine.end_pass(&[1, 2]);
-    assert!(!is_unchecked(&machine));
+    assert!(is_unchecked(&machine) && requesting(&machine).is_empty());
+    machine.done(Command::Remove { id, force: true });
+    assert_eq!(requesting(&machine), [1, 2]);
+    machine.end_pass(&[1, 2]);
+    assert!(!is_unchecked(&machine) && requesting(&machine).is_empty());
 }
 
 #[test]

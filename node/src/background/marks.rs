@@ -262,10 +262,9 @@ impl Follower {
     /// releases its old marks and can confirm damage.
     async fn request_pass(&mut self, state: &ClusterState) {
         let (consensus, retention) = (&*self.parts.consensus, &state.retention);
-        let is_urgent = retention.damaged.is_unchecked && !retention.is_pass_pending();
         let reached = retention.reached.get(&self.parts.me);
         self.needs_pass = reached.is_some_and(|pass| *pass < retention.pass);
-        if is_urgent || (self.needs_pass && state.allows_pass_request(cluster_now(consensus))) {
+        if self.needs_pass && state.allows_pass_request(cluster_now(consensus)) {
             self.needs_pass = false;
             let outcome = timeout(RETRY, consensus.propose(Command::RequestPass)).await;
             tracing::info!(
