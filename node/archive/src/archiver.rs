@@ -1,7 +1,7 @@
 //! The archiving loop on the leader: it detects work for the archive, runs rounds, and reports
 //! their progress.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{collections::HashSet, mem, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio::time::{Instant, sleep};
@@ -44,11 +44,26 @@ pub(super) struct Archiver {
     blocked_purge: Option<(u64, Instant, Duration)>,
 }
 
+/// Computes the pause after each step of the archiving loop.
+#[derive(Default)]
+struct Pacing {
+    last_overhead: Duration,
+}
+
+impl Pacing {
+    /// The shorter of the last two steps decides. Many refs make every step slow, whereas a single
+    /// slow step has waited for an election, a stalled disk or a paused machine.
+    fn pause_after(&mut self, overhead: Duration) -> Duration {
+        let previous = mem::replace(&mut self.last_overhead, overhead);
+        SCAN_DUTY_CYCLE.pause(overhead.min(previous))
+    }
+}
+
 /// Runs the archiving loop until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let consensus = Arc::clone(&archive.parts.consensus);
     let mut archiver = Archiver::new(Arc::clone(&archive));
-    let (mut state, mut retry) = (consensus.state(), MIN_PAUSE);
+    let (mut state, mut retry, mut pacing) = (consensus.state(), MIN_PAUSE, Pacing::default());
     // State of the last step: its log index, its end time, the pause after it, and the request that
     // it saw.
     let (mut applied, mut ended, mut pause, mut seen) = (0, Instant::now(), Duration::ZERO, 0);
@@ -70,7 +85,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
         }
         (applied, seen) = (roles.last_applied, requested);
         match task.run(archiver.step()).await {
-            Ok(overhead) => (pause, retry) = (SCAN_DUTY_CYCLE.pause(overhead), MIN_PAUSE),
+            Ok(overhead) => (pause, retry) = (pacing.pause_after(overhead), MIN_PAUSE),
             Err(error) => {
                 if retry == MIN_PAUSE {
                     tracing::warn!(
@@ -217,4 +232,17 @@ async fn report(archive: &Archive, round: u64, progress: &ArchiveProgress) -> an
         propose(archive, Command::ChangeArchive { step }).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_stalled_step_does_not_delay_archiving_but_slow_steps_in_a_row_do() {
+        let mut pacing = Pacing::default();
+        let pauses = [600, 1, 600, 1, 5, 5]
+            .map(|seconds| pacing.pause_after(Duration::from_secs(seconds)).as_secs());
+        assert_eq!(pauses, [2, 19, 19, 19, 19, 95]);
+    }
 }
