@@ -165,6 +165,7 @@ impl Life {
             }
             self.fleet.start_all(&[node])?;
         }
+        self.ca.allow_renewal();
         command(&self.fleet, &["finalize"])
     }
 
@@ -206,8 +207,8 @@ impl Life {
 
     fn next_night(&mut self) -> Result<()> {
         self.night += 1;
-        self.ca.wait_idle()?;
         self.fleet.skip_time(DAY)?;
+        self.ca.allow_renewal();
         self.uploaded_bytes += eventually("a build", PATIENCE, || {
             builds::push(&self.client, self.night)
         })?;

@@ -4,7 +4,7 @@ use std::{
     fs,
     path::PathBuf,
     sync::Arc,
-    time::{Duration, Instant},
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context, Result};
@@ -22,8 +22,16 @@ use tokio_rustls::rustls::{ServerConfig, crypto::aws_lc_rs};
 use super::{DAY, SteppedTime, server::Server};
 use crate::harness::wait::until;
 
-/// The real time without a request after which a node is taken to have finished its order.
-const IDLE_TIME: Duration = Duration::from_secs(1);
+const LIFETIME: Duration = DAY.saturating_mul(90);
+
+/// The age at which nodes renew a certificate.
+const RENEWAL_AGE: Duration = DAY.saturating_mul(60);
+
+/// The time that a node gets to read the certificate that it has requested.
+const DOWNLOAD_TIME: Duration = Duration::from_secs(1);
+
+/// A node that is not first in line waits up to ten seconds before it orders.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A running CA. It stops when it is dropped.
 pub struct AcmeCa {
@@ -37,7 +45,8 @@ struct State {
     issuer: CertifiedIssuer<'static, KeyPair>,
     /// The certificate of each order, once it is issued.
     orders: Vec<Option<String>>,
-    last_request: Instant,
+    /// The stepped time at which a node last downloaded a certificate.
+    downloaded_at: SystemTime,
 }
 
 impl AcmeCa {
@@ -61,7 +70,7 @@ impl AcmeCa {
             time: time.clone(),
             issuer,
             orders: Vec::new(),
-            last_request: Instant::now(),
+            downloaded_at: SystemTime::UNIX_EPOCH,
         }));
         let shared = state.clone();
         let handler = Arc::new(move |request| shared.lock().respond(&request));
@@ -84,11 +93,16 @@ impl AcmeCa {
         ]
     }
 
-    /// Waits until no order is in progress, since a step in time would make the order time out.
-    pub fn wait_idle(&self) -> Result<()> {
-        until("the end of an ACME order", 60 * IDLE_TIME, || {
-            Ok((self.state.lock().last_request.elapsed() > IDLE_TIME).then_some(()))
-        })
+    /// Gives the nodes time to renew a certificate that is due, since the next step in time would
+    /// make their order time out.
+    pub fn allow_renewal(&self) {
+        let renewed = || {
+            let state = self.state.lock();
+            let age = state.time.now().duration_since(state.downloaded_at)?;
+            Ok((DOWNLOAD_TIME..RENEWAL_AGE).contains(&age).then_some(()))
+        };
+        // After a failed order, the nodes pause until more stepped time has passed.
+        let _ = until("a renewal", RENEWAL_TIMEOUT, renewed);
     }
 
     /// Returns the number of certificates that it has issued.
@@ -100,7 +114,6 @@ impl AcmeCa {
 
 impl State {
     fn respond(&mut self, request: &Request<Bytes>) -> Result<Response<Bytes>> {
-        self.last_request = Instant::now();
         let (resource, order) = request.uri().path()[1..]
             .split_once('/')
             .context("unknown path")?;
@@ -111,6 +124,7 @@ impl State {
                 self.orders.push(None);
             }
             "finalize" => self.orders[order] = Some(self.sign(request.body())?),
+            "certificate" => self.downloaded_at = self.time.now(),
             _ => {}
         }
         let host = request.headers()["host"].to_str()?;
@@ -144,7 +158,7 @@ impl State {
         let request = field(&field(message, "payload")?, "csr")?;
         let mut request = CertificateSigningRequestParams::from_der(&request.into())?;
         request.params.not_before = self.time.now().into();
-        request.params.not_after = (self.time.now() + 90 * DAY).into();
+        request.params.not_after = (self.time.now() + LIFETIME).into();
         Ok(request.signed_by(&self.issuer)?.pem())
     }
 }
