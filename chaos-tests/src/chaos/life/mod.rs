@@ -228,9 +228,10 @@ impl Life {
     fn pull_releases(&self, fleet: &Fleet, builder: &Builder) -> Result<()> {
         let client = BlockingClient::of(fleet.node(STEADY))?;
         for night in builds::releases(self.night) {
-            // The releases do not fit into the stores within one lease.
-            if night % (10 * MONTH) == MONTH {
+            // Each pull leases half a MiB, and after ten years only 5 MiB are not retained.
+            if night % (4 * MONTH) == MONTH {
                 fleet.skip_time(4 * HOUR)?;
+                self.ca.allow_renewal();
             }
             eventually("a release", PATIENCE, || builds::os(night).pull(&client))?;
         }
