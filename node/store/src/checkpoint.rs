@@ -3,7 +3,18 @@
 //! Space for a second checkpoint is reserved ([`Volume::refresh_limit`]), so a full store can still
 //! write one. Uploads and evictions continue while it is written.
 
-use std::{collections::HashSet, io, path::Path, sync::Arc};
+use std::{
+    collections::HashSet,
+    io,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{
+            AtomicU32,
+            Ordering::{Relaxed, SeqCst},
+        },
+    },
+};
 
 use parking_lot::{Mutex, MutexGuard};
 use weir_core::{Error, disk::DiskFile};
@@ -25,6 +36,13 @@ use crate::{
 /// most this many.
 const SYNC_BYTES: usize = 4 << 20;
 
+/// The highest average rate at which damaged records cause checkpoints to be written. A failing
+/// disk reports damage all the time, and its bandwidth is needed for repair.
+const DAMAGE_BYTES_PER_SECOND: u64 = 4 << 20;
+
+/// The time after a failed checkpoint in which damaged records do not cause another one.
+const DAMAGE_RETRY_SECONDS: u32 = 60;
+
 /// Decides from its location whether a small blob is listed.
 type Filter<'a> = &'a mut dyn FnMut(Location) -> bool;
 
@@ -37,6 +55,8 @@ pub(crate) struct Checkpointer {
     /// This lock is held while a checkpoint is written, since concurrent checkpoints would share a
     /// temporary file. It is a blocking mutex, because only blocking threads write checkpoints.
     writing: Mutex<()>,
+    /// The earliest store time at which damaged records cause another checkpoint.
+    next_for_damage: AtomicU32,
 }
 
 impl Checkpointer {
@@ -52,7 +72,23 @@ impl Checkpointer {
             index,
             leases,
             writing: Mutex::new(()),
+            next_for_damage: AtomicU32::new(0),
         }
+    }
+
+    /// Returns `true` if a checkpoint should be written now, so that a restart does not bring
+    /// quarantined records back.
+    pub(crate) fn is_due_for_damage(&self) -> bool {
+        self.lists_damage() && self.clock.now() >= self.next_for_damage.load(Relaxed)
+    }
+
+    fn lists_damage(&self) -> bool {
+        self.index.unsaved_damage.load(SeqCst) > 0
+    }
+
+    fn postpone_for_damage(&self, seconds: u32) {
+        let next = self.clock.now().saturating_add(seconds);
+        self.next_for_damage.store(next, Relaxed);
     }
 
     /// Waits for the checkpoint in progress, and delays the next until the guard is dropped.
@@ -64,6 +100,8 @@ impl Checkpointer {
     /// Evictions hold `moving` while they move blobs to a new segment.
     pub(crate) fn write_current(&self, queue: &Queue, moving: &Mutex<()>) -> Result<(), Error> {
         let _writing = self.writing.lock();
+        self.postpone_for_damage(DAMAGE_RETRY_SECONDS);
+        let damaged = self.index.unsaved_damage.load(SeqCst);
         self.volume.check_root()?;
         // The checkpoint may omit a blob that moves after this point. Its new record then has every
         // lease from before this point, and the journal has its mark and all later leases.
@@ -79,6 +117,8 @@ impl Checkpointer {
             // records, which a store with `os` durability has not done yet.
             queue.durable_position().map(drop)
         })?;
+        self.index.unsaved_damage.fetch_sub(damaged, SeqCst);
+        self.postpone_for_damage((self.index.checkpoint_len() / DAMAGE_BYTES_PER_SECOND) as u32);
         self.leases.end_checkpoint(&leases)
     }
 
@@ -105,11 +145,11 @@ impl Checkpointer {
     }
 
     /// Like [`Self::write`], but writes only an increment if a whole checkpoint would be larger
-    /// than a segment.
+    /// than a segment. An increment cannot remove entries, so damage requires a whole checkpoint.
     pub(crate) fn write_at_shutdown(&self, end: Location) -> Result<u64, Error> {
         let is_large = self.index.checkpoint_len() > self.leases.segment_bytes;
         match Reader::open(&*self.volume.disk) {
-            Ok(Some(base)) if is_large && self.leases.is_complete() => {
+            Ok(Some(base)) if is_large && self.leases.is_complete() && !self.lists_damage() => {
                 self.write_increment(&base.head, end)
             }
             _ => self.write(end),

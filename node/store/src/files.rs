@@ -174,6 +174,9 @@ pub(crate) fn quarantine(disk: &dyn Disk, digest: &Digest) -> io::Result<()> {
     let number = number.map_or(0, |number| number.saturating_add(1));
     let to = format!("{number:08x}-{}", name(digest));
     disk.rename(&path(digest), &directory.join(to))?;
+    // Otherwise a power cut could bring the file back, and its blob would count as present.
+    disk.sync_dir(directory)?;
+    disk.sync_dir(&self::directory(digest.hash[0]))?;
     let mut old = held.iter().rev().skip(QUARANTINED_MAX - 1);
     old.try_for_each(|name| disk.remove(&directory.join(name)))
 }

@@ -5,7 +5,10 @@ use std::{
     fmt, io,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
 };
 
@@ -20,6 +23,7 @@ use crate::{
     files::{self, FileNames},
     index::Index,
     layout::{Location, trailer},
+    maintenance_queue::MaintenanceQueue,
     volume::Volume,
 };
 
@@ -57,6 +61,7 @@ pub(crate) struct Quarantine {
     volume: Arc<Volume>,
     index: Arc<Index>,
     names: Arc<FileNames>,
+    maintenance: Arc<MaintenanceQueue>,
     // A blocking mutex: held for list operations only, never across an await.
     held: Mutex<VecDeque<Digest>>,
     total: AtomicU64,
@@ -64,11 +69,17 @@ pub(crate) struct Quarantine {
 }
 
 impl Quarantine {
-    pub(crate) fn new(volume: Arc<Volume>, index: Arc<Index>, names: Arc<FileNames>) -> Self {
+    pub(crate) fn new(
+        volume: Arc<Volume>,
+        index: Arc<Index>,
+        names: Arc<FileNames>,
+        maintenance: Arc<MaintenanceQueue>,
+    ) -> Self {
         Self {
             volume,
             index,
             names,
+            maintenance,
             held: Mutex::default(),
             total: AtomicU64::new(0),
             noted: Arc::default(),
@@ -121,6 +132,9 @@ impl Quarantine {
             return fenced;
         }
         if self.index.remove_small_if(digest, location, |_| true) {
+            // The record stays in its segment, so only a new checkpoint makes its removal durable.
+            self.index.unsaved_damage.fetch_add(1, SeqCst);
+            self.maintenance.wake();
             let place = format!(
                 "segment {} unit {}: {defect}",
                 location.segment, location.offset

@@ -33,6 +33,7 @@ use crate::{
     },
     lease_state::LeaseState,
     leases::{JournalState, Leases},
+    maintenance_queue::MaintenanceQueue,
     quarantine::Quarantine,
     segments::{self, Segment, Segments},
     volume::Volume,
@@ -69,6 +70,7 @@ pub(crate) struct Recovered {
     pub(crate) names: Arc<FileNames>,
     pub(crate) segments: Arc<Segments>,
     pub(crate) leases: Arc<Leases>,
+    pub(crate) maintenance: Arc<MaintenanceQueue>,
     pub(crate) quarantine: Arc<Quarantine>,
 }
 
@@ -82,10 +84,12 @@ pub(crate) fn recover(
     let index = Arc::new(Index::new());
     let names = Arc::new(FileNames::new());
     let segments = Arc::new(Segments::new(volume.disk.clone(), open_segments));
+    let maintenance = Arc::new(MaintenanceQueue::default());
     let quarantine = Arc::new(Quarantine::new(
         volume.clone(),
         index.clone(),
         names.clone(),
+        maintenance.clone(),
     ));
     let journal = JournalState::new();
     let recovery = Recovery {
@@ -112,6 +116,7 @@ pub(crate) fn recover(
         names,
         segments,
         leases,
+        maintenance,
         quarantine,
     })
 }

@@ -14,7 +14,7 @@ mod versions;
 
 use std::{
     collections::BTreeSet,
-    sync::atomic::{AtomicBool, AtomicU32},
+    sync::atomic::{AtomicBool, AtomicU32, AtomicU64},
 };
 
 use hashbrown::HashTable;
@@ -83,6 +83,9 @@ pub(crate) struct Index {
     /// The segments from which superseded records were dropped. The blocking mutex is held only to
     /// add or take entries.
     superseded: Mutex<BTreeSet<u32>>,
+    /// The number of damaged records that were removed, but that the last checkpoint may still
+    /// list. A restart would report their blobs as present again.
+    pub(crate) unsaved_damage: AtomicU64,
 }
 
 impl SmallEntry {
@@ -123,6 +126,7 @@ impl Index {
             retained: retained::Retained::default(),
             counts: Counts::new(),
             superseded: Mutex::default(),
+            unsaved_damage: AtomicU64::new(0),
         }
     }
 

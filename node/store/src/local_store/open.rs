@@ -27,7 +27,6 @@ use crate::{
     format_guard::FormatGuard,
     headroom::Headroom,
     maintenance::{Evictor, Maintenance},
-    maintenance_queue::MaintenanceQueue,
     purge::Eraser,
     purged::Purged,
     read::{
@@ -104,12 +103,12 @@ impl LocalStore {
             names,
             segments,
             leases,
+            maintenance,
             quarantine,
         } = recovered;
         let statistics = Arc::new(Statistics::from(time));
         let queue = Arc::new(Queue::new());
         let purged = Arc::new(Purged::default());
-        let maintenance = Arc::new(MaintenanceQueue::default());
         let control = Arc::new(CompressorControl::new(config.compression));
         let checkpointer = Arc::new(Checkpointer::new(
             volume.clone(),

@@ -142,10 +142,11 @@ impl Maintenance {
 
     fn is_checkpoint_due(&self) -> bool {
         let len = self.index.checkpoint_len();
-        let segments = match self
+        let is_urgent = self
             .leases
             .checkpoint_due(self.clock.now(), LEASE_BYTES.max(len / 4))
-        {
+            || self.checkpointer.is_due_for_damage();
+        let segments = match is_urgent {
             true => 0,
             false => CHECKPOINT_SEGMENTS.max(len * CHECKPOINT_SHARE / self.segment_bytes),
         };

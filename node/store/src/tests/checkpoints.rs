@@ -1,17 +1,18 @@
-//! Protects: a checkpoint delays neither evictions nor a shutdown, and loses nothing by that.
+//! Protects: a checkpoint delays neither evictions nor a shutdown, and loses nothing by that. A
+//! restart does not bring back a quarantined blob.
 
 use std::{path::Path, sync::Arc, thread};
 
 use weir_core::{
     Digest,
-    blob::{BlobStore, Lease, Verified},
+    blob::{BlobStore, ByteRange, Lease, Verified, collect, put_bytes},
     disk::Disk,
     testing::{Keep, SimDisk, sample},
 };
 
 use super::{LEASE_OVER, small, stall::until};
 use crate::{
-    Durability, LocalStore, StoreConfig, fsck,
+    Durability, LocalStore, StoreConfig, files, fsck,
     layout::checkpoint::{INCREMENT_PATH, PATH, Reader},
     maintenance_queue::EvictionScope,
     segments,
@@ -105,6 +106,72 @@ async fn fsck_tells_a_lost_segment_from_a_rewritten_one_after_an_increment() {
     let blobs = store.index.counts().blobs_in(2);
     let expected = format!("00000002 is missing, with {blobs} blobs");
     assert!(report.contains(&expected), "{report}");
+}
+
+/// Damages the record of a blob, and lets the store find that.
+async fn quarantine(disk: &SimDisk, store: &LocalStore, blob: Digest) {
+    let location = store.index.locate(&blob).unwrap();
+    let path = segments::path(location.segment);
+    disk.flip_bits(&path, location.byte_offset() + 20, 1)
+        .unwrap();
+    assert!(store.get_batch(&[blob]).await[0].is_err());
+    assert!(!store.index.contains(&blob));
+}
+
+#[tokio::test]
+async fn a_quarantined_blob_stays_missing_after_a_crash() {
+    let disk = SimDisk::new();
+    let store = LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
+    let blobs = put(&store, 5, 1_000).await;
+    store.write_checkpoint();
+    let crashed = || open(&disk.after_power_cut(disk.operations(), Keep::Nothing));
+    for damaged in 0..2 {
+        quarantine(&disk, &store, blobs[damaged]).await;
+        until(|| !crashed().index.contains(&blobs[damaged])).await;
+        assert!(holds_all(&crashed(), &blobs[damaged + 1..]));
+    }
+    until(|| !store.checkpointer.is_due_for_damage()).await;
+}
+
+#[tokio::test]
+async fn a_quarantined_blob_stays_missing_after_a_large_store_stops() {
+    let disk = SimDisk::new();
+    let (store, blobs) = large_store(&disk).await;
+    quarantine(&disk, &store, blobs[0]).await;
+    store.close();
+    let reopened = open(&disk.after_power_cut(disk.operations(), Keep::Nothing));
+    assert!(!reopened.index.contains(&blobs[0]) && holds_all(&reopened, &blobs[1..]));
+}
+
+#[tokio::test]
+async fn a_quarantined_file_stays_missing_after_a_power_cut() {
+    let disk = SimDisk::new();
+    let store = open(&disk);
+    let blob = put_bytes(&*store, sample(1, 2 << 20)).await.unwrap();
+    store.write_checkpoint();
+    disk.flip_bits(&files::path(&blob), 20, 1).unwrap();
+    let read = async { collect(store.get(blob, ByteRange::ALL).await?).await };
+    assert!(read.await.is_err());
+    let reopened = open(&disk.after_power_cut(disk.operations(), Keep::Nothing));
+    assert!(!reopened.index.contains(&blob));
+}
+
+#[tokio::test]
+async fn a_failed_checkpoint_is_repeated_for_damage_after_a_pause() {
+    let disk = SimDisk::new();
+    let store = open(&disk);
+    let blobs = put(&store, 5, 1_000).await;
+    quarantine(&disk, &store, blobs[0]).await;
+    assert!(store.checkpointer.is_due_for_damage());
+    disk.set_capacity(0);
+    store.write_checkpoint();
+    assert!(!store.checkpointer.is_due_for_damage());
+    store.clock.advance(60);
+    assert!(store.checkpointer.is_due_for_damage());
+    disk.set_capacity(64 << 20);
+    store.write_checkpoint();
+    store.clock.advance(60);
+    assert!(!store.checkpointer.is_due_for_damage());
 }
 
 fn rewrite_first_segment(store: &LocalStore) {
