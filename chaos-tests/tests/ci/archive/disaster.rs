@@ -6,8 +6,8 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        object_storage::{ObjectStorage, SharedStorage},
-        support::{ask, sample, says},
+        object_storage::{Bucket, ObjectStorage, SharedStorage},
+        support::{ask, report, sample, says},
     },
     workloads::{
         buildstream::SourceKind, pinned_release::PinnedRelease,
@@ -73,17 +73,7 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
 #[test]
 fn an_archive_without_a_backup_is_taken_over_as_the_errors_advise() {
     SharedStorage::run_trial("archive-no-backup", LIMIT, |trial, bucket| {
-        let single = |folder| Options {
-            nodes: 1,
-            folder,
-            ..Options::plain()
-        };
-        let release = SyntheticArtifact::new("urn:release:1", [sample(1, 10_000)]);
-        let mut lost = Fleet::on_loopback(trial, single("lost"))?;
-        push_and_pin(&lost, &release)?;
-        set_archive(&lost, bucket, &[])?;
-        wait_archived(&lost, &release)?;
-        lost.kill_all(&[0])?;
+        let release = archive_and_lose_the_cluster(trial, bucket)?;
         // As if the cluster had been lost between its first pack and its first backup.
         for (backup, _) in bucket.list("backups/")? {
             bucket.delete(&backup)?;
@@ -103,6 +93,55 @@ fn an_archive_without_a_backup_is_taken_over_as_the_errors_advise() {
         wait_archived(&fleet, &release)?;
         ensure_intact(&fleet)
     });
+}
+
+#[test]
+fn an_archive_with_only_damaged_backups_is_taken_over_as_the_errors_advise() {
+    SharedStorage::run_trial("archive-damaged-backups", LIMIT, |trial, bucket| {
+        let release = archive_and_lose_the_cluster(trial, bucket)?;
+        for (name, _) in bucket.list("backups/")? {
+            let backup = bucket.read(&name)?;
+            bucket.write(&name, &backup[..backup.len() / 2])?;
+        }
+
+        let fleet = Fleet::on_loopback(trial, single("new"))?;
+        let error = set_archive(&fleet, bucket, &[]).err();
+        let error = format!("{:#}", error.context("the archive was set")?);
+        says(&error, "weir restore")?;
+        let (url, args) = (bucket.url(), bucket.args());
+        let mut words = vec!["restore", &url];
+        words.extend(args.iter().map(String::as_str));
+        let error = ask(&fleet, 0, &words).err();
+        let error = format!("{:#}", error.context("a damaged backup was restored")?);
+        let flags = ["--take-over", "--discard-later-history"];
+        says(&error, &format!("add {}", flags.join(" and ")))?;
+        set_archive(&fleet, bucket, &flags)?;
+        push_and_pin(&fleet, &release)?;
+        wait_archived(&fleet, &release)?;
+        // The damaged backups are reported until the operator has dealt with them.
+        report(&fleet, 0, &["archive", "verify", "--repair"])?;
+        ensure_intact(&fleet)
+    });
+}
+
+fn single(folder: &'static str) -> Options {
+    Options {
+        nodes: 1,
+        folder,
+        ..Options::plain()
+    }
+}
+
+/// Archives a release from a new cluster, kills that cluster, and returns the release.
+fn archive_and_lose_the_cluster(trial: &Trial, bucket: &Bucket) -> Result<SyntheticArtifact> {
+    let release = SyntheticArtifact::new("urn:release:1", [sample(1, 10_000)]);
+    let mut lost = Fleet::on_loopback(trial, single("lost"))?;
+    push_and_pin(&lost, &release)?;
+    set_archive(&lost, bucket, &[])?;
+    wait_archived(&lost, &release)?;
+    sync(&lost)?;
+    lost.kill_all(&[0])?;
+    Ok(release)
 }
 
 /// Starts a new cluster of three nodes from nothing but the bucket.

@@ -227,7 +227,12 @@ async fn newest_intact(
         newest.get_or_insert(opened).is_authentic &= is_authentic;
         progress.show(&format!("{number} of {} backups", objects.len()));
     }
-    newest.context(rejection.unwrap_or_else(|| "there is no intact backup".into()))
+    newest.context(rejection.unwrap_or_else(|| {
+        "there is no intact backup. Put one back, for example from a replica of the bucket. To give \
+         up the archived refs instead, add --take-over and --discard-later-history to `weir archive \
+         set`"
+            .into()
+    }))
 }
 
 /// Opens a backup that an operator has stored under a custom name. It is checked like a local file.

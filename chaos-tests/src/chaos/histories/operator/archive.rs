@@ -64,6 +64,13 @@ impl Operator {
                 return Ok((set.take().is_none() || !syncs).then_some(false));
             }
             last = response.text;
+            // A restore that finds only damaged backups has advice of its own.
+            if last.contains("weir restore") && self.model.bucket_is_damaged {
+                let restore = self.run(&[&["restore"], &bucket[..]].concat())?;
+                if restore.text.contains("no intact backup") {
+                    last = restore.text;
+                }
+            }
             let (advises_restore, advises_take_over) =
                 (last.contains("weir restore"), last.contains("--take-over"));
             if advises_restore {
