@@ -151,6 +151,11 @@ fn a_revert_restores_builds_and_blocks_the_bad_ones_across_a_recovery() {
 }
 
 #[test]
+fn a_revert_reaches_a_bad_push_that_is_days_old() {
+    check("nodes 1, grace long: push-bad c, wait 2d, revert");
+}
+
+#[test]
 fn the_bucket_keeps_its_build_when_an_older_state_pins_another() {
     check(
         "nodes 1, grace short: archive, sync, snapshot, release a, sync, rollback, push-rebuild a, \

@@ -32,7 +32,7 @@ pub(super) struct Model {
     /// Members of former clusters that still have their blobs.
     outsiders: usize,
     clock: i64,
-    waited_hours: u32,
+    pub(super) waited_hours: u32,
     snapshot: Option<Cluster>,
     backup: Option<Cluster>,
     standby: Option<Cluster>,

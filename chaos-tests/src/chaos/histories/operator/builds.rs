@@ -42,9 +42,17 @@ impl Operator {
     pub(super) fn revert(&self) -> Result<()> {
         let cluster = &self.model.cluster;
         let pinned = cluster.pinned_bad_builds();
+        // The token may have leaked at the start of the history.
+        let since = format!("{}h", self.model.waited_hours + 24);
         let response = eventually("the revert", PATIENCE, || {
-            let response =
-                self.run(&["revert", "--by", LEAKED_IDENTITY, "--since", "1d", "--yes"])?;
+            let response = self.run(&[
+                "revert",
+                "--by",
+                LEAKED_IDENTITY,
+                "--since",
+                &since,
+                "--yes",
+            ])?;
             let names_a_pin = pinned.iter().any(|it| response.text.contains(&it.uri()));
             if !(response.code == Some(1) && names_a_pin) {
                 response.success()?;

@@ -5,13 +5,13 @@ use std::{fs, os::unix::fs::FileExt};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 
-use super::{Operator, search::search};
+use super::{Operator, PATIENCE, search::search};
 use crate::{
     chaos::histories::{
         model::Outcome,
         releases::{File, Release, Releases},
     },
-    harness::support::contains,
+    harness::{support::contains, wait::eventually},
     workloads::load::content::Digest,
 };
 
@@ -61,8 +61,12 @@ impl Operator {
     }
 
     pub(super) fn truncate_backup(&self) -> Result<()> {
-        let (name, _) = self.bucket.list("backups/")?.pop().context("no backup")?;
-        let backup = self.bucket.read(&name)?;
+        // The cluster may write a newer backup and delete the listed one.
+        let (name, backup) = eventually("the newest backup", PATIENCE, || {
+            let (name, _) = self.bucket.list("backups/")?.pop().context("no backup")?;
+            let backup = self.bucket.read(&name)?;
+            Ok((name, backup))
+        })?;
         self.bucket.write(&name, &backup[..backup.len() / 2])
     }
 
