@@ -156,6 +156,11 @@ fn a_revert_reaches_a_bad_push_that_is_days_old() {
 }
 
 #[test]
+fn a_release_is_exported_from_the_bucket_while_a_node_is_down() {
+    check("nodes 3, grace long: archive, release b, sync, rot b, stop 1, export b");
+}
+
+#[test]
 fn the_bucket_keeps_its_build_when_an_older_state_pins_another() {
     check(
         "nodes 1, grace short: archive, sync, snapshot, release a, sync, rollback, push-rebuild a, \

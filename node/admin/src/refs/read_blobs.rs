@@ -10,7 +10,10 @@ use futures::{
 use tonic::Status;
 use weir_core::{Digest, Error, blob::Frame, task::spawn_blocking};
 use weir_proto::cluster::{ReadBlobsRequest, ReadBlobsResponse};
-use weir_service::sources::{BlobSource, SourceError};
+use weir_service::{
+    read_through::{PeekError, or_archived},
+    sources::{BlobSource, SourceError},
+};
 use weir_state::refs::rows::digest;
 
 use crate::{refs::Refs, to_status};
@@ -73,19 +76,19 @@ impl Refs {
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
         let state = self.cluster.consensus.state().borrow().clone();
         let may_be_archived = state.archive.is_some() && !state.blob_purges.contains(&blob.hash);
-        let to_status_of_source = |error| match error {
-            SourceError::NotFound(blob) => to_status(Error::NotFound(blob)),
-            SourceError::Failed(cause) => Status::unavailable(format!("the archive: {cause}")),
-        };
-        match self.retention.read(blob).await {
-            Err(Error::NotFound(_)) if may_be_archived => {
-                let bytes = self.archive.reader.read(blob).await;
-                Ok(bytes
-                    .map_err(to_status_of_source)?
-                    .map_err(to_status_of_source)
-                    .boxed())
-            }
-            bytes => Ok(bytes.map_err(to_status)?.map_err(to_status).boxed()),
+        let archive: Arc<dyn BlobSource> = self.archive.reader.clone();
+        let on_nodes = self.retention.read(blob).await;
+        let bytes = or_archived(on_nodes, may_be_archived.then_some(archive), blob).await;
+        Ok(bytes.map_err(status_of)?.map_err(status_of).boxed())
+    }
+}
+
+fn status_of(error: PeekError) -> Status {
+    match error {
+        PeekError::Nodes(error) => to_status(error),
+        PeekError::Archive(SourceError::NotFound(blob)) => to_status(Error::NotFound(blob)),
+        PeekError::Archive(SourceError::Failed(cause)) => {
+            Status::unavailable(format!("the archive: {cause}"))
         }
     }
 }

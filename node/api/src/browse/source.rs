@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
 use weir_reapi::inspect::{Content, Error, Source, Target};
-use weir_service::read_through::peek_archived;
+use weir_service::read_through::or_archived;
 
 use super::Instance;
 
@@ -73,12 +73,11 @@ impl Source for Instance {
         if blob.size == 0 {
             return Ok(stream::empty().boxed());
         }
-        match self.parts().blobs.peek(blob).await {
-            Err(weir_core::Error::NotFound(_)) if self.has_archive() => {
-                let archived = peek_archived(self.parts().archive.clone(), blob).await?;
-                Ok(archived.err_into().boxed())
-            }
-            stored => Ok(stored?.err_into().boxed()),
-        }
+        let on_nodes = self.parts().blobs.peek(blob).await;
+        let archive = self.has_archive().then(|| self.parts().archive.clone());
+        Ok(or_archived(on_nodes, archive, blob)
+            .await?
+            .err_into()
+            .boxed())
     }
 }

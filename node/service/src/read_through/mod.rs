@@ -14,6 +14,7 @@
 mod activity;
 mod chunks;
 mod large;
+mod peek;
 mod small;
 mod store;
 #[cfg(test)]
@@ -38,6 +39,7 @@ use weir_server::{
 };
 
 use self::activity::Activity;
+pub use self::peek::{PeekError, or_archived};
 pub(super) use self::store::ReadThrough;
 use weir_server::spool::Spool;
 
@@ -46,9 +48,7 @@ use super::{
     closure_builder::missing,
     settings::ClusterSettings,
     single_flight::SingleFlight,
-    sources::{
-        BlobSource, SOURCE_BATCH_BYTES, SourceError, SourceStream, UpstreamCache, Upstreams,
-    },
+    sources::{BlobSource, SOURCE_BATCH_BYTES, SourceError, UpstreamCache, Upstreams},
 };
 
 /// Number of batches or large blobs that one copy transfers concurrently.
@@ -69,16 +69,6 @@ pub(super) struct Source {
     /// Set for a background transfer that yields to clients. A client that joins the transfer
     /// cancels the token, which ends the yielding.
     yield_token: Option<CancellationToken>,
-}
-
-/// Reads a non-empty blob from the archive without storing it. If the bytes do not match the
-/// digest, the stream fails before its last buffer.
-pub async fn peek_archived(
-    archive: Arc<dyn BlobSource>,
-    blob: Digest,
-) -> Result<SourceStream, SourceError> {
-    let buffers = archive.read(blob).await?;
-    Ok(verify::checked(&Source::archive(archive), blob, buffers))
 }
 
 type TransferKey = (Arc<str>, Digest);

@@ -215,7 +215,7 @@ impl ReadThrough {
 
 /// Returns `true` if the read should fall back to a source. This includes indeterminate errors:
 /// while a node is down, no blob that it may own is certainly absent.
-fn is_miss(error: &Error) -> bool {
+pub(super) fn is_miss(error: &Error) -> bool {
     matches!(error, Error::NotFound(_) | Error::Corrupt(_)) || is_indeterminate(error)
 }
 

@@ -21,6 +21,7 @@ use weir_state::{
 };
 
 use super::*;
+use crate::sources::SourceStream;
 
 const SIZES: [usize; 2] = [1_000, (3 << 20) + 1];
 
@@ -161,11 +162,37 @@ async fn a_peek_at_a_damaged_archived_blob_fails() {
         let mut damaged = bytes.to_vec();
         damaged[0] ^= 1;
         for (stored, is_intact) in [(bytes, true), (damaged.into(), false)] {
-            let buffers = peek_archived(Fake::of([(blob, stored)]), blob).await;
+            let archive = Fake::of([(blob, stored)]);
+            let buffers = or_archived(Err(Error::NotFound(blob)), Some(archive), blob).await;
             let read: Result<Vec<_>, _> = buffers.unwrap().try_collect().await;
             assert_eq!(read.is_ok(), is_intact, "{size} bytes");
         }
     }
+}
+
+#[tokio::test]
+async fn a_peek_continues_in_the_archive_where_the_nodes_fail() {
+    let (blob, bytes) = with_digest(sample(1, SIZES[1]));
+    let outage = || Error::Unreachable {
+        node: NodeId(1),
+        cause: "connection refused".into(),
+    };
+    let failing_at = |offset| stream::iter([Ok(bytes.slice(..offset)), Err(outage())]).boxed();
+    let midway = [1, 1 << 20, bytes.len() - 1].map(|offset| Ok(failing_at(offset)));
+    for on_nodes in [Err(outage())].into_iter().chain(midway) {
+        let archive = Fake::of([(blob, bytes.clone())]);
+        let buffers = or_archived(on_nodes, Some(archive), blob).await.unwrap();
+        let read: Vec<_> = buffers.try_collect().await.unwrap();
+        assert!(read.concat() == bytes);
+    }
+    // The node that is down may have a blob that is not archived.
+    let unknown = or_archived(Err(outage()), Some(Fake::of([])), blob).await;
+    assert!(matches!(unknown, Err(PeekError::Nodes(_))));
+    let absent = or_archived(Err(Error::NotFound(blob)), Some(Fake::of([])), blob).await;
+    assert!(matches!(
+        absent,
+        Err(PeekError::Archive(SourceError::NotFound(_)))
+    ));
 }
 
 #[tokio::test]
