@@ -138,22 +138,25 @@ impl Catalog {
         let old = Arc::clone(&self.index);
         let mut builder = blocking(move || old.retaining(|file| listed.contains(file))).await?;
         let mut unreadable = Vec::new();
+        // The probe runs inside the stream, because a wait in the loop below would pause the other
+        // requests, and one of them may hold a lock that the probe needs.
+        let load = |file| async move {
+            let table = self.table(file).await;
+            if table.as_ref().is_err_and(|error| !error.is_rejection()) {
+                // Stop if the bucket is down, or every other table would also wait for its timeout.
+                marker::probe(&self.bucket).await?;
+            }
+            Ok::<_, BucketError>((file, table))
+        };
         let mut tables = stream::iter(new)
-            .map(|file| async move { (file, self.table(file).await) })
+            .map(load)
             .buffered(MAX_CONCURRENT_REQUESTS)
             .boxed();
-        while let Some((file, table)) = tables.next().await {
+        while let Some((file, table)) = tables.try_next().await? {
             match table {
                 Ok(Some(table)) => builder.add(file, &table),
                 Ok(None) => unreadable.push(file),
-                Err(error) => {
-                    if !error.is_rejection() {
-                        // Stop if the bucket is down, or every other table would also wait for its
-                        // timeout.
-                        marker::probe(&self.bucket).await?;
-                    }
-                    unreachable.push((file, error));
-                }
+                Err(error) => unreachable.push((file, error)),
             }
         }
         Ok(Self {

@@ -10,7 +10,8 @@ use std::{
 use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
 use object_store::{CredentialProvider, aws::AwsCredential};
-use tokio::{sync::Mutex, time::Instant};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use weir_core::{task::spawn_blocking, text_file};
 use weir_state::archive::CredentialSource;
 
@@ -26,8 +27,8 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 /// Provider of the current access keys from a file or the environment.
 pub(super) struct Credentials {
     source: CredentialSource,
-    /// The keys, and the time at which they were read. Locked during the read, so that concurrent
-    /// requests read them only once.
+    /// The keys, and the time at which they were read. This blocking mutex is never held across an
+    /// await: a request that its caller has paused would otherwise block all other requests.
     cached: Mutex<(Instant, Arc<AwsCredential>)>,
 }
 
@@ -42,13 +43,14 @@ impl Credentials {
     }
 
     async fn current(&self) -> anyhow::Result<Arc<AwsCredential>> {
-        let mut cached = self.cached.lock().await;
-        if cached.0.elapsed() >= MAX_AGE {
-            let source = self.source.clone();
-            let keys = spawn_blocking(move || read(&source)).await??;
-            *cached = (Instant::now(), Arc::new(keys));
+        let (read_at, keys) = self.cached.lock().clone();
+        if read_at.elapsed() < MAX_AGE {
+            return Ok(keys);
         }
-        Ok(Arc::clone(&cached.1))
+        let (source, read_at) = (self.source.clone(), Instant::now());
+        let keys = Arc::new(spawn_blocking(move || read(&source)).await??);
+        *self.cached.lock() = (read_at, Arc::clone(&keys));
+        Ok(keys)
     }
 }
 
@@ -202,6 +204,17 @@ mod tests {
             assert!(error.contains(cause), "{cause} in {error}");
             assert!(!error.contains("hunter2"), "{error}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_paused_request_does_not_keep_the_keys_from_others() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let credentials = Credentials::load(&source(&file, CLEAN, "")).unwrap();
+        tokio::time::advance(MAX_AGE).await;
+        let mut paused = std::pin::pin!(credentials.current());
+        let _ = futures::FutureExt::now_or_never(&mut paused);
+        let other = tokio::time::timeout(60 * MAX_AGE, credentials.current()).await;
+        assert_eq!(other.unwrap().unwrap().key_id, "ID");
     }
 
     #[tokio::test(start_paused = true)]
