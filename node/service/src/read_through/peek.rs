@@ -16,9 +16,9 @@ use crate::sources::{BlobSource, SourceError};
 /// The reason why neither the nodes nor the archive have served a blob.
 #[derive(Debug)]
 pub enum PeekError {
-    /// The nodes have failed, and may still have the blob.
+    /// The nodes' error, if the archive was not asked, or if the nodes may still have the blob.
     Nodes(Error),
-    /// The nodes certainly do not have the blob.
+    /// The archive's error, if the nodes do not have the blob, or if its stream fails midway.
     Archive(SourceError),
 }
 
