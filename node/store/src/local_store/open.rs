@@ -330,6 +330,7 @@ impl LocalStore {
             remover: self.remover.clone(),
             uptime: self.uptime.clone(),
             decoded: self.reader.decoded.clone(),
+            buffers: self.reader.buffers.clone(),
             evictor,
         };
         let committer = Committer {

@@ -8,6 +8,7 @@ mod tests;
 use std::{
     sync::Arc,
     thread::{self, JoinHandle},
+    time::Instant,
 };
 
 use weir_core::background::Task;
@@ -20,7 +21,7 @@ use crate::{
     index::Index,
     leases::Leases,
     maintenance_queue::{EvictionScope, MaintenanceQueue},
-    read::decoded::DecodedCache,
+    read::{buffers::Buffers, decoded::DecodedCache},
     segments::queue::Queue,
     uptime::Uptime,
     volume::Volume,
@@ -52,6 +53,7 @@ pub(crate) struct Maintenance {
     pub(crate) remover: Arc<Remover>,
     pub(crate) uptime: Arc<Uptime>,
     pub(crate) decoded: Arc<DecodedCache>,
+    pub(crate) buffers: Buffers,
     pub(crate) evictor: Evictor,
 }
 
@@ -69,6 +71,7 @@ impl Maintenance {
             drop(self.candidates.order());
             self.remove_emptied();
             self.decoded.trim();
+            self.buffers.trim(Instant::now());
             for request in waiting {
                 let (bytes, evictor) = (request.bytes, &mut self.evictor);
                 // The writer may have been cancelled.
