@@ -361,9 +361,10 @@ impl Recovery<'_> {
 
     /// Indexes the records from `start`, and returns the offset at which the segment ends.
     ///
-    /// A torn write can only be at the end of the newest segment, because each segment was synced
-    /// before the next began. Any other invalid data is damage, which is reported and left in
-    /// place. Data that is currently unreadable is never truncated, since it may hold records.
+    /// Only the newest segment can end in a torn write, because each segment was synced before the
+    /// next began. Any invalid data that a power cut does not explain is damage, which is reported
+    /// and left in place. Data that is currently unreadable is never truncated, since it may hold
+    /// records.
     fn scan_segment(
         &self,
         number: u32,
@@ -393,12 +394,10 @@ impl Recovery<'_> {
             ScanItem::Damaged { .. } => damage.push(item),
         })
         .map_err(OpenError::io("cannot read a segment"))?;
-        if newest {
-            damage.retain(|item| match item {
-                ScanItem::Damaged { offset, .. } => !scanned.may_be_torn(*offset),
-                ScanItem::Record { .. } => false,
-            });
-        }
+        damage.retain(|item| match item {
+            ScanItem::Damaged { offset, .. } => !scanned.may_be_torn(*offset),
+            ScanItem::Record { .. } => false,
+        });
         let Scanned {
             mut end,
             tail,

@@ -120,12 +120,12 @@ fn check_segments(disk: &dyn Disk, report: &mut FsckReport) -> Result<Records, O
             },
         )
         .map_err(OpenError::io("cannot read a segment"))?;
-        // The newest segment may end in a torn write, which may even be the segment's first write.
-        let is_newest = newest == Some(number);
-        bad.retain(|(offset, _)| !(is_newest && scanned.may_be_torn(*offset)));
+        bad.retain(|(offset, _)| !scanned.may_be_torn(*offset));
         for (offset, digest) in bad {
             damaged_record(report, number, offset, digest);
         }
+        // The newest segment may end in a torn write, which may even be the segment's first write.
+        let is_newest = newest == Some(number);
         if version.is_none() && !(is_newest && scanned.end == SEGMENT_HEADER) {
             report.damage(format!("segment {number}: header is damaged"));
         }

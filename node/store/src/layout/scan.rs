@@ -66,7 +66,9 @@ pub(crate) struct Scanned {
 impl Scanned {
     /// Returns `true` if damage at `offset` may have been caused by a power cut during the last
     /// group commit. That commit was not acknowledged, and its pages reach the disk in any order.
-    /// This applies only to the newest segment.
+    ///
+    /// Recovery keeps the intact records behind such a gap, and never seals their segment. So the
+    /// gap is still there when newer segments exist.
     pub(crate) fn may_be_torn(&self, offset: u64) -> bool {
         !self.sealed && self.end.saturating_sub(offset) <= GROUP_BYTES
     }

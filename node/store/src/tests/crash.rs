@@ -13,7 +13,10 @@ use weir_core::{
 
 use super::{LEASE_OVER, compressible};
 use crate::{
-    Capacity, LocalStore, StoreConfig, fsck, layout::checkpoint, leases::marker, segments,
+    Capacity, LocalStore, StoreConfig, fsck,
+    layout::{checkpoint, segment::SEGMENT_HEADER},
+    leases::marker,
+    segments,
 };
 
 /// An acknowledged blob, with the number of disk operations after which its put was acknowledged.
@@ -108,6 +111,35 @@ async fn what_was_answered_survives_a_cut_right_after() {
         drop(store);
         check_cut(&disk, at, Keep::Nothing, &[blob]).await;
     }
+}
+
+/// A power cut may lose the first record of a group and preserve the second. That gap must not
+/// count as damage later, whereas damage to the record behind it must.
+#[tokio::test]
+async fn a_gap_from_a_power_cut_raises_no_alarm_once_there_is_a_newer_segment() {
+    let open = |disk: &SimDisk| LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+    let cut = |disk: &SimDisk| disk.after_power_cut(disk.operations(), Keep::Nothing);
+    let (disk, path) = (SimDisk::new(), segments::path(1));
+    let store = open(&disk);
+    let group = [1, 2, 3].map(|seed| Verified::of(sample(seed, 4_000)));
+    for response in store.put_batch(group.to_vec()).await {
+        response.unwrap();
+    }
+    let disk = cut(&disk);
+    let file = disk.open(&path).unwrap();
+    file.write_at(&[0; 512], SEGMENT_HEADER).unwrap();
+
+    let store = open(&disk);
+    put(&store, &disk, 4, 100).await;
+    let disk = cut(&disk);
+    let report = fsck::check(&disk).unwrap();
+    assert!(report.is_clean(), "{report}");
+    let store = open(&disk);
+    assert_eq!((store.report().blobs, store.scrub_report().damaged), (3, 0));
+
+    store.close();
+    disk.flip_bits(&path, 6_000, 1).unwrap();
+    assert_eq!(fsck::check(&disk).unwrap().damaged, 1);
 }
 
 /// Opens a store whose groups are large enough to be written while earlier ones are synced.
