@@ -8,9 +8,9 @@
 //!  has been started again
 //! ```
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::fault_visibility::UNNAMED;
@@ -178,6 +178,21 @@ impl Timeline {
         };
         self.restarts.iter().filter_map(next).collect()
     }
+
+    /// Fails unless a push was acknowledged within `limit` after each power cut of all nodes.
+    pub(super) fn check_restarts(&self, pushes: &[Operation], limit: Duration) -> Result<()> {
+        let waits = self.restarts(pushes);
+        ensure!(
+            waits.len() == self.restarts.len(),
+            "no push was acknowledged after the power cut"
+        );
+        let longest = Duration::from_millis(waits.into_iter().max().unwrap_or(0));
+        ensure!(
+            longest <= limit,
+            "the first push after the power cut took {longest:?}, {limit:?} is the limit"
+        );
+        Ok(())
+    }
 }
 
 fn entry(line: &str) -> Option<Entry> {
@@ -240,7 +255,14 @@ mod tests {
         });
         assert_eq!(done.restarts(&pushes), [0; 0]);
         let later = push(2_400_000, 3_100_000, Outcome::Ok);
-        assert_eq!(done.restarts(&[&pushes[..], &[later]].concat()), [600]);
+        let resumed = [&pushes[..], &[later]].concat();
+        assert_eq!(done.restarts(&resumed), [600]);
+        let is_within = |pushes: &[Operation], limit_ms| {
+            let limit = Duration::from_millis(limit_ms);
+            done.check_restarts(pushes, limit).is_ok()
+        };
+        assert!(is_within(&resumed, 600) && !is_within(&resumed, 599));
+        assert!(!is_within(&pushes, 60_000), "no push followed the restart");
         // Under way at the kill, begun soon after, and of another time.
         let reads = [
             (500_000, 515_000),

@@ -191,6 +191,7 @@ const fn limits(reads: u64, pushes: u64) -> Limits {
         settled: Duration::from_secs(90),
         elections: None,
         slowest_push: None,
+        restart: None,
     }
 }
 
@@ -217,11 +218,13 @@ const ANY: Limits = Limits {
     settled: Duration::from_secs(120),
     elections: None,
     slowest_push: None,
+    restart: None,
 };
 
-/// Less than a lease after all nodes lost power, full stores take pushes.
+/// Less than a lease after all nodes lost power, full stores accept pushes. Before the power cut,
+/// they rightly reject uploads until their first leases end.
 const FULL: Limits = Limits {
-    pushes: Some(Duration::from_secs(25)),
+    restart: Some(Duration::from_secs(25)),
     ..ANY
 };
 

@@ -124,6 +124,9 @@ pub struct Limits {
     pub elections: Option<u64>,
     /// The slowest push of a ref that was answered.
     pub slowest_push: Option<Duration>,
+    /// Longest time from the restart of a majority, after a power cut of all nodes, until a push is
+    /// acknowledged. Unlike `pushes`, it also covers the uploads that must precede a push.
+    pub restart: Option<Duration>,
 }
 
 impl Limits {
@@ -139,6 +142,7 @@ impl Limits {
                 .elections
                 .map(|most| (most as f64 * factor).ceil() as u64),
             slowest_push: self.slowest_push.map(|limit| limit.mul_f64(factor)),
+            restart: self.restart.map(|limit| limit.mul_f64(factor)),
         }
     }
 
