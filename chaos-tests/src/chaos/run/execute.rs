@@ -106,6 +106,8 @@ pub(super) struct Executed {
     /// `true` if every node has said that all is whole, as of a comparison with the
     /// others that it made after the last write.
     pub(super) is_settled: bool,
+    /// This is [`Limits::restart`], widened for the contention during the faults.
+    pub(super) restart_limit: Option<Duration>,
 }
 
 /// Executes a run, and enters its results into the report. Everything is written to
@@ -269,6 +271,7 @@ fn judge_all(
     .save(dir)?;
     let mut executed = Executed {
         reads,
+        restart_limit: spec.limits.times(slack).restart,
         ..Executed::default()
     };
     cluster.note("calls", json!(calls.summary().to_string()));

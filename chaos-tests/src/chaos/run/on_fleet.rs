@@ -247,7 +247,7 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
     report.figures.failovers_ms = done.failovers(&executed.pushes);
     report.figures.read_gaps_ms = done.read_gaps(&executed.reads);
     report.figures.restarts_ms = done.restarts(&executed.pushes);
-    if let Some(limit) = scenario.limits.times(busy()).restart {
+    if let Some(limit) = executed.restart_limit {
         let resumed = done.check_restarts(&executed.pushes, limit);
         note(report, "availability", resumed);
     }

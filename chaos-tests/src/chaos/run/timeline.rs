@@ -183,7 +183,7 @@ impl Timeline {
     pub(super) fn check_restarts(&self, pushes: &[Operation], limit: Duration) -> Result<()> {
         let waits = self.restarts(pushes);
         ensure!(
-            waits.len() == self.restarts.len(),
+            waits.len() as u64 == self.faults.get(CUT_OF_ALL).copied().unwrap_or(0),
             "no push was acknowledged after the power cut"
         );
         let longest = Duration::from_millis(waits.into_iter().max().unwrap_or(0));

@@ -124,8 +124,8 @@ pub struct Limits {
     pub elections: Option<u64>,
     /// The slowest push of a ref that was answered.
     pub slowest_push: Option<Duration>,
-    /// Longest time from the restart of a majority, after a power cut of all nodes, until a push is
-    /// acknowledged. Unlike `pushes`, it also covers the uploads that must precede a push.
+    /// After a power cut of all nodes, a push must be acknowledged within this time of the restart
+    /// of a majority. Unlike `pushes`, this limit also covers the uploads that precede a push.
     pub restart: Option<Duration>,
 }
 
