@@ -9,6 +9,12 @@
 //! The task also yields after a limited number of bytes. `h2` keeps reading as long as data arrives
 //! and only then writes, so a fast upload would otherwise delay the responses on its connection and
 //! the other tasks on its thread.
+//!
+//! In each poll, `h2` gives its response to a ping one chance: it tries to finish and flush the
+//! current frame. If that has to wait but a second attempt succeeds, it starts the next data frame
+//! instead, and reads no further request. A write therefore waits only if a second attempt would
+//! wait too, and a flush never waits. Otherwise a slow download would make the client's ping time
+//! out.
 
 use std::{
     io::{self, IoSlice},
@@ -51,7 +57,7 @@ const SKEW_BYTES: usize = 2 << 10;
 /// task, and the bytes are written when that task next uses the connection, or on shutdown.
 pub(super) struct BatchedWrites<T> {
     inner: T,
-    /// Bytes read and bytes written since the task last yielded or had to wait for input.
+    /// Bytes read and bytes written since the task last yielded or had to wait for the socket.
     bytes_since_yield: [usize; 2],
     /// The pending writes. The buffer is freed when it is empty, because most connections are idle.
     batch: BytesMut,
@@ -89,6 +95,8 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // With a full buffer, TLS would make room but accept nothing until the next call.
+        let _ = Pin::new(&mut self.inner).poll_flush(context)?;
         loop {
             let batch = IoSlice::new(&self.batch);
             let all: Vec<_> = [batch].into_iter().chain(pieces.iter().copied()).collect();
@@ -202,10 +210,15 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<T> {
         let is_long =
             length > MAX_COPIED_WRITE_BYTES || self.batch.len() + length > self.batch_bytes;
         ready!(poll_yield(&mut self.bytes_since_yield[1], context));
-        self.bytes_since_yield[1] += length;
         if is_long {
-            return self.poll_write_through(context, pieces);
+            let written = self.poll_write_through(context, pieces)?;
+            self.bytes_since_yield[1] = match written {
+                Poll::Ready(bytes) => self.bytes_since_yield[1] + bytes,
+                Poll::Pending => 0,
+            };
+            return written.map(Ok);
         }
+        self.bytes_since_yield[1] += length;
         if self.batch.len() + length > self.batch.capacity() {
             self.batch = with_capacity(&self.batch, length, self.batch_bytes);
         }
@@ -221,9 +234,9 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<T> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.batch.is_empty() {
-            return Pin::new(&mut self.inner).poll_flush(context);
-        }
-        if !self.is_woken {
+            // If the socket is full, it wakes the task later, and `h2` then flushes again.
+            let _ = Pin::new(&mut self.inner).poll_flush(context)?;
+        } else if !self.is_woken {
             self.is_woken = true;
             context.waker().wake_by_ref();
         }

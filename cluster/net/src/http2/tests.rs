@@ -7,11 +7,13 @@ use futures::{FutureExt, StreamExt, future::join_all, stream};
 use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
+use rustls::{ClientConfig, RootCertStore, ServerConfig, crypto::aws_lc_rs};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split},
     sync::mpsc,
     time::{Instant, sleep, sleep_until, timeout},
 };
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tonic::{Code, Status, body::Body};
 
 use super::*;
@@ -193,34 +195,92 @@ async fn a_silent_server_fails_its_requests_after_the_ping_timeout() {
     assert!(client.ready().await.is_none());
 }
 
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RESET: u8 = 3;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const WINDOW_UPDATE: u8 = 8;
+const ACK: u8 = 1;
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// The encoded headers of `POST http:/`.
+const POST: [u8; 3] = [0x83, 0x86, 0x84];
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let head = [0, 0, payload.len() as u8, kind, flags];
+    [&head[..], &stream.to_be_bytes(), payload].concat()
+}
+
+/// Sends a ping, and returns how many bytes of response bodies arrive before the response to it.
+async fn ping(client: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> usize {
+    client.write_all(&frame(PING, 0, 0, &[7; 8])).await.unwrap();
+    let (mut head, mut bytes) = ([0; 9], 0);
+    while head[3..5] != [PING, ACK] {
+        client.read_exact(&mut head).await.expect("it is open");
+        let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+        client.read_exact(&mut payload).await.unwrap();
+        bytes += if head[3] == DATA { payload.len() } else { 0 };
+    }
+    bytes
+}
+
 /// The requests and their resets arrive in one segment, so each is reset before it has started.
 #[tokio::test(start_paused = true)]
 async fn requests_that_are_given_up_do_not_end_the_connection() {
-    const HEADERS: u8 = 1;
-    const RESET: u8 = 3;
-    const SETTINGS: u8 = 4;
-    const PING: u8 = 6;
-    const ACK: u8 = 1;
-    let frame = |kind, flags, stream: u32, payload: &[u8]| {
-        let head = [0, 0, payload.len() as u8, kind, flags];
-        [&head[..], &stream.to_be_bytes(), payload].concat()
-    };
-    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    bytes.extend(frame(SETTINGS, 0, 0, &[]));
+    let mut bytes = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
     for request in 0..500 {
-        // POST http /
-        bytes.extend(frame(HEADERS, 4, 2 * request + 1, &[0x83, 0x86, 0x84]));
+        bytes.extend(frame(HEADERS, 4, 2 * request + 1, &POST));
         bytes.extend(frame(RESET, 0, 2 * request + 1, &8_u32.to_be_bytes()));
     }
-    bytes.extend(frame(PING, 0, 0, &[7; 8]));
     let (mut client, server) = duplex(MIB);
     client.write_all(&bytes).await.unwrap();
     tokio::spawn(async { serve(server, &BETWEEN_NODES, |_| pending().boxed(), pending()).await });
-    let mut head = [0; 9];
-    while head[3..5] != [PING, ACK] {
-        client.read_exact(&mut head).await.expect("it is open");
-        let mut payload = vec![0; head[2].into()];
-        client.read_exact(&mut payload).await.unwrap();
+    assert_eq!(ping(&mut client).await, 0);
+}
+
+/// Returns the client's and the server's end of a TLS connection over a socket of this size.
+async fn tls(socket_bytes: usize) -> (TlsStream<DuplexStream>, TlsStream<DuplexStream>) {
+    let identity = rcgen::generate_simple_self_signed(["node".to_owned()]).unwrap();
+    let (certificate, mut roots) = (identity.cert.der().clone(), RootCertStore::empty());
+    roots.add(certificate.clone()).unwrap();
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let client = ClientConfig::builder_with_provider(Arc::clone(&provider));
+    let client = client.with_safe_default_protocol_versions().unwrap();
+    let client = client.with_root_certificates(roots).with_no_client_auth();
+    let server = ServerConfig::builder_with_provider(provider);
+    let server = server.with_safe_default_protocol_versions().unwrap();
+    let server = server.with_no_client_auth();
+    let server = server.with_single_cert(vec![certificate], identity.signing_key.into());
+    let (near, far) = duplex(socket_bytes);
+    let connector = TlsConnector::from(Arc::new(client));
+    let (client, mut server) = tokio::try_join!(
+        connector.connect("node".try_into().unwrap(), near),
+        TlsAcceptor::from(Arc::new(server.unwrap())).accept(far),
+    )
+    .unwrap();
+    server.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
+    (client.into(), server.into())
+}
+
+/// TLS accepts a frame before the socket has room for it, so it is never flushed during a download.
+#[tokio::test(start_paused = true)]
+async fn pings_overtake_a_download_that_fills_the_socket() {
+    // As in gRPC's C library, the client allows large windows (1 GiB) and frames (4 MiB).
+    let settings = frame(SETTINGS, 0, 0, &[0, 4, 64, 0, 0, 0, 0, 5, 0, 64, 0, 0]);
+    let window = frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes());
+    let request = [PREFACE, &settings, &window, &frame(HEADERS, 5, 1, &POST)].concat();
+    for socket_bytes in (32 << 10..=512 << 10).step_by(32 << 10) {
+        let (mut client, server) = tls(socket_bytes).await;
+        client.write_all(&request).await.unwrap();
+        let download = |_| async { Response::new(mebibytes(32)) }.boxed();
+        tokio::spawn(async move { serve(server, &BETWEEN_NODES, download, pending()).await });
+        let mut received = 0;
+        while received < 8 * MIB {
+            let ahead = ping(&mut client).await;
+            let buffers = socket_bytes + TLS_BUFFER_BYTES + server::RESPONSE_FRAME_BYTES;
+            assert!(ahead <= buffers, "{ahead} bytes, socket of {socket_bytes}");
+            received += ahead;
+        }
     }
 }
 
