@@ -108,6 +108,9 @@ impl RaftConfig {
             // Snapshot transfers are bounded by the deadlines in `super::transport` instead.
             install_snapshot_timeout: 600_000,
             max_payload_entries: 1_024,
+            // By default, this pause before another call to an unreachable node grows to a second.
+            // The connection has its own backoff, which ends when that node checks in.
+            backoff: Some("200ms ...200ms".into()),
             // Each advance of the commit index occupies a slot in this channel until it is applied,
             // and Raft stalls when the channel is full. At most this many proposals are queued on
             // one node.

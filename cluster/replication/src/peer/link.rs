@@ -159,6 +159,12 @@ impl Link {
         self.record_failure(&format!("{}: {cause}", self.address));
     }
 
+    /// Lets the next call connect immediately, because the peer has shown that it is running.
+    #[doc(hidden)]
+    pub fn end_backoff(&self) {
+        self.failures.lock().until = None;
+    }
+
     fn fail_fast(&self) -> Result<(), Error> {
         let failures = self.failures.lock();
         match failures.until {

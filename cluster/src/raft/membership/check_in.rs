@@ -130,6 +130,8 @@ impl RaftConsensus {
             let is_connected = self.gate.stage().is_connected();
             return is_connected.then_some(CheckIn::Outdated { why });
         }
+        // A restarted node already accepts pushes, which wait until the leader calls it.
+        self.network.end_backoff(node);
         self.check_refs().ok()?;
         let record = self.leader_record(node);
         Some(membership::check_in(

@@ -221,6 +221,13 @@ impl Network {
         self.call(from, "", deadline, &nothing, fetch).await
     }
 
+    /// Lets the next Raft message to a node connect immediately, even if the last attempt failed.
+    pub(crate) fn end_backoff(&self, node: NodeId) {
+        if let Some(link) = self.shared.links.lock().get(&(node.0, Lane::Messages)) {
+            link.end_backoff();
+        }
+    }
+
     /// Returns the link to a node at its current address, falling back to `first_address`.
     fn link(&self, to: u64, first_address: &str) -> Result<Arc<Link>, Error> {
         let node = NodeId(to);

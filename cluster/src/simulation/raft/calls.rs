@@ -64,6 +64,23 @@ mod slow {
     }
 
     #[test]
+    fn a_restarted_node_does_not_wait_for_the_backoff_of_its_leader() {
+        check(|cluster| async move {
+            cluster.begin(3).await;
+            for round in 0..5 {
+                let follower = (leader(&cluster) + 1) % 3;
+                cluster.end(follower, false);
+                sleep(Duration::from_secs(10)).await;
+                cluster.start(follower).await;
+                let (returned, began) = (raft_of(&cluster, follower), Instant::now());
+                returned.propose(set_ref("uri", round).1).await.unwrap();
+                let waited = began.elapsed();
+                assert!(waited < Duration::from_millis(500), "{waited:?}");
+            }
+        });
+    }
+
+    #[test]
     fn without_a_majority_calls_fail_in_time_and_say_why() {
         check(|cluster| async move {
             cluster.begin(3).await;
