@@ -95,7 +95,8 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // With a full buffer, TLS would make room but accept nothing until the next call.
+        // This flush makes room in the TLS buffer. If a write finds that buffer full, tokio-rustls
+        // drains it to the socket, but can still return `Pending` without accepting any bytes.
         let _ = Pin::new(&mut self.inner).poll_flush(context)?;
         loop {
             let batch = IoSlice::new(&self.batch);
@@ -212,6 +213,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<T> {
         ready!(poll_yield(&mut self.bytes_since_yield[1], context));
         if is_long {
             let written = self.poll_write_through(context, pieces)?;
+            // A blocked write resets the count, so that no yield interrupts the next attempt.
             self.bytes_since_yield[1] = match written {
                 Poll::Ready(bytes) => self.bytes_since_yield[1] + bytes,
                 Poll::Pending => 0,
@@ -234,7 +236,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<T> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.batch.is_empty() {
-            // If the socket is full, it wakes the task later, and `h2` then flushes again.
+            // A full socket wakes the task when it has room, and `h2` then flushes again.
             let _ = Pin::new(&mut self.inner).poll_flush(context)?;
         } else if !self.is_woken {
             self.is_woken = true;

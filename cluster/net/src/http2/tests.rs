@@ -7,7 +7,7 @@ use futures::{FutureExt, StreamExt, future::join_all, stream};
 use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use rustls::{ClientConfig, RootCertStore, ServerConfig, crypto::aws_lc_rs};
+use rustls::{ServerConfig, crypto::aws_lc_rs};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split},
     sync::mpsc,
@@ -17,6 +17,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tonic::{Code, Status, body::Body};
 
 use super::*;
+use crate::outbound::TlsClient;
 
 const MIB: usize = 1 << 20;
 const ROUND_TRIP: Duration = Duration::from_millis(100);
@@ -241,18 +242,14 @@ async fn requests_that_are_given_up_do_not_end_the_connection() {
 /// Returns the client's and the server's end of a TLS connection over a socket of this size.
 async fn tls(socket_bytes: usize) -> (TlsStream<DuplexStream>, TlsStream<DuplexStream>) {
     let identity = rcgen::generate_simple_self_signed(["node".to_owned()]).unwrap();
-    let (certificate, mut roots) = (identity.cert.der().clone(), RootCertStore::empty());
-    roots.add(certificate.clone()).unwrap();
-    let provider = Arc::new(aws_lc_rs::default_provider());
-    let client = ClientConfig::builder_with_provider(Arc::clone(&provider));
-    let client = client.with_safe_default_protocol_versions().unwrap();
-    let client = client.with_root_certificates(roots).with_no_client_auth();
-    let server = ServerConfig::builder_with_provider(provider);
+    let certificate = identity.cert.der().clone();
+    let client = TlsClient::http2(vec![certificate.clone()], None).unwrap();
+    let server = ServerConfig::builder_with_provider(aws_lc_rs::default_provider().into());
     let server = server.with_safe_default_protocol_versions().unwrap();
     let server = server.with_no_client_auth();
     let server = server.with_single_cert(vec![certificate], identity.signing_key.into());
     let (near, far) = duplex(socket_bytes);
-    let connector = TlsConnector::from(Arc::new(client));
+    let connector = TlsConnector::from(client.config());
     let (client, mut server) = tokio::try_join!(
         connector.connect("node".try_into().unwrap(), near),
         TlsAcceptor::from(Arc::new(server.unwrap())).accept(far),
@@ -262,7 +259,7 @@ async fn tls(socket_bytes: usize) -> (TlsStream<DuplexStream>, TlsStream<DuplexS
     (client.into(), server.into())
 }
 
-/// TLS accepts a frame before the socket has room for it, so it is never flushed during a download.
+/// During such a download, the TLS buffer nearly always holds bytes that wait for the socket.
 #[tokio::test(start_paused = true)]
 async fn pings_overtake_a_download_that_fills_the_socket() {
     // As in gRPC's C library, the client allows large windows (1 GiB) and frames (4 MiB).
