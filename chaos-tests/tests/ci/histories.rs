@@ -169,6 +169,22 @@ fn the_bucket_keeps_its_build_when_an_older_state_pins_another() {
 }
 
 #[test]
+fn a_restore_merges_later_history_into_a_state_from_before_the_archive() {
+    check(
+        "nodes 1, grace short: snapshot, release c, archive, sync, rollback, push-rebuild c, \
+         take-over, collect",
+    );
+}
+
+#[test]
+fn an_archive_that_an_old_backup_brings_back_keeps_its_later_history() {
+    check(
+        "nodes 1, grace short: snapshot, release c, archive, sync, backup, release b, sync, \
+         rollback, restore, collect",
+    );
+}
+
+#[test]
 fn releases_outlast_months_in_which_a_node_is_off() {
     check(
         "nodes 3, grace long: archive, release a, sync, stop 3, wait 270d, release e, sync, \

@@ -112,7 +112,7 @@ pub(super) struct Set {
     /// Write to an archive that belongs to another cluster. Only if that cluster no longer exists
     #[arg(long)]
     take_over: bool,
-    /// If the archive belongs to another cluster, read from it without writing
+    /// If the archive belongs to another cluster or has later history, only read from it
     #[arg(long, conflicts_with = "take_over")]
     read_only: bool,
     /// Sign backups with a new key, for example after a node's volume has leaked. This changes the

@@ -30,6 +30,8 @@ pub(crate) struct ArchiveChange {
     found: Option<Marker>,
     /// Sequence number of the newest backup that `--discard-later-history` discards.
     discarded: Option<u64>,
+    /// `true` if the cluster may only read its own archive until later history has been merged.
+    awaits_merge: bool,
 }
 
 impl ArchiveChange {
@@ -91,7 +93,7 @@ impl Sources {
         let (cluster, url) = (self.cluster.id, config.bucket.url.clone());
         let foreign = found.as_ref().filter(|marker| !marker.is_owned_by(cluster));
         let is_known = current.is_some_and(|current| current.id == config.id);
-        let mut discarded = None;
+        let (mut discarded, mut awaits_merge) = (None, false);
         if let Some(marker) = foreign.filter(|_| !request.take_over) {
             let may_read = request.read_only || is_known;
             if !may_read || request.discard_later_history || request.new_key {
@@ -100,8 +102,17 @@ impl Sources {
         } else if request.discard_later_history {
             let backups = backups::list(&bucket).await.map_err(failure)?;
             discarded = backups.first().map(|newest| newest.id.sequence);
-        } else if request.take_over || !is_known {
-            self.check_take_over(&bucket, &config, has_packs).await?;
+        } else if (request.take_over || !is_known)
+            && let Err(rejection) = self.check_take_over(&bucket, &config, has_packs).await
+        {
+            // A restore needs the archive's blobs to merge later history. Every round compares the
+            // backups again, so the cluster writes and deletes nothing before they are merged.
+            awaits_merge = request.read_only
+                && found.as_ref().is_some_and(|it| it.is_owned_by(cluster))
+                && !backups::list(&bucket).await.map_err(failure)?.is_empty();
+            if !awaits_merge {
+                return Err(rejection);
+            }
         }
         Ok(ArchiveChange {
             request,
@@ -109,6 +120,7 @@ impl Sources {
             bucket,
             found,
             discarded,
+            awaits_merge,
         })
     }
 
@@ -126,6 +138,7 @@ impl Sources {
             bucket,
             found,
             discarded,
+            awaits_merge,
         } = change;
         let (cluster, url) = (self.cluster.id, &config.bucket.url);
         let foreign = found.as_ref().filter(|marker| !marker.is_owned_by(cluster));
@@ -140,9 +153,12 @@ impl Sources {
         let claimed = Marker::claim(&bucket, found.as_ref(), config.id, state);
         warnings.extend(claimed.await.map_err(failure)?);
         self.cluster.propose(command).await?;
-        let mut message = format!(
-            "pinned refs, and refs kept by a rule with archive = true, are archived in {url}"
-        );
+        let mut message = match awaits_merge {
+            true => format!("the archive at {url} is read-only until its later history is merged"),
+            false => format!(
+                "pinned refs, and refs kept by a rule with archive = true, are archived in {url}"
+            ),
+        };
         if state.has_releases() {
             let inherit = match foreign.is_some() && !request.discard_later_history {
                 true => Inherit::LaterHistory,
