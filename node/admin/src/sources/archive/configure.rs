@@ -106,7 +106,7 @@ impl Sources {
             && let Err(rejection) = self.check_take_over(&bucket, &config, has_packs).await
         {
             // A restore needs the archive's blobs to merge later history. Every round compares the
-            // backups again, so the cluster writes and deletes nothing before they are merged.
+            // backups again, so no pack or backup is written or deleted before they are merged.
             awaits_merge = request.read_only
                 && found.as_ref().is_some_and(|it| it.is_owned_by(cluster))
                 && !backups::list(&bucket).await.map_err(failure)?.is_empty();
