@@ -6,7 +6,7 @@
 //!    `shutdown.delay_seconds`, so that load balancers can remove it.
 //! 2. The client ports close, clients are told to reconnect elsewhere (GOAWAY), and their calls get
 //!    `shutdown.grace_seconds` to finish.
-//! 3. Raft, the other listeners and the store stop.
+//! 3. Background tasks stop, and then Raft, the other listeners and the store.
 //!
 //! By default this takes less than the ten seconds after which Docker kills a process. A killed
 //! node loses no data, but takes longer to start.
@@ -144,6 +144,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         join_all(clients.into_iter().map(RunningServer::stop)).await;
     };
     tokio::join!(node.leave(), clients);
+    background::stop().await;
     telemetry::raft_ends();
     node.stop_raft().await;
     tokio::join!(peer.stop(), admin.stop());

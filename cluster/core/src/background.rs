@@ -18,14 +18,14 @@
 
 use std::{
     fmt::Display,
-    sync::{Arc, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
-    task::JoinHandle,
+    task::{AbortHandle, JoinHandle},
     time::{Instant, sleep},
 };
 
@@ -34,6 +34,9 @@ use crate::{task, throttle::DutyCycle};
 /// Maximum length of a recorded error message, in characters.
 const MAX_ERROR_CHARS: usize = 500;
 
+/// Maximum time for which [`stop`] waits. An aborted task ends at its next `await`.
+const STOP_TIMEOUT: Duration = Duration::from_millis(250);
+
 static TASKS: Mutex<Vec<Weak<Entry>>> = Mutex::new(Vec::new());
 
 /// Starts a task, which is listed until it ends or is aborted.
@@ -41,14 +44,33 @@ pub fn spawn<F>(name: &'static str, body: impl FnOnce(Task) -> F) -> JoinHandle<
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    task::spawn(body(Task::new(name)))
+    let task = Task::new(name);
+    let entry = Arc::clone(&task.0);
+    let handle = task::spawn(body(task));
+    entry.spawned.get_or_init(|| handle.abort_handle());
+    handle
+}
+
+/// Aborts all tasks that [`spawn`] has started, and waits for them to end. A node calls this before
+/// it stops Raft and closes its store, because the tasks would report both as failures.
+pub async fn stop() {
+    let spawned = |entry: Arc<Entry>| entry.spawned.get().cloned();
+    let tasks: Vec<_> = entries().into_iter().filter_map(spawned).collect();
+    tasks.iter().for_each(AbortHandle::abort);
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while !tasks.iter().all(AbortHandle::is_finished) && Instant::now() < deadline {
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+fn entries() -> Vec<Arc<Entry>> {
+    TASKS.lock().iter().filter_map(Weak::upgrade).collect()
 }
 
 /// Returns the status of all background tasks of this process, sorted by name.
 #[must_use]
 pub fn list() -> Vec<TaskStatus> {
-    let entries: Vec<_> = TASKS.lock().iter().filter_map(Weak::upgrade).collect();
-    let mut tasks: Vec<_> = entries.iter().map(|entry| entry.status()).collect();
+    let mut tasks: Vec<_> = entries().iter().map(|entry| entry.status()).collect();
     tasks.sort_by(|a, b| a.name.cmp(&b.name));
     tasks
 }
@@ -79,6 +101,8 @@ pub struct Task(Arc<Entry>);
 struct Entry {
     name: &'static str,
     history: Mutex<History>,
+    /// The handle that aborts the task. A task that runs on its own thread has none.
+    spawned: OnceLock<AbortHandle>,
 }
 
 #[derive(Default)]
@@ -96,8 +120,11 @@ impl Task {
     /// Registers a task that runs on its own thread. Asynchronous tasks use [`spawn`] instead.
     #[must_use]
     pub fn new(name: &'static str) -> Self {
-        let history = Mutex::default();
-        let entry = Arc::new(Entry { name, history });
+        let entry = Arc::new(Entry {
+            name,
+            history: Mutex::default(),
+            spawned: OnceLock::new(),
+        });
         let mut tasks = TASKS.lock();
         tasks.retain(|task| task.strong_count() > 0);
         tasks.push(Arc::downgrade(&entry));
@@ -176,8 +203,27 @@ impl Entry {
 mod tests {
     use super::*;
 
+    /// The tests take turns, because a stop ends every task of the process.
+    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stop_ends_a_task_in_the_middle_of_its_run() {
+        let _turn = TURN.lock().await;
+        let find = || list().into_iter().find(|task| task.name == "endless");
+        let handle = spawn("endless", |task| async move {
+            let _run = task.begin();
+            std::future::pending().await
+        });
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(find().unwrap().running_seconds, Some(1));
+        stop().await;
+        assert_eq!(find(), None);
+        assert!(handle.await.unwrap_err().is_cancelled());
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_task_is_listed_with_its_last_run_and_error_until_it_ends() {
+        let _turn = TURN.lock().await;
         let find = || list().into_iter().find(|task| task.name == "test");
         let handle = spawn("test", |task| async move {
             for result in [Err("no quorum"), Ok(())] {

@@ -21,8 +21,7 @@ const OUTAGE_WARNINGS: &[&str] = &[
     "hears from the leader but cannot call it",
     "waiting for a majority of voters to check in",
     "until it has reached a leader",
-    // A node is stopping, or was killed.
-    "the store is closed",
+    // A node was killed.
     "stopped in the middle of a batch",
 ];
 
