@@ -151,7 +151,8 @@ impl Cluster {
         }
     }
 
-    /// Starts a node's process, unless it is already running or has been retired.
+    /// Starts a node's process, unless it is already running or has been retired. The node loses
+    /// its volume if this future is dropped before it completes.
     pub(super) async fn start(&self, number: usize) {
         let (identity, volume) = {
             let mut nodes = self.nodes();

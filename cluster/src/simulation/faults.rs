@@ -1,18 +1,24 @@
 //! Injects random faults, which may overlap.
 
+use std::time::Duration;
+
 use rand::{Rng, seq::IndexedRandom};
+use tokio::time::{Instant, timeout_at};
 use weir_core::entropy;
 
 use super::cluster::{Cluster, pause};
 
-/// Injects faults until the future is dropped.
-pub(super) async fn run(cluster: &Cluster) {
-    loop {
-        pause(200..3_000).await;
+/// Injects faults for `duration`. It ends only during a pause, because [`Cluster::start`] must not
+/// be cancelled.
+pub(super) async fn run(cluster: &Cluster, duration: Duration) {
+    let end = Instant::now() + duration;
+    while timeout_at(end, pause(200..3_000)).await.is_ok() {
         one(cluster).await;
         // Usually let the cluster recover before the next fault.
         if entropy::rng().random_ratio(3, 5) {
-            pause(500..5_000).await;
+            if timeout_at(end, pause(500..5_000)).await.is_err() {
+                return;
+            }
             cluster.heal().await;
             cluster.check_barred();
         }

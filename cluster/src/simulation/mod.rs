@@ -79,9 +79,7 @@ async fn under_faults(cluster: &Cluster) {
     let clients = clients::start(cluster);
     let faults = Duration::from_millis(entropy::rng().random_range(FAULTS));
     let operator = operator::start(cluster);
-    tokio::time::timeout(faults, faults::run(cluster))
-        .await
-        .ok();
+    faults::run(cluster, faults).await;
     cluster.heal().await;
     operator.finish(cluster).await;
     clients.stop().await;

@@ -31,7 +31,7 @@ const TRACE_VARIABLE: &str = "WEIR_TRACE";
 /// Default number of seeds, which take about half a minute. `.ci/long` runs thousands.
 const SEEDS: u64 = 20;
 /// Seeds that once found a bug, and are run in addition to the default ones.
-const REGRESSION_SEEDS: &[u64] = &[802, 998, 2567, 3698];
+const REGRESSION_SEEDS: &[u64] = &[802, 998, 2567, 2745, 3698];
 /// Number of seeds that are run twice to check determinism.
 const REPEATED_SEEDS: u64 = 5;
 /// Number of trace lines printed for a single seed.
