@@ -30,7 +30,8 @@ pub(crate) struct ArchiveChange {
     found: Option<Marker>,
     /// Sequence number of the newest backup that `--discard-later-history` discards.
     discarded: Option<u64>,
-    /// `true` if the cluster may only read its own archive until later history has been merged.
+    /// `true` if the cluster may only read its own archive for now, because the check of the
+    /// backups found later history or did not complete.
     awaits_merge: bool,
 }
 
@@ -154,7 +155,10 @@ impl Sources {
         warnings.extend(claimed.await.map_err(failure)?);
         self.cluster.propose(command).await?;
         let mut message = match awaits_merge {
-            true => format!("the archive at {url} is read-only until its later history is merged"),
+            true => format!(
+                "the archive at {url} may have later history, and is read-only until that is \
+                 merged or ruled out"
+            ),
             false => format!(
                 "pinned refs, and refs kept by a rule with archive = true, are archived in {url}"
             ),
