@@ -40,14 +40,9 @@ http:
     weir:
       rule: Host(`cache.example`)
       tls: {}
-      middlewares: [next-node]
+      # Do not add the retry middleware. It can replace the status of a quick response with 200,
+      # which turns a cache miss into a hit.
       service: weir
-
-  middlewares:
-    # Try the next node after a failure to connect.
-    next-node:
-      retry:
-        attempts: 3
 
   services:
     # Prefer nodes with a quorum, which accept pushes. Without any, the others still serve reads.

@@ -63,6 +63,7 @@ fn check(route: Route) {
             ("small uploads", runtime.block_on(late_ends(&cluster))),
             ("present blob", runtime.block_on(present_blob(&cluster))),
             ("/kv", values_round_trip(&cluster)),
+            ("rejections", quick_rejections_keep_their_status(&cluster)),
             ("doctor", doctor_passes(&cluster)),
             ("pages", pages_know_the_address(&cluster)),
         ];
@@ -120,6 +121,31 @@ fn values_round_trip(cluster: &RoutedCluster) -> Result<()> {
         expect("200", &[])?;
         ensure!(fs::read(&received)? == value, "{version}: another value");
     }
+    Ok(())
+}
+
+/// A node can respond before the proxy has noted that it sent the request. Traefik's retry
+/// middleware then replaces the status with 200, so this repeats the request that a node rejects
+/// soonest.
+fn quick_rejections_keep_their_status(cluster: &RoutedCluster) -> Result<()> {
+    const UPLOADS: usize = 1000;
+    let file = cluster.fleet.trial().dir().join("rejected");
+    fs::write(&file, "value")?;
+    let file = file.display().to_string();
+    let options = [
+        ["--upload-file", &file],
+        // With this header, a node responds without reading the body.
+        ["--header", "Expect: 100-continue"],
+        ["--expect100-timeout", "0.001"],
+        ["--http1.1", "--parallel"],
+        ["--parallel-max", "8"],
+        ["--output", "/dev/null"],
+        ["--write-out", "%{http_code}\n"],
+    ];
+    let paths = format!("/kv/rejected/[1-{UPLOADS}]");
+    let statuses = cluster.curl(&paths, options.as_flattened())?;
+    let (rejected, others): (Vec<_>, Vec<_>) = statuses.lines().partition(|it| *it == "403");
+    ensure!(rejected.len() == UPLOADS, "instead of 403: {others:?}");
     Ok(())
 }
 
