@@ -9,7 +9,7 @@
 //! A NOT_FOUND that its node marks as unconfirmed is no proof of absence. It counts as
 //! UNAVAILABLE here, and [`Refusal::is_unconfirmed_miss`] tells the two apart.
 
-use std::{error::Error, fmt};
+use std::{error::Error, fmt, iter};
 
 use tonic::{Code, Status};
 
@@ -28,6 +28,8 @@ pub struct Refusal {
     pub outcome: Outcome,
     pub code: Code,
     pub message: String,
+    /// `true` if the connection closed while the request was still in the client's own queue.
+    pub is_unsent: bool,
 }
 
 impl Refusal {
@@ -58,6 +60,13 @@ pub fn is_told(status: &Status) -> bool {
     status.source().is_none()
 }
 
+/// hyper reports an HTTP/2 request as canceled only if it has not begun to send it.
+fn is_unsent(status: &Status) -> bool {
+    iter::successors(status.source(), |&error| error.source())
+        .filter_map(|error| error.downcast_ref::<hyper::Error>())
+        .any(hyper::Error::is_canceled)
+}
+
 impl From<&Status> for Refusal {
     fn from(status: &Status) -> Refusal {
         let code = status.code();
@@ -68,6 +77,7 @@ impl From<&Status> for Refusal {
                 outcome: Outcome::Unknown,
                 code: Code::Unavailable,
                 message: format!("{UNCONFIRMED_MISS} {reason:?}: {}", status.message()),
+                is_unsent: false,
             };
         }
         let may_have_happened = matches!(
@@ -86,6 +96,7 @@ impl From<&Status> for Refusal {
             },
             code,
             message: status.message().to_owned(),
+            is_unsent: is_unsent(status),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! A client that calls the route all the time and never retries, to count the failed requests that
-//! the retries of build tools hide.
+//! A client that calls the route all the time and never sends a request twice, to count the failed
+//! requests that the retries of build tools hide.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     harness::{routes::RoutedCluster, runtime::single_threaded, support::sample},
     workloads::{
-        load::verify,
+        load::{refusal::Refusal, verify},
         routed_client::{Pauses, RoutedClient},
     },
 };
@@ -78,26 +78,95 @@ impl Requests {
     /// Writes and reads a blob and a ref, up to the first failure.
     async fn round(&mut self, client: &RoutedClient) -> Option<()> {
         let data = sample(rand::random(), 200);
-        let write = client.write(&data, Pauses::default());
+        let write = || client.write(&data, Pauses::default());
         let digest = self.call("Write", write).await?;
-        self.call("Read", client.read(digest)).await?;
+        self.call("Read", || client.read(digest)).await?;
         let uri = format!("urn:probe:{}", digest.hex());
         let connection = &client.connection;
-        self.call("PushBlob", connection.push(&uri, digest)).await?;
-        let fetch = verify::ref_target(connection, &uri, digest);
+        self.call("PushBlob", || connection.push(&uri, digest))
+            .await?;
+        let fetch = || verify::ref_target(connection, &uri, digest);
         self.call("FetchBlob", fetch).await
     }
 
-    async fn call<T>(
+    /// tonic fails a request that is still in its queue when GOAWAY arrives, which no server can
+    /// prevent. Like the gRPC libraries of build tools, this moves it to a new connection once.
+    async fn call<T, E: Into<Error>, F: Future<Output = Result<T, E>>>(
         &mut self,
         name: &str,
-        call: impl Future<Output = Result<T, impl Into<Error>>>,
+        call: impl Fn() -> F,
     ) -> Option<T> {
         self.count += 1;
-        let result = timeout(CALL_LIMIT, call).await;
-        let result =
-            result.map_or_else(|_| Err(anyhow!("no response")), |it| it.map_err(Into::into));
+        let attempt = async || match timeout(CALL_LIMIT, call()).await {
+            Ok(result) => result.map_err(Into::into),
+            Err(_) => Err(anyhow!("no response")),
+        };
+        let is_unsent = |error: &Error| {
+            error
+                .downcast_ref()
+                .is_some_and(|it: &Refusal| it.is_unsent)
+        };
+        let result = match attempt().await {
+            Err(error) if is_unsent(&error) => attempt().await,
+            result => result,
+        };
         let record = |error| self.failures.push(format!("{name}: {error:#}"));
         result.map_err(record).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, future::ready};
+
+    use hyper_util::rt::TokioIo;
+    use tokio::io::{AsyncWriteExt, duplex};
+    use tonic::{Status, transport::Endpoint};
+
+    use super::*;
+    use crate::workloads::load::connection::Connection;
+
+    const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+    /// The first frame of a graceful shutdown, which has no error and allows all streams.
+    const GOAWAY: &[u8] = b"\0\0\x08\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\0";
+
+    /// Returns the number of attempts and of failures, if the first attempt ends with `refusal`.
+    async fn attempts_and_failures(refusal: Refusal) -> (usize, usize) {
+        let (mut requests, attempts) = (Requests::default(), Cell::new(0));
+        let call = || async {
+            match attempts.replace(attempts.get() + 1) {
+                0 => Err(refusal.clone()),
+                _ => Ok(()),
+            }
+        };
+        requests.call("Write", call).await;
+        (attempts.get(), requests.failures.len())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_meets_goaway_in_the_queue_is_not_lost() {
+        let (client, mut server) = duplex(1 << 16);
+        let mut client = Some(TokioIo::new(client));
+        let connector = tower::service_fn(move |_| ready(client.take().ok_or("one connection")));
+        let endpoint = Endpoint::from_static("http://cache.example").timeout(CALL_LIMIT);
+        let channel = endpoint.connect_with_connector(connector).await.unwrap();
+        // The client's tasks become idle, and then wake up together with the next call.
+        sleep(REST).await;
+        server
+            .write_all(&[SETTINGS, GOAWAY].concat())
+            .await
+            .unwrap();
+        let refusal = Connection::over(channel)
+            .find_missing(&[])
+            .await
+            .unwrap_err();
+        assert_eq!(refusal.to_string(), "Cancelled: operation was canceled");
+        assert_eq!(attempts_and_failures(refusal).await, (2, 0));
+    }
+
+    #[tokio::test]
+    async fn a_request_that_a_server_cancels_is_lost() {
+        let refusal = Refusal::from(&Status::cancelled("operation was canceled"));
+        assert_eq!(attempts_and_failures(refusal).await, (1, 1));
     }
 }
