@@ -125,8 +125,8 @@ fn values_round_trip(cluster: &RoutedCluster) -> Result<()> {
 }
 
 /// A node can respond before the proxy has noted that it sent the request. Traefik's retry
-/// middleware then replaces the status with 200, so this repeats the request that a node rejects
-/// soonest.
+/// middleware then replaces the status with 200, so this check repeats the request that a node
+/// rejects soonest.
 fn quick_rejections_keep_their_status(cluster: &RoutedCluster) -> Result<()> {
     const UPLOADS: usize = 1000;
     let file = cluster.fleet.trial().dir().join("rejected");
@@ -134,8 +134,9 @@ fn quick_rejections_keep_their_status(cluster: &RoutedCluster) -> Result<()> {
     let file = file.display().to_string();
     let options = [
         ["--upload-file", &file],
-        // With this header, a node responds without reading the body.
+        // The `Expect` header lets a node reject the upload without reading its body.
         ["--header", "Expect: 100-continue"],
+        // With curl's default timeout, each upload through Traefik takes a second.
         ["--expect100-timeout", "0.001"],
         ["--http1.1", "--parallel"],
         ["--parallel-max", "8"],

@@ -90,7 +90,8 @@ impl Requests {
     }
 
     /// tonic fails a request that is still in its queue when GOAWAY arrives, which no server can
-    /// prevent. Like the gRPC libraries of build tools, this moves it to a new connection once.
+    /// prevent. Like the gRPC libraries of build tools, the probe moves it to a new connection
+    /// once.
     async fn call<T, E: Into<Error>, F: Future<Output = Result<T, E>>>(
         &mut self,
         name: &str,
