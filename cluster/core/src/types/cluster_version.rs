@@ -38,7 +38,7 @@ impl ClusterVersion {
     /// raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest cluster version that this program supports. New clusters start at this version.
-    pub const NEWEST: Self = Self(14);
+    pub const NEWEST: Self = Self(15);
     /// First version with retention rules, pins and passes.
     #[doc(hidden)]
     pub const RETENTION: Self = Self(2);
@@ -89,6 +89,10 @@ impl ClusterVersion {
     /// First version in which nodes forget the request IDs of proposals that nobody can resend.
     #[doc(hidden)]
     pub const REQUEST_EXPIRY: Self = Self(14);
+    /// First version in which what protects a ref holds across instances and keys: a revert's
+    /// blocks apply in every instance, and a failed build takes no weak key from a successful one.
+    #[doc(hidden)]
+    pub const REF_PROTECTION: Self = Self(15);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {
