@@ -22,6 +22,12 @@ const UNSAVED: u32 = 1 << 31;
 /// The lease expiry that stands for a blob protected by a retention mark.
 pub(crate) const RETAINED: u32 = u32::MAX;
 
+/// The idle time that a demoted blob starts with. Few caches reach back as far. With more, segments
+/// would be rewritten for ever smaller parts.
+pub(crate) const DEMOTION_SECONDS: u32 = 90 * DAY_SECONDS;
+
+const DAY_SECONDS: u32 = 86_400;
+
 /// The last use, lease and retention mark of a blob in the index. It can be updated without an
 /// exclusive lock.
 #[derive(Debug)]
@@ -143,6 +149,18 @@ impl LeaseState {
     /// Returns `true` if a lease or a valid retention mark protects the blob.
     pub(crate) fn is_protected(self, moment: Moment) -> bool {
         self.lease_end > moment.now || moment.is_valid_mark(self.pass)
+    }
+
+    /// Returns the time since the last use, or `None` if a demotion may have moved that.
+    ///
+    /// No flag marks a demoted blob. But a use grants a lease, and a demotion leaves the lease where
+    /// it is, so the two end up much further apart than any lease is long. A replica that arrived
+    /// after its lease had ended has none to compare with.
+    pub(crate) fn real_idle_seconds(self, now: u32) -> Option<u32> {
+        let seconds = now.saturating_sub(self.last_use());
+        let lease = self.lease_end.checked_sub(self.last_use());
+        let is_ordinary = lease.is_some_and(|it| it < DEMOTION_SECONDS - DAY_SECONDS);
+        (seconds < DEMOTION_SECONDS || is_ordinary).then_some(seconds)
     }
 
     /// Returns the store time of the last use.
@@ -480,5 +498,23 @@ mod tests {
         assert!(!blob.is_unchanged_since(&listed, at(500)));
         // A blob that a later pass no longer retains may be dropped.
         assert!(blob.is_unchanged_since(&listed, Moment { now: 500, pass: 5 }));
+    }
+
+    #[test]
+    fn the_idle_time_of_a_demoted_blob_is_unknown() {
+        let (used, lease, days) = (400 * DAY_SECONDS, 3 * 3_600, |it: u32| it * DAY_SECONDS);
+        let ordinary = LeaseState::used(used, used + lease);
+        assert_eq!(
+            ordinary.real_idle_seconds(used + days(200)),
+            Some(days(200))
+        );
+        for lease_end in [used + lease, 0] {
+            let demoted = LeaseState::used(used - DEMOTION_SECONDS, lease_end);
+            assert_eq!(demoted.real_idle_seconds(used + 60), None);
+        }
+        assert_eq!(
+            LeaseState::used(used, 0).real_idle_seconds(used + 60),
+            Some(60)
+        );
     }
 }

@@ -62,14 +62,14 @@ impl Statistics {
         self.counters.lock().compacted_bytes += bytes;
     }
 
-    /// Counts an evicted blob that was last used `idle` seconds ago.
-    pub(crate) fn evicted(&self, now: u32, bytes: u64, idle: u32) {
+    /// Counts an evicted blob that was last used `idle` seconds ago, if that is known.
+    pub(crate) fn evicted(&self, now: u32, bytes: u64, idle: Option<u32>) {
         let mut counters = self.counters.lock();
         counters.evicted.add(now, bytes);
         counters.evicted_day.add(now, bytes);
         counters.evicted_bytes += bytes;
         counters.evicted_blobs += 1;
-        counters.evicted_idle = Some(idle);
+        counters.evicted_idle = idle.or(counters.evicted_idle);
     }
 
     /// Returns the usage report of a store that uses `used` bytes and evicts above `high_water`.
@@ -164,7 +164,7 @@ mod tests {
     fn a_store_that_evicts_is_full() {
         let statistics = Statistics::from(OPENED);
         statistics.add_written(OPENED, 500);
-        statistics.evicted(OPENED + 1, 300, 86_400);
+        statistics.evicted(OPENED + 1, 300, Some(86_400));
         let usage = statistics.usage(OPENED + 2, 9_000, 10_000);
         assert_eq!(usage.full_in_seconds, Some(0));
         assert_eq!((usage.evicted_bytes, usage.evicted_blobs), (300, 1));

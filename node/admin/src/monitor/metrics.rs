@@ -149,6 +149,8 @@ impl Page {
         if let Some(seconds) = usage.evicted_idle_seconds {
             let help = "Idle time of the blob that was evicted last";
             self.gauge("evicted_age_seconds", help, seconds);
+        }
+        if usage.evicted_blobs > 0 {
             let help = "Bytes that were copied out of evicted segments";
             self.counter("compacted_bytes", help, usage.compacted_bytes);
             let help =

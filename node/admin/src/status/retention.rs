@@ -77,14 +77,13 @@ pub fn evicted_text(nodes: &[NodeStatus]) -> String {
     let idle = nodes
         .iter()
         .filter_map(|node| node.usage.evicted_idle_seconds);
-    match idle.min().filter(|_| bytes > 0) {
-        None => "\nNothing was evicted in the last day.".into(),
-        Some(idle) => format!(
-            "\nIn the last day {} were evicted to free space; the last evicted blob had been idle for {}.",
-            bytes_text(bytes),
-            duration_text(idle)
-        ),
+    if bytes == 0 {
+        return "\nNothing was evicted in the last day.".into();
     }
+    let idle = idle.min().map(duration_text);
+    let idle = idle.map(|it| format!("; the last evicted blob had been idle for {it}"));
+    let (bytes, idle) = (bytes_text(bytes), idle.unwrap_or_default());
+    format!("\nIn the last day {bytes} were evicted to free space{idle}.")
 }
 
 /// Maximum number of rules that a message names.

@@ -144,6 +144,7 @@ fn with_load(cluster: Cluster) -> Cluster {
 async fn every_metric_is_documented() {
     let own = Report {
         usage: StoreUsage {
+            evicted_blobs: 1,
             evicted_idle_seconds: Some(1),
             retained_bytes: Some(1),
             retained_limit_bytes: Some(2),

@@ -77,7 +77,7 @@ impl Remover {
         move |lease_state| {
             let should_evict = should_evict(namespace, lease_state);
             if should_evict {
-                let idle = now.saturating_sub(lease_state.access());
+                let idle = lease_state.load().real_idle_seconds(now);
                 self.statistics.evicted(now, bytes, idle);
             }
             should_evict

@@ -10,7 +10,10 @@ use weir_core::{
 use super::{Index, Shard, shard_of};
 use crate::{
     layout::checkpoint::SHARDS,
-    lease_state::{AtomicLeaseState, LeaseGrant, LeaseState, Moment, Renewal, Source, Unsaved},
+    lease_state::{
+        AtomicLeaseState, DEMOTION_SECONDS, LeaseGrant, LeaseState, Moment, Renewal, Source,
+        Unsaved,
+    },
 };
 
 /// The value of `marks_lost_until` when marks were lost and the node's last retention pass is not
@@ -20,10 +23,6 @@ const UNKNOWN: u32 = u32::MAX;
 /// Maximum number of lookups per acquisition of a shard's lock. Writers wait for the lock, and a
 /// client may send only digests of one shard.
 const LOOKUPS_PER_LOCK: usize = 1_024;
-
-/// The idle time that a demoted blob starts with. Few caches reach back as far. With more, segments
-/// would be rewritten for ever smaller parts.
-const DEMOTION_SECONDS: u32 = 90 * 86_400;
 
 /// The result of using a blob or renewing its lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
