@@ -42,6 +42,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_server(true)
         .build_client(true)
         .bytes(".")
+        .field_attribute(".weir.cluster.v1.RefFilter.with_fallback", "#[doc(hidden)]")
         .codec_path("crate::codec::ReservingCodec")
         .compile_fds(files)?;
     Ok(())

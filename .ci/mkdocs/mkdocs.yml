@@ -170,3 +170,4 @@ nav:
     - adr/0058-the-build-reserve.md
     - adr/0059-chunked-uploads-ask-the-leader.md
     - adr/0060-request-ids-expire.md
+    - adr/0061-instances-only-add-to-their-fallbacks.md

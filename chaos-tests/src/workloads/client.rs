@@ -14,6 +14,7 @@ use crate::{
         load::{
             connection::{Answer, Connection},
             content::Digest,
+            scope::{Scope, Terms},
             verify,
         },
         requests,
@@ -28,6 +29,9 @@ const FILL_LIMIT: Duration = Duration::from_secs(60);
 
 /// Blobs that fill a node which a test has made small.
 const MOST_BLOBS: u64 = 10_000;
+
+/// An expiry, in Unix seconds, that no test reaches.
+const YEAR_3000: i64 = 32_503_680_000;
 
 /// A client of one node, with a connection of its own. The calling thread has to be in the
 /// clients' network: see [`Fleet::enter`](crate::harness::fleet::Fleet::enter).
@@ -48,10 +52,25 @@ impl BlockingClient {
 
     /// Returns a client of the port with this URL, whose calls have this timeout.
     pub fn with_timeout(url: &str, timeout: Duration) -> Result<BlockingClient> {
+        BlockingClient::within(&Scope::default(), url, timeout)
+    }
+
+    /// Returns a client whose blobs and refs are those of a named instance.
+    pub fn of_instance(node: &Node, instance: &str) -> Result<BlockingClient> {
+        let scope = Scope::confined(Terms {
+            instance: instance.into(),
+            dialers: Vec::new(),
+            limit_bytes: u64::MAX,
+            expire_at: YEAR_3000,
+        });
+        BlockingClient::within(&scope, &node.client, CALL_LIMIT)
+    }
+
+    fn within(scope: &Scope, url: &str, timeout: Duration) -> Result<BlockingClient> {
         let runtime = single_threaded()?;
         let node = {
             let _inside = runtime.enter();
-            Connection::at(0, url, timeout)?
+            Connection::within(scope, 0, url, timeout)?
         };
         Ok(BlockingClient { runtime, node })
     }

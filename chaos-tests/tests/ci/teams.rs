@@ -1,5 +1,7 @@
 //! Access for a team, on real nodes and against a mock provider.
 
+mod explanations;
+mod fallbacks;
 mod merge_requests;
 mod permissions;
 mod tokens;

@@ -81,6 +81,7 @@ pub fn apply(
     Ok(Effects {
         changed,
         rows: rows.take_refs(),
+        removed: std::mem::take(&mut rows.removed),
         records: rows.into_records()?,
         response: Response::Done { revision },
     })
@@ -339,6 +340,7 @@ fn rejected(reason: impl Into<String>) -> Effects {
     Effects {
         changed: false,
         rows: Vec::new(),
+        removed: Vec::new(),
         records: Vec::new(),
         response: Response::Refused {
             reason: reason.into(),

@@ -22,6 +22,9 @@ pub const MAX_DESCRIPTION_BYTES: usize = 32 << 10;
 /// Time for which the old value of a retained ref can still be pulled after a push has replaced it.
 pub const REPLACED_VALUE_SECONDS: u64 = 7 * 24 * 3_600;
 
+/// The start of the reason for removing a push that raced with a purge. The blob's digest follows.
+pub const CONTAINS_PURGED_BLOB: &str = "it contains the purged blob";
+
 /// A category of history entries with its own size limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -123,6 +126,17 @@ pub struct LaneBounds {
     pub bytes: u64,
     /// The time of the newest entry that was discarded.
     pub discarded_until: Option<u64>,
+}
+
+/// Returns the part of the reason for a change of a ref that a viewer may read. Only administrators
+/// see what follows a colon, such as an operator's address, or the digest of a purged blob.
+#[must_use]
+pub fn visible_reason(why: &str, is_admin: bool) -> &str {
+    match why {
+        _ if is_admin => why,
+        _ if why.starts_with(CONTAINS_PURGED_BLOB) => "it contains a purged blob",
+        _ => why.split(':').next().unwrap_or_default(),
+    }
 }
 
 impl Lane {

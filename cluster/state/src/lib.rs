@@ -15,6 +15,8 @@ pub mod apply;
 pub mod archive;
 pub mod authority;
 pub mod blob_purges;
+#[doc(hidden)]
+pub mod blocks;
 mod chunk_purges;
 #[doc(hidden)]
 pub mod client_tokens;
@@ -229,6 +231,9 @@ pub struct Effects {
     pub rows: Vec<(RefKey, Option<Ref>)>,
     /// Records to write or to delete.
     pub records: Vec<(RecordKey, Option<Record>)>,
+    /// The refs that the command has removed, with the reason that the history gives.
+    #[doc(hidden)]
+    pub removed: Vec<consensus::RemovedRefs>,
     pub response: Response,
 }
 

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClusterState, Ref, RefKey, RefValue, refs::RefFlags};
 
-/// Maximum number of blocked values in a cluster. A revert adds about two for each bad artifact.
+/// Maximum number of [blocks](crate::blocks) in a cluster. A revert adds about four for each bad
+/// artifact.
 pub const MAX_BLOCKS: u64 = 200_000;
 
 /// A push of one value to one or more keys. The serialized field names are short because most log
@@ -124,20 +125,26 @@ impl Push {
         if is_copy_over_push && (is_failure || !held.is_failure()) {
             return Decision::Skip;
         }
-        if name.holds_strong_success(held) {
-            let differs = held.value.digest != self.value.digest;
-            let is_needed = is_pinned || name.retains(state, held);
-            if differs && is_failure && (is_needed || name.lost != Some(held.revision)) {
+        let differs = held.value.digest != self.value.digest;
+        let is_strong = name.holds_strong_success(held);
+        let is_needed = is_pinned || name.retains(state, held) || name.lost != Some(held.revision);
+        if differs && is_failure && !held.is_failure() && is_needed {
+            if is_strong {
                 return Decision::Drop(DropReason::Failed);
             }
-            if name.protection == Some(Protection::Immutable) && name.retains(state, held) {
-                if differs {
-                    return Decision::Drop(DropReason::Immutable);
-                }
-                // The same target with fewer references would release some of its blobs.
-                if held.value.manifest != self.value.manifest {
-                    return Decision::Skip;
-                }
+            // Non-strict builds can use the success, whereas they would discard the failure.
+            if state.has_ref_protection() {
+                return Decision::Skip;
+            }
+        }
+        if is_strong && name.protection == Some(Protection::Immutable) && name.retains(state, held)
+        {
+            if differs {
+                return Decision::Drop(DropReason::Immutable);
+            }
+            // The same target with fewer references would release some of its blobs.
+            if held.value.manifest != self.value.manifest {
+                return Decision::Skip;
             }
         }
         if is_pinned {

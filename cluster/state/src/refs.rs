@@ -187,6 +187,18 @@ impl Ref {
         }
     }
 
+    /// Returns a key that orders refs by the first push of their current targets. The revision
+    /// decides between pushes within one second. A ref that was pushed again has lost its first
+    /// revision, and counts as the earliest of its second.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn first_pushed(&self) -> (u64, u64) {
+        match &self.first_push {
+            Some(first) => (first.at, 0),
+            None => (self.value.pushed_at, self.revision),
+        }
+    }
+
     /// Returns `true` if the ref names an artifact whose build outcome has not been read yet, and
     /// whose blobs are in this cluster.
     #[must_use]

@@ -76,6 +76,70 @@ impl Machine {
 }
 
 #[test]
+fn a_failure_takes_no_weak_key_from_a_success() {
+    for (version, old, served) in [
+        (ClusterVersion::REF_PROTECTION, GOOD, "old"),
+        (ClusterVersion::REF_PROTECTION, FAILED, "new"),
+        // Nodes of the previous release apply the same log.
+        (ClusterVersion::REQUEST_EXPIRY, GOOD, "new"),
+    ] {
+        let (mut machine, mut earlier) = (Machine::founded(), artifact("old", old, None));
+        machine.state.version = version;
+        earlier.names[0].key = key("another strong key");
+        machine.done(Command::Publish(earlier));
+        machine.done(Command::Publish(artifact("new", FAILED, None)));
+        machine.assert_serves(["new", served], &format!("{old:?} at {version}"));
+    }
+}
+
+#[test]
+fn a_block_for_all_instances_also_holds_in_isolated_ones() {
+    for (version, is_stored) in [
+        (ClusterVersion::REF_PROTECTION, false),
+        (ClusterVersion::REQUEST_EXPIRY, true),
+    ] {
+        let (mut machine, mut push) = (Machine::founded(), artifact("bad", GOOD, None));
+        machine.state.version = version;
+        machine.done(Command::BlockPushes {
+            pushes: vec![blocks::in_all_instances(&key("strong"), push.value.digest)],
+            block: Some(Block {
+                writer: String::new(),
+                at: 0,
+            }),
+        });
+        push.names[0].key.instance = "private".into();
+        push.value.digest = push
+            .value
+            .digest
+            .within(weir_core::Keyspace::of_namespace(7));
+        let effects = machine.done(Command::Publish(push));
+        assert_eq!(!effects.rows.is_empty(), is_stored, "{version}");
+    }
+}
+
+#[test]
+fn a_command_reports_exactly_the_refs_that_it_removes() {
+    let mut machine = Machine::with_refs(ClusterVersion::NEWEST, &["a", "b", "c"]);
+    let mut refs = machine.revisions(&["a", "b", "c"]);
+    let (key_c, revision) = refs.pop().unwrap();
+    refs[1].1 -= 1;
+    let removal = machine.state.removal(refs, "evicted", None);
+    let revert = Command::ReplaceRefs {
+        refs: vec![push::Replacement {
+            key: key_c,
+            expected: Some(revision),
+            with: None,
+        }],
+        why: "reverted".into(),
+        now: 0,
+    };
+    for (command, uri, why) in [(removal, "a", "evicted"), (revert, "c", "reverted")] {
+        let [removed] = machine.done(command).removed.try_into().unwrap();
+        assert_eq!((removed.keys, &*removed.why), (vec![key(uri)], why));
+    }
+}
+
+#[test]
 fn a_push_replaces_only_what_it_may() {
     use DropReason::{Failed, Immutable};
     for (old, new, state, served, dropped) in [
@@ -117,7 +181,10 @@ fn a_push_replaces_only_what_it_may() {
             match word {
                 "retained" => push.names[0].protection = Some(Protection::Retained),
                 "immutable" => push = artifact("new", new, Some(Protection::Immutable)),
-                "lost" => push.names[0].lost = Some(refs[0].1),
+                "lost" => push
+                    .names
+                    .iter_mut()
+                    .for_each(|it| it.lost = Some(refs[0].1)),
                 "copied" => push.value.pushed_by = upstreams::identity("hq"),
                 "pinned" => drop(machine.done(Command::AddPin {
                     refs,

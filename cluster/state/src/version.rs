@@ -24,6 +24,13 @@ impl ClusterState {
         self.version >= ClusterVersion::TEAMS
     }
 
+    /// Returns `true` if the cluster version is at least [`ClusterVersion::REF_PROTECTION`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_ref_protection(&self) -> bool {
+        self.version >= ClusterVersion::REF_PROTECTION
+    }
+
     /// Returns `value` for use as a command's precondition, or `None` if the cluster version does
     /// not support preconditions.
     pub fn precondition<T>(&self, value: T) -> Option<T> {

@@ -45,6 +45,7 @@ use tonic::{
 };
 use tower::layer::layer_fn;
 use weir_api::browse::builds::BuildLogs;
+use weir_api::grpc::add_admitted;
 use weir_archive::Archive;
 use weir_auth::{access::AccessSource, tls::NodeCa};
 use weir_core::{ClusterId, Error, NodeId, background, disk::Disk, report::Report};
@@ -60,6 +61,7 @@ use weir_replication::{
     },
     retention::RetentionAdmin,
 };
+use weir_server::listen::admission::Limits;
 use weir_server::{readiness::Readiness, telemetry::metrics::Metrics};
 use weir_service::{
     grpc_status::from_error, publish::Publisher, read_through::Transfers, refs::RefFinder,
@@ -284,11 +286,9 @@ impl Admin {
     pub fn routes(self: &Arc<Self>) -> Routes {
         let http = pages::routes().with_state(Arc::clone(self));
         let http = http.merge(self.readiness.routes());
-        let service = AdminService::new(Arc::clone(self));
-        let service = AdminServer::with_interceptor(service, service::admit);
+        let (service, history) = self.query_services();
         let backups = BackupsService(Arc::clone(&self.refs));
         let backups = BackupsServer::with_interceptor(backups, service::admit);
-        let history = HistoryServer::with_interceptor(self.history.clone(), service::admit);
         let routes = Routes::from(http)
             .add_service(service)
             .add_service(history)
@@ -296,6 +296,25 @@ impl Admin {
             .add_service(self.pins_service());
         // The layer covers all routes, so a new service cannot omit it.
         Routes::from(routes.into_axum_router().layer(layer_fn(Attributed)))
+    }
+
+    /// Adds the services with which clients explain their misses to the routes of a client port.
+    /// [`PublicAdmin`] claims all other calls of these services.
+    #[doc(hidden)]
+    pub fn add_for_clients(self: &Arc<Self>, routes: Routes, limits: &Arc<Limits>) -> Routes {
+        let (service, history) = self.query_services();
+        add_admitted(add_admitted(routes, service, limits), history, limits)
+    }
+
+    fn query_services(
+        self: &Arc<Self>,
+    ) -> (
+        InterceptedService<AdminServer<AdminService>, Admit>,
+        InterceptedService<HistoryServer<HistoryService>, Admit>,
+    ) {
+        let (service, admit) = (AdminService::new(Arc::clone(self)), service::admit as Admit);
+        let history = HistoryServer::with_interceptor(self.history.clone(), admit);
+        (AdminServer::with_interceptor(service, admit), history)
     }
 
     /// Starts the task that records the last use of each client token.

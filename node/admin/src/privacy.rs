@@ -1,8 +1,9 @@
-//! Removes the instances in which a viewer may not pull from the status and the retention rules.
+//! Removes what a viewer may not see from the status, the retention rules and pins.
 
 use toml::{Table, Value};
 use weir_auth::access::{AnonymousAccess, Permission};
 use weir_core::types::printable::printable;
+use weir_proto::cluster::NamedPin;
 use weir_server::listen::caller::Connection;
 
 use crate::{Admin, status::ClusterStatus};
@@ -69,6 +70,12 @@ fn hide_refs(status: &mut ClusterStatus, viewer: &Connection) {
         }
         [damaged.instance, damaged.uri, damaged.blob] = [PRIVATE; 3].map(String::from);
     }
+}
+
+/// Leaves of a pin what the web pages show to viewers who are not operators: its name and expiry.
+pub(crate) fn hide_pin_details(pin: &mut NamedPin) {
+    pin.owner.clear();
+    pin.note.clear();
 }
 
 /// Returns the retention rules without those for private instances. If there are such rules, all

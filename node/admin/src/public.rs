@@ -1,8 +1,8 @@
 //! The operators' services on the client ports (`listen.public_admin`).
 //!
 //! [`PublicAdmin::claim`] picks out the requests of operators, which then use the routes and the
-//! memory of the admin port. It claims no path of the cache. [`Connection::check_operator`] alone
-//! decides who may do what.
+//! memory of the admin port. It claims no path of the cache. [`Connection::check_operator`] and
+//! [`Connection::check_reader`] alone decide who may do what.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ use crate::{Admin, status::ClusterStatus};
 pub struct PublicAdmin {
     /// Routes that serve the requests for which `claim` returns `true`.
     pub routes: Routes,
-    /// `true` if the client port has the web pages, and so a login form.
+    /// `true` if the client port has the web pages, and so a login form and the commands of readers.
     has_pages: bool,
 }
 
@@ -65,14 +65,18 @@ impl PublicAdmin {
     /// Returns `true` if a request is for [`Self::routes`]. A request for the dashboard, and no
     /// other, gets the identity of its login cookie.
     pub fn claim(&self, head: &mut Parts) -> bool {
-        let may = |permission| {
-            let connection = head.extensions.get::<Connection>();
-            connection.is_some_and(|it| it.check_operator(permission).is_ok())
-        };
+        let connection = head.extensions.get::<Connection>();
+        let may = |permission| connection.is_some_and(|it| it.check_operator(permission).is_ok());
         let path = head.uri.path();
         if is_grpc(&head.headers) {
             let method = path.strip_prefix("/weir.cluster.v1.");
             return match method.and_then(|it| it.split_once('/')) {
+                // Clients that are no operators explain their misses within their own limits.
+                Some(("Admin", "ListRefs" | "ListRemoved" | "ExplainResult"))
+                | Some(("History", "ListHistory")) => {
+                    let is_reader = connection.is_some_and(|it| it.check_reader().is_ok());
+                    may(Permission::Pull) || !(self.has_pages && is_reader)
+                }
                 Some(("Admin" | "Backups" | "History", _)) => true,
                 // Ordinary clients can use these services too, within their own limits.
                 Some(("Browse" | "Pins", _)) => may(Permission::Admin),

@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use futures::{Stream, TryStreamExt, stream};
+use futures::{Stream, TryFutureExt, TryStreamExt, stream};
 use tonic::Status;
 use weir_auth::access::Access;
 use weir_core::{BlobHash, DigestFunction, Error, NodeId, types::key::ActionKey};
 use weir_proto::cluster::{
     ActionRecord, ExplainResultRequest, ExplainResultResponse, ResultFilter, ResultRow,
 };
-use weir_service::result_finder::{Finding, ResultFinder};
+use weir_service::result_finder::{Finding, ResultFinder, find_with_fallback};
 use weir_state::{
     Command,
     action_records::{
@@ -79,9 +79,11 @@ impl Results {
     }
 
     /// Explains whether clients that request the result of an action get a hit or a miss, and why.
+    /// `fallback` is the instance's fallback, if the caller may see that.
     pub(crate) async fn explain_result(
         &self,
         request: ExplainResultRequest,
+        fallback: Option<&str>,
     ) -> Result<ExplainResultResponse, Status> {
         let state = self.cluster.fresh_state().await?;
         let access = Access::read(&state.access.text);
@@ -92,12 +94,14 @@ impl Results {
         // The request does not name the client's digest function, so try the instance's default
         // first.
         let space = access.keyspace(&instance);
-        let (mut events, mut found) = self.look_up(&instance, action.within(space)).await;
+        let (mut events, mut found) = self
+            .look_up(&instance, fallback, action.within(space))
+            .await;
         for function in DigestFunction::ALL {
             let is_unknown = events.is_empty() && matches!(found, Ok(Finding::Absent));
             if is_unknown && function != space.function {
                 let action = action.within(space.hashed_by(function));
-                (events, found) = self.look_up(&instance, action).await;
+                (events, found) = self.look_up(&instance, fallback, action).await;
             }
         }
         let is_found = matches!(found, Ok(Finding::Complete { .. }));
@@ -143,11 +147,18 @@ impl Results {
     async fn look_up(
         &self,
         instance: &str,
+        fallback: Option<&str>,
         action: BlobHash,
     ) -> (Vec<ResultEvent>, Result<Finding, Error>) {
         let results = &self.finder;
-        let events = results.cache.events(ActionKey::of(instance, action)).await;
-        (events, results.find(instance, action).await)
+        let mut events = Vec::new();
+        for instance in fallback.into_iter().chain([instance]) {
+            events.extend(results.cache.events(ActionKey::of(instance, action)).await);
+        }
+        events.sort_by_key(|event| event.at);
+        let find = |instance| results.find(instance, action).map_ok(|it| (it, ()));
+        let found = find_with_fallback(instance, fallback, find).await;
+        (events, found.map(|(finding, ())| finding))
     }
 
     pub(crate) fn name_of(&self, node: NodeId) -> String {

@@ -31,7 +31,7 @@ use crate::{
     configuration::apply::apply,
     privacy,
     progress::{Updates, with_progress},
-    refs::{Action, pins::Actor},
+    refs::pins::Actor,
     sources::archive,
 };
 
@@ -51,7 +51,7 @@ type RefRows = Updates<RefRow>;
 /// memory.
 pub(crate) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
     reject_web_pages(&request)?;
-    operator(&request, Permission::Pull)?;
+    reader(&request)?;
     Ok(request)
 }
 
@@ -75,6 +75,14 @@ pub(crate) fn operator<T>(
 ) -> Result<Connection, Status> {
     let connection = connection(request.extensions())?;
     connection.check_operator(permission)?;
+    Ok(connection)
+}
+
+/// Returns the connection of a request if its caller may pull in some instance. The response must
+/// contain only what that caller may see.
+pub(crate) fn reader<T>(request: &Request<T>) -> Result<Connection, Status> {
+    let connection = connection(request.extensions())?;
+    connection.check_reader()?;
     Ok(connection)
 }
 
@@ -324,13 +332,8 @@ impl AdminApi for AdminService {
     type ListRefsStream = RefRows;
 
     async fn list_refs(&self, request: Request<RefFilter>) -> Result<Response<RefRows>, Status> {
-        let operator = operator(&request, Permission::Pull)?;
-        let rows = self
-            .admin
-            .refs
-            .refs(request.into_inner(), Action::List)
-            .await?;
-        let rows = rows.try_filter(move |row| ready(operator.may_see(&row.instance)));
+        let viewer = reader(&request)?;
+        let rows = self.admin.refs.list(request.into_inner(), viewer).await?;
         Ok(Response::new(Box::pin(rows)))
     }
 
@@ -357,7 +360,7 @@ impl AdminApi for AdminService {
         let filter = request.into_inner();
         tracing::info!(%operator, ?filter, "an operator removes refs");
         let why = format!("an operator removed it: {operator}");
-        let rows = self.admin.refs.refs(filter, Action::Remove { why }).await?;
+        let rows = self.admin.refs.remove(filter, why).await?;
         Ok(Response::new(Box::pin(rows)))
     }
 
@@ -367,9 +370,12 @@ impl AdminApi for AdminService {
         &self,
         request: Request<RefFilter>,
     ) -> Result<Response<Self::ListRemovedStream>, Status> {
-        let operator = operator(&request, Permission::Pull)?;
-        let mut removed = self.admin.refs.removed_refs(request.into_inner()).await?;
-        removed.retain(|row| operator.may_see(&row.instance));
+        let viewer = reader(&request)?;
+        let removed = self
+            .admin
+            .refs
+            .removed_refs(request.into_inner(), viewer)
+            .await?;
         let removed = stream::iter(removed.into_iter().map(Ok));
         Ok(Response::new(Box::pin(removed)))
     }
@@ -404,15 +410,17 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ExplainResultRequest>,
     ) -> Result<Response<ExplainResultResponse>, Status> {
-        if !operator(&request, Permission::Pull)?.may_see(&request.get_ref().instance) {
+        let (viewer, instance) = (reader(&request)?, &request.get_ref().instance);
+        if !viewer.may_see(instance) {
             return Err(Status::permission_denied(
                 "this needs permission to pull in that instance",
             ));
         }
+        let fallback = viewer.visible_fallback(instance);
         let explained = self
             .admin
             .results
-            .explain_result(request.into_inner())
+            .explain_result(request.into_inner(), fallback.as_deref())
             .await?;
         Ok(Response::new(explained))
     }

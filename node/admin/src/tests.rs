@@ -8,14 +8,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::TryStreamExt;
 use tonic::{Code, Status};
 use weir_archive::{Archive, ArchiveParts};
+use weir_auth::access::Access;
 use weir_core::{
     ClusterId, Epoch, NodeId,
     clock::unix_now,
     report::{Report, VolumeState},
 };
 use weir_proto::cluster::{JoinRequest, PlanRequest, RelabelRequest, RemoveRequest};
+use weir_proto::cluster::{RefFilter, RefRow};
 use weir_replication::{
     chunking::{Chunked, purge::ChunkPurger},
     retention::RetentionAdmin,
@@ -141,6 +144,22 @@ impl Cluster {
             blobs,
             report,
         }
+    }
+
+    /// Lists refs as an operator on the node's own machine.
+    async fn rows(&self, filter: RefFilter) -> Result<Vec<RefRow>, Status> {
+        let operator = rights::anybody("127.0.0.1:1", Access::default());
+        self.admin
+            .refs
+            .list(filter, operator)
+            .await?
+            .try_collect()
+            .await
+    }
+
+    async fn remove_refs(&self, filter: RefFilter) -> Result<Vec<RefRow>, Status> {
+        let rows = self.admin.refs.remove(filter, "a test".into()).await?;
+        rows.try_collect().await
     }
 
     fn down(&self, id: u64) {

@@ -15,7 +15,7 @@ use weir_core::{task::spawn_blocking, types::printable::printable};
 use weir_state::{
     ClusterState, RefFlags, RefKey,
     archive::{ArchiveConfig, ArchiveId, ArchiveProgress},
-    records::RecordKey,
+    blocks,
 };
 
 use super::{
@@ -246,8 +246,7 @@ impl Archive {
     /// restore.
     async fn is_left_out(&self, saved: &ArchivedRef) -> anyhow::Result<bool> {
         let (consensus, key, saved) = (&self.parts.consensus, &saved.key, &saved.found);
-        let block = RecordKey::Block(key.clone(), saved.value.digest);
-        if consensus.applied_record(&block)?.is_some() {
+        if blocks::bars_restore(&**consensus, key, saved)? {
             tracing::warn!(uri = ?key.uri, "a ref of a later backup is blocked, and is not merged");
             return Ok(true);
         }

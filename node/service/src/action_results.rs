@@ -40,7 +40,7 @@ use crate::{
     mirror::ResultMirror,
     record_reads::{RECORD_BYTES, RecordReads},
     result_bytes,
-    result_finder::{Finding, ResultFinder, memory_bytes},
+    result_finder::{Finding, ResultFinder, find_with_fallback, memory_bytes},
     sources::{Miss, Reply},
 };
 
@@ -127,10 +127,11 @@ impl ActionResults {
     ) -> Result<Reply<(Bytes, MemoryPermit)>, Error> {
         let action = action.within(caller.keyspace());
         let note = |outcome| caller.note(Noted::Actions, outcome, || action.to_string());
-        let mut found = match caller.check_pull() {
+        let fallback = caller.fallback();
+        let found = match caller.check_pull() {
             Ok(()) => {
-                self.find_refreshed(caller, action, action_size, inline)
-                    .await
+                let find = |caller| self.find_refreshed(caller, action, action_size, inline);
+                find_with_fallback(caller, fallback.as_ref(), find).await
             }
             Err(error @ Denied::NoRules) => Err(error.into()),
             Err(denied) => {
@@ -138,17 +139,8 @@ impl ActionResults {
                 return Err(denied.into());
             }
         };
-        let is_miss = found
-            .as_ref()
-            .is_ok_and(|(it, _)| !matches!(it, Finding::Complete { .. }));
-        let fallback = is_miss.then(|| caller.fallback()).flatten();
-        if let Some(fallback) = &fallback {
-            // No call may wait for memory while it holds some.
-            drop(found);
-            found = self
-                .find_refreshed(fallback, action, action_size, inline)
-                .await;
-        }
+        // The upstreams are those of the fallback, so the instance's own records do not concern them.
+        let is_own = |it: &ActionRecord| fallback.is_some() && it.instance == caller.instance();
         let caller = fallback.as_ref().unwrap_or(caller);
         let is_removed = matches!(found, Ok((Finding::Removed { .. }, _)));
         let query_upstreams = |incomplete| {
@@ -156,15 +148,18 @@ impl ActionResults {
         };
         let (miss, hit) = match found {
             Ok((Finding::Complete { result, .. }, permit)) => (Lookup::Hit, Ok((result, permit))),
-            Ok((Finding::Removed { .. }, _)) => (Lookup::Absent, Err(Miss::Absent)),
-            Ok((Finding::Absent, permit)) => {
+            Ok((Finding::Removed { record }, _)) if !is_own(&record) => {
+                (Lookup::Absent, Err(Miss::Absent))
+            }
+            Ok((Finding::Absent | Finding::Removed { .. }, permit)) => {
                 drop(permit);
                 (Lookup::Absent, query_upstreams(None).await)
             }
             Ok((Finding::Incomplete { record, blob }, permit)) => {
                 tracing::debug!(%blob, "a result has a missing blob");
                 drop(permit);
-                (Lookup::Incomplete, query_upstreams(Some(record)).await)
+                let copy = Some(record).filter(|it| !is_own(it));
+                (Lookup::Incomplete, query_upstreams(copy).await)
             }
             Err(error) => {
                 tracing::debug!(%error, "treating a failed result lookup as a miss");
@@ -173,7 +168,7 @@ impl ActionResults {
         };
         let outcome = if hit.is_ok() { Lookup::Hit } else { miss };
         self.reads.lookups.count(Cache::Actions, outcome);
-        note(if is_removed {
+        note(if is_removed && hit.is_err() {
             Outcome::Removed
         } else {
             outcome.into()

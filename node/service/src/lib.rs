@@ -53,6 +53,7 @@ mod admitted_upload;
 mod archived_refs;
 pub(crate) mod batches;
 pub mod blobs;
+mod build_reader;
 mod checked_assets;
 mod checked_results;
 pub mod closure_builder;
@@ -171,7 +172,8 @@ impl Services {
             )
         };
         let closures = ClosureBuilder::new(store.clone(), chunked, settings.clone(), config);
-        let guard = publish::PushGuard::new(consensus.clone(), store.clone(), completeness());
+        let builds = build_reader::BuildReader::new(store.clone());
+        let guard = publish::PushGuard::new(consensus.clone(), builds.clone(), completeness());
         let publisher = Publisher::new(
             closures.clone(),
             consensus.clone(),
@@ -181,7 +183,7 @@ impl Services {
         );
         let finder = RefFinder::new(
             consensus.clone(),
-            settings.clone(),
+            builds,
             completeness(),
             suspects,
             leaderless.clone(),

@@ -27,6 +27,7 @@ use weir_server::{listen::caller::Caller, telemetry::metrics::DroppedPushes};
 use weir_state::{
     RefFlags, RefKey,
     consensus::{Consensus, cluster_now},
+    history::CONTAINS_PURGED_BLOB,
     push::{Push, PushedName},
     refs::RefValue,
     upstreams::identity,
@@ -425,7 +426,7 @@ impl Publisher {
             Ok(_) => {}
             Err(ClosureError::Purged(blob)) => {
                 let refs = names.into_iter().map(|name| (name.key, revision)).collect();
-                let reason = format!("it contains the purged blob {blob}");
+                let reason = format!("{CONTAINS_PURGED_BLOB} {blob}");
                 let removal = self
                     .consensus
                     .state()

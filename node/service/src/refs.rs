@@ -3,13 +3,14 @@
 //! A ref is served only while its closure is complete. For instances in the setting
 //! `refs.index_only`, other servers store the blobs, and closures are not checked.
 //!
-//! An archived ref counts as complete if the archive has its missing blobs. A confirmed miss is
-//! passed on to the instance's fallback, if it has one, and then to the upstreams of the instance
-//! that was searched last.
+//! An archived ref counts as complete if the archive has its missing blobs. An instance with a
+//! fallback is searched together with it. A confirmed miss is passed on to the upstreams of the
+//! fallback, or else to those of the instance.
 //!
 //! Clients rebuild on a miss, but abort their build on any error. So in the mode `available`, a
 //! lookup that the cluster cannot complete is also a miss, marked as unconfirmed.
 
+mod fallback;
 pub mod visibility;
 
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use self::visibility::Viewpoint;
 use super::{
     Error,
     archived_refs::ArchivedRefs,
+    build_reader::BuildReader,
     completeness::{Completeness, CompletenessChecker},
     leaderless::Leaderless,
     mirror::RefMirror,
@@ -46,6 +48,7 @@ use super::{
 pub struct RefFinder {
     consensus: Arc<dyn Consensus>,
     settings: ClusterSettings,
+    builds: Arc<BuildReader>,
     completeness: Arc<CompletenessChecker>,
     /// Channel for refs that have lost a blob, which are candidates for removal.
     suspects: mpsc::Sender<Suspect>,
@@ -93,6 +96,8 @@ pub fn without_secrets(uri: &str) -> String {
 #[derive(Clone, Copy)]
 struct RefQuery<'a> {
     keys: &'a [RefKey],
+    /// The same keys in the instance's fallback, if the caller may pull there.
+    fallback_keys: Option<&'a [RefKey]>,
     space: Keyspace,
     /// Unix time in seconds of the oldest push that the client accepts.
     oldest: Option<u64>,
@@ -107,6 +112,21 @@ pub struct Hit {
     /// Unix time in seconds until which the content stays available, if this cluster determines
     /// that.
     pub expires_at: Option<u64>,
+}
+
+/// A hit among the cluster's own refs.
+struct Stored<'a> {
+    hit: Hit,
+    /// The key of the ref, in the caller's instance or in its fallback.
+    key: &'a RefKey,
+    is_failure: bool,
+}
+
+/// Whether a stored ref is served.
+enum Served {
+    No,
+    /// The ref is served, with this value of [`Hit::expires_at`].
+    Until(Option<u64>),
 }
 
 /// The outcome of a ref lookup.
@@ -133,7 +153,7 @@ struct Progress {
 impl RefFinder {
     pub(super) fn new(
         consensus: Arc<dyn Consensus>,
-        settings: ClusterSettings,
+        builds: Arc<BuildReader>,
         completeness: CompletenessChecker,
         suspects: mpsc::Sender<Suspect>,
         leaderless: Leaderless,
@@ -141,8 +161,9 @@ impl RefFinder {
         mirror: Arc<RefMirror>,
     ) -> Self {
         Self {
+            settings: ClusterSettings::new(&*consensus),
             consensus,
-            settings,
+            builds,
             completeness: Arc::new(completeness),
             suspects,
             leaderless,
@@ -175,6 +196,7 @@ impl RefFinder {
     pub async fn copy_if_missing(&self, caller: &Caller, key: &RefKey) -> Result<bool, String> {
         let query = RefQuery {
             keys: std::slice::from_ref(key),
+            fallback_keys: None,
             space: caller.keyspace(),
             oldest: None,
         };
@@ -234,24 +256,9 @@ impl RefFinder {
             hidden: Vec::new(),
             step: Unconfirmed::NoState,
         };
-        let fallback = caller.fallback();
-        let own_mirror = mirror.filter(|_| fallback.is_none());
-        let mut found = self
-            .find_in_instance(caller, names, oldest, own_mirror, &mut progress)
+        let found = self
+            .find_anywhere(caller, names, oldest, mirror, &mut progress)
             .await;
-        // Without a quorum, the first miss is an error, but the fallback may still have a hit.
-        if let Some(fallback) = &fallback
-            && found.as_ref().map_or(available, Result::is_err)
-        {
-            // The archive may have the same closure for the fallback's ref.
-            progress.hidden.clear();
-            let second = self
-                .find_in_instance(fallback, names, oldest, mirror, &mut progress)
-                .await;
-            if found.is_ok() || matches!(second, Ok(Ok(_))) {
-                found = second;
-            }
-        }
         let (outcome, found) = match found {
             Ok(Ok(hit)) => (Lookup::Hit, Ok(RefLookup::Hit(hit))),
             Ok(Err(_)) if !progress.hidden.is_empty() => (Lookup::Incomplete, Ok(RefLookup::Miss)),
@@ -268,8 +275,8 @@ impl RefFinder {
         found
     }
 
-    /// Searches the caller's instance, and with a `mirror` its upstreams.
-    async fn find_in_instance(
+    /// Searches the caller's instance and its fallback, and with a `mirror` the upstreams.
+    async fn find_anywhere(
         &self,
         caller: &Caller,
         names: &RefNames<'_>,
@@ -279,35 +286,56 @@ impl RefFinder {
     ) -> Result<Result<Hit, Miss>, Error> {
         let available = self.settings.ref_reads() == ReadMode::Available;
         let keys = names.keys(caller);
+        let fallback = caller.fallback().map(|it| (names.keys(&it), it));
         let query = RefQuery {
             keys: &keys,
+            fallback_keys: fallback.as_ref().map(|(keys, _)| &keys[..]),
             space: caller.keyspace(),
             oldest,
         };
-        let mut found = self.find_stored(query, available, progress).await?;
-        if let (Some(hit), Some(mirror)) = (&found, mirror)
-            && let Some(refresh) = mirror.refresh(caller, &keys[hit.index])
-        {
-            refresh.await;
-            found = self.find_stored(query, available, progress).await?;
-        }
-        Ok(match (found, mirror) {
-            // Boxed, so that a hit does not pay for the size of this future.
-            (None, Some(mirror)) => {
-                Box::pin(mirror.find(caller, &keys, oldest, &progress.hidden)).await
+        let found = self.find_stored(query, available, progress).await?;
+        let Some(mirror) = mirror else {
+            return Ok(found.map(|it| it.hit).ok_or(Miss::Absent));
+        };
+        // An instance with a fallback uses the upstreams of that fallback.
+        let (keys, caller) = match &fallback {
+            Some((keys, fallback)) => (keys, fallback),
+            None => (&keys, caller),
+        };
+        let found = match found {
+            Some(Stored { hit, key, .. }) if *key == keys[hit.index] => {
+                match mirror.refresh(caller, key) {
+                    Some(refresh) => {
+                        refresh.await;
+                        self.find_stored(query, available, progress).await?
+                    }
+                    None => return Ok(Ok(hit)),
+                }
             }
-            (found, _) => found.ok_or(Miss::Absent),
+            // The instance's own failure must not hide what its fallback would get from an upstream.
+            Some(Stored {
+                hit, is_failure, ..
+            }) if is_failure => {
+                let copied = mirror.find(caller, &keys[..=hit.index], oldest, &progress.hidden);
+                return Ok(Box::pin(copied).await.or(Ok(hit)));
+            }
+            found => found,
+        };
+        Ok(match found {
+            Some(stored) => Ok(stored.hit),
+            // Boxed, so that a hit does not pay for the size of this future.
+            None => Box::pin(mirror.find(caller, keys, oldest, &progress.hidden)).await,
         })
     }
 
     /// Searches the cluster's own refs, in the read mode `available` if that flag is set, and
     /// otherwise linearizably.
-    async fn find_stored(
+    async fn find_stored<'a>(
         &self,
-        query: RefQuery<'_>,
+        query: RefQuery<'a>,
         available: bool,
         progress: &mut Progress,
-    ) -> Result<Option<Hit>, Error> {
+    ) -> Result<Option<Stored<'a>>, Error> {
         if available {
             let lookup = self.find_available(query, progress);
             return self.leaderless.limit_lookup(lookup).await;
@@ -318,11 +346,11 @@ impl RefFinder {
 
     /// Searches the refs that this node has applied. On a miss, searches again after a read
     /// barrier.
-    async fn find_available(
+    async fn find_available<'a>(
         &self,
-        query: RefQuery<'_>,
+        query: RefQuery<'a>,
         progress: &mut Progress,
-    ) -> Result<Option<Hit>, Error> {
+    ) -> Result<Option<Stored<'a>>, Error> {
         let raft = &self.leaderless;
         raft.limit_raft_call(self.consensus.opened()).await?;
         if let Some(hit) = self.find_applied(query, progress).await? {
@@ -334,62 +362,81 @@ impl RefFinder {
     }
 
     /// Searches the refs that this node has applied.
-    async fn find_applied(
+    async fn find_applied<'a>(
         &self,
-        query: RefQuery<'_>,
+        query: RefQuery<'a>,
         progress: &mut Progress,
-    ) -> Result<Option<Hit>, Error> {
-        let Progress { hidden, step } = progress;
-        for (index, key) in query.keys.iter().enumerate() {
-            *step = Unconfirmed::NoState;
-            let Some(found) = self.consensus.applied_ref(key)? else {
-                continue;
-            };
-            let now = cluster_now(&*self.consensus);
-            let is_index = self.settings.is_index_only(&key.instance);
-            if hidden.contains(&found.closure_id())
-                || !query.may_be_shown(key, &found, now, is_index)
-            {
-                continue;
-            }
-            let expire_at = visibility::expiry(&found);
-            let hit = |expires_at| Hit {
-                index,
-                expires_at,
-                value: found.value.clone(),
-            };
-            if is_index {
-                return Ok(Some(hit(expire_at)));
-            }
-            *step = Unconfirmed::Unreadable;
-            let checked = self.completeness.check(key, &found).await;
-            let is_complete = matches!(checked, Ok(Completeness::Complete { .. }));
-            let is_archived = !is_complete && self.settings.relies_on_archive(key, &found);
-            if is_archived && Box::pin(self.archived.serve(&found)).await {
-                return Ok(Some(hit(expire_at)));
-            }
-            match checked? {
-                Completeness::Complete { leased_until } => {
-                    let leased_until = unix_seconds(leased_until);
-                    let end = expire_at.map_or(leased_until, |end| end.min(leased_until));
-                    return Ok(Some(hit(Some(end))));
+    ) -> Result<Option<Stored<'a>>, Error> {
+        for (index, own) in query.keys.iter().enumerate() {
+            progress.step = Unconfirmed::NoState;
+            let candidates = match query.fallback_keys {
+                None => [self.consensus.applied_ref(own)?.map(|it| (own, it)), None],
+                Some(keys) => {
+                    let keys = [own, &keys[index]];
+                    Box::pin(fallback::candidates(&*self.consensus, &self.builds, keys)).await?
                 }
-                // Do not report an archived ref for removal: its blobs may have been evicted, and
-                // the bucket may become reachable again.
-                Completeness::Missing(_) if is_archived => hidden.push(found.closure_id()),
-                Completeness::Missing(absent) => {
-                    hidden.push(found.closure_id());
-                    // If the queue is full, the next fetch reports the ref again.
-                    let _ = self.suspects.try_send(Suspect {
-                        key: key.clone(),
-                        revision: found.revision,
-                        blobs: vec![absent],
-                    });
+            };
+            for (key, found) in candidates.into_iter().flatten() {
+                if let Served::Until(expires_at) = self.check(query, key, &found, progress).await? {
+                    return Ok(Some(Stored {
+                        key,
+                        is_failure: found.is_failure(),
+                        hit: Hit {
+                            index,
+                            expires_at,
+                            value: found.value,
+                        },
+                    }));
                 }
-                Completeness::Unknown => hidden.push(found.closure_id()),
             }
         }
         Ok(None)
+    }
+
+    /// Checks that a ref is visible to the client, and that its closure is complete.
+    async fn check(
+        &self,
+        query: RefQuery<'_>,
+        key: &RefKey,
+        found: &Ref,
+        Progress { hidden, step }: &mut Progress,
+    ) -> Result<Served, Error> {
+        let now = cluster_now(&*self.consensus);
+        let is_index = self.settings.is_index_only(&key.instance);
+        if hidden.contains(&found.closure_id()) || !query.may_be_shown(key, found, now, is_index) {
+            return Ok(Served::No);
+        }
+        let expire_at = visibility::expiry(found);
+        if is_index {
+            return Ok(Served::Until(expire_at));
+        }
+        *step = Unconfirmed::Unreadable;
+        let checked = self.completeness.check(key, found).await;
+        let is_complete = matches!(checked, Ok(Completeness::Complete { .. }));
+        let is_archived = !is_complete && self.settings.relies_on_archive(key, found);
+        if is_archived && Box::pin(self.archived.serve(found)).await {
+            return Ok(Served::Until(expire_at));
+        }
+        match checked? {
+            Completeness::Complete { leased_until } => {
+                let leased_until = unix_seconds(leased_until);
+                let end = expire_at.map_or(leased_until, |end| end.min(leased_until));
+                return Ok(Served::Until(Some(end)));
+            }
+            Completeness::Missing(absent) if !is_archived => {
+                // If the queue is full, the next fetch reports the ref again.
+                let _ = self.suspects.try_send(Suspect {
+                    key: key.clone(),
+                    revision: found.revision,
+                    blobs: vec![absent],
+                });
+            }
+            // Do not report an archived ref for removal: its blobs may have been evicted, and the
+            // bucket may become reachable again.
+            Completeness::Missing(_) | Completeness::Unknown => {}
+        }
+        hidden.push(found.closure_id());
+        Ok(Served::No)
     }
 }
 
@@ -448,6 +495,7 @@ mod tests {
             let found = found(expire_at, pushed_at);
             let mut query = RefQuery {
                 keys: &[],
+                fallback_keys: None,
                 space: Keyspace::SHARED,
                 oldest,
             };

@@ -1,6 +1,7 @@
-//! Log of the refs that were removed, so that a node can say why something is gone.
+//! Says when and why refs were removed.
 //!
-//! Each node logs the removals that it applies, one JSON document per line, in `removed/new.jsonl`.
+//! The history has every removal, on every node, but only the last few thousand evictions. So each
+//! node also logs the removals that it applies, one JSON document per line, in `removed/new.jsonl`.
 //! When that file is full it replaces `old.jsonl`. Together they hold about 200,000 refs. Nothing
 //! depends on these files: a crash may lose the last lines, and a node that was offline may catch
 //! up on the refs without logging their removals.
@@ -14,14 +15,17 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::sync::mpsc;
 use weir_core::{
+    Error,
     clock::unix_now,
     task::{spawn, spawn_blocking},
 };
 use weir_state::{
     RefKey,
-    consensus::{RemovedRefs, RemovedRefsSink},
+    consensus::{Consensus, RemovedRefs, RemovedRefsSink},
+    history::{Event, Lane, reader::HistoryReader},
 };
 
 const NEW: &str = "new.jsonl";
@@ -33,7 +37,22 @@ const MAX_FILE_BYTES: u64 = 32 << 20;
 /// Maximum number of removals that wait to be written. Further removals are not logged.
 const MAX_QUEUED_REMOVALS: usize = 1_024;
 
-/// A ref that was removed.
+/// The removals of each ref, oldest first.
+#[doc(hidden)]
+pub type Removals = BTreeMap<RefKey, Vec<Removal>>;
+
+/// One removal of a ref.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct Removal {
+    /// Unix time in seconds.
+    pub at: u64,
+    /// The log index of the command.
+    index: u64,
+    pub why: String,
+}
+
+/// One line of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[doc(hidden)]
 pub struct RemovedRef {
@@ -98,37 +117,75 @@ impl RemovalLog {
         Ok(())
     }
 
-    /// Returns the last removal of each ref that `fits` accepts, sorted by key. Blocks the thread.
+    /// Returns the removals of the refs that `fits` accepts.
     #[doc(hidden)]
-    pub fn find(&self, fits: impl Fn(&RefKey) -> bool) -> io::Result<Vec<RemovedRef>> {
-        self.scan(|_| true, fits)
+    pub async fn find(
+        &self,
+        consensus: &dyn Consensus,
+        fits: impl Fn(&RefKey) -> bool + Send + Sync + 'static,
+    ) -> Result<Removals, Error> {
+        self.search(consensus, |_| true, fits).await
     }
 
-    /// Returns the last removals of these URIs. This is several times faster than [`Self::find`],
-    /// because it parses only the lines that contain one of them.
+    /// Returns the removals of these URIs in these instances. This is several times faster than
+    /// [`Self::find`], because it parses only the lines that contain one of the URIs.
     #[doc(hidden)]
-    pub fn find_uris(&self, instance: &str, uris: &[String]) -> io::Result<Vec<RemovedRef>> {
-        let quoted: Vec<_> = uris
-            .iter()
-            .map(serde_json::to_string)
-            .collect::<Result<_, _>>()?;
-        let quoted: HashSet<_> = quoted.iter().map(String::as_str).collect();
-        let may_fit = |line: &[u8]| {
+    pub async fn find_uris(
+        &self,
+        consensus: &dyn Consensus,
+        instances: Vec<String>,
+        uris: HashSet<String>,
+    ) -> Result<Removals, Error> {
+        let quoted = uris.iter().map(|uri| Value::from(&**uri).to_string());
+        let quoted: HashSet<_> = quoted.collect();
+        let may_fit = move |line: &[u8]| {
             let line = std::str::from_utf8(line).unwrap_or_default();
             let uri = line
                 .split_once(r#","u":"#)
                 .and_then(|it| it.1.rsplit_once(r#","q":"#));
             uri.is_some_and(|(uri, _)| quoted.contains(uri))
         };
-        self.scan(may_fit, |key| key.instance == instance)
+        let fits = move |key: &RefKey| instances.contains(&key.instance) && uris.contains(&key.uri);
+        self.search(consensus, may_fit, fits).await
+    }
+
+    /// Reads the history, and adds the logged removals that it does not have.
+    async fn search(
+        &self,
+        consensus: &dyn Consensus,
+        may_fit: impl Fn(&[u8]) -> bool + Send + 'static,
+        fits: impl Fn(&RefKey) -> bool + Send + Sync + 'static,
+    ) -> Result<Removals, Error> {
+        let mut found = Removals::new();
+        let mut history = HistoryReader::of_lanes(consensus, &[Lane::Operators, Lane::Cleanup])?;
+        while let Some((_, entry)) = history.next().await? {
+            if let Event::Ref {
+                key,
+                new: None,
+                why,
+                ..
+            } = entry.event
+                && fits(&key)
+            {
+                let (at, index) = (entry.at, entry.revision);
+                found
+                    .entry(key)
+                    .or_default()
+                    .push(Removal { at, index, why });
+            }
+        }
+        let log = self.clone();
+        let scanned = spawn_blocking(move || log.scan(may_fit, fits, found)).await;
+        let scanned = scanned.map_err(io::Error::other).and_then(|it| it);
+        scanned.map_err(|error| Error::io("cannot read the log of removed refs", error))
     }
 
     fn scan(
         &self,
         may_fit: impl Fn(&[u8]) -> bool,
         fits: impl Fn(&RefKey) -> bool,
-    ) -> io::Result<Vec<RemovedRef>> {
-        let mut found: BTreeMap<RefKey, RemovedRef> = BTreeMap::new();
+        mut found: Removals,
+    ) -> io::Result<Removals> {
         for name in [OLD, NEW] {
             let file = match File::open(self.dir.join(name)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -137,82 +194,143 @@ impl RemovalLog {
             for line in BufReader::new(file).split(b'\n') {
                 let line = Some(line?).filter(|line| may_fit(line));
                 // A line may be cut off by a crash.
-                let Some(Ok(removed)) = line.map(|it| serde_json::from_slice::<RemovedRef>(&it))
-                else {
-                    continue;
-                };
-                let is_new = |known: &RemovedRef| known.index < removed.index;
-                if fits(&removed.key) && found.get(&removed.key).is_none_or(is_new) {
-                    found.insert(removed.key.clone(), removed);
+                if let Some(Ok(RemovedRef {
+                    at,
+                    index,
+                    key,
+                    why,
+                })) = line.map(|it| serde_json::from_slice(&it))
+                    && fits(&key)
+                {
+                    let known = found.entry(key).or_default();
+                    if known.iter().all(|it| it.index != index) {
+                        known.push(Removal { at, index, why });
+                    }
                 }
             }
         }
-        Ok(found.into_values().collect())
+        for removals in found.values_mut() {
+            removals.sort_by_key(|it| (it.at, it.index));
+        }
+        Ok(found)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use weir_state::RefKind;
+    use weir_core::{Digest, NodeId};
+    use weir_state::{
+        Command, RefKind, RefValue, Settings,
+        history::Author,
+        testing::{MemoryConsensus, member},
+    };
 
     use super::*;
+
+    fn key(name: &str) -> RefKey {
+        RefKey::new(RefKind::Blob, "", name, vec![])
+    }
+
+    fn log_in(dir: &Path) -> RemovalLog {
+        RemovalLog { dir: dir.into() }
+    }
+
+    fn append(log: &RemovalLog, index: u64, names: &[&str], why: &str) {
+        let (keys, why) = (names.iter().copied().map(key).collect(), why.into());
+        log.append(vec![RemovedRefs { keys, why, index }], 600)
+            .unwrap();
+    }
+
+    /// Returns each removal as `URI REASON`.
+    fn texts(removals: Removals) -> Vec<String> {
+        let texts = removals.into_iter().flat_map(|(key, removals)| {
+            (removals.into_iter()).map(move |it| format!("{} {}", key.uri, it.why))
+        });
+        texts.collect()
+    }
+
+    fn logged(log: &RemovalLog, prefix: &str) -> Vec<String> {
+        let fits = |key: &RefKey| key.uri.starts_with(prefix);
+        texts(log.scan(|_| true, fits, Removals::new()).unwrap())
+    }
 
     #[test]
     fn a_line_cut_off_within_a_character_hides_no_others() {
         let dir = tempfile::tempdir().unwrap();
-        let log = RemovalLog {
-            dir: dir.path().into(),
-        };
+        let log = log_in(dir.path());
         fs::write(dir.path().join(OLD), b"{\"why\":\"\xc3").unwrap();
-        let removal = RemovedRefs {
-            keys: vec![RefKey::new(RefKind::Blob, "", "a", vec![])],
-            why: "evicted".into(),
-            index: 1,
-        };
-        log.append(vec![removal], MAX_FILE_BYTES).unwrap();
-        assert_eq!(log.find(|_| true).unwrap().len(), 1);
+        append(&log, 1, &["a"], "evicted");
+        assert_eq!(logged(&log, ""), ["a evicted"]);
     }
 
     #[test]
-    fn the_last_removal_is_found_and_old_ones_are_forgotten() {
+    fn each_removal_is_found_once_and_old_ones_are_forgotten() {
         let dir = tempfile::tempdir().unwrap();
-        let log = RemovalLog {
-            dir: dir.path().into(),
-        };
-        let remove = |index, names: &[&str], why: &str| {
-            let key = |name: &&str| RefKey::new(RefKind::Blob, "", *name, vec![]);
-            let removal = RemovedRefs {
-                keys: names.iter().map(key).collect(),
-                why: why.into(),
-                index,
-            };
-            log.append(vec![removal], 600).unwrap();
-        };
-        let find = |name: &str| {
-            let found = log.find(|key| key.uri.starts_with(name)).unwrap();
-            let found = found.into_iter();
-            found.map(|one| (one.key.uri, one.why)).collect::<Vec<_>>()
-        };
-        let gone = |name: &str, why: &str| (name.to_owned(), why.to_owned());
-        remove(3, &["a", "b"], "evicted");
-        remove(5, &["a"], "an operator");
+        let log = log_in(dir.path());
+        append(&log, 3, &["a", "b"], "evicted");
+        append(&log, 5, &["a"], "an operator");
         // The same removal is reported again after a restart.
-        remove(3, &["a"], "evicted");
-        assert_eq!(find(""), [gone("a", "an operator"), gone("b", "evicted")]);
-        let odd = r#"x","q":"\"#;
-        remove(4, &[odd], "evicted");
-        let by_uri = |instance| log.find_uris(instance, &["b".into(), odd.into()]).unwrap();
-        assert_eq!([by_uri("").len(), by_uri("other").len()], [2, 0]);
+        append(&log, 3, &["a"], "evicted");
+        assert_eq!(
+            logged(&log, ""),
+            ["a evicted", "a an operator", "b evicted"]
+        );
         fs::write(dir.path().join(NEW), "{\"at\":1,\"ind").unwrap();
-        assert_eq!(find(""), []);
+        assert!(logged(&log, "").is_empty());
         for index in 6..30 {
-            remove(index, &["c"], "evicted");
+            append(&log, index, &["c"], "evicted");
         }
-        remove(30, &["d"], "evicted");
-        assert_eq!(find("a"), []);
-        assert_eq!(find("d").len(), 1);
+        append(&log, 30, &["d"], "evicted");
+        assert!(logged(&log, "a").is_empty());
+        assert_eq!(logged(&log, "d"), ["d evicted"]);
         let bytes =
             [NEW, OLD].map(|name| fs::metadata(dir.path().join(name)).map_or(0, |it| it.len()));
         assert!(bytes.iter().sum::<u64>() < 1_500, "{bytes:?}");
+    }
+
+    #[tokio::test]
+    async fn a_node_that_missed_a_removal_finds_it_in_the_history() {
+        let (dir, consensus) = (
+            tempfile::tempdir().unwrap(),
+            MemoryConsensus::founded(Settings::default(), vec![(NodeId(1), member(1))]).unwrap(),
+        );
+        let (log, odd) = (log_in(dir.path()), r#"x","q":"\"#);
+        let value = RefValue {
+            digest: Digest::of(b"a"),
+            manifest: None,
+            index_only: false,
+            expire_at: None,
+            pushed_at: 1,
+            pushed_by: String::new(),
+        };
+        let keys = vec![key("missed"), key("logged")];
+        let push = Command::SetRefs {
+            keys: keys.clone(),
+            value,
+        };
+        consensus.propose(push).await.unwrap();
+        let revision = consensus.applied_ref(&keys[0]).unwrap().unwrap().revision;
+        let state = consensus.state().borrow().clone();
+        let refs = keys.into_iter().map(|key| (key, revision)).collect();
+        let removal = state.attributed(state.removal(refs, "evicted", None), Author::default(), 2);
+        consensus.propose(removal).await.unwrap();
+        append(&log, revision + 1, &["logged", odd, "unwanted"], "evicted");
+        let find = async |instance: &str| {
+            let uris = ["missed", "logged", odd].map(String::from).into();
+            texts(
+                log.find_uris(&consensus, vec![instance.into()], uris)
+                    .await
+                    .unwrap(),
+            )
+        };
+        assert_eq!(
+            find("").await,
+            [
+                "logged evicted",
+                "missed evicted",
+                &format!("{odd} evicted")
+            ]
+        );
+        assert!(find("other").await.is_empty());
     }
 }

@@ -32,6 +32,13 @@ use super::{
 /// Bytes reserved in a record for the fields other than the result.
 const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
 
+/// The one field of an `ActionResult` that says whether the action succeeded.
+#[derive(Clone, PartialEq, Message)]
+struct ExitCode {
+    #[prost(int32, tag = "4")]
+    exit_code: i32,
+}
+
 /// Reads and writes the records of action results. Cheap to clone.
 #[derive(Clone)]
 pub struct ResultFinder {
@@ -55,6 +62,14 @@ pub enum Finding {
 }
 
 impl Finding {
+    /// Returns `true` for a complete result whose action has exited with 0.
+    fn is_success(&self) -> bool {
+        let Self::Complete { result, .. } = self else {
+            return false;
+        };
+        ExitCode::decode(&result[..]).is_ok_and(|it| it.exit_code == 0)
+    }
+
     /// Returns the encoded result, if it is complete.
     pub(super) fn into_result(self) -> Option<Bytes> {
         match self {
@@ -62,6 +77,34 @@ impl Finding {
             _ => None,
         }
     }
+}
+
+/// Finds the result that the clients of an instance get, where `find` searches one instance.
+///
+/// An action's digest is a strong key, so the fallback's success comes first. Next is the instance's
+/// own result, then anything else that the fallback has, and then the instance's reason for a miss.
+/// No two findings exist at once, because each may hold a memory permit, and no call may wait for
+/// memory while it holds some.
+pub async fn find_with_fallback<I: Copy, P, E, F>(
+    instance: I,
+    fallback: Option<I>,
+    find: impl Fn(I) -> F,
+) -> Result<(Finding, P), E>
+where
+    F: Future<Output = Result<(Finding, P), E>>,
+{
+    let Some(fallback) = fallback else {
+        return find(instance).await;
+    };
+    let is_absent = match find(fallback).await? {
+        found if found.0.is_success() => return Ok(found),
+        (finding, _) => matches!(finding, Finding::Absent),
+    };
+    match find(instance).await? {
+        own if is_absent || matches!(own.0, Finding::Complete { .. }) => return Ok(own),
+        own => drop(own),
+    }
+    find(fallback).await
 }
 
 impl ResultFinder {

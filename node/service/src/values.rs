@@ -284,15 +284,26 @@ impl Values {
         caller.check_pull()?;
         let _permit = self.reads.reserve(caller, RECORD_BYTES).await?;
         let own = self.record(caller, key).await?;
-        // A value that the caller has deleted hides that of the fallback.
-        let is_deleted = own.iter().flat_map(|it| &it.value).any(|it| it.removed);
-        let found = self.value_of(caller, own)?;
-        match caller.fallback().filter(|_| !is_deleted) {
-            Some(fallback) if !self.is_usable(found.as_ref()).await? => {
-                self.value_of(&fallback, self.record(&fallback, key).await?)
-            }
-            _ => Ok(found),
+        let Some(fallback) = caller.fallback() else {
+            return self.value_of(caller, own);
+        };
+        // Tools such as ccache update their values, so the later of the two records decides.
+        let main = self.record(&fallback, key).await?;
+        let written_at = |record: &Option<ActionRecord>| record.as_ref().map(|it| it.written_at);
+        let is_own_later = written_at(&own) >= written_at(&main);
+        if is_own_later && own.iter().flat_map(|it| &it.value).any(|it| it.removed) {
+            return Ok(None);
         }
+        let (own, main) = (self.value_of(caller, own)?, self.value_of(&fallback, main)?);
+        let (later, earlier) = if is_own_later {
+            (own, main)
+        } else {
+            (main, own)
+        };
+        Ok(match earlier {
+            Some(_) if !self.is_usable(later.as_ref()).await? => earlier,
+            _ => later,
+        })
     }
 
     async fn is_usable(&self, found: Option<&FoundValue>) -> Result<bool, Error> {

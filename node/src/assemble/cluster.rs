@@ -4,9 +4,12 @@
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
-use weir_auth::tls::{
-    NodeCa, NodeTls, Tls,
-    acme::{Acme, AcmeParts},
+use weir_auth::{
+    access::AccessSource,
+    tls::{
+        NodeCa, NodeTls, Tls,
+        acme::{Acme, AcmeParts},
+    },
 };
 use weir_cluster::raft::{DeferredConsensus, Location, Setup, Standing};
 use weir_core::{Digest, NodeId, blob::ClusterBlobs, clock::unix_now, disk::RealDisk};
@@ -16,7 +19,7 @@ use weir_replication::{
     gateway::Replicated,
     peer::{Peers, client::GrpcPeers, identity::RemovalNotice},
     repair::Repair,
-    retention::{self, RetentionParts, RetentionTask},
+    retention::{self, RetentionParts, RetentionTask, survey::ListedName},
 };
 use weir_service::removals::RemovalLog;
 use weir_state::{
@@ -35,7 +38,7 @@ use crate::{
         marks::{self, MarksParts},
     },
     config::Config,
-    data_dir::{ACME_FILE, CA_FILE, DataDir, PURGES, RAFT, REMOVED, STATE},
+    data_dir::{ACME_FILE, CA_FILE, DataDir, ISSUER_KEYS, PURGES, RAFT, REMOVED, STATE},
     store::LocalStore,
 };
 
@@ -51,8 +54,9 @@ pub(super) struct Cluster {
     /// The lowest layer of `blobs`.
     pub(super) replicated: Replicated,
     pub(super) consensus: Arc<DeferredConsensus>,
-    /// The cluster state whose access rules this node enforces.
+    /// The cluster state whose access rules this node enforces, and those rules.
     pub(super) enforced: watch::Receiver<Arc<ClusterState>>,
+    pub(super) access: AccessSource,
     pub(super) raft_files: Arc<RaftFiles>,
     pub(super) removal_log: RemovalLog,
     pub(super) view: watch::Receiver<Arc<View>>,
@@ -82,6 +86,11 @@ impl Cluster {
         let me = identity.node;
         let consensus = DeferredConsensus::new(me, storage.state_cache.clone());
         let enforced = replay::without_replay(consensus.state(), data, &mut storage.boots)?;
+        let (key_cache, is_private) = (
+            data.path().join(ISSUER_KEYS),
+            config.start.is_private(identity),
+        );
+        let access = AccessSource::of_node(enforced.clone(), Some(key_cache), is_private);
         let (peer_tls, ca) = peer_tls(config, data, client_tls.clone(), &consensus)?;
         let acme = Acme::start(AcmeParts {
             config: config.acme.clone(),
@@ -184,11 +193,18 @@ impl Cluster {
             acme,
             repair,
             offered,
-            retention: Arc::new(RetentionTask::start(retention)),
+            retention: Arc::new(RetentionTask::start_with(retention, listed_name(&access))),
+            access,
             marks_trouble,
         };
         Ok((cluster, raft))
     }
+}
+
+/// Returns the names under which the usage of instances is counted, by the current access rules.
+pub(super) fn listed_name(access: &AccessSource) -> ListedName {
+    let access = access.clone();
+    ListedName::new(move |name| access.now().map_or(name, |it| it.rules.listed_name(name)))
 }
 
 /// Creates the TLS state for connections between nodes, and the handle to this node's copy of the

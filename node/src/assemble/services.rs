@@ -33,12 +33,15 @@ use weir_state::consensus::Consensus;
 use weir_store::INDEX_BYTES_PER_BLOB;
 
 use super::{
-    ClientPort, ClientPortParts, OutsideParts, browsing, cluster::Cluster,
-    full_stores::FullStoreCheck, peer_port, reporter::Reporter,
+    ClientPort, ClientPortParts, OutsideParts, browsing,
+    cluster::{Cluster, listed_name},
+    full_stores::FullStoreCheck,
+    peer_port,
+    reporter::Reporter,
 };
 use crate::{
     config::Config,
-    data_dir::{DataDir, HISTORY, ISSUER_KEYS, Identity},
+    data_dir::{DataDir, HISTORY, Identity},
 };
 
 /// The routes that the client, peer and admin ports serve.
@@ -68,9 +71,7 @@ impl Services {
         let Cluster {
             consensus, view, ..
         } = cluster;
-        let key_cache = data.path().join(ISSUER_KEYS);
-        let is_private = config.start.is_private(data.identity());
-        let access = AccessSource::of_node(cluster.enforced.clone(), Some(key_cache), is_private);
+        let access = cluster.access.clone();
         let history = Arc::new(RealDisk::new(data.subfolder(HISTORY)?));
         let load_builds = || Arc::new(BuildLog::load(&*history));
         let mut metrics = Metrics {
@@ -107,7 +108,8 @@ impl Services {
         spawn(client.health.clone().follow(Arc::clone(&readiness)));
 
         let has_client_tls = client_tls.is_some();
-        let retention = RetentionAdmin::new(Arc::clone(&cluster.blobs), consensus.state());
+        let retention = RetentionAdmin::new(Arc::clone(&cluster.blobs), consensus.state())
+            .listing_by(listed_name(&access));
         let reporter = Reporter::new(
             config,
             data,
@@ -165,7 +167,10 @@ impl Services {
         let for_operators = browsing::add_for_operators(admin.routes(), &pages, &operators);
         let routes = NodeRoutes {
             client: match config.api.browsing {
-                true => browsing::add_for_clients(for_clients, &pages, &client.limits),
+                true => {
+                    let routes = admin.add_for_clients(for_clients, &client.limits);
+                    browsing::add_for_clients(routes, &pages, &client.limits)
+                }
                 false => for_clients,
             },
             peer: peer_routes(data.identity(), cluster, &admin),

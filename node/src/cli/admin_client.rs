@@ -2,6 +2,7 @@
 
 use anyhow::Context;
 use serde::de::DeserializeOwned;
+use tonic::Code;
 use weir_admin::status::ClusterStatus;
 use weir_auth::tls::IssuedNames;
 use weir_core::clock::unix_now;
@@ -59,10 +60,19 @@ impl NodeArgs {
     /// Returns the cluster time in Unix seconds, or this machine's time if the node's release does
     /// not report it.
     pub(super) async fn cluster_time(&self) -> anyhow::Result<u64> {
-        Ok(match self.query_status().await?.cluster_time {
-            0 => unix_now(),
-            time => time,
-        })
+        let time = match self.admin().await?.status(StatusRequest {}).await {
+            // A caller that may not read the status may still read the history of its instances.
+            Err(status)
+                if matches!(
+                    status.code(),
+                    Code::PermissionDenied | Code::Unauthenticated
+                ) =>
+            {
+                0
+            }
+            response => response?.into_inner().cluster_time,
+        };
+        Ok(if time == 0 { unix_now() } else { time })
     }
 
     /// Parses a JSON document that the node has sent.

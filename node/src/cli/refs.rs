@@ -65,8 +65,8 @@ enum RefsCommand {
 
 /// Explain why refs exist, or why they were removed
 ///
-/// Each node remembers about 200,000 refs that were removed while it was running, so
-/// another node may know more.
+/// With --instance, this also covers the fallback of that instance. Removals that the
+/// history no longer has are known only to the nodes that were running at the time.
 ///
 /// Example: weir ref explain --element components/gcc.bst
 #[derive(Args)]
@@ -164,8 +164,9 @@ async fn list(selection: &Selection) -> anyhow::Result<()> {
     tally.finish(OnEmpty::Allowed)
 }
 
-async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<()> {
+async fn show(selection: &Selection, explains: bool) -> anyhow::Result<()> {
     let mut tally = selection.begin(true).await?;
+    tally.filter.with_fallback = explains;
     let mut admin = selection.node.admin().await?;
     let mut rows = tally.list(&mut admin).await?;
     while let Some(row) = tally.next(&mut rows).await? {
@@ -173,7 +174,7 @@ async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<()> {
         selection.output.report(text, &document);
     }
     // Nodes do not remember the pins and the build outcome of a removed ref.
-    if with_removed && selection.pin.is_none() && !selection.failed && !selection.with_sources {
+    if explains && selection.pin.is_none() && !selection.failed && !selection.with_sources {
         let mut removed = admin.list_removed(tally.filter.clone()).await?.into_inner();
         while let Some(removal) = removed.message().await? {
             tally.count(&removal.uri);

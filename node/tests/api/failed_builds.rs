@@ -84,9 +84,10 @@ async fn a_success_heals_a_failure_and_then_stays() {
             assert_serves(&server, "1", served).await;
             assert_serves(&server, "weak", served).await;
         }
-        // The failure of the next version reaches non-strict builds.
+        // Non-strict builds keep the success when the next version fails.
         let (next, _) = build(&server, "2", false, "a").await;
-        assert_serves(&server, "weak", next).await;
+        assert_serves(&server, "2", next).await;
+        assert_serves(&server, "weak", served).await;
     }
 }
 

@@ -56,7 +56,8 @@ fn the_client_port_serves_operators_only_with_the_setting_and_credentials() {
         fleet.wait_leader()?;
         for (line, code, text) in [
             ("status", 1, "need a token"),
-            ("history", 1, "need a token"),
+            ("history", 0, "no entry matches"),
+            ("ac list", 1, "need a token"),
             ("status --cert ci.crt --key ci.key", 0, "n1"),
             (
                 "settings set lease=6h --token-file ci.token",

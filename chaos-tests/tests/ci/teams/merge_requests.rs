@@ -27,14 +27,14 @@ rule = [
 ]";
 
 impl Visitor {
-    fn put(&self, path: &str, body: impl Into<Bytes>) -> Result<()> {
+    pub(super) fn put(&self, path: &str, body: impl Into<Bytes>) -> Result<()> {
         let response = self.send(&format!("PUT {path}"), body)?;
         ensure!(response.status().is_success(), "{path}: {response:?}");
         Ok(())
     }
 
     /// Uploads a blob, and points a ref at it.
-    fn push(&self, instance: &str, uri: &str, blob: &Bytes) -> Result<()> {
+    pub(super) fn push(&self, instance: &str, uri: &str, blob: &Bytes) -> Result<()> {
         self.put(&blob_path(instance, blob), blob.clone())?;
         let mut push = requests::push(&[uri], Digest::of(blob));
         push.instance_name = instance.into();
@@ -47,7 +47,7 @@ impl Visitor {
         Ok(())
     }
 
-    fn fetch(&self, instance: &str, uri: &str) -> Result<Code> {
+    pub(super) fn fetch(&self, instance: &str, uri: &str) -> Result<Code> {
         let mut fetch = requests::fetch(&[uri]);
         fetch.instance_name = instance.into();
         self.call(
@@ -106,12 +106,32 @@ fn lookups_fall_back_but_writes_and_pins_do_not() {
                 "/kv/os~mr~7/v8/artifacts/ab".into(),
             ),
         ] {
-            main.put(&there, "\x2a\x04main")?;
-            says(request.get(&here)?.body(), "main")?;
-            ensure!(request.put(&there, "\x2a\x04evil").is_err());
             request.put(&here, "\x2a\x04mine")?;
-            says(request.get(&here)?.body(), "mine").and(says(main.get(&there)?.body(), "main"))?;
+            says(request.get(&here)?.body(), "mine")?;
+            ensure!(main.get(&there)?.status() == 404);
+            ensure!(request.put(&there, "\x2a\x04evil").is_err());
+            // Values are ordered by the second of their write.
+            eventually("main's entry", STEP_TIMEOUT, || {
+                main.put(&there, "\x2a\x04main")?;
+                says(request.get(&here)?.body(), "main")
+            })?;
+            // Main's success of an action stays, whereas the later of two values is served.
+            request.put(&here, "\x2a\x04next")?;
+            let expected = if here.contains("/ac/") {
+                "main"
+            } else {
+                "next"
+            };
+            says(request.get(&here)?.body(), expected)
+                .and(says(main.get(&there)?.body(), "main"))?;
         }
+        // Main's result begins with the exit code 1.
+        let action = format!("ac/{}", Digest::of(b"fails").hex());
+        main.put(&format!("/os/{action}"), "\x20\x01\x2a\x04main")?;
+        says(request.get(&format!("/os/mr/7/{action}"))?.body(), "main")?;
+        request.put(&format!("/os/mr/7/{action}"), "\x2a\x04mine")?;
+        says(request.get(&format!("/os/mr/7/{action}"))?.body(), "mine")?;
+
         request.send("DELETE /kv/os~mr~7/key", "")?;
         ensure!(
             request.get("/kv/os~mr~7/key")?.status() == 404
@@ -220,6 +240,11 @@ fn merge_requests_are_evicted_before_older_builds_of_main() {
         {
             ensure!(main.get(&path)?.status() == 200, "{path} was evicted");
         }
+        let status = fleet.wait_status(0, "the evictions", |status| {
+            status["nodes"][0]["usage"]["evicted_blobs"].as_u64() > Some(0)
+        })?;
+        let idle = status["nodes"][0]["usage"]["evicted_idle_seconds"].as_u64();
+        ensure!(idle < Some(TIMEOUT.as_secs()), "idle for {idle:?} seconds");
         Ok(())
     });
 }

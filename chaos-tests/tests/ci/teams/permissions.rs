@@ -61,20 +61,20 @@ const ROUTES: &[(Scope, Level, &str)] = &[
          PUT:/@/cas/#"),
     (Instance, Push, "ActionCache UpdateActionResult Push PushBlob PushDirectory ReferenceStorage UpdateReference
          PUT:/@/ac/# PUT:/kv/@/a DELETE:/kv/@/a MKCOL:/kv/@/b/ PUT:/kv/@/v8/artifacts/#"),
-    (InstanceOrAdmin, Pull, "Browse FindArtifacts FindPrevious PeekBlobs GET:/ui/ GET:/ui/project
+    (InstanceOrAdmin, Pull, "Admin ExplainResult Browse FindArtifacts FindPrevious PeekBlobs GET:/ui/ GET:/ui/project
          GET:/ui/find GET:/ui/element GET:/ui/artifact GET:/ui/action GET:/ui/files GET:/ui/compare
          GET:/ui/rebuilds GET:/ui/build GET:/ui/space GET:/ui/releases
          GET:/ui/release GET:/ui/download"),
     (InstanceOrAdmin, Push, "Pins AddPin RemovePins PreviewRemovePins"),
-    (Cluster, Pull, "Admin Status ListRefs Plan ListRemoved ListResults ExplainResult GetRetention
-         History ListHistory GET:/metrics GET:/ui/dashboard GET:/ui/search"),
+    (Cluster, Pull, "Admin Status Plan ListResults GetRetention
+         GET:/metrics GET:/ui/dashboard GET:/ui/search"),
     (Cluster, Admin, "Admin CreateJoinToken RevokeJoinTokens RotateCa Drain Remove Relabel Settle Apply RemoveRefs
          RestoreRefs PinRefs ReadBlobs PurgeBlobs ListPurges LiftPurges PurgeResults SetRetention
          PlanRetention GetAccess SetAccess GetTokens EditTokens Scrub Finalize Tail Diagnostics
          AddUpstream RemoveUpstream ListUpstreams GetArchive SetArchive RemoveArchive SyncArchive
          VerifyArchive VerifyRefs History Revert Blocks
          Backups WriteBackup PrepareRestore InspectValues RestorePins RestoreBlocks"),
-    (Anywhere, Pull, "GET:/ui/builds"), (InstanceOrViewer, Push, "Pins ListPins"), (PeerPort, Admin, "Peer Raft Acme BuildLogs CaRotation Joining"),
+    (Anywhere, Pull, "GET:/ui/builds Admin ListRefs ListRemoved History ListHistory"), (InstanceOrViewer, Push, "Pins ListPins"), (PeerPort, Admin, "Peer Raft Acme BuildLogs CaRotation Joining"),
 ];
 
 /// The services in the protocol files that no port serves.
@@ -188,6 +188,7 @@ fn message(path: &str, instance: &str) -> Vec<u8> {
     let (name, digest) = (field(1, instance), field(1, &hash));
     match path.rsplit('/').next().unwrap_or_default() {
         "ListPins" => field(4, instance),
+        "ExplainResult" => name,
         "AddPin" | "RemovePins" | "PreviewRemovePins" => {
             field(1, [field(1, uri), field(4, instance)].concat())
         }

@@ -24,7 +24,7 @@ use super::{
     evaluator::RuleEvaluator,
     pass::{Pass, anchors_of, closure},
     rules::{Kept, Rules},
-    survey::Survey,
+    survey::{ListedName, Survey},
 };
 
 /// Maximum number of refs in one damage report. With the longest keys, that is 2 MiB.
@@ -66,12 +66,27 @@ pub async fn report_damage(
 pub struct RetentionAdmin {
     blobs: Arc<dyn ClusterBlobs>,
     state: watch::Receiver<Arc<ClusterState>>,
+    listed_name: ListedName,
 }
 
 impl RetentionAdmin {
     #[must_use]
     pub fn new(blobs: Arc<dyn ClusterBlobs>, state: watch::Receiver<Arc<ClusterState>>) -> Self {
-        Self { blobs, state }
+        Self {
+            blobs,
+            state,
+            listed_name: ListedName::default(),
+        }
+    }
+
+    /// Sets the names under which surveys count the usage of instances.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn listing_by(self, listed_name: ListedName) -> Self {
+        Self {
+            listed_name,
+            ..self
+        }
     }
 
     /// Marks the closure of a ref for a retention pass. Returns a blob of the closure that no node
@@ -164,6 +179,7 @@ impl RetentionAdmin {
     ) -> Result<Survey, Error> {
         let state = self.state.borrow().clone();
         let mut pass = Pass::new(None, &state, Arc::new(rules), now);
+        pass.listed_name = self.listed_name.clone();
         let (mut reached, mut count) = (None, 0);
         loop {
             let page = consensus.applied_refs(reached.as_ref(), PAGE_REFS).await?;

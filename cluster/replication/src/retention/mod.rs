@@ -137,9 +137,16 @@ impl RetentionTask {
     /// runtime.
     #[must_use]
     pub fn start(parts: RetentionParts) -> Self {
+        Self::start_with(parts, survey::ListedName::default())
+    }
+
+    /// Like [`Self::start`], with the names under which the usage of instances is counted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn start_with(parts: RetentionParts, listed_name: survey::ListedName) -> Self {
         let (suspects, suspected) = mpsc::channel(MAX_QUEUED_SUSPECTS);
         let removed = Arc::<AtomicU64>::default();
-        let worker = worker::Worker::new(parts, suspected, Arc::clone(&removed));
+        let worker = worker::Worker::new(parts, suspected, Arc::clone(&removed), listed_name);
         Self {
             suspects,
             removed,
@@ -170,7 +177,7 @@ impl RetentionTask {
 #[cfg(any(test, feature = "testing"))]
 pub async fn sweep_now(parts: RetentionParts) {
     let (_suspects, suspected) = mpsc::channel(1);
-    let mut worker = worker::Worker::new(parts, suspected, Arc::default());
+    let mut worker = worker::Worker::new(parts, suspected, Arc::default(), Default::default());
     worker.sweep_all().await;
 }
 

@@ -27,7 +27,7 @@ use weir_state::{
 use super::{
     evaluator::RuleEvaluator,
     rules::{Kept, Rules},
-    survey::{Counting, Survey},
+    survey::{Counting, ListedName, Survey},
 };
 
 /// Maximum total size of the manifests processed in one batch, unless a single one is larger. That
@@ -55,6 +55,7 @@ pub(super) struct Pass {
     /// The initial members that have responded to every request of this pass so far.
     reached: BTreeSet<NodeId>,
     pub(super) survey: Survey,
+    pub(super) listed_name: ListedName,
     marked: LruCache<[u8; 16], ()>,
 }
 
@@ -82,6 +83,7 @@ impl Pass {
             evaluator: RuleEvaluator::new(rules),
             reached: state.members.keys().copied().collect(),
             survey: Survey::at(now),
+            listed_name: ListedName::default(),
             marked: LruCache::sparse(memory::scaled_entries(MARKED_CACHE_BLOBS)),
         }
     }
@@ -237,7 +239,7 @@ impl Pass {
                 needed.push((*key, found.revision, unmarked));
             }
             let counting = Counting {
-                instance: &key.instance,
+                instance: self.listed_name.of(&key.instance),
                 kept: *kept,
                 pushed_at: found.value.pushed_at,
             };

@@ -8,7 +8,10 @@
 //! *Logical* bytes count each blob once. *Deduplicated* bytes count each chunk once, in place of
 //! the blobs that are stored as chunks; chunks have a third sample. Both are uncompressed.
 
-use std::collections::{BTreeMap, HashMap};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
 use indexmap::IndexMap;
 use weir_core::{Digest, blob::SMALL_BLOB_BYTES, types::census::Census};
@@ -57,6 +60,26 @@ struct ArchivedClosures {
     large: Sample,
     /// The IDs of the counted closures, each with `true` if this survey has seen it.
     ids: HashMap<u64, bool>,
+}
+
+/// Maps an instance to the name of its row, which is a prefix of its own name. The access rules
+/// decide which instances share a row, and this crate cannot read those.
+#[doc(hidden)]
+#[derive(Clone, Default)]
+pub struct ListedName(Option<Arc<NameFunction>>);
+
+type NameFunction = dyn Fn(&str) -> &str + Send + Sync;
+
+impl ListedName {
+    pub fn new(function: impl Fn(&str) -> &str + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(function)))
+    }
+
+    pub(super) fn of<'a>(&self, instance: &'a str) -> &'a str {
+        self.0
+            .as_ref()
+            .map_or(instance, |function| function(instance))
+    }
 }
 
 /// The properties of a ref that the survey needs in order to count it.

@@ -27,7 +27,7 @@ use super::{
     majority_clock::MajorityClock,
     pass::{Pass, anchors_of},
     source::RulesSource,
-    survey::Survey,
+    survey::{ListedName, Survey},
 };
 
 /// Duty cycle for the pause after each page of refs. The pause is capped, because a page that took
@@ -73,6 +73,7 @@ pub(super) struct Worker {
     /// The latest change of the rules for which this node has started a pass.
     last_rules_change: u64,
     sweep_at: Instant,
+    listed_name: ListedName,
 }
 
 /// Waits for a change of the rules that is newer than `last` and that no finished pass covers, and
@@ -94,6 +95,7 @@ impl Worker {
         parts: RetentionParts,
         suspected: mpsc::Receiver<Suspect>,
         removed: Arc<AtomicU64>,
+        listed_name: ListedName,
     ) -> Self {
         let state = parts.consensus.state();
         Self {
@@ -106,6 +108,7 @@ impl Worker {
             interval: parts.interval,
             suspected,
             removed,
+            listed_name,
             reached: None,
             pass: None,
             reusable: None,
@@ -196,6 +199,7 @@ impl Worker {
             self.pass = state.is_pass_due(now, PASS_SECONDS).then(|| {
                 let number = Some(state.retention.next_pass());
                 let mut pass = Pass::new(number, &state, self.rules.rules(), now);
+                pass.listed_name = self.listed_name.clone();
                 if let Some((changed, survey)) = self.reusable.take()
                     && changed == state.retention.changed
                 {

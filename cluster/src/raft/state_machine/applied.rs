@@ -10,11 +10,11 @@ use openraft::{EntryPayload, RaftLogReader, storage::RaftLogStorage};
 use weir_core::Error;
 use weir_state::{
     ClusterState, Ref, RefKey, RefRows, Response,
+    consensus::{RemovedRefs, RemovedRefsSink},
     records::{Record, RecordKey},
 };
 
 use super::{
-    RemovedRefsSink,
     dedup::{AppliedRequests, window_start},
     state_cache::StateCache,
     trail::{self, Checkpoint},
@@ -71,6 +71,8 @@ pub(crate) struct AppliedState {
     pub(crate) state: Arc<ClusterState>,
     /// Checkpoints of the most recently applied batch of entries, ending at `position`.
     pub(super) checkpoints: Vec<Checkpoint>,
+    /// The refs that the most recently applied batch has removed.
+    pub(super) removed: Vec<RemovedRefs>,
 }
 
 impl AppliedState {
@@ -109,6 +111,7 @@ impl AppliedState {
         let position = rows.position()?;
         Ok(Self {
             checkpoints: Checkpoint::of(&position).into_iter().collect(),
+            removed: Vec::new(),
             position,
             recent: AppliedRequests::restore(rows.recent()?),
             state: Arc::new(rows.state()?),
@@ -140,7 +143,7 @@ impl AppliedState {
             rows: &*self.rows,
             batch: Batch::default(),
         };
-        let (mut responses, mut checkpoints) = (Vec::new(), Vec::new());
+        let (mut responses, mut checkpoints, mut removed) = (Vec::new(), Vec::new(), Vec::new());
         for entry in entries {
             let checksum = position.checksum.map(|sum| trail::advance(sum, &entry));
             let Entry { log_id, payload } = entry;
@@ -165,6 +168,7 @@ impl AppliedState {
                         changed |= effects.changed;
                         overlay.batch.refs.extend(effects.rows);
                         overlay.batch.records.extend(effects.records);
+                        removed.extend(effects.removed);
                         // A rejected command changed nothing, so a retry may be evaluated again.
                         if matches!(effects.response, Response::Done { .. }) {
                             overlay.batch.requests.push((index, request));
@@ -185,6 +189,7 @@ impl AppliedState {
         self.rows.write(&batch, &position)?;
         self.position = position;
         self.checkpoints = checkpoints;
+        self.removed = removed;
         self.recent.advance(&batch.requests, &batch.forget);
         if changed {
             self.state = Arc::new(state);

@@ -26,7 +26,6 @@ use std::{io, path::Path, sync::Arc};
 
 use applied::EntryReader;
 use apply_thread::ApplyThread;
-use openraft::EntryPayload;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rebuild::{being_rebuilt, warn_of_lost_rows};
 use tokio::sync::{Notify, watch};
@@ -37,8 +36,8 @@ use weir_core::{
     disk::Disk,
 };
 use weir_state::{
-    ClusterState, Command, Ref, RefKey, Response,
-    consensus::{RemovedRefs, RemovedRefsSink},
+    ClusterState, Ref, RefKey, Response,
+    consensus::RemovedRefsSink,
     records::{Record, RecordKey},
 };
 
@@ -261,33 +260,17 @@ impl StateMachine {
         let applied = slot.as_mut().ok_or_else(being_rebuilt)?;
         let rows = Arc::clone(&applied.rows);
         let before_change = |batch: &Batch| self.shared.save_before_images(&*rows, batch);
-        let removed_refs: Vec<_> = entries.iter().filter_map(removal).collect();
         let responses = applied.apply(entries, before_change);
         match &responses {
             Ok(_) => {
                 self.shared.publish(applied);
-                removed_refs
-                    .into_iter()
-                    .for_each(|one| (self.shared.removed_refs)(one));
+                for removed in applied.removed.drain(..) {
+                    (self.shared.removed_refs)(removed);
+                }
             }
             Err(_) => self.shared.discard_rows(&mut slot),
         }
         responses
-    }
-}
-
-/// Returns the refs that an entry removes, if it is a removal that states a reason.
-fn removal(entry: &Entry) -> Option<RemovedRefs> {
-    let EntryPayload::Normal(proposal) = &entry.payload else {
-        return None;
-    };
-    match proposal.command.inner() {
-        Command::RemoveRefs { refs, why, .. } if !why.is_empty() => Some(RemovedRefs {
-            keys: refs.iter().map(|(key, _)| key.clone()).collect(),
-            why: why.clone(),
-            index: entry.log_id.index,
-        }),
-        _ => None,
     }
 }
 

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     ClusterState, Ref, RefKey, RefValue,
+    blocks::is_blocked_in,
     history::{Author, Event, Lane},
     push::{Block, Decision, MAX_BLOCKS, Protection, Push, PushedName, Replacement},
     records::{Record, RecordKey, transaction::Transaction},
@@ -31,10 +32,7 @@ pub(super) fn publish(
     let (pushed, mut accepted) = (push.value.digest, Vec::with_capacity(names.len()));
     for name in names {
         let held = rows.get(&name.key)?;
-        let is_blocked = state.blocks > 0
-            && rows
-                .record(&RecordKey::Block(name.key.clone(), pushed))?
-                .is_some();
+        let is_blocked = is_blocked_in(state, |key| rows.record(key), &name.key, pushed)?;
         match push.decide(state, &name, held.as_ref(), is_blocked) {
             Decision::Set => accepted.push((name, held)),
             Decision::Skip => {}

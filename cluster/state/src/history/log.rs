@@ -5,6 +5,7 @@ use weir_core::{Digest, Error};
 use super::{Description, Entry, Event, HistoryIndex, Lane, MAX_DESCRIPTION_BYTES};
 use crate::{
     Pin, PinId, Ref, RefKey,
+    consensus::RemovedRefs,
     identity::displayed,
     records::{Record, RecordKey, transaction::Transaction},
 };
@@ -42,7 +43,8 @@ impl Transaction<'_> {
         })
     }
 
-    /// Records that a ref was replaced or removed.
+    /// Records that a ref was replaced or removed. A removal is also reported in the command's
+    /// effects, even if the cluster version has no history.
     pub(crate) fn log_ref(
         &mut self,
         lane: Lane,
@@ -52,6 +54,16 @@ impl Transaction<'_> {
     ) -> Result<(), Error> {
         let [old, new] = values.map(|row| row.map(|row| Box::new(row.without_pins())));
         let (key, why) = (key.clone(), why.to_owned());
+        if new.is_none() {
+            match self.removed.last_mut().filter(|last| last.why == why) {
+                Some(last) => last.keys.push(key.clone()),
+                None => self.removed.push(RemovedRefs {
+                    keys: vec![key.clone()],
+                    why: why.clone(),
+                    index: self.revision,
+                }),
+            }
+        }
         self.log(lane, Event::Ref { key, old, new, why })
     }
 

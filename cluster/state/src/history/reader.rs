@@ -44,6 +44,12 @@ impl<'a> HistoryReader<'a> {
         })
     }
 
+    /// Creates a reader of all entries in the given lanes.
+    pub fn of_lanes(consensus: &'a dyn Consensus, lanes: &[Lane]) -> Result<Self, Error> {
+        let cursor = Lane::ALL.map(|lane| if lanes.contains(&lane) { 0 } else { u64::MAX });
+        Self::new(consensus, cursor)
+    }
+
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         self.cursor

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use weir_core::Error;
 
 use super::{Record, RecordKey};
-use crate::{Ref, RefKey, RefRows, history::Author};
+use crate::{Ref, RefKey, RefRows, consensus::RemovedRefs, history::Author};
 
 /// Rows to write (`Some`) or to delete (`None`).
 pub(crate) type Changes<K, V> = Vec<(K, Option<V>)>;
@@ -26,6 +26,8 @@ pub(crate) struct Transaction<'a> {
     /// Cache of the expiry times of releases, since many refs belong to the same thousands of
     /// releases.
     pub(crate) release_ends: BTreeMap<u64, u64>,
+    /// The refs that the command has removed, grouped by reason.
+    pub(crate) removed: Vec<RemovedRefs>,
     refs: BTreeMap<RefKey, Option<Ref>>,
     records: BTreeMap<RecordKey, Option<Record>>,
 }
@@ -39,6 +41,7 @@ impl<'a> Transaction<'a> {
             author: None,
             release_growth: BTreeMap::new(),
             release_ends: BTreeMap::new(),
+            removed: Vec::new(),
             refs: BTreeMap::new(),
             records: BTreeMap::new(),
         }

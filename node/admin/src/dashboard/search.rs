@@ -106,9 +106,13 @@ impl Searcher {
                 outcomes.push(chunks.map(|it| found.chunks = it).map_err(to_status));
             }
             let (instance, action) = (search.instance.clone(), hash.to_string());
+            let fallback = operator.visible_fallback(&instance);
             let explained = self
                 .results
-                .explain_result(ExplainResultRequest { instance, action })
+                .explain_result(
+                    ExplainResultRequest { instance, action },
+                    fallback.as_deref(),
+                )
                 .await;
             let is_known =
                 |it: &ExplainResultResponse| it.result.is_some() || !it.events.is_empty();
@@ -170,8 +174,10 @@ impl Searcher {
         }
         found.refs.truncate(MAX_REFS);
         if !search.pinned && search.skip == 0 {
-            found.removed = self.refs.removed_where(search.names()).await?;
-            found.removed.retain(|row| operator.may_see(&row.instance));
+            found.removed = self
+                .refs
+                .removed_where(search.names(), operator.clone())
+                .await?;
             found.is_partial |= found.removed.len() > MAX_REFS;
             found.removed.truncate(MAX_REFS);
         }

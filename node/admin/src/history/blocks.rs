@@ -7,6 +7,7 @@ use tonic::Status;
 use weir_proto::cluster::BlockedPush;
 use weir_state::{
     Command,
+    blocks::is_for_all_instances,
     history::Description,
     identity::{IdentityPattern, displayed},
     records::{Record, RecordKey},
@@ -62,12 +63,13 @@ impl Scan {
             if let (RecordKey::Block(key, digest), Record::Block(block)) = record
                 && self.writer.matches(&block.writer)
             {
-                rows.push(BlockedPush {
+                // A block for all instances accompanies one that is listed, and is lifted with it.
+                rows.extend((!is_for_all_instances(&key)).then(|| BlockedPush {
                     name: Some(ref_name(&key)),
                     digest: digest.to_string(),
                     pushed_by: displayed(&block.writer).into(),
                     blocked_at: block.at,
-                });
+                }));
                 pushes.push((key, digest));
             }
         }

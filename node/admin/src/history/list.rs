@@ -17,13 +17,14 @@ use weir_state::{
     history::{
         Description, Entry, Event, Lane,
         reader::{Cursor, HistoryReader},
+        visible_reason,
     },
     identity::{IdentityPattern, details, displayed},
     refs::{is_within, rows::named_pin},
 };
 
 use super::{HistoryService, ref_name, require_history};
-use crate::to_status;
+use crate::{privacy::hide_pin_details, to_status};
 
 /// Limits of one page: it ends once it has reached this size, or this many entries were examined.
 const PAGE_BYTES: usize = 1 << 20;
@@ -115,7 +116,7 @@ impl Filter {
         let instance = self.instance.as_deref();
         instance.is_none_or(|prefix| is_within(&key.instance, prefix))
             && self.uri.as_ref().is_none_or(|glob| glob.fits(&key.uri))
-            && self.viewer.may_see(&key.instance)
+            && self.viewer.may_list(key)
     }
 
     fn change(&self, event: Event) -> Change {
@@ -123,8 +124,7 @@ impl Filter {
             Event::Ref { old, new, why, .. } => Change::Ref(RefChange {
                 old: old.as_deref().map(value),
                 new: new.as_deref().map(value),
-                // A reason can name an operator's address, or the hash of a purged blob.
-                reason: self.for_admins(why),
+                reason: visible_reason(&why, self.is_admin).into(),
             }),
             Event::Dropped {
                 kept,
@@ -137,10 +137,16 @@ impl Filter {
                 reason: reason.name().into(),
                 explanation: reason.to_string(),
             }),
-            Event::Pins { id, old, new, .. } => Change::Pin(PinChange {
-                old: old.map(|pin| named_pin(&id, &pin)),
-                new: new.map(|pin| named_pin(&id, &pin)),
-            }),
+            Event::Pins { id, old, new, .. } => {
+                let [old, new] = [old, new].map(|pin| {
+                    let mut pin = named_pin(&id, &pin?);
+                    if !self.viewer.is_operator() {
+                        hide_pin_details(&mut pin);
+                    }
+                    Some(pin)
+                });
+                Change::Pin(PinChange { old, new })
+            }
             Event::Admin(Description { subject, old, new }) => {
                 Change::Admin(AdminChange { subject, old, new })
             }

@@ -21,8 +21,12 @@ use weir_state::{
 };
 
 use crate::{
-    cluster_handle::ClusterHandle, progress::Updates, refs::Refs, results::Results,
-    service::operator, to_status,
+    cluster_handle::ClusterHandle,
+    progress::Updates,
+    refs::Refs,
+    results::Results,
+    service::{operator, reader},
+    to_status,
 };
 
 /// Maximum number of concurrent requests for a page of the history. Further requests wait.
@@ -73,7 +77,7 @@ impl History for HistoryService {
         &self,
         request: Request<ListHistoryRequest>,
     ) -> Result<Response<ListHistoryResponse>, Status> {
-        let viewer = operator(&request, Permission::Pull)?;
+        let viewer = reader(&request)?;
         self.list(request.into_inner(), viewer)
             .await
             .map(Response::new)

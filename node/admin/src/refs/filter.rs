@@ -1,8 +1,10 @@
 //! Filters that select the refs of a request.
 
 use tonic::Status;
+use weir_auth::access::Access;
 use weir_core::types::glob::Glob;
 use weir_proto::cluster::RefFilter;
+use weir_server::listen::caller::Connection;
 use weir_state::{
     Ref, RefKey,
     identity::IdentityPattern,
@@ -21,6 +23,10 @@ pub(crate) struct Filter {
     pushed_since: u64,
     /// Instance to match, including the instances below it.
     instance: Option<String>,
+    /// One more instance to match, without those below it.
+    fallback: Option<String>,
+    /// The rules by which instances with a fallback are left out, if they are.
+    excluding_rules: Option<Access>,
     project: Option<Glob>,
     element: Option<Glob>,
     pub(super) keys: ArtifactKeys,
@@ -55,6 +61,8 @@ impl Filter {
                 .then(|| IdentityPattern::new(&filter.pushed_by)),
             pushed_since: filter.pushed_since,
             instance: filter.instance,
+            fallback: None,
+            excluding_rules: None,
             project: glob(filter.project),
             element: glob(normal_element(&filter.element)),
             keys: ArtifactKeys::new(filter.keys),
@@ -62,6 +70,28 @@ impl Filter {
             pin: glob(filter.pin),
             now,
         })
+    }
+
+    /// Like [`Self::new`], and adds the instance's fallback if the viewer asks for that and may see
+    /// it.
+    pub(super) fn for_viewer(
+        filter: RefFilter,
+        now: u64,
+        viewer: &Connection,
+    ) -> Result<Self, Status> {
+        let instance = filter.instance.as_deref().filter(|_| filter.with_fallback);
+        Ok(Self {
+            fallback: instance.and_then(|it| viewer.visible_fallback(it)),
+            ..Self::new(filter, now)?
+        })
+    }
+
+    /// Leaves out the instances that have a fallback, unless the filter names one. What merge
+    /// requests have pushed there is no part of a release.
+    pub(super) fn for_releases(mut self, access: Access) -> Self {
+        let named = self.instance.as_deref().and_then(|it| access.fallback(it));
+        self.excluding_rules = named.is_none().then_some(access);
+        self
     }
 
     /// Returns `true` if a ref meets the conditions on its name and on its push.
@@ -94,10 +124,16 @@ impl Filter {
 
     /// Returns `true` if a ref's key meets the conditions on names.
     pub(super) fn matches_key(&self, key: &RefKey) -> bool {
-        let instance = self.instance.as_deref();
-        instance.is_none_or(|prefix| is_within(&key.instance, prefix))
-            && self.uri.as_ref().is_none_or(|glob| glob.fits(&key.uri))
+        self.uri.as_ref().is_none_or(|glob| glob.fits(&key.uri))
             && self.matches_artifact(ArtifactName::of(key))
+            && self.matches_instance(&key.instance)
+    }
+
+    fn matches_instance(&self, name: &str) -> bool {
+        let (instance, rules) = (self.instance.as_deref(), self.excluding_rules.as_ref());
+        instance.is_none_or(|prefix| is_within(name, prefix))
+            && rules.is_none_or(|rules| rules.fallback(name).is_none())
+            || self.fallback.as_deref() == Some(name)
     }
 
     fn matches_artifact(&self, name: Option<ArtifactName<'_>>) -> bool {

@@ -19,15 +19,19 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::sync::Semaphore;
 use tonic::Status;
 use weir_archive::Archive;
-use weir_core::task::spawn_blocking;
+use weir_auth::access::{Access, Permission};
 use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
 use weir_replication::retention::{RetentionAdmin, RulesSource};
+use weir_server::listen::caller::Connection;
 use weir_service::{refs::RefFinder, removals::RemovalLog};
-use weir_state::{Ref, RefKey, refs::artifact_name::ArtifactName};
+use weir_state::{Ref, RefKey, history::visible_reason, refs::artifact_name::ArtifactName};
 
 use self::filter::Filter;
 pub(crate) use self::selection::{Selected, Selection};
-use crate::{cluster_handle::ClusterHandle, monitor::Monitor, refs::pins::Actor, to_status};
+use crate::{
+    cluster_handle::ClusterHandle, monitor::Monitor, privacy::hide_pin_details, refs::pins::Actor,
+    to_status,
+};
 pub(crate) use weir_state::refs::rows::row;
 
 /// Number of refs that are read per page.
@@ -35,16 +39,6 @@ pub(crate) const PAGE_REFS: usize = 2_000;
 
 /// Number of refs in one Raft proposal. With the longest keys, a proposal takes 2 MiB.
 pub(crate) const REF_BATCH_SIZE: usize = 128;
-
-/// The action to perform on the refs that match a filter.
-#[derive(Clone, Debug)]
-pub(crate) enum Action {
-    List,
-    /// Removes the refs, recording the given reason. Pinned refs are not removed.
-    Remove {
-        why: String,
-    },
-}
 
 /// Admin operations on refs and their pins.
 pub(crate) struct Refs {
@@ -58,58 +52,92 @@ pub(crate) struct Refs {
 }
 
 impl Refs {
-    /// Performs an action on the refs that match a filter, and streams them in key order. Refs that
-    /// are pushed again in the meantime are left unchanged.
+    /// Removes the refs that match a filter, recording the given reason, and streams them in key
+    /// order. Refs that are pinned, or pushed again in the meantime, are left unchanged.
     ///
     /// The work is lazy: nothing happens before the stream is polled, or after it is dropped.
-    pub(crate) async fn refs(
+    pub(crate) async fn remove(
         self: &Arc<Self>,
         mut filter: RefFilter,
-        action: Action,
+        why: String,
     ) -> Result<impl Stream<Item = Result<RefRow, Status>> + Send + use<>, Status> {
-        let is_change = matches!(action, Action::Remove { .. });
-        filter.stale &= !is_change;
+        filter.stale = false;
         let judged = filter.judged;
         let selection = self.selection(filter, Actor::Operator).await?;
-        let (job, selected) = (Arc::clone(self), Arc::clone(&selection));
+        let job = Arc::clone(self);
         let checked = async move {
-            if is_change {
-                job.check_selection(&selected, None).await?;
-            }
-            Ok::<_, Status>(job.pages(&selected, judged))
+            job.check_selection(&selection, None).await?;
+            Ok::<_, Status>(job.pages(&selection, judged))
         };
         let job = Arc::clone(self);
         let pages = stream::once(checked).try_flatten();
         let pages = pages.and_then(move |mut page| {
-            let (job, action) = (Arc::clone(&job), action.clone());
+            let (job, why) = (Arc::clone(&job), why.clone());
             async move {
-                if let Action::Remove { why } = action {
-                    job.remove_unpinned(&mut page, &why).await?;
-                }
+                job.remove_unpinned(&mut page, &why).await?;
                 Ok(stream::iter(page.into_iter().map(Selected::into_row)))
             }
         });
         Ok(pages.try_flatten())
     }
 
-    /// Prepares a selection: waits until this node's refs are current, unless the filter accepts
-    /// stale ones.
+    /// Streams the refs that match a filter, as far as the viewer may see them.
+    pub(crate) async fn list(
+        self: &Arc<Self>,
+        filter: RefFilter,
+        viewer: Connection,
+    ) -> Result<impl Stream<Item = Result<RefRow, Status>> + Send + use<>, Status> {
+        let (judged, operator) = (filter.judged, viewer.check_operator(Permission::Pull));
+        if !filter.pin.is_empty() {
+            // This condition would reveal the notes of pins.
+            operator.clone()?;
+        }
+        self.wait_for_refs(&filter).await?;
+        let filter = Filter::for_viewer(filter, self.cluster.now(), &viewer)?;
+        let selection = Selection::new(&self.cluster.consensus, filter, Actor::Observer(viewer));
+        let pages = self.pages(&selection, judged);
+        let rows = pages.map_ok(|page| stream::iter(page).map(Selected::into_row));
+        Ok(rows.try_flatten().map_ok(move |mut row| {
+            if operator.is_err() {
+                row.pins.iter_mut().for_each(hide_pin_details);
+                row.pin.iter_mut().for_each(|pin| pin.note.clear());
+            }
+            row
+        }))
+    }
+
+    /// Prepares a selection.
     pub(crate) async fn selection(
         &self,
         filter: RefFilter,
         actor: Actor,
     ) -> Result<Arc<Selection>, Status> {
+        self.wait_for_refs(&filter).await?;
+        let filter = Filter::new(filter, self.cluster.now())?;
+        Ok(Selection::new(&self.cluster.consensus, filter, actor))
+    }
+
+    /// Prepares a selection of refs to pin or to verify. See [`Filter::for_releases`].
+    pub(crate) async fn release_selection(
+        &self,
+        filter: RefFilter,
+        actor: Actor,
+    ) -> Result<Arc<Selection>, Status> {
+        self.wait_for_refs(&filter).await?;
+        let access = Access::read(&self.cluster.consensus.state().borrow().access.text);
+        let access = access.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let filter = Filter::new(filter, self.cluster.now())?.for_releases(access);
+        Ok(Selection::new(&self.cluster.consensus, filter, actor))
+    }
+
+    /// Waits until this node's refs are current, unless the filter accepts stale ones.
+    async fn wait_for_refs(&self, filter: &RefFilter) -> Result<(), Status> {
         let opened = self.cluster.consensus.opened().await;
         opened.map_err(to_status)?;
         if !filter.stale {
             self.cluster.fresh_state().await?;
         }
-        let filter = Filter::new(filter, self.cluster.now())?;
-        Ok(Arc::new(Selection::new(
-            &self.cluster.consensus,
-            filter,
-            actor,
-        )))
+        Ok(())
     }
 
     /// Streams the selected refs page by page, in key order. If `judged` is set, also fills in
@@ -211,36 +239,40 @@ impl Refs {
         Ok(())
     }
 
-    /// Returns the refs in this node's removal log that do not exist now. Only the filter's
-    /// conditions on names apply.
-    pub(crate) async fn removed_refs(&self, filter: RefFilter) -> Result<Vec<RemovedRef>, Status> {
-        let filter = Filter::new(filter, self.cluster.now())?;
-        self.removed_where(move |key| filter.matches_key(key)).await
+    /// Returns the removed refs that do not exist now, as far as the viewer may see them. Only the
+    /// filter's conditions on names apply.
+    pub(crate) async fn removed_refs(
+        &self,
+        filter: RefFilter,
+        viewer: Connection,
+    ) -> Result<Vec<RemovedRef>, Status> {
+        let filter = Filter::for_viewer(filter, self.cluster.now(), &viewer)?;
+        self.removed_where(move |key| filter.matches_key(key), viewer)
+            .await
     }
 
-    /// Returns the refs in this node's removal log that do not exist now and whose keys `fits`
-    /// accepts.
+    /// Like [`Self::removed_refs`], for the keys that `fits` accepts.
     pub(crate) async fn removed_where(
         &self,
-        fits: impl Fn(&RefKey) -> bool + Send + 'static,
+        fits: impl Fn(&RefKey) -> bool + Send + Sync + 'static,
+        viewer: Connection,
     ) -> Result<Vec<RemovedRef>, Status> {
-        let log = self.removal_log.clone();
-        let reading = move || log.find(fits);
-        let read = spawn_blocking(reading).await;
-        let read = read.map_err(|error| Status::internal(error.to_string()))?;
-        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        let (consensus, is_admin) = (
+            &*self.cluster.consensus,
+            viewer.check_operator(Permission::Admin).is_ok(),
+        );
+        let _permit = self.client_permit(&Actor::Observer(viewer.clone())).await;
+        let fits = move |key: &RefKey| fits(key) && viewer.may_list(key);
+        let removals = self.removal_log.find(consensus, fits).await;
         let mut removed = Vec::new();
-        for one in read {
-            let there = self.cluster.consensus.applied_ref(&one.key);
-            let there = there.map_err(to_status)?;
-            if there.is_none() {
-                removed.push(RemovedRef {
-                    instance: one.key.instance,
-                    uri: one.key.uri,
-                    at: one.at,
-                    why: one.why,
-                });
-            }
+        for (key, mut removals) in removals.map_err(to_status)? {
+            let is_absent = consensus.applied_ref(&key).map_err(to_status)?.is_none();
+            removed.extend(removals.pop().filter(|_| is_absent).map(|last| RemovedRef {
+                instance: key.instance,
+                uri: key.uri,
+                at: last.at,
+                why: visible_reason(&last.why, is_admin).into(),
+            }));
         }
         Ok(removed)
     }

@@ -149,7 +149,10 @@ impl Refs {
         filter.stale = false;
         let judged = filter.judged;
         let is_limited = actor.is_client() && matches!(change, Change::Add { .. });
-        let selection = self.selection(filter, actor).await?;
+        let selection = match change {
+            Change::Add { .. } => self.release_selection(filter, actor).await?,
+            Change::Remove(_) => self.selection(filter, actor).await?,
+        };
         let (admin, selected) = (Arc::clone(self), Arc::clone(&selection));
         let checked = async move {
             let limit = is_limited.then_some(MAX_CLIENT_REFS);

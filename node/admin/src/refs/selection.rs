@@ -48,7 +48,7 @@ pub(crate) struct Selected {
 }
 
 impl Selection {
-    pub(super) fn new(consensus: &Arc<dyn Consensus>, filter: Filter, actor: Actor) -> Self {
+    pub(super) fn new(consensus: &Arc<dyn Consensus>, filter: Filter, actor: Actor) -> Arc<Self> {
         let (now, filter) = (filter.now, Arc::new(filter));
         let by_name = Arc::clone(&filter);
         let is_named = move |id: &PinId, pin: &Pin| by_name.matches_pin(&id.name, &pin.note);
@@ -60,11 +60,11 @@ impl Selection {
                 .then(|| actor.pins_where(consensus, is_named)),
             is_brief: filter.is_brief,
         });
-        Self {
+        Arc::new(Self {
             filter,
             actor,
             pins,
-        }
+        })
     }
 
     /// Returns the ref if it meets all conditions except those that require reading a blob.
@@ -74,7 +74,7 @@ impl Selection {
             false => Ok(found.is_pinned_at(self.filter.now)),
         };
         let matches = self.filter.matches(key, found)
-            && self.actor.sees_instance(&key.instance)
+            && self.actor.sees(key)
             && (self.filter.pinned.is_none() || self.filter.pinned == Some(is_pinned()?))
             && self
                 .pins

@@ -68,7 +68,7 @@ impl Refs {
         may_see: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> Result<Updates<VerifyRefsResponse>, Status> {
         let filter = request.filter.unwrap_or_default();
-        let selection = self.selection(filter, Actor::Operator).await?;
+        let selection = self.release_selection(filter, Actor::Operator).await?;
         let (job, counter) = (Arc::clone(self), Arc::<AtomicU64>::default());
         let checked_blobs = Arc::clone(&counter);
         let message = move |verified| VerifyRefsResponse {

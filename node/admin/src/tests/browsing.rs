@@ -317,6 +317,46 @@ mod slow {
     }
 
     #[tokio::test]
+    async fn instances_with_a_fallback_are_one_entry_however_many_there_are() {
+        let site = Site::new(
+            "instance = [{ name = 'a/mr', fallback = 'a' }, { name = 'os/mr', fallback = 'os' }]
+             rule = [{ who = 'anyone', instance = 'os/mr/0', may = 'nothing' },
+                     { who = 'anyone', instance = ['os', 'z'], may = 'pull' }]",
+        );
+        let authors = (0..520).flat_map(|it| [format!("a/mr/{it}"), format!("os/mr/{it}")]);
+        for instance in authors.chain(["os", "os/mr-x", "z"].map(String::from)) {
+            let key = RefKey::new(RefKind::Blob, instance, "urn:a", vec![]);
+            site.set_ref(key, Digest::of(b"a"), 1).await;
+        }
+        let tabs = ["os", "os%2Fmr", "os%2Fmr-x", "z"].map(|it| format!("./?instance={it}"));
+        let mut listed = site.all_links("", "./?instance=").await;
+        listed.sort();
+        listed.dedup();
+        assert_eq!(listed, tabs);
+        let members = site.all_links(&tabs[1], "./?instance=os%2Fmr%2F").await;
+        assert_eq!(members.len(), 519);
+        assert!(
+            site.get("space?instance=os/mr")
+                .await
+                .contains("you may not pull")
+        );
+    }
+
+    #[tokio::test]
+    async fn a_merge_request_is_compared_with_the_builds_of_its_fallback() {
+        let site = Site::new("instance = [{ name = 'os/mr', fallback = 'os' }]");
+        site.push("os", ("app", "aa"), &[("bin", "main")], 1).await;
+        site.push("os/mr/7", ("app", "bb"), &[("bin", "changed")], 2)
+            .await;
+        let page = site.get("compare?instance=os/mr/7&new=os/app/bb").await;
+        assert!(page.contains("name=os%2Fapp%2Faa"), "{page}");
+        let reverse = site
+            .get_with("artifact?instance=os&name=os/app/bb", &[])
+            .await;
+        assert_eq!(reverse.status, 404);
+    }
+
+    #[tokio::test]
     async fn a_miss_is_explained_by_what_happened_before_it() {
         let site = Site::new("");
         let mut expected = Vec::new();

@@ -13,7 +13,7 @@ use weir_state::{
 };
 
 use super::{Cluster, NOT_NOW, assert_rejected, member, refs::push};
-use crate::refs::{Action, pins::Actor};
+use crate::refs::pins::Actor;
 
 const ARTIFACT: &str = "urn:fdc:buildstream.build:2020:artifact:";
 
@@ -89,17 +89,8 @@ impl Cluster {
         outcomes.unwrap().try_collect().await.unwrap()
     }
 
-    async fn rows(&self, filter: RefFilter, action: Action) -> Result<Vec<RefRow>, Status> {
-        self.admin
-            .refs
-            .refs(filter, action)
-            .await?
-            .try_collect()
-            .await
-    }
-
     async fn list(&self) -> Vec<RefRow> {
-        self.rows(by_uri(""), Action::List).await.unwrap()
+        self.rows(by_uri("")).await.unwrap()
     }
 
     /// Returns each ref with its pins, formatted as `URI NAME/OWNER …`.
@@ -112,11 +103,6 @@ impl Cluster {
         };
         self.list().await.iter().map(text).collect()
     }
-}
-
-fn remove() -> Action {
-    let why = "a test".into();
-    Action::Remove { why }
 }
 
 /// Creates a cluster with two releases that share `urn:4.2+4.3`.
@@ -142,7 +128,7 @@ async fn removing_the_pin_of_one_release_leaves_the_other_whole() {
     let key = RefKey::new(RefKind::Blob, "", "urn:4.2+4.3", vec![]);
     let before = cluster.consensus.applied_ref(&key).unwrap();
     push(&cluster, "token:other", 200, "", &key.uri).await;
-    cluster.rows(by_uri(""), remove()).await.unwrap();
+    cluster.remove_refs(by_uri("")).await.unwrap();
     assert_eq!(cluster.pins().await, ["urn:4.2 4.2/", "urn:4.2+4.3 4.2/"]);
     assert_eq!(cluster.consensus.applied_ref(&key).unwrap(), before);
 }
@@ -167,7 +153,7 @@ async fn pins_are_listed_and_selected_by_name_or_else_by_note() {
             pin: name.into(),
             ..RefFilter::default()
         };
-        let rows = cluster.rows(filter.clone(), Action::List).await.unwrap();
+        let rows = cluster.rows(filter.clone()).await.unwrap();
         assert_eq!(rows.len(), refs, "{name}");
         let listed = cluster.admin.refs.list_pins(filter, Actor::Operator).await;
         let listed: Vec<_> = listed.unwrap().try_collect().await.unwrap();
@@ -316,9 +302,9 @@ async fn a_pin_that_has_ended_protects_nothing() {
         pinned: Some(true),
         ..RefFilter::default()
     };
-    assert_eq!(cluster.rows(pinned, Action::List).await.unwrap(), []);
+    assert_eq!(cluster.rows(pinned).await.unwrap(), []);
     // With a pin in the response, `weir ref rm` would say that the ref stays.
-    let removed = cluster.rows(by_uri(""), remove()).await.unwrap();
+    let removed = cluster.remove_refs(by_uri("")).await.unwrap();
     assert_eq!(removed[0].pin, None);
     assert_eq!(cluster.list().await, []);
 }
@@ -339,7 +325,7 @@ async fn an_ambiguous_abbreviation_changes_nothing() {
     let before = cluster.list().await;
     let (code, why) = (Code::InvalidArgument, "aaaaaaaa is ambiguous");
     assert_rejected(cluster.pin(request("aaaaaaaa")).await, code, why);
-    assert_rejected(cluster.rows(by_key("aaaaaaaa"), remove()).await, code, why);
+    assert_rejected(cluster.remove_refs(by_key("aaaaaaaa")).await, code, why);
     assert_eq!(cluster.list().await, before);
     assert_eq!(cluster.pin(request("aaaaaaaa0")).await.unwrap().len(), 2);
 }

@@ -1,7 +1,7 @@
 //! Protects: after a key has leaked, exactly the refs that were pushed with it are found and
 //! removed.
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use weir_core::Digest;
 use weir_proto::cluster::RefFilter;
 use weir_state::{
@@ -9,7 +9,6 @@ use weir_state::{
 };
 
 use super::Cluster;
-use crate::refs::Action;
 
 pub(super) async fn push(cluster: &Cluster, by: &str, at: u64, instance: &str, uri: &str) {
     let key = RefKey {
@@ -32,14 +31,11 @@ pub(super) async fn push(cluster: &Cluster, by: &str, at: u64, instance: &str, u
 }
 
 async fn uris(cluster: &Cluster, filter: RefFilter, remove: bool) -> Vec<String> {
-    let why = "a test".into();
-    let action = if remove {
-        Action::Remove { why }
-    } else {
-        Action::List
+    let rows = match remove {
+        true => cluster.remove_refs(filter).await,
+        false => cluster.rows(filter).await,
     };
-    let rows = cluster.admin.refs.refs(filter, action).await.unwrap();
-    rows.map_ok(|row| row.uri).try_collect().await.unwrap()
+    rows.unwrap().into_iter().map(|row| row.uri).collect()
 }
 
 #[tokio::test]
@@ -96,14 +92,7 @@ async fn refs_are_selected_by_who_pushed_them_where_and_when() {
 #[tokio::test]
 async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
     let cluster = Cluster::of(1, 1, 1);
-    let list = async || -> Vec<_> {
-        let rows = cluster
-            .admin
-            .refs
-            .refs(RefFilter::default(), Action::List)
-            .await;
-        rows.unwrap().try_collect().await.unwrap()
-    };
+    let list = async || cluster.rows(RefFilter::default()).await.unwrap();
     // An interrupted first restore has set these refs, but neither trimmed nor pinned them.
     push(&cluster, "token:ci", 100, "", "urn:a").await;
     push(&cluster, "token:ci", 100, "", "urn:b").await;
@@ -126,12 +115,7 @@ async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
 async fn a_retention_pass_is_due_when_pins_are_restored() {
     let cluster = Cluster::of(1, 1, 1);
     push(&cluster, "token:ci", 100, "", "urn:a").await;
-    let rows = cluster
-        .admin
-        .refs
-        .refs(RefFilter::default(), Action::List)
-        .await;
-    let mut backup: Vec<_> = rows.unwrap().try_collect().await.unwrap();
+    let mut backup = cluster.rows(RefFilter::default()).await.unwrap();
     for is_pinned in [false, true] {
         backup[0].pin = is_pinned.then(Default::default);
         let rows = stream::iter(backup.clone()).map(Ok);

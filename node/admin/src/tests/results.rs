@@ -71,7 +71,12 @@ async fn explained(cluster: &Cluster, name: &str, instance: &str) -> (bool, Stri
         instance: instance.into(),
         action: action(name).to_string(),
     };
-    let explained = cluster.admin.results.explain_result(request).await.unwrap();
+    let explained = cluster
+        .admin
+        .results
+        .explain_result(request, None)
+        .await
+        .unwrap();
     (explained.found, explained.why)
 }
 

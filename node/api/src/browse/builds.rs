@@ -9,12 +9,14 @@ use std::{
 use async_trait::async_trait;
 use futures::future::join_all;
 use tokio::time::timeout;
-use weir_core::{BlobHash, task::spawn_blocking, types::key::ActionKey};
+use weir_core::{BlobHash, types::key::ActionKey};
 use weir_proto::cluster::{
     Build, BuildClient, BuildEntry, BuildQuery, BuildRecords, Rebuild,
     build_entry::{Cache, Outcome},
 };
 use weir_server::{build_log::merge, listen::caller::Connection};
+use weir_service::removals::Removal;
+use weir_state::history::visible_reason;
 
 use super::{Browser, Instance};
 
@@ -147,11 +149,18 @@ impl Instance {
     pub(crate) async fn reasons(&self, entries: &[BuildEntry]) -> Vec<Reason> {
         let removals = self.removals(entries).await;
         let reasons = entries.iter().map(|entry| async {
-            let removal = removals.get(&entry.name).filter(|(at, _)| *at <= entry.at);
+            let earlier = removals
+                .get(&entry.name)
+                .into_iter()
+                .flatten()
+                .filter(|it| it.at <= entry.at);
+            let removal = earlier
+                .max_by_key(|it| it.at)
+                .map(|it| visible_reason(&it.why, false));
             let short = match (entry.outcome(), entry.cache(), removal) {
                 (Outcome::Absent, Cache::Actions, _) => self.reason_for_absent_result(entry).await,
                 (Outcome::Absent, Cache::Values, _) => "never stored, or evicted",
-                (Outcome::Absent, _, Some((_, why))) if why.contains("evicted") => "evicted",
+                (Outcome::Absent, _, Some(why)) if why.contains("evicted") => "evicted",
                 (Outcome::Absent, _, Some(_)) | (Outcome::Removed, ..) => "removed",
                 (Outcome::Absent, _, None) => "never pushed",
                 (Outcome::Incomplete, ..) => "incomplete",
@@ -161,9 +170,7 @@ impl Instance {
                 (Outcome::Pushed, ..) => "pushed",
                 (Outcome::Dropped, ..) => "not kept",
             };
-            // Omit the text after a colon, which may name an operator.
-            let details = removal.and_then(|(_, why)| why.split(':').next());
-            let details = details.unwrap_or_default().to_owned();
+            let details = removal.unwrap_or_default().to_owned();
             Reason { short, details }
         });
         join_all(Vec::from_iter(reasons)).await
@@ -176,19 +183,23 @@ impl Instance {
         }
     }
 
-    /// Returns the time and reason of the last removal of each ref that the entries report as
-    /// absent.
-    async fn removals(&self, entries: &[BuildEntry]) -> HashMap<String, (u64, String)> {
+    /// Returns the removals of the refs that the entries report as absent, by URI.
+    async fn removals(&self, entries: &[BuildEntry]) -> HashMap<String, Vec<Removal>> {
         let is_absent =
             |it: &&BuildEntry| (it.cache(), it.outcome()) == (Cache::Refs, Outcome::Absent);
-        let uris = Vec::from_iter(entries.iter().filter(is_absent).map(|it| it.name.clone()));
-        if uris.is_empty() {
-            return HashMap::new();
+        let uris = HashSet::from_iter(entries.iter().filter(is_absent).map(|it| it.name.clone()));
+        let mut by_uri = HashMap::<_, Vec<_>>::new();
+        if !uris.is_empty() {
+            let (parts, instances) = (
+                self.parts(),
+                self.searched_names().map(String::from).collect(),
+            );
+            let found = parts.removals.find_uris(&*parts.consensus, instances, uris);
+            for (key, removals) in found.await.unwrap_or_default() {
+                by_uri.entry(key.uri).or_default().extend(removals);
+            }
         }
-        let (log, instance) = (self.parts().removals.clone(), self.name.clone());
-        let found = spawn_blocking(move || log.find_uris(&instance, &uris)).await;
-        let found = found.into_iter().flatten().flatten();
-        found.map(|it| (it.key.uri, (it.at, it.why))).collect()
+        by_uri
     }
 
     async fn reason_for_absent_result(&self, entry: &BuildEntry) -> &'static str {
@@ -196,17 +207,18 @@ impl Instance {
             return "absent";
         };
         let cache = &self.parts().results.cache;
-        let keys = self
-            .hash_variants(action)
-            .map(|it| ActionKey::of(self.name(), it));
+        let keys = self.searched_names().flat_map(|instance| {
+            (self.hash_variants(action)).map(move |it| ActionKey::of(instance, it))
+        });
         let events = join_all(Vec::from_iter(keys.map(|key| cache.events(key))));
         let Ok(events) = timeout(EVENTS_TIMEOUT, events).await else {
             return "absent";
         };
         // Ignore the build's own push, which follows the lookup, though often in the same second.
-        let mut events = events.into_iter().flatten();
+        let events = events.into_iter().flatten();
         let is_earlier = |at: u64, is_push: bool| at + u64::from(is_push) <= entry.at;
-        match events.rfind(|it| is_earlier(it.at, it.refused.is_some())) {
+        let earlier = events.filter(|it| is_earlier(it.at, it.refused.is_some()));
+        match earlier.max_by_key(|it| it.at) {
             Some(event) if event.refused.is_some() => "push denied",
             Some(_) => "evicted",
             None => "never pushed",

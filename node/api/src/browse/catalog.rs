@@ -2,7 +2,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     future::ready,
     time::{Duration, Instant},
 };
@@ -136,8 +136,17 @@ impl Instance {
         page(self.elements_of(&selector.project, after), limit, matches).await
     }
 
-    /// Returns the artifacts that match a selector exactly. Only the key may be abbreviated.
+    /// Returns the artifacts of the instance and its fallback that match a selector exactly. Only
+    /// the key may be abbreviated.
     pub async fn select(&self, selector: &Selector) -> Result<Artifacts, Error> {
+        let own = self.select_own(selector).await?;
+        Ok(match self.fallback() {
+            Some(fallback) => own.with_fallback(fallback.select_own(selector).await?),
+            None => own,
+        })
+    }
+
+    async fn select_own(&self, selector: &Selector) -> Result<Artifacts, Error> {
         let Selector {
             project,
             element,
@@ -171,8 +180,12 @@ impl Instance {
         name: &str,
     ) -> Result<Vec<(String, Target)>, Error> {
         let start = &name[..name.rfind('/').map_or(name.len(), |at| at + 1)];
-        let all = self.artifacts(start, MAX_ELEMENT_REFS).await?.listed;
+        let mut all = self.artifacts(start, MAX_ELEMENT_REFS).await?;
+        if let Some(fallback) = self.fallback() {
+            all = all.with_fallback(fallback.artifacts(start, MAX_ELEMENT_REFS).await?);
+        }
         let from_it = all
+            .listed
             .into_iter()
             .skip_while(|it| !it.names.iter().any(|it| it == name));
         let earlier = from_it.skip(1).take(MAX_CANDIDATES);
@@ -217,6 +230,7 @@ impl Instance {
     }
 
     /// Returns the ref of the artifact with this name, which has the form `PROJECT/ELEMENT/KEY`.
+    /// If the instance has none, returns that of its fallback.
     pub(crate) fn artifact_ref(&self, name: &str) -> Result<Option<ArtifactRef>, Error> {
         for key in FORMATS.map(|format| self.key(format, name)) {
             let found = self.parts().consensus.applied_ref(&key)?;
@@ -224,7 +238,7 @@ impl Instance {
                 return Ok(Some(ArtifactRef { key, found }));
             }
         }
-        Ok(None)
+        self.fallback().map_or(Ok(None), |it| it.artifact_ref(name))
     }
 
     /// Returns the name and expiry time of each unexpired pin of a ref.
@@ -312,6 +326,22 @@ impl Artifacts {
         }
         self.listed[place].names.push(name.to_string());
         self.listed[place].is_pinned |= is_pinned;
+    }
+
+    /// Adds the artifacts of a fallback under the names that these do not have. The instance's own
+    /// newest artifact stays first, because that is the one that an element's name stands for.
+    fn with_fallback(mut self, mut fallback: Self) -> Self {
+        let own: HashSet<_> = self.listed.iter().flat_map(|it| &it.names).collect();
+        fallback.listed.retain_mut(|it| {
+            it.names.retain(|name| !own.contains(name));
+            !it.names.is_empty()
+        });
+        fallback
+            .listed
+            .extend(self.listed.drain(self.listed.len().min(1)..));
+        self.is_partial |= fallback.is_partial;
+        self.listed.extend(fallback.sorted().listed);
+        self
     }
 
     fn sorted(mut self) -> Self {

@@ -8,6 +8,7 @@
 pub mod builds;
 pub mod catalog;
 mod history;
+pub(crate) mod instances;
 mod names;
 pub(crate) mod recount;
 pub(crate) mod releases;
@@ -60,6 +61,10 @@ pub struct Instance {
     browser: Arc<Browser>,
     name: Arc<str>,
     space: Keyspace,
+    /// The instance's fallback, if it has one that the viewer may see.
+    fallback: Option<Arc<str>>,
+    /// The name of the instance's entry in lists, which it shares with others if it has a fallback.
+    listed_name: Arc<str>,
 }
 
 impl Browser {
@@ -89,6 +94,8 @@ impl Browser {
             browser: Arc::clone(self),
             name: name.into(),
             space: caller.keyspace(),
+            fallback: viewer.visible_fallback(name).map(Arc::from),
+            listed_name: instances::listed_name(viewer, name).into(),
         })
     }
 
@@ -104,6 +111,25 @@ impl Browser {
 impl Instance {
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    pub(crate) fn listed_name(&self) -> &str {
+        &self.listed_name
+    }
+
+    /// Returns the instance's fallback, if it has one that the viewer may see.
+    pub(crate) fn fallback(&self) -> Option<Self> {
+        self.fallback.clone().map(|name| Self {
+            listed_name: Arc::clone(&name),
+            name,
+            fallback: None,
+            ..self.clone()
+        })
+    }
+
+    /// Returns the names of the instances in which a client's lookups are made.
+    fn searched_names(&self) -> impl Iterator<Item = &str> {
+        [self.name()].into_iter().chain(self.fallback.as_deref())
     }
 
     fn parts(&self) -> &BrowserParts {

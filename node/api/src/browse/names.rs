@@ -1,18 +1,14 @@
-//! Lists instances, projects and elements. Refs are sorted by exactly these components, so finding
+//! Lists projects and elements. Refs are sorted by exactly these components, so finding
 //! each name takes one seek, however many refs it has, and no index is needed.
 
 use weir_core::Error;
-use weir_server::listen::caller::Connection;
 use weir_state::{
     Ref, RefKey, RefKind,
     consensus::Consensus,
     refs::artifact_name::{ArtifactName, FORMATS},
 };
 
-use super::{Browser, Instance};
-
-/// Maximum number of instances that are examined for one list.
-const MAX_INSTANCES: usize = 500;
+use super::Instance;
 
 /// Iterator over the distinct prefixes of artifact names: `PROJECT`, or `PROJECT/ELEMENT`.
 pub(super) struct Names<'a> {
@@ -69,7 +65,7 @@ fn seek_past(name: &str) -> String {
     format!("{name}0")
 }
 
-async fn first_after(
+pub(super) async fn first_after(
     consensus: &dyn Consensus,
     key: &RefKey,
 ) -> Result<Option<(RefKey, Ref)>, Error> {
@@ -98,23 +94,5 @@ impl Instance {
             }
         }
         Ok(None)
-    }
-}
-
-impl Browser {
-    /// Returns the sorted names of the instances that have refs and that the viewer may see.
-    pub(crate) async fn instances(&self, viewer: &Connection) -> Result<Vec<String>, Error> {
-        let mut after = RefKey::new(RefKind::Blob, "", "", Vec::new());
-        let mut names = Vec::new();
-        while names.len() < MAX_INSTANCES
-            && let Some((key, _)) = first_after(&*self.parts.consensus, &after).await?
-        {
-            after = RefKey::new(key.kind, format!("{}\0", key.instance), "", Vec::new());
-            names.push(key.instance);
-        }
-        names.retain(|name| viewer.may_see(name));
-        names.sort();
-        names.dedup();
-        Ok(names)
     }
 }

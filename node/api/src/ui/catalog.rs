@@ -15,7 +15,7 @@ use super::{
 };
 use crate::browse::{
     Instance,
-    catalog::{Artifacts, ListedArtifact, MAX_ELEMENT_REFS, Selector},
+    catalog::{Artifacts, ListedArtifact, MAX_ELEMENT_REFS, NamePage, Selector},
 };
 
 /// Maximum number of refs that are read for one row of the list of elements.
@@ -23,6 +23,15 @@ const SUMMARY_REFS: usize = 600;
 
 pub(super) async fn projects(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
     let projects = instance.projects(&visit.query.after, PAGE_ROWS).await?;
+    // The builds of merge requests are in instances below the one that lists show.
+    let members = match projects.next {
+        None => {
+            instance
+                .members(visit.viewer, &visit.query.name, PAGE_ROWS)
+                .await?
+        }
+        Some(_) => NamePage::default(),
+    };
     let recent = match visit.query.after.is_empty() {
         true => builds::recent(visit).await,
         false => Markup::default(),
@@ -36,13 +45,24 @@ pub(super) async fn projects(visit: &Visit<'_>, instance: &Instance) -> Result<P
                 li { a href=(Link::named(instance, "project", name)) { (text(name)) } }
             }
         }
-        @if projects.names.is_empty() {
+        @if projects.names.is_empty() && members.names.is_empty() {
             p {
                 "This instance has no BuildStream artifacts. Results of other tools are reached from "
                 a href="builds" { "their builds" } "."
             }
         }
         (widgets::continued(visit, projects.next.as_deref()))
+        @if !members.names.is_empty() {
+            h2 { "Instances below " (text(instance.name())) }
+            ul.names {
+                @for name in &members.names {
+                    li { a href=(Link::to("").with("instance", name)) { (text(name)) } }
+                }
+            }
+            @if let Some(last) = &members.next {
+                p.tabs.pager { a rel="next" href=(visit.here().with("name", last)) { "Next" } }
+            }
+        }
         (recent)
     };
     Ok(Page::new("Projects", content))

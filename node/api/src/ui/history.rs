@@ -8,7 +8,7 @@ use weir_auth::access::Permission;
 use weir_core::Digest;
 use weir_state::{
     Ref, RefKey,
-    history::{Entry, Event},
+    history::{Entry, Event, visible_reason},
     identity::displayed,
 };
 
@@ -45,7 +45,7 @@ pub(super) async fn section(visit: &Visit<'_>, instance: &Instance, key: &RefKey
     }
 }
 
-/// Renders one history entry. Only administrators see addresses and reasons, as in `weir history`.
+/// Renders one history entry. Only administrators see addresses and whole reasons, as in `weir history`.
 fn row(entry: &Entry, is_admin: bool) -> Markup {
     let address = &entry.author.address;
     html! {
@@ -62,7 +62,7 @@ fn row(entry: &Entry, is_admin: bool) -> Markup {
                         (if new.is_some() { "Replaced " } else { "Removed " })
                         @if let Some(old) = old { (value(old)) }
                         @if let Some(new) = new { " with " (value(new)) }
-                        @if is_admin && !why.is_empty() { ": " (text(why)) }
+                        @if !why.is_empty() { ": " (text(visible_reason(why, is_admin))) }
                     }
                     Event::Dropped { pushed, reason, .. } => {
                         "A push of " (digest(*pushed)) " was dropped: " (reason.text())

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::browse::{
     Instance,
+    instances::sees_whole_entry,
     space::{Dimension, GROWTH_SECONDS, Space, Usage},
 };
 
@@ -59,7 +60,12 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         h1 { "Space" }
         (widgets::instances(visit, instance).await?)
         (widgets::count_status(&latest))
-        @if let Some((space, _)) = &latest.result {
+        @if instance.listed_name() != instance.name() {
+            p.note { "These figures cover all instances below " (text(instance.listed_name())) "." }
+        }
+        @if !sees_whole_entry(visit.viewer, instance.name()) {
+            p { "This instance is counted together with others, in which you may not pull." }
+        } @else if let Some((space, _)) = &latest.result {
             (summary(visit, instance, space))
             (table(visit, instance, space))
         }

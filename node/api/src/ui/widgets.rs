@@ -89,7 +89,7 @@ pub(super) async fn instances(visit: &Visit<'_>, current: &Instance) -> Result<M
                 span.note { "Instance" }
                 @for name in names.iter().take(SHOWN_INSTANCES) {
                     @let title = if name.is_empty() { "default" } else { name };
-                    (tab(Link::to(visit.page()).with("instance", name), title, name == current.name()))
+                    (tab(Link::to(visit.page()).with("instance", name), title, name == current.listed_name()))
                 }
             }
         }

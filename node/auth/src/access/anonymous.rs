@@ -146,7 +146,7 @@ mod tests {
                 assert_eq!(access.highest_permission(&identity, 80), None);
             }
             let known = access.decide(&Identity::Token("ci".into()), 80, "");
-            assert!(!access.names(&Identity::Token("github:stranger".into()), 80));
+            assert!(!access.names(&Identity::Token("github:stranger".into()), 80, ""));
             assert!(known.may >= Some(Permission::Push));
         }
     }

@@ -119,11 +119,11 @@ impl Access {
             )
     }
 
-    /// Returns `true` if the caller's rule for the default instance applies to specific callers,
-    /// not to `anyone`.
+    /// Returns `true` if the caller's rule for an instance applies to specific callers, not to
+    /// `anyone`.
     #[doc(hidden)]
-    pub fn names(&self, identity: &Identity, port: u16) -> bool {
-        let rule = self.decide(identity, port, "").rule;
+    pub fn names(&self, identity: &Identity, port: u16, instance: &str) -> bool {
+        let rule = self.decide(identity, port, instance).rule;
         self.rules
             .iter()
             .any(|it| Some(it.number) == rule && !it.who.contains(&Who::Anyone))

@@ -18,6 +18,7 @@ mod decision;
 mod document;
 pub mod edit;
 mod effects;
+mod fallbacks;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -9,6 +9,8 @@ use super::{Artifact, Error, Part, Source, Target};
 #[derive(Clone, Default, Debug)]
 pub struct Build {
     has_failed: bool,
+    /// The strong key, or empty if the target is not an artifact.
+    pub strong_key: String,
     /// The weak key, unless it is also the strong key.
     weak_key: Option<String>,
     /// The trees that BuildStream stages sources in, unless they are absent or empty.
@@ -52,6 +54,7 @@ impl From<Artifact> for Build {
                 .collect(),
             has_failed: !artifact.succeeded,
             weak_key: Some(artifact.weak_key).filter(|key| *key != artifact.strong_key),
+            strong_key: artifact.strong_key,
         }
     }
 }

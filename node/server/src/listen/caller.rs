@@ -9,6 +9,7 @@ use weir_proto::cluster::{
     BuildEntry,
     build_entry::{Cache, Outcome},
 };
+use weir_state::{RefKey, refs::artifact_name::ArtifactName};
 
 use super::{
     admission::calls::Call,
@@ -87,11 +88,27 @@ impl Connection {
         }
         if self.port != Port::Admin {
             self.check_public_admin()?;
+            self.check_credentials()?;
         }
         self.check(permission, "").map(drop)
     }
 
-    /// Checks what a client port requires of operators in addition to their permission.
+    /// Checks that the sender may query refs, results and the history. That takes only the
+    /// permission to pull in some instance, so filter the response with [`Self::may_list`].
+    pub fn check_reader(&self) -> Result<(), Denied> {
+        let Err(denied) = self.check_operator(Permission::Pull) else {
+            return Ok(());
+        };
+        if self.port != Port::Admin {
+            self.check_public_admin()?;
+        }
+        match self.identity {
+            Identity::Rejected(_) => Err(denied),
+            _ => self.highest_permission().map(drop).ok_or(denied),
+        }
+    }
+
+    /// Checks that this client port serves the commands of the admin port to this connection.
     fn check_public_admin(&self) -> Result<(), Denied> {
         let forbidden = |text: &str| Err(Denied::Forbidden(text.into()));
         if !self.route.has_public_admin {
@@ -108,13 +125,19 @@ impl Connection {
                  proxy that terminates TLS in listen.trusted_proxies",
             );
         }
+        Ok(())
+    }
+
+    /// Checks that an operator on a client port has credentials that a stranger cannot get.
+    fn check_credentials(&self) -> Result<(), Denied> {
         let rules = &self.access.as_ref().ok_or(Denied::NoRules)?.rules;
         let reason = match &self.identity {
             // An issuer such as GitHub signs tokens (`ISSUER:SUBJECT`) for anybody.
             Identity::Token(name) | Identity::Person(name)
-                if name.contains(':') && !rules.names(&self.identity, self.local_port) =>
+                if name.contains(':') && !rules.names(&self.identity, self.local_port, "") =>
             {
-                return forbidden("operators need an access rule that names their OIDC token");
+                let reason = "operators need an access rule that names their OIDC token";
+                return Err(Denied::Forbidden(reason.into()));
             }
             Identity::Token(_) | Identity::Person(_) | Identity::Certificate(_) => return Ok(()),
             Identity::Rejected(reason) => *reason,
@@ -140,11 +163,28 @@ impl Connection {
         self.is_local_operator() || is_admin() || self.check(Permission::Pull, instance).is_ok()
     }
 
+    /// Returns `true` if a listing may show this ref to the sender. Where the sender may pull only
+    /// because anyone may, it sees artifacts alone, as on the web pages. Other names can be the URLs
+    /// of downloads, which may contain credentials.
+    pub fn may_list(&self, key: &RefKey) -> bool {
+        let (identity, instance) = (&self.identity, &key.instance);
+        let is_named = |it: &AppliedAccess| it.rules.names(identity, self.local_port, instance);
+        self.may_see(instance)
+            && (ArtifactName::of(key).is_some()
+                || self.is_operator()
+                || self.access.as_ref().is_some_and(is_named))
+    }
+
+    /// Returns the fallback of an instance, if it has one that the sender may see.
+    pub fn visible_fallback(&self, instance: &str) -> Option<String> {
+        let fallback = self.access.as_ref()?.rules.fallback(instance);
+        fallback.filter(|it| self.may_see(it))
+    }
+
     /// Returns `true` if the sender could be anybody who can reach the port: it has no permission
     /// in any instance, or it is anonymous and may not upload.
     pub fn is_guest(&self) -> bool {
-        let rules = self.access.as_ref().map(|access| &access.rules);
-        let may = rules.and_then(|rules| rules.highest_permission(&self.identity, self.local_port));
+        let may = self.highest_permission();
         match self.identity {
             Identity::Rejected(_) | Identity::Expired => true,
             Identity::Anonymous => may < Some(Permission::Store) || !self.is_secure,
@@ -153,6 +193,11 @@ impl Connection {
             | Identity::Person(_)
             | Identity::Node(_) => may.is_none(),
         }
+    }
+
+    fn highest_permission(&self) -> Option<Permission> {
+        let rules = &self.access.as_ref()?.rules;
+        rules.highest_permission(&self.identity, self.local_port)
     }
 
     fn is_local_operator(&self) -> bool {
@@ -391,6 +436,53 @@ mod tests {
         assert!(denial(|it| it.is_tls = false).contains("TLS"));
         assert!(denial(|it| it.route.is_https = Some(false)).contains("TLS"));
         assert!(denial(|it| (it.is_tls, it.route.is_https) = (false, Some(true))).contains("TLS"));
+    }
+
+    #[test]
+    fn whoever_may_pull_somewhere_lists_the_refs_of_those_instances() {
+        let rules = "rule = [{ who = 'token:*', instance = 'private', may = 'pull' },
+                             { who = 'anyone', instance = 'public', may = 'pull' }]";
+        let reader = |identity| Connection {
+            identity,
+            is_secure: true,
+            is_tls: true,
+            route: Route {
+                has_public_admin: true,
+                ..Route::default()
+            },
+            access: AccessSource::fixed(Access::parse(rules).unwrap()).now(),
+            ..connection()
+        };
+        let artifact = "urn:fdc:buildstream.build:2020:artifact:os/app/0f";
+        let listed = |reader: &Connection, uri| {
+            ["public", "private"].map(|instance| {
+                reader.may_list(&RefKey::new(
+                    weir_state::RefKind::Blob,
+                    instance,
+                    uri,
+                    vec![],
+                ))
+            })
+        };
+        let (developer, visitor) = (
+            reader(Identity::Token("dev".into())),
+            reader(Identity::Anonymous),
+        );
+        for reader in [&developer, &visitor] {
+            assert!(reader.check_reader().is_ok() && !reader.is_operator());
+        }
+        assert_eq!(listed(&developer, artifact), [true, true]);
+        assert_eq!(listed(&developer, "https://host/a?secret"), [false, true]);
+        assert_eq!(listed(&visitor, artifact), [true, false]);
+        assert_eq!(listed(&visitor, "https://host/a?secret"), [false, false]);
+        assert!(
+            reader(Identity::Rejected("unknown"))
+                .check_reader()
+                .is_err()
+        );
+        let mut closed = developer;
+        closed.route.has_public_admin = false;
+        assert!(closed.check_reader().is_err());
     }
 
     #[test]

@@ -10,9 +10,8 @@ use weir_reapi::artifact::{Format, OPTIONAL, References, in_parts};
 use weir_replication::retention::RulesSource;
 use weir_server::{config::ApiConfig, listen::caller::Caller};
 use weir_state::{
-    RefKey, RefKind, RefValue,
+    RefKey, RefKind, RefValue, blocks,
     consensus::{Consensus, cluster_now},
-    records::RecordKey,
     refs::{ClosureId, RefFlags},
     upstreams::identity,
 };
@@ -259,8 +258,7 @@ async fn look_up(
 impl UpstreamHit {
     /// `true` if `weir revert` has blocked this value.
     fn is_blocked(&self, consensus: &dyn Consensus) -> Result<bool, CopyError> {
-        let block = RecordKey::Block(self.key.clone(), self.digest);
-        Ok(consensus.applied_record(&block)?.is_some())
+        Ok(blocks::is_blocked(consensus, &self.key, self.digest)?)
     }
 
     /// Verifies the file against the checksum in the ref's key. Upstreams verify only the checksum

@@ -3,54 +3,36 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
-use tokio::sync::Semaphore;
-use weir_core::{
-    Digest, Error,
-    blob::{BlobStore, ByteRange},
-};
-use weir_reapi::inspect::{self, Artifact, Build, Content, Source};
+use weir_core::{Digest, Error};
 use weir_state::{
-    ClusterState, Command, Ref, RefFlags, RefKey, RefKind, Response,
+    ClusterState, Command, Ref, RefFlags, RefKey, Response, blocks,
     consensus::Consensus,
     push::{Decision, DropReason, Protection, Push, PushedName},
-    records::RecordKey,
     refs::artifact_name::ArtifactName,
 };
 
 use crate::{
+    build_reader::BuildReader,
     completeness::{Completeness, CompletenessChecker},
-    directories::read_whole,
 };
-
-/// Artifact messages up to this size, which is about 600 dependencies, are read without a permit
-/// and stay in memory for the walk of the closure.
-const SMALL_MESSAGE_BYTES: u64 = 64 << 10;
-
-/// Maximum number of larger artifacts that are read concurrently. Each takes several MiB while it
-/// is read.
-const MAX_CONCURRENT_LARGE_READS: usize = 4;
 
 pub(crate) struct PushGuard {
     consensus: Arc<dyn Consensus>,
-    blobs: StoredBlobs,
+    builds: Arc<BuildReader>,
     completeness: CompletenessChecker,
-    large_reads: Semaphore,
 }
 
 impl PushGuard {
     pub(crate) fn new(
         consensus: Arc<dyn Consensus>,
-        store: Arc<dyn BlobStore>,
+        builds: Arc<BuildReader>,
         completeness: CompletenessChecker,
     ) -> Self {
         Self {
             consensus,
-            blobs: StoredBlobs(store),
+            builds,
             completeness,
-            large_reads: Semaphore::new(MAX_CONCURRENT_LARGE_READS),
         }
     }
 
@@ -65,7 +47,7 @@ impl PushGuard {
             return Ok(None);
         };
         // The future is boxed, so that other pushes do not pay for its size.
-        let (build, message) = Box::pin(self.read(artifact.key.kind, target)).await?;
+        let (build, message) = Box::pin(self.builds.read(artifact.key.kind, target)).await?;
         for name in names {
             name.flags |= build.flags(&name.key);
         }
@@ -106,7 +88,7 @@ impl PushGuard {
                 continue;
             };
             self.add_flags(state, &name.key, &mut held).await?;
-            if name.flags.contains(RefFlags::FAILED) && name.holds_strong_success(&held) {
+            if name.flags.contains(RefFlags::FAILED) && !held.is_failure() {
                 let checked = self.completeness.check(&name.key, &held).await;
                 name.lost =
                     matches!(checked, Ok(Completeness::Missing(_))).then_some(held.revision);
@@ -130,7 +112,7 @@ impl PushGuard {
         held: &mut Ref,
     ) -> Result<(), Error> {
         if held.needs_inspection(key)
-            && let Ok((build, _)) = self.read(key.kind, held.value.digest).await
+            && let Ok((build, _)) = self.builds.read(key.kind, held.value.digest).await
         {
             held.flags |= build.flags(key);
             if state.has_releases() {
@@ -146,8 +128,8 @@ impl PushGuard {
     fn drop_reason(&self, state: &ClusterState, push: &Push, revision: u64) -> Option<DropReason> {
         push.names.iter().find_map(|name| {
             let held = self.consensus.applied_ref(&name.key).ok()?;
-            let block = RecordKey::Block(name.key.clone(), push.value.digest);
-            let is_blocked = self.consensus.applied_record(&block).ok()?.is_some();
+            let is_blocked =
+                blocks::is_blocked(&*self.consensus, &name.key, push.value.digest).ok()?;
             match push.decide(state, name, held.as_ref(), is_blocked) {
                 Decision::Drop(reason) if held.is_none_or(|it| it.revision < revision) => {
                     Some(reason)
@@ -157,57 +139,11 @@ impl PushGuard {
         })
     }
 
-    async fn read(&self, kind: RefKind, target: Digest) -> Result<(Build, Option<Bytes>), Error> {
-        if kind == RefKind::Blob && target.size <= SMALL_MESSAGE_BYTES {
-            let message = self.blobs.read_one(target).await?;
-            let artifact = Artifact::decode(target, message.clone());
-            return Ok((artifact.map(Build::from).unwrap_or_default(), Some(message)));
-        }
-        let _permit = self.large_reads.acquire().await;
-        match Build::read(&self.blobs, kind, target).await {
-            Ok(build) => Ok((build, None)),
-            Err(inspect::Error::Missing(blob)) => Err(Error::NotFound(blob)),
-            Err(error) => Err(Error::io(
-                "cannot read an artifact",
-                std::io::Error::other(error),
-            )),
-        }
-    }
-
     /// Proposes a command, and returns its revision.
     async fn propose(&self, command: Command) -> Result<u64, Error> {
         match self.consensus.propose(command).await? {
             Response::Done { revision } => Ok(revision),
             Response::Refused { reason } => Err(Error::Invalid(reason)),
         }
-    }
-}
-
-/// Adapter that lets `inspect` read the cluster's blobs. It provides no refs.
-struct StoredBlobs(Arc<dyn BlobStore>);
-
-impl StoredBlobs {
-    async fn read_one(&self, blob: Digest) -> Result<Bytes, Error> {
-        match blob.is_empty_blob() {
-            true => Ok(Bytes::new()),
-            false => read_whole(&*self.0, blob)
-                .await?
-                .ok_or(Error::NotFound(blob)),
-        }
-    }
-}
-
-#[async_trait]
-impl Source for StoredBlobs {
-    async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, inspect::Error> {
-        let mut contents = Vec::with_capacity(blobs.len());
-        for blob in blobs {
-            contents.push(self.read_one(*blob).await?);
-        }
-        Ok(contents)
-    }
-
-    async fn open(&self, blob: Digest) -> Result<Content, inspect::Error> {
-        Ok(self.0.get(blob, ByteRange::ALL).await?.err_into().boxed())
     }
 }

@@ -163,7 +163,14 @@ pub(super) fn print_removed(removal: &RemovedRef, output: Output) {
         "removed_at": at,
         "why": removal.why,
     });
-    output.report(format_args!("{uri}\n  removed   {at}: {why}"), &document);
+    let instance = match &*removal.instance {
+        "" => String::new(),
+        name => format!("\n  instance  {}", printable(name)),
+    };
+    output.report(
+        format_args!("{uri}{instance}\n  removed   {at}: {why}"),
+        &document,
+    );
 }
 
 pub(super) fn pin_document(pin: &NamedPin) -> Value {

@@ -50,7 +50,7 @@ type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 ///
 /// Reports keys without an artifact, failed builds, and artifacts with a missing blob.
 /// The exit code is then 1, and the other refs are still pinned. A weak key is pinned
-/// only if --keys or the URI names it.
+/// only if --keys or the URI names it, and an instance with a fallback only if --instance does.
 ///
 /// With --keys, missing artifacts are first copied from the upstreams of the cluster.
 ///

@@ -163,6 +163,7 @@ impl Selection {
             failed: self.failed,
             with_sources: self.with_sources,
             brief: false,
+            with_fallback: false,
         };
         Ok(Tally {
             selection: self,

@@ -22,7 +22,8 @@ const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 /// Check that clients would get refs now, with every blob, from the nodes or the archive
 ///
 /// Prints for each ref the fewest copies and zones that any of its blobs has on the nodes, and its
-/// state in the archive. A check does not count as a use.
+/// state in the archive. A check does not count as a use. An instance with a fallback is checked only
+/// if --instance names it.
 ///
 /// Exit code: 1 if a ref is damaged on the nodes or in the archive, is a miss for the clients of
 /// its instance, is a failed build, or cannot be checked now.

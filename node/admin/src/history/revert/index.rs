@@ -1,7 +1,7 @@
 //! Finds the history entries of a ref without holding the history in memory.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     hash::{BuildHasher, RandomState},
     sync::Arc,
 };
@@ -9,12 +9,12 @@ use std::{
 use weir_core::Error;
 use weir_state::{
     Ref, RefKey,
+    blocks::is_blocked_exactly,
     consensus::Consensus,
     history::{
         Entry, Event,
         reader::{Cursor, HistoryReader, Place},
     },
-    records::RecordKey,
 };
 
 use super::plan::{Cause, PinChange, REVERTED, Target, Timeline, ValueChange, Writer};
@@ -100,7 +100,12 @@ impl ChangeIndex {
         current: Option<&Ref>,
         writer: &Writer,
     ) -> Result<Timeline, Error> {
-        let mut timeline = Timeline::default();
+        let mut timeline = Timeline {
+            key: key.clone(),
+            values: Vec::new(),
+            pins: Vec::new(),
+            blocked: BTreeSet::new(),
+        };
         for indexed in self.changes_of(key) {
             match indexed {
                 Indexed::Pin(target, change) => timeline.pins.push((*target, Arc::clone(change))),
@@ -114,8 +119,9 @@ impl ChangeIndex {
         }
         let values = timeline.values.iter().filter_map(|it| it.old.as_deref());
         for digest in values.chain(current).map(|it| it.value.digest) {
-            let block = consensus.applied_record(&RecordKey::Block(key.clone(), digest))?;
-            timeline.blocked.extend(block.map(|_| digest));
+            if is_blocked_exactly(consensus, key, digest)? {
+                timeline.blocked.insert(digest);
+            }
         }
         Ok(timeline)
     }
@@ -135,7 +141,7 @@ impl ChangeIndex {
 /// Returns whether the writer made a change, or pushed the value that it replaced.
 pub(super) fn involves(entry: &Entry, writer: &Writer) -> bool {
     writer.made(entry)
-        || matches!(&entry.event, Event::Ref { old: Some(old), .. } if writer.pushed(old))
+        || matches!(&entry.event, Event::Ref { key, old: Some(old), .. } if writer.pushed(key, old))
 }
 
 fn value_change(entry: Entry, writer: &Writer) -> Option<ValueChange> {

@@ -10,6 +10,7 @@
 
 mod blobs;
 mod index;
+mod origins;
 mod plan;
 mod step;
 
@@ -43,6 +44,7 @@ use weir_state::{
 use self::{
     blobs::BlobCheck,
     index::{ChangeIndex, involves},
+    origins::Origins,
     plan::Writer,
     step::{Releases, Step, commands},
 };
@@ -83,7 +85,11 @@ pub(super) fn start(
     with_progress(progress, |sender| async move {
         let run = Run {
             job: &job,
-            writer: Writer { pattern, since },
+            writer: Writer {
+                pattern,
+                since,
+                origins: Origins::default(),
+            },
             is_confirmed,
             index: ChangeIndex::default(),
             releases: Releases::new(&*job.cluster.consensus),
@@ -122,6 +128,10 @@ impl Run<'_> {
     async fn run(mut self) -> Result<RevertSummary, Status> {
         let cluster = &self.job.cluster;
         let consensus = &*cluster.consensus;
+        if self.job.state().has_ref_protection() {
+            let origins = Origins::find(consensus, &self.writer, &self.searched).await;
+            self.writer.origins = origins.map_err(to_status)?;
+        }
         self.index
             .catch_up(consensus, &self.writer)
             .await
@@ -181,7 +191,7 @@ impl Run<'_> {
             after = Some(last.clone());
             for (key, found) in page {
                 self.searched.fetch_add(1, Relaxed);
-                if self.writer.pushed(&found) || self.index.involves_writer(&key) {
+                if self.writer.pushed(&key, &found) || self.index.involves_writer(&key) {
                     self.enqueue(key).await?;
                 }
             }
@@ -263,7 +273,9 @@ impl Run<'_> {
                 }
             }
             let blocks = step.blocks.len() as u64;
-            if self.summary.blocked_pushes + blocks <= self.free_blocks {
+            let records = step.block_records().count() as u64;
+            if let Some(left) = self.free_blocks.checked_sub(records) {
+                self.free_blocks = left;
                 self.summary.blocked_pushes += blocks;
             } else {
                 self.summary.unblocked_pushes += blocks;

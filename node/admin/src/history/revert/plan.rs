@@ -9,7 +9,12 @@ use std::{
 };
 
 use weir_core::Digest;
-use weir_state::{Pin, PinId, Ref, history::Entry, identity::IdentityPattern};
+use weir_state::{
+    Pin, PinId, Ref, RefKey, history::Entry, identity::IdentityPattern,
+    refs::artifact_name::ArtifactName,
+};
+
+use super::origins::Origins;
 
 /// Prefix of the reason with which a revert replaces or removes a ref. Later reverts recognize
 /// those entries by it, so it must not change.
@@ -19,11 +24,12 @@ pub(super) const REVERTED: &str = "reverted";
 pub(super) struct Writer {
     pub(super) pattern: IdentityPattern,
     pub(super) since: u64,
+    pub(super) origins: Origins,
 }
 
 /// The recorded changes of one ref, oldest first.
-#[derive(Default)]
 pub(super) struct Timeline {
+    pub(super) key: RefKey,
     pub(super) values: Vec<ValueChange>,
     pub(super) pins: Vec<(Target, Arc<PinChange>)>,
     /// The digests among `values` and the current value that are blocked already.
@@ -64,16 +70,39 @@ pub(super) struct Goal<'a> {
     /// `true` if the writer caused the current value, or its absence, so that it has to change.
     pub(super) changes: bool,
     pub(super) value: Option<&'a Ref>,
-    /// The digests to block, each with the identity that pushed it.
-    pub(super) blocks: BTreeMap<Digest, String>,
+    pub(super) blocks: BTreeMap<Digest, NewBlock>,
+}
+
+/// The block that a revert sets on one of the writer's values.
+pub(super) struct NewBlock {
+    /// The identity that pushed the value.
+    pub(super) writer: String,
+    /// `true` if no other writer had pushed the value before, in any instance.
+    pub(super) holds_everywhere: bool,
 }
 
 impl Writer {
-    /// Returns whether the writer introduced this value. A repeated push by somebody else does not
-    /// change that.
-    pub(super) fn pushed(&self, value: &Ref) -> bool {
+    /// Returns whether the writer introduced this value in its instance. A repeated push by
+    /// somebody else does not change that.
+    pub(super) fn introduced(&self, value: &Ref) -> bool {
         let (by, at) = value.origin();
         at >= self.since && self.pattern.matches(by)
+    }
+
+    /// Returns whether the writer introduced this value, or it is a copy of the writer's artifact.
+    /// Other values need not be copies: everybody who fetches a source gets the same bytes, whereas
+    /// an artifact contains the log of its build.
+    pub(super) fn pushed(&self, key: &RefKey, value: &Ref) -> bool {
+        self.introduced(value)
+            || self.origins.pusher(key, value).is_some() && ArtifactName::of(key).is_some()
+    }
+
+    fn block(&self, key: &RefKey, value: &Ref) -> NewBlock {
+        let first = self.origins.pusher(key, value);
+        NewBlock {
+            writer: first.unwrap_or(value.origin().0).to_owned(),
+            holds_everywhere: first.is_some(),
+        }
     }
 
     pub(super) fn made(&self, entry: &Entry) -> bool {
@@ -90,19 +119,19 @@ impl From<Digest> for Target {
 impl Timeline {
     /// Walks back from the current value to the newest one that the writer did not cause.
     pub(super) fn goal<'a>(&'a self, current: Option<&'a Ref>, writer: &Writer) -> Goal<'a> {
-        let mut blocks = self.superseded(writer);
+        let (key, mut blocks) = (&self.key, self.superseded(writer));
         let (mut value, mut earlier) = (current, &self.values[..]);
         let (mut changes, mut was_reverted) = (false, false);
         loop {
             // Never return to a value that another revert has rejected.
             let is_rejected = |it: &Ref| was_reverted || self.blocked.contains(&it.value.digest);
-            let goes_on =
-                is_writers(value, earlier, writer) || changes && value.is_some_and(is_rejected);
+            let goes_on = is_writers(key, value, earlier, writer)
+                || changes && value.is_some_and(is_rejected);
             if !goes_on {
                 break;
             }
-            if let Some(bad) = value.filter(|it| !was_reverted && writer.pushed(it)) {
-                blocks.insert(bad.value.digest, bad.origin().0.to_owned());
+            if let Some(bad) = value.filter(|it| !was_reverted && writer.pushed(key, it)) {
+                blocks.insert(bad.value.digest, writer.block(key, bad));
             }
             changes = true;
             (value, earlier, was_reverted) = match change_to(value, earlier) {
@@ -125,13 +154,13 @@ impl Timeline {
     /// Returns the writer's values that are no longer current, since CI runners may have pulled
     /// those too. Values that were reverted before are omitted, because their blocks may have been
     /// lifted.
-    fn superseded(&self, writer: &Writer) -> BTreeMap<Digest, String> {
+    fn superseded(&self, writer: &Writer) -> BTreeMap<Digest, NewBlock> {
         let (mut seen, mut values) = (BTreeSet::new(), BTreeMap::new());
         for change in &self.values {
             let Some(old) = &change.old else { continue };
             let digest = old.value.digest;
-            if seen.insert(digest) && writer.pushed(old) {
-                values.insert(digest, old.origin().0.to_owned());
+            if seen.insert(digest) && writer.pushed(&self.key, old) {
+                values.insert(digest, writer.block(&self.key, old));
             }
             if change.cause == Cause::Revert {
                 values.remove(&digest);
@@ -166,13 +195,13 @@ impl Timeline {
 }
 
 /// Returns whether the writer caused a value, or the absence of one.
-fn is_writers(value: Option<&Ref>, earlier: &[ValueChange], writer: &Writer) -> bool {
-    value.is_some_and(|value| writer.pushed(value))
+fn is_writers(key: &RefKey, value: Option<&Ref>, earlier: &[ValueChange], writer: &Writer) -> bool {
+    value.is_some_and(|value| writer.pushed(key, value))
         || change_to(value, earlier).is_some_and(|(change, rest)| match change.cause {
             Cause::Writer => true,
             // The writer's value was evicted, or reverted while the previous one was unavailable.
             Cause::Cluster | Cause::Revert => {
-                value.is_none() && is_writers(change.old.as_deref(), rest, writer)
+                value.is_none() && is_writers(key, change.old.as_deref(), rest, writer)
             }
             Cause::Other => false,
         })

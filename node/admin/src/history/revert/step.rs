@@ -6,13 +6,14 @@ use weir_core::{Digest, Error};
 use weir_proto::cluster::{RevertedRef, reverted_ref::Action};
 use weir_state::{
     Command, NewPin, Pin, PinId, Ref, RefKey,
+    blocks::in_all_instances,
     consensus::Consensus,
     push::{Block, Replacement},
     refs::rows::named_pin,
     releases::ReleaseReader,
 };
 
-use super::plan::{PinStates, REVERTED, Target, Timeline, Writer};
+use super::plan::{NewBlock, PinStates, REVERTED, Target, Timeline, Writer};
 use crate::{history::ref_name, refs::REF_BATCH_SIZE};
 
 /// Number of pins that one command restores together with their refs. They take at most about 1
@@ -33,7 +34,7 @@ pub(super) struct Step {
     pub(super) previous: Option<Ref>,
     pub(super) removed_pins: Vec<(PinId, Pin)>,
     pub(super) restored_pins: Vec<(PinId, Pin)>,
-    pub(super) blocks: BTreeMap<Digest, String>,
+    pub(super) blocks: BTreeMap<Digest, NewBlock>,
     /// Why the ref is skipped, or why something cannot be restored.
     pub(super) reason: String,
 }
@@ -189,6 +190,15 @@ impl Step {
         })
     }
 
+    /// Returns the records of this step's blocks, each with the identity that pushed the value.
+    pub(super) fn block_records(&self) -> impl Iterator<Item = (&str, (RefKey, Digest))> {
+        self.blocks.iter().flat_map(|(target, block)| {
+            let everywhere = (block.holds_everywhere).then(|| in_all_instances(&self.key, *target));
+            let records = everywhere.into_iter().chain([(self.key.clone(), *target)]);
+            records.map(|record| (&*block.writer, record))
+        })
+    }
+
     fn changes_pins(&self) -> bool {
         !self.removed_pins.is_empty() || !self.restored_pins.is_empty()
     }
@@ -214,11 +224,8 @@ pub(super) fn commands(steps: &[Step], now: u64) -> Vec<Command> {
     for step in steps {
         let (key, expected) = (&step.key, step.revision());
         let current = || expected.map(|revision| (key.clone(), revision));
-        for (digest, writer) in &step.blocks {
-            blocks
-                .entry(writer)
-                .or_default()
-                .push((key.clone(), *digest));
+        for (writer, record) in step.block_records() {
+            blocks.entry(writer).or_default().push(record);
         }
         for (id, _) in &step.removed_pins {
             unpins.entry(id).or_default().extend(current());
@@ -252,7 +259,7 @@ pub(super) fn commands(steps: &[Step], now: u64) -> Vec<Command> {
                 .map(|pushes| Command::BlockPushes {
                     pushes: pushes.to_vec(),
                     block: Some(Block {
-                        writer: writer.clone(),
+                        writer: writer.to_owned(),
                         at: now,
                     }),
                 }),

@@ -6,7 +6,7 @@ use tokio::sync::SemaphorePermit;
 use tonic::Status;
 use weir_auth::access::{Identity, Permission, Permit};
 use weir_server::listen::{Port, caller::Connection};
-use weir_state::{Pin, PinId, consensus::Consensus};
+use weir_state::{Pin, PinId, RefKey, consensus::Consensus};
 
 use crate::refs::{Refs, selection::PinReader};
 
@@ -17,7 +17,7 @@ pub(crate) const MAX_CONCURRENT_CLIENT_CALLS: usize = 8;
 pub(crate) enum Actor {
     /// An administrator, who can see and change everything.
     Operator,
-    /// A read-only operator, who can see all pins in the instances from which it may pull.
+    /// A caller that only reads, and can see all pins in the instances from which it may pull.
     Observer(Connection),
     /// A client, who can see and change its own pins in the instances to which it may push.
     Client(Connection),
@@ -71,6 +71,21 @@ impl Actor {
         matches!(self, Self::Client(_))
     }
 
+    fn is_operator(&self) -> bool {
+        match self {
+            Self::Operator => true,
+            Self::Observer(connection) => connection.is_operator(),
+            Self::Client(_) => false,
+        }
+    }
+
+    pub(crate) fn sees(&self, key: &RefKey) -> bool {
+        match self {
+            Self::Observer(connection) => connection.may_list(key),
+            _ => self.sees_instance(&key.instance),
+        }
+    }
+
     pub(crate) fn sees_instance(&self, instance: &str) -> bool {
         match self {
             Self::Operator => true,
@@ -95,12 +110,12 @@ impl Actor {
 }
 
 impl Refs {
-    /// Waits for one of the [`MAX_CONCURRENT_CLIENT_CALLS`] permits if the actor is a client. The
+    /// Waits for one of the [`MAX_CONCURRENT_CLIENT_CALLS`] permits unless the actor is an operator. The
     /// permit must not be held while waiting for the client.
     pub(crate) async fn client_permit(&self, actor: &Actor) -> Option<SemaphorePermit<'_>> {
-        match actor.is_client() {
-            true => self.client_permits.acquire().await.ok(),
-            false => None,
+        match actor.is_operator() {
+            true => None,
+            false => self.client_permits.acquire().await.ok(),
         }
     }
 }

@@ -83,7 +83,7 @@ impl Refs {
             elements: request.elements.into_iter().collect(),
             projects: BTreeSet::from([filter.project.clone()]),
             tried: BTreeSet::new(),
-            selection: self.selection(filter, actor).await?,
+            selection: self.release_selection(filter, actor).await?,
         };
         Ok(with_progress(
             move || message(&progress, ""),

@@ -1,7 +1,7 @@
 //! Decides between the value that a ref has in a backup and the one that it has in the cluster.
 
 use tonic::Status;
-use weir_state::{Ref, RefFlags, RefKey, records::RecordKey};
+use weir_state::{Ref, RefFlags, RefKey, blocks::bars_restore};
 
 use crate::{refs::Refs, to_status};
 
@@ -31,13 +31,14 @@ impl Refs {
         let is_same = |present: &Ref| present.value.digest == saved.value.digest;
         let is_in_place =
             present.is_some_and(|it| is_same(it) && it.is_pinned_at(self.cluster.now()));
-        if !is_in_place && self.is_value_blocked(key, saved)? {
+        let consensus = &*self.cluster.consensus;
+        if !is_in_place && bars_restore(consensus, key, saved).map_err(to_status)? {
             return Ok(Precedence::LeaveOut(BLOCKED.into()));
         }
         let Some(present) = present.filter(|it| !is_same(it)) else {
             return Ok(Precedence::Cluster);
         };
-        if self.is_value_blocked(key, present)? {
+        if bars_restore(consensus, key, present).map_err(to_status)? {
             return Ok(Precedence::Backup);
         }
         let flags = tokio::try_join!(
@@ -59,11 +60,5 @@ impl Refs {
                 _ => Precedence::Cluster,
             },
         )
-    }
-
-    pub(crate) fn is_value_blocked(&self, key: &RefKey, found: &Ref) -> Result<bool, Status> {
-        let key = RecordKey::Block(key.clone(), found.value.digest);
-        let block = self.cluster.consensus.applied_record(&key);
-        Ok(block.map_err(to_status)?.is_some())
     }
 }

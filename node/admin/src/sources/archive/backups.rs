@@ -15,7 +15,7 @@ use weir_proto::cluster::{
     inspect_values_response,
 };
 use weir_state::{
-    Command, Pin, PinId, Ref, RefKey,
+    Command, Pin, PinId, Ref, RefKey, blocks,
     push::Block,
     refs::{RefCounts, rows::ref_of_row},
     releases::{MAX_BATCH_REFS, PinBatch},
@@ -37,6 +37,11 @@ const MAX_WRITER_BYTES: usize = weir_state::identity::MAX_STORED_BYTES;
 pub(crate) struct BackupsService(pub(crate) Arc<Refs>);
 
 impl BackupsService {
+    fn has_block(&self, key: &RefKey, saved: &Ref) -> Result<bool, Status> {
+        let consensus = &*self.0.cluster.consensus;
+        blocks::is_blocked_exactly(consensus, key, saved.value.digest).map_err(crate::to_status)
+    }
+
     /// Checks that the caller is an administrator, waits until this node's refs can be read, and
     /// returns the request's message.
     async fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
@@ -99,7 +104,7 @@ impl Backups for BackupsService {
             let flags = self.0.archive.flags_of(&key, &saved).await;
             Ok::<_, Status>(inspect_values_response::Value {
                 flags: flags.map_err(failure)?.bits(),
-                blocked: self.0.is_value_blocked(&key, &saved)?,
+                blocked: self.has_block(&key, &saved)?,
             })
         });
         let values = values
@@ -157,12 +162,15 @@ impl Backups for BackupsService {
         self.0.cluster.fresh_state().await?;
         let mut pushes = Vec::new();
         for (key, saved) in parse_values(values)? {
-            if !self.0.is_value_blocked(&key, &saved)? {
+            if !self.has_block(&key, &saved)? {
                 pushes.push((key, saved.value.digest));
             }
         }
-        let (count, block) = (pushes.len() as u64, Some(Block { writer, at }));
-        if count > 0 {
+        let listed = pushes
+            .iter()
+            .filter(|(key, _)| !blocks::is_for_all_instances(key));
+        let (count, block) = (listed.count() as u64, Some(Block { writer, at }));
+        if !pushes.is_empty() {
             self.0
                 .cluster
                 .propose(Command::BlockPushes { pushes, block })

@@ -76,7 +76,7 @@ async fn failures_and_weak_keys_are_pinned_only_on_request_and_survive_the_upgra
         failed: true,
         ..by_uri("")
     };
-    let failed = cluster.rows(failed, Action::List).await.unwrap();
+    let failed = cluster.rows(failed).await.unwrap();
     assert!(
         failed.len() == 2 && failed.iter().all(|it| it.uri.contains("/broken/")),
         "{failed:?}"
@@ -141,12 +141,7 @@ async fn more_releases_than_one_ref_could_hold_are_listed_and_removed() {
         pin: "000".into(),
         ..brief
     };
-    let pins = cluster
-        .rows(oldest, Action::List)
-        .await
-        .unwrap()
-        .remove(0)
-        .pins;
+    let pins = cluster.rows(oldest).await.unwrap().remove(0).pins;
     assert!(pins[0].name == "000" && pins.len() < 20, "{pins:?}");
     assert_eq!(cluster.unpin(unpin("1*")).await[1].removed.len(), 100);
     assert_eq!(cluster.list().await[0].pins.len(), 420);

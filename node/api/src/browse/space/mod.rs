@@ -2,12 +2,14 @@
 //! how many of these bytes nothing else needs.
 //!
 //! Sizes are those of one uncompressed copy. A blob that is stored as chunks counts as its chunks,
-//! which other blobs may share. Action results and values have no refs, and are not counted.
+//! which other blobs may share. Action results and values have no refs, and are not counted. The
+//! instances with the same fallback are counted as one.
 
 mod tally;
 
 use std::sync::Arc;
 
+use weir_auth::access::Access;
 use weir_core::{
     Digest, Error,
     blob::{SMALL_BLOB_BYTES, batches_by_size},
@@ -49,7 +51,9 @@ impl Space {
         by: Dimension,
     ) -> impl Iterator<Item = &'a Usage> {
         let rows = self.rows.iter();
-        rows.filter(move |row| row.group.dimension == by && row.group.instance == instance.name())
+        rows.filter(move |row| {
+            row.group.dimension == by && row.group.instance == instance.listed_name()
+        })
     }
 }
 
@@ -64,6 +68,7 @@ impl Instance {
 struct Count {
     browser: Arc<Browser>,
     now: u64,
+    access: Access,
     tally: Tally,
     unread_refs: u64,
     /// Reader of the unexpired pins.
@@ -76,6 +81,7 @@ impl Count {
         Self {
             pins: ReleaseReader::matching(consensus, move |_, pin| pin.holds_at(now)),
             now,
+            access: Access::read(&browser.state().access.text).unwrap_or_default(),
             browser,
             tally: Tally::default(),
             unread_refs: 0,
@@ -133,7 +139,8 @@ impl Count {
             };
             let mut found = found.clone();
             self.pins.expand(key, &mut found)?;
-            let groups = self.groups(key, &found, *is_retained);
+            let instance = self.access.listed_name(&key.instance);
+            let groups = self.groups(instance, key, &found, *is_retained);
             tokio::task::yield_now().await;
             let mut part_groups = [None; u8::BITS as usize];
             for (blob, parts) in self.as_stored(closure).await? {
@@ -144,7 +151,7 @@ impl Count {
                 for part in parts.iter() {
                     let name = || part.names().collect::<String>();
                     let known = &mut part_groups[part.bits().trailing_zeros() as usize];
-                    let group = || self.tally.group(Dimension::Part, &key.instance, &name());
+                    let group = || self.tally.group(Dimension::Part, instance, &name());
                     groups.push(*known.get_or_insert_with(group));
                 }
                 self.tally.add(&blob, &groups, found.value.pushed_at);
@@ -176,7 +183,13 @@ impl Count {
 
     /// Returns the groups that a ref belongs to as a whole. A ref that is not an artifact gets the
     /// empty project and element.
-    fn groups(&mut self, key: &RefKey, found: &Ref, is_retained_by_rule: bool) -> Vec<GroupId> {
+    fn groups(
+        &mut self,
+        instance: &str,
+        key: &RefKey,
+        found: &Ref,
+        is_retained_by_rule: bool,
+    ) -> Vec<GroupId> {
         let name = ArtifactName::of(key);
         let element = name.map(|it| format!("{}/{}", it.project, it.element));
         let mut groups = vec![
@@ -187,8 +200,7 @@ impl Count {
         ];
         groups.extend(found.pins().map(|(id, _)| (Dimension::Pin, &*id.name)));
         let groups = groups.into_iter();
-        let groups =
-            groups.map(|(dimension, name)| self.tally.group(dimension, &key.instance, name));
+        let groups = groups.map(|(dimension, name)| self.tally.group(dimension, instance, name));
         groups
             .chain(is_retained_by_rule.then_some(Tally::RULES))
             .collect()

@@ -1,0 +1,76 @@
+//! Blocks: the values that a revert bars from returning under their keys (docs/adr/0042).
+//!
+//! A revert writes one record for each instance in which it finds a bad value. If no other writer
+//! had pushed that value first, it also writes a record for all instances, whose key has the
+//! instance name `/`.
+//!
+//! The second record cannot replace the first. A revert leaves a value that others have pinned, and
+//! a restore has to bring such a release back, although the value is blocked in another instance.
+
+use weir_core::{Digest, Error, Keyspace};
+
+use crate::{
+    ClusterState, Ref, RefKey,
+    consensus::Consensus,
+    records::{Record, RecordKey},
+};
+
+/// The instance name in a block that holds everywhere. No client can use it, because its segments
+/// are empty.
+const ALL_INSTANCES: &str = "/";
+
+/// Returns the key and the target of a block that holds in every instance, including isolated ones.
+#[must_use]
+pub fn in_all_instances(key: &RefKey, target: Digest) -> (RefKey, Digest) {
+    let key = RefKey {
+        instance: ALL_INSTANCES.into(),
+        ..key.clone()
+    };
+    let space = Keyspace::SHARED.hashed_by(target.space.function);
+    (key, target.within(space))
+}
+
+/// Returns `true` if this is the key of a block that holds in every instance.
+#[must_use]
+pub fn is_for_all_instances(key: &RefKey) -> bool {
+    key.instance == ALL_INSTANCES
+}
+
+/// Returns `true` if a push of `target` under `key` is blocked in this node's applied state.
+pub fn is_blocked(consensus: &dyn Consensus, key: &RefKey, target: Digest) -> Result<bool, Error> {
+    let state = consensus.state().borrow().clone();
+    is_blocked_in(&state, |key| consensus.applied_record(key), key, target)
+}
+
+/// Returns `true` if a block keeps a saved ref from being restored. A pinned ref is subject only to
+/// the blocks of its own instance.
+pub fn bars_restore(consensus: &dyn Consensus, key: &RefKey, saved: &Ref) -> Result<bool, Error> {
+    let target = saved.value.digest;
+    match saved.has_pins() {
+        true => is_blocked_exactly(consensus, key, target),
+        false => is_blocked(consensus, key, target),
+    }
+}
+
+/// Returns `true` if there is a block with exactly this key, whatever holds for all instances.
+pub fn is_blocked_exactly(
+    consensus: &dyn Consensus,
+    key: &RefKey,
+    target: Digest,
+) -> Result<bool, Error> {
+    let block = RecordKey::Block(key.clone(), target);
+    Ok(consensus.applied_record(&block)?.is_some())
+}
+
+/// Like [`is_blocked`], for the records that `record` reads.
+pub(crate) fn is_blocked_in(
+    state: &ClusterState,
+    record: impl Fn(&RecordKey) -> Result<Option<Record>, Error>,
+    key: &RefKey,
+    target: Digest,
+) -> Result<bool, Error> {
+    let exists = |(key, target)| record(&RecordKey::Block(key, target)).map(|it| it.is_some());
+    Ok(state.blocks > 0
+        && (exists((key.clone(), target))?
+            || state.has_ref_protection() && exists(in_all_instances(key, target))?))
+}

@@ -1,0 +1,83 @@
+//! Decides between the refs that an instance and its fallback have under one name (docs/adr/0056).
+//!
+//! The instance only adds to its fallback. Serving its own ref first would be simpler, but it
+//! outlives the merge request that pushed it, and would hide the main branch's later builds.
+
+use weir_core::Error;
+use weir_reapi::artifact::Format;
+use weir_state::{
+    Ref, RefFlags, RefKey, blocks::is_blocked, consensus::Consensus,
+    refs::artifact_name::ArtifactName,
+};
+
+use crate::build_reader::BuildReader;
+
+/// A stored ref that a lookup may serve.
+pub(super) type Candidate<'a> = (&'a RefKey, Ref);
+
+/// Returns the refs under one name in the order in which they are served. `own` is its key in the
+/// caller's instance, and `main` is its key in the fallback.
+pub(super) async fn candidates<'a>(
+    consensus: &dyn Consensus,
+    builds: &BuildReader,
+    [own, main]: [&'a RefKey; 2],
+) -> Result<[Option<Candidate<'a>>; 2], Error> {
+    let of_main = consensus.applied_ref(main)?;
+    let of_own = match consensus.applied_ref(own)? {
+        // This is a copy of a value that was reverted in the fallback.
+        Some(found) if !found.has_pins() && is_blocked(consensus, main, found.value.digest)? => {
+            None
+        }
+        found => found,
+    };
+    let prefers_own = match (&of_own, &of_main) {
+        (Some(ours), Some(theirs)) if ours.is_failure() || theirs.is_failure() => {
+            !ours.is_failure()
+        }
+        (Some(ours), Some(theirs)) if moves(own, ours, theirs) => {
+            let first_pushed = |found| first_pushed(consensus, builds, [own, main], found);
+            first_pushed(ours).await? > first_pushed(theirs).await?
+        }
+        _ => false,
+    };
+    let mut candidates = [of_main.map(|it| (main, it)), of_own.map(|it| (own, it))];
+    if prefers_own {
+        candidates.reverse();
+    }
+    Ok(candidates)
+}
+
+/// Returns `true` if the two refs differ under a name whose newest value is the one to use. That is
+/// a weak key, or a name that is not one of BuildStream's cache keys.
+fn moves(key: &RefKey, one: &Ref, other: &Ref) -> bool {
+    let is_cache_key = ArtifactName::of(key).is_some() || Format::of(key.kind, &key.uri).is_some();
+    one.value.digest != other.value.digest
+        && (!is_cache_key || (one.flags | other.flags).contains(RefFlags::WEAK))
+}
+
+/// Returns when a ref's target was first pushed to either instance. A weak key does not remember
+/// its former values, so an old artifact that is pushed again is dated by its strong key.
+async fn first_pushed(
+    consensus: &dyn Consensus,
+    builds: &BuildReader,
+    keys: [&RefKey; 2],
+    found: &Ref,
+) -> Result<(u64, u64), Error> {
+    let (target, mut first) = (found.value.digest, found.first_pushed());
+    // An artifact that cannot be read is not served, so its date does not matter.
+    if found.flags.contains(RefFlags::WEAK)
+        && let Ok((build, _)) = builds.read(keys[0].kind, target).await
+        && let Some((element, _)) = keys[0].uri.rsplit_once('/')
+    {
+        for key in keys {
+            let strong = consensus.applied_ref(&RefKey {
+                uri: format!("{element}/{}", build.strong_key),
+                ..key.clone()
+            })?;
+            if let Some(strong) = strong.filter(|it| it.value.digest == target) {
+                first = first.min(strong.first_pushed());
+            }
+        }
+    }
+    Ok(first)
+}
