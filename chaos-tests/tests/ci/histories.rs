@@ -27,11 +27,12 @@ fn check(history: &str) {
     });
 }
 
-/// Version 1.2.0 fails each of these seeds: it pins a failed build, or lets one replace a success.
+/// Version 1.2.0 fails the seeds 1, 2 and 4: it pins a failed build, or lets one replace a success.
+/// Seed 3 has merge requests.
 #[test]
 fn generated_histories_keep_every_promise() {
     std::thread::scope(|scope| {
-        for seed in [1, 2, 4] {
+        for seed in [1, 2, 3, 4] {
             let test = std::thread::Builder::new().name(format!("history of seed {seed}"));
             let body = move || assert_passes(generate(seed, 30), |_| Ok(()));
             test.spawn_scoped(scope, body).unwrap();
@@ -42,6 +43,13 @@ fn generated_histories_keep_every_promise() {
 #[test]
 fn a_pin_that_a_node_missed_survives_recovery_from_that_node() {
     check("nodes 3, grace long: push e, stop 3, pin e, start, recover 3, fill");
+}
+
+#[test]
+fn merge_requests_hide_no_build_of_main_and_are_not_pinned() {
+    check(
+        "nodes 1, grace long: merge-request-failure a, release a, merge-request a, push b, push-bad b, merge-request-relay b, revert, merge-request-relay b",
+    );
 }
 
 #[test]

@@ -70,6 +70,16 @@ pub fn generate(seed: u64, steps: usize) -> History {
             waits.collect(),
         ));
     }
+    // In every fourth history, about a quarter of the steps are those of merge requests.
+    if seed % 4 == 3 {
+        let steps = Step::all()
+            .into_iter()
+            .filter(|it| it.merge_request().is_some());
+        choices.push((
+            1 + choices.iter().map(|it| it.0).sum::<u32>() / 4,
+            steps.collect(),
+        ));
+    }
     while history.steps.len() < steps {
         let is_possible = |step: &Step| model.allows(*step) && history.steps.last() != Some(step);
         let (_, steps) = choices

@@ -52,6 +52,8 @@ pub(super) struct Model {
 
     /// Were pushed at some time.
     pushed: Releases,
+    /// The builds that merge requests have pushed at some time.
+    pub(super) merge_requests: BTreeSet<(Release, Build)>,
     /// Unprotected, but no store has had to evict them.
     cached: Releases,
     was_filled: bool,
@@ -131,6 +133,9 @@ impl Model {
             | Step::Import(_)
             | Step::Revert
             | Step::Lift => {}
+            Step::MergeRequest(_) | Step::MergeRequestFailure(_) | Step::MergeRequestRelay(_) => {
+                self.merge_requests.extend(step.merge_request());
+            }
             Step::Pin(it) | Step::Release(it) => cluster.pin(it),
             Step::Unpin(it) => {
                 cluster.pins.remove(&it);

@@ -4,6 +4,7 @@
 //! ```text
 //!  refs ── push, pin, rules, fill, purge, export, import
 //!  builds ── the builds that keys point to, and reverts
+//!  merge_requests ── the instance that falls back to the default one
 //!  nodes ── outages, membership, clocks
 //!  disasters ── snapshots, backups, recovery, clusters from the bucket
 //!  archive ── the archive's commands, and the advice that they print
@@ -18,6 +19,7 @@ pub(super) mod buildstream;
 mod checks;
 mod damage;
 mod disasters;
+mod merge_requests;
 mod nodes;
 mod refs;
 mod search;
@@ -130,19 +132,20 @@ impl Operator {
         outcome.listing = Some(listing);
         self.model.apply(step, &outcome);
         self.check_pins()?;
+        self.check_merge_requests(step)?;
         if matches!(step, Step::Sync | Step::Collect | Step::Repair) {
             self.check_bucket()?;
         }
         Ok(!outcome.has_failed)
     }
 
-    /// Returns `false` if the program under test is too old for a step. Reverts and immutable rules
-    /// were released together.
+    /// Returns `false` if the program under test is too old for a step. Reverts, immutable rules
+    /// and fallbacks were released together.
     fn supports(&self, step: Step) -> Result<bool> {
         let is_new = matches!(
             step,
             Step::Revert | Step::Lift | Step::Rules(Rules::Immutable)
-        );
+        ) || step.merge_request().is_some();
         Ok(!is_new || self.run(&["revert", "--help"])?.is_success())
     }
 
@@ -165,6 +168,9 @@ impl Operator {
             Step::PushRebuild(it) => self.push(it, Build::Rebuilt, None),
             Step::PushBad(it) => self.push_bad(it),
             Step::RelayBad(it) => self.push(it, Build::Bad, None),
+            Step::MergeRequest(it) => self.push_merge_request(it, Build::Rebuilt),
+            Step::MergeRequestFailure(it) => self.push_merge_request(it, Build::Failed),
+            Step::MergeRequestRelay(it) => self.push_merge_request(it, Build::Bad),
             Step::Revert => self.revert(),
             Step::Lift => self.lift(),
             Step::Unpin(it) => self.unpin(it),

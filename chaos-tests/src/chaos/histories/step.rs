@@ -25,6 +25,12 @@ pub(super) enum Step {
     PushBad(Release),
     /// Pushes the bad build without that token, as a sound runner does that has pulled it.
     RelayBad(Release),
+    /// Pushes a successful build in the instance of merge requests, which falls back to the default
+    /// instance.
+    MergeRequest(Release),
+    MergeRequestFailure(Release),
+    /// Pushes the bad build there, as a sound runner does that has pulled it.
+    MergeRequestRelay(Release),
     /// Reverts what the leaked token has changed.
     Revert,
     /// Allows the reverted builds to be pushed again.
@@ -158,6 +164,11 @@ impl Step {
             all.extend([Push(it), Pin(it), Release(it), Unpin(it), BringBack(it)]);
             if it.is_element() {
                 all.extend([PushFailure(it), PushRebuild(it), PushBad(it), RelayBad(it)]);
+                all.extend([
+                    MergeRequest(it),
+                    MergeRequestFailure(it),
+                    MergeRequestRelay(it),
+                ]);
             }
             if it != self::Release::BUILT {
                 all.extend([Export(it), Import(it), ImportPartial(it), Rot(it)]);
@@ -210,12 +221,25 @@ impl Step {
         }
     }
 
+    /// Returns the build that a merge request pushes in this step.
+    pub(super) fn merge_request(self) -> Option<(Release, Build)> {
+        match self {
+            Step::MergeRequest(it) => Some((it, Build::Rebuilt)),
+            Step::MergeRequestFailure(it) => Some((it, Build::Failed)),
+            Step::MergeRequestRelay(it) => Some((it, Build::Bad)),
+            _ => None,
+        }
+    }
+
     fn release(self) -> Option<Release> {
         use Step::*;
         match self {
             Pin(it) | Unpin(it) | Export(it) | Import(it) | ImportPartial(it) | Rot(it)
             | BringBack(it) => Some(it),
-            _ => self.pushed().map(|(release, _)| release),
+            _ => self
+                .pushed()
+                .or(self.merge_request())
+                .map(|(release, _)| release),
         }
     }
 

@@ -54,6 +54,25 @@ impl Model {
             || (self.cluster.is_pinned(release) && self.cluster.build(release) != build)
     }
 
+    /// Returns the builds that a merge request may get under a key. `own` is the build that its
+    /// instance lists under that key.
+    pub(in crate::chaos::histories) fn served_to_merge_requests(
+        &self,
+        release: Release,
+        key: Key,
+        own: Option<Build>,
+    ) -> Allowed {
+        let main = self.cluster.held(release, key);
+        let is_reverted = own == Some(Build::Bad) && self.cluster.builds.blocked.contains(&release);
+        let own = own.filter(|_| key == Key::Weak || !is_reverted);
+        let is_promised = self.can_pin(release) && main == self.cluster.held(release, Key::Strong);
+        match key {
+            _ if !(is_promised && is_success(main)) => vec![main, own, None],
+            Key::Weak if is_success(own) && !is_reverted => vec![main, own],
+            _ => vec![main],
+        }
+    }
+
     pub(super) fn likely_listing(&self, step: Step, outcome: &Outcome) -> Listing {
         let likeliest = |(release, key)| {
             Some((
@@ -126,6 +145,12 @@ impl Model {
             key == Key::Strong && self.cluster.is_pinned(release) && self.must_stay(release);
         if is_frozen || self.must_drop(release, build) {
             unchanged
+        } else if key == Key::Weak
+            && build == Build::Failed
+            && is_success(self.cluster.held(release, key))
+        {
+            // The failure gets the key only if the success has lost a blob.
+            [unchanged, vec![Some(build)]].concat()
         } else if is_tainted || self.may_drop(release, build) {
             [vec![Some(build)], unchanged].concat()
         } else {

@@ -21,7 +21,10 @@ impl Model {
         match step {
             Step::Push(_) | Step::Rules(_) | Step::Check | Step::Backup | Step::Wait(_) => true,
             Step::PushFailure(_) | Step::PushRebuild(_) | Step::PushBad(_) => true,
-            Step::RelayBad(it) => self.past.pushed.contains(&(it, Build::Bad)),
+            Step::MergeRequest(it) | Step::MergeRequestFailure(it) => !is_purged(it),
+            Step::RelayBad(it) | Step::MergeRequestRelay(it) => {
+                self.past.pushed.contains(&(it, Build::Bad))
+            }
             Step::Revert => self.past.pushed.iter().any(|(_, it)| *it == Build::Bad),
             Step::Lift => !self.cluster.builds.blocked.is_empty(),
             Step::Fill => !self.pushed.is_empty(),
@@ -29,7 +32,10 @@ impl Model {
             Step::Pin(it) => self.pushed.contains(&it) && !pins.contains(&it) && !is_purged(it),
             Step::Unpin(it) => pins.contains(&it),
             Step::Purge(file) => !file.releases().is_disjoint(&self.pushed),
-            Step::Export(it) => whole.contains(&it),
+            // The model knows one build of each export, and this one would have a second instance.
+            Step::Export(it) => {
+                whole.contains(&it) && self.merge_requests.iter().all(|(other, _)| *other != it)
+            }
             Step::Import(it) | Step::ImportPartial(it) => self.exports.contains_key(&it),
             Step::Stop(it) | Step::Kill(it) | Step::Drain(it) => {
                 all_up && *members >= 3 && it <= *members

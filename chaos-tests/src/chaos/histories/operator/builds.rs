@@ -1,9 +1,11 @@
 //! Failed and bad builds, reverts, and the listing that shows which build each key points to.
 
+use std::fs;
+
 use anyhow::{Context, Result, anyhow};
 use weir_proto::cluster::RefRow;
 
-use super::{Operator, PATIENCE};
+use super::{Operator, PATIENCE, merge_requests};
 use crate::{
     chaos::histories::{
         failure::Kind,
@@ -31,11 +33,19 @@ impl Operator {
     }
 
     pub(super) fn push_bad(&self, release: Release) -> Result<()> {
-        // The token is defined each time, because a disaster may have lost the access rules.
-        let rules = write_rules_with_token(self.fleet.trial(), LEAKED_TOKEN)?;
-        self.insist(&["access", "set", &rules])?;
-        self.wait_quorum()?;
+        self.set_access_rules(!self.model.merge_requests.is_empty())?;
         self.push(release, Build::Bad, Some(LEAKED_TOKEN))
+    }
+
+    /// Defines the leaked token, and optionally the instance of merge requests. Each step that needs
+    /// them does so again, because a disaster may have lost the access rules.
+    pub(super) fn set_access_rules(&self, has_merge_requests: bool) -> Result<()> {
+        let path = write_rules_with_token(self.fleet.trial(), LEAKED_TOKEN)?;
+        if has_merge_requests {
+            fs::write(&path, fs::read_to_string(&path)? + merge_requests::ENTRY)?;
+        }
+        self.insist(&["access", "set", &path])?;
+        self.wait_quorum()
     }
 
     /// Reverts the leaked token. The command must name the pinned refs that it skips, and then fail.

@@ -12,6 +12,7 @@ use crate::{
     chaos::histories::{
         failure::Kind,
         releases::{Build, File, Release, Releases},
+        step::Step,
     },
     harness::wait::eventually,
     workloads::client::BlockingClient,
@@ -22,6 +23,7 @@ impl Operator {
     /// BuildStream has pulled a release.
     pub(in crate::chaos::histories) fn finish(&mut self) -> Result<bool> {
         self.check()?;
+        self.check_merge_requests(Step::Check)?;
         self.check_bucket()?;
         if !self.model.archived.is_empty() {
             let drill = self.start_from_bucket()?;
@@ -144,8 +146,15 @@ impl Operator {
         })
     }
 
+    /// Lists the refs of the default instance.
     pub(super) fn rows(&self) -> Result<Vec<RefRow>> {
-        eventually("the refs", PATIENCE, || self.fleet.refs(self.gateway()))
+        self.rows_of("")
+    }
+
+    pub(super) fn rows_of(&self, instance: &str) -> Result<Vec<RefRow>> {
+        let mut rows = eventually("the refs", PATIENCE, || self.fleet.refs(self.gateway()))?;
+        rows.retain(|row| row.instance == instance);
+        Ok(rows)
     }
 
     /// The releases that have a ref with this property.

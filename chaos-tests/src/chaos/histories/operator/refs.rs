@@ -27,8 +27,17 @@ impl Operator {
         if release == Release::BUILT {
             return self.builder()?.push(node);
         }
-        let (artifact, client) = (release.artifact(build), BlockingClient::of(node)?);
-        let push = || match artifact.offer(&client, token) {
+        self.offer(&BlockingClient::of(node)?, release, build, token)
+    }
+
+    pub(super) fn offer(
+        &self,
+        client: &BlockingClient,
+        release: Release,
+        build: Build,
+        token: Option<&str>,
+    ) -> Result<()> {
+        let push = || match release.artifact(build).offer(client, token) {
             Err(error) if self.model.tainted.contains(&release) => {
                 says(&error.to_string(), "purged")
             }
