@@ -159,6 +159,19 @@ impl Access {
         isolated.chain([0]).collect()
     }
 
+    /// Returns the isolated instances among `prefix` itself and the entries below it.
+    #[doc(hidden)]
+    pub fn isolated_instances_within<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = &'a str> {
+        let entries = self.instances.iter().filter(|it| it.namespace != 0);
+        let names = entries.map(|it| &*it.name);
+        let below = names.filter(move |name| *name != prefix && is_within(name, prefix));
+        let itself = (self.keyspace(prefix).namespace != 0).then_some(prefix);
+        itself.into_iter().chain(below)
+    }
+
     /// Returns the percentage of each node's store that isolated instances may use, keyed by
     /// namespace.
     #[doc(hidden)]
