@@ -137,6 +137,15 @@ fn artifacts_that_were_pulled_or_pinned_from_buildbox_casd_outlive_it() {
         puller(&mirror, 0, &bst, "first")?.pull(&sdk.project, "app.bst", Deps::All)?;
         wait_mirrored(&mirror, &sdk.keys)?;
 
+        trial.step("a named instance, which buildbox-casd rejects, is served too");
+        let named = Machine::new(trial, &bst, "named", &Remotes::none())?;
+        let url = &mirror.node(0).client;
+        named.paste(&format!(
+            "artifacts:\n  servers:\n  - url: {url}\n    instance-name: os\n"
+        ))?;
+        let pull = ["artifact", "pull", "--deps", "all", "app.bst"];
+        named.bst(&sdk.project, &pull)?.insist("Pull", 3, 0)?;
+
         trial.step("another mirror pins the keys without a pull");
         let pinned = single_node(trial, "pinned", false)?;
         add_upstream(&pinned, &casd.url, &[])?;

@@ -1,6 +1,7 @@
 //! Protects: an upstream's entries are served immediately, published only when they are complete,
 //! and then independent of the upstream. A local push, a pin and a purge take precedence.
 
+mod instances;
 mod refresh;
 
 use std::{future::ready, time::Duration};

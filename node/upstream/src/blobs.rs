@@ -18,7 +18,7 @@ use zstd::bulk::Decompressor;
 
 use super::{
     blob_stream,
-    failure::{Failure, Kind},
+    failure::{Failure, Kind, rejects_instance},
     features::Features,
     instance::{Background, RemoteInstance},
     link::{Link, RetryPolicy},
@@ -141,7 +141,12 @@ impl RemoteInstance {
         }
         match self.read_in_one_call(&blobs, features.has_zstd).await {
             Ok(read) => read,
-            Err(failure) if matches!(failure.kind, Kind::Unsupported | Kind::Rejected) => {
+            Err(failure)
+                if matches!(
+                    failure.kind,
+                    Kind::Unsupported | Kind::Invalid | Kind::Rejected
+                ) =>
+            {
                 Box::pin(self.read_in_halves(&blobs, features)).await
             }
             Err(failure) => {
@@ -196,7 +201,11 @@ impl RemoteInstance {
         let entries = self.use_storage(|| async {
             client.counts.blob_requests.inc();
             let call = client.storage.call(self, space, |client| async move {
-                client.read_batch(blobs, compressor).await
+                let entries = client.read_batch(blobs, compressor).await?;
+                // Buildbarn rejects an instance name once for each blob.
+                let mut errors = entries.values().filter_map(|entry| entry.as_ref().err());
+                let rejection = errors.find(|status| rejects_instance(status)).cloned();
+                rejection.map_or(Ok(entries), Err)
             });
             let entries = call.await?;
             // A frontend reports an outage of its backend as an error for each blob.

@@ -14,15 +14,14 @@ use super::{
     failure::{Failure, Kind},
     instance::RemoteInstance,
     link::{Link, within},
-    lookups::fetch_request,
+    lookups::{PROBE, fetch_request},
 };
 
 /// The timeout for each call. The calls to one server are made in two consecutive rounds.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A string that no upstream is expected to have, used both as the URI of a ref and as the content
-/// of a blob.
-const PROBE: &str = "urn:weir:upstream-check";
+/// The last segment of an instance name that no upstream is expected to have.
+const PROBE_INSTANCE: &str = "weir-upstream-check";
 
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
@@ -37,6 +36,9 @@ pub struct Services {
     assets: Found,
     results: Vec<Found>,
     blobs: Found,
+    /// `true` if every service for lookups rejects the name of an instance that it does not have,
+    /// so that a wrong instance can be told from a miss.
+    pub rejects_unknown_instances: bool,
 }
 
 /// The result of probing one server for a service: its URL, and the failure if it does not provide
@@ -67,26 +69,34 @@ pub async fn check(
     at_index.and(at_storage)?;
 
     let blob = Digest::of(PROBE.as_bytes());
-    let request = fetch_request(&[PROBE.to_owned()], &[], None);
-    let caches: Vec<_> = remote.client.action_caches().collect();
-    let mut results = Vec::new();
-    for link in caches {
-        results.push(probe(link, remote.get_result(link, blob)));
-    }
+    let made_up = format!("{}/{PROBE_INSTANCE}", remote.instance);
+    let made_up = &RemoteInstance {
+        instance: made_up.trim_start_matches('/').into(),
+        default_instance: None,
+        ..remote.clone()
+    };
     // Use a read instead of FindMissingBlobs, which some servers deny to read-only clients.
     let read = storage.call(remote, blob.space, |client| async move {
         client.read(blob, 0).await?.message().await
     });
-    let (assets, results, blobs) = tokio::join!(
-        probe(index, remote.fetch(RefKind::Blob, &request, CALL_TIMEOUT)),
-        join_all(results),
+    let ((assets, results), (other_assets, other_results), blobs) = tokio::join!(
+        probe_lookups(remote),
+        probe_lookups(made_up),
         probe(storage, read),
     );
+    let others = other_results.iter().chain([&other_assets]);
+    let mut kinds: Vec<_> = others.map(|it| Some(it.failure.as_ref()?.kind)).collect();
+    kinds.retain(|kind| *kind != Some(Kind::Unsupported));
+    let rejects_unknown_instances = !kinds.is_empty()
+        && kinds
+            .iter()
+            .all(|kind| *kind == Some(Kind::UnknownInstance));
     let at_index = [&assets, &results[0]];
     let is_usable = at_index.iter().any(|it| it.failure.is_none());
     let is_fatal = |it: &&Found| {
         let failure = it.failure.as_ref();
-        failure.is_some_and(|it| it.is_no_response() || !(is_usable || it.is_miss()))
+        let is_absent = |it: &Failure| it.is_miss() || it.kind == Kind::Invalid;
+        failure.is_some_and(|it| it.is_no_response() || !(is_usable || is_absent(it)))
     };
     let fatal = at_index.into_iter().find(is_fatal).unwrap_or(&blobs);
     match &fatal.failure {
@@ -95,8 +105,22 @@ pub async fn check(
             assets,
             results,
             blobs,
+            rejects_unknown_instances,
         }),
     }
+}
+
+/// Probes the Remote Asset service and each action cache.
+async fn probe_lookups(remote: &RemoteInstance) -> (Found, Vec<Found>) {
+    let action = Digest::of(PROBE.as_bytes());
+    let request = fetch_request(&[PROBE.to_owned()], &[], None);
+    let caches: Vec<_> = remote.client.action_caches().collect();
+    let mut results = Vec::new();
+    for link in caches {
+        results.push(probe(link, remote.get_result(link, action)));
+    }
+    let fetch = remote.fetch(RefKind::Blob, &request, CALL_TIMEOUT);
+    tokio::join!(probe(&remote.client.index, fetch), join_all(results))
 }
 
 async fn check_server(remote: &RemoteInstance, link: &Link) -> Result<(), CheckError> {
@@ -123,9 +147,11 @@ fn failed(remote: &RemoteInstance, url: &str, failure: &Failure) -> CheckError {
     let advice = match failure.kind {
         Kind::Denied => format!(
             " (reading instance {instance:?} needs --upstream-token-file or --upstream-cert with \
-             that permission; the file has a token, `Basic USER:PASSWORD` or `HEADER: VALUE`)"
+             that permission; the file has a token, `Basic USER:PASSWORD` or `HEADER: VALUE`; \
+             --upstream-instance selects another instance)"
         ),
-        Kind::NotFound | Kind::Unsupported => format!(
+        Kind::UnknownInstance => " (name one of its instances with --upstream-instance)".into(),
+        Kind::NotFound | Kind::Unsupported | Kind::Invalid => format!(
             " (it serves no blobs for instance {instance:?}; check the port, --upstream-instance \
              and --storage-url)"
         ),

@@ -8,7 +8,10 @@ use tokio::sync::Semaphore;
 use weir_core::memory;
 use weir_state::upstreams::Upstream;
 
-use super::{blob_stream, features::Features, link::Link, rate::RateLimit, transport::MAX_STREAMS};
+use super::{
+    blob_stream, features::Features, link::Link, rate::RateLimit, rejections::RejectedLookups,
+    transport::MAX_STREAMS,
+};
 
 /// Maximum number of concurrent transfers for background copies, on a large node. This leaves most
 /// of the memory and streams to clients.
@@ -37,6 +40,7 @@ pub struct Client {
     /// The upstream's capabilities, or `None` until they have been queried. The blocking mutex is
     /// held only to copy the value.
     pub(super) features: Mutex<Option<Features>>,
+    pub(super) rejected_lookups: RejectedLookups,
 }
 
 /// The request counters of one upstream since the node started.
@@ -72,6 +76,7 @@ impl Client {
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
             decoder_mib: Arc::new(Semaphore::new(blob_stream::decoder_mib())),
             features: Mutex::default(),
+            rejected_lookups: RejectedLookups::default(),
         })
     }
 
@@ -90,6 +95,12 @@ impl Client {
     /// is cleared when the server responds.
     pub fn outage(&self) -> Option<String> {
         self.links().find_map(Link::fault)
+    }
+
+    /// Describes the lookups that the upstream has recently rejected, if there are any. They are no
+    /// outage, because clients choose what is requested.
+    pub fn rejected_lookups(&self) -> Option<String> {
+        self.rejected_lookups.describe()
     }
 
     /// Returns the reason why requests currently fail without being sent, if they do.

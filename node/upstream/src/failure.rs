@@ -21,8 +21,13 @@ pub(super) struct Failure {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     NotFound,
-    /// The upstream does not have this service, instance or digest function.
+    /// The upstream does not have this service. A bb-remote-asset without a fetcher reports its
+    /// misses in this way.
     Unsupported,
+    /// The upstream rejects the instance name itself.
+    UnknownInstance,
+    /// The upstream rejects something else in the request, such as its digest function.
+    Invalid,
     /// The upstream does not allow this cluster to read in this instance.
     Denied,
     /// The connection failed, or the server is unavailable. Another attempt may succeed.
@@ -72,13 +77,38 @@ impl Failure {
     }
 }
 
+/// Returns `true` if a status says that the server does not have the requested instance.
+///
+/// The protocol has no code for that, so the wording of buildbox-casd and Buildbarn decides.
+pub(super) fn rejects_instance(status: &Status) -> bool {
+    let message = status.message().to_ascii_lowercase();
+    (status.code() == Code::InvalidArgument || storage_code(status) == Some("InvalidArgument"))
+        && ["invalid instance name", "unknown instance name"]
+            .iter()
+            .any(|phrase| message.contains(phrase))
+}
+
+/// Returns the name of the code with which bb-remote-asset's storage has responded. That server
+/// reports every such error with the code of an ordinary miss, and quotes it in the message.
+fn storage_code(status: &Status) -> Option<&str> {
+    let (_, quoted) = status
+        .message()
+        .split_once(" failed with: rpc error: code = ")?;
+    quoted.split(' ').next()
+}
+
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
         let kind = match status.code() {
-            Code::NotFound => Kind::NotFound,
-            Code::Unimplemented | Code::InvalidArgument | Code::FailedPrecondition => {
-                Kind::Unsupported
+            _ if rejects_instance(&status) => Kind::UnknownInstance,
+            Code::NotFound | Code::Unimplemented
+                if storage_code(&status).is_some_and(|code| code != "NotFound") =>
+            {
+                Kind::Rejected
             }
+            Code::NotFound => Kind::NotFound,
+            Code::Unimplemented => Kind::Unsupported,
+            Code::InvalidArgument | Code::FailedPrecondition => Kind::Invalid,
             Code::PermissionDenied | Code::Unauthenticated => Kind::Denied,
             Code::Unavailable => Kind::Interrupted,
             Code::DeadlineExceeded => Kind::Timeout,

@@ -8,7 +8,7 @@ use weir_proto::reapi::{CacheCapabilities, compressor::Value as Compressor};
 use weir_server::listen::via::CLUSTER_KEY;
 
 use super::{
-    failure::Failure,
+    failure::{Failure, Kind},
     instance::RemoteInstance,
     link::{Link, within},
 };
@@ -80,7 +80,7 @@ impl RemoteInstance {
         let is_weir = match within(now, link.lookup_timeout(), self.capabilities(link)).await {
             Ok(response) => response.metadata().contains_key(CLUSTER_KEY),
             // A server that has only the Remote Asset API has no capabilities.
-            Err(failure) if failure.is_miss() => false,
+            Err(failure) if failure.is_miss() || failure.kind == Kind::Invalid => false,
             Err(_) => return None,
         };
         *link.is_weir.lock() = Some((is_weir, now));

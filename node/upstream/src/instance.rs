@@ -17,6 +17,8 @@ pub(super) struct RemoteInstance {
     pub(super) client: Arc<Client>,
     /// The name of the instance at the upstream.
     pub(super) instance: String,
+    /// The name that is sent to a server that rejects `instance`, unless the two are equal.
+    pub(super) default_instance: Option<String>,
     /// The caller's keyspace, in which the digests of refs are interpreted.
     pub(super) space: Keyspace,
     pub(super) via: HeaderValue,
@@ -35,8 +37,11 @@ pub(super) struct Background {
 impl RemoteInstance {
     /// Creates a handle for the upstream instance that corresponds to the local instance `local`.
     pub(super) fn new(client: Arc<Client>, local: &str, space: Keyspace, via: HeaderValue) -> Self {
+        let instance = remote_name(&client.config, local);
+        let default = client.config.upstream_instance.clone().unwrap_or_default();
         Self {
-            instance: remote_name(&client.config, local),
+            default_instance: Some(default).filter(|it| *it != instance),
+            instance,
             client,
             space,
             via,

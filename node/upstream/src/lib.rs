@@ -28,6 +28,7 @@ mod instance;
 mod link;
 mod lookups;
 mod rate;
+mod rejections;
 mod transport;
 
 use std::sync::Arc;

@@ -18,6 +18,7 @@ use weir_core::{
 };
 use weir_net::retry::Backoff;
 use weir_reapi::client::Client;
+use weir_service::sources::Miss;
 use weir_state::upstreams::Upstream;
 
 use super::{
@@ -25,6 +26,7 @@ use super::{
     credentials::Credentials,
     failure::{Failure, Kind},
     instance::RemoteInstance,
+    rejections::UnknownInstances,
     transport::{self, Transport},
 };
 
@@ -76,6 +78,7 @@ pub(super) struct Link {
     /// Whether the server is a Weir cluster, and when that was queried. The blocking mutex is held
     /// only to copy the value.
     pub(super) is_weir: Mutex<Option<(bool, Instant)>>,
+    unknown_instances: UnknownInstances,
 }
 
 struct Session {
@@ -97,6 +100,7 @@ impl Link {
             session: tokio::sync::Mutex::default(),
             must_reconnect: AtomicBool::new(false),
             is_weir: Mutex::default(),
+            unknown_instances: UnknownInstances::default(),
             credential_fault: Mutex::default(),
         })
     }
@@ -170,9 +174,36 @@ impl Link {
         }
     }
 
-    /// Makes one attempt of a call to an instance.
+    /// Makes one attempt of a call to an instance, or to the default instance if the server rejects
+    /// that name.
     pub(super) async fn call<T, F: Future<Output = Result<T, Status>>>(
         &self,
+        remote: &RemoteInstance,
+        space: Keyspace,
+        send: impl Fn(Client) -> F,
+    ) -> Result<T, Failure> {
+        let name = &remote.instance;
+        let Some(default) = &remote.default_instance else {
+            return self.call_in(name, remote, space, &send).await;
+        };
+        if !self.unknown_instances.contains(name) {
+            match self.call_in(name, remote, space, &send).await {
+                Err(failure) if failure.kind == Kind::UnknownInstance => {}
+                result => return result,
+            }
+            self.unknown_instances.insert(name.clone());
+        }
+        let result = self.call_in(default, remote, space, &send).await;
+        // A copy may stem from the named instance, about which this response proves nothing.
+        result.map_err(|failure| Failure {
+            miss: Some(Miss::Unconfirmed),
+            ..failure
+        })
+    }
+
+    async fn call_in<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        instance: &str,
         remote: &RemoteInstance,
         space: Keyspace,
         send: impl FnOnce(Client) -> F,
@@ -184,7 +215,7 @@ impl Link {
         })?;
         transport.response_timeout = remote.response_timeout;
         let credentials = Arc::clone(&transport.credentials);
-        let mut client = Client::new(transport, &remote.instance).without_retries();
+        let mut client = Client::new(transport, instance).without_retries();
         client.function = Some(space.function);
         let sent = send(client).await;
         let code = sent.as_ref().err().map(Status::code);

@@ -11,6 +11,7 @@ use weir_proto::{
     asset::{FetchBlobRequest, Qualifier},
     reapi::ActionResult,
 };
+use weir_reapi::client::{Client, Fetched};
 use weir_service::{
     downloads::{CHECKSUM, is_web_url},
     sources::{Miss, Reply, SourceError, UpstreamCache, UpstreamRef},
@@ -18,7 +19,7 @@ use weir_service::{
 use weir_state::{RefKind, upstreams::Upstream};
 
 use super::{
-    failure::{Failure, Kind},
+    failure::{Failure, Kind, rejects_instance},
     instance::{RemoteInstance, parse_digest},
     link::{Link, RetryPolicy, within},
 };
@@ -29,6 +30,10 @@ const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 /// The size that is sent for an action whose size is unknown. Weir and bazel-remote ignore the
 /// size, but reject zero.
 const UNKNOWN_SIZE: u64 = 1;
+
+/// A string that no upstream is expected to have, used both as the URI of a ref and as the content
+/// of a blob.
+pub(super) const PROBE: &str = "urn:weir:upstream-check";
 
 #[async_trait]
 impl UpstreamCache for RemoteInstance {
@@ -50,7 +55,7 @@ impl UpstreamCache for RemoteInstance {
         let request = &fetch_request(uris, qualifiers, oldest);
         let (index, downloads) = (&self.client.index, &self.client.downloads);
         let may_download = uris.iter().any(|uri| is_web_url(uri));
-        self.lookup(async {
+        self.lookup("refs", async {
             let found = match may_download.then(|| downloads.try_acquire()) {
                 Some(Ok(_permit)) => {
                     let attempt = || self.await_download(kind, request);
@@ -74,14 +79,16 @@ impl UpstreamCache for RemoteInstance {
         action: BlobHash,
         size: Option<u64>,
     ) -> Result<Reply<ActionResult>, SourceError> {
-        self.lookup(self.first_result(action, size)).await
+        self.lookup("action results", self.first_result(action, size))
+            .await
     }
 }
 
 impl RemoteInstance {
-    /// Runs a lookup, and counts it as a hit, a miss or a failure.
+    /// Runs a lookup, and counts it as a hit, a miss or a failure. `entries` says what it is for.
     async fn lookup<T>(
         &self,
+        entries: &'static str,
         work: impl Future<Output = Result<Reply<T>, Failure>>,
     ) -> Result<Reply<T>, SourceError> {
         let found = match self.client.storage.rejection() {
@@ -96,6 +103,11 @@ impl RemoteInstance {
             Err(_) => &counts.failures,
         };
         counter.inc();
+        if !found.as_ref().is_err_and(Failure::is_no_response) {
+            let cause = found.as_ref().err().map(|failure| &*failure.cause);
+            let rejected = &self.client.rejected_lookups;
+            rejected.record(entries, &self.instance, cause);
+        }
         Ok(found?)
     }
 
@@ -198,7 +210,7 @@ impl RemoteInstance {
             .client
             .index
             .call(self, self.space, |client| async move {
-                client.fetch(request, kind != RefKind::Blob).await
+                fetch_ref(&client, request, kind != RefKind::Blob).await
             });
         let fetched = call.await?;
         // A server that does not report a digest function predates every function but SHA-256.
@@ -208,16 +220,14 @@ impl RemoteInstance {
         match Code::from(status.code) {
             Code::Ok if function == self.space.function as i32 => {}
             // Return a failure, which unlike a miss is not cached.
-            code @ (Code::DeadlineExceeded | Code::Unavailable | Code::ResourceExhausted) => {
+            code if is_rejection(code, request) => {
                 let failure = Failure::from(Status::new(code, status.message));
                 return Err(Failure::new(Kind::Rejected, failure));
             }
-            Code::NotFound => return Err(not_found()),
             _ => {
-                let miss = Some(Miss::Unconfirmed);
                 return Err(Failure {
-                    miss,
-                    ..not_found()
+                    miss: Some(Miss::Unconfirmed),
+                    ..Failure::new(Kind::NotFound, "not found")
                 });
             }
         }
@@ -264,6 +274,42 @@ pub(super) fn fetch_request(
     }
 }
 
-fn not_found() -> Failure {
-    Failure::new(Kind::NotFound, "not found")
+/// Returns `true` if a status within a fetch response is the upstream's rejection. For a URL, most
+/// codes pass on the response of the origin instead.
+fn is_rejection(code: Code, request: &FetchBlobRequest) -> bool {
+    match code {
+        Code::Ok | Code::Unimplemented => false,
+        Code::DeadlineExceeded | Code::Unavailable | Code::ResourceExhausted => true,
+        _ => !request.uris.iter().any(|uri| is_web_url(uri)),
+    }
+}
+
+/// Fetches a ref, and fails if the response is a miss or rejects the instance name.
+///
+/// Error messages quote URIs and qualifiers, so a client could make one look like a rejection of
+/// the name, and redirect everybody's lookups. A request without the client's text has to confirm it.
+async fn fetch_ref(
+    client: &Client,
+    request: &FetchBlobRequest,
+    is_directory: bool,
+) -> Result<Fetched, Status> {
+    let flatten = |fetched: Result<Fetched, Status>| {
+        let fetched = fetched?;
+        let inner = fetched.status.clone().unwrap_or_default();
+        let status = Status::new(inner.code.into(), inner.message);
+        match status.code() == Code::NotFound || rejects_instance(&status) {
+            true => Err(status),
+            false => Ok(fetched),
+        }
+    };
+    match flatten(client.fetch(request, is_directory).await) {
+        Err(status) if rejects_instance(&status) => {
+            let probe = fetch_request(&[PROBE.into()], &[], None);
+            match flatten(client.fetch(&probe, false).await) {
+                Err(other) if !Failure::from(other.clone()).is_miss() => Err(other),
+                _ => Err(Status::invalid_argument("the request is rejected")),
+            }
+        }
+        fetched => fetched,
+    }
 }

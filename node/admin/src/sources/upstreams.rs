@@ -65,6 +65,7 @@ impl Sources {
                 )));
             }
         };
+        let mut rejects_unknown_instances = false;
         if !request.skip_check {
             let checked = weir_upstream::check(&name, &config, self.cluster.id).await;
             let services = checked.map_err(|error| {
@@ -76,7 +77,9 @@ impl Sources {
                 })
             })?;
             message += &format!("\n{services}");
+            rejects_unknown_instances = services.rejects_unknown_instances;
         }
+        message.extend(instance_note(&config, rejects_unknown_instances));
         let exposed = servers.iter().find(|it| !it.is_tls && !it.is_loopback());
         let exposed = exposed.filter(|_| config.token_file.is_some());
         let upstream = Some(Box::new(config));
@@ -129,7 +132,7 @@ impl Sources {
         let error = match check {
             true => match weir_upstream::check(name, config, self.cluster.id).await {
                 // The upstream may have recovered since the last request.
-                Ok(_) => client.rejection(),
+                Ok(_) => client.rejection().or_else(|| client.rejected_lookups()),
                 Err(error) => Some(error.to_string()),
             },
             false => client.outage(),
@@ -144,6 +147,32 @@ impl Sources {
             bytes: counts.bytes.get(),
         }
     }
+}
+
+/// Returns a line that says which of the upstream's instances is read for a named instance, unless
+/// the operator has paired two instances.
+fn instance_note(config: &Upstream, rejects_unknown_instances: bool) -> Option<String> {
+    let (local, default) = match (&*config.instance, config.upstream_instance.as_deref()) {
+        ("", default) => ("NAME", default.unwrap_or_default()),
+        (local, None) => (local, ""),
+        (_, Some(_)) => return None,
+    };
+    let option = format!("`--instance {local} --upstream-instance '{default}'`");
+    let default = match default {
+        "" => "its default instance".to_owned(),
+        name => format!("its instance {name:?}"),
+    };
+    Some(match (rejects_unknown_instances, config.drop_absent) {
+        (true, false) => format!("\nnote: {default} is read in place of any that it does not have"),
+        (true, true) => format!(
+            "\nnote: {default} is read in place of any that it does not have; --drop-absent \
+             removes those copies only with {option}"
+        ),
+        (false, _) => format!(
+            "\nnote: a named instance is looked up there under its own name, and a wrong name may \
+             look like a miss; to read {default} instead, add the upstream with {option}"
+        ),
+    })
 }
 
 /// Validates the options of an upstream, and returns its servers.

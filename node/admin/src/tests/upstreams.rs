@@ -46,6 +46,30 @@ async fn invalid_options_are_rejected_by_their_flag() {
 }
 
 #[tokio::test]
+async fn the_option_for_named_instances_is_suggested_until_it_is_used() {
+    let cluster = Cluster::of(1, 1, 1);
+    let cases: [(Edit, &str); 3] = [
+        (|_| {}, "`--instance NAME --upstream-instance ''`"),
+        (
+            |it| it.instance = "os".into(),
+            "`--instance os --upstream-instance ''`",
+        ),
+        (
+            |it| it.upstream_instance = Some("sdk".into()),
+            "`--instance NAME --upstream-instance 'sdk'`",
+        ),
+    ];
+    for (edit, option) in cases {
+        let message = add(&cluster, edit, true).await.unwrap();
+        assert!(message.contains(option), "{message}");
+    }
+    let paired: Edit =
+        |it| (it.instance, it.upstream_instance) = ("os".into(), Some(String::new()));
+    let message = add(&cluster, paired, true).await.unwrap();
+    assert!(!message.contains("--instance"), "{message}");
+}
+
+#[tokio::test]
 async fn an_upstream_is_replaced_only_on_request() {
     let cluster = Cluster::of(1, 1, 1);
     add(&cluster, |_| {}, false).await.unwrap();

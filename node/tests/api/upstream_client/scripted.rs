@@ -16,6 +16,16 @@ impl Scripted {
     pub(crate) async fn start(
         script: impl Fn(&str, Bytes) -> Reply + Clone + Send + Sync + 'static,
     ) -> Self {
+        Self::with_statuses(move |method, request| {
+            script(method, request).map(|(messages, code)| (messages, Status::new(code, "")))
+        })
+        .await
+    }
+
+    /// Starts the server with a script that also chooses the message of each status.
+    pub(crate) async fn with_statuses(
+        script: impl Fn(&str, Bytes) -> Option<(Vec<Vec<u8>>, Status)> + Clone + Send + Sync + 'static,
+    ) -> Self {
         let requests = Arc::new(Mutex::new(Vec::new()));
         let recorded = Arc::clone(&requests);
         let respond = move |request: Request| async move {
@@ -23,7 +33,7 @@ impl Scripted {
             let message = body.collect().await.unwrap().to_bytes().slice(5..);
             recorded.lock().push((head.headers, message.clone()));
             match script(head.uri.path().rsplit('/').next().unwrap(), message) {
-                Some((messages, code)) => response(messages, code),
+                Some((messages, status)) => response(messages, &status),
                 None => std::future::pending().await,
             }
         };
@@ -41,13 +51,13 @@ impl Scripted {
     }
 }
 
-fn response(messages: Vec<Vec<u8>>, code: Code) -> Response {
+fn response(messages: Vec<Vec<u8>>, status: &Status) -> Response {
     let frame = |message: Vec<u8>| {
         let length = (message.len() as u32).to_be_bytes();
         Frame::data(Bytes::from([&[0][..], &length, &message].concat()))
     };
     let mut trailers = HeaderMap::new();
-    trailers.insert("grpc-status", (code as i32).into());
+    status.add_header(&mut trailers).unwrap();
     let frames = messages
         .into_iter()
         .map(frame)
