@@ -7,6 +7,8 @@ pub mod artifact_name;
 pub mod closure;
 pub mod manifest;
 #[doc(hidden)]
+pub mod metadata;
+#[doc(hidden)]
 pub mod rows;
 
 use std::collections::BTreeMap;

@@ -65,6 +65,7 @@ mod writer;
 use std::{sync::Arc, time::Duration};
 
 use weir_core::{NodeId, background, blob::ClusterBlobs, disk::Disk, memory::MemoryShares};
+use weir_replication::retention::RetentionAdmin;
 use weir_state::{ClusterState, Ref, RefKey, consensus::Consensus};
 
 pub(crate) use self::reader::ArchiveReader;
@@ -102,6 +103,7 @@ impl ArchiveParts {
 /// The archive component of one node. It is idle until the cluster has an archive configured.
 pub struct Archive {
     parts: ArchiveParts,
+    retention: RetentionAdmin,
     pub reader: Arc<ArchiveReader>,
     /// Cached knowledge of the backups. This blocking mutex is never held across an await.
     backup_cache: parking_lot::Mutex<history::BackupCache>,
@@ -114,6 +116,7 @@ impl Archive {
     pub fn new(parts: ArchiveParts) -> Arc<Self> {
         let reader = Arc::new(ArchiveReader::new(&parts));
         Arc::new(Self {
+            retention: RetentionAdmin::new(Arc::clone(&parts.blobs), parts.consensus.state()),
             parts,
             reader,
             backup_cache: Default::default(),

@@ -8,7 +8,6 @@ use weir_reapi::{
     artifact::SOURCE_PREFIX,
     inspect::{Build, Content, Error, Part, Source},
 };
-use weir_replication::retention::RetentionAdmin;
 use weir_service::sources::BlobSource;
 use weir_state::{Ref, RefFlags, RefKey, refs::artifact_name::ArtifactName};
 
@@ -77,8 +76,7 @@ impl Source for PeekSource<'_> {
         if blob.is_empty_blob() {
             return Ok(stream::empty().boxed());
         }
-        let (parts, reader) = (&self.archive.parts, &self.archive.reader);
-        let retention = RetentionAdmin::new(parts.blobs.clone(), parts.consensus.state());
+        let (retention, reader) = (&self.archive.retention, &self.archive.reader);
         match retention.peek(blob).await {
             Err(_) if self.is_archived => {
                 // A restore may have just added the archive, or may refer to packs that the

@@ -8,7 +8,7 @@ use std::{collections::HashSet, sync::Arc};
 
 use weir_core::{Digest, Error};
 use weir_replication::retention::{
-    RetentionAdmin, RulesSource,
+    RulesSource,
     rules::{Kept, Rules},
 };
 use weir_state::{ClusterState, Ref, RefKey};
@@ -115,8 +115,7 @@ impl<'a> Selector<'a> {
         if !page.iter().any(&is_candidate) {
             return Ok(Vec::new());
         }
-        let parts = &self.archive.parts;
-        let retention = RetentionAdmin::new(Arc::clone(&parts.blobs), parts.consensus.state());
+        let (parts, retention) = (&self.archive.parts, &self.archive.retention);
         let verdicts = retention.evaluate(&*parts.consensus, &self.rules, page, self.now);
         let rows = page.iter().zip(verdicts.await?);
         let rows = rows.filter(|(row, verdict)| is_candidate(row) && is_selected(&row.1, *verdict));

@@ -25,6 +25,7 @@ use super::{
     pass::{Pass, anchors_of, closure},
     rules::{Kept, Rules},
     survey::{ListedName, Survey},
+    variants::Variants,
 };
 
 /// Maximum number of refs in one damage report. With the longest keys, that is 2 MiB.
@@ -67,14 +68,17 @@ pub struct RetentionAdmin {
     blobs: Arc<dyn ClusterBlobs>,
     state: watch::Receiver<Arc<ClusterState>>,
     listed_name: ListedName,
+    variants: Variants,
 }
 
 impl RetentionAdmin {
     #[must_use]
     pub fn new(blobs: Arc<dyn ClusterBlobs>, state: watch::Receiver<Arc<ClusterState>>) -> Self {
+        let variants = Variants::new(Arc::clone(&blobs));
         Self {
             blobs,
             state,
+            variants,
             listed_name: ListedName::default(),
         }
     }
@@ -178,7 +182,8 @@ impl RetentionAdmin {
         mut progress: impl FnMut(u64) -> F,
     ) -> Result<Survey, Error> {
         let state = self.state.borrow().clone();
-        let mut pass = Pass::new(None, &state, Arc::new(rules), now);
+        let evaluator = RuleEvaluator::new(Arc::new(rules), self.variants.clone());
+        let mut pass = Pass::new(None, &state, evaluator, now);
         pass.listed_name = self.listed_name.clone();
         let (mut reached, mut count) = (None, 0);
         loop {
@@ -245,7 +250,7 @@ impl RetentionAdmin {
         now: u64,
     ) -> Result<Vec<Kept>, Error> {
         let idle = self.blobs.presence(anchors_of(page)).await.idle;
-        RuleEvaluator::new(Arc::clone(rules))
+        RuleEvaluator::new(Arc::clone(rules), self.variants.clone())
             .evaluate(consensus, page, &idle, now)
             .await
     }

@@ -19,6 +19,7 @@ use super::{
     majority_clock::MajorityClock,
     pass::{anchors_of, closure, closure_batch_len, out_of_reach, protected, read_manifests},
     source::RulesSource,
+    variants::Variants,
 };
 
 /// Selects the refs whose marks a node may have missed. A bound of `None` selects all refs of that
@@ -57,7 +58,7 @@ impl MarkCatchUp {
     /// Marks this node's copies for the applied refs that `missed` selects. Fails if a closure that
     /// may exist cannot be read, because any blob could belong to it.
     pub async fn run(&self, missed: Missed) -> Result<(), Error> {
-        let rules = self.rules.rules();
+        let (rules, variants) = (self.rules.rules(), Variants::new(Arc::clone(&self.blobs)));
         let is_missed = |(key, found): &(RefKey, Ref)| {
             let is_pinned = found.has_pins() && Some(found.pinned) > missed.pins_after;
             let is_pushed =
@@ -81,7 +82,7 @@ impl MarkCatchUp {
                 None => *time.insert(self.clock.now(&self.consensus.roles().voters).await?),
             };
             let presence = self.blobs.presence(anchors_of(&selected)).await;
-            let mut evaluator = RuleEvaluator::new(Arc::clone(&rules));
+            let mut evaluator = RuleEvaluator::new(Arc::clone(&rules), variants.clone());
             let verdicts = evaluator.evaluate(&*self.consensus, &page, &presence.idle, now);
             let mut is_retained = verdicts
                 .await?

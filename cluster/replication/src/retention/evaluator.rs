@@ -10,11 +10,17 @@ use weir_state::{Ref, RefKey, RefKind, consensus::Consensus};
 use super::{
     PAGE_REFS,
     rules::{Kept, Rules, Subject},
+    variants::{Variant, Variants},
 };
+
+/// Maximum number of variants that are counted for one element and rule. The artifacts of further
+/// variants are all retained.
+const MAX_VARIANTS: usize = 256;
 
 /// Evaluates the retention rules for consecutive pages of refs. See the [module](self).
 pub(super) struct RuleEvaluator {
     rules: Arc<Rules>,
+    variants: Variants,
     newest: Newest,
 }
 
@@ -22,8 +28,9 @@ pub(super) struct RuleEvaluator {
 #[derive(Default)]
 struct Newest {
     element: Option<(RefKind, String, String)>,
-    /// The newest pushes that count for each rule, newest first.
-    pushes: Vec<Vec<Push>>,
+    /// For each rule, the newest pushes that count, newest first. They are listed by variant, and
+    /// under `None` for all variants together.
+    pushes: Vec<HashMap<Option<u64>, Vec<Push>>>,
 }
 
 /// One push of an artifact, ordered by time. Revisions alone cannot order pushes, because a restore
@@ -36,9 +43,10 @@ struct Push {
 }
 
 impl RuleEvaluator {
-    pub(super) fn new(rules: Arc<Rules>) -> Self {
+    pub(super) fn new(rules: Arc<Rules>, variants: Variants) -> Self {
         Self {
             rules,
+            variants,
             newest: Newest::default(),
         }
     }
@@ -60,9 +68,9 @@ impl RuleEvaluator {
             return Ok(false);
         }
         // The ref may lie in the middle of its element.
-        self.newest
-            .element
-            .take_if(|(kind, instance, path)| (*kind, &**instance, &**path) != element_of(key));
+        if !self.newest.is_for(key) {
+            self.newest = Newest::default();
+        }
         let age = now.saturating_sub(found.value.pushed_at);
         let idle = HashMap::from([(found.value.digest, age.try_into().unwrap_or(u32::MAX))]);
         let verdicts = self
@@ -80,17 +88,16 @@ impl RuleEvaluator {
         idle: &HashMap<Digest, u32>,
         now: u64,
     ) -> Result<Vec<Kept>, Error> {
+        let variants = self.variants_of(page).await;
         let mut verdicts = Vec::with_capacity(page.len());
         for (place, (key, found)) in page.iter().enumerate() {
             let mut newer = Vec::new();
-            if self.rules.most_last() > 0 {
-                let (own, remaining) = (Push::of(found), &page[place..]);
-                for newest in self.newest.of(consensus, remaining, &self.rules).await? {
-                    let later = newest
-                        .iter()
-                        .take_while(|push| **push > own && !push.is_same(own));
-                    newer.push(later.count() as u32);
-                }
+            if self.rules.most_last() > 0 && !self.newest.is_for(key) {
+                let (refs, variants) = (&page[place..], &variants[place..]);
+                self.newest = self.find_newest(consensus, refs, variants).await?;
+            }
+            if let Some(variant) = variants[place] {
+                newer = self.newest.later_than(found, variant);
             }
             let idle = found.value.anchors().filter_map(|blob| idle.get(&blob));
             let subject = Subject {
@@ -102,6 +109,69 @@ impl RuleEvaluator {
             verdicts.push(self.rules.evaluate(&subject, now));
         }
         Ok(verdicts)
+    }
+
+    /// Returns the variant of each ref that counts towards some rule's `keep_last`.
+    async fn variants_of(&self, refs: &[(RefKey, Ref)]) -> Vec<Option<Variant>> {
+        let counts = |(key, found): &(RefKey, Ref)| {
+            self.rules.rules.iter().any(|rule| rule.counts(key, found))
+        };
+        let counted: Vec<_> = refs.iter().filter(|row| counts(row)).collect();
+        let mut variants = self.variants.of(&counted).await.into_iter();
+        let variant = |row| counts(row).then(|| variants.next()).flatten();
+        refs.iter().map(variant).collect()
+    }
+
+    /// Finds the newest pushes of the element that the first of `refs` belongs to. The element's
+    /// refs outside this page are read too.
+    async fn find_newest(
+        &self,
+        consensus: &dyn Consensus,
+        refs: &[(RefKey, Ref)],
+        variants: &[Option<Variant>],
+    ) -> Result<Newest, Error> {
+        let first = &refs[0].0;
+        let element @ (kind, instance, path) = element_of(first);
+        let mut newest = Newest {
+            element: Some((kind, instance.to_owned(), path.to_owned())),
+            pushes: vec![HashMap::new(); self.rules.rules.len()],
+        };
+        let leading = |refs: &[(RefKey, Ref)]| {
+            let own = refs
+                .iter()
+                .take_while(|(key, _)| element_of(key) == element);
+            own.count()
+        };
+        let mut add = |refs: &[(RefKey, Ref)], variants: &[Option<Variant>]| {
+            for (row, variant) in refs.iter().zip(variants) {
+                if let Some(variant) = variant {
+                    newest.add(&self.rules, row, *variant);
+                }
+            }
+        };
+        // The first page may start in the middle of an element.
+        let start = RefKey::new(kind, instance, format!("{path}/"), Vec::new());
+        let mut before = Some(start).filter(|_| self.newest.element.is_none());
+        while let Some(after) = before.take().filter(|after| after < first) {
+            let mut earlier = consensus.applied_refs(Some(&after), PAGE_REFS).await?;
+            earlier.retain(|(key, _)| key < first);
+            earlier.truncate(leading(&earlier));
+            add(&earlier, &self.variants_of(&earlier).await);
+            before = earlier.get(PAGE_REFS - 1).map(|(key, _)| key.clone());
+        }
+        let own = leading(refs);
+        add(&refs[..own], variants);
+        let mut last = refs
+            .last()
+            .filter(|_| own == refs.len())
+            .map(|it| it.0.clone());
+        while let Some(after) = last {
+            let mut later = consensus.applied_refs(Some(&after), PAGE_REFS).await?;
+            later.truncate(leading(&later));
+            add(&later, &self.variants_of(&later).await);
+            last = later.get(PAGE_REFS - 1).map(|(key, _)| key.clone());
+        }
+        Ok(newest)
     }
 }
 
@@ -120,59 +190,49 @@ impl Push {
 }
 
 impl Newest {
-    /// Returns the newest pushes of the element that the first of `refs` belongs to: up to
-    /// `keep_last` for each rule, newest first. The element's refs outside this page are read too.
-    async fn of(
-        &mut self,
-        consensus: &dyn Consensus,
-        refs: &[(RefKey, Ref)],
-        rules: &Rules,
-    ) -> Result<&[Vec<Push>], Error> {
-        let Some((first, _)) = refs.first() else {
-            return Ok(&[]);
-        };
-        let element = element_of(first);
+    fn is_for(&self, key: &RefKey) -> bool {
         let known = self.element.as_ref();
-        if known.is_some_and(|(kind, instance, path)| (*kind, &**instance, &**path) == element) {
-            return Ok(&self.pushes);
-        }
-        let mut newest: Vec<Vec<Push>> = vec![Vec::new(); rules.rules.len()];
-        let mut add = |refs: &[(RefKey, Ref)]| {
-            for (key, found) in refs {
-                if element_of(key) != element {
-                    return false;
-                }
-                let push = Push::of(found);
-                for (rule, newest) in rules.rules.iter().zip(&mut newest) {
-                    if rule.counts(key, found) && !newest.iter().any(|known| known.is_same(push)) {
-                        newest.insert(newest.partition_point(|known| *known > push), push);
-                        newest.truncate(rule.keep_last as usize);
-                    }
-                }
-            }
-            true
+        known.is_some_and(|(kind, instance, path)| (*kind, &**instance, &**path) == element_of(key))
+    }
+
+    /// Counts the push of a ref for each rule that it counts for.
+    fn add(&mut self, rules: &Rules, (key, found): &(RefKey, Ref), variant: Variant) {
+        let push = Push::of(found);
+        let own = match variant {
+            Variant::Known(number) => Some(Some(number)),
+            Variant::Unknown | Variant::Evicted => None,
         };
-        // The first page may start in the middle of an element.
-        let (kind, instance, path) = element;
-        let start = RefKey::new(kind, instance, format!("{path}/"), Vec::new());
-        let mut before = Some(start).filter(|_| known.is_none());
-        while let Some(after) = before.take().filter(|after| after < first) {
-            let mut earlier = consensus.applied_refs(Some(&after), PAGE_REFS).await?;
-            earlier.retain(|(key, _)| key < first);
-            if add(&earlier) && earlier.len() == PAGE_REFS {
-                before = earlier.pop().map(|(key, _)| key);
+        for (rule, groups) in rules.rules.iter().zip(&mut self.pushes) {
+            if !rule.counts(key, found) {
+                continue;
+            }
+            for group in [None].into_iter().chain(own) {
+                if groups.len() > MAX_VARIANTS && !groups.contains_key(&group) {
+                    continue;
+                }
+                let newest = groups.entry(group).or_default();
+                if !newest.iter().any(|known| known.is_same(push)) {
+                    newest.insert(newest.partition_point(|known| *known > push), push);
+                    newest.truncate(rule.keep_last as usize);
+                }
             }
         }
-        let mut continues = add(refs);
-        let mut last = refs.last().map(|(key, _)| key.clone());
-        while continues {
-            let more = consensus.applied_refs(last.as_ref(), PAGE_REFS).await?;
-            continues = !more.is_empty() && add(&more);
-            last = more.last().map(|(key, _)| key.clone());
-        }
-        self.element = Some((kind, instance.to_owned(), path.to_owned()));
-        self.pushes = newest;
-        Ok(&self.pushes)
+    }
+
+    /// Returns, for each rule, the number of later pushes that displace a ref, up to `keep_last`.
+    fn later_than(&self, found: &Ref, variant: Variant) -> Vec<u32> {
+        let group = match variant {
+            Variant::Known(number) => Some(number),
+            Variant::Evicted => None,
+            Variant::Unknown => return Vec::new(),
+        };
+        let own = Push::of(found);
+        let count = |groups: &HashMap<_, Vec<Push>>| {
+            let newest = groups.get(&group).into_iter().flatten();
+            let later = newest.take_while(|push| **push > own && !push.is_same(own));
+            later.count() as u32
+        };
+        self.pushes.iter().map(count).collect()
     }
 }
 

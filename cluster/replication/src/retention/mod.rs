@@ -57,6 +57,7 @@ mod source;
 pub mod survey;
 #[cfg(test)]
 mod tests;
+mod variants;
 mod worker;
 
 use std::{

@@ -26,7 +26,7 @@ use weir_state::{
 
 use super::{
     evaluator::RuleEvaluator,
-    rules::{Kept, Rules},
+    rules::Kept,
     survey::{Counting, ListedName, Survey},
 };
 
@@ -74,13 +74,13 @@ impl Pass {
     pub(super) fn new(
         number: Option<u32>,
         state: &Arc<ClusterState>,
-        rules: Arc<Rules>,
+        evaluator: RuleEvaluator,
         now: u64,
     ) -> Self {
         Self {
             number,
             begun: Arc::clone(state),
-            evaluator: RuleEvaluator::new(rules),
+            evaluator,
             reached: state.members.keys().copied().collect(),
             survey: Survey::at(now),
             listed_name: ListedName::default(),
@@ -334,8 +334,8 @@ pub(super) fn anchors_of(page: &[(RefKey, Ref)]) -> BTreeSet<Digest> {
     page.iter().flat_map(|(_, of)| of.value.anchors()).collect()
 }
 
-/// Returns a short key for a blob in the cache of marked blobs.
-fn cache_key(blob: &Digest) -> [u8; 16] {
+/// Returns a short key for a blob in a cache.
+pub(super) fn cache_key(blob: &Digest) -> [u8; 16] {
     let mut name = [0; 16];
     name.copy_from_slice(&blob.hash[..16]);
     let namespace = blob.space.namespace.to_be_bytes();

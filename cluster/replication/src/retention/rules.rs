@@ -47,7 +47,8 @@ pub(super) struct Rule {
     pub(super) older_than: u64,
     /// How long matching refs are retained, or `None` if only [`Self::keep_last`] applies.
     pub(super) keep: Option<Keep>,
-    /// Number of each element's newest artifacts that are retained regardless of their age.
+    /// Number of the newest artifacts of each element and variant that are retained regardless of
+    /// their age.
     pub(super) keep_last: u32,
     /// Artifact parts with a shorter retention period, in seconds since the push.
     pub(super) shorter: Vec<(ArtifactParts, u64)>,
@@ -75,8 +76,8 @@ pub struct Subject<'a> {
     pub found: &'a Ref,
     /// Seconds since the ref was last used, or 0 if that is unknown.
     pub idle: u64,
-    /// For each rule, the number of matching artifacts of the same element that were pushed later.
-    /// May be empty if no rule has `keep_last`.
+    /// For each rule, the number of matching artifacts of the same element and variant that were
+    /// pushed later. May be empty if no rule has `keep_last`.
     pub newer: &'a [u32],
 }
 
@@ -257,6 +258,13 @@ impl Rules {
         last.max().unwrap_or(0)
     }
 
+    /// Returns the names of the rules under which `keep_last` decides whether a ref is retained.
+    #[doc(hidden)]
+    pub fn relying_on_keep_last(&self) -> impl Iterator<Item = &str> {
+        let relies = |rule: &&Rule| rule.keep_last > 0 && rule.keep != Some(Keep::Forever);
+        self.rules.iter().filter(relies).map(|rule| &*rule.name)
+    }
+
     #[doc(hidden)]
     #[must_use]
     pub fn judge(&self, subject: &Subject<'_>, now: u64) -> Kept {
@@ -305,7 +313,7 @@ impl Rule {
             && self.accepts(found.flags)
             // Failed builds would otherwise displace the last successful artifact.
             && (!found.is_failure() || self.failed == Some(true))
-            && self.uri.as_ref().is_none_or(|uri| uri.fits(&key.uri))
+            && self.fits(key, ArtifactName::of(key), u64::MAX)
     }
 
     fn accepts(&self, flags: RefFlags) -> bool {

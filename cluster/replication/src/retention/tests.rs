@@ -4,6 +4,7 @@ mod clocks;
 mod damage;
 mod layers;
 mod marks;
+mod variants;
 
 use std::{collections::BTreeSet, ops::Deref, time::Duration};
 

@@ -28,6 +28,7 @@ use super::{
     pass::{Pass, anchors_of},
     source::RulesSource,
     survey::{ListedName, Survey},
+    variants::Variants,
 };
 
 /// Duty cycle for the pause after each page of refs. The pause is capped, because a page that took
@@ -58,6 +59,7 @@ pub(super) struct Worker {
     consensus: Arc<dyn Consensus>,
     state: watch::Receiver<Arc<ClusterState>>,
     rules: RulesSource,
+    variants: Variants,
     clock: MajorityClock,
     interval: Duration,
     /// Queue of the refs that fetches have reported as incomplete.
@@ -100,6 +102,7 @@ impl Worker {
         let state = parts.consensus.state();
         Self {
             me: parts.me,
+            variants: Variants::new(Arc::clone(&parts.blobs)),
             blobs: parts.blobs,
             rules: RulesSource::new(state.clone()),
             state,
@@ -150,6 +153,10 @@ impl Worker {
         while self.sweep().await.is_ok() && self.reached.is_some() {}
     }
 
+    fn evaluator(&self) -> RuleEvaluator {
+        RuleEvaluator::new(self.rules.rules(), self.variants.clone())
+    }
+
     /// Schedules an immediate sweep that starts at the first ref.
     fn begin(&mut self) {
         self.reached = None;
@@ -198,7 +205,7 @@ impl Worker {
             let state = self.state.borrow().clone();
             self.pass = state.is_pass_due(now, PASS_SECONDS).then(|| {
                 let number = Some(state.retention.next_pass());
-                let mut pass = Pass::new(number, &state, self.rules.rules(), now);
+                let mut pass = Pass::new(number, &state, self.evaluator(), now);
                 pass.listed_name = self.listed_name.clone();
                 if let Some((changed, survey)) = self.reusable.take()
                     && changed == state.retention.changed
@@ -318,7 +325,7 @@ impl Worker {
             // With time 0, any ref that is pinned in the meantime is exempt from removal.
             false => 0,
         };
-        let mut evaluator = RuleEvaluator::new(self.rules.rules());
+        let mut evaluator = self.evaluator();
         let (mut damaged, mut lost, mut evicted) = (Vec::new(), Vec::new(), Vec::new());
         for (key, found, blob) in refs {
             let revision = found.revision;
