@@ -15,6 +15,7 @@
 
 mod attribution;
 pub mod browse_service;
+mod caveats;
 mod cluster_handle;
 mod configuration;
 mod dashboard;

@@ -27,7 +27,7 @@ use weir_proto::cluster::{
 use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
 
 use crate::{
-    Admin,
+    Admin, caveats,
     configuration::apply::apply,
     privacy,
     progress::{Updates, with_progress},
@@ -325,7 +325,13 @@ impl AdminApi for AdminService {
     ) -> Result<Response<Self::ApplyStream>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let (sources, request) = (Arc::clone(&self.admin.sources), request.into_inner());
-        let run = |_| async move { apply(&sources, request, &operator).await };
+        let run = |_| async move {
+            let state = sources.cluster.fresh_state().await?;
+            let caveats = caveats::of_request(&state, &request);
+            let mut response = apply(&sources, request, &operator).await?;
+            response.warnings.extend(caveats);
+            Ok(response)
+        };
         Ok(Response::new(with_progress(ApplyResponse::default, run)))
     }
 
@@ -546,6 +552,8 @@ impl AdminApi for AdminService {
             .configuration
             .set_access(request.into_inner())
             .await;
+        let caveats = caveats::of_upstreams(&self.admin.cluster.consensus.state().borrow());
+        let changed = changed.map(|message| caveats::append(message, caveats));
         changed.map(change_response(operator))
     }
 
@@ -593,7 +601,9 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let rules = request.into_inner();
+        let caveat = caveats::of_retention(&rules.text);
         let changed = self.admin.configuration.set_retention(rules).await;
+        let changed = changed.map(|message| caveats::append(message, caveat));
         changed.map(change_response(operator))
     }
 

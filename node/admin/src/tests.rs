@@ -51,6 +51,7 @@ use crate::{
 mod access_rules;
 mod apply;
 mod browsing;
+mod caveats;
 mod client_pins;
 mod figures;
 mod history;

@@ -15,7 +15,7 @@ use weir_state::{
 };
 use weir_upstream::{Address, CheckError, Client};
 
-use crate::{configuration::change::Change, sources::Sources};
+use crate::{caveats, configuration::change::Change, sources::Sources};
 
 const REFRESH_SECONDS: RangeInclusive<u32> = 1..=365 * 86_400;
 const TIMEOUT_MS: RangeInclusive<u32> = 100..=60_000;
@@ -28,7 +28,9 @@ impl Sources {
     pub(crate) async fn add_upstream(&self, request: AddUpstreamRequest) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
         let change = self.upstream_change(&state, request).await?;
-        change.commit(&self.cluster).await
+        let message = change.commit(&self.cluster).await?;
+        let state = self.cluster.consensus.state().borrow().clone();
+        Ok(caveats::append(message, caveats::of_upstreams(&state)))
     }
 
     /// Validates an upstream and, if it is new or different, checks that this node can use it.
