@@ -1,5 +1,5 @@
 //! Protects: with `build_reserve`, neither rules nor pins take the space that builds need, and
-//! nothing that they have protected is lost.
+//! nothing that they have protected is lost. What was pushed at the limit is retained later.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, documents, refused, sample},
+        support::{ask, documents, refused, sample, says},
         wait::eventually,
     },
     workloads::{
@@ -106,6 +106,29 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
         displace(&fleet.node(0).client, 1, 20)?;
         (0..retained)
             .chain([13])
-            .try_for_each(|it| version(it).pull(&client))
+            .try_for_each(|it| version(it).pull(&client))?;
+
+        trial.step("a push at the limit is retained once there is space");
+        fleet.set("build_reserve=60%")?;
+        eventually("the limit", STEP_LIMIT, || {
+            says(&ask(&fleet, 0, &["status"])?, "cached but not retained")
+        })?;
+        let late = Element::named("late").success([sample(21, 100_000)]);
+        late.push(&client)?;
+        let is_flagged = || {
+            let rows = documents(&fleet, &["ref", "list", &late.uri])?;
+            anyhow::Ok(rows[0]["over_limit"] == true)
+        };
+        ensure!(is_flagged()?);
+        eventually("the status of a follower to name it", STEP_LIMIT, || {
+            says(&ask(&fleet, 2, &["status"])?, "pushed beyond the limit")
+        })?;
+        fleet.set("build_reserve=off")?;
+        eventually("the ref to be retained", STEP_LIMIT, || {
+            ensure!(!is_flagged()?);
+            Ok(())
+        })?;
+        displace(&fleet.node(0).client, 2, 20)?;
+        late.pull(&client)
     });
 }

@@ -54,6 +54,7 @@ impl fmt::Display for Proposal {
             Command::PinRefs { .. } => "pin refs",
             Command::AddPin { .. } => "add a pin",
             Command::RemovePin { .. } => "remove a pin",
+            Command::RetainRefs { .. } => "retain refs",
             Command::TrimRefs { .. } => "trim refs",
             Command::SetUpstream { .. } => "set an upstream",
             Command::MirrorRefs { .. } => "mirror refs",

@@ -238,6 +238,7 @@ fn dispatch(
             parts,
             unless_pinned_at,
         } => return retention::trim(rows, refs, parts, unless_pinned_at),
+        Command::RetainRefs { refs } => return retention::retain(rows, refs),
         Command::RequestPass => {
             state.retention.changed = revision;
             Ok(CHANGED)

@@ -282,6 +282,10 @@ pub enum Command {
     /// Forgets the request IDs of the proposals that were applied before this log index.
     #[doc(hidden)]
     ExpireRequests { before: u64 },
+    /// Lets rules retain refs that were pushed beyond the limit of the build reserve. Each ref has
+    /// to have the given revision.
+    #[doc(hidden)]
+    RetainRefs { refs: Vec<(RefKey, u64)> },
 }
 
 impl Command {
@@ -313,6 +317,7 @@ impl Command {
                 | Self::MirrorRefs { .. }
                 | Self::ArchiveRefs { .. }
                 | Self::UnarchiveRefs { .. }
+                | Self::RetainRefs { .. }
         )
     }
 
@@ -365,6 +370,7 @@ impl Command {
                 ClusterVersion::TEAMS
             }
             Self::ExpireRequests { .. } => ClusterVersion::REQUEST_EXPIRY,
+            Self::RetainRefs { .. } => ClusterVersion::REF_PROTECTION,
             Self::ReportDamage { .. }
             | Self::PurgeResultsAt { .. }
             | Self::PurgeChunkedBlobs { proof: Some(_), .. } => ClusterVersion::DELETION_PROOFS,
@@ -479,6 +485,7 @@ impl Command {
             | Self::RemovePin { refs, .. }
             | Self::ArchiveRefs { refs, .. }
             | Self::UnarchiveRefs { refs, .. }
+            | Self::RetainRefs { refs }
             | Self::TrimRefs { refs, .. } => refs.iter().map(|(key, _)| key.text_bytes()).sum(),
             Self::ReportDamage { damaged, healed } => {
                 let keys = damaged.iter().map(|(key, _)| key).chain(healed);

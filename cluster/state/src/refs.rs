@@ -106,8 +106,8 @@ bitflags! {
         /// No retention rule applies, because the ref was downloaded on behalf of a caller without
         /// push permission.
         const UNRETAINED = 8;
-        /// No rule retains the ref, because it was pushed while retained blobs took all the space
-        /// that the setting `build_reserve` leaves them.
+        /// No rule retains the ref yet, because it was pushed while retained blobs took all the
+        /// space that the setting `build_reserve` leaves them.
         const OVER_LIMIT = 16;
     }
 }

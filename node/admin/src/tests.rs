@@ -51,6 +51,7 @@ use crate::{
 mod access_rules;
 mod apply;
 mod browsing;
+mod build_reserve;
 mod caveats;
 mod client_pins;
 mod figures;

@@ -674,6 +674,12 @@ fn the_encoding_of_expired_requests_is_stable() {
 }
 
 #[test]
+fn the_encoding_of_retained_refs_is_stable() {
+    let refs = vec![(key(), 7)];
+    check("command", &Command::RetainRefs { refs });
+}
+
+#[test]
 fn messages_stay_as_they_are() {
     let (vote, last) = (Vote::new(3, 9), Some(log_id(2, 5)));
     let request = VoteRequest::<TypeConfig>::new(vote, last);

@@ -8,7 +8,7 @@ use super::{
     CHANGED, Change, ClusterState, Failure, Ref, Rejection, UNCHANGED, check_count, is_spared,
 };
 use crate::{
-    RefKey,
+    RefFlags, RefKey,
     archive::{ArchiveId, NO_ARCHIVE},
     records::transaction::Transaction,
     refs::manifest::ArtifactParts,
@@ -63,6 +63,14 @@ pub(super) fn trim(
             row.without |= parts;
         }
     })
+}
+
+/// Lets rules retain refs that were pushed beyond the limit of the build reserve.
+pub(super) fn retain(
+    rows: &mut Transaction<'_>,
+    refs: Vec<(RefKey, u64)>,
+) -> Result<Change, Failure> {
+    change(rows, refs, |row| row.flags.remove(RefFlags::OVER_LIMIT))
 }
 
 pub(super) fn archive(

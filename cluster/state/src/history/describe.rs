@@ -137,6 +137,7 @@ pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> 
         | Command::HandedOff { .. }
         | Command::SpendJoinToken { .. }
         | Command::TrimRefs { .. }
+        | Command::RetainRefs { .. }
         | Command::UpgradeRefs { .. }
         | Command::RequestPass
         | Command::EndPass { .. }

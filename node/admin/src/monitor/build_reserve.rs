@@ -1,11 +1,57 @@
 //! The limit that the setting `build_reserve` puts on retained blobs (docs/adr/0058).
 
-use weir_state::placement::degraded::Degraded;
+use weir_state::{ClusterVersion, placement::degraded::Degraded};
 
 use super::{Monitor, member_reports::MemberReports};
-use crate::status::bytes_text;
+use crate::status::{bytes_text, count_phrase};
+
+/// The percentage of the limit from which the status warns.
+pub(crate) const NEAR_LIMIT_PERCENT: u64 = 75;
+
+/// The refs that rules would retain if they had not been pushed beyond the limit.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Waiting {
+    pub(crate) refs: u64,
+    /// The number of those that a rule archives or makes immutable.
+    pub(crate) releases: u64,
+}
+
+/// The space for further retained blobs on the node that has the least.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct Headroom {
+    pub(crate) free_bytes: u64,
+    pub(crate) limit_bytes: u64,
+}
 
 impl Monitor {
+    /// Asks the members for their headroom. One that has not counted its retained blobs yet has
+    /// none.
+    pub(crate) async fn headroom(&self) -> Headroom {
+        if !self.has_build_reserve() {
+            return Headroom {
+                free_bytes: u64::MAX,
+                limit_bytes: u64::MAX,
+            };
+        }
+        let reports = self.poll_members().await;
+        let nodes = reports.responding().map(|(_, it)| Headroom {
+            free_bytes: it.usage.retainable_bytes().unwrap_or(0),
+            limit_bytes: it.usage.retained_limit_bytes.unwrap_or(0),
+        });
+        nodes.min().unwrap_or_default()
+    }
+
+    /// Returns `true` if, at the last poll, a node was so close to its limit that pushes may have
+    /// gone beyond it since.
+    pub(crate) fn is_near_retention_limit(&self) -> bool {
+        let last = self.last.lock().clone();
+        let mut nodes = last.iter().flat_map(|reports| reports.responding());
+        nodes.any(|(_, it)| {
+            let usage = it.usage.retained_bytes.zip(it.usage.retained_limit_bytes);
+            usage.is_some_and(|(bytes, limit)| bytes >= limit / 100 * NEAR_LIMIT_PERCENT)
+        })
+    }
+
     pub(crate) fn has_build_reserve(&self) -> bool {
         self.cluster
             .consensus
@@ -49,4 +95,21 @@ pub(super) fn degraded(reports: &MemberReports) -> Option<Degraded> {
     );
     let until = "there is more space, or less is retained (`weir retention plan`)";
     Some(Degraded::new("retention", "P7", what, until))
+}
+
+/// Reports the refs that were pushed beyond the limit, and are still not retained.
+pub(super) fn waiting_refs(reports: &MemberReports) -> Option<Degraded> {
+    let Waiting { refs, releases } = Some(reports.waiting).filter(|it| it.refs > 0)?;
+    let mut what = format!(
+        "{} pushed beyond the limit of build_reserve, and can be evicted although a rule matches",
+        count_phrase(refs, "ref was", "refs were")
+    );
+    if releases > 0 {
+        what += &format!("; a rule that archives or is immutable matches {releases} of them");
+    }
+    let until = match reports.view.state().version < ClusterVersion::REF_PROTECTION {
+        true => "there is space, and `weir finalize` has completed the upgrade",
+        false => "there is space for them; `weir ref list --json` marks them as over_limit",
+    };
+    Some(Degraded::new("over-limit", "P7", what, until))
 }

@@ -48,6 +48,7 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     degradations.extend(each(missing_blobs));
     degradations.extend(OwnerCapacities::of(reports).unequal_volumes());
     degradations.extend(super::build_reserve::degraded(reports));
+    degradations.extend(super::build_reserve::waiting_refs(reports));
     degradations.extend(damaged_refs(reports));
     degradations.extend(reports.hidden_pins.degraded());
     degradations.extend(each(marks_missing));

@@ -41,6 +41,8 @@ pub(crate) struct MemberReports {
     pub(crate) by_node: BTreeMap<NodeId, Result<Report, String>>,
     /// The pinned refs that this node has found to be misses for clients.
     pub(crate) hidden_pins: Arc<super::hidden_pins::HiddenPins>,
+    /// The refs that this node has found to wait for space under `build_reserve`.
+    pub(crate) waiting: super::build_reserve::Waiting,
 }
 
 /// Bytes that owners still have to fetch, and their transfer rate.
@@ -77,6 +79,7 @@ impl MemberReports {
             roles: poller.consensus.roles(),
             view,
             hidden_pins: Arc::default(),
+            waiting: Default::default(),
         };
         reports.estimate_missing_bytes();
         reports

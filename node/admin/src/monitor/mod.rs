@@ -1,7 +1,7 @@
 //! Polls all members, and holds the data that the status, metrics and dashboard show.
 
 pub(crate) mod build_logs;
-mod build_reserve;
+pub(crate) mod build_reserve;
 pub(crate) mod capacities;
 pub(crate) mod clocks;
 pub(crate) mod copies;
@@ -148,6 +148,7 @@ impl Monitor {
     pub(crate) async fn poll_members(&self) -> Arc<MemberReports> {
         let mut reports = MemberReports::collect(&self.poller).await;
         reports.hidden_pins = self.tracker.hidden_pins();
+        reports.waiting = self.tracker.waiting();
         if let Some(Ok(own)) = reports.by_node.get_mut(&self.poller.me) {
             own.unreachable.extend(self.links.unconnectable());
         }

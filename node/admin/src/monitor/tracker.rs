@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use parking_lot::Mutex;
 use weir_state::placement::degraded::Degraded;
 
-use super::hidden_pins::HiddenPins;
+use super::{build_reserve::Waiting, hidden_pins::HiddenPins};
 use crate::status::{DegradedGuarantee, guarantee_name};
 
 /// Tracks the start times of degradations. A degradation is forgotten as soon as one poll does not
@@ -16,6 +16,8 @@ pub(crate) struct Tracker {
     since: Mutex<BTreeMap<String, Instant>>,
     // A blocking mutex: held to copy or replace the pointer.
     hidden_pins: Mutex<Arc<HiddenPins>>,
+    // A blocking mutex: held to copy or replace the value.
+    waiting: Mutex<Waiting>,
 }
 
 impl Tracker {
@@ -31,6 +33,15 @@ impl Tracker {
             tracing::warn!(count = hidden.count, uri = ?first.uri, %reason, "pinned refs are misses for clients");
         }
         *self.hidden_pins.lock() = Arc::new(hidden);
+    }
+
+    /// Returns the latest count of the refs that wait for space under `build_reserve`.
+    pub(super) fn waiting(&self) -> Waiting {
+        *self.waiting.lock()
+    }
+
+    pub(crate) fn record_waiting(&self, waiting: Waiting) {
+        *self.waiting.lock() = waiting;
     }
 
     /// Records the degradations that a poll found.

@@ -3,6 +3,7 @@
 pub(crate) mod damage;
 pub(crate) mod filter;
 pub mod keys;
+mod over_limit;
 pub(crate) mod pins;
 pub(crate) mod read_blobs;
 pub(crate) mod replaced;

@@ -1,4 +1,5 @@
-//! The leader's scans of all refs, which follow each retention pass and each election.
+//! Background scans of all refs: the leader's, which follow each retention pass and each election,
+//! and every node's search for refs that wait for space.
 
 use std::{num::NonZeroUsize, sync::Weak, time::Duration};
 
@@ -6,7 +7,7 @@ use lru::LruCache;
 use tokio::time::sleep;
 use weir_core::{background::Task, memory};
 
-use super::Refs;
+use super::{Refs, over_limit::Schedule};
 use crate::to_status;
 
 /// Interval at which the leader checks whether a sweep is due, and the pause after a failed sweep.
@@ -23,9 +24,11 @@ const MAX_CACHED_CLOSURES: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 pub(crate) async fn run(weak: Weak<Refs>, task: Task) {
     let mut fully_listed = LruCache::sparse(memory::scaled_entries(MAX_CACHED_CLOSURES));
     let (mut swept, mut pause) = (None, POLL_INTERVAL);
+    let mut over_limit = Schedule::default();
     loop {
         sleep(std::mem::replace(&mut pause, POLL_INTERVAL)).await;
         let Some(job) = weak.upgrade() else { return };
+        over_limit.run_if_due(&job, &task).await;
         let consensus = &job.cluster.consensus;
         let (state, roles) = (consensus.state().borrow().clone(), consensus.roles());
         let round = Some((

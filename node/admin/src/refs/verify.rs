@@ -23,7 +23,7 @@ use lru::LruCache;
 use tonic::Status;
 use weir_core::{Digest, Error, memory};
 use weir_proto::cluster::{VerifiedRef, VerifyRefsRequest, VerifyRefsResponse};
-use weir_replication::retention::{RulesSource, report_damage};
+use weir_replication::retention::report_damage;
 use weir_state::{ClusterState, Ref, RefKey, damage::Damage};
 
 use self::copies::{Copies, CopyCounter};
@@ -110,11 +110,12 @@ impl Run<'_> {
             state.is_archived(found),
             found.is_pinned_at(self.job.cluster.now()),
         );
-        let is_wanted = is_pinned || RulesSource::new(consensus.state()).rules().may_archive(key);
+        let may_wait = !is_archived && state.archive.is_some() && !found.value.index_only;
+        let is_waiting = may_wait && self.job.awaits_archive(key, found).await;
         let mut result = VerifiedRef {
             archive: match () {
                 () if is_archived => "archived",
-                () if is_wanted && state.archive.is_some() && !found.value.index_only => "waiting",
+                () if is_waiting => "waiting",
                 () => "none",
             }
             .into(),

@@ -8,6 +8,7 @@ use weir_replication::retention::rules::NO_RULE;
 use weir_state::retention::{Retention, Usage, UsageRow};
 
 use super::{NodeStatus, bytes_text, duration_text, table};
+use crate::monitor::build_reserve::NEAR_LIMIT_PERCENT;
 
 /// The predicted effects of new retention rules. Byte counts are estimates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,7 +170,9 @@ pub(super) fn limit_warning(nodes: &[super::NodeStatus]) -> Option<String> {
             &node.name,
         ))
     });
-    let (percent, limit, name) = shares.max().filter(|it| (75..100).contains(&it.0))?;
+    let (percent, limit, name) = shares
+        .max()
+        .filter(|it| (NEAR_LIMIT_PERCENT..100).contains(&it.0))?;
     Some(format!(
         "{name} retains {percent}% of the {} that build_reserve allows; at the limit, new pins are \
          rejected and new pushes are not retained (see `weir retention plan`)",

@@ -132,7 +132,7 @@ pub(super) fn details(row: &RefRow) -> String {
     if has_flag(row, RefFlags::OVER_LIMIT) {
         fields.push((
             "rules",
-            "do not retain it: it was pushed beyond the limit of build_reserve".into(),
+            "do not retain it until there is space: it was pushed beyond the limit of build_reserve".into(),
         ));
     }
     if row.archive > 0 {

@@ -193,6 +193,12 @@ fn note_caveats(row: &RefRow, verified: &VerifiedRef) {
             count_text(count, "damaged copy")
         ));
     }
+    if RefFlags::from_bits_truncate(row.flags).contains(RefFlags::OVER_LIMIT) {
+        note(&format!(
+            "{uri} was pushed beyond the limit of build_reserve, so no rule retains or archives it \
+             until there is space; see `weir status`"
+        ));
+    }
     if row.index_only {
         note(&format!(
             "{uri} has its blobs on another server, which was not checked"
