@@ -120,6 +120,46 @@ fn a_document_is_applied_only_if_it_is_valid_and_its_risks_are_confirmed() {
 }
 
 #[test]
+fn an_old_document_restores_the_keys_of_an_issuer_only_if_that_is_confirmed() {
+    Trial::run("apply-keys", TIMEOUT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let keys = |id: &str| {
+            let x = id.repeat(42) + "A";
+            format!(
+                r#"{{"keys": [{{"kty": "OKP", "crv": "Ed25519", "kid": "{id}", "x": "{x}"}}]}}"#
+            )
+        };
+        let document = format!(
+            "[[access.jwt]]\nname = 'ci'\nissuer = 'i'\naudience = 'weir'\nkeys = '{}'\n\
+             [[access.rule]]\nwho = 'token:ci:*'\nmay = 'push'\n",
+            keys("1")
+        );
+        apply(&fleet, &document, &[])?;
+        ask(
+            &fleet,
+            0,
+            &[
+                "access",
+                "keys",
+                "ci",
+                &write_file(trial, "keys.json", &keys("2"))?,
+            ],
+        )?;
+        ensure_unchanged(&fleet, &current(&fleet)?)?;
+        ensure_rejected(&fleet, &document, r#"(removed: ["2"], added: ["1"])"#)?;
+
+        let file = write_file(trial, "old.toml", &document)?;
+        let (_, result) = report(&fleet, 0, &["apply", &file, "--yes"])?;
+        let part = &result["parts"][0];
+        ensure!(
+            result["applied"] == true && part["removed"] != part["added"],
+            "{result}"
+        );
+        Ok(())
+    });
+}
+
+#[test]
 fn a_failing_bucket_or_a_concurrent_change_leaves_all_parts_alone() {
     SharedStorage::run_trial("apply-archive", TIMEOUT, |trial, bucket| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;

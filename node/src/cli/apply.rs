@@ -41,7 +41,8 @@ pub(super) struct Apply {
     /// Check the document and show the differences, but change nothing
     #[arg(long, short = 'n')]
     dry_run: bool,
-    /// Confirm changes that widen anonymous access, retain less, or remove your admin permission
+    /// Confirm changes that widen anonymous access, retain less, replace an issuer's keys, or remove
+    /// your admin permission
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

@@ -4,7 +4,7 @@ mod document;
 
 use weir_core::{NodeId, types::units::display::time_text};
 
-use self::document::{Line, changed_lines, fields, rules};
+use self::document::{Line, difference, fields, rules};
 use super::Description;
 use crate::{
     ClusterState, Command, Member, ResultFilter, Settings,
@@ -159,11 +159,8 @@ fn change(subject: &str, old: impl ToString, new: impl ToString) -> Option<Descr
 }
 
 fn diff(subject: &str, old: Vec<Line>, new: Vec<Line>) -> Option<Description> {
-    change(
-        subject,
-        changed_lines(&old, &new),
-        changed_lines(&new, &old),
-    )
+    let [removed, added] = difference(&old, &new);
+    change(subject, removed, added)
 }
 
 fn archive_step(state: &ClusterState, step: &ArchiveStep) -> Option<Description> {

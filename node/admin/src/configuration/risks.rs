@@ -1,5 +1,6 @@
 //! The consequences of a new configuration that `weir apply` accepts only with `--yes`: anonymous
-//! callers gain something, the cluster retains less, or the operator is locked out.
+//! callers gain something, the cluster retains less, an issuer's keys change, or the operator is
+//! locked out.
 
 use std::sync::Arc;
 

@@ -147,6 +147,18 @@ impl Issuer {
         }
     }
 
+    /// Returns the IDs of the keys in this entry that `other` does not have, or `None` if one of
+    /// the two entries has a key URL.
+    pub(super) fn keys_missing_from(&self, other: &Self) -> Option<Vec<&str>> {
+        let (Keys::Fixed(own), Keys::Fixed(theirs)) = (&self.keys, &other.keys) else {
+            return None;
+        };
+        let missing = own
+            .iter()
+            .filter(|key| theirs.iter().all(|it| it.jwk != key.jwk));
+        Some(missing.map(|it| it.id().unwrap_or("(no ID)")).collect())
+    }
+
     fn fetched(&self) -> Option<&Arc<FetchedKeys>> {
         match &self.keys {
             Keys::Fixed(_) => None,

@@ -1,11 +1,11 @@
-//! Detects changes to the access rules that open the cluster to the public or reduce what it
-//! retains.
+//! Detects changes to the access rules that open the cluster to the public, reduce what it retains,
+//! or may bring back an issuer's former keys.
 
 use std::collections::BTreeSet;
 
 use weir_state::refs::is_within;
 
-use super::{Access, CallerLimits, Identity, changes::places, strangers::Opening};
+use super::{Access, CallerLimits, Identity, changes::places, jwt::Issuer, strangers::Opening};
 
 impl Access {
     /// Describes each consequence of replacing `old` with these rules that needs confirmation.
@@ -31,7 +31,8 @@ impl Access {
                 self.storage_loss(old, name)?
             ))
         });
-        gains.chain(losses).collect()
+        let keys = self.issuers.iter().filter_map(|it| key_change(old, it));
+        gains.chain(losses).chain(keys).collect()
     }
 
     /// Returns `true` if anonymous callers may pull in this instance or in one below it.
@@ -104,6 +105,21 @@ impl Access {
     }
 }
 
+/// Describes how an issuer's keys differ from those in `old`. Every difference counts, because keys
+/// have no dates, so an added one may be a key that the issuer has withdrawn.
+fn key_change(old: &Access, new: &Issuer) -> Option<String> {
+    let same_name = old.issuers.iter().find(|it| it.name == new.name);
+    let old = same_name.or_else(|| old.issuers.iter().find(|it| it.url == new.url))?;
+    let (removed, added) = (old.keys_missing_from(new)?, new.keys_missing_from(old)?);
+    (!removed.is_empty() || !added.is_empty()).then(|| {
+        format!(
+            "the keys of jwt {:?} change (removed: {removed:?}, added: {added:?}), which undoes \
+             `weir access keys` if that has set the current ones",
+            new.name
+        )
+    })
+}
+
 fn is_any_raised(old: CallerLimits, new: CallerLimits) -> bool {
     is_lower(old.requests_per_second, new.requests_per_second)
         || is_lower(old.bytes_per_second, new.bytes_per_second)
@@ -164,6 +180,46 @@ mod tests {
         }
         assert!(risks(&isolated(""), "").contains("no longer isolated"));
         assert!(risks("", &isolated("")).contains("becomes unreachable"));
+    }
+
+    #[test]
+    fn any_other_set_of_issuer_keys_is_a_risk() {
+        let issuer = |name: &str, keys: &[(&str, char)]| {
+            let key = |(id, digit): &(&str, char)| {
+                let x = digit.to_string().repeat(42) + "A";
+                serde_json::json!({"kty": "OKP", "crv": "Ed25519", "kid": id, "x": x})
+            };
+            let set = serde_json::json!({"keys": Vec::from_iter(keys.iter().map(key))});
+            format!("[[jwt]]\nname='{name}'\nissuer='i'\naudience='a'\nkeys='{set}'")
+        };
+        let (first, second) = (("1", 'A'), ("2", 'B'));
+        let current = issuer("ci", &[second]);
+        for (document, expected) in [
+            (issuer("ci", &[first]), r#"removed: ["2"], added: ["1"]"#),
+            (
+                issuer("ci", &[first, second]),
+                r#"removed: [], added: ["1"]"#,
+            ),
+            (
+                issuer("ci", &[("2", 'A')]),
+                r#"removed: ["2"], added: ["2"]"#,
+            ),
+            (
+                issuer("renamed", &[first]),
+                r#"removed: ["2"], added: ["1"]"#,
+            ),
+        ] {
+            assert!(risks(&current, &document).contains(expected), "{document}");
+        }
+        let reordered = issuer("ci", &[second, first]).replace(',', ", ");
+        assert_eq!(risks(&issuer("ci", &[first, second]), &reordered), "");
+        assert_eq!(
+            risks(
+                &anyone("may='pull'"),
+                &(anyone("may='pull'") + "\n" + &current)
+            ),
+            ""
+        );
     }
 
     #[test]

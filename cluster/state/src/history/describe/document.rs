@@ -6,15 +6,24 @@
 use std::{collections::HashSet, fmt::Display};
 
 use serde::Serialize;
+use sha2::{Digest, Sha256};
 use toml::{Table, Value};
+use weir_core::types::digest::hex;
 
 use crate::client_tokens::ClientToken;
 
-/// The fields that hold token hashes, keys or certificates.
-const HIDDEN_FIELDS: [&str; 4] = ["sha256", "keys", "keys_ca", "ca"];
+/// The fields that hold public keys or certificates. They are shown as fingerprints, because they
+/// are long, and a private key may have been pasted with them.
+const KEY_FIELDS: [&str; 3] = ["keys", "keys_ca", "ca"];
+
+/// Replaces a secret. It has no fingerprint, because a short secret can be guessed from its hash.
 const HIDDEN: &str = "(hidden)";
 
+/// Follows a new line that would otherwise look like the one that it replaces.
+const HIDDEN_CHANGE: &str = "  # a hidden value has changed";
+
 /// One option, or one entry of a rule document.
+#[derive(PartialEq, Eq, Hash)]
 pub(super) struct Line {
     /// The text used for comparison. It includes secrets, so that a replaced token counts as a
     /// change.
@@ -40,13 +49,30 @@ impl Line {
     fn of_value(name: &str, label: &str, mut value: Value) -> Self {
         let compared = format!("{name} = {value}");
         hide_secrets(name, &mut value);
-        let shown = format!("{label} = {value}");
+        let shown = format!("{label} = {value}").replace('\n', "\\n");
         Self { compared, shown }
     }
 }
 
+/// Returns the removed and the added lines. No line is in both.
+pub(super) fn difference(old: &[Line], new: &[Line]) -> [String; 2] {
+    let (mut removed, mut added) = (changed_lines(old, new), changed_lines(new, old));
+    // Other entries have moved around an entry that keeps its number, and their lines show that.
+    let before: HashSet<_> = removed.iter().copied().collect();
+    let unmoved: HashSet<_> = added.extract_if(.., |it| before.contains(it)).collect();
+    removed.retain(|it| !unmoved.contains(it));
+
+    let removed = Vec::from_iter(removed.iter().map(|it| &*it.shown));
+    let before: HashSet<_> = removed.iter().copied().collect();
+    let added = added.iter().map(|it| match before.contains(&*it.shown) {
+        true => format!("{}{HIDDEN_CHANGE}", it.shown),
+        false => it.shown.clone(),
+    });
+    [removed.join("\n"), Vec::from_iter(added).join("\n")]
+}
+
 /// Returns the lines that `other` does not have, or has in a different order.
-pub(super) fn changed_lines(lines: &[Line], other: &[Line]) -> String {
+fn changed_lines<'a>(lines: &'a [Line], other: &[Line]) -> Vec<&'a Line> {
     let [ours, theirs] =
         [lines, other].map(|it| HashSet::<_>::from_iter(it.iter().map(|line| &line.compared)));
     let mut common = other
@@ -56,7 +82,7 @@ pub(super) fn changed_lines(lines: &[Line], other: &[Line]) -> String {
     let changed = lines
         .iter()
         .filter(|line| !theirs.contains(&line.compared) || common.next() != Some(&line.compared));
-    Vec::from_iter(changed.map(|line| &*line.shown)).join("\n")
+    changed.collect()
 }
 
 /// Returns a line for each entry of a TOML document.
@@ -89,7 +115,11 @@ fn lines(table: Option<Table>) -> Vec<Line> {
 
 fn hide_secrets(name: &str, value: &mut Value) {
     match value {
-        _ if HIDDEN_FIELDS.contains(&name) => *value = HIDDEN.into(),
+        _ if name == "sha256" => *value = HIDDEN.into(),
+        _ if KEY_FIELDS.contains(&name) => {
+            let hash = hex(&Sha256::digest(value.to_string()));
+            *value = format!("(fingerprint {})", &hash[..12]).into();
+        }
         // Serde also accepts an entry as a list of its values, which have no names to go by.
         Value::Array(_) if ["token", "jwt"].contains(&name) => *value = HIDDEN.into(),
         Value::Array(values) => values.iter_mut().for_each(|it| hide_secrets(name, it)),
@@ -121,7 +151,11 @@ mod tests {
     use super::*;
 
     fn added(old: &str, new: &str) -> String {
-        changed_lines(&rules(new), &rules(old))
+        let [removed, added] = difference(&rules(old), &rules(new));
+        for line in removed.lines() {
+            assert!(added.lines().all(|it| it != line), "{line} is in both");
+        }
+        added
     }
 
     #[test]
@@ -132,6 +166,19 @@ mod tests {
         assert_eq!(added(inserted, old), "");
         let swapped = "rule = [{ who = 'b' }, { who = 'a' }]";
         assert_eq!(added(old, swapped).lines().count(), 2);
+        let around = "rule = [{ who = 'c' }, { who = 'b' }, { who = 'a' }]";
+        assert_eq!(
+            added(old, around),
+            "rule 1 = { who = \"c\" }\nrule 3 = { who = \"a\" }"
+        );
+    }
+
+    #[test]
+    fn changed_keys_are_shown_beside_other_changes() {
+        let entry =
+            |audience, keys| format!("jwt = [{{ audience = '{audience}', keys = '{keys}' }}]");
+        let [same_keys, other_keys] = ["1", "2"].map(|it| added(&entry("a", "1"), &entry("b", it)));
+        assert_ne!(same_keys, other_keys);
     }
 
     #[test]
@@ -140,13 +187,11 @@ mod tests {
             "[[token]]\nname = 'ci' # SECRET\n\"sha256\" = 'SECRET'",
             "token = [['ci', 'SECRET']]",
             "jwt = [{ keys = '''\nSECRET\n''' }]",
+            "jwt = [{ name = \"two\\nlines\", keys_ca = 'SECRET' }]",
             "jwt = [{ keys_url = 'https://me:SECRET@example.com/keys?token=SECRET' }]",
         ] {
             let shown = added(&document.replace("SECRET", "old"), document);
-            assert!(
-                shown.contains(HIDDEN) && !shown.contains("SECRET"),
-                "{shown}"
-            );
+            assert!(!shown.is_empty() && !shown.contains("SECRET"), "{shown}");
         }
     }
 }

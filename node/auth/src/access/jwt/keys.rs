@@ -16,7 +16,7 @@ pub(super) struct ExpectedClaims {
 /// A public key, and the validation settings for tokens signed with it.
 #[derive(Clone, Debug)]
 pub(super) struct Key {
-    id: Option<String>,
+    pub(super) jwk: Jwk,
     pub(super) key: DecodingKey,
     pub(super) validation: Validation,
 }
@@ -54,7 +54,7 @@ impl ExpectedClaims {
         validation.validate_nbf = true;
         validation.leeway = self.leeway_seconds;
         Some(Key {
-            id: jwk.common.key_id.clone(),
+            jwk: jwk.clone(),
             key,
             validation,
         })
@@ -65,9 +65,10 @@ impl Key {
     /// Returns `true` unless the key and the token have different key ids. A missing id matches any
     /// id.
     pub(super) fn matches_id(&self, id: Option<&str>) -> bool {
-        self.id
-            .as_deref()
-            .zip(id)
-            .is_none_or(|(own, named)| own == named)
+        self.id().zip(id).is_none_or(|(own, named)| own == named)
+    }
+
+    pub(super) fn id(&self) -> Option<&str> {
+        self.jwk.common.key_id.as_deref()
     }
 }
