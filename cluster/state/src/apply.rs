@@ -202,8 +202,13 @@ fn dispatch(
             state.client_tokens = tokens;
             Ok(CHANGED)
         }
-        Command::SignIn { name, token } => {
-            state.client_tokens.sign_in(&name, &token).map(|()| CHANGED)
+        Command::SignIn {
+            name,
+            token,
+            checklist,
+        } => {
+            let tokens = &mut state.client_tokens;
+            tokens.sign_in(&name, &token, checklist).map(|()| CHANGED)
         }
         Command::TokensUsed { uses } => {
             state.client_tokens.record_uses(uses);

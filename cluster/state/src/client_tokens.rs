@@ -3,23 +3,40 @@
 //! They are part of the cluster state, and not records, so that a node can authenticate callers
 //! before it has loaded its refs, and never enforces tokens and rules of different ages.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 use weir_core::types::units::display::time_text;
 
-/// Maximum [size](ClientToken::bytes) of the operators' tokens, and separately of those of people,
-/// so that sign-ins cannot prevent the creation of a token. It holds at least 13,000 plain tokens.
+use crate::ClusterVersion;
+
+/// The first cluster version in which a person's token may have [`Matches`]. Earlier nodes would
+/// take its claims to be complete, and so miss the rules that deny a group.
+pub const CHECKLIST_VERSION: ClusterVersion = ClusterVersion::REF_PROTECTION;
+
+/// Maximum [size](ClientToken::bytes) of the operators' tokens. It holds at least 13,000 plain
+/// tokens. Those of people are counted separately, so that they cannot prevent the creation of one.
 pub const MAX_TOKEN_BYTES: usize = 3 << 20;
 
-/// Maximum number of tokens of one person. A further sign-in revokes the oldest.
+/// Maximum size of people's tokens with their checklists. It holds all tokens of over 3,000
+/// people, and leaves the whole state far below the 64 MiB of a message between nodes.
+const MAX_SIGN_IN_BYTES: usize = 16 << 20;
+
+/// Maximum number of tokens of one person. A further sign-in revokes the least recently used.
 pub const MAX_TOKENS_PER_PERSON: usize = 10;
 
-/// Time for which a person's expired token is still reported as expired, and not as unknown.
+/// Time for which a person's expired token is still reported as expired, and not as unknown. That
+/// ends earlier if the tokens of people exceed [`MAX_TOKEN_BYTES`].
 const EXPIRED_SECONDS: u64 = 4 * 86_400;
 
 /// The values of each claim. A claim that is not a list has one value.
 pub type Claims = BTreeMap<String, Vec<String>>;
+
+/// The sorted patterns that the access rules had for each claim when somebody signed in.
+pub type Checklist = BTreeMap<String, Vec<String>>;
 
 /// Tokens by name.
 pub type TokenTable = BTreeMap<String, Arc<ClientToken>>;
@@ -30,6 +47,9 @@ pub struct ClientTokens {
     pub by_name: Arc<TokenTable>,
     /// The Unix time of each token's last use, including the tokens in the access rules.
     pub last_used: Arc<BTreeMap<String, u64>>,
+    /// The checklists to which tokens refer, by their IDs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub checklists: BTreeMap<u64, Arc<Checklist>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -47,11 +67,25 @@ pub struct ClientToken {
 }
 
 /// Somebody who has signed in, as the identity provider described them at that time.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Person {
     pub issuer: String,
     pub subject: String,
+    /// The claims that are stored with all their values. Without `matches`, there are no others.
     pub claims: Claims,
+    /// An address by which an operator can revoke the token, but which no rule matches.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unverified_email: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub matches: Option<Matches>,
+}
+
+/// The patterns of a [`Checklist`] that a person's claims matched. `weir-auth` defines the bits.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Matches {
+    /// The ID of the checklist, which is a hash of its content.
+    pub checklist: u64,
+    pub bits: Vec<u64>,
 }
 
 /// An operator's change of tokens. A replaced token is both removed and added.
@@ -63,15 +97,22 @@ pub struct TokenEdit {
 }
 
 impl ClientToken {
-    /// Returns the size that counts towards [`MAX_TOKEN_BYTES`].
+    /// Returns the size that counts towards the limits of tokens.
     #[must_use]
     pub fn bytes(&self, name: &str) -> usize {
         let person = self.person.iter().flat_map(|it| {
             let claims = it.claims.keys().chain(it.claims.values().flatten());
-            claims.chain([&it.issuer, &it.subject])
+            claims
+                .chain([&it.issuer, &it.subject])
+                .chain(&it.unverified_email)
         });
         let texts = person.chain(&self.role).map(|text| text.len() + 4);
-        160 + name.len() + texts.sum::<usize>()
+        let matches = self.matches().map_or(0, |it| 32 + 9 * it.bits.len());
+        160 + name.len() + texts.sum::<usize>() + matches
+    }
+
+    fn matches(&self) -> Option<&Matches> {
+        self.person.as_ref()?.matches.as_ref()
     }
 
     fn owner(&self) -> Option<(&str, &str)> {
@@ -88,6 +129,11 @@ impl ClientToken {
         text.extend(self.role.iter().map(|role| format!(", role:{role}")));
         text
     }
+}
+
+pub(crate) fn checklist_bytes(checklist: &Checklist) -> usize {
+    let texts = checklist.keys().chain(checklist.values().flatten());
+    texts.map(|text| text.len() + 4).sum()
 }
 
 impl TokenEdit {
@@ -131,51 +177,70 @@ impl ClientTokens {
             }
             Arc::make_mut(&mut new.by_name).insert(name.clone(), Arc::clone(token));
         }
-        let kinds = [
-            (
-                false,
-                "revoke those that `weir client-token list` shows as unused",
-            ),
-            (
-                true,
-                "shorten the lifetime in [login], or request fewer scopes",
-            ),
-        ];
-        for (of_people, advice) in kinds {
-            let tokens = new
-                .by_name
-                .iter()
-                .filter(|it| it.1.person.is_some() == of_people);
-            if tokens.map(|(name, it)| it.bytes(name)).sum::<usize>() > MAX_TOKEN_BYTES {
-                return Err(format!(
-                    "the client tokens would exceed {} MiB; {advice}",
-                    MAX_TOKEN_BYTES >> 20
-                ));
-            }
+        if new.bytes_where(|it| it.person.is_none()) > MAX_TOKEN_BYTES {
+            return Err(format!(
+                "the client tokens would exceed {} MiB; revoke those that `weir client-token list` \
+                 shows as unused",
+                MAX_TOKEN_BYTES >> 20
+            ));
         }
+        let matches = new.by_name.values().filter_map(|it| it.matches());
+        let in_use: BTreeSet<_> = matches.map(|it| it.checklist).collect();
+        new.checklists.retain(|id, _| in_use.contains(id));
         Ok(new)
     }
 
     /// Adds a person's token, and removes the tokens of people that have expired or are too many.
-    pub(crate) fn sign_in(&mut self, name: &str, token: &Arc<ClientToken>) -> Result<(), String> {
-        let without_expired_by = |time: u64| {
+    /// A sign-in without a checklist has the limits of the versions before [`CHECKLIST_VERSION`],
+    /// because their nodes must reach the same result.
+    pub(crate) fn sign_in(
+        &mut self,
+        name: &str,
+        token: &Arc<ClientToken>,
+        checklist: Option<Arc<Checklist>>,
+    ) -> Result<(), String> {
+        let now = token.created_at;
+        let (limit, advice) = match checklist {
+            Some(_) => (MAX_SIGN_IN_BYTES, "shorten the lifetime in [login]"),
+            None => (
+                MAX_TOKEN_BYTES,
+                "run `weir finalize`, or shorten the lifetime in [login]",
+            ),
+        };
+        // A person's tokens are revoked in ascending order of this rank.
+        let rank = |name: &String, it: &ClientToken| match checklist {
+            Some(_) => {
+                let used_at = self.last_used.get(name).copied().unwrap_or(0);
+                (it.expires_at > Some(now), it.created_at.max(used_at))
+            }
+            None => (true, it.created_at),
+        };
+        let without_expired_by = |time: u64, limit: usize| {
             let people = self.by_name.iter().filter(|(_, it)| it.person.is_some());
             let (expired, mut own): (Vec<_>, _) =
                 people.partition(|(_, it)| it.expires_at <= Some(time));
             own.retain(|(_, it)| it.owner() == token.owner());
-            own.sort_by_key(|(_, it)| it.created_at);
+            own.sort_by_key(|(name, it)| rank(name, it));
             let surplus = own.into_iter().rev().skip(MAX_TOKENS_PER_PERSON - 1);
-            self.edited(&TokenEdit {
+            let mut new = self.edited(&TokenEdit {
                 remove: surplus
                     .chain(expired)
                     .map(|(name, _)| name.clone())
                     .collect(),
                 add: [(name.to_owned(), Arc::clone(token))].into(),
-            })
+            })?;
+            let id = token.matches().map(|it| it.checklist);
+            new.checklists.extend(id.zip(checklist.clone()));
+            match new.bytes_of_people() <= limit {
+                true => Ok(new),
+                false => Err(format!(
+                    "the tokens of people would exceed {} MiB; {advice}",
+                    limit >> 20
+                )),
+            }
         };
-        let now = token.created_at;
-        *self = without_expired_by(now.saturating_sub(EXPIRED_SECONDS))
-            .or_else(|_| without_expired_by(now))?;
+        *self = without_expired_by(now.saturating_sub(EXPIRED_SECONDS), MAX_TOKEN_BYTES)
+            .or_else(|_| without_expired_by(now, limit))?;
         Ok(())
     }
 
@@ -186,6 +251,16 @@ impl ClientTokens {
             let before = last_used.remove(&name).unwrap_or(0);
             last_used.extend(at.map(|at| (name, at.max(before))));
         }
+    }
+
+    fn bytes_where(&self, condition: impl Fn(&ClientToken) -> bool) -> usize {
+        let tokens = self.by_name.iter().filter(|(_, it)| condition(it));
+        tokens.map(|(name, it)| it.bytes(name)).sum()
+    }
+
+    fn bytes_of_people(&self) -> usize {
+        let checklists = self.checklists.values().map(|it| checklist_bytes(it));
+        self.bytes_where(|it| it.person.is_some()) + checklists.sum::<usize>()
     }
 
     fn remove(&mut self, name: &str) -> bool {
@@ -214,10 +289,43 @@ mod tests {
                 issuer: "provider".into(),
                 subject: subject.into(),
                 claims,
+                ..Person::default()
             }),
             ..ClientToken::default()
         };
-        tokens.sign_in(&format!("{subject}/{at}"), &token.into())
+        tokens.sign_in(&format!("{subject}/{at}"), &token.into(), None)
+    }
+
+    #[test]
+    fn a_token_in_use_outlives_newer_ones_and_a_checklist_ends_with_its_last_token() {
+        let mut tokens = ClientTokens::default();
+        for at in 0..30 {
+            let matches = Matches {
+                checklist: at / 10,
+                bits: Vec::new(),
+            };
+            let token = ClientToken {
+                created_at: at,
+                expires_at: Some(at + 100),
+                person: Some(Person {
+                    matches: Some(matches),
+                    ..Person::default()
+                }),
+                ..ClientToken::default()
+            };
+            let checklist = Some(Arc::default());
+            tokens
+                .sign_in(&at.to_string(), &token.into(), checklist)
+                .unwrap();
+            tokens.record_uses(vec![("0".into(), Some(at))]);
+        }
+        assert_eq!(tokens.by_name.len(), MAX_TOKENS_PER_PERSON);
+        assert_eq!(Vec::from_iter(tokens.checklists.keys()), [&0, &2]);
+        let revocation = TokenEdit {
+            remove: vec!["0".into()],
+            ..TokenEdit::default()
+        };
+        assert_eq!(tokens.edited(&revocation).unwrap().checklists.len(), 1);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::{
     retention::Usage,
     upstreams::Upstream,
 };
-use crate::client_tokens::{ClientToken, TokenEdit};
+use crate::client_tokens::{CHECKLIST_VERSION, Checklist, ClientToken, TokenEdit, checklist_bytes};
 
 /// The ID of a proposal, used to ensure that a retried proposal is applied only once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -275,6 +275,9 @@ pub enum Command {
     SignIn {
         name: String,
         token: Arc<ClientToken>,
+        /// The checklist to which the token's matches refer.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        checklist: Option<Arc<Checklist>>,
     },
     /// Records the Unix times at which tokens were used, or with `None` forgets their uses.
     #[doc(hidden)]
@@ -366,6 +369,9 @@ impl Command {
                 step: ArchiveStep::ChangeSigning { .. },
             }
             | Self::Note => ClusterVersion::RELEASES,
+            Self::SignIn {
+                checklist: Some(_), ..
+            } => CHECKLIST_VERSION,
             Self::EditTokens { .. } | Self::SignIn { .. } | Self::TokensUsed { .. } => {
                 ClusterVersion::TEAMS
             }
@@ -470,7 +476,11 @@ impl Command {
             Self::EditTokens { edit, rules, .. } => {
                 edit.text_bytes() + rules.as_ref().map_or(0, String::len)
             }
-            Self::SignIn { name, token } => token.bytes(name),
+            Self::SignIn {
+                name,
+                token,
+                checklist,
+            } => token.bytes(name) + checklist.as_deref().map_or(0, checklist_bytes),
             Self::TokensUsed { uses } => uses.iter().map(|(name, _)| name.len()).sum(),
             Self::UpgradeRefs { refs } => refs.iter().map(|(key, ..)| key.text_bytes()).sum(),
             Self::BlockPushes { pushes, .. } => {

@@ -364,6 +364,11 @@ impl Explain {
         });
         let may = verdict.may.map_or("do nothing", Permission::name);
         let reason = match verdict.rule {
+            _ if verdict.awaits_sign_in() => {
+                "the rules have changed since their last sign-in, and they must sign in again \
+                 for anything more"
+                    .into()
+            }
             Some(number) => format!("rule {number} says so"),
             None if verdict.may.is_some() => "there are no rules".into(),
             None => "no rule matches".into(),

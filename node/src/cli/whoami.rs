@@ -12,6 +12,7 @@ use super::{
     Output,
     connection::{Address, ClientArgs, Connection},
     errors::{RpcResult, Unsupported},
+    terminal::note,
 };
 
 /// Show your identity and permissions, as a node sees them
@@ -59,6 +60,10 @@ impl Whoami {
         });
         let text = format_args!("{identity} may {may} at {url}");
         self.output.report(text, &document);
+        if identity.starts_with("person:") && may == "nothing" {
+            // The reason says whether a new sign-in could help.
+            note(&denial(&connection, &self.client.instance).await);
+        }
         match rejection {
             Some(reason) => anyhow::bail!("the node rejects the token: {reason}"),
             None => Ok(()),

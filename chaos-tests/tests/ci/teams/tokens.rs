@@ -8,7 +8,7 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         oidc_issuer::Issuer,
         stepped_time::{DAY, SteppedTime},
-        support::{ask, one_node, put_and_get, refused, report, says, set_rules},
+        support::{ask, one_node, put_and_get, refused, report, says, set_rules, write_file},
         wait::eventually,
     },
 };
@@ -59,11 +59,7 @@ fn a_person_signs_in_through_any_node_until_revoked() {
                 json!(["sales"]),
                 "no access rule lets person:staff:1001 sign in",
             ),
-            (
-                "groups",
-                json!(["os", "g".repeat(20_000)]),
-                "claims exceed 16 KiB",
-            ),
+            ("email", json!("g".repeat(20_000)), "claims exceed 16 KiB"),
         ] {
             provider.state.lock().claims[claim] = value;
             says(&page(sign_in(&fleet, &provider, str::to_owned)?), reason)?;
@@ -92,6 +88,83 @@ fn a_person_signs_in_through_any_node_until_revoked() {
             ensure!(put_and_get(&fleet, token)? == [401, 401]);
             fleet.check_logs(token)?;
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_token_omits_groups_but_misses_no_later_rule_that_denies_one() {
+    const DEVELOPER: &str = "https://gitlab.org/claims/groups/developer";
+    Trial::run("sign-in-groups", TIMEOUT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let provider = Issuer::start_provider(trial)?;
+        let document = |first: &str| {
+            let last = format!(
+                "{{ who = 'person:staff:*', claims = {{ '{DEVELOPER}' = 'acme' }}, may = 'push' }}"
+            );
+            format!("{}\nrule = [{first}{last}]", trusting(&fleet, &provider))
+        };
+        let run = |words: &[&str]| ask(&fleet, 0, words);
+        let token_of = |subject: &str, last_group: &str| {
+            let groups = (1..400).map(|it| format!("acme/department-{it:03}/product-line/team"));
+            provider.state.lock().claims = json!({
+                "sub": subject, "email": format!("{subject}@example.com"), "email_verified": false,
+                "groups": Vec::from_iter(groups.chain([last_group.into()])), DEVELOPER: ["acme"],
+            });
+            sign_in(&fleet, &provider, str::to_owned)?.map_err(|page| anyhow!(page))
+        };
+        set_rules(&fleet, &document(""))?;
+        let (employee, temp) = (token_of("employee", "staff")?, token_of("temp", "temps")?);
+        ensure!(put_and_get(&fleet, &temp)? == [200, 200]);
+        let (_, listed) = report(&fleet, 0, &["client-token", "list"])?;
+        ensure!(
+            listed[0]["claims"] == json!({DEVELOPER: ["acme"], "sub": ["employee"]}),
+            "{listed}"
+        );
+        let claim = format!("{DEVELOPER}=acme");
+        says(
+            &run(&["access", "explain", "person:staff:7", "--claim", &claim])?,
+            "may push",
+        )?;
+
+        trial.step("a rule lets a group only pull");
+        let rule = "{ who = 'person:staff:*', claims = { groups = 'temps' }, may = 'pull' }, ";
+        let file = write_file(trial, "new.toml", &document(rule))?;
+        says(
+            &run(&["access", "set", &file])?,
+            "until they sign in again, some people lose push",
+        )?;
+        for token in [&employee, &temp] {
+            eventually("the new rule", STEP_TIMEOUT, || {
+                ensure!(put_and_get(&fleet, token)? == [401, 200]);
+                Ok(())
+            })?;
+        }
+        let denial = Visitor::of(&fleet, 0)?
+            .with_token(&employee)
+            .send("PUT /kv/test/key", "value")?;
+        says(denial.body(), "sign in again")?;
+        says(
+            &run(&["access", "explain", "person:staff:employee"])?,
+            "must sign in again",
+        )?;
+        says(
+            &run(&["client-token", "list"])?,
+            "pull until the next sign-in (rule 1)",
+        )?;
+        let (employee, temp) = (token_of("employee", "staff")?, token_of("temp", "temps")?);
+        ensure!(
+            put_and_get(&fleet, &employee)? == [200, 200]
+                && put_and_get(&fleet, &temp)? == [403, 200]
+        );
+
+        trial.step("an unverified address revokes its tokens");
+        run(&["client-token", "revoke", "Temp@example.com"])?;
+        eventually("the revocation", STEP_TIMEOUT, || {
+            ensure!(put_and_get(&fleet, &temp)? == [401, 401]);
+            Ok(())
+        })?;
+        ensure!(put_and_get(&fleet, &employee)? == [200, 200]);
         Ok(())
     });
 }

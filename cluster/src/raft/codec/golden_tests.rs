@@ -30,7 +30,7 @@ use weir_state::{
         ScrubPosition,
         signing::{Signing, SigningKey, Trust},
     },
-    client_tokens::{ClientToken, ClientTokens, Person, TokenEdit},
+    client_tokens::{ClientToken, ClientTokens, Matches, Person, TokenEdit},
     damage::Damage,
     history::{Author, Description},
     purges::ActionHash,
@@ -629,6 +629,7 @@ fn client_tokens_stay_as_they_are() {
             issuer: "i".into(),
             subject: "s".into(),
             claims,
+            ..Person::default()
         }),
     });
     let edit = TokenEdit {
@@ -638,6 +639,7 @@ fn client_tokens_stay_as_they_are() {
     let tokens = ClientTokens {
         by_name: edit.add.clone().into(),
         last_used: BTreeMap::from([("b".into(), 3)]).into(),
+        ..ClientTokens::default()
     };
     let commands = [
         Command::EditTokens {
@@ -648,6 +650,7 @@ fn client_tokens_stay_as_they_are() {
         Command::SignIn {
             name: "c".into(),
             token,
+            checklist: None,
         },
         Command::TokensUsed {
             uses: vec![("b".into(), Some(5)), ("a".into(), None)],
@@ -661,6 +664,33 @@ fn client_tokens_stay_as_they_are() {
             ..snapshot_header().state
         },
     );
+}
+
+#[test]
+fn the_encoding_of_checklists_is_stable() {
+    let checklist = Arc::new(BTreeMap::from([("g".into(), vec!["v".into()])]));
+    let token = Arc::new(ClientToken {
+        person: Some(Person {
+            unverified_email: Some("e".into()),
+            matches: Some(Matches {
+                checklist: 1,
+                bits: vec![2],
+            }),
+            ..Person::default()
+        }),
+        ..ClientToken::default()
+    });
+    let mut state = snapshot_header().state;
+    let checklists = &mut state.client_tokens.checklists;
+    checklists.insert(1, Arc::clone(&checklist));
+    state.client_tokens.by_name = BTreeMap::from([("c".into(), Arc::clone(&token))]).into();
+    let command = Command::SignIn {
+        name: "c".into(),
+        token,
+        checklist: Some(checklist),
+    };
+    check("command", &command);
+    check("state", &state);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use tonic::Status;
-use weir_auth::access::{Access, StoredRules, edit};
+use weir_auth::access::{Access, Identity, StoredRules, edit};
 use weir_proto::cluster::{
     self as proto, AddUpstreamRequest, ApplyRequest, ApplyResponse, Rules, SetArchiveRequest,
     apply_request::Access as AccessPart, apply_response::Part,
@@ -137,6 +137,7 @@ impl<'a> Plan<'a> {
         // `weir client-token create --may` adds a rule that the applied document does not contain.
         let demoted = old
             .credentials()
+            .filter(|it| matches!(it.identity, Identity::Token(_)))
             .filter(|it| old.names_token(&it.identity) && !new.names_token(&it.identity));
         let mut demoted: Vec<_> = demoted.map(|it| &*it.name).collect();
         demoted.sort_unstable();

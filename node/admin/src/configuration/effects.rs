@@ -86,7 +86,10 @@ impl Comparison<'_> {
         cluster: &ClusterHandle,
         effects: &[Effect],
     ) -> Result<Vec<String>, Error> {
-        let losers: Vec<_> = effects.iter().filter(|it| it.after.is_none()).collect();
+        let losers: Vec<_> = effects
+            .iter()
+            .filter(|it| it.after.is_none() && !it.until_sign_in)
+            .collect();
         if !self.state.may_have_pins()
             || (losers.is_empty() && self.old.has_instances_of(&self.new))
         {

@@ -107,9 +107,8 @@ fn gains(old: &Access, new: &Access) -> Vec<String> {
     });
     // A revived token regains the access of its role, although no rule changes.
     let places = places(old, new);
-    let revived = new
-        .credentials()
-        .filter(|it| old.credential(&it.name).is_none());
+    let names: BTreeSet<_> = old.credentials().map(|it| &it.name).collect();
+    let revived = new.credentials().filter(|it| !names.contains(&it.name));
     let of_roles = revived.filter_map(|token| {
         let without_role = Identity::Token(token.name.as_str().into());
         let gains = places.iter().filter_map(|&(port, instance)| {

@@ -79,11 +79,12 @@ impl Conditions {
             .map(Self)
     }
 
-    pub(super) fn are_met_by(&self, claims: &Claims) -> bool {
-        self.0.iter().all(|(name, patterns)| {
-            let mut values = claims.get(name).into_iter().flatten();
-            values.any(|value| patterns.iter().any(|it| it.fits(value)))
-        })
+    /// Returns whether a caller meets these conditions, or `None` if their token cannot tell.
+    pub(super) fn are_met_by(&self, caller: &Principal) -> Option<bool> {
+        let has_any = |(name, patterns): (&String, &Vec<Glob>)| {
+            combine(patterns.iter().map(|it| caller.has(name, it)), true)
+        };
+        combine(self.0.iter().map(has_any), false)
     }
 
     /// Returns `true` if everybody who meets `other` meets these conditions too.
@@ -122,6 +123,19 @@ impl Conditions {
             .map(|(name, it)| (name.clone(), texts(it)))
             .collect()
     }
+}
+
+/// Combines results that may be unknown, with "or" if `decisive` is `true`, and otherwise with
+/// "and".
+fn combine(results: impl Iterator<Item = Option<bool>>, decisive: bool) -> Option<bool> {
+    let mut is_known = true;
+    for result in results {
+        if result == Some(decisive) {
+            return result;
+        }
+        is_known &= result.is_some();
+    }
+    is_known.then_some(!decisive)
 }
 
 fn has_empty_table(value: &Value) -> bool {
@@ -173,7 +187,8 @@ pub(super) fn check_template(template: &str, is_for_people: bool) -> Result<(), 
     Ok(())
 }
 
-/// Inserts a caller's claims into an instance name. Returns `None` if one is missing.
+/// Inserts a caller's claims into an instance name. Returns `None` if one is missing. The name ends
+/// before a claim that the caller's token has omitted, and so includes all that it could have been.
 pub(super) fn expand(template: &str, caller: &Principal) -> Option<String> {
     let escape = |byte: u8| match byte.is_ascii_alphanumeric() || byte == b'-' {
         true => char::from(byte).to_string(),
@@ -181,6 +196,7 @@ pub(super) fn expand(template: &str, caller: &Principal) -> Option<String> {
     };
     let segments = template
         .split('/')
+        .take_while(|segment| placeholder(segment).is_none_or(|name| caller.knows(name)))
         .map(|segment| match placeholder(segment) {
             Some(name) => Some(caller.claim(&[name])?.bytes().map(escape).collect()),
             None => Some(segment.to_owned()),

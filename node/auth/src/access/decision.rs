@@ -10,6 +10,9 @@ use super::{Access, Identity, Permission, identity::Who, rule::Rule};
 pub struct Verdict {
     /// The caller's permission, or `None` if it has no access.
     pub may: Option<Permission>,
+    /// The highest permission that the caller could have after a new sign-in. It exceeds `may` only
+    /// if a person's token cannot tell whether a rule matches.
+    may_at_most: Option<Permission>,
     /// The 1-based number of the matching rule, or `None` if there are no rules or none matches.
     pub rule: Option<usize>,
     /// Whether unauthorized uploads and pushes are acknowledged and discarded instead of rejected.
@@ -62,44 +65,63 @@ impl Access {
     pub fn decide(&self, identity: &Identity, port: u16, instance: &str) -> Verdict {
         let is_excluded = self.excludes(identity);
         if is_excluded || self.rules.is_empty() {
+            let may = (!is_excluded).then_some(Permission::Admin);
             return Verdict {
-                may: (!is_excluded).then_some(Permission::Admin),
-                rule: None,
-                skips: false,
-                limits: CallerLimits::default(),
+                may,
+                may_at_most: may,
+                ..Verdict::of(None)
             };
         }
-        let first_rule = |instance: &str| {
-            self.rules.iter().find(|rule| {
-                rule.is_for(identity, port)
-                    && rule
-                        .instance_of(identity)
-                        .is_some_and(|it| is_within(instance, &it))
-            })
+        let verdict_in = |instance: &str| {
+            let (rule, unchecked) = self.first_rule(identity, port, instance);
+            unchecked
+                .into_iter()
+                .fold(Verdict::of(rule), Verdict::or_by)
         };
-        let mut decisive = first_rule(instance);
+        let mut verdict = verdict_in(instance);
         // The two instances share their isolated blobs, so any access to one would reveal the
         // other's.
         if let Some(fallback) = self.fallback(instance)
             && self.keyspace(instance).namespace != 0
         {
-            let there = first_rule(&fallback);
-            if there.is_none_or(|rule| rule.may.is_none()) {
-                decisive = there;
+            let there = verdict_in(&fallback);
+            if there.may.is_none() {
+                verdict = Verdict {
+                    may_at_most: there.may_at_most.and(verdict.may_at_most),
+                    ..there
+                };
             }
         }
-        let may = decisive.and_then(|rule| rule.may);
-        Verdict {
-            // An expired token no longer matches its own rule. It must not gain write access from a
-            // later, more general rule.
-            may: match identity {
-                Identity::Expired => may.min(Some(Permission::Pull)),
-                _ => may,
-            },
-            rule: decisive.map(|rule| rule.number),
-            skips: decisive.is_some_and(|rule| rule.skips),
-            limits: decisive.map(|rule| rule.limits).unwrap_or_default(),
+        // An expired token no longer matches its own rule. It must not gain write access from a
+        // later, more general rule.
+        if *identity == Identity::Expired {
+            verdict.may = verdict.may.min(Some(Permission::Pull));
+            verdict.may_at_most = verdict.may;
         }
+        verdict
+    }
+
+    /// Returns the first rule that is certain to match a request, and the earlier rules for which
+    /// the caller's token cannot tell.
+    fn first_rule(
+        &self,
+        identity: &Identity,
+        port: u16,
+        instance: &str,
+    ) -> (Option<&Rule>, Vec<&Rule>) {
+        let mut unchecked = Vec::new();
+        for rule in &self.rules {
+            let is_here = || {
+                rule.instance_of(identity)
+                    .is_some_and(|it| is_within(instance, &it))
+            };
+            match rule.applies_to(identity, port) {
+                Some(true) if is_here() => return (Some(rule), unchecked),
+                None if is_here() => unchecked.push(rule),
+                _ => {}
+            }
+        }
+        (None, unchecked)
     }
 
     /// Returns `true` if access is unrestricted: there are no rules, and anonymous callers are
@@ -123,10 +145,8 @@ impl Access {
     /// `anyone`.
     #[doc(hidden)]
     pub fn names(&self, identity: &Identity, port: u16, instance: &str) -> bool {
-        let rule = self.decide(identity, port, instance).rule;
-        self.rules
-            .iter()
-            .any(|it| Some(it.number) == rule && !it.who.contains(&Who::Anyone))
+        let (rule, _) = self.first_rule(identity, port, instance);
+        rule.is_some_and(|it| !it.who.contains(&Who::Anyone))
     }
 
     /// Returns the rules that decide some request of a caller, in document order.
@@ -136,7 +156,7 @@ impl Access {
     ) -> impl Iterator<Item = &'a Rule> {
         self.rules.iter().filter(|rule| {
             let port = rule.port.unwrap_or(0);
-            rule.is_for(identity, port)
+            rule.may_be_for(identity, port)
                 && rule
                     .instance_of(identity)
                     .is_some_and(|it| self.decide(identity, port, &it).rule == Some(rule.number))
@@ -150,18 +170,67 @@ impl Access {
             return None;
         }
         let mut highest = self.rules.is_empty().then_some(Permission::Admin);
-        for rule in self.rules.iter().filter(|rule| rule.is_for(identity, port)) {
-            highest = highest.max(rule.may);
-            if rule.instance.is_none() {
-                // This rule matches every instance, so later rules never apply.
-                break;
+        let mut limit = Some(Permission::Admin);
+        for rule in &self.rules {
+            let applies = rule.applies_to(identity, port);
+            if applies == Some(true) {
+                highest = highest.max(rule.may.min(limit));
+            }
+            // Later rules never apply after one that matches every instance.
+            match (applies, &rule.instance) {
+                (Some(true), None) => break,
+                (None, None) => limit = limit.min(rule.may),
+                _ => {}
             }
         }
         highest
     }
 }
 
+impl CallerLimits {
+    /// Returns the stricter of each pair of limits.
+    fn and(self, other: Self) -> Self {
+        let stricter = |one: Option<u64>, other| one.into_iter().chain(other).min();
+        Self {
+            requests_per_second: stricter(self.requests_per_second, other.requests_per_second),
+            bytes_per_second: stricter(self.bytes_per_second, other.bytes_per_second),
+            pinned_bytes: stricter(self.pinned_bytes, other.pinned_bytes),
+        }
+    }
+}
+
 impl Verdict {
+    fn of(rule: Option<&Rule>) -> Self {
+        let may = rule.and_then(|rule| rule.may);
+        Self {
+            may,
+            may_at_most: may,
+            rule: rule.map(|rule| rule.number),
+            skips: rule.is_some_and(|rule| rule.skips),
+            limits: rule.map(|rule| rule.limits).unwrap_or_default(),
+        }
+    }
+
+    /// Returns the verdict that is safe whether or not an earlier rule matches.
+    fn or_by(self, rule: &Rule) -> Self {
+        let mut verdict = Self {
+            may_at_most: self.may_at_most.max(rule.may),
+            limits: self.limits.and(rule.limits),
+            ..self
+        };
+        if rule.may < self.may {
+            // Discarding the writes would hide from the caller that a sign-in restores them.
+            (verdict.may, verdict.rule, verdict.skips) = (rule.may, Some(rule.number), false);
+        }
+        verdict
+    }
+
+    /// Returns `true` if the caller is a person who could get more by signing in again.
+    #[must_use]
+    pub fn awaits_sign_in(self) -> bool {
+        self.may_at_most > self.may
+    }
+
     /// Checks that this verdict grants the required permission, and builds the error message if it
     /// does not.
     pub fn check(
@@ -189,6 +258,10 @@ impl Verdict {
         };
         let needed = permission.name();
         Err(match (identity, self.may) {
+            _ if self.may_at_most >= Some(permission) => Denied::Unauthenticated(format!(
+                "the access rules have changed since {identity} signed in, and the token cannot \
+                 tell whether it may {needed}{place}: sign in again (`weir login`)"
+            )),
             (Identity::Expired, _) => Denied::Unauthenticated(format!(
                 "the token has expired, and this needs permission to {needed}{place}: renew it \
                  during the build (`weir client-token write --help`), or sign in again (`weir login`)"

@@ -35,6 +35,9 @@ pub struct TokenRule {
     pub may: &'static str,
     pub instance: Option<String>,
     pub port: Option<u16>,
+    /// `true` if the rule applies only because a person's token cannot tell whether it matches.
+    #[serde(skip)]
+    pub until_sign_in: bool,
 }
 
 /// Adds a token to the rules. If `grant` is given, also adds a rule for the token.
@@ -126,7 +129,7 @@ fn overrides_exception(
     let later = access
         .rules
         .iter()
-        .filter(|it| Some(it.number) > number && it.is_for(token, it.port.unwrap_or(0)));
+        .filter(|it| Some(it.number) > number && it.may_be_for(token, it.port.unwrap_or(0)));
     let mut places = later.map(|it| (it.port, it.instance.as_deref().unwrap_or_default()));
     let first = places.find(|(_, name)| is_within(name, instance) || is_within(instance, name));
     first.is_some_and(|(port, name)| port.is_some() || !is_within(instance, name))
@@ -146,7 +149,7 @@ fn add_rule(
         grant.instance.as_deref(),
     );
     let shadows = |rule: &&Rule| {
-        rule.is_for(token, 0)
+        rule.may_be_for(token, 0)
             && is_within(
                 instance.unwrap_or_default(),
                 rule.instance.as_deref().unwrap_or_default(),
@@ -292,6 +295,7 @@ impl Access {
                 .and(rule.instance_of(token))
                 .map(String::from),
             port: rule.port,
+            until_sign_in: rule.applies_to(token, rule.port.unwrap_or(0)).is_none(),
         };
         self.deciding_rules(token).map(describe).collect()
     }

@@ -21,6 +21,8 @@ pub struct Effect {
     instance: String,
     pub before: Option<Permission>,
     pub after: Option<Permission>,
+    /// `true` if this is a loss that a new sign-in could undo.
+    pub until_sign_in: bool,
 }
 
 impl Access {
@@ -47,10 +49,13 @@ impl Access {
         let callers = callers
             .map(|it| (it, true))
             .chain(tokens.into_iter().map(|it| (it, false)));
-        let mut seen = BTreeSet::new();
+        let (mut seen, mut seen_lines) = (BTreeSet::new(), BTreeSet::new());
         callers.map(move |((who, example), is_named)| {
             let mut effects = self.effects_on(old, &who, &example);
             effects.retain(|it| {
+                if it.until_sign_in {
+                    return seen_lines.insert(it.to_string());
+                }
                 let of_anyone = [old, self].map(|rules| {
                     rules
                         .decide(&Identity::Anonymous, it.port, &it.instance)
@@ -85,7 +90,7 @@ impl Access {
             .rules
             .iter()
             .chain(&self.rules)
-            .filter(|it| it.is_for(example, it.port.unwrap_or(0)));
+            .filter(|it| it.may_be_for(example, it.port.unwrap_or(0)));
         let ports: BTreeSet<_> = rules.clone().filter_map(|it| it.port).chain([0]).collect();
         let instances: BTreeSet<_> = rules
             .filter_map(|it| it.instance_of(example))
@@ -107,6 +112,8 @@ impl Access {
                 if before != after
                     && wider.all(|(port, instance)| change(port, instance) != [before, after])
                 {
+                    let until_sign_in =
+                        after < before && self.decide(example, port, instance).awaits_sign_in();
                     let (who, example, instance) =
                         (who.into(), example.clone(), instance.to_string());
                     effects.push(Effect {
@@ -116,6 +123,7 @@ impl Access {
                         instance,
                         before,
                         after,
+                        until_sign_in,
                     });
                 }
             }
@@ -159,7 +167,10 @@ impl fmt::Display for Effect {
             true => (format!("gains {after}"), format!("had {before}")),
             false => (format!("loses {before}"), format!("keeps {after}")),
         };
-        write!(f, "{} {change}", self.who)?;
+        match self.until_sign_in {
+            true => write!(f, "until they sign in again, some people lose {before}")?,
+            false => write!(f, "{} {change}", self.who)?,
+        }
         if !self.instance.is_empty() {
             write!(f, " in instance {:?}", self.instance)?;
         }

@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 
 use weir_core::testing::fuzzing::Target;
+use weir_state::client_tokens::ClientTokens;
 
 use super::{Access, Attempt, Channel, Identity, Principal, claims, jwt::Payload};
 
@@ -35,9 +36,11 @@ fn token_claims(input: &[u8]) {
         let segment = instance.strip_prefix("mr/").expect("the prefix is fixed");
         assert!(!segment.is_empty() && !segment.contains(['/', '.', '*']));
     }
-    let person = login.person(payload).ok().map(|it| {
-        let name = format!("staff:{}", it.subject);
-        Identity::Person(Principal::new(name, None, it.claims))
+    let person = login.person(payload).ok().map(|mut it| {
+        let (mut tokens, checklist) = (ClientTokens::default(), ACCESS.reduce(&mut it));
+        let id = it.matches.as_ref().expect("it is reduced").checklist;
+        tokens.checklists.insert(id, checklist.into());
+        Identity::Person(Principal::of_person(login.name_of(&it), "", &it, &tokens))
     });
     for identity in person.into_iter().chain([Identity::Token(job)]) {
         drop(identity.with_aliases());

@@ -9,10 +9,11 @@ use std::{
 
 use weir_core::{NodeId, types::glob::Glob};
 use weir_state::{
-    client_tokens::Claims,
+    client_tokens::{Claims, ClientTokens, Person},
     identity::{displayed_token, with_aliases},
 };
 
+use super::checklist::Checked;
 use crate::tls::CertificateNames;
 
 /// Maximum length of a job's ID or a person's name, which are stored with every push.
@@ -44,22 +45,84 @@ pub enum Identity {
 #[derive(Clone, Debug)]
 pub struct Principal(Arc<Attributes>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Attributes {
     name: String,
     role: Option<String>,
+    /// The claims whose values are known. Without `checked`, there are no others.
     claims: Claims,
+    checked: Option<Checked>,
+    personal_name: Option<String>,
+    unverified_email: Option<String>,
 }
 
 impl Principal {
     #[must_use]
     pub fn new(name: String, role: Option<String>, claims: Claims) -> Self {
-        Self(Arc::new(Attributes { name, role, claims }))
+        Self(Arc::new(Attributes {
+            name,
+            role,
+            claims,
+            ..Attributes::default()
+        }))
     }
 
+    /// Returns the bearer of a person's token. `token_name` is the name under which it is stored.
+    pub(super) fn of_person(
+        name: String,
+        token_name: &str,
+        person: &Person,
+        tokens: &ClientTokens,
+    ) -> Self {
+        let checked = person.matches.as_ref().map(|matches| Checked {
+            checklist: tokens
+                .checklists
+                .get(&matches.checklist)
+                .cloned()
+                .unwrap_or_default(),
+            bits: matches.bits.clone(),
+        });
+        Self(Arc::new(Attributes {
+            name,
+            role: None,
+            claims: person.claims.clone(),
+            checked,
+            personal_name: token_name.rsplit_once('/').map(|(name, _)| name.into()),
+            unverified_email: person.unverified_email.clone(),
+        }))
+    }
+
+    /// Returns the claims for display. For those that a token has omitted, it returns the patterns
+    /// that they matched.
     #[must_use]
-    pub fn claims(&self) -> &Claims {
-        &self.0.claims
+    pub fn claims(&self) -> Claims {
+        let mut claims = self.0.claims.clone();
+        if let Some(checked) = &self.0.checked {
+            claims.extend(checked.matched());
+            claims.retain(|_, values| !values.is_empty());
+        }
+        claims
+    }
+
+    /// Returns `true` if all values of a claim are known, even if it has none.
+    pub(super) fn knows(&self, claim: &str) -> bool {
+        self.0.checked.is_none() || self.0.claims.contains_key(claim)
+    }
+
+    /// Returns whether a value of a claim matches a pattern, or `None` if that is unknown.
+    pub(super) fn has(&self, claim: &str, pattern: &Glob) -> Option<bool> {
+        match (self.0.claims.get(claim), &self.0.checked) {
+            (Some(values), _) => Some(values.iter().any(|it| pattern.fits(it))),
+            (None, Some(checked)) => checked.has(claim, pattern),
+            (None, None) => Some(false),
+        }
+    }
+
+    /// Returns a person's email address, which the provider may not have verified.
+    #[must_use]
+    pub fn email(&self) -> Option<&str> {
+        self.claim(&["email"])
+            .or(self.0.unverified_email.as_deref())
     }
 
     /// Returns the value of the first of these claims that has exactly one.
@@ -77,8 +140,8 @@ impl Principal {
     #[must_use]
     pub fn personal_name(&self) -> &str {
         let name = self.claim(&["email", "preferred_username", "name"]);
-        name.filter(|it| it.len() <= MAX_DETAIL_BYTES)
-            .unwrap_or(self)
+        let name = name.filter(|it| it.len() <= MAX_DETAIL_BYTES);
+        self.0.personal_name.as_deref().or(name).unwrap_or(self)
     }
 
     /// Returns the job and the runner of a CI token, as far as its issuer names them.

@@ -270,17 +270,22 @@ impl Login {
         );
         payload.retain(|name, _| IGNORED_CLAIMS.split(' ').all(|it| it != name));
         let mut claims = claims::of_payload(payload);
-        if claims
-            .get("email_verified")
-            .is_none_or(|it| *it != ["true"])
-        {
-            claims.remove("email");
-        }
+        let unverified_email = match claims.get("email_verified") {
+            Some(values) if *values == ["true"] => None,
+            _ => claims.remove("email").and_then(|mut it| it.pop()),
+        };
         Ok(Person {
             issuer: self.issuer.clone(),
             subject,
             claims,
+            unverified_email,
+            matches: None,
         })
+    }
+
+    /// Returns the name that follows `person:` in rules.
+    pub(super) fn name_of(&self, person: &Person) -> String {
+        format!("{}:{}", self.name, person.subject)
     }
 
     fn client(&self) -> anyhow::Result<Client> {

@@ -5,6 +5,7 @@
 //! Invariants:
 //!
 //! - the first rule that matches a caller applies, and if none matches, nothing is allowed;
+//! - a person whose token cannot tell whether a rule matches gets the least that they could have;
 //! - a node that cannot parse the document denies all requests;
 //! - arguments are validated before permissions are checked, and permissions are checked before any
 //!   work is done;
@@ -12,6 +13,9 @@
 
 mod anonymous;
 mod changes;
+mod checklist;
+#[cfg(test)]
+mod checklist_tests;
 mod claims;
 mod credentials;
 mod decision;

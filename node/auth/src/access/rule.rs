@@ -203,25 +203,39 @@ impl Access {
 }
 
 impl Rule {
-    /// Returns `true` if the rule matches this caller and port, regardless of the instance.
-    pub(super) fn is_for(&self, identity: &Identity, port: u16) -> bool {
-        let are_met = |conditions: &Conditions| {
-            identity
-                .principal()
-                .is_some_and(|it| conditions.are_met_by(it.claims()))
+    /// Returns whether the rule matches this caller and port, regardless of the instance. Returns
+    /// `None` if that depends on claims that the caller's token has omitted.
+    pub(super) fn applies_to(&self, identity: &Identity, port: u16) -> Option<bool> {
+        let is_named = self.who.iter().any(|who| who.matches(identity))
+            && self.port.is_none_or(|only| only == port);
+        let Some(conditions) = self.claims.as_ref().filter(|_| is_named) else {
+            return Some(is_named);
         };
-        self.who.iter().any(|who| who.matches(identity))
-            && self.port.is_none_or(|only| only == port)
-            && self.claims.as_ref().is_none_or(are_met)
+        let Some(caller) = identity.principal() else {
+            return Some(false);
+        };
+        let mut in_name = self.template().into_iter().flat_map(claims::placeholders);
+        let are_met = conditions.are_met_by(caller);
+        are_met.filter(|are_met| !are_met || in_name.all(|it| caller.knows(it)))
+    }
+
+    /// Returns `true` unless the rule is certain not to match this caller and port.
+    pub(super) fn may_be_for(&self, identity: &Identity, port: u16) -> bool {
+        self.applies_to(identity, port) != Some(false)
+    }
+
+    /// Returns the name of the rule's instance, if it contains claims.
+    pub(super) fn template(&self) -> Option<&str> {
+        let name = self.instance.as_deref();
+        name.filter(|name| self.claims.is_some() && name.contains('{'))
     }
 
     /// Returns the instance to which the rule applies for a caller, which is empty for all
     /// instances. Returns `None` if the caller lacks a claim that the name contains.
     pub(super) fn instance_of(&self, identity: &Identity) -> Option<Cow<'_, str>> {
-        let name = self.instance.as_deref().unwrap_or_default();
-        match self.claims.is_some() && name.contains('{') {
-            true => claims::expand(name, identity.principal()?).map(Cow::Owned),
-            false => Some(name.into()),
+        match self.template() {
+            Some(name) => claims::expand(name, identity.principal()?).map(Cow::Owned),
+            None => Some(self.instance.as_deref().unwrap_or_default().into()),
         }
     }
 

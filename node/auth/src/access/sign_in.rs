@@ -4,28 +4,34 @@
 //! terminal holds one secret, from which the state, the nonce and the PKCE verifier are derived. No
 //! existing credential plays a part, so a token cannot renew itself (docs/adr/0055).
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use oauth2::url::form_urlencoded;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use weir_core::types::printable::printable;
 use weir_state::{
-    Command, Response,
-    client_tokens::ClientToken,
+    ClusterVersion, Command, Response,
+    client_tokens::{CHECKLIST_VERSION, Claims, ClientToken, Person},
     consensus::{Consensus, cluster_now},
 };
 
 use super::{
-    Access, AccessSource, Identity, document::sha256, identity::Who, login::Login, new_token,
-    token_hash,
+    Access, AccessSource, Identity, Principal, document::sha256, identity::Who, login::Login,
+    new_token, token_hash,
 };
 
 /// Maximum number of sign-ins for which a node calls the provider at once. Anybody can start one.
 const MAX_CONCURRENT_SIGN_INS: usize = 16;
 
-/// Maximum size of the provider's response, and of the claims of one person.
+/// Maximum size of the provider's response, and of one stored token.
 const MAX_BYTES: usize = 16 << 10;
+
+/// Maximum number of values of one claim that an error shows.
+const MAX_SHOWN_VALUES: usize = 20;
 
 /// The start of the state of an attempt from a terminal.
 const TERMINAL_PREFIX: &str = "terminal.";
@@ -184,40 +190,20 @@ impl SignIn {
             .redeem(attempt, &code)
             .await
             .map_err(|error| rejected(&format!("{error:#}")))?;
-        let (token, created_at) = (new_token(), cluster_now(&*self.consensus));
-        let expires_at = created_at + u64::from(login.lifetime_seconds);
-        let stored = ClientToken {
-            sha256: token_hash(&token),
-            created_at,
-            expires_at: Some(expires_at),
-            role: None,
-            person: Some(person),
-        };
-        if stored.bytes("") > MAX_BYTES {
-            return Err(rejected(&format!(
-                "your claims exceed {} KiB; the provider should send fewer groups",
-                MAX_BYTES >> 10
-            )));
-        }
-        let identity = rules.identity_of("", &stored);
-        let name = name_of_token(&rules, &identity)?;
-        let command = Command::SignIn {
-            name: name.clone(),
-            token: stored.into(),
-        };
+        let (now, version) = (
+            cluster_now(&*self.consensus),
+            self.consensus.state().borrow().version,
+        );
+        let (signed_in, name, command) = issue(&rules, &login, person, now, version)?;
         if let Response::Refused { reason } =
             self.consensus.propose(command).await.map_err(unavailable)?
         {
             return Err(unavailable(reason));
         }
-        tracing::info!(identity = ?identity.to_string(), token = ?name, "a person has signed in");
-        self.access.with_token(&token).await;
-        Ok(SignedIn {
-            token,
-            identity,
-            expires_at,
-            lifetime_seconds: login.lifetime_seconds,
-        })
+        let identity = signed_in.identity.to_string();
+        tracing::info!(?identity, token = ?name, "a person has signed in");
+        self.access.with_token(&signed_in.token).await;
+        Ok(signed_in)
     }
 
     fn admit(&self) -> Result<(Arc<Access>, Arc<Login>, SemaphorePermit<'_>), SignInError> {
@@ -235,24 +221,89 @@ impl SignIn {
     }
 }
 
-/// Returns the name for a person's new token. Fails unless a rule grants something to that person,
-/// and not merely to anyone.
-fn name_of_token(rules: &Access, identity: &Identity) -> Result<String, SignInError> {
-    let person = identity.principal().ok_or(SignInError::NotConfigured)?;
-    let is_explicit = |who: &Who| *who != Who::Anyone && who.matches(identity);
-    if !rules
-        .deciding_rules(identity)
-        .any(|it| it.may.is_some() && it.who.iter().any(is_explicit))
-    {
-        let groups = person.claims().get("groups").cloned().unwrap_or_default();
+/// Returns a new token for a person, its name, and the command that stores it.
+pub(super) fn issue(
+    rules: &Access,
+    login: &Login,
+    mut person: Person,
+    now: u64,
+    version: ClusterVersion,
+) -> Result<(SignedIn, String, Command), SignInError> {
+    let principal = Principal::new(login.name_of(&person), None, person.claims.clone());
+    // The slash keeps the name distinct from those that operators choose. The part before it is
+    // also the only record of the person's name.
+    let name = format!(
+        "{}/{}",
+        printable(principal.personal_name()),
+        &new_token()[..6]
+    );
+    let identity = Identity::Person(principal);
+    check_admitted(rules, &identity, &person.claims)?;
+
+    let (checklist, advice) = match version >= CHECKLIST_VERSION {
+        true => (
+            Some(rules.reduce(&mut person).into()),
+            "the provider should send fewer values",
+        ),
+        false => {
+            person.unverified_email = None;
+            (
+                None,
+                "an operator must run `weir finalize` to complete the upgrade",
+            )
+        }
+    };
+    let (token, expires_at) = (new_token(), now + u64::from(login.lifetime_seconds));
+    let stored = ClientToken {
+        sha256: token_hash(&token),
+        created_at: now,
+        expires_at: Some(expires_at),
+        role: None,
+        person: Some(person),
+    };
+    if stored.bytes("") > MAX_BYTES {
         return Err(rejected(&format!(
-            "no access rule lets {identity} sign in, whose groups are {groups:?}"
+            "your claims exceed {} KiB; {advice}",
+            MAX_BYTES >> 10
         )));
     }
-    // The slash keeps the name distinct from those that operators choose.
-    Ok(format!(
-        "{}/{}",
-        printable(person.personal_name()),
-        &new_token()[..6]
-    ))
+    let command = Command::SignIn {
+        name: name.clone(),
+        token: stored.into(),
+        checklist,
+    };
+    let signed_in = SignedIn {
+        token,
+        identity,
+        expires_at,
+        lifetime_seconds: login.lifetime_seconds,
+    };
+    Ok((signed_in, name, command))
+}
+
+/// Fails unless a rule grants something to this person, and not merely to anyone. The error shows
+/// the person's values of the claims that the rules for them name.
+fn check_admitted(rules: &Access, identity: &Identity, claims: &Claims) -> Result<(), SignInError> {
+    let is_explicit = |who: &Who| *who != Who::Anyone && who.matches(identity);
+    let mut deciding = rules.deciding_rules(identity);
+    if deciding.any(|it| it.may.is_some() && it.who.iter().any(is_explicit)) {
+        return Ok(());
+    }
+    let own = rules
+        .rules
+        .iter()
+        .filter(|it| it.who.iter().any(is_explicit));
+    let names: BTreeSet<_> = own
+        .flat_map(|it| &it.claims)
+        .flat_map(|it| it.0.keys())
+        .collect();
+    let mut reason = format!("no access rule lets {identity} sign in");
+    for (index, name) in names.into_iter().enumerate() {
+        let values = claims.get(name).map_or(&[][..], Vec::as_slice);
+        let (shown, rest) = values.split_at(values.len().min(MAX_SHOWN_VALUES));
+        let joint = if index == 0 { ", who has" } else { "," };
+        reason += &format!("{joint} {name} = {shown:?}");
+        reason.extend((!rest.is_empty()).then(|| format!(" and {} more", rest.len())));
+    }
+    Err(rejected(&reason))
 }

@@ -18,7 +18,9 @@ const PUBLIC_ISSUERS: [&str; 6] = [
 const OWNER_CLAIMS: &str = "repo repository repository_id repository_owner repository_owner_id \
     workflow_ref project_id project_path namespace_id namespace_path job_project_id job_project_path \
     job_namespace_id job_namespace_path source_project_id source_project_path organization \
-    organization_id organization_slug groups groups_direct hd";
+    organization_id organization_slug groups groups_direct hd \
+    https://gitlab.org/claims/groups/developer https://gitlab.org/claims/groups/maintainer \
+    https://gitlab.org/claims/groups/owner";
 
 /// A pattern of a rule that also matches strangers.
 pub(super) struct Opening<'a> {

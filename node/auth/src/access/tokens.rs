@@ -73,7 +73,7 @@ impl Access {
         for (name, token) in tokens.by_name.iter() {
             let credential = Credential {
                 name: name.clone(),
-                identity: self.identity_of(name, token),
+                identity: self.identity_of(name, token, tokens),
                 expires_at: token.expires_at,
                 used_at: Arc::default(),
             };
@@ -83,17 +83,16 @@ impl Access {
         self
     }
 
-    pub(super) fn identity_of(&self, name: &str, token: &ClientToken) -> Identity {
+    fn identity_of(&self, name: &str, token: &ClientToken, tokens: &ClientTokens) -> Identity {
         match (&token.person, &self.login) {
             (None, _) => Identity::Token(Principal::new(
                 name.into(),
                 token.role.clone(),
                 Claims::new(),
             )),
-            (Some(person), Some(login)) if login.issuer == person.issuer => {
-                let name = format!("{}:{}", login.name, person.subject);
-                Identity::Person(Principal::new(name, None, person.claims.clone()))
-            }
+            (Some(person), Some(login)) if login.issuer == person.issuer => Identity::Person(
+                Principal::of_person(login.name_of(person), name, person, tokens),
+            ),
             _ => Identity::Rejected(
                 "the token is from an identity provider that is no longer trusted",
             ),

@@ -333,7 +333,10 @@ pub(in crate::cli) async fn revoke(
 fn select<'a>(access: &'a Access, name: &str) -> anyhow::Result<Vec<&'a Credential>> {
     let is_known_as = |it: &&Credential| match (&it.identity, name.strip_prefix("person:")) {
         (Identity::Person(person), Some(subject)) => **person == *subject,
-        (Identity::Person(person), None) => person.personal_name().eq_ignore_ascii_case(name),
+        (Identity::Person(person), None) => {
+            let mut names = person.email().into_iter().chain([person.personal_name()]);
+            names.any(|it| it.eq_ignore_ascii_case(name))
+        }
         _ => false,
     };
     let people: BTreeSet<_> = access
@@ -350,10 +353,15 @@ fn select<'a>(access: &'a Access, name: &str) -> anyhow::Result<Vec<&'a Credenti
         }
         return Ok(vec![token]);
     }
-    ensure!(
-        !people.is_empty(),
-        "there is no token {name:?}; see `weir client-token list`"
-    );
+    if people.is_empty() {
+        let has_no_address =
+            |it: &Credential| matches!(&it.identity, Identity::Person(it) if it.email().is_none());
+        let doubt = match name.contains('@') && access.credentials().any(has_no_address) {
+            true => ", but this person may have one of the tokens that record no email address",
+            false => "",
+        };
+        bail!("there is no token {name:?}{doubt}; see `weir client-token list`");
+    }
     ensure!(
         people.len() == 1,
         "several people have this name; choose one of {identities}"
@@ -379,7 +387,11 @@ fn permissions_text(access: &Access, token: &Credential) -> String {
             .map(|name| format!(" in instance {name:?}"));
         let port = rule.port.map(|port| format!(" on port {port}"));
         let place: String = instance.into_iter().chain(port).collect();
-        format!("{}{place} (rule {})", rule.may, rule.rule)
+        let end = match rule.until_sign_in {
+            true => " until the next sign-in",
+            false => "",
+        };
+        format!("{}{place}{end} (rule {})", rule.may, rule.rule)
     };
     match &access.rules_for_token(&token.identity)[..] {
         _ if token.identity.principal().is_none() => "nothing (its provider is not trusted)".into(),
