@@ -75,6 +75,32 @@ pub fn from_npm(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf>
     Ok(dir.join("node_modules/.bin"))
 }
 
+/// Copies a file from Maven Central into a new directory, calls `finish` with that directory, and
+/// returns it. `artifact` has the form `GROUP:NAME:VERSION:TYPE`.
+pub fn from_maven(
+    trial: &Trial,
+    name: &str,
+    artifact: &str,
+    finish: impl FnOnce(&Path) -> Result<()>,
+) -> Result<PathBuf> {
+    const COPY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy";
+    let maven = require("mvn", "maven")?;
+    folder(trial, name, &[artifact], |dir| {
+        fs::create_dir(dir)?;
+        let (mut copy, repository) = (Command::new(maven), dir.join("maven"));
+        copy.args(["--batch-mode", "--quiet", "--strict-checksums", COPY])
+            .arg(format!("-Dartifact={artifact}"))
+            .arg(format!("-DoutputDirectory={}", dir.display()))
+            .arg(format!("-Dmaven.repo.local={}", repository.display()))
+            .current_dir(dir);
+        let log = trial.dir().join(format!("{name}-install.log"));
+        let copied = run(trial, "mvn", copy, &log, DOWNLOAD_LIMIT);
+        copied.map_err(|error| refused(&[artifact], &error))?;
+        fs::remove_dir_all(repository)?;
+        finish(dir)
+    })
+}
+
 /// Unpacks Debian packages, with the dependencies that this machine is missing, and returns their
 /// root directory. Installing them would start their services.
 pub fn from_debian(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf> {

@@ -9,6 +9,7 @@ mod clients;
 mod dashboard;
 mod dev;
 mod exclusive;
+mod keycloak;
 mod lifecycle;
 mod membership;
 mod memory;
