@@ -46,7 +46,7 @@ mod source_map;
 mod spelling;
 #[path = "docs/start_options.rs"]
 mod start_options;
-#[path = "docs/team.rs"]
+#[path = "docs/team/mod.rs"]
 mod team;
 
 use std::{
@@ -99,8 +99,7 @@ fn commands_in_the_documents_work() {
         let bst = has_bst.then(|| BuildStream::install(trial, Release::Two));
         let runner = Runner::new(trial, Machines::new(trial)?, bst.transpose()?.as_ref())?;
         copy_from_checkout(EXAMPLE, &runner.home(LAPTOP)?)?;
-        let has_own_test =
-            |path: &str| [DOCKER_PAGE, team::PAGE].contains(&path) || describes_deployment(path);
+        let has_own_test = |path: &str| path == DOCKER_PAGE || describes_deployment(path);
         for (path, page) in pages()?.iter().filter(|(path, _)| !has_own_test(path)) {
             let first = FIRST_PAGES.iter().find(|(first, _)| first == path);
             let default = first.map_or(FIRST_NODE, |(_, machine)| machine);
@@ -139,7 +138,7 @@ fn docker_page_commands_work() {
 
 /// `true` for the pages whose commands are for the deployment of the guide.
 fn describes_deployment(path: &str) -> bool {
-    path.starts_with("docs/operations/") && ![SYSTEMD_PAGE, DOCKER_PAGE, team::PAGE].contains(&path)
+    path.starts_with("docs/operations/") && ![SYSTEMD_PAGE, DOCKER_PAGE].contains(&path)
 }
 
 /// Copies a directory of the repository to the same relative path in `home`.

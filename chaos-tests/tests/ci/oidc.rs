@@ -23,16 +23,40 @@ use weir_chaos_tests::{
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-const GUIDE: &str = "docs/operations/access.md";
+/// The page that has the rules for a service, and the key-value space of its public project.
+struct Recipe {
+    service: &'static str,
+    page: &'static str,
+    space: &'static str,
+}
 
-/// Sets the rules that the guide has for a service, with the mock as the source of its keys.
-fn follow_recipe(trial: &Trial, fleet: &Fleet, service: &str, subject: &str) -> Result<Issuer> {
-    let guide = fs::read_to_string(program::workspace().join(GUIDE))?;
+const GITHUB: Recipe = Recipe {
+    service: "github",
+    page: "docs/operations/access.md",
+    space: "kv/sdk",
+};
+
+const GITLAB: Recipe = Recipe {
+    service: "gitlab",
+    page: "docs/operations/team.md",
+    space: "kv/os",
+};
+
+/// Sets the rules of a recipe, with the mock as the source of its keys. The project's space becomes
+/// the one that `put_and_get` uses.
+fn follow_recipe(trial: &Trial, fleet: &Fleet, recipe: &Recipe, subject: &str) -> Result<Issuer> {
+    let guide = fs::read_to_string(program::workspace().join(recipe.page))?;
     let mut blocks = guide
         .split("```toml\n")
         .filter_map(|rest| rest.split("```").next());
-    let rules = blocks.find(|block| block.starts_with(&format!("[[jwt]]\nname = \"{service}\"")));
+    let entry = format!("[[jwt]]\nname = \"{}\"", recipe.service);
+    let rules = blocks.find(|block| block.contains(&entry));
     let rules = rules.context("the guide has no such recipe")?;
+    // Setting rules for people would contact their provider.
+    let parts = rules.split("\n\n");
+    let for_jobs = parts.filter(|it| !it.contains("[login]") && !it.contains("person:"));
+    let rules = Vec::from_iter(for_jobs).join("\n\n");
+    let rules = rules.replace(recipe.space, "kv/test");
     let entry = &rules.parse::<toml::Table>()?["jwt"][0];
     let value = |key: &str| entry[key].as_str().context("the recipe lacks a key");
     let issuer = Issuer::start(trial, value("issuer")?, subject)?;
@@ -60,7 +84,7 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
     Trial::run("rights-gitlab", LIMIT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let main = "project_path:infra/os:ref_type:branch:ref:main";
-        let issuer = follow_recipe(trial, &fleet, "gitlab", main)?;
+        let issuer = follow_recipe(trial, &fleet, &GITLAB, main)?;
         issuer.state.lock().claims =
             json!({"project_id": "21", "ref_protected": "true", "pipeline_source": "push"});
         let token = || issuer.state.lock().token("weir");
@@ -121,7 +145,7 @@ fn a_github_job_gets_tokens_for_as_long_as_it_runs() {
         let issuer = follow_recipe(
             trial,
             &fleet,
-            "github",
+            &GITHUB,
             "repo:acme@123/os@456:ref:refs/heads/main",
         )?;
         let claims =

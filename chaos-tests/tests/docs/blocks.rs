@@ -26,6 +26,7 @@ pub(crate) struct Block {
     /// The heading above the block.
     pub(crate) section: String,
     pub(crate) language: String,
+    /// `true` if the reader types these commands. A script that they save as a file is not run.
     pub(crate) is_shell: bool,
     pub(crate) text: String,
     /// The `text` block directly after a shell block, which shows its output.
@@ -69,13 +70,15 @@ impl Page {
                     if is_output {
                         continue;
                     }
+                    let notes = notes(&comment).with_context(|| place.clone())?;
+                    let is_file = notes.iter().any(|(key, _)| key == "file");
                     page.blocks.push(Block {
                         section: section.into(),
                         output: String::new(),
                         language: language.to_string(),
-                        is_shell: &*language == "sh",
+                        is_shell: &*language == "sh" && !is_file,
                         text: String::new(),
-                        notes: notes(&comment).with_context(|| place.clone())?,
+                        notes,
                         place,
                     });
                 }

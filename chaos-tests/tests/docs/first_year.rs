@@ -1,5 +1,6 @@
 //! Protects: the operations pages work, one after the other, on the deployment of the guide. After
-//! each step BuildStream pulls the pinned release, and anonymous clients are denied.
+//! each step BuildStream pulls the pinned release, and anonymous clients are denied. Near the end of
+//! the year, a [team] takes over the cluster.
 //!
 //! These pages have three more notes:
 //!
@@ -21,6 +22,7 @@ use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
     harness::{docker::Docker, last_release, object_storage, program, tools::require},
+    workloads::bazel::{self, Version},
 };
 
 use crate::{
@@ -29,15 +31,20 @@ use crate::{
     deployment::{Deployment, WORKSTATION, with_machines},
     describes_deployment, pages, read_page,
     runner::Runner,
+    team,
 };
 
 pub(crate) const GUIDE: &str = "docs/operations/deploy.md";
+
+/// This page runs twice, since the recoveries need its pin before there is a team.
+pub(crate) const RELEASES: &str = "docs/operations/releases.md";
 
 /// This includes the build of the last release.
 const YEAR_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The order of the year, as `page` or `page#section`. `*` stands for all other operations pages.
-/// The guide runs on what the last release has left, before and after the upgrade is finalized.
+/// The guide runs on what the last release has left, before and after the upgrade is finalized. The
+/// team's pages run before the last stop, because they name the first domain.
 const ITINERARY: [&str; 12] = [
     "deploy.md#Prepare a machine",
     "upgrade.md#Move from `docker run` to Compose",
@@ -130,9 +137,16 @@ fn year(trial: &Trial, engine: Option<&Docker>) -> Result<()> {
     require("prometheus", "prometheus")?;
     last_release::available()?;
     let old = last_release::program(trial)?;
+    // Nodes trust the mock of GitLab only on loopback, which real containers do not share.
+    let has_team = engine.is_none();
+    let bazel = has_team.then(|| bazel::install(trial, Version::Nine));
+    let bazel = bazel.transpose()?;
+    let is_left_to_team = |path: &str| {
+        path == team::PAGE || (has_team && path != RELEASES && team::PAGES.contains(&path))
+    };
     let pages = pages()?
         .into_iter()
-        .filter(|(path, _)| describes_deployment(path));
+        .filter(|(path, _)| describes_deployment(path) && !is_left_to_team(path));
     let mut blocks: Vec<_> = pages.flat_map(|(_, page)| page.blocks).collect();
     blocks.retain(|block| !block.is_excused());
     blocks.sort_by_key(stop);
@@ -146,18 +160,33 @@ fn year(trial: &Trial, engine: Option<&Docker>) -> Result<()> {
         runner.site.set_records("cache.example.com cache-1")?;
         trial.step("deploying the last release");
         runner.run(WORKSTATION, "deploy-last-release")?;
-        for block in &blocks {
-            match &*block.section {
-                "Create the cluster" => repeat(runner, block)?,
-                _ => follow(runner, block)?,
-            }
-            if block.is_shell && block.notes("down").next().is_none() {
-                let checked = runner.run(WORKSTATION, "check-closed; pull-release");
-                checked.with_context(|| format!("after {}", block.place))?;
-            }
+        let last_stop = blocks.partition_point(|it| stop(it) < Some(ITINERARY.len() - 1));
+        let (earlier, later) = blocks.split_at(last_stop);
+        follow_and_check(runner, earlier)?;
+        if let Some(bazel) = &bazel {
+            team::follow_guides(runner, bazel)?;
+            // The team's rules admit only tokens that may pull to the instance of the first release.
+            runner.run(
+                WORKSTATION,
+                "cp prometheus.token ../releases/.config/weir/token",
+            )?;
         }
-        Ok(())
+        follow_and_check(runner, later)
     })
+}
+
+fn follow_and_check(runner: &Runner<Deployment>, blocks: &[Block]) -> Result<()> {
+    for block in blocks {
+        match &*block.section {
+            "Create the cluster" => repeat(runner, block)?,
+            _ => follow(runner, block)?,
+        }
+        if block.is_shell && block.notes("down").next().is_none() {
+            let checked = runner.run(WORKSTATION, "check-closed; pull-release");
+            checked.with_context(|| format!("after {}", block.place))?;
+        }
+    }
+    Ok(())
 }
 
 /// The place of a block in the [`ITINERARY`].
@@ -175,7 +204,8 @@ pub(crate) fn follow(runner: &Runner<Deployment>, block: &Block) -> Result<()> {
         runner.site.set_records(records)?;
     }
     runner.run_block(WORKSTATION, block)?;
-    for line in block.text.lines().filter(|it| it.starts_with("export ")) {
+    let commands = block.text.lines().filter(|_| block.is_shell);
+    for line in commands.filter(|it| it.starts_with("export ")) {
         runner.run(WORKSTATION, &format!("echo '{line}' >> ~/.profile"))?;
     }
     Ok(())
