@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 use sha2::{Digest, Sha256};
 
 use super::{
@@ -57,6 +57,7 @@ pub(super) struct Ref {
     pub(super) archived: bool,
     uri: String,
     digest: String,
+    pins: Vec<IgnoredAny>,
 }
 
 /// An HTTP request, and the statuses that are right for it.
@@ -152,7 +153,7 @@ impl<'a> Checks<'a> {
     }
 
     /// Checks that private artifacts are only in private instances, and that no build of a merge
-    /// request has reached another kind of instance.
+    /// request is pinned or has reached another kind of instance.
     pub(super) fn refs(&mut self) -> Result<()> {
         let mut refs = self.list_refs()?;
         // If one step has put an artifact into both kinds of instance, the merge request built it.
@@ -161,6 +162,10 @@ impl<'a> Checks<'a> {
             ensure!(
                 !it.uri.contains(":firmware/") || is_within(&it.instance, "firmware"),
                 "a private artifact is published: {it:?}"
+            );
+            ensure!(
+                it.pins.is_empty() || !is_of_merge_requests(&it.instance),
+                "a merge request's build is pinned: {it:?}"
             );
             let origin = self.origins.entry(it.digest.clone());
             let origin = origin.or_insert_with(|| it.instance.clone());

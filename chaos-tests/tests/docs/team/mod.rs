@@ -42,6 +42,16 @@ common --repo_contents_cache=
 build --spawn_strategy=local --symlink_prefix=/ --tls_certificate=/etc/ssl/certs/ca-certificates.crt
 ";
 
+/// Builds the runner's checkout of `os`, and pushes it to the server of `start-upstream`.
+const PUSH_TO_UPSTREAM: &str = r#"cat >sdk.conf <<END
+artifacts:
+  servers:
+  - url: https://sdk.example:11001
+    push: true
+    auth: {server-cert: $HOME/hq-ca.pem, access-token: $TRIAL/upstream/data/push.token}
+END
+XDG_CACHE_HOME=$(mktemp -d) bst --config sdk.conf -C ../shared-runner/builds/os/deploy/example build hello.bst"#;
+
 struct Team<'a> {
     runner: &'a Runner<Deployment>,
     gitlab: GitLab<'a>,
@@ -70,6 +80,7 @@ pub(crate) fn follow_guides(runner: &Runner<Deployment>, bazel: &Path) -> Result
                 _ if is_recipe => team.add_recipe(&block),
                 "Build" => team.build(&block),
                 "Build a release" if block.notes("on").next().is_some() => team.release(&block),
+                "Named instances" => team.mirror(&block),
                 _ => follow(runner, &block),
             }
             .with_context(|| block.place.clone())?;
@@ -138,7 +149,36 @@ impl Team<'_> {
             let queues = ["Build Queue: processed 2", "Push Queue: processed 2"];
             self.job(name, private, &queues)?;
         }
-        self.checks.choices_of_jobs()
+        self.checks.choices_of_jobs()?;
+        self.explain_miss()
+    }
+
+    /// Checks that a developer who has signed in learns why the private project has a miss.
+    fn explain_miss(&self) -> Result<()> {
+        let script = "export WEIR_NODE=https://cache.example.com WEIR_TOKEN_FILE=.config/weir/token
+            weir ref explain --instance firmware --element hello.bst
+            weir history --instance firmware
+            weir ac explain --instance firmware $(printf %064d 1) || :";
+        let output = self.runner.run("dana", script)?;
+        let is_explained = output.contains("firmware/hello/") && output.contains("a miss: ");
+        ensure!(is_explained, "{output}");
+        Ok(())
+    }
+
+    /// Checks that the public project gets what only the default instance of the upstream has.
+    fn mirror(&mut self, block: &Block) -> Result<()> {
+        self.runner.trial.step(&block.place);
+        self.runner.run(WORKSTATION, &block.text)?;
+        self.commit("os", "The greeting of the SDK\n", 0)?;
+        self.runner.run(WORKSTATION, PUSH_TO_UPSTREAM)?;
+        let script = ". ./os.sh; bst --config job.conf -C deploy/example build hello.bst";
+        self.job(
+            "main",
+            script,
+            &["Pull Queue: processed 1", "Build Queue: processed 0"],
+        )?;
+        let mut after = block.notes("after");
+        after.try_for_each(|line| self.runner.run(WORKSTATION, line).map(drop))
     }
 
     /// Releases both projects, and checks that the cache archives them by itself.
