@@ -2,18 +2,24 @@
 //! runs.
 
 use std::{
-    convert::Infallible, env, ffi::OsString, fs, os::unix::process::ExitStatusExt, path::Path,
+    convert::Infallible,
+    env,
+    ffi::OsString,
+    fs,
+    io::{self, Write},
+    os::unix::process::ExitStatusExt,
+    path::Path,
     time::Duration,
 };
 
 use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::NamedTempFile;
 use tokio::{
     process::Command,
     signal::unix::{SignalKind, signal},
     time::sleep,
 };
-use weir_auth::tls::authority::{self, PRIVATE};
 
 use super::github::{Github, GithubArgs};
 use crate::cli::{
@@ -81,13 +87,21 @@ pub(in crate::cli) async fn run(
     }
 }
 
-/// Replaces the file atomically, so that a reader never sees a partial token.
+/// Replaces the file atomically, so that a reader never sees a partial token. The temporary file
+/// has a unique name, because several jobs of one machine may write at once.
 pub(in crate::cli) fn write(file: &Path, token: &str) -> anyhow::Result<()> {
-    if let Some(directory) = file.parent() {
-        let created = fs::create_dir_all(directory);
-        created.with_context(|| format!("cannot create {}", directory.display()))?;
-    }
-    authority::write(file, token, PRIVATE)
+    let directory = file.parent().unwrap_or(file);
+    let created = fs::create_dir_all(directory);
+    created.with_context(|| format!("cannot create {}", directory.display()))?;
+    let replace = || -> io::Result<()> {
+        // Only its owner can read this file.
+        let mut new = NamedTempFile::new_in(directory)?;
+        new.write_all(token.as_bytes())?;
+        new.as_file().sync_all()?;
+        new.persist(file)?;
+        Ok(())
+    };
+    replace().with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// Writes a new token; returns the time until the next one is due.
@@ -131,4 +145,29 @@ async fn supervise(program: &OsString, arguments: &[OsString]) -> anyhow::Result
     let code = code.and_then(|code| u8::try_from(code).ok());
     ensure!(code == Some(0), code.map_or(Exit::FAILURE, Exit));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{os::unix::fs::PermissionsExt, thread};
+
+    use super::*;
+
+    #[test]
+    fn several_jobs_can_write_the_file_at_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = &dir.path().join("token");
+        let tokens = ["first", "second", "third"];
+        thread::scope(|scope| {
+            for token in tokens {
+                scope.spawn(move || (0..10).for_each(|_| write(file, token).unwrap()));
+            }
+        });
+        assert!(tokens.contains(&&*fs::read_to_string(file).unwrap()));
+        assert_eq!(
+            fs::metadata(file).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
 }
