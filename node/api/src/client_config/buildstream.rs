@@ -138,12 +138,13 @@ pub(super) fn remote_execution(client: &Client) -> String {
 }
 
 /// Returns the command for a buildbox-casd that executes actions, and stores everything in Weir.
+/// By default it would run four at once, however many builders BuildStream has.
 fn casd_command(client: &Client, executor: &str) -> String {
     let bind = shell_word(executor.trim_start_matches("http://"));
     let url = shell_word(&client.url);
     let mut command = format!(
         "buildbox-casd --bind {bind} --buildbox-run \"$(command -v buildbox-run)\" \
-         --runner-arg=--nested-ac-enable-update --cas-remote {url} \
+         --jobs \"$((4 * $(nproc)))\" --runner-arg=--nested-ac-enable-update --cas-remote {url} \
          --ac-remote {url} --keepalive-time {KEEPALIVE_SECONDS} --retry-limit 5 --retry-delay 1000"
     );
     if !client.instance.is_empty() {

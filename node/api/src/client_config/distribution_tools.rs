@@ -3,117 +3,157 @@
 
 use std::fmt::Write;
 
-use super::client::{Auth, CA, Client, shell_word};
+use super::{
+    client::{Auth, CA, Client, TOKEN, shell_word},
+    shell::{BUNDLE, define_bundle, define_netrc},
+};
 
 pub(super) const NIX_SECRET_KEY: &str = "nix.key";
 pub(super) const NIX_PUBLIC_KEY: &str = "nix.pub";
 
-/// A file with the server's CA and the public ones, since these tools also download from elsewhere.
-const BUNDLE: &str = "ca-bundle.pem";
+/// Defines `weir_setting NAME`, which prints the value that a setting of Nix has so far. Only the
+/// deprecated name of the command works in all versions.
+const NIX_SETTING: &str = r#"weir_setting() {
+  nix --extra-experimental-features nix-command show-config 2> /dev/null | grep "^$1 = " | cut -d ' ' -f 3-
+}
+"#;
+
+/// The variables of `local.conf` that do not depend on the client. Each one yields to the user's
+/// value, or adds to it.
+const YOCTO_DEFAULTS: &str = r#"# Weir is no hash equivalence server, and a local one would give each machine its own hashes.
+BB_HASHSERVE ?= "${@'auto' if d.getVar('BB_HASHSERVE_UPSTREAM') else ''}"
+BB_SIGNATURE_HANDLER ?= "${@'OEEquivHash' if d.getVar('BB_HASHSERVE') else 'OEBasicHash'}"
+# Downloads of shared state pass over a silent node. Those of sources keep their timeouts.
+FETCHCMD_wget ??= "wget --tries=2 --timeout=100"
+FETCHCMD_wget:append = "${@' --connect-timeout=10' if (d.getVar('BB_CURRENTTASK') or '').endswith('_setscene') else ''}"
+"#;
 
 pub(super) fn nix(client: &Client, space: &str) -> String {
-    let [secret, public] = [NIX_SECRET_KEY, NIX_PUBLIC_KEY].map(|it| client.shell_file(it));
-    let absolute = |name| format!("$(realpath {})", client.shell_file(name));
+    let [secret, public, netrc] =
+        [NIX_SECRET_KEY, NIX_PUBLIC_KEY, "netrc"].map(|it| client.shell_file(it));
     let mut out = String::new();
     if client.pushes() {
+        // Nix trusts only one key of each name.
         let _ = writeln!(
             out,
-            "# Create the keys once: nix-store --generate-binary-cache-key weir-1 {secret} {public}"
+            "# Create the keys once: [ -s {secret} ] || \
+             nix-store --generate-binary-cache-key \"weir-$(date +%s)\" {secret} {public}"
         );
     }
+    // Nix does not upload a path again to sign it with a new key, so each key has its own directory.
+    let url = format!("{space}/$(cut -d : -f 2 {public} | tr -dc A-Za-z0-9 | cut -c -16)");
     let mut settings = format!(
-        "extra-substituters = {space}\n\
+        "extra-substituters = {url}\n\
          extra-trusted-public-keys = $(cat {public})\n\
          fallback = true\n\
          connect-timeout = 15\n\
          stalled-download-timeout = 30\n\
          http2 = false\n\
          # Keep this below the lease of the cache, so that an evicted path is uploaded again.\n\
-         narinfo-cache-positive-ttl = 600\n"
+         narinfo-cache-positive-ttl = 600\n\
+         # Ask again for a path that was missing, because CI may have pushed it since.\n\
+         narinfo-cache-negative-ttl = 0\n"
     );
-    if client.private_ca {
-        let _ = writeln!(out, "{}", make_bundle(client));
-        let _ = writeln!(settings, "ssl-cert-file = {}", absolute(BUNDLE));
+    if client.private_ca || client.auth == Auth::Token {
+        out += "# Nix reads one file of CAs and one of credentials, so add to copies of those that it has.\n";
+        out += NIX_SETTING;
     }
+    if client.private_ca {
+        out += &define_bundle(client, "nix-ca-bundle.pem");
+        settings += "ssl-cert-file = $(weir_bundle \"$(weir_setting ssl-cert-file)\")\n";
+    }
+    let mut renew_token = String::new();
     if client.auth == Auth::Token {
-        let _ = writeln!(
-            out,
-            "(umask 077; {} > {})",
-            print_netrc(client),
-            client.shell_file("netrc")
-        );
-        let _ = writeln!(settings, "netrc-file = {}", absolute("netrc"));
+        out += &define_netrc(client);
+        let _ = writeln!(out, "weir_netrc \"$(weir_setting netrc-file)\" {netrc}");
+        let _ = writeln!(settings, "netrc-file = $(realpath {netrc})");
+        renew_token = format!("weir_netrc {netrc} {netrc}\n  ");
     }
     let _ = writeln!(
         out,
-        "# With a Nix daemon, also append the value of this variable to /etc/nix/nix.conf.\n\
-         export NIX_CONFIG=\"${{NIX_CONFIG:-}}\n{settings}\""
+        "# With a Nix daemon, also put the value of this variable into /etc/nix/nix.conf.\n\
+         weir_settings=\"\n{settings}\"\n\
+         case ${{NIX_CONFIG:-}} in\n  \
+           *\"$weir_settings\"*) ;;\n  \
+           *) export NIX_CONFIG=\"${{NIX_CONFIG:-}}$weir_settings\" ;;\n\
+         esac"
     );
     if client.pushes() {
         let _ = write!(
             out,
             "# After a build, run `weir_push ./result`.\n\
              weir_push() {{\n  \
-               nix --extra-experimental-features nix-command copy \"$@\" \\\n    \
-                 --to \"{space}?compression=zstd&secret-key={}\" ||\n    \
+               {renew_token}nix --extra-experimental-features nix-command copy \"$@\" \\\n    \
+                 --to \"{url}?compression=zstd&secret-key=$(realpath {secret})\" ||\n    \
                  echo 'The upload to Weir is incomplete.' >&2\n\
-             }}\n",
-            absolute(NIX_SECRET_KEY)
+             }}\n"
         );
     }
     out
 }
 
 pub(super) fn yocto(client: &Client, space: &str) -> String {
-    let mut once = String::new();
+    let mut commands = String::new();
     let mut settings = format!(
-        "SSTATE_MIRRORS:prepend = \"file://.* {space}/PATH;downloadfilename=PATH \"\n\
-         # Leave these two out if all machines share a hash equivalence server, which Weir is not.\n\
-         BB_SIGNATURE_HANDLER = \"OEBasicHash\"\n\
-         BB_HASHSERVE = \"\"\n\
-         FETCHCMD_wget = \"wget --tries=2 --timeout=100 --connect-timeout=10\"\n"
-    );
-    let mut upload = format!(
-        "rclone copy sstate-cache :webdav: --webdav-url {} --config '' --no-traverse --size-only \
-         --contimeout 10s --retries 1 --low-level-retries 3",
-        shell_word(space)
+        "SSTATE_MIRRORS:prepend = \"file://.* {space}/PATH;downloadfilename=PATH \"\n{YOCTO_DEFAULTS}"
     );
     if client.private_ca {
-        let _ = writeln!(once, "#   {}", make_bundle(client));
+        commands += &define_bundle(client, BUNDLE);
+        commands += "weir_bundle \"${SSL_CERT_FILE:-}\"\n";
         let _ = writeln!(
             settings,
             "SSL_CERT_FILE = \"{}\"\n\
-             FETCHCMD_wget += \"--ca-certificate='${{SSL_CERT_FILE}}'\"",
+             FETCHCMD_wget:append = \" --ca-certificate='${{SSL_CERT_FILE}}'\"",
             client.file_with_home(BUNDLE, "${HOME}")
         );
-        let _ = write!(upload, " --ca-cert {}", client.shell_file(CA));
     }
     if client.auth == Auth::Token {
-        let _ = writeln!(once, "#   (umask 077; {} >> ~/.netrc)", print_netrc(client));
-        upload.insert_str(0, "RCLONE_WEBDAV_BEARER_TOKEN=\"$WEIR_TOKEN\" ");
+        commands += &define_netrc(client);
+        commands += "weir_netrc ~/.netrc ~/.netrc\n";
     }
-    if !once.is_empty() {
-        once.insert_str(0, "# Run this once:\n");
+    let mut out = String::new();
+    if !commands.is_empty() {
+        out += "# Run this now, and again after a change of credentials. It keeps those of other servers:\n";
+        for line in commands.lines() {
+            let _ = writeln!(out, "#   {line}");
+        }
     }
+    out += &settings;
     if client.pushes() {
         let _ = writeln!(
-            settings,
-            "# BitBake does not upload. After a build, run this in the build directory:\n\
-             #   {upload} || echo 'The upload to Weir is incomplete.' >&2"
+            out,
+            "# BitBake does not upload. After a build, run this in the build directory, with your\n\
+             # SSTATE_DIR if you have changed it:\n\
+             #   {} || echo 'The upload to Weir is incomplete.' >&2",
+            upload_sstate(client, space)
         );
     }
-    once + &settings
+    out
 }
 
-/// Returns a command that writes [`BUNDLE`]. Distributions have the public CAs in either file.
-fn make_bundle(client: &Client) -> String {
-    let [ca, bundle] = [CA, BUNDLE].map(|it| client.shell_file(it));
-    format!(
-        "cat /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-bundle.crt {ca} > {bundle} 2> /dev/null || true"
-    )
-}
-
-fn print_netrc(client: &Client) -> String {
-    let host = client.host().trim_matches(['[', ']']);
-    format!("echo \"machine {host} login weir password $WEIR_TOKEN\"")
+/// Returns the command that uploads shared state. Two builds of one task give archives of different
+/// sizes. If rclone compared them, it would replace an archive but not its signature, and would
+/// delete an archive that another runner has uploaded at the same time.
+fn upload_sstate(client: &Client, space: &str) -> String {
+    let mut command = format!(
+        "rclone copy sstate-cache :webdav: --webdav-url {} --config '' --no-traverse \
+         --ignore-existing --ignore-size --contimeout 10s --retries 1 --low-level-retries 3",
+        shell_word(space)
+    );
+    if client.private_ca {
+        let _ = write!(command, " --ca-cert {}", client.shell_file(CA));
+    }
+    if client.auth == Auth::Token {
+        // rclone runs the command if the variable is empty, and whenever a token is rejected. It
+        // splits the command at spaces, and only recent versions know quotes.
+        let file = client.shell_file(TOKEN);
+        let cat = match client.dir.contains(' ') {
+            true => format!("'cat \"'{file}'\"'"),
+            false => format!("'cat '{file}"),
+        };
+        command = format!(
+            "RCLONE_WEBDAV_BEARER_TOKEN=\"${{WEIR_TOKEN:-}}\" {command} --webdav-bearer-token-command {cat}"
+        );
+    }
+    command
 }

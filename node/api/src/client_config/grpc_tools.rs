@@ -3,8 +3,11 @@
 
 use std::{fmt::Write, net::IpAddr};
 
-use super::client::{
-    Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, KEY, TOKEN, quoted, shell_word, yaml_path,
+use super::{
+    client::{
+        Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, KEY, TOKEN, quoted, shell_word, yaml_path,
+    },
+    shell::trust_ca,
 };
 
 /// Final lines of the `.bazelrc` for Bazel 8.6 and later.
@@ -21,7 +24,27 @@ pub(super) const BAZEL_7_FALLBACK: &str = "\
 build --remote_download_all
 ";
 
-/// Returns the part of `.bazelrc` that is the same for all Bazel versions.
+/// The part of recc's configuration that decides which machines share results.
+///
+/// recc's default key has the `PATH` and the locale, but not the compiler. This one has the content
+/// of the compiler's programs, wherever they are installed and by whichever name they are called.
+/// It also has the version, because most of Clang is in libraries. `sha256sum` would delay each new
+/// shell by a second.
+const RECC_KEY: &str = r#"# The cache key has the system headers, the variables that change the output, and the compiler.
+# Set CC and CXX first unless it is gcc or cc, and run these lines again whenever it changes.
+export RECC_DEPS_GLOBAL_PATHS=1
+export RECC_ENV_TO_READ="${RECC_ENV_TO_READ:-CPATH,C_INCLUDE_PATH,CPLUS_INCLUDE_PATH,OBJC_INCLUDE_PATH,\
+OBJCPLUS_INCLUDE_PATH,LIBRARY_PATH,COMPILER_PATH,GCC_EXEC_PREFIX,GCC_COMPARE_DEBUG,SOURCE_DATE_EPOCH,\
+DEPENDENCIES_OUTPUT,SUNPRO_DEPENDENCIES}"
+export RECC_REMOTE_PLATFORM_compiler="$(set +e; export LC_ALL=C; exec 2> /dev/null
+  for it in "${CC:-gcc}" "${CC:-cc}" "${CXX:-g++}" "${CXX:-c++}"; do
+    it=${it#*recc }; sh -c "$it -v" 2>&1 | grep ' version '; command -v "${it%% *}"
+    for part in cc1 cc1plus as; do command -v "$(sh -c "$it -print-prog-name=$part")"; done
+  done | sort -u | while read -r it; do cksum < "$it" || echo "$it"; done | sort -u | sha256sum | cut -c -64)"
+"#;
+
+/// Returns the part of `.bazelrc` that is the same for all Bazel versions. It does not set `--jobs`,
+/// which would speed up cache hits, but also limits local actions and overrides the user's value.
 pub(super) fn bazel(client: &Client) -> String {
     let option = |name, value: &str| format!("build --{name}={}\n", shell_word(value));
     let mut out = option("remote_cache", &client.grpc_url());
@@ -46,8 +69,6 @@ pub(super) fn bazel(client: &Client) -> String {
            # Detect a node that has lost power or its network within 25 seconds.\n\
            build --grpc_keepalive_time=10s\n\
            build --grpc_keepalive_timeout=15s\n\
-           # Actions that wait for the cache use no core. Local actions stay limited to the cores.\n\
-           build --jobs=20\n\
            build --remote_local_fallback\n"
 }
 
@@ -98,11 +119,7 @@ pub(super) fn recc(client: &Client) -> String {
          export RECC_SERVER={}\n\
          export RECC_INSTANCE={}\n\
          export RECC_CACHE_ONLY=1\n\
-         # Make system headers and the compilers part of the cache key. Set CC and CXX first if you\n\
-         # use another compiler, and run these lines again whenever one changes.\n\
-         export RECC_DEPS_GLOBAL_PATHS=1\n\
-         export RECC_REMOTE_PLATFORM_compiler=\"$(for it in cc gcc clang as \"${{CC:-cc}}\" \"${{CXX:-c++}}\"; do\n  \
-           LC_ALL=C sh -c \"${{it#*recc }} --version\" 2> /dev/null || true; done | sha256sum | cut -c -64)\"\n\
+         {RECC_KEY}\
          # A compiler can fail for a local reason, such as a lack of memory.\n\
          export RECC_CACHE_UPLOAD_FAILED_BUILD=0\n\
          # Every file pays for these timeouts again, so give up soon and compile locally.\n\
@@ -116,11 +133,12 @@ pub(super) fn recc(client: &Client) -> String {
         false => "unset RECC_CACHE_UPLOAD_LOCAL_BUILD\n",
     };
     if client.private_ca {
-        // Older versions of recc have no RECC_SERVER_CERT.
-        let _ = writeln!(
-            out,
-            "export GRPC_DEFAULT_SSL_ROOTS_FILE_PATH={}",
-            client.shell_file(CA)
+        // Older versions of recc have only gRPC's variable, which other programs read too.
+        let _ = writeln!(out, "export RECC_SERVER_CERT={}", client.shell_file(CA));
+        out += &trust_ca(
+            client,
+            "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH",
+            "grpc-ca-bundle.pem",
         );
     }
     let mut files = Vec::new();

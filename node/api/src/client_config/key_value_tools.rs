@@ -4,7 +4,10 @@ use std::fmt::Write;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::client::{Auth, CA, Client, IDENTITY_PKCS12, quoted, shell_word};
+use super::{
+    client::{Auth, CA, Client, IDENTITY_PKCS12, quoted, shell_word},
+    shell::{self, BUNDLE},
+};
 
 /// Characters that are percent-encoded in the name of a space. The others have no special meaning
 /// in any of the configuration formats.
@@ -15,7 +18,9 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 /// Shell commands that start sccache. Its start timeout can be set only in a file.
-const SCCACHE_START: &str = r#"# sccache does not start without its cache, and then every compilation fails. This starts it for
+const SCCACHE_START: &str = r#"# A running server would keep its old settings and token.
+sccache --stop-server > /dev/null 2>&1 || true
+# sccache does not start without its cache, and then every compilation fails. This starts it for
 # good, with time to pass over a silent node, and falls back to a local cache if all are down:
 weir_conf=$(mktemp)
 echo 'server_startup_timeout_ms = 90000' > "$weir_conf"
@@ -30,7 +35,12 @@ pub(super) fn space_url(client: &Client, space: &str) -> String {
 }
 
 pub(super) fn ccache(client: &Client, space: &str) -> String {
-    let mut out = String::from("# ccache 4.14 rejects this in the ccache.conf of a project.\n");
+    let mut out = String::from(
+        "# If the file already has one of these two settings, add the value to that line instead.\n\
+         # Share results between machines whose messages have different languages.\n\
+         sloppiness = locale\n\
+         # ccache 4.14 rejects this in the ccache.conf of a project.\n",
+    );
     if client.has_tls() {
         out += "# Disabled: this address uses TLS, and ccache does not. The next line fails every\n\
                 # compilation, unless ccache (4.13 or later) has the helper ccache-storage-https.\n\
@@ -69,7 +79,8 @@ pub(super) fn gradle(client: &Client, space: &str) -> String {
     if client.private_ca {
         let _ = writeln!(
             out,
-            "// Make Java trust the CA, once:\n\
+            "// Make Java trust the CA, in place of an earlier one:\n\
+             //   keytool -delete -cacerts -storepass changeit -alias weir > /dev/null || true\n\
              //   keytool -importcert -cacerts -storepass changeit -noprompt -alias weir -file {}",
             client.shell_file(CA)
         );
@@ -84,8 +95,11 @@ pub(super) fn gradle(client: &Client, space: &str) -> String {
             out,
             "// Convert the client certificate, once:\n\
              //   openssl pkcs12 -export -in client.crt -inkey client.key -passout pass:changeit -out {}\n\
-             System.setProperty(\"javax.net.ssl.keyStore\", {path})\n\
-             System.setProperty(\"javax.net.ssl.keyStorePassword\", \"changeit\")\n",
+             // Java has one key store. If you already use another, import the certificate there.\n\
+             if (System.getProperty(\"javax.net.ssl.keyStore\") == null) {{\n    \
+                 System.setProperty(\"javax.net.ssl.keyStore\", {path})\n    \
+                 System.setProperty(\"javax.net.ssl.keyStorePassword\", \"changeit\")\n\
+             }}\n",
             client.shell_file(IDENTITY_PKCS12)
         );
     }
@@ -142,15 +156,6 @@ pub(super) fn nx(client: &Client, space: &str) -> String {
     out + &trust_ca(client)
 }
 
-/// Returns shell commands that make programs trust the server's CA in addition to the public ones.
 fn trust_ca(client: &Client) -> String {
-    if !client.private_ca {
-        return String::new();
-    }
-    format!(
-        "export SSL_CERT_FILE={}\n\
-         # Programs in this shell still trust the public CAs.\n\
-         export SSL_CERT_DIR=\"${{SSL_CERT_DIR:-/etc/ssl/certs}}\"\n",
-        client.shell_file(CA)
-    )
+    shell::trust_ca(client, "SSL_CERT_FILE", BUNDLE)
 }

@@ -1,4 +1,8 @@
 //! Configurations of build tools, for `weir client-config` and the Connect page.
+//!
+//! A configuration changes nothing but caching. It limits no parallelism, keeps the user's other
+//! settings and credentials, has commands that can be run twice, and reads the token as late as the
+//! tool allows.
 
 mod buildstream;
 pub mod client;
@@ -6,6 +10,7 @@ mod distribution_tools;
 mod grpc_tools;
 mod key_value_tools;
 mod limits;
+mod shell;
 pub mod tools;
 
 use self::client::{Auth, Client, DEFAULT_DIR, Role};

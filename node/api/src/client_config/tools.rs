@@ -66,7 +66,7 @@ pub struct Output {
 pub struct Need {
     kind: &'static str,
     pub name: String,
-    description: &'static str,
+    description: String,
 }
 
 impl Tool {
@@ -184,7 +184,7 @@ impl Tool {
     }
 
     /// `true` for the tools based on BuildBox, which read a token from a file and send it only
-    /// over TLS. All others take it from `WEIR_TOKEN`.
+    /// over TLS. All others accept it in `WEIR_TOKEN`.
     fn reads_token_file(self) -> bool {
         matches!(self, Self::BuildStream | Self::Recc)
     }
@@ -239,10 +239,10 @@ impl Tool {
     }
 
     fn needs(self, client: &Client) -> Vec<Need> {
-        let need = |kind, name, description| Need {
+        let need = |kind, name, description: &str| Need {
             kind,
             name,
-            description,
+            description: description.to_owned(),
         };
         let file = |name, description| need("file", client.file(name), description);
         let mut needs = Vec::new();
@@ -256,7 +256,17 @@ impl Tool {
             (Auth::None, _) => {}
             (Auth::Token, _) if self.reads_token_file() => needs.push(file(TOKEN, "the token")),
             (Auth::Token, _) => {
-                needs.push(need("variable", "WEIR_TOKEN".into(), "the token"));
+                let or_file = |it: &str| {
+                    format!("the token. To renew it during a build, leave this unset and {it}")
+                };
+                let description = match self {
+                    Self::Bazel | Self::Bazel7 => or_file("name its file in WEIR_TOKEN_FILE"),
+                    Self::Nix | Self::Yocto => {
+                        or_file(&format!("use the file {}", client.file(TOKEN)))
+                    }
+                    _ => "the token".to_owned(),
+                };
+                needs.push(need("variable", "WEIR_TOKEN".into(), &description));
                 if self.is_bazel() {
                     let purpose = "on the PATH, as the credential helper";
                     needs.push(need("program", "weir".into(), purpose));

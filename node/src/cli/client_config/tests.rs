@@ -1,6 +1,8 @@
 //! Tests the printed configuration for combinations of options and clusters.
 //! `clusters::printed_config` and `long::clients` paste the output into the real tools.
 
+mod shell;
+
 use std::process::Command;
 
 use clap::{Parser, ValueEnum};
@@ -134,7 +136,27 @@ fn each_tool_gets_the_settings_that_it_needs() {
         assert!(text.contains(expected), "{args}: no {expected}:\n{text}");
     }
     assert!(!settings("bazel7").contains("--incompatible"));
-    assert_eq!(settings("ccache"), "", "https would fail each compilation");
+    assert!(
+        !settings("ccache").contains("remote_storage"),
+        "https would fail each compilation"
+    );
+}
+
+#[test]
+fn no_configuration_limits_parallelism_or_replaces_uploads() {
+    for bazel in ["bazel", "bazel7"] {
+        assert!(!settings(bazel).contains("--jobs"), "{bazel}");
+    }
+    for (args, expected) in [
+        (
+            "bst,--executor,http://localhost:1",
+            "--jobs \"$((4 * $(nproc)))\"",
+        ),
+        ("yocto,--push", "--ignore-existing --ignore-size"),
+    ] {
+        let config = output(args, TLS, PUBLIC).unwrap().1.config;
+        assert!(config.contains(expected), "{config}");
+    }
 }
 
 #[test]
@@ -147,7 +169,7 @@ fn every_file_and_variable_that_a_configuration_needs_is_used_in_it() {
                 assert_eq!(auth, "certificate", "{args}");
                 continue;
             };
-            let (_, body) = output.config.split_once("weir doctor").unwrap();
+            let (header, body) = output.config.split_once("weir doctor").unwrap();
             let (doctor, body) = body.split_once('\n').unwrap();
             for file in output
                 .needs
@@ -161,9 +183,10 @@ fn every_file_and_variable_that_a_configuration_needs_is_used_in_it() {
                     "{args}: {doctor}"
                 );
             }
-            for word in body.split([' ', '"', '=', ')', '\n']) {
-                let is_listed = output.needs.iter().any(|need| need.name == word);
-                let is_written = body.contains(&format!("> {word}"));
+            for word in body.split([' ', '"', '\'', '=', ')', '\n']) {
+                let is_listed = output.needs.iter().any(|need| need.name == word)
+                    || header.contains(&format!("the file {word}\n"));
+                let is_written = word.contains("ca-bundle.pem") || word.ends_with("/netrc");
                 assert!(
                     is_listed || is_written || !word.contains("/secrets"),
                     "{args}: {word}"
