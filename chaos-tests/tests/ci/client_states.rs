@@ -1,11 +1,12 @@
-//! Protects: the table of clients in the manual is true. This has one row for each protocol, and
+//! Protects: the tables of clients in the manual are true. This has one row for each protocol, and
 //! `long::clients::states` the others.
 
-use weir_chaos_tests::workloads::printed_config::{Tool, check_states};
+use weir_chaos_tests::workloads::printed_config::{Tool, check_cache_states, check_states};
 
+/// A renewed token takes BuildStream over a minute, so its daily use is in the long suite.
 #[test]
 fn buildstream() {
-    check_states("states-buildstream", "BuildStream 2.8.1", Tool::buildstream);
+    check_cache_states("states-buildstream", "BuildStream 2.8.1", Tool::buildstream);
 }
 
 #[test]

@@ -23,15 +23,20 @@ use crate::{
 /// A bound for a hang. Gradle compiles its scripts for about a minute.
 const BUILD_LIMIT: Duration = Duration::from_secs(400);
 
+/// Runs a script in the workspace of the directory `$1`, after mounting that directory on `$2`.
+const MOUNT_AND_RUN: &str = r#"mount --bind "$1" "$2"; cd "$2/home/workspace"; exec sh -ec "$3""#;
+
+const TOKEN_FILE: &str = "~/.config/weir/token";
+
 /// The output of `weir client-config --json`.
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 pub(super) struct Printed {
     destination: String,
     needs: Vec<Need>,
     pub(super) config: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 struct Need {
     kind: String,
     name: String,
@@ -44,17 +49,22 @@ pub(super) struct Access<'a> {
     pub(super) token: &'a str,
     /// The machine's network, if it is not that of the calling thread.
     pub(super) network: Option<Arc<Namespace>>,
+    /// `true` for a machine that exists beside another one. It needs a network of its own.
+    pub(super) is_second: bool,
 }
 
 /// A home directory with a workspace. All machines have the same path, because some tools hash
-/// it, so only one can exist at a time.
+/// it. Only one can exist at a time, apart from a second one whose scripts get that path by a mount.
 pub(super) struct Machine<'a> {
     trial: Trial,
     tool: &'a Tool,
     name: String,
     home: PathBuf,
+    printed: Printed,
     network: Option<Arc<Namespace>>,
     variables: Vec<(String, String)>,
+    /// Shell commands that change the environment of all later scripts.
+    pub(super) environment: &'static str,
     /// The configuration, if it is for a shell.
     profile: String,
     runs: Cell<u32>,
@@ -68,36 +78,74 @@ impl<'a> Machine<'a> {
         printed: &Printed,
     ) -> Result<Machine<'a>> {
         let trial = access.fleet.trial();
-        let home = trial.dir().join("machines/home");
+        let home = trial.dir().join(match access.is_second {
+            true => "second-machines/home",
+            false => "machines/home",
+        });
         ensure!(!home.exists(), "the previous machine is still in use");
         let mut machine = Machine {
             trial: trial.clone(),
             tool,
             name: name.to_owned(),
             home,
+            printed: printed.clone(),
             network: access.network.clone(),
             variables: Vec::new(),
+            environment: "",
             profile: String::new(),
             runs: Cell::new(0),
         };
         for (path, text) in &tool.files {
             append(&machine.path(path), text.as_bytes())?;
         }
-        match printed.destination.contains("shell") {
-            true => machine.profile = printed.config.clone(),
-            false => append(
-                &machine.path(&printed.destination),
-                printed.config.as_bytes(),
-            )?,
-        }
+        machine.paste()?;
         for need in &printed.needs {
             machine.provide(access, need)?;
         }
         append(&machine.toolchain(), b"")?;
-        if !tool.setup.is_empty() {
-            machine.prepare(&tool.setup)?;
-        }
+        machine.prepare(&format!("{}\n{}", tool.setup, tool.printed_commands))?;
         Ok(machine)
+    }
+
+    /// Follows the printed instructions again, without undoing them first.
+    pub(super) fn set_up_again(&mut self) -> Result<()> {
+        if !self.tool.has_unique_sections {
+            self.paste()?;
+        }
+        self.prepare(self.tool.printed_commands).map(drop)
+    }
+
+    fn paste(&mut self) -> Result<()> {
+        let Printed {
+            destination,
+            config,
+            ..
+        } = &self.printed;
+        match destination.contains("shell") {
+            true => self.profile += config,
+            false => append(&self.path(destination), config.as_bytes())?,
+        }
+        Ok(())
+    }
+
+    fn set_variable(&mut self, name: &str, value: &str) {
+        self.variables.push((name.to_owned(), value.to_owned()));
+    }
+
+    /// Gives later scripts this token. It is only in a file if the configuration allows that.
+    pub(super) fn use_token(&mut self, token: &str) -> Result<()> {
+        self.variables.retain(|(name, _)| name != "WEIR_TOKEN");
+        if self.printed.config.contains("WEIR_TOKEN_FILE") {
+            let file = self.shared_home().join(&TOKEN_FILE[2..]);
+            self.set_variable("WEIR_TOKEN_FILE", &file.to_string_lossy());
+        } else if !self.printed.config.contains(TOKEN_FILE) {
+            self.set_variable("WEIR_TOKEN", token);
+        }
+        write_token(&self.token_file(), token)
+    }
+
+    pub(super) fn token_file(&self) -> PathBuf {
+        self.path(TOKEN_FILE)
     }
 
     /// Builds the project from this input, and returns its output. A warning is an error.
@@ -115,9 +163,14 @@ impl<'a> Machine<'a> {
 
     /// Returns the output of a build that may warn, or `None` if it fails. Only a hang is an error.
     pub(super) fn try_build(&self, input: &str) -> Result<Option<Vec<u8>>> {
+        self.try_script(input, &self.tool.build_and_upload(input))
+    }
+
+    /// Like [`Self::try_build`], with the caller's own steps.
+    pub(super) fn try_script(&self, input: &str, script: &str) -> Result<Option<Vec<u8>>> {
         let begun = std::time::Instant::now();
-        match self.build_with_log(input) {
-            Err(error) if begun.elapsed() >= BUILD_LIMIT => Err(error),
+        match self.output_of(input, script) {
+            Err(error) if begun.elapsed() >= BUILD_LIMIT => Err(error.context("the build hangs")),
             Err(error) => {
                 self.trial.step(format!("{error:#}"));
                 Ok(None)
@@ -128,13 +181,14 @@ impl<'a> Machine<'a> {
 
     /// Builds the project from this input, and returns its output and what the tool has printed.
     pub(super) fn build_with_log(&self, input: &str) -> Result<(Vec<u8>, String)> {
+        self.output_of(input, &self.tool.build_and_upload(input))
+    }
+
+    fn output_of(&self, input: &str, script: &str) -> Result<(Vec<u8>, String)> {
         self.trial.step(format!("{}: build {input}", self.name));
-        fs::write(
-            self.path(self.tool.input),
-            format!("#include <system.h>\nint {input};\n"),
-        )?;
-        let log = self.run(self.tool.build)?;
-        let output = fs::read(self.path(self.tool.output)).context(self.tool.output)?;
+        // The output may be behind a link that is valid only where the script runs.
+        let log = self.run(&format!("{script}\ncat {} > ~/output", self.tool.output))?;
+        let output = fs::read(self.path("~/output"))?;
         ensure!(!output.is_empty(), "the output is empty");
         Ok((output, log))
     }
@@ -151,16 +205,25 @@ impl<'a> Machine<'a> {
 
     /// Like [`Self::run`], but without the configuration for the shell.
     pub(super) fn prepare(&self, script: &str) -> Result<String> {
-        let dirs = [self.home.join("bin")].into_iter();
+        let home = self.shared_home();
+        let dirs = [home.join("bin")].into_iter();
         let dirs = dirs.chain(self.tool.path.iter().cloned());
         let system = ["/usr/bin", "/bin", "/usr/sbin", "/sbin"].map(PathBuf::from);
-        let mut shell = Command::new("sh");
+        let mut shell = Command::new(if home == self.home { "sh" } else { "unshare" });
+        if home == self.home {
+            shell.arg("-ec");
+        } else {
+            let machines = [&self.home, &home].map(|it| it.with_file_name(""));
+            shell
+                .args(["--mount", "sh", "-ec", MOUNT_AND_RUN, "sh"])
+                .args(machines);
+        }
         shell
-            .args(["-ec", script])
+            .arg(format!("{}\n{script}", self.environment))
             .current_dir(self.path(""))
             .env_clear()
             .env("PATH", env::join_paths(dirs.chain(system))?)
-            .env("HOME", &self.home)
+            .env("HOME", &home)
             .envs([
                 ("USER", "builder"),
                 ("LC_ALL", "C.UTF-8"),
@@ -172,6 +235,11 @@ impl<'a> Machine<'a> {
         self.runs.set(self.runs.get() + 1);
         let _inside = self.network.as_ref().map(|it| it.enter()).transpose()?;
         run(&self.trial, self.tool.name, shell, &log, BUILD_LIMIT)
+    }
+
+    /// The home directory as the scripts of every machine see it.
+    fn shared_home(&self) -> PathBuf {
+        self.trial.dir().join("machines/home")
     }
 
     /// The file that gets the output of the next script.
@@ -186,15 +254,12 @@ impl<'a> Machine<'a> {
         let path = self.path(&need.name);
         let file_name = need.name.rsplit('/').next().unwrap_or_default();
         match (need.kind.as_str(), file_name) {
-            ("variable", "WEIR_TOKEN") => {
-                let variable = (need.name.clone(), access.token.to_owned());
-                self.variables.push(variable);
-            }
+            ("variable", "WEIR_TOKEN") => self.set_variable(&need.name, access.token),
             ("program", "weir") => {
                 fs::create_dir_all(self.home.join("bin"))?;
                 symlink(program::weir(&self.trial)?, self.home.join("bin/weir"))?;
             }
-            ("file", "token") => append(&path, format!("{}\n", access.token).as_bytes())?,
+            ("file", "token") => write_token(&path, access.token)?,
             ("file", "ca.pem") => append(&path, &fs::read(&access.ca)?)?,
             ("file", "client.crt") => append(&path, &issued("ci.crt")?)?,
             ("file", "client.key") => append(&path, &issued("ci.key")?)?,
@@ -228,6 +293,13 @@ impl Drop for Machine<'_> {
         }
         let _ = fs::rename(&self.home, self.home.with_file_name(&self.name));
     }
+}
+
+/// Replaces a token file atomically, because a running tool may be reading it.
+pub(super) fn write_token(file: &Path, token: &str) -> Result<()> {
+    let new = file.with_extension("new");
+    append(&new, format!("{token}\n").as_bytes())?;
+    Ok(fs::rename(new, file)?)
 }
 
 fn append(file: &Path, bytes: &[u8]) -> Result<()> {

@@ -4,11 +4,13 @@
 //! machines have the same output only after a cache hit. Everything runs with telemetry off, in a
 //! network that leads nowhere but to the cache.
 
+mod daily_use;
 mod full_setup;
 mod machine;
 mod routed;
 mod states;
 mod system_tools;
+mod table;
 mod team;
 mod tool;
 
@@ -20,7 +22,7 @@ use self::machine::{Access, Machine, Printed};
 pub use self::{
     full_setup::check_full_setup,
     routed::{Transfers, check_route},
-    states::check_states,
+    states::{check_cache_states, check_states},
     tool::Tool,
 };
 use crate::{
@@ -168,6 +170,7 @@ impl Cache {
             ca: self.fleet.certificate("ca.pem"),
             token: &self.token,
             network: None,
+            is_second: false,
         };
         Machine::new(&access, tool, name, &printed)
     }

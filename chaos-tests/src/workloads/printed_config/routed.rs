@@ -139,6 +139,7 @@ fn machine<'a>(
         ca: cluster.ca.clone(),
         token: &cluster.token,
         network: host.map(|host| host.namespace.clone()),
+        is_second: false,
     };
     Machine::new(&access, tool, name, &printed)
 }

@@ -1,58 +1,71 @@
 //! Takes a build tool through every role and every state of the cache, and compares what happens
 //! with its row of the table in the manual.
 
-use std::{collections::BTreeSet, fs, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use super::{
-    Tool,
+    Tool, daily_use,
     machine::Machine,
+    table::{BUILDS, FAILS, HIT, Table},
     team::{Role, Team},
 };
 use crate::{
     Trial,
     faults::rig::{Link, testbed::both},
-    harness::{support::says, wait::eventually},
+    harness::wait::eventually,
 };
-
-const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/clients.md");
 
 /// A bound for a hang, including the installation.
 const LIMIT: Duration = Duration::from_secs(2_400);
 
+/// The capacity of each node, which is small so that it is soon full.
+const CAPACITY_MIB: u64 = 24;
+
 /// The input that CI builds first.
 const CACHED: &str = "cached";
 
-/// The cells of the table. `BUILDS` is also right for a tool that gets a hit only sometimes.
-const HIT: &str = "hit";
-const BUILDS: &str = "builds";
 const IF_DECLARED: &str = "builds if declared";
-const FAILS: &str = "**fails**";
 
-/// For each column, the best outcome, and what the printed configuration has to say about any
-/// other.
-const COLUMNS: [(&str, &str); 8] = [
-    (HIT, "no tool may miss on another node"),
-    (BUILDS, "no tool may fail for a changed input"),
-    (BUILDS, "only if the project declares it"),
-    (BUILDS, "fail with a token that may only pull"),
-    (HIT, "node that is down"),
-    (HIT, "silent"),
-    (HIT, "fail while the cache is full"),
-    (BUILDS, "fail while no node responds"),
-];
+const TABLE: Table<8> = Table {
+    heading: "## What each tool does when something is wrong",
+    columns: [
+        (HIT, "no tool may miss on another node"),
+        (BUILDS, "no tool may fail for a changed input"),
+        (BUILDS, "only if the project declares it"),
+        (BUILDS, "fail with a token that may only pull"),
+        (HIT, "node that is down"),
+        (HIT, "silent"),
+        (HIT, "fail while the cache is full"),
+        (BUILDS, "fail while no node responds"),
+    ],
+};
 
-/// Checks the row of the table whose first cell is `name`. A wrong output or a hang is always an
+/// Checks the rows of both tables whose first cell is `name`. A wrong output or a hang is always an
 /// error.
 pub fn check_states(trial: &'static str, name: &'static str, install: fn(&Trial) -> Result<Tool>) {
     Trial::run(trial, LIMIT, move |trial| {
-        check_row(trial, name, &install(trial)?)
+        let tool = install(trial)?;
+        let mut team = Team::start(trial, &tool, CAPACITY_MIB)?;
+        daily_use::check_row(&mut team, name, &tool)?;
+        check_row(team, name, &tool)
     });
 }
 
-fn check_row(trial: &Trial, name: &str, tool: &Tool) -> Result<()> {
-    let mut team = Team::start(trial, tool, 24)?;
+/// Like [`check_states`], without the table of daily use.
+pub fn check_cache_states(
+    trial: &'static str,
+    name: &'static str,
+    install: fn(&Trial) -> Result<Tool>,
+) {
+    Trial::run(trial, LIMIT, move |trial| {
+        let tool = install(trial)?;
+        check_row(Team::start(trial, &tool, CAPACITY_MIB)?, name, &tool)
+    });
+}
+
+fn check_row<'a>(mut team: Team<'a>, name: &str, tool: &'a Tool) -> Result<()> {
     team.prefer(0)?;
     let cached = team.machine(Role::Ci)?.build(CACHED)?;
     let mut run = Run {
@@ -62,25 +75,7 @@ fn check_row(trial: &Trial, name: &str, tool: &Tool) -> Result<()> {
     };
     let mut cells = run.while_healthy(tool)?;
     cells.extend(run.during_faults()?);
-    let row = format!("| {name} | {} |", cells.join(" | "));
-    trial.step(&row);
-
-    let manual = fs::read_to_string(MANUAL)?;
-    let documented = manual
-        .lines()
-        .find_map(|line| line.strip_prefix(&format!("| {name} | ")));
-    let mut documented = documented.unwrap_or_default().split('|').map(str::trim);
-    for (cell, (best, caveat)) in cells.into_iter().zip(COLUMNS) {
-        let stated = documented.next().unwrap_or_default();
-        ensure!(
-            stated == cell || (stated, cell) == (BUILDS, HIT),
-            "the manual should have: {row}"
-        );
-        if stated != best {
-            says(&run.team.ci.config, caveat)?;
-        }
-    }
-    Ok(())
+    TABLE.check(&run.team, name, &cells)
 }
 
 struct Run<'a> {
@@ -169,7 +164,7 @@ impl Run<'_> {
     }
 
     fn build(&mut self, machine: &Machine<'_>, input: &str) -> Result<&'static str> {
-        let Some(output) = machine.try_build(input).context("the build hangs")? else {
+        let Some(output) = machine.try_build(input)? else {
             return Ok(FAILS);
         };
         if input == CACHED && output == self.cached {

@@ -4,7 +4,7 @@ use std::{env, path::PathBuf};
 
 use anyhow::Result;
 
-use super::tool::{RANDOM, Tool, directory_of};
+use super::tool::{RANDOM, Renewal, SIGNING_KEY, Tool, directory_of};
 use crate::{
     Trial,
     harness::{
@@ -14,11 +14,8 @@ use crate::{
     workloads::buildstream::{BuildStream, Release},
 };
 
-/// Gives a machine the signing keys that all machines of the trial share.
-const MAKE_NIX_KEYS: &str =
-    "[ -e ../../nix.key ] || nix key generate-secret --key-name weir-1 > ../../nix.key
-    cp ../../nix.key ~/.config/weir/
-    nix key convert-secret-to-public < ../../nix.key > ~/.config/weir/nix.pub";
+/// Credentials that the user has for another server.
+const OWN_NETRC: &str = "machine other.example login me password mine\n";
 
 /// Runs the printed command of the executor, if there is one, for the time of a build.
 const BUILD_ON_EXECUTOR: &str = r#"command=$(sed -n 's/^# \$ //p' ~/.config/buildstream.conf)
@@ -59,12 +56,12 @@ impl Tool {
     pub fn nix(trial: &Trial) -> Result<Tool> {
         let programs = installed::from_debian_sid(trial, "nix-bin", "nix")?;
         let busybox = require("busybox", "busybox-static")?;
+        let home = trial.dir().join("machines/home").display().to_string();
         // Nix would turn off substitution and retries on a machine without a network.
         let config = format!(
-            "experimental-features = nix-command\nstore = {}/machines/home/root\nsubstituters =\n\
+            "experimental-features = nix-command\nstore = {home}/root\nsubstituters =\n\
              substitute = true\nbuild-users-group =\nbuilders =\nsandbox-paths = /bin/sh={}\n\
-             build-hook = {}/nix __build-remote\n",
-            trial.dir().display(),
+             build-hook = {}/nix __build-remote\nnetrc-file = {home}/own-netrc\n",
             busybox.display(),
             programs.display()
         );
@@ -75,11 +72,22 @@ impl Tool {
         );
         Ok(Tool {
             variables: vec![("AWS_EC2_METADATA_DISABLED", "true".into())],
-            files: vec![("~/.config/nix/nix.conf", config), ("default.nix", project)],
+            files: vec![
+                ("~/.config/nix/nix.conf", config),
+                ("~/own-netrc", OWN_NETRC.into()),
+                ("default.nix", project),
+            ],
             output: "id",
-            setup: MAKE_NIX_KEYS.into(),
-            build: "nix build --file .; cat ~/root\"$(readlink result)\" > id; \
-                    ! command -v weir_push || weir_push \"$(readlink result)\"",
+            setup: format!(
+                "key=../../../{SIGNING_KEY}
+                [ -e $key ] || nix key generate-secret --key-name weir-1 > $key
+                cp $key ~/.config/weir/nix.key
+                nix key convert-secret-to-public < $key > ~/.config/weir/nix.pub"
+            ),
+            build: "nix build --file .; cat ~/root\"$(readlink result)\" > id",
+            upload: "! command -v weir_push || weir_push \"$(readlink result)\"",
+            clean: "rm -f result; nix store gc",
+            check_own_settings: "grep -F other.example \"$(nix config show netrc-file)\"",
             compiler_changes: &["echo newer > toolchain"],
             ..Tool::new("nix", [programs])
         })
@@ -100,7 +108,7 @@ impl Tool {
         );
         let config = "MACHINE = 'qemux86-64'\nBBFILES = '${TOPDIR}/*.bb'\nBBFILE_PATTERN_IGNORE_EMPTY_core = '1'\n\
                       INHERIT:remove = 'uninative create-spdx'\nASSUME_PROVIDED += 'quilt-native patch-replacement-native binutils-cross-x86_64 virtual/fakeroot-native'\n\
-                      HOSTTOOLS:remove = 'chrpath diffstat cpio rpcgen gawk'\n";
+                      HOSTTOOLS:remove = 'chrpath diffstat cpio rpcgen gawk'\nFETCHCMD_wget = 'wget --tries=2 --user-agent=own'\n";
         let recipe = format!(
             "LICENSE = 'MIT'\nINHIBIT_DEFAULT_DEPS = '1'\ninherit deploy nopackages\n\
              do_deploy() {{\n  {RANDOM} > ${{DEPLOYDIR}}/id\n}}\naddtask deploy\n\
@@ -114,9 +122,15 @@ impl Tool {
                 // This disables the sanity checks, which reject root and use the internet.
                 ("conf/sanity.conf", String::new()),
                 ("app.bb", recipe),
+                ("~/.netrc", OWN_NETRC.into()),
             ],
-            setup: "sed -n '/rclone/!s/^#   //p' conf/local.conf | sh -e".into(),
-            build: "bitbake -c deploy app; sed -n '/rclone/s/^#   //p' conf/local.conf | sh -e",
+            printed_commands: "sed -n '/rclone/!s/^#   //p' conf/local.conf | sh -e",
+            build: "bitbake -c deploy app",
+            upload: "sed -n '/rclone/s/^#   //p' conf/local.conf | sh -e",
+            clean: "rm -rf out sstate-cache tmp/stamps tmp/sstate-control tmp/work",
+            // BitBake's server outlives its client, and would create the workspace again.
+            stop: "while [ -e bitbake.lock ]; do sleep 0.1; done",
+            check_own_settings: "grep -F other.example ~/.netrc; bitbake-getvar --value FETCHCMD_wget | grep agent=own",
             ..Tool::new("yocto", [dir.join("bitbake/bin"), rclone.join("bin")])
         })
     }
@@ -129,6 +143,7 @@ impl Tool {
         )?);
         tool.ci_options = &["--executor", "http://localhost:50051"];
         tool.build = BUILD_ON_EXECUTOR;
+        tool.renewal = Renewal::DuringTask("Waiting for the remote build");
         Ok(tool)
     }
 

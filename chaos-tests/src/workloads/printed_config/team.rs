@@ -1,5 +1,7 @@
 //! Three nodes under one DNS name, with the configurations and tokens of CI and of a developer.
 
+use std::mem;
+
 use anyhow::{Context, Result, ensure};
 
 use super::{
@@ -9,9 +11,11 @@ use super::{
 use crate::{
     Trial,
     harness::{
+        fleet::node_host_name,
         random,
-        routes::{Route, RoutedCluster, Setup},
-        support::write_file,
+        routes::{Host, Route, RoutedCluster, Setup},
+        support::{says, write_file},
+        wait::eventually,
     },
     workloads::load::content::Digest,
 };
@@ -29,7 +33,7 @@ pub(super) struct Team<'a> {
     pub(super) ci: Printed,
     developer: Printed,
     pull_token: String,
-
+    push_token: String,
     tool: &'a Tool,
     machines: u32,
     fillers: u64,
@@ -54,12 +58,8 @@ impl<'a> Team<'a> {
         let cluster = RoutedCluster::start(trial, Route::Dns, &setup)?;
 
         let weir = |words: &[&str]| cluster.fleet.weir(0, words, COMMAND_LIMIT);
-        let created = weir(&["client-token", "create", "developer", "--may", "pull"])?;
-        let pull_token = created
-            .lines()
-            .find(|it| !it.contains(' '))
-            .context("no token")?
-            .to_owned();
+        let pull_token = create_token(&cluster, "developer", "--may=pull")?;
+        let push_token = create_token(&cluster, "runner", "--may=push")?;
         // Only an instance without public pulls gets sources.
         let rules = weir(&["access"])?.replace("\"anyone\"", "\"token:developer\"");
         weir(&["access", "set", &write_file(trial, "access.toml", &rules)?])?;
@@ -85,6 +85,7 @@ impl<'a> Team<'a> {
             ci,
             developer,
             pull_token,
+            push_token,
             tool,
             machines: 0,
             fillers: 0,
@@ -93,8 +94,35 @@ impl<'a> Team<'a> {
 
     /// Returns a machine that has never built.
     pub(super) fn machine(&mut self, role: Role) -> Result<Machine<'a>> {
+        self.machine_on(role, None)
+    }
+
+    /// Returns a CI machine that can work while another machine exists.
+    pub(super) fn second_runner(&mut self) -> Result<Machine<'a>> {
+        let host = self.cluster.add_host()?;
+        self.machine_on(Role::Ci, Some(host))
+    }
+
+    /// Replaces the token of a role, and returns the new one once the old one is rejected.
+    pub(super) fn replace_token(&mut self, role: Role) -> Result<String> {
+        let (name, token) = match role {
+            Role::Ci => ("runner", &mut self.push_token),
+            Role::Developer | Role::PullOnlyCi => ("developer", &mut self.pull_token),
+        };
+        let old = mem::replace(token, create_token(&self.cluster, name, "--replace")?);
+        for node in self.cluster.fleet.members() {
+            let route = format!("::{}:", node_host_name(node));
+            let options = ["--connect-to", &route, "--oauth2-bearer", &old, "-I"];
+            eventually("the old token to be rejected", COMMAND_LIMIT, || {
+                says(&self.cluster.curl("/kv/team/absent", &options)?, " 401")
+            })?;
+        }
+        Ok(token.clone())
+    }
+
+    fn machine_on(&mut self, role: Role, host: Option<Host>) -> Result<Machine<'a>> {
         let (printed, token) = match role {
-            Role::Ci => (&self.ci, &self.cluster.token),
+            Role::Ci => (&self.ci, &self.push_token),
             Role::Developer => (&self.developer, &self.pull_token),
             Role::PullOnlyCi => (&self.ci, &self.pull_token),
         };
@@ -102,9 +130,10 @@ impl<'a> Team<'a> {
             fleet: &self.cluster.fleet,
             ca: self.cluster.ca.clone(),
             token,
+            is_second: host.is_some(),
             // Resolvers prefer addresses near their own, and the first two nodes are equally near
-            // to this one.
-            network: None,
+            // to the calling thread's.
+            network: host.map(|host| host.namespace),
         };
         self.machines += 1;
         Machine::new(
@@ -152,4 +181,11 @@ impl<'a> Team<'a> {
         ensure!(response == "200" || response.ends_with("507"), "{response}");
         Ok(response == "200")
     }
+}
+
+fn create_token(cluster: &RoutedCluster, name: &str, option: &str) -> Result<String> {
+    let words = ["client-token", "create", name, option];
+    let created = cluster.fleet.weir(0, &words, COMMAND_LIMIT)?;
+    let token = created.lines().find(|it| !it.contains(' '));
+    Ok(token.context("no token")?.to_owned())
 }

@@ -23,6 +23,24 @@ const GIT_COMMIT: &str = "git init -q -b main && git add . && \
 const NEWER_COMPILER: &str = r#"printf '%s\n' '#!/bin/sh' '[ "$1" != --version ] || echo newer' \
     'exec /usr/bin/cc "$@"' > ~/bin/cc; chmod +x ~/bin/cc"#;
 
+/// The file, in the trial's directory, with the signing key of all machines. The set-up of a tool
+/// that signs its results creates it.
+pub(super) const SIGNING_KEY: &str = "signing.key";
+
+/// The input for which the task of a tool with [`Renewal::DuringTask`] is slow.
+pub(super) const SLOW_INPUT: &str = "renewed";
+
+/// The point of a build at which a test renews its token.
+#[derive(Clone, Copy)]
+pub(super) enum Renewal {
+    /// Between two calls of the tool in one script. The second waits for as many seconds as the
+    /// tool's server reuses a token.
+    BetweenCalls { reuse_seconds: u32 },
+    /// When the tool's only call has printed this text. The task for [`SLOW_INPUT`] then takes
+    /// longer than the tool reuses a token.
+    DuringTask(&'static str),
+}
+
 /// An installed build tool with a project of one task. Paths are relative to the workspace.
 pub struct Tool {
     /// Its name for `weir client-config`.
@@ -33,10 +51,20 @@ pub struct Tool {
     pub(super) files: Vec<(&'static str, String)>,
     pub(super) input: &'static str,
     pub(super) output: &'static str,
-    /// Shell commands: before a machine's first build, for each build, and after the last.
+    /// Shell commands that prepare a new machine.
     pub(super) setup: String,
+    /// Shell commands that run those in the comments of the configuration.
+    pub(super) printed_commands: &'static str,
     pub(super) build: &'static str,
+    /// Shell commands that follow a build, if its results are not in the cache before.
+    pub(super) upload: &'static str,
+    /// Shell commands that remove the local results, but not what the tool remembers of the cache.
+    pub(super) clean: &'static str,
+    /// Shell commands that follow a machine's last build.
     pub(super) stop: &'static str,
+    /// Shell commands that fail if a setting of the user in `files` no longer applies.
+    pub(super) check_own_settings: &'static str,
+    pub(super) renewal: Renewal,
     /// Options of `weir client-config` for a developer; none if the default will do.
     pub(super) developer_options: &'static [&'static str],
     /// Further options of `weir client-config` for CI.
@@ -45,6 +73,8 @@ pub struct Tool {
     /// knows nothing of compilers, and the project declares the file `toolchain` beside its
     /// input.
     pub(super) compiler_changes: &'static [&'static str],
+    /// `true` if its file cannot contain the configuration twice.
+    pub(super) has_unique_sections: bool,
     pub(super) supports_tls: bool,
     pub(super) supports_certificates: bool,
     pub(super) has_read_only_setting: bool,
@@ -59,7 +89,8 @@ impl Tool {
         let app = format!(
             "kind: manual\nbuild-depends: [base.bst]\nsources:\n- kind: local\n  path: input\n\
              variables:\n  strip-binaries: ''\n\
-             config:\n  install-commands:\n  - busybox {RANDOM} > '%{{install-root}}/id'\n"
+             config:\n  install-commands:\n  - if busybox grep -q {SLOW_INPUT} input; then busybox sleep 75; fi\n  \
+             - busybox {RANDOM} > '%{{install-root}}/id'\n"
         );
         Ok(Tool {
             files: vec![
@@ -72,6 +103,9 @@ impl Tool {
                 .into(),
             build: "rm -rf out; bst build app.bst; \
                     bst artifact checkout --deps none --directory out app.bst",
+            clean: "rm -rf ~/.cache/buildstream",
+            renewal: Renewal::DuringTask("Running commands"),
+            has_unique_sections: true,
             supports_certificates: true,
             compiler_changes: &["echo >> base/bin/busybox"],
             ..Tool::new("bst", [directory_of(bst)?])
@@ -96,7 +130,9 @@ impl Tool {
             ],
             output: "bazel-bin/id",
             build: "bazel build //:b",
+            clean: "bazel clean",
             stop: "bazel shutdown",
+            renewal: Renewal::BetweenCalls { reuse_seconds: 11 },
             supports_certificates: true,
             ..Tool::new(name, [bazel::install(trial, version)?])
         })
@@ -119,6 +155,7 @@ impl Tool {
             output: "app/out/id",
             setup: GIT_COMMIT.into(),
             build: "moon run app:make",
+            clean: "rm -rf .moon/cache app/out",
             // The default changes workspace.yml, which CI would have to share.
             developer_options: &["--read-only"],
             supports_certificates: true,
@@ -148,6 +185,8 @@ impl Tool {
             ],
             output: "dist/codegen/id",
             build: "pants export-codegen //:make",
+            clean: "rm -rf dist ~/.cache/pants/lmdb_store",
+            has_unique_sections: true,
             needs_host_name: true,
             ..Tool::new("pants", [prefix.join("bin")])
         })
@@ -161,11 +200,8 @@ impl Tool {
             "tasks.register('make', Exec) {{\n  inputs.files('input', 'toolchain')\n  outputs.file('out/id')\n  \
              outputs.cacheIf {{ true }}\n  commandLine('sh', '-c', '{RANDOM} > out/id')\n}}\n"
         );
-        // Runs the commands in the printed comments. Each machine has its own trust store in
-        // place of that of the shared JDK.
-        let setup = "sed -n 's|^//   ||p' settings.gradle.kts | \
-                     sed 's|-cacerts|-keystore ~/cacerts|' | sh -e\n\
-                     printf '%s\\n' systemProp.javax.net.ssl.trustStore=\"$HOME/cacerts\" \
+        // Each machine has its own trust store in place of that of the shared JDK.
+        let setup = "printf '%s\\n' systemProp.javax.net.ssl.trustStore=\"$HOME/cacerts\" \
                      systemProp.javax.net.ssl.trustStorePassword=changeit > gradle.properties";
         Ok(Tool {
             variables: vec![
@@ -179,6 +215,9 @@ impl Tool {
             ],
             files: vec![("build.gradle", build)],
             setup: setup.into(),
+            printed_commands: "sed -n 's|^//   ||p' settings.gradle.kts | \
+                               sed 's|-cacerts|-keystore ~/cacerts|' | sh -e",
+            clean: "rm -rf out",
             build: "rm -rf \"$GRADLE_USER_HOME\"/caches/build-cache-*; \
                     gradle --no-daemon --console=plain -Dorg.gradle.welcome=never --build-cache make",
             supports_certificates: true,
@@ -190,6 +229,7 @@ impl Tool {
         let ccache = directory_of(require("ccache", "ccache")?)?;
         Ok(Tool {
             build: "ccache cc -isystem ~/include -c input.c -o id.o",
+            clean: "ccache --clear",
             supports_tls: false,
             ..Tool::compiler_cache("ccache", ccache)?
         })
@@ -197,8 +237,9 @@ impl Tool {
 
     pub fn sccache(trial: &Trial) -> Result<Tool> {
         Ok(Tool {
+            build: "sccache cc -isystem ~/include -c input.c -o id.o",
             // Stopping the server waits for its uploads.
-            build: "sccache cc -isystem ~/include -c input.c -o id.o; sccache --stop-server > /dev/null",
+            upload: "sccache --stop-server > /dev/null",
             stop: "sccache --stop-server",
             ..Tool::compiler_cache("sccache", pypi::sccache(trial)?)?
         })
@@ -214,9 +255,10 @@ impl Tool {
         tool.variables.extend([
             ("TURBO_TELEMETRY_DISABLED", "1".into()),
             ("TURBO_NO_UPDATE_NOTIFIER", "1".into()),
-            ("TURBO_REMOTE_CACHE_SIGNATURE_KEY", "k".repeat(32)),
         ]);
-        tool.build = "turbo run build";
+        tool.setup +=
+            &format!("\nkey=../../../{SIGNING_KEY}; [ -e $key ] || {RANDOM} > $key; cp $key ~/key");
+        tool.build = "TURBO_REMOTE_CACHE_SIGNATURE_KEY=$(cat ~/key) turbo run build";
         Ok(tool)
     }
 
@@ -244,16 +286,32 @@ impl Tool {
             input: "input",
             output: "out/id",
             setup: String::new(),
+            printed_commands: "",
             build: "",
+            upload: "",
+            clean: "",
             stop: "",
+            check_own_settings: "",
+            renewal: Renewal::BetweenCalls { reuse_seconds: 0 },
             developer_options: &[],
             ci_options: &[],
             compiler_changes: &[],
+            has_unique_sections: false,
             supports_tls: true,
             supports_certificates: false,
             has_read_only_setting: true,
             needs_host_name: false,
         }
+    }
+
+    /// Returns the shell commands that build the project from this input.
+    pub(super) fn build_from(&self, input: &str) -> String {
+        let (file, build) = (self.input, self.build);
+        format!("printf '#include <system.h>\\nint {input};\\n' > {file}\n{build}\n")
+    }
+
+    pub(super) fn build_and_upload(&self, input: &str) -> String {
+        self.build_from(input) + self.upload
     }
 
     /// Compilers are deterministic, so a wrapper of the assembler adds a random symbol.
@@ -301,6 +359,7 @@ impl Tool {
             input: "app/input",
             output: "app/out/id",
             setup: format!("{GIT_COMMIT}; ln -s '{}' node_modules", modules.display()),
+            clean: "rm -rf .turbo .nx ~/.nx app/out",
             ..Tool::new(name, [programs, node()?])
         })
     }

@@ -1,10 +1,19 @@
-//! Protects: the rows of the manual's table of clients that `ci::client_states` leaves out are
+//! Protects: the rows of the manual's tables of clients that `ci::client_states` leaves out are
 //! true.
 
 use weir_chaos_tests::workloads::{
     bazel::Version,
     printed_config::{Tool, check_states},
 };
+
+#[test]
+fn buildstream() {
+    check_states(
+        "states-buildstream-all",
+        "BuildStream 2.8.1",
+        Tool::buildstream,
+    );
+}
 
 #[test]
 fn executor() {

@@ -1,4 +1,4 @@
-//! Protects: Yocto's row of the table of clients in the manual is true.
+//! Protects: Yocto's rows of the tables of clients in the manual are true.
 
 use weir_chaos_tests::workloads::printed_config::{Tool, check_states};
 
