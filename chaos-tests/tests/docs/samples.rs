@@ -76,7 +76,7 @@ fn read_toml(text: &str, dir: &Path) -> Result<()> {
         let file = dir.join("target.toml");
         fs::write(&file, &text)?;
         Target::load(&file)?;
-    } else if has("[archive]") {
+    } else if has("[archive]") || has("[[retention.rule]]") {
         ClusterDocument::parse(&text, dir)?;
     } else if has("[[rule]]") && !has("who") {
         Rules::parse(&text)?;

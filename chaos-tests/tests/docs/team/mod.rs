@@ -93,6 +93,7 @@ pub(crate) fn follow_guides(runner: &Runner<Deployment>, bazel: &Path) -> Result
             checked.with_context(|| format!("after {}", block.place))?;
         }
     }
+    ensure!(has_rules, "no section of the guide has set the rules");
     runner.run(WORKSTATION, "await-prometheus").map(drop)
 }
 
