@@ -14,8 +14,14 @@ use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tower::ServiceExt;
-use weir_chaos_tests::harness::{
-    fleet::Fleet, oidc_issuer::Issuer, runtime::single_threaded, support::report,
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::Fleet,
+        oidc_issuer::Issuer,
+        runtime::single_threaded,
+        support::{one_node, report, set_rules},
+    },
 };
 
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -113,6 +119,16 @@ fn trusting(fleet: &Fleet, provider: &Issuer) -> String {
         "login = {{ name = 'staff', issuer = '{issuer}', client_id = 'weir-login', url = '{url}' }}
          jwt = [{{ name = 'ci', issuer = '{issuer}', audience = 'weir', keys_url = '{issuer}/keys' }}]"
     )
+}
+
+/// Starts a node that serves commands on its client port, and a provider that its rules trust.
+fn start_public(trial: &Trial, rules: &str) -> Result<(Fleet, Issuer)> {
+    let mut options = one_node(true);
+    options.settings.push("listen.public_admin=true".into());
+    let fleet = Fleet::on_loopback(trial, options)?;
+    let provider = Issuer::start_provider(trial)?;
+    set_rules(&fleet, &(trusting(&fleet, &provider) + rules))?;
+    Ok((fleet, provider))
 }
 
 /// Begins a sign-in on the first node, and ends it on the last. Returns the token, or the error

@@ -65,8 +65,8 @@ enum RefsCommand {
 
 /// Explain why refs exist, or why they were removed
 ///
-/// With --instance, this also covers the fallback of that instance. Removals that the
-/// history no longer has are known only to the nodes that were running at the time.
+/// With --instance, the command also searches the fallback of that instance. Removals that
+/// the history no longer has are known only to the nodes that were running at the time.
 ///
 /// Example: weir ref explain --element components/gcc.bst
 #[derive(Args)]

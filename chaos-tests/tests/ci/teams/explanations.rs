@@ -8,15 +8,13 @@ use serde_json::json;
 use weir_chaos_tests::{
     Trial,
     harness::{
-        fleet::Fleet,
-        oidc_issuer::Issuer,
-        support::{ask, one_node, sample, says, set_rules, write_file},
+        support::{ask, sample, says, write_file},
         wait::eventually,
     },
     workloads::{load::content::Digest, synthetic_artifact::Element},
 };
 
-use super::{STEP_TIMEOUT, TIMEOUT, Visitor, trusting};
+use super::{STEP_TIMEOUT, TIMEOUT, Visitor, start_public};
 
 const RULES: &str = "
 instance = [{ name = 'firmware', cas = 'isolated' }, { name = 'firmware/mr', fallback = 'firmware' }]
@@ -29,13 +27,7 @@ rule = [
 #[test]
 fn developers_and_visitors_explain_the_misses_of_their_instances() {
     Trial::run("explanations", TIMEOUT, |trial| {
-        let mut options = one_node(true);
-        options.settings.push("listen.public_admin=true".into());
-        let (fleet, issuer) = (
-            Fleet::on_loopback(trial, options)?,
-            Issuer::start_provider(trial)?,
-        );
-        set_rules(&fleet, &(trusting(&fleet, &issuer) + RULES))?;
+        let (fleet, issuer) = start_public(trial, RULES)?;
         let runner = |id: u64| {
             let token = issuer.job_token(json!({"ref_protected": "true", "runner_id": id}))?;
             anyhow::Ok(Visitor::of(&fleet, 0)?.with_token(&token))

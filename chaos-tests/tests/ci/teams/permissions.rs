@@ -10,17 +10,15 @@ use tonic::Code;
 use weir_chaos_tests::{
     Trial,
     harness::{
-        fleet::Fleet,
-        oidc_issuer::Issuer,
         program,
-        support::{ask, one_node, says, set_rules},
+        support::{ask, says},
         wait::{eventually, until},
     },
     workloads::{load::content::Digest, requests},
 };
 
 use self::{Level::*, Scope::*};
-use super::{STEP_TIMEOUT, TIMEOUT, Visitor, create_token, sign_in, trusting};
+use super::{STEP_TIMEOUT, TIMEOUT, Visitor, create_token, sign_in, start_public, trusting};
 
 #[derive(Clone, Copy, PartialEq, PartialOrd, Debug)]
 enum Level {
@@ -223,21 +221,10 @@ fn is_served(caller: &Visitor, scope: Scope, route: &str, instance: &str) -> Res
     Ok(![401, 403].contains(&caller.send(&route, "")?.status().as_u16()))
 }
 
-fn start(trial: &Trial) -> Result<(Fleet, Issuer)> {
-    let mut options = one_node(true);
-    options.settings.push("listen.public_admin=true".into());
-    let (fleet, provider) = (
-        Fleet::on_loopback(trial, options)?,
-        Issuer::start_provider(trial)?,
-    );
-    set_rules(&fleet, &(trusting(&fleet, &provider) + RULES))?;
-    Ok((fleet, provider))
-}
-
 #[test]
 fn every_kind_of_caller_has_its_permissions_on_every_route() {
     Trial::run("permissions", TIMEOUT, |trial| {
-        let (fleet, provider) = start(trial)?;
+        let (fleet, provider) = start_public(trial, RULES)?;
         fleet.certs(&["client", "ci"])?;
         let anonymous = || Visitor::of(&fleet, 0);
         let token =
@@ -346,7 +333,7 @@ fn every_kind_of_caller_has_its_permissions_on_every_route() {
 #[test]
 fn only_those_who_may_pull_there_see_the_name_of_an_instance() {
     Trial::run("private-names", TIMEOUT, |trial| {
-        let (fleet, provider) = start(trial)?;
+        let (fleet, provider) = start_public(trial, RULES)?;
         let job = Visitor::of(&fleet, 0)?
             .with_token(&provider.job_token(json!({"sub": "skunk-branch", "project_id": 5}))?);
         let push = [

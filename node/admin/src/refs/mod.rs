@@ -20,7 +20,7 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::sync::Semaphore;
 use tonic::Status;
 use weir_archive::Archive;
-use weir_auth::access::{Access, Permission};
+use weir_auth::access::Permission;
 use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
 use weir_replication::retention::{RetentionAdmin, RulesSource};
 use weir_server::listen::caller::Connection;
@@ -125,8 +125,7 @@ impl Refs {
         actor: Actor,
     ) -> Result<Arc<Selection>, Status> {
         self.wait_for_refs(&filter).await?;
-        let access = Access::read(&self.cluster.consensus.state().borrow().access.text);
-        let access = access.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let access = damage::access_rules(&self.cluster.consensus.state().borrow())?;
         let filter = Filter::new(filter, self.cluster.now())?.for_releases(access);
         Ok(Selection::new(&self.cluster.consensus, filter, actor))
     }

@@ -348,7 +348,7 @@ mod slow {
         }
     }
 
-    /// With two sign-ins a day and a lifetime of a week, everybody has the most tokens that they can.
+    /// Each person has the maximum number of tokens, as after a week of two sign-ins a day.
     #[test]
     fn all_tokens_of_2000_people_with_400_groups_fit_even_if_rules_name_every_group() {
         let groups =
