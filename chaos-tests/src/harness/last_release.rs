@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The commit of the last release. Raise it after each.
-const LAST: &str = "fa91dd49";
+const LAST: &str = "d73f2149";
 
 /// The last release that neither compresses nor chunks blobs.
 const BEFORE_COMPRESSION: &str = "0e6d51f";

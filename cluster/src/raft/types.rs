@@ -55,6 +55,7 @@ impl fmt::Display for Proposal {
             Command::AddPin { .. } => "add a pin",
             Command::RemovePin { .. } => "remove a pin",
             Command::RetainRefs { .. } => "retain refs",
+            Command::AdoptMajorities => "adopt majorities",
             Command::TrimRefs { .. } => "trim refs",
             Command::SetUpstream { .. } => "set an upstream",
             Command::MirrorRefs { .. } => "mirror refs",

@@ -11,16 +11,19 @@ use weir_core::{
     entropy,
     testing::sample,
 };
-use weir_state::{Command, RefKey, RefKind, RefValue, Response, consensus::Consensus};
+use weir_state::{
+    Command, RefKey, RefKind, RefValue, Response, consensus::Consensus, placement::view::View,
+};
 
 use super::{
     cluster::{Cluster, pause, read_blob},
     node::Process,
     recorder::Recorder,
+    results,
 };
 
 pub(super) const CLIENTS: usize = 4;
-const KEYS: u64 = 6;
+pub(super) const KEYS: u64 = 6;
 /// Timeout of a client's call.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Size of a large blob. Blobs above 1 MiB are streamed.
@@ -70,20 +73,25 @@ async fn call(cluster: &Cluster, client: usize) {
         return;
     };
     let recorder = cluster.recorder();
-    let what = match entropy::rng().random_range(0..100) {
+    let what = match entropy::rng().random_range(0..130) {
         0..30 => "push",
         30..55 => "set",
         55..80 => "look",
         80..95 => "fetch",
-        _ => "find",
+        95..100 => "find",
+        100..110 => "update",
+        _ => "lookup",
     };
+    let key = entropy::rng().random_range(0..KEYS);
     let calling = async {
         match what {
             "push" => push(cluster, &process).await,
             "set" => set(recorder, &process).await,
             "look" => look(recorder, &process).await,
             "fetch" => fetch(recorder, &process).await,
-            _ => find(recorder, &process).await,
+            "find" => find(recorder, &process).await,
+            "update" => results::update(recorder, &process, key).await,
+            _ => results::look_up(recorder, &process, key).await,
         }
     };
     attempt(recorder, (number, &process), (client, what), calling).await;
@@ -140,15 +148,18 @@ async fn push(cluster: &Cluster, process: &Process) -> Result<String, Error> {
         true => LARGE_BYTES,
         false => entropy::rng().random_range(1..2_000),
     };
+    let begun = process.gateway.view();
     let digest = put_bytes(&*process.blobs, sample(entropy::random(), len)).await?;
-    acknowledged(cluster, process, digest);
+    acknowledged(cluster, process, &begun, digest);
     point(cluster.recorder(), process, digest).await
 }
 
-/// Records an acknowledged blob, and checks that a write quorum of copies already exists.
-fn acknowledged(cluster: &Cluster, process: &Process, digest: Digest) {
+/// Records an acknowledged blob, and checks that a write quorum of copies already exists. A
+/// setting that was raised after the view `begun` does not apply to the upload.
+fn acknowledged(cluster: &Cluster, process: &Process, begun: &View, digest: Digest) {
     let copies = cluster.copies(digest);
     let needed = process.gateway.view().write_quorum();
+    let needed = needed.min(begun.state().settings.write_quorum as usize);
     if copies < needed {
         let what = format!("blob {digest} is acknowledged at {copies} of {needed} copies");
         cluster.recorder().violation(what);
@@ -163,6 +174,7 @@ pub(super) async fn upload_slowly(cluster: Cluster) {
     };
     let bytes = sample(entropy::random(), LARGE_BYTES);
     let digest = Digest::of(&bytes);
+    let begun = process.gateway.view();
     let uploading = async {
         if let Put::Upload(mut upload) = process.blobs.put(digest).await? {
             for buffer in bytes.chunks(STREAM_BUFFER_BYTES) {
@@ -171,7 +183,7 @@ pub(super) async fn upload_slowly(cluster: Cluster) {
             }
             upload.commit().await?;
         }
-        acknowledged(&cluster, &process, digest);
+        acknowledged(&cluster, &process, &begun, digest);
         Ok::<_, Error>(())
     };
     let response = uploading.await.map_err(|error| error.to_string());

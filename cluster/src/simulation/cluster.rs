@@ -22,16 +22,16 @@ use weir_state::{
 };
 
 use super::{
-    clients::ref_key,
+    clients::{KEYS, ref_key},
     network::Network,
     node::{self, Identity, Process, Volume},
     recorder::Recorder,
+    results,
 };
 use crate::raft::{Barred, RaftConfig};
 
 /// Deadline for a cluster without faults to converge.
 const TIMEOUT: Duration = Duration::from_secs(300);
-const ZONES: usize = 3;
 
 /// A simulated cluster. Clones refer to the same cluster.
 #[derive(Clone)]
@@ -40,6 +40,8 @@ pub(super) struct Cluster {
     /// The Raft configuration for newly added nodes.
     raft: RaftConfig,
     chunking: Option<ChunkingConfig>,
+    /// The zones of the nodes in the order in which they are added. Further nodes repeat them.
+    zones: &'static [usize],
     pub(super) network: Network,
     // A blocking mutex: never held across an await.
     nodes: Arc<Mutex<BTreeMap<usize, Node>>>,
@@ -64,6 +66,7 @@ impl Cluster {
             recorder,
             raft: node::raft_config(),
             chunking: None,
+            zones: &[0, 1, 2],
             nodes: Arc::default(),
         }
     }
@@ -79,6 +82,10 @@ impl Cluster {
         Self { chunking, ..self }
     }
 
+    pub(super) fn with_zones(self, zones: &'static [usize]) -> Self {
+        Self { zones, ..self }
+    }
+
     pub(super) fn recorder(&self) -> &Recorder {
         &self.recorder
     }
@@ -89,11 +96,14 @@ impl Cluster {
 
     /// Creates a cluster of `count` nodes and waits until it has converged.
     pub(super) async fn begin(&self, count: usize) {
+        self.begin_with(count, Settings::default()).await;
+    }
+
+    /// Like [`Self::begin`], with other settings than the defaults.
+    pub(super) async fn begin_with(&self, count: usize, settings: Settings) {
         let settings = Settings {
-            replicas: 3,
-            write_quorum: 2,
             initial_nodes: MAX_INITIAL_NODES.min(count as u32),
-            ..Settings::default()
+            ..settings
         };
         let first = self.add(Some(settings));
         self.start(first).await;
@@ -120,7 +130,7 @@ impl Cluster {
         let identity = Identity {
             number,
             id: NodeId::mint(&mut entropy::rng()),
-            member: node::member(number, number % ZONES),
+            member: node::member(number, self.zones[number % self.zones.len()]),
             founds,
             raft: self.raft.clone(),
             chunking: self.chunking,
@@ -415,6 +425,12 @@ impl Cluster {
             for digest in &blobs {
                 if let Err(error) = read_blob(&process, *digest).await {
                     let what = format!("blob {digest} cannot be read through node {number}");
+                    self.recorder.violation(format!("{what}: {error}"));
+                }
+            }
+            for key in 0..KEYS {
+                if let Err(error) = results::look_up(&self.recorder, &process, key).await {
+                    let what = format!("result {key} cannot be read through node {number}");
                     self.recorder.violation(format!("{what}: {error}"));
                 }
             }

@@ -15,7 +15,8 @@
 //! owners. Finally, all acknowledged data is read through every node. Invariants are checked
 //! throughout the run (`recorder`), and the responses to clients at the end (`history`).
 //!
-//! The same run with the chunking layer and near-duplicate large blobs is in `chunks`.
+//! The same run with the chunking layer and near-duplicate large blobs is in `chunks`. Runs with
+//! other replication settings and zones are in `plans`.
 //!
 //! Scripted scenarios use the same simulated nodes. Those that test Raft are in `raft`.
 //!
@@ -36,8 +37,10 @@ mod leadership;
 mod network;
 mod node;
 mod operator;
+mod plans;
 mod raft;
 mod recorder;
+mod results;
 mod scale;
 mod tests;
 

@@ -23,6 +23,7 @@ use weir_core::{
     testing::{Keep, MemoryStore, SimDisk},
 };
 use weir_replication::{
+    action_cache::ActionCache,
     chunking::{Chunked, ChunkingConfig},
     gateway::Replicated,
     peer::{
@@ -154,6 +155,7 @@ pub(super) struct Process {
     pub(super) gateway: Replicated,
     /// The blob interface for clients and retention: the gateway, or the chunking layer above it.
     pub(super) blobs: Arc<dyn ClusterBlobs>,
+    pub(super) results: ActionCache,
     announced: Arc<AtomicBool>,
     entered: Arc<AtomicBool>,
     barred: Arc<std::sync::Mutex<Option<Barred>>>,
@@ -226,6 +228,13 @@ pub(super) async fn start(
         Arc::clone(&store) as _,
         Arc::clone(&peers) as _,
         view.clone(),
+    );
+    let results = ActionCache::new(
+        me,
+        Arc::clone(&store) as _,
+        Arc::clone(&peers) as _,
+        view.clone(),
+        ResultEvents::default(),
     );
     let mut blobs: Arc<dyn ClusterBlobs> = Arc::new(gateway.clone());
     if let Some(config) = identity.chunking {
@@ -310,6 +319,7 @@ pub(super) async fn start(
         consensus,
         gateway,
         blobs,
+        results,
         announced,
         entered,
         barred,

@@ -161,7 +161,7 @@ async fn replace(cluster: &Cluster) {
 
 async fn settle(cluster: &Cluster) {
     let settings = Settings {
-        replicas: entropy::rng().random_range(2..=4),
+        replicas: entropy::rng().random_range(2..=5),
         ..cluster.state().settings.clone()
     };
     let replicas = settings.replicas;

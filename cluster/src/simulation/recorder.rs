@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use weir_core::Digest;
 
-use super::{Outcome, history::History};
+use super::{Outcome, history::History, results::Updates};
 use crate::raft::Applied;
 
 /// Event counts, used to check that a run exercised the cluster.
@@ -40,6 +40,7 @@ pub(super) struct Record {
     violations: Vec<String>,
     pub(super) counts: Counts,
     pub(super) history: History,
+    pub(super) updates: Updates,
     /// Blobs that were acknowledged.
     pub(super) blobs: Vec<Digest>,
     /// The list record, chunk table and chunks of each acknowledged blob that is chunked.

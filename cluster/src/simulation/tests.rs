@@ -17,7 +17,9 @@ use super::{
     chunks::near_duplicates,
     eviction::evicted,
     leadership::{leader_in_the_way, minority},
-    older_copy, power_cuts, run,
+    older_copy,
+    plans::{self, Case},
+    power_cuts, run,
 };
 
 /// Environment variable that selects the seeds: a count of seeds starting at 0, or a range such as
@@ -85,8 +87,40 @@ fn all_hold(seeds: std::ops::Range<u64>, script: fn(u64) -> Outcome) {
     }
 }
 
+/// Asserts that the plan comes true in each case.
+fn plans_hold(seed: u64, cases: impl IntoIterator<Item = Case>) {
+    for (case, seed) in cases.into_iter().zip(seed..) {
+        let outcome = plans::run(seed, case);
+        let violations = outcome.violations;
+        if let Some(file) = std::env::var_os(TRACE_VARIABLE) {
+            std::fs::write(file, &outcome.trace).unwrap();
+        }
+        assert!(
+            violations.is_empty(),
+            "seed {seed}, {case:?}: {violations:#?}"
+        );
+    }
+}
+
 mod slow {
     use super::*;
+
+    /// These settings lose lookups, updates or uploads if a quorum or the plan is computed wrongly.
+    #[test]
+    fn the_plan_comes_true_with_other_settings() {
+        let cases: [(_, _, &[_]); 4] = [
+            (3, 1, &[0, 1, 2]),
+            (2, 1, &[0, 1, 2]),
+            (3, 3, &[0, 1, 0, 0]),
+            (5, 2, &[0, 1, 2, 0, 1, 2]),
+        ];
+        let case = |(replicas, write_quorum, zones)| Case {
+            replicas,
+            write_quorum,
+            zones,
+        };
+        plans_hold(0, cases.map(case));
+    }
 
     /// Guarantees P1 to P4, P8 and P9 hold under network faults, power cuts and membership changes.
     #[test]
@@ -180,6 +214,13 @@ mod slow {
 
 mod long {
     use super::*;
+
+    #[test]
+    fn the_plan_comes_true_with_every_setting_and_layout() {
+        let seed = number(SEED_VARIABLE).unwrap_or_else(|| entropy::random::<u32>().into());
+        eprintln!("{SEED_VARIABLE}={seed}");
+        plans_hold(seed, Case::all());
+    }
 
     #[test]
     fn the_same_seed_gives_the_same_run_with_chunks() {

@@ -176,6 +176,7 @@ fn dispatch(
             weight,
         } => members::relabel(state, id, zone, host, weight),
         Command::HandedOff { id, epoch } => members::handed_off(state, id, epoch),
+        Command::AdoptMajorities => adopt_majorities(state),
         Command::ChangeSettings { settings, replaces } => {
             change_settings(state, settings, replaces)
         }
@@ -456,6 +457,19 @@ fn change_settings(
     Ok(CHANGED)
 }
 
+fn adopt_majorities(state: &mut ClusterState) -> Result<Change, Rejection> {
+    if state.majorities_since.is_some() {
+        return Ok(UNCHANGED);
+    }
+    state.majorities_since = Some(if state.has_minority_records() {
+        check_epoch_limit(state)?;
+        begin_epoch(state)
+    } else {
+        Epoch(0)
+    });
+    Ok(CHANGED)
+}
+
 /// Replaces a rules document, provided that its current revision is `replaces`.
 fn replace(
     document: &mut Document,
@@ -484,9 +498,9 @@ fn check_rules(text: &str, limit: usize) -> Result<(), Rejection> {
     }
 }
 
-/// Starts a new epoch with the active members and the current settings.
-fn begin_epoch(state: &mut ClusterState) {
-    let last = state.epochs.last().map_or(Epoch(0), |plan| plan.epoch);
+/// Starts a new epoch with the active members and the current settings, and returns it.
+fn begin_epoch(state: &mut ClusterState) -> Epoch {
+    let epoch = Epoch(state.epochs.last().map_or(0, |plan| plan.epoch.0) + 1);
     let nodes = state
         .members
         .iter()
@@ -501,11 +515,12 @@ fn begin_epoch(state: &mut ClusterState) {
         })
         .collect();
     state.epochs.push(EpochPlan {
-        epoch: Epoch(last.0 + 1),
+        epoch,
         replicas: state.settings.replicas,
         nodes,
         handed_off: BTreeSet::new(),
     });
+    epoch
 }
 
 fn check_epoch_limit(state: &ClusterState) -> Result<(), Rejection> {

@@ -289,6 +289,10 @@ pub enum Command {
     /// to have the given revision.
     #[doc(hidden)]
     RetainRefs { refs: Vec<(RefKey, u64)> },
+    /// Makes the quorums of action results and key-value entries independent of `write_quorum`. The
+    /// leader proposes it once, when no node of an earlier release can be a member any more.
+    #[doc(hidden)]
+    AdoptMajorities,
 }
 
 impl Command {
@@ -376,7 +380,7 @@ impl Command {
                 ClusterVersion::TEAMS
             }
             Self::ExpireRequests { .. } => ClusterVersion::REQUEST_EXPIRY,
-            Self::RetainRefs { .. } => ClusterVersion::REF_PROTECTION,
+            Self::RetainRefs { .. } | Self::AdoptMajorities => ClusterVersion::REF_PROTECTION,
             Self::ReportDamage { .. }
             | Self::PurgeResultsAt { .. }
             | Self::PurgeChunkedBlobs { proof: Some(_), .. } => ClusterVersion::DELETION_PROOFS,
@@ -531,6 +535,7 @@ impl Command {
             | Self::ChangeArchive { .. }
             | Self::PurgeResultsAt { .. }
             | Self::ExpireRequests { .. }
+            | Self::AdoptMajorities
             | Self::Note
             | Self::PurgeResults { .. } => 0,
         }

@@ -112,6 +112,11 @@ pub struct ClusterState {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_zero")]
     pub first_request: u64,
+    /// The first epoch in which action results and key-value entries use only majorities of their
+    /// owners, once `Command::AdoptMajorities` has been applied.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub majorities_since: Option<Epoch>,
 }
 
 /// A secret that lets a limited number of nodes join the cluster for a limited time.

@@ -15,6 +15,7 @@ const fn shape(nodes: usize, zones: usize) -> Shape {
         volume_bytes: 256 << 20,
         settings: &[],
         cluster: &[],
+        draws_replication: false,
         lease: None,
         refs: 0,
     }
@@ -22,6 +23,18 @@ const fn shape(nodes: usize, zones: usize) -> Shape {
 
 const THREE: Shape = shape(3, 3);
 const FIVE: Shape = shape(5, 3);
+
+/// Five nodes in zones of unequal size, with the replication settings of the seed.
+const FIVE_DRAWN: Shape = Shape {
+    draws_replication: true,
+    ..FIVE
+};
+
+/// Six nodes in zones of equal size, with the replication settings of the seed.
+const SIX_DRAWN: Shape = Shape {
+    nodes: 6,
+    ..FIVE_DRAWN
+};
 
 /// Two zones, one of which has a single node.
 const TWO_ZONES: Shape = shape(3, 2);
@@ -384,9 +397,9 @@ pub static SCENARIOS: &[Scenario] = &[
         "one node is cut off, with and without its clients"),
     scenario("leader-alone", &[17], (FIVE, REFS, limits(12, 20)), turns!(2: ["leader-alone"] 3000),
         "whoever leads is cut off, and must not answer as if it led"),
-    scenario("halves", &[17], (FIVE, ALL, ANY), turns!(2: ["halves"] 3000),
+    scenario("halves", &[17], (FIVE_DRAWN, ALL, ANY), turns!(2: ["halves"] 3000),
         "two nodes and three do not hear each other"),
-    scenario("zone-away", &[17], (FIVE, ALL, ANY), turns!(2: ["zone-away"] 3000),
+    scenario("zone-away", &[17], (FIVE_DRAWN, ALL, ANY), turns!(2: ["zone-away"] 3000),
         "a zone is cut off"),
     scenario("one-way", &[18, 23], (FIVE, REFS, ANY.elections(3)), turns!(1: ["deaf"] 2000, ["mute"] 2000),
         "a node hears nobody, then nobody hears it"),
@@ -436,13 +449,13 @@ pub static SCENARIOS: &[Scenario] = &[
     scenario("old-image", &[29], (FIVE, REFS, LEADER), turns!(1: ["old-image"] 3000),
         "a volume is put back as it was, and is not believed")
         .shown_by(&["this node may not participate in the cluster"]),
-    scenario("zone-loss", &[32], (FIVE, ALL, ANY), turns!(1: ["zone-loss"] 2500),
+    scenario("zone-loss", &[32], (FIVE_DRAWN, ALL, ANY), turns!(1: ["zone-loss"] 2500),
         "all machines of a zone lose power"),
     scenario("two-zones", &[1], (TWO_ZONES, ALL, limits(6, 8)), turns!(3: ["kill"] 9000),
         "nodes in two zones are killed, one of them all that its zone has"),
     scenario("one-zone", &[1], (shape(3, 1), ALL, ONE), turns!(2: ["kill"] 1500),
         "nodes of a single zone are killed"),
-    scenario("zone-loss-twice", &[32], (shape(6, 3), ALL, ANY), turns!(2: ["zone-loss"] 2500),
+    scenario("zone-loss-twice", &[32], (SIX_DRAWN, ALL, ANY), turns!(2: ["zone-loss"] 2500),
         "one zone loses power, and when all is well again another"),
 
     scenario("chunks", &[1, 8], (CHUNKED, LARGE, ANY), turns!(1: ["kill"] 16_000, ["power-cut-all"] 500),
@@ -465,15 +478,15 @@ pub static SCENARIOS: &[Scenario] = &[
         "full stores lose power, all at once, and go on evicting")
         .shown_by(&["evicted blobs"]),
 
-    scenario("build-farm", &[1, 6, 17], (FIVE, ARTIFACTS, ANY), turns!(1: ["kill"] 1500, ["power-cut"] 1500, ["isolate"] 1500),
+    scenario("build-farm", &[1, 6, 17], (FIVE_DRAWN, ARTIFACTS, ANY), turns!(1: ["kill"] 1500, ["power-cut"] 1500, ["isolate"] 1500),
         "artifacts are pushed and pulled through kills, cuts and partitions"),
     scenario("builds", &[1, 2, 17], (THREE, BUILDS, ANY), turns!(1: ["kill"] 8000, ["isolate"] 8000, ["kill-leader"] 8000),
         "real builds, none of which may fail, while nodes are killed and cut off"),
     scenario("builds-power", &[6], (THREE, BUILDS, ANY), turns!(1: ["power-cut"] 8000, ["power-cut-leader"] 8000),
         "real builds, none of which may fail, while machines lose power"),
-    scenario("mixed-two", &[39], (FIVE, ALL, ANY), Drawn { faults: PASSING, steps: 3, at_once: 2, hold_ms: 3000 },
+    scenario("mixed-two", &[39], (FIVE_DRAWN, ALL, ANY), Drawn { faults: PASSING, steps: 3, at_once: 2, hold_ms: 3000 },
         "up to two faults at a time, drawn"),
-    scenario("mixed-three", &[39], (FIVE, ALL, ANY), Drawn { faults: PASSING, steps: 4, at_once: 3, hold_ms: 5000 },
+    scenario("mixed-three", &[39], (FIVE_DRAWN, ALL, ANY), Drawn { faults: PASSING, steps: 4, at_once: 3, hold_ms: 5000 },
         "up to three faults at a time, drawn"),
     scenario("mixed-linearizable", &[39], (FIVE, REFS, ANY), Drawn { faults: PASSING, steps: 4, at_once: 2, hold_ms: 3000 },
         "up to two faults at a time, drawn; refs are read as of one machine"),

@@ -20,6 +20,7 @@ mod plan;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 pub use self::{
     list::{SCENARIOS, SMOKE},
@@ -64,6 +65,9 @@ pub struct Shape {
     pub settings: &'static [&'static str],
     /// Settings of the cluster, as `name=value`.
     pub cluster: &'static [&'static str],
+    /// `true` if the seed chooses `replicas` and `write_quorum`. That suits faults that destroy no
+    /// copy, and limits that allow outages.
+    pub draws_replication: bool,
     /// Seconds for which blobs are leased, where that is less than the usual.
     pub lease: Option<u64>,
     /// Refs that the cluster begins with.
@@ -268,6 +272,9 @@ impl Scenario {
             .extend(lease.map(|seconds| format!("lease={seconds}s")));
         let cluster = self.shape.cluster.iter().copied().map(String::from);
         options.cluster.extend(cluster);
+        if self.shape.draws_replication {
+            options.cluster.extend(drawn_replication(seed));
+        }
         Ok(options)
     }
 
@@ -276,6 +283,20 @@ impl Scenario {
     pub fn explained(&self) -> Vec<&'static str> {
         self.plan.faults().into_iter().flat_map(explains).collect()
     }
+}
+
+/// Returns the replication settings of a seed. Odd seeds keep the defaults, which most clusters use.
+fn drawn_replication(seed: u64) -> Vec<String> {
+    if !seed.is_multiple_of(2) {
+        return Vec::new();
+    }
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let replicas = rng.random_range(1..=5);
+    let quorum = rng.random_range(1..=replicas);
+    vec![
+        format!("replicas={replicas}"),
+        format!("write_quorum={quorum}"),
+    ]
 }
 
 /// Log messages at level ERROR that a fault explains.

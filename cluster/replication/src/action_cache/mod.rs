@@ -6,8 +6,8 @@
 //! moved and evicted like any other blob, and the newest version on any owner wins.
 //!
 //! ```text
-//!   get:  query W owners ────► newest record of a read quorum ──► copy it to W owners ──► respond
-//!   put:  query all owners ──► newest version + 1 ──────────────► write it to W owners ─► respond
+//!   get:  query a read quorum ─► newest record ──────► copy it to a majority ──► respond
+//!   put:  query all owners ────► newest version + 1 ─► write it to a majority ─► respond
 //! ```
 //!
 //! [`ActionCache::put_optimistic`] combines the two rounds of a `put`. Its query carries the
@@ -22,8 +22,8 @@
 //!
 //! - After an update is acknowledged, no read returns the previous record, because read and write
 //!   quorums overlap in each live epoch (`quorum`).
-//! - A read needs R−W+1 owners to respond, and none of them has to be writable.
-//! - Once a read has returned a record, no later read returns an older one, provided that W owners
+//! - A read survives the loss of any minority of the owners, and none of them has to be writable.
+//! - Once a read has returned a record, no later read returns an older one, provided that a majority
 //!   could store it. Otherwise the record of an unacknowledged update may appear and then disappear
 //!   again.
 //! - Of two concurrent updates, the same one wins on every node.
@@ -234,43 +234,15 @@ impl ActionCache {
         request: Request<'_>,
     ) -> Result<Option<Verified>, Error> {
         let quorum = JointQuorum::of(view, action.slot());
-        let stored = match request.record() {
-            None => self.read(view, &quorum, space, action).await?,
-            Some(bytes) => {
-                // Do not propose while partitioned, or this node would store the records of failed
-                // updates.
-                let proposes = matches!(request, Request::Propose(_))
-                    && !view.is_alone()
-                    && !self.parts.needs_unreachable(&quorum);
-                let update = self.update(view, &quorum, space, action, bytes, proposes);
-                Some(update.await?)
-            }
+        let Some(bytes) = request.record() else {
+            return self.read(view, &quorum, space, action).await;
         };
-        if quorum.write() < view.state().settings.write_quorum as usize {
-            self.check_growth(view, &quorum, space, action).await?;
-        }
-        Ok(stored)
-    }
-
-    /// Fails with a stale epoch if a cluster smaller than the write quorum has grown during the
-    /// operation, because the larger cluster relies on more copies.
-    async fn check_growth(
-        &self,
-        view: &View,
-        quorum: &JointQuorum,
-        space: Keyspace,
-        action: ActionKey,
-    ) -> Result<(), Error> {
-        let (theirs, ours) = (view.epoch(), self.parts.view.borrow().epoch());
-        if ours > theirs {
-            return Err(Error::StaleEpoch { theirs, ours });
-        }
-        if !view.is_alone() {
-            // Other nodes may have learned of the new epoch before this one.
-            self.query_owners(view, quorum, space, action, QueryScope::Quorum)
-                .await?;
-        }
-        Ok(())
+        // Do not propose while partitioned, or this node would store the records of failed updates.
+        let proposes = matches!(request, Request::Propose(_))
+            && !view.is_alone()
+            && !self.parts.needs_unreachable(&quorum);
+        let update = self.update(view, &quorum, space, action, bytes, proposes);
+        update.await.map(Some)
     }
 
     /// Finds the newest record, and makes a best-effort attempt to copy it to a write quorum.

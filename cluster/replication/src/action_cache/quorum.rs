@@ -1,16 +1,12 @@
 //! Joint quorum of the owners of a slot in all live epochs.
 //!
-//! This module is pure. A record is written to W owners in each live epoch, and is read from enough
-//! owners in each to overlap any W of them. A reader therefore sees every acknowledged write, even
-//! if the reader or the writer does not know the newest epoch yet. Fallback replicas do not count,
+//! This module is pure. A record is written to a write quorum in each live epoch, and is read from a
+//! read quorum in each ([`RecordQuorum`]). A reader therefore sees every acknowledged write, even if
+//! the reader or the writer does not know the newest epoch yet. Fallback replicas do not count,
 //! because a reader could not query all of them.
-//!
-//! An owner that was removed from the cluster never responds again, and its copies are lost. Where
-//! too few owners remain for a quorum, all that remain form one. The exception is a write in the
-//! newest epoch, which always needs W copies.
 
 use weir_core::{NodeId, Slot};
-use weir_state::placement::view::View;
+use weir_state::placement::{record_quorum::RecordQuorum, view::View};
 
 /// The read and write quorums of one slot across all live epochs. See the [module](self).
 pub(super) struct JointQuorum {
@@ -21,26 +17,17 @@ pub(super) struct JointQuorum {
 struct Owners {
     /// The owners that are still members.
     nodes: Vec<NodeId>,
-    /// Size of the read quorum.
-    read: usize,
-    /// Size of the write quorum: W, or the number of owners if that is smaller.
-    write: usize,
+    quorum: RecordQuorum,
 }
 
 impl JointQuorum {
     pub(super) fn of(view: &View, slot: Slot) -> Self {
-        let wanted = view.state().settings.write_quorum as usize;
         let epochs = view.placements().iter().map(|placement| {
-            let mut nodes: Vec<_> = placement.owners(slot).collect();
-            let mut write = wanted.clamp(1, nodes.len().max(1));
-            let read = nodes.len() + 1 - write;
-            nodes.retain(|node| view.member(*node).is_some());
-            let mut read = read.min(nodes.len());
-            match placement.epoch() == view.epoch() {
-                true => read = read.max(1),
-                false => write = write.min(nodes.len()),
-            }
-            Owners { nodes, read, write }
+            let (epoch, owners) = (placement.epoch(), placement.owners(slot));
+            let quorum = RecordQuorum::of(view.state(), epoch, owners.len());
+            let nodes: Vec<_> = owners.filter(|node| view.member(*node).is_some()).collect();
+            let quorum = quorum.among(nodes.len(), epoch == view.epoch());
+            Owners { nodes, quorum }
         });
         Self {
             epochs: epochs.collect(),
@@ -60,12 +47,12 @@ impl JointQuorum {
 
     /// Returns `true` if these nodes form a read quorum, which overlaps every acknowledged write.
     pub(super) fn is_met_by(&self, responders: &[NodeId]) -> bool {
-        self.all(responders, |epoch| epoch.read)
+        self.all(responders, |epoch| epoch.quorum.read)
     }
 
     /// Returns `true` if `holders` form a write quorum in every live epoch.
     pub(super) fn is_written_by(&self, holders: &[NodeId]) -> bool {
-        self.all(holders, |epoch| epoch.write)
+        self.all(holders, |epoch| epoch.quorum.write)
     }
 
     fn all(&self, nodes: &[NodeId], needed: impl Fn(&Owners) -> usize) -> bool {
@@ -78,41 +65,59 @@ impl JointQuorum {
 
     /// Returns the size of the write quorum in the newest epoch.
     pub(super) fn write(&self) -> usize {
-        self.epochs.first().map_or(1, |epoch| epoch.write)
+        self.epochs.first().map_or(1, |epoch| epoch.quorum.write)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use weir_state::testing::states::{epoch_of, node, state_of};
+    use std::sync::Arc;
+
+    use weir_state::{
+        ClusterState,
+        testing::states::{epoch_of, node, state_of},
+    };
 
     use super::*;
 
-    /// Every read quorum overlaps every write quorum, even across an epoch change.
+    /// Every read quorum overlaps every write quorum, even across a change of the epoch, of W, or of
+    /// the rule for quorums.
     #[test]
     fn readers_meet_writers_in_any_epochs() {
-        let old = state_of(&["a", "b", "c", "d", "e"], 3, 2);
-        let both = epoch_of(&old, &[1, 2, 3]);
-        let view = |state| View::from_state(node(1), state, None);
-        let (old, both) = (view(&old), view(&both));
-        let sets = || {
-            (0..32_u64).map(|set| {
-                let nodes = (1..=5).filter(move |id| set & (1 << (id - 1)) != 0);
-                nodes.map(node).collect::<Vec<_>>()
-            })
-        };
-        for slot in Slot::all().step_by(997) {
-            for writer in [&old, &both] {
-                for reader in [&old, &both] {
-                    let writer = JointQuorum::of(writer, slot);
-                    let reader = JointQuorum::of(reader, slot);
-                    for wrote in sets().filter(|set| writer.is_written_by(set)) {
-                        for read in sets().filter(|set| reader.is_met_by(set)) {
-                            let met = wrote.iter().any(|node| read.contains(node));
-                            assert!(met, "{slot:?}: {wrote:?} and {read:?}");
-                        }
+        for replicas in 1..=5 {
+            let old = state_of(&["a", "b", "c", "d", "e"], replicas, 1);
+            let view = View::from_state(node(1), &old, None);
+            let mut views = Vec::new();
+            for state in [&old, &epoch_of(&old, &[1, 2, 3])] {
+                for write_quorum in 1..=replicas {
+                    for majorities_since in [None, Some(view.epoch())] {
+                        let mut state = ClusterState::clone(state);
+                        state.settings.write_quorum = write_quorum;
+                        state.majorities_since = majorities_since;
+                        let previous = views.last().unwrap_or(&view);
+                        views.push(View::from_state(node(1), &Arc::new(state), Some(previous)));
                     }
                 }
+            }
+            Slot::all()
+                .step_by(4_099)
+                .for_each(|slot| assert_overlap(&views, slot));
+        }
+    }
+
+    fn assert_overlap(views: &[View], slot: Slot) {
+        let nodes = |set: u8| {
+            let nodes = (1..=5).filter(|id| set & (1 << (id - 1)) != 0);
+            nodes.map(node).collect::<Vec<_>>()
+        };
+        let quorums: Vec<_> = views.iter().map(|it| JointQuorum::of(it, slot)).collect();
+        let sets = |is_quorum: fn(&JointQuorum, &[NodeId]) -> bool| {
+            let is_any = |set: &u8| quorums.iter().any(|it| is_quorum(it, &nodes(*set)));
+            (0..32).filter(is_any).collect::<Vec<_>>()
+        };
+        for wrote in sets(JointQuorum::is_written_by) {
+            for read in sets(JointQuorum::is_met_by) {
+                assert_ne!(wrote & read, 0, "{slot:?}: {wrote:05b} and {read:05b}");
             }
         }
     }

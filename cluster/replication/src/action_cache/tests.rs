@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use weir_core::{BlobHash, Digest};
 use weir_proto::cluster::ActionRecord;
 use weir_state::{
-    ResultFilter,
+    ClusterState, ResultFilter,
     testing::states::{epoch_of, node},
 };
 
@@ -129,6 +129,25 @@ async fn results_are_read_and_replaced_during_the_handoff_after_two_owners_were_
     // Until the handoff ends, the last former owner may have the only copy of a result.
     network.down(node(3));
     reader.get(space, ACTION).await.unwrap_err();
+}
+
+/// A release before cluster version 15 acknowledged a record after W copies, here one.
+#[tokio::test(start_paused = true)]
+async fn a_record_with_one_copy_stays_the_newest_until_the_handoff_has_copied_it() {
+    let network = Network::with(&["a", "b", "c"], 3, 3, 1);
+    let space = Keyspace::SHARED;
+    let mut adopted = ClusterState::clone(&epoch_of(&network.state, &[1, 2, 3]));
+    adopted.majorities_since = Some(Epoch(2));
+    for (key, state) in [(1, Arc::clone(&network.state)), (2, Arc::new(adopted))] {
+        let action = ActionKey([key; 16]);
+        for (id, version, bytes) in [(1, 1, b"old"), (2, 1, b"old"), (3, 2, b"new")] {
+            network.show(id, &state);
+            let record = record(space.results(), action, version, bytes);
+            network.stores[&node(id)].put_batch(vec![record]).await;
+        }
+        let found = cache(&network, 1).get(space, action).await;
+        assert_eq!(found.unwrap().unwrap(), "new");
+    }
 }
 
 /// One of its two holders is down, and the third owner is full.

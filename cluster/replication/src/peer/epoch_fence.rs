@@ -8,7 +8,9 @@
 //! rules prevent that:
 //!
 //! 1. A node only lists its blobs once it has reached the caller's epoch.
-//! 2. From then on it confirms no copy under an older epoch, unless it still owns the blob.
+//! 2. From then on it confirms no copy under an older epoch, unless it still owns the blob. It
+//!    confirms no record of the action cache at all, because a majority of the former owners may be
+//!    a minority of the new ones, which a lookup can miss.
 //!
 //! So every copy that counts is either on an owner in the newest placement, or existed before its
 //! node listed its blobs for the handoff. A quorum never depends on a placement that is no longer
@@ -41,7 +43,7 @@ use weir_core::{
         BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Held, Inventory, Lease,
         Listing, OfferVerdict, Put, SlotQuery, Summaries, Upload, Verified, Version, listing,
     },
-    types::key::ActionKey,
+    types::key::{ActionKey, BlobKind},
 };
 use weir_state::{
     action_records::version_of,
@@ -97,12 +99,13 @@ impl Fence {
     }
 
     /// Rejects the confirmation of copies under an older epoch, unless the node still owns all of
-    /// the blobs.
+    /// the blobs and none of them is a record of the action cache.
     fn check_copies(&self, digests: &[Digest]) -> Result<(), Error> {
         let view = self.view.borrow();
         let (theirs, ours) = (self.epoch, view.epoch());
-        let owned = |digest: &Digest| view.owns(self.node, *digest);
-        if theirs < ours && !digests.iter().all(owned) {
+        let counts =
+            |it: &Digest| it.space.kind != BlobKind::ActionResult && view.owns(self.node, *it);
+        if theirs < ours && !digests.iter().all(counts) {
             return Err(Error::StaleEpoch { theirs, ours });
         }
         Ok(())

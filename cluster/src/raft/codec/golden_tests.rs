@@ -704,6 +704,16 @@ fn the_encoding_of_expired_requests_is_stable() {
 }
 
 #[test]
+fn the_encoding_of_adopted_majorities_is_stable() {
+    check("command", &Command::AdoptMajorities);
+    let state = ClusterState {
+        majorities_since: Some(Epoch(3)),
+        ..snapshot_header().state
+    };
+    check("state", &state);
+}
+
+#[test]
 fn the_encoding_of_retained_refs_is_stable() {
     let refs = vec![(key(), 7)];
     check("command", &Command::RetainRefs { refs });
@@ -781,6 +791,7 @@ fn snapshot_header() -> SnapshotHeader {
             blocks: 0,
             client_tokens: ClientTokens::default(),
             first_request: 0,
+            majorities_since: None,
             settings: settings(),
             members: BTreeMap::from([(id, member())]),
             removed: [NodeId(9)].into(),

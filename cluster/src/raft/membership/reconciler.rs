@@ -281,6 +281,15 @@ async fn step(
     if let Some(id) = member_to_remove(this, observed, loop_state).await {
         return remove(this, observed, id, loop_state.silence.of(id)).await;
     }
+    // A rejected proposal also uses a log entry, and a handoff may last for days.
+    if observed.state.epochs.len() >= LIVE_EPOCHS {
+        loop_state.waiting_since = None;
+        return Ok(());
+    }
+    if observed.state.has_ref_protection() && observed.state.majorities_since.is_none() {
+        let adopted = this.propose(Command::AdoptMajorities).await;
+        adopted.map_err(|error| error.to_string())?;
+    }
     activate(this, observed, &mut loop_state.waiting_since).await
 }
 
@@ -389,9 +398,7 @@ async fn activate(
         .partition(|id| observed.caught_up.contains(id));
     let enough = !observed.state.epochs.is_empty()
         || ready.len() >= observed.state.settings.initial_nodes as usize;
-    // A rejected proposal also uses a log entry, and a handoff may last for days.
-    let can_add_epoch = observed.state.epochs.len() < LIVE_EPOCHS;
-    if ready.is_empty() || !enough || !can_add_epoch {
+    if ready.is_empty() || !enough {
         *waiting_since = None;
         return Ok(());
     }

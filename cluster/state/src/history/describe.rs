@@ -135,6 +135,7 @@ pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> 
         | Command::Announce { .. }
         | Command::Activate { .. }
         | Command::HandedOff { .. }
+        | Command::AdoptMajorities
         | Command::SpendJoinToken { .. }
         | Command::TrimRefs { .. }
         | Command::RetainRefs { .. }

@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use weir_core::{NodeId, Slot};
 
-use super::Placement;
+use super::{Placement, record_quorum::RecordQuorum, view::View};
 use crate::ClusterState;
 
 /// The impact of losing a group of nodes simultaneously, regardless of whether they are currently
@@ -30,6 +30,16 @@ pub struct FailureImpact {
     pub uploads_stop: bool,
     /// `true` if new blobs would be stored in fewer zones than before.
     pub fewer_zones: bool,
+    /// Number of slots whose action results and key-value entries could not be looked up.
+    #[doc(hidden)]
+    pub slots_without_lookups: u64,
+    /// Number of slots whose action results and key-value entries could not be written. These include
+    /// the slots without lookups.
+    #[doc(hidden)]
+    pub slots_without_updates: u64,
+    /// `true` if blobs that were just uploaded may be lost, because one copy acknowledges an upload.
+    #[doc(hidden)]
+    pub newest_lost: bool,
 }
 
 /// Returns the impact of losing each zone that has a member or an owner, keyed by zone name.
@@ -82,7 +92,9 @@ fn impact_by<K: Ord + Clone>(
         let impact = impacts.entry(group.clone()).or_default();
         impact.uploads_stop = left().count() < acks;
         impact.fewer_zones = zones.len() < acks.min(placement.zones().len());
+        impact.newest_lost = acks == 1 && width > 1;
     }
+    let RecordQuorum { read, write } = RecordQuorum::of(state, placement.epoch(), width);
     for slot in Slot::all() {
         let owners = placement.owner_numbers(slot);
         let owners = owners.iter().map(|number| &groups[usize::from(*number)]);
@@ -95,6 +107,8 @@ fn impact_by<K: Ord + Clone>(
             if let Some(impact) = impacts.get_mut(group) {
                 impact.slots_lost += u64::from(copies == width);
                 impact.slots_single += u64::from(copies + 1 == width);
+                impact.slots_without_lookups += u64::from(copies + read > width);
+                impact.slots_without_updates += u64::from(copies + read.max(write) > width);
             }
         }
     }
@@ -121,6 +135,34 @@ pub fn last_copies(
     };
     let slots = Slot::all().filter(|slot| placements.iter().any(|p| lost(p, *slot)));
     slots.count() as u64
+}
+
+/// Returns `true` if every action result and key-value entry can be looked up while only the nodes
+/// in `responding` respond, and be written while only those in `storing` store it.
+#[doc(hidden)]
+#[must_use]
+pub fn serves_records(
+    view: &View,
+    responding: &BTreeSet<NodeId>,
+    storing: &BTreeSet<NodeId>,
+) -> bool {
+    view.placements().iter().all(|placement| {
+        let (epoch, nodes) = (placement.epoch(), placement.nodes());
+        let quorum = RecordQuorum::of(view.state(), epoch, placement.width());
+        let roles = |id| {
+            let is_member = view.member(id).is_some();
+            [is_member, responding.contains(&id), storing.contains(&id)]
+        };
+        let roles: Vec<_> = nodes.map(roles).collect();
+        Slot::all().all(|slot| {
+            let owners = placement.owner_numbers(slot).iter();
+            let owners = owners.map(|number| roles[usize::from(*number)]);
+            let [members, responding, storing] =
+                [0, 1, 2].map(|role| owners.clone().filter(|roles| roles[role]).count());
+            let quorum = quorum.among(members, epoch == view.epoch());
+            responding >= quorum.read && storing >= quorum.write
+        })
+    })
 }
 
 /// Counts the slots that have no owner among `nodes` in at least one live epoch.

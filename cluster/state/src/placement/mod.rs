@@ -26,6 +26,8 @@ pub mod preview;
 #[cfg(test)]
 mod preview_tests;
 pub mod quorum_size;
+#[doc(hidden)]
+pub mod record_quorum;
 mod shares;
 #[cfg(test)]
 mod tests;

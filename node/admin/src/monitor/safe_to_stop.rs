@@ -1,5 +1,5 @@
-//! Determines which nodes are safe to stop, one at a time, so that every blob stays readable and
-//! uploads and pushes continue.
+//! Determines which nodes are safe to stop, one at a time, so that every blob stays readable,
+//! uploads and pushes continue, and action results and key-value entries can be read and written.
 //!
 //! Each node is judged by what the remaining ones can do. A remaining node counts only if all the
 //! others can reach it, since a client may use any of them. When in doubt, a node is not safe.
@@ -10,34 +10,59 @@ use weir_core::{
     NodeId,
     report::{Report, VolumeState},
 };
-use weir_state::placement::failure_impact::last_copies;
+use weir_state::placement::failure_impact::{last_copies, serves_records};
 
-use crate::monitor::{capacities::OwnerCapacities, clocks, copies, member_reports::MemberReports};
+use crate::{
+    monitor::{capacities::OwnerCapacities, clocks, copies, member_reports::MemberReports},
+    status::NodeLoss,
+};
 
-/// Returns the sorted names of the nodes that are safe to stop.
-pub(crate) fn names(reports: &MemberReports) -> Vec<String> {
-    if reports.leader().is_none() {
-        return Vec::new();
+/// The sorted names of the nodes that are safe to stop.
+#[derive(Default)]
+pub(crate) struct SafeToStop {
+    pub(crate) entirely: Vec<String>,
+    /// Nodes that the quorums of action results and key-value entries need even in a healthy
+    /// cluster, as with two replicas. A rolling restart has to go ahead without them.
+    pub(crate) except_results: Vec<String>,
+}
+
+impl SafeToStop {
+    /// Judges each node. `losses` has the impact of losing each node of a healthy cluster.
+    pub(crate) fn of(reports: &MemberReports, losses: &[NodeLoss]) -> Self {
+        let mut safe = Self::default();
+        if reports.leader().is_none() {
+            return safe;
+        }
+        let capacities = OwnerCapacities::of(reports);
+        for id in not_needed_for_trust(reports) {
+            let (remaining, name) = (Remaining::without(reports, id), reports.name(id));
+            let is_needed = |it: &NodeLoss| it.node == name && it.loss.slots_without_updates > 0;
+            if !remaining.serve_blobs_and_refs(&capacities) {
+                continue;
+            }
+            if remaining.serve_records() {
+                safe.entirely.push(name);
+            } else if losses.iter().any(is_needed) {
+                safe.except_results.push(name);
+            }
+        }
+        safe.entirely.sort_unstable();
+        safe.except_results.sort_unstable();
+        safe
     }
-    let capacities = OwnerCapacities::of(reports);
-    let is_safe = |id: &NodeId| {
-        let remaining = Remaining::without(reports, *id);
-        remaining.have_majority() && remaining.take_uploads() && remaining.hold_blobs(&capacities)
-    };
-    // While clients reject one node, they depend on the nodes that they trust. The rejected node
-    // itself may stop, since correcting its configuration takes a restart.
+}
+
+/// Returns the responding nodes, without those that clients depend on because they reject the
+/// certificate of another. The rejected node itself may stop, since correcting its configuration
+/// takes a restart.
+fn not_needed_for_trust(reports: &MemberReports) -> impl Iterator<Item = NodeId> {
     let now = clocks::median_reported_time(reports);
     let has_untrusted = reports
         .responding()
         .any(|(_, it)| is_trusted(it, now) == Some(false));
-    let is_needed = |report: &Report| has_untrusted && is_trusted(report, now) == Some(true);
-    let spare = reports
-        .responding()
-        .filter(|(_, report)| !is_needed(report));
-    let safe = spare.map(|(id, _)| id).filter(is_safe);
-    let mut names: Vec<_> = safe.map(|id| reports.name(id)).collect();
-    names.sort_unstable();
-    names
+    let is_needed = move |report: &Report| has_untrusted && is_trusted(report, now) == Some(true);
+    let spare = reports.responding().filter(move |(_, it)| !is_needed(it));
+    spare.map(|(id, _)| id)
 }
 
 /// Returns whether a node has a valid certificate for all its names, or `None` if it serves without
@@ -69,6 +94,15 @@ impl<'a> Remaining<'a> {
         }
     }
 
+    fn serve_blobs_and_refs(&self, capacities: &OwnerCapacities) -> bool {
+        self.have_majority() && self.take_uploads() && self.hold_blobs(capacities)
+    }
+
+    fn serve_records(&self) -> bool {
+        let responding = self.usable.keys().copied().collect();
+        serves_records(&self.reports.view, &responding, &self.storing().collect())
+    }
+
     /// Returns `true` if a majority of the voters participates in Raft, and the leader either is
     /// usable or is the stopped node and will be replaced.
     fn have_majority(&self) -> bool {
@@ -84,20 +118,21 @@ impl<'a> Remaining<'a> {
                 .is_some_and(|id| id == self.stopped || votes(&id))
     }
 
-    /// Returns `true` if enough owners accept blobs. A store reports rejections only for a short
-    /// time after they happen, so an owner whose repair cannot store its missing blobs does not
-    /// count either.
+    /// Returns the nodes that accept blobs. A store reports rejections only for a short time after
+    /// they happen, so a node whose repair cannot store its missing blobs does not count either.
+    fn storing(&self) -> impl Iterator<Item = NodeId> {
+        let storing = self.usable.iter().filter(|(_, report)| {
+            let is_stuck = report.repair.lacking_blobs > 0 && !report.repair.trouble.is_empty();
+            report.volume == VolumeState::Ok && !is_stuck
+        });
+        storing.map(|(id, _)| *id)
+    }
+
+    /// Returns `true` if enough owners accept blobs.
     fn take_uploads(&self) -> bool {
         let view = &self.reports.view;
-        let is_owner = |id| view.current().is_some_and(|current| current.contains(id));
-        let taking = self
-            .usable
-            .iter()
-            .filter(|(id, Report { volume, repair, .. })| {
-                let is_stuck = repair.lacking_blobs > 0 && !repair.trouble.is_empty();
-                is_owner(**id) && *volume == VolumeState::Ok && !is_stuck
-            });
-        taking.count() >= view.write_quorum()
+        let is_owner = |id: &NodeId| view.current().is_some_and(|current| current.contains(*id));
+        self.storing().filter(is_owner).count() >= view.write_quorum()
     }
 
     /// Returns `true` if each slot of the stopped node has another owner that holds all of its

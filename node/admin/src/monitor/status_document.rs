@@ -20,7 +20,7 @@ use crate::{
     cluster_handle::ClusterHandle,
     monitor::{
         capacities::OwnerCapacities, clocks, copies, data_sizes, degraded,
-        member_reports::MemberReports, safe_to_stop,
+        member_reports::MemberReports, safe_to_stop::SafeToStop,
     },
     status::{
         AnonymousStatus, ArchiveStatus, ClusterStatus, DamagedRef, DegradedGuarantee, EpochStatus,
@@ -53,6 +53,7 @@ pub(crate) fn document(
         .current()
         .map(|current| losses(view.state(), current, &voters));
     let (zones, singles) = losses.unwrap_or_default();
+    let safe = SafeToStop::of(reports, &singles);
     let (leader, copies) = (reports.leader(), copies::by_slot(reports));
     let weaker = degraded::promises(reports).into_iter().map(|entry| {
         let promises = guarantees_text(entry.promises);
@@ -100,7 +101,8 @@ pub(crate) fn document(
         retention: reports.view.state().retention.usage.clone(),
         retention_pass_pending: reports.view.state().retention.is_pass_pending(),
         copies,
-        safe_to_stop: safe_to_stop::names(reports),
+        safe_to_stop: safe.entirely,
+        safe_except_results: safe.except_results,
         ca_rotation: authority.rotation.map(|it| it.phase.name().to_owned()),
         former_client_ca: authority.has_former_client_ca,
         archive: ArchiveStatus::of(view.state(), now),
@@ -169,6 +171,11 @@ fn waiting_for_finalize(state: &ClusterState) -> Vec<String> {
         ),
         (releases, always, "the history of changes"),
         (releases, with_archive, "signed backups"),
+        (
+            ClusterVersion::REF_PROTECTION,
+            state.has_minority_records(),
+            "lookups of action results and key-value entries without a minority of their owners",
+        ),
     ];
     let waiting = protections
         .into_iter()

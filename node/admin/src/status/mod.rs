@@ -91,9 +91,14 @@ pub struct ClusterStatus {
     #[serde(default)]
     pub copies: SlotCopies,
     /// Names of the nodes that are safe to stop now, one at a time: reads, uploads and pushes
-    /// continue.
+    /// continue, and so do lookups and writes of action results and key-value entries.
     #[serde(default)]
     pub safe_to_stop: Vec<String>,
+    /// Names of the nodes that would be safe to stop, except that the settings do not let action
+    /// results and key-value entries do without them. Waiting does not change that.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub safe_except_results: Vec<String>,
     /// Statistics of the last retention pass.
     #[serde(default)]
     pub retention: RetentionUsage,

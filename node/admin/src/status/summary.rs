@@ -126,11 +126,18 @@ impl ClusterStatus {
     }
 
     fn safe_text(&self) -> String {
-        match &self.safe_to_stop[..] {
+        let names = |names: &[String]| match names {
             [] => "no node".into(),
             all if all.len() == self.nodes.len() => "any one node".into(),
             [one] => one.clone(),
             some => format!("any one of {}", some.join(", ")),
+        };
+        match (&self.safe_to_stop[..], &self.safe_except_results[..]) {
+            ([], some @ [_, ..]) => {
+                let some = names(some);
+                format!("{some}, except for action results and key-value entries")
+            }
+            (safe, _) => names(safe),
         }
     }
 

@@ -123,12 +123,16 @@ pub(super) fn costs(loss: &FailureImpact) -> Vec<String> {
     if loss.slots_lost > 0 {
         costs.push(format!("loses {}", share_text(loss.slots_lost)));
     }
+    if loss.newest_lost {
+        costs.push("may lose blobs that were just uploaded (write_quorum is 1)".into());
+    }
     if loss.uploads_stop {
         costs.push("stops uploads (too few nodes are left for write_quorum)".into());
     }
     if loss.majority_lost {
         costs.push("stops pushes of refs (no majority of voters is left)".into());
     }
+    costs.extend(record_cost(loss));
     if loss.slots_single > 0 {
         let share = share_text(loss.slots_single);
         costs.push(format!("leaves {share} with a single copy"));
@@ -139,13 +143,34 @@ pub(super) fn costs(loss: &FailureImpact) -> Vec<String> {
     costs
 }
 
+/// Describes the impact on action results and key-value entries, if there is one.
+fn record_cost(loss: &FailureImpact) -> Option<String> {
+    let share = |slots| share_of(slots, "action results and key-value entries");
+    match (loss.slots_without_lookups, loss.slots_without_updates) {
+        (_, 0) => None,
+        (0, updates) => Some(format!("stops writes of {}", share(updates))),
+        (lookups, updates) if lookups == updates => {
+            Some(format!("stops lookups and writes of {}", share(lookups)))
+        }
+        (lookups, updates) => Some(format!(
+            "stops lookups of {}, stops writes of {}",
+            share(lookups),
+            share(updates)
+        )),
+    }
+}
+
 /// Formats a number of slots as a share of all blobs.
 #[must_use]
 pub fn share_text(slots: u64) -> String {
+    share_of(slots, "blobs")
+}
+
+fn share_of(slots: u64, things: &str) -> String {
     match slots * 100 / SLOTS as u64 {
-        100 => "all blobs".into(),
-        0 => "less than 1 % of the blobs".into(),
-        percent => format!("{percent} % of the blobs"),
+        100 => format!("all {things}"),
+        0 => format!("less than 1 % of the {things}"),
+        percent => format!("{percent} % of the {things}"),
     }
 }
 

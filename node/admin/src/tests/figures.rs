@@ -21,7 +21,7 @@ use weir_state::{
 
 use super::*;
 use crate::{
-    monitor::{metrics, safe_to_stop},
+    monitor::{metrics, safe_to_stop, status_document},
     status::SlotCopies,
 };
 
@@ -245,7 +245,11 @@ async fn a_node_is_safe_to_stop_if_nobody_notices() {
     let safe = async |cluster: &Cluster| {
         let mut reports = MemberReports::collect(&cluster.admin.monitor.poller).await;
         reports.roles.voters = reports.members().keys().copied().collect();
-        safe_to_stop::names(&reports)
+        let view = &reports.view;
+        let voters = reports.members().keys().copied().collect();
+        let (_, losses) = status_document::losses(view.state(), view.current().unwrap(), &voters);
+        let safe = safe_to_stop::SafeToStop::of(&reports, &losses);
+        [safe.entirely, safe.except_results].concat()
     };
     let cluster = Cluster::of(3, 3, 2);
     assert_eq!(safe(&cluster).await, ["n1", "n2", "n3"]);

@@ -130,7 +130,8 @@ mod slow {
         scene.node(2).repair = RepairReport::default();
         let status = scene.status();
         assert_eq!(status.under_replicated, status.nodes[1].slots);
-        scene.check(Health::Healthy, &["n2"], "copies are being compared");
+        assert_eq!(status.safe_except_results, ["n2"]);
+        scene.check(Health::Healthy, &[], "copies are being compared");
         scene.node(2).repair.look_age_ms = 1;
         scene.node(2).repair.lacking_blobs = 7;
         assert_eq!(scene.status().under_replicated, 7);
@@ -240,7 +241,7 @@ mod slow {
 
     #[tokio::test]
     async fn a_stalled_volume_holds_no_copies_and_casts_no_vote() {
-        let mut scene = Scene::of(3, 3, 1).await;
+        let mut scene = Scene::of(3, 3, 2).await;
         let stalled = scene.node(1);
         (stalled.volume, stalled.oldest_write_ms) = (VolumeState::Stalled, 12_500);
         scene.reports.roles.leader = Some(NodeId(2));
@@ -280,9 +281,47 @@ mod slow {
     #[tokio::test]
     async fn with_a_write_quorum_of_one_the_other_owners_must_be_settled() {
         let mut scene = Scene::of(3, 2, 1).await;
-        scene.check(Health::Healthy, ALL, "every blob has 2 copies");
+        assert_eq!(scene.status().safe_except_results, ALL);
         scene.node(3).repair.settled = false;
-        scene.check(Health::Healthy, &["n3"], "copies are being compared");
+        assert_eq!(scene.status().safe_except_results, ["n3"]);
+    }
+
+    #[tokio::test]
+    async fn with_two_replicas_no_node_is_safe_to_stop_for_action_results() {
+        let scene = Scene::of(3, 2, 2).await;
+        let said = "any one node, except for action results and key-value entries";
+        scene.check(Health::Healthy, &[], said);
+        scene.check(
+            Health::Healthy,
+            &[],
+            "zone-1 stops writes of 68 % of the action",
+        );
+    }
+
+    #[tokio::test]
+    async fn lookups_need_every_owner_until_majorities_are_adopted() {
+        let scene = Scene::of(3, 3, 1).await;
+        scene.check(Health::Healthy, &[], "stops lookups and writes of all");
+        let cluster = scene.cluster;
+        let adopted = cluster.consensus.propose(Command::AdoptMajorities);
+        adopted.await.unwrap();
+        let scene = Scene::on(cluster).await;
+        scene.check(Health::Degraded, &[], "safe to stop: no node");
+        scene.cluster.hand_off(&[1, 2, 3], 2).await;
+        let mut scene = Scene::on(scene.cluster).await;
+        (1..=3).for_each(|id| scene.node(id).repair.settled_epoch = 2);
+        scene.check(
+            Health::Healthy,
+            ALL,
+            "may lose blobs that were just uploaded",
+        );
+    }
+
+    #[tokio::test]
+    async fn no_second_owner_of_a_result_is_safe_to_stop() {
+        let mut scene = Scene::of(5, 3, 2).await;
+        scene.silence(5);
+        scene.check(Health::Degraded, &[], "safe to stop: no node");
     }
 
     #[tokio::test]

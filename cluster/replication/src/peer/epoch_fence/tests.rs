@@ -144,3 +144,20 @@ async fn a_node_says_what_it_holds_from_the_askers_epoch_on() {
         assert!(is_stale, "{rejected:?}");
     }
 }
+
+/// An epoch may begin during a write, and the node may have listed its blobs before the write ends.
+#[test]
+fn an_owner_confirms_a_blob_of_an_older_epoch_but_no_record() {
+    let state = epoch_of(&state_of(&["a", "b", "c"], 3, 2), &[1, 2, 3]);
+    let view = Arc::new(View::from_state(node(1), &state, None));
+    let fence = Fence {
+        node: node(1),
+        view: watch::channel(view).1,
+        epoch: Epoch(1),
+    };
+    let blob = Digest::of(b"blob");
+    fence.check_copies(&[blob]).unwrap();
+    let space = blob.space.results();
+    let rejected = fence.check_copies(&[Digest { space, ..blob }]);
+    assert!(matches!(rejected, Err(Error::StaleEpoch { .. })));
+}
