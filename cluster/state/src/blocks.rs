@@ -7,12 +7,15 @@
 //! The second record cannot replace the first. A revert leaves a value that others have pinned, and
 //! a restore has to bring such a release back, although the value is blocked in another instance.
 
+use std::iter;
+
 use weir_core::{Digest, Error, Keyspace};
 
 use crate::{
     ClusterState, Ref, RefKey,
     consensus::Consensus,
     records::{Record, RecordKey},
+    refs::artifact_name::alias,
 };
 
 /// The instance name in a block that holds everywhere. No client can use it, because its segments
@@ -38,8 +41,23 @@ pub fn is_for_all_instances(key: &RefKey) -> bool {
 
 /// Returns `true` if a push of `target` under `key` is blocked in this node's applied state.
 pub fn is_blocked(consensus: &dyn Consensus, key: &RefKey, target: Digest) -> Result<bool, Error> {
+    Ok(blocked_key(consensus, key, target)?.is_some())
+}
+
+/// Returns `key` or its [`alias`], whichever `target` is blocked under in this node's applied state.
+#[doc(hidden)]
+pub fn blocked_key(
+    consensus: &dyn Consensus,
+    key: &RefKey,
+    target: Digest,
+) -> Result<Option<RefKey>, Error> {
     let state = consensus.state().borrow().clone();
-    is_blocked_in(&state, |key| consensus.applied_record(key), key, target)
+    for key in iter::once(key).chain(&alias(key)) {
+        if is_blocked_in(&state, |key| consensus.applied_record(key), key, target)? {
+            return Ok(Some(key.clone()));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns `true` if a block keeps a saved ref from being restored. A pinned ref is subject only to
@@ -62,7 +80,7 @@ pub fn is_blocked_exactly(
     Ok(consensus.applied_record(&block)?.is_some())
 }
 
-/// Like [`is_blocked`], for the records that `record` reads.
+/// Like [`is_blocked`], for the records that `record` reads, and without the alias of the key.
 pub(crate) fn is_blocked_in(
     state: &ClusterState,
     record: impl Fn(&RecordKey) -> Result<Option<Record>, Error>,

@@ -39,7 +39,7 @@ use super::{
     closure_builder::{ClosureBuilder, ClosureError, Roots, Target},
     copy_error::CopyError,
     rebuilds,
-    refs::RefNames,
+    refs::{RefNames, aliases::pushed_keys},
     settings::ClusterSettings,
 };
 
@@ -192,7 +192,8 @@ impl Publisher {
         let index_only = self.settings.is_index_only(caller.instance());
         let mut flags = RefFlags::empty();
         flags.set(RefFlags::UNRETAINED, caller.is_provisional());
-        let names = self.settings.pushed_names(names.keys(caller), flags);
+        let keys = pushed_keys(&*self.consensus, names.keys(caller), target.digest()).await?;
+        let names = self.settings.pushed_names(keys, flags);
         let mut push = self.draft(names, target, self.settings.writer(caller), Some(caller));
         (push.value.index_only, push.value.expire_at) = (index_only, expire_at);
         let prepared = match self.prepare(&self.closures, push, target, &roots).await {
@@ -229,9 +230,8 @@ impl Publisher {
         roots: &Roots,
         upstream: &str,
     ) -> Result<(), CopyError> {
-        let names = self
-            .settings
-            .pushed_names(vec![key.clone()], RefFlags::empty());
+        let keys = pushed_keys(&*self.consensus, vec![key.clone()], target.digest()).await?;
+        let names = self.settings.pushed_names(keys, RefFlags::empty());
         let push = self.draft(names, target, identity(upstream), None);
         let prepared = self
             .prepare(&self.closures.strict(), push, target, roots)

@@ -10,6 +10,7 @@
 //! Clients rebuild on a miss, but abort their build on any error. So in the mode `available`, a
 //! lookup that the cluster cannot complete is also a miss, marked as unconfirmed.
 
+pub mod aliases;
 mod fallback;
 pub mod visibility;
 
@@ -115,10 +116,10 @@ pub struct Hit {
 }
 
 /// A hit among the cluster's own refs.
-struct Stored<'a> {
+struct Stored {
     hit: Hit,
     /// The key of the ref, in the caller's instance or in its fallback.
-    key: &'a RefKey,
+    key: RefKey,
     is_failure: bool,
 }
 
@@ -303,8 +304,8 @@ impl RefFinder {
             None => (&keys, caller),
         };
         let found = match found {
-            Some(Stored { hit, key, .. }) if *key == keys[hit.index] => {
-                match mirror.refresh(caller, key) {
+            Some(Stored { hit, key, .. }) if key.instance == caller.instance() => {
+                match mirror.refresh(caller, &key) {
                     Some(refresh) => {
                         refresh.await;
                         self.find_stored(query, available, progress).await?
@@ -330,12 +331,12 @@ impl RefFinder {
 
     /// Searches the cluster's own refs, in the read mode `available` if that flag is set, and
     /// otherwise linearizably.
-    async fn find_stored<'a>(
+    async fn find_stored(
         &self,
-        query: RefQuery<'a>,
+        query: RefQuery<'_>,
         available: bool,
         progress: &mut Progress,
-    ) -> Result<Option<Stored<'a>>, Error> {
+    ) -> Result<Option<Stored>, Error> {
         if available {
             let lookup = self.find_available(query, progress);
             return self.leaderless.limit_lookup(lookup).await;
@@ -346,11 +347,11 @@ impl RefFinder {
 
     /// Searches the refs that this node has applied. On a miss, searches again after a read
     /// barrier.
-    async fn find_available<'a>(
+    async fn find_available(
         &self,
-        query: RefQuery<'a>,
+        query: RefQuery<'_>,
         progress: &mut Progress,
-    ) -> Result<Option<Stored<'a>>, Error> {
+    ) -> Result<Option<Stored>, Error> {
         let raft = &self.leaderless;
         raft.limit_raft_call(self.consensus.opened()).await?;
         if let Some(hit) = self.find_applied(query, progress).await? {
@@ -362,22 +363,23 @@ impl RefFinder {
     }
 
     /// Searches the refs that this node has applied.
-    async fn find_applied<'a>(
+    async fn find_applied(
         &self,
-        query: RefQuery<'a>,
+        query: RefQuery<'_>,
         progress: &mut Progress,
-    ) -> Result<Option<Stored<'a>>, Error> {
+    ) -> Result<Option<Stored>, Error> {
         for (index, own) in query.keys.iter().enumerate() {
             progress.step = Unconfirmed::NoState;
             let candidates = match query.fallback_keys {
-                None => [self.consensus.applied_ref(own)?.map(|it| (own, it)), None],
+                None => aliases::stored(&*self.consensus, own)?,
                 Some(keys) => {
                     let keys = [own, &keys[index]];
                     Box::pin(fallback::candidates(&*self.consensus, &self.builds, keys)).await?
                 }
             };
-            for (key, found) in candidates.into_iter().flatten() {
-                if let Served::Until(expires_at) = self.check(query, key, &found, progress).await? {
+            for (key, found) in candidates {
+                if let Served::Until(expires_at) = self.check(query, &key, &found, progress).await?
+                {
                     return Ok(Some(Stored {
                         key,
                         is_failure: found.is_failure(),

@@ -5,7 +5,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use weir_core::{Digest, Error};
-use weir_state::{Ref, RefKey, RefKind, consensus::Consensus};
+use weir_state::{Ref, RefKey, RefKind, consensus::Consensus, refs::artifact_name::alias};
 
 use super::{
     PAGE_REFS,
@@ -16,6 +16,10 @@ use super::{
 /// Maximum number of variants that are counted for one element and rule. The artifacts of further
 /// variants are all retained.
 const MAX_VARIANTS: usize = 256;
+
+/// Number of refs that are read at once under an element's other name. It is small, because this
+/// read is made for each element of BuildStream 1, and most have few refs there or none.
+const ALIAS_PAGE_REFS: usize = 64;
 
 /// Evaluates the retention rules for consecutive pages of refs. See the [module](self).
 pub(super) struct RuleEvaluator {
@@ -123,7 +127,7 @@ impl RuleEvaluator {
     }
 
     /// Finds the newest pushes of the element that the first of `refs` belongs to. The element's
-    /// refs outside this page are read too.
+    /// refs outside this page are read too, and so are those under its [`alias`].
     async fn find_newest(
         &self,
         consensus: &dyn Consensus,
@@ -131,16 +135,10 @@ impl RuleEvaluator {
         variants: &[Option<Variant>],
     ) -> Result<Newest, Error> {
         let first = &refs[0].0;
-        let element @ (kind, instance, path) = element_of(first);
+        let (kind, instance, path) = element_of(first);
         let mut newest = Newest {
             element: Some((kind, instance.to_owned(), path.to_owned())),
             pushes: vec![HashMap::new(); self.rules.rules.len()],
-        };
-        let leading = |refs: &[(RefKey, Ref)]| {
-            let own = refs
-                .iter()
-                .take_while(|(key, _)| element_of(key) == element);
-            own.count()
         };
         let mut add = |refs: &[(RefKey, Ref)], variants: &[Option<Variant>]| {
             for (row, variant) in refs.iter().zip(variants) {
@@ -150,26 +148,28 @@ impl RuleEvaluator {
             }
         };
         // The first page may start in the middle of an element.
-        let start = RefKey::new(kind, instance, format!("{path}/"), Vec::new());
-        let mut before = Some(start).filter(|_| self.newest.element.is_none());
+        let mut before = self.newest.element.is_none().then(|| start_of(first));
         while let Some(after) = before.take().filter(|after| after < first) {
             let mut earlier = consensus.applied_refs(Some(&after), PAGE_REFS).await?;
             earlier.retain(|(key, _)| key < first);
-            earlier.truncate(leading(&earlier));
+            earlier.truncate(leading(&earlier, first));
             add(&earlier, &self.variants_of(&earlier).await);
             before = earlier.get(PAGE_REFS - 1).map(|(key, _)| key.clone());
         }
-        let own = leading(refs);
+        let own = leading(refs, first);
         add(&refs[..own], variants);
-        let mut last = refs
+        let last = refs
             .last()
             .filter(|_| own == refs.len())
             .map(|it| it.0.clone());
-        while let Some(after) = last {
-            let mut later = consensus.applied_refs(Some(&after), PAGE_REFS).await?;
-            later.truncate(leading(&later));
-            add(&later, &self.variants_of(&later).await);
-            last = later.get(PAGE_REFS - 1).map(|(key, _)| key.clone());
+        let other_name = alias(first).map(|it| start_of(&it));
+        for (mut last, limit) in [(last, PAGE_REFS), (other_name, ALIAS_PAGE_REFS)] {
+            while let Some(after) = last {
+                let mut later = consensus.applied_refs(Some(&after), limit).await?;
+                later.truncate(leading(&later, &after));
+                add(&later, &self.variants_of(&later).await);
+                last = later.get(limit - 1).map(|(key, _)| key.clone());
+            }
         }
         Ok(newest)
     }
@@ -234,6 +234,18 @@ impl Newest {
         };
         self.pushes.iter().map(count).collect()
     }
+}
+
+/// Returns the number of refs at the start of `refs` that belong to the same element as `key`.
+fn leading(refs: &[(RefKey, Ref)], key: &RefKey) -> usize {
+    let is_own = |(other, _): &&(RefKey, Ref)| element_of(other) == element_of(key);
+    refs.iter().take_while(is_own).count()
+}
+
+/// Returns a key that directly precedes those of the element that `key` belongs to.
+fn start_of(key: &RefKey) -> RefKey {
+    let (kind, instance, path) = element_of(key);
+    RefKey::new(kind, instance, format!("{path}/"), Vec::new())
 }
 
 /// Returns the prefix shared by the refs of all artifacts of one element: the kind, the instance,

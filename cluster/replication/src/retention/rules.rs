@@ -9,7 +9,11 @@ use weir_core::types::glob::Glob;
 use weir_state::{
     Ref, RefFlags, RefKey,
     push::Protection,
-    refs::{artifact_name::ArtifactName, is_within, manifest::ArtifactParts},
+    refs::{
+        artifact_name::{ArtifactName, any_uri},
+        is_within,
+        manifest::ArtifactParts,
+    },
 };
 
 use super::document::{DocumentError, Remarks};
@@ -330,7 +334,7 @@ impl Rule {
         let instance = self.instance.as_deref();
         age >= self.older_than
             && instance.is_none_or(|prefix| is_within(&key.instance, prefix))
-            && fits(&self.uri, Some(&key.uri))
+            && (self.uri.as_ref()).is_none_or(|glob| any_uri(key, |uri| glob.fits(uri)))
             && fits(&self.project, name.map(|name| name.project))
             && fits(&self.element, name.map(|name| name.element))
     }

@@ -16,11 +16,14 @@ pub const SHORT_KEY_DIGITS: usize = 8;
 /// The prefix of the artifact name in a BuildStream 2 URI.
 pub const PREFIX: &str = "urn:fdc:buildstream.build:2020:artifact:";
 
+/// The prefix of the artifact name in a BuildStream 1.6 URI.
+const PREFIX_1_6: &str = "urn:fdc:buildstream.build:2020:v1:";
+
 /// The ref kind and URI prefix of artifacts from BuildStream 2, from BuildStream 1.6, and from
 /// older versions, which use ReferenceStorage.
 pub const FORMATS: [(RefKind, &str); 3] = [
     (RefKind::Blob, PREFIX),
-    (RefKind::Directory, "urn:fdc:buildstream.build:2020:v1:"),
+    (RefKind::Directory, PREFIX_1_6),
     (RefKind::BuildStream1, ""),
 ];
 
@@ -74,6 +77,28 @@ impl std::fmt::Display for ArtifactName<'_> {
     }
 }
 
+/// Returns the other key of a BuildStream 1 artifact, or `None` for any other ref.
+///
+/// BuildStream 1.6 names an artifact by a URN, and older versions by a ReferenceStorage key. Both
+/// keys name one ref, which is stored under the key of its first push.
+#[doc(hidden)]
+#[must_use]
+pub fn alias(key: &RefKey) -> Option<RefKey> {
+    let (kind, prefix, name) = match key.kind {
+        RefKind::BuildStream1 => (RefKind::Directory, PREFIX_1_6, &*key.uri),
+        RefKind::Directory => (RefKind::BuildStream1, "", key.uri.strip_prefix(PREFIX_1_6)?),
+        RefKind::Blob => return None,
+    };
+    (key.qualifiers.is_empty() && ArtifactName::split(name).is_some())
+        .then(|| RefKey::new(kind, &*key.instance, [prefix, name].concat(), Vec::new()))
+}
+
+/// Returns `true` if `fits` accepts the URI of a ref, or that of its [`alias`].
+#[doc(hidden)]
+pub fn any_uri(key: &RefKey, fits: impl Fn(&str) -> bool) -> bool {
+    fits(&key.uri) || alias(key).is_some_and(|alias| fits(&alias.uri))
+}
+
 /// Strips the URN prefix of either major BuildStream version from `uri`.
 fn strip_urn(uri: &str) -> Option<&str> {
     let mut urns = FORMATS.iter().filter(|(_, prefix)| !prefix.is_empty());
@@ -99,6 +124,24 @@ pub fn normal_element(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_artifacts_of_buildstream_1_have_an_alias() {
+        let key = |kind, uri: &str| RefKey::new(kind, "main", uri, vec![]);
+        let old = key(RefKind::BuildStream1, "p/app/0f");
+        let new = key(RefKind::Directory, &format!("{PREFIX_1_6}p/app/0f"));
+        assert_eq!(alias(&old).as_ref(), Some(&new));
+        assert_eq!(alias(&new).as_ref(), Some(&old));
+        for other in [
+            key(RefKind::Blob, &new.uri),
+            key(RefKind::Directory, &old.uri),
+            key(RefKind::Directory, &format!("{PREFIX}p/app/0f")),
+            key(RefKind::BuildStream1, "p/app"),
+            RefKey::new(new.kind, "", &*new.uri, vec![("a".into(), "b".into())]),
+        ] {
+            assert_eq!(alias(&other), None, "{other:?}");
+        }
+    }
 
     #[test]
     fn names_are_those_of_buildstream() {

@@ -20,7 +20,7 @@ use weir_state::{
         visible_reason,
     },
     identity::{IdentityPattern, details, displayed},
-    refs::{is_within, rows::named_pin},
+    refs::{artifact_name::any_uri, is_within, rows::named_pin},
 };
 
 use super::{HistoryService, ref_name, require_history};
@@ -115,7 +115,10 @@ impl Filter {
     fn matches_key(&self, key: &RefKey) -> bool {
         let instance = self.instance.as_deref();
         instance.is_none_or(|prefix| is_within(&key.instance, prefix))
-            && self.uri.as_ref().is_none_or(|glob| glob.fits(&key.uri))
+            && self
+                .uri
+                .as_ref()
+                .is_none_or(|glob| any_uri(key, |uri| glob.fits(uri)))
             && self.viewer.may_list(key)
     }
 

@@ -9,7 +9,7 @@ use weir_state::{
     Ref, RefKey,
     identity::IdentityPattern,
     refs::{
-        artifact_name::{ArtifactName, SHORT_KEY_DIGITS, normal_element},
+        artifact_name::{ArtifactName, SHORT_KEY_DIGITS, any_uri, normal_element},
         is_within,
     },
 };
@@ -113,7 +113,7 @@ impl Filter {
         let cache_key = ArtifactName::of(key).map_or("", |name| name.key);
         let is_in_key = |part: &str| part.len() >= SHORT_KEY_DIGITS && cache_key.contains(part);
         !self.keys.is_empty()
-            || self.uri_text == key.uri
+            || any_uri(key, |uri| self.uri_text == uri)
             || self.uri_text.split(['*', '/']).any(is_in_key)
     }
 
@@ -124,7 +124,9 @@ impl Filter {
 
     /// Returns `true` if a ref's key meets the conditions on names.
     pub(super) fn matches_key(&self, key: &RefKey) -> bool {
-        self.uri.as_ref().is_none_or(|glob| glob.fits(&key.uri))
+        self.uri
+            .as_ref()
+            .is_none_or(|glob| any_uri(key, |uri| glob.fits(uri)))
             && self.matches_artifact(ArtifactName::of(key))
             && self.matches_instance(&key.instance)
     }

@@ -24,7 +24,10 @@ use weir_auth::access::Permission;
 use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
 use weir_replication::retention::{RetentionAdmin, RulesSource};
 use weir_server::listen::caller::Connection;
-use weir_service::{refs::RefFinder, removals::RemovalLog};
+use weir_service::{
+    refs::{RefFinder, aliases::stored},
+    removals::RemovalLog,
+};
 use weir_state::{Ref, RefKey, history::visible_reason, refs::artifact_name::ArtifactName};
 
 use self::filter::Filter;
@@ -266,7 +269,7 @@ impl Refs {
         let removals = self.removal_log.find(consensus, fits).await;
         let mut removed = Vec::new();
         for (key, mut removals) in removals.map_err(to_status)? {
-            let is_absent = consensus.applied_ref(&key).map_err(to_status)?.is_none();
+            let is_absent = stored(consensus, &key).map_err(to_status)?.is_empty();
             removed.extend(removals.pop().filter(|_| is_absent).map(|last| RemovedRef {
                 instance: key.instance,
                 uri: key.uri,

@@ -5,7 +5,9 @@ use futures::{StreamExt, stream};
 use weir_core::Digest;
 use weir_proto::cluster::RefFilter;
 use weir_state::{
-    Command, RefKey, RefKind, RefValue, consensus::Consensus, refs::manifest::ArtifactParts,
+    Command, RefKey, RefKind, RefValue,
+    consensus::Consensus,
+    refs::{artifact_name::FORMATS, manifest::ArtifactParts},
 };
 
 use super::Cluster;
@@ -17,6 +19,10 @@ pub(super) async fn push(cluster: &Cluster, by: &str, at: u64, instance: &str, u
         uri: uri.into(),
         qualifiers: Vec::new(),
     };
+    set(cluster, key, by, at).await;
+}
+
+async fn set(cluster: &Cluster, key: RefKey, by: &str, at: u64) {
     let value = RefValue {
         digest: Digest::of(b"built"),
         manifest: None,
@@ -123,4 +129,55 @@ async fn a_retention_pass_is_due_when_pins_are_restored() {
         let retention = &cluster.state().retention;
         assert_eq!(retention.changed != retention.covered, is_pinned);
     }
+}
+
+/// Stores an artifact of BuildStream 1 under the name that one of its [`FORMATS`] gives it.
+async fn push_buildstream1(cluster: &Cluster, format: usize, name: &str, at: u64) -> String {
+    let (kind, prefix) = FORMATS[format];
+    let key = RefKey::new(kind, "", [prefix, name].concat(), Vec::new());
+    let uri = key.uri.clone();
+    set(cluster, key, "token:ci", at).await;
+    uri
+}
+
+#[tokio::test]
+async fn either_name_removes_an_artifact_of_buildstream_1_under_both() {
+    let cluster = Cluster::of(1, 1, 1);
+    for named in 0..2 {
+        let names = [
+            push_buildstream1(&cluster, 1, "p/app/1", 100).await,
+            push_buildstream1(&cluster, 2, "p/app/1", 100).await,
+        ];
+        let other = push_buildstream1(&cluster, 2, "p/app/2", 100).await;
+        let filter = RefFilter {
+            uri: names[named].clone(),
+            ..RefFilter::default()
+        };
+        assert_eq!(uris(&cluster, filter, true).await, names);
+        assert_eq!(uris(&cluster, RefFilter::default(), false).await, [other]);
+    }
+}
+
+#[tokio::test]
+async fn keep_last_counts_the_artifacts_of_buildstream_1_under_both_names() {
+    let cluster = Cluster::of(1, 1, 1);
+    let text = "[[rule]]\nname = 'last'\nkeep_last = 2".into();
+    let rules = Command::SetRetention { text, replaces: 0 };
+    cluster.consensus.propose(rules).await.unwrap();
+    let mut names = Vec::new();
+    for (at, format) in (100..).zip([2, 1, 1, 2]) {
+        names.push(push_buildstream1(&cluster, format, &format!("p/app/{at}"), at).await);
+    }
+    push_buildstream1(&cluster, 2, "p/base/1", 200).await;
+    let filter = RefFilter {
+        judged: true,
+        element: "app".into(),
+        ..RefFilter::default()
+    };
+    let mut rows = cluster.rows(filter).await.unwrap();
+    rows.retain(|row| !row.kept_by.is_empty());
+    assert_eq!(
+        Vec::from_iter(rows.into_iter().map(|it| it.uri)),
+        names[2..]
+    );
 }

@@ -1,7 +1,8 @@
 //! ReferenceStorage service (`buildstream.v2.ReferenceStorage`): refs for BuildStream 1.
 //!
 //! BuildStream 1.6 first probes FetchDirectory without URIs, and after INVALID_ARGUMENT
-//! uses Remote Asset; older versions know this service alone.
+//! uses Remote Asset; older versions know this service alone. `weir_service::refs::aliases` makes
+//! one ref of the names that the two services give an artifact.
 
 use tonic::{Request, Response, Status};
 use weir_auth::access::Permission;

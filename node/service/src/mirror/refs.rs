@@ -26,7 +26,7 @@ use crate::{
     origin::Checksums,
     publish::Publisher,
     read_through::Sources,
-    refs::Hit,
+    refs::{Hit, aliases},
     sources::{Miss, Reply},
 };
 
@@ -171,10 +171,11 @@ impl RefMirror {
     /// retains under a strong key. `incomplete` lists the closures that the cluster cannot serve
     /// now.
     fn shadows_retained(&self, found: &UpstreamHit, incomplete: &[ClosureId]) -> bool {
-        let Ok(Some(held)) = self.consensus.applied_ref(&found.key) else {
+        let stored = aliases::stored(&*self.consensus, &found.key).unwrap_or_default();
+        let Some((_, held)) = stored.first() else {
             return false;
         };
-        let is_archived = self.consensus.state().borrow().is_archived(&held);
+        let is_archived = self.consensus.state().borrow().is_archived(held);
         incomplete.contains(&held.closure_id())
             && held.value.digest != found.digest
             && !held.flags.intersects(RefFlags::WEAK | RefFlags::FAILED)
@@ -184,10 +185,10 @@ impl RefMirror {
     fn may_mirror(&self, key: &RefKey) -> bool {
         let now = cluster_now(&*self.consensus);
         let settings = &self.sources.transfers.settings;
-        let local = self.consensus.applied_ref(key);
+        let local = aliases::stored(&*self.consensus, key);
         key.kind != RefKind::BuildStream1
             && !settings.is_index_only(&key.instance)
-            && local.is_ok_and(|local| !local.is_some_and(|it| it.is_pinned_at(now)))
+            && local.is_ok_and(|local| !local.iter().any(|(_, it)| it.is_pinned_at(now)))
     }
 
     fn hit(&self, keys: &[RefKey], found: &UpstreamHit, incomplete: &[ClosureId]) -> Reply<Hit> {

@@ -10,41 +10,38 @@ use weir_state::{
     refs::artifact_name::ArtifactName,
 };
 
+use super::aliases::{Candidate, stored};
 use crate::build_reader::BuildReader;
-
-/// A stored ref that a lookup may serve.
-pub(super) type Candidate<'a> = (&'a RefKey, Ref);
 
 /// Returns the refs under one name in the order in which they are served. `own` is its key in the
 /// caller's instance, and `main` is its key in the fallback.
-pub(super) async fn candidates<'a>(
+pub(super) async fn candidates(
     consensus: &dyn Consensus,
     builds: &BuildReader,
-    [own, main]: [&'a RefKey; 2],
-) -> Result<[Option<Candidate<'a>>; 2], Error> {
-    let of_main = consensus.applied_ref(main)?;
-    let of_own = match consensus.applied_ref(own)? {
-        // This is a copy of a value that was reverted in the fallback.
-        Some(found) if !found.has_pins() && is_blocked(consensus, main, found.value.digest)? => {
-            None
+    [own, main]: [&RefKey; 2],
+) -> Result<Vec<Candidate>, Error> {
+    let (of_main, mut of_own) = (stored(consensus, main)?, Vec::new());
+    for (key, found) in stored(consensus, own)? {
+        // A copy of a value that was reverted in the fallback is left out.
+        if found.has_pins() || !is_blocked(consensus, main, found.value.digest)? {
+            of_own.push((key, found));
         }
-        found => found,
-    };
-    let prefers_own = match (&of_own, &of_main) {
-        (Some(ours), Some(theirs)) if ours.is_failure() || theirs.is_failure() => {
+    }
+    let prefers_own = match (of_own.first(), of_main.first()) {
+        (Some((_, ours)), Some((_, theirs))) if ours.is_failure() || theirs.is_failure() => {
             !ours.is_failure()
         }
-        (Some(ours), Some(theirs)) if moves(own, ours, theirs) => {
+        (Some((_, ours)), Some((_, theirs))) if moves(own, ours, theirs) => {
             let first_pushed = |found| first_pushed(consensus, builds, [own, main], found);
             first_pushed(ours).await? > first_pushed(theirs).await?
         }
         _ => false,
     };
-    let mut candidates = [of_main.map(|it| (main, it)), of_own.map(|it| (own, it))];
+    let mut candidates = [of_main, of_own];
     if prefers_own {
         candidates.reverse();
     }
-    Ok(candidates)
+    Ok(candidates.into_iter().flatten().collect())
 }
 
 /// Returns `true` if the two refs differ under a name whose newest value is the one to use. That is
@@ -70,12 +67,14 @@ async fn first_pushed(
         && let Some((element, _)) = keys[0].uri.rsplit_once('/')
     {
         for key in keys {
-            let strong = consensus.applied_ref(&RefKey {
+            let strong = RefKey {
                 uri: format!("{element}/{}", build.strong_key),
                 ..key.clone()
-            })?;
-            if let Some(strong) = strong.filter(|it| it.value.digest == target) {
-                first = first.min(strong.first_pushed());
+            };
+            for (_, strong) in stored(consensus, &strong)? {
+                if strong.value.digest == target {
+                    first = first.min(strong.first_pushed());
+                }
             }
         }
     }
