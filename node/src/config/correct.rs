@@ -77,6 +77,7 @@ pub(super) fn correct(config: &mut Config, home: Option<&Path>) -> Warnings {
         ("tls.key", tls.key.as_mut()),
         ("tls.client_ca", tls.client_ca.as_mut()),
         ("tls.client_crl", tls.client_crl.as_mut()),
+        ("tls.client_certificates", tls.client_certificates.as_mut()),
     ] {
         warn(key, path.and_then(|path| expand_home(path, home)));
     }

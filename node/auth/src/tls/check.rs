@@ -8,7 +8,10 @@ use x509_parser::{
     certificate::X509Certificate, extensions::GeneralName, parse_x509_certificate, time::ASN1Time,
 };
 
-use crate::tls::{ClusterCa, Tls, TlsConfig, TlsError, read_certificates, read_identity};
+use crate::tls::{
+    CertificateNames, ClusterCa, Tls, TlsConfig, TlsError, client_verifier::listed_in,
+    read_certificates, read_identity,
+};
 
 /// A certificate gets a warning if it expires within this many seconds.
 const EXPIRY_WARNING_SECONDS: i64 = 30 * 86_400;
@@ -36,6 +39,12 @@ pub fn check(config: &TlsConfig) -> TlsFindings {
         match read_certificates(path) {
             Ok(cas) => findings.check_cas("tls.client_ca", path, &parse(&cas)),
             Err(error) => findings.error("tls.client_ca", error),
+        }
+    }
+    if let Some(path) = &config.client_certificates {
+        match PemFile::read(path).and_then(|file| listed_in(&file)) {
+            Ok(clients) => findings.check_clients(path, &clients),
+            Err(error) => findings.error("tls.client_certificates", error),
         }
     }
     if let Some(path) = &config.client_crl
@@ -90,6 +99,22 @@ impl TlsFindings {
             if let Some(fault) = validity_fault(ca) {
                 let subject = format!("the CA {:?}", ca.subject().to_string());
                 self.warn(key, &subject, path, &fault);
+            }
+        }
+    }
+
+    fn check_clients(&mut self, path: &Path, clients: &[impl AsRef<[u8]>]) {
+        for der in clients {
+            let Ok((_, client)) = parse_x509_certificate(der.as_ref()) else {
+                continue;
+            };
+            let names = CertificateNames::of(der.as_ref());
+            let unnamed = (names.common.is_none() && names.alternative.is_empty()).then(|| {
+                "has no name for access rules; create it again with `-subj /CN=NAME`".to_owned()
+            });
+            let subject = format!("the certificate {:?}", client.subject().to_string());
+            for fault in validity_fault(&client).iter().chain(&unnamed) {
+                self.warn("tls.client_certificates", &subject, path, fault);
             }
         }
     }

@@ -25,6 +25,9 @@ pub struct TlsConfig {
     pub client_ca: Option<PathBuf>,
     /// The certificate revocation lists of the CAs in `client_ca`.
     pub client_crl: Option<PathBuf>,
+    /// Self-signed client certificates, each of which is accepted as itself and never as a CA.
+    #[doc(hidden)]
+    pub client_certificates: Option<PathBuf>,
     /// Allows uploads, pushes and cluster changes from other machines without TLS. Set it if a
     /// proxy in front of this node terminates TLS, or if you trust everybody on the network. Anyone
     /// on the network path can read and modify all traffic.
@@ -70,6 +73,11 @@ impl TlsConfig {
             (
                 self.client_ca.is_some() && !has_certificate,
                 "tls.client_ca",
+                "expected tls.certificate or tls.names to be set too",
+            ),
+            (
+                self.client_certificates.is_some() && !has_certificate,
+                "tls.client_certificates",
                 "expected tls.certificate or tls.names to be set too",
             ),
             (

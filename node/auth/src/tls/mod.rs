@@ -15,6 +15,7 @@ pub mod authority;
 mod between_nodes;
 pub mod check;
 mod claims;
+mod client_verifier;
 pub mod cluster_ca;
 mod config;
 mod expiry;
@@ -92,7 +93,7 @@ struct Loaded {
     files: PemFiles,
     server: Arc<ServerConfig>,
     certificates: Arc<ServerCertificates>,
-    /// The verifier of client certificates, or `None` if `tls.client_ca` is not set.
+    /// The verifier of client certificates, or `None` if none are accepted.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
     /// The earliest expiry time in the server's certificate chain, in Unix seconds.
     expires_at: u64,

@@ -3,11 +3,8 @@
 use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
 use rustls::{
-    RootCertStore, ServerConfig,
-    crypto::CryptoProvider,
-    pki_types::CertificateRevocationListDer,
-    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
-    sign::CertifiedKey,
+    ServerConfig, crypto::CryptoProvider, pki_types::CertificateRevocationListDer,
+    server::danger::ClientCertVerifier, sign::CertifiedKey,
 };
 use weir_net::pem::{PemFile, TlsError};
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
@@ -15,6 +12,7 @@ use x509_parser::{parse_x509_certificate, parse_x509_crl};
 use crate::tls::{
     Loaded, TlsConfig,
     acme::{CHALLENGE_PROTOCOL, Served},
+    client_verifier::ClientVerifier,
     expiry::earliest_expiry,
     identity::identity,
     server_names::{Chain, ServerCertificates},
@@ -36,6 +34,7 @@ pub(super) struct PemFiles {
     key: Option<PemFile>,
     client_ca: Option<PemFile>,
     client_crl: Option<PemFile>,
+    client_certificates: Option<PemFile>,
 }
 
 impl PemFiles {
@@ -55,6 +54,7 @@ impl PemFiles {
             key: read(&config.key)?,
             client_ca: read(&config.client_ca)?,
             client_crl: read(&config.client_crl)?,
+            client_certificates: read(&config.client_certificates)?,
         }))
     }
 
@@ -147,33 +147,17 @@ impl PemFiles {
         None
     }
 
-    /// Builds the verifier of client certificates. Clients without a certificate can still connect.
+    /// Builds the verifier of client certificates, if any are accepted.
     fn verifier(
         &self,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
-        let Some(client_ca) = &self.client_ca else {
+        let (clients, cas) = (self.client_certificates.as_ref(), self.client_ca.as_ref());
+        if clients.or(cas).is_none() {
             return Ok(None);
-        };
-        let mut roots = RootCertStore::empty();
-        for root in client_ca.certificates()? {
-            let added = roots.add(root);
-            added.map_err(|error| client_ca.malformed("the certificate of a CA", error))?;
         }
-        let crls = match &self.client_crl {
-            Some(file) => file.crls()?,
-            None => Vec::new(),
-        };
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
-                .with_crls(crls)
-                // Not every CA in a chain has a revocation list.
-                .allow_unknown_revocation_status()
-                .allow_unauthenticated()
-                .build();
-        let file = self.client_crl.as_ref().unwrap_or(client_ca);
-        let verifier = verifier.map_err(|error| file.malformed("a valid file", error))?;
-        Ok(Some(verifier))
+        let verifier = ClientVerifier::new(clients, cas, self.client_crl.as_ref(), provider)?;
+        Ok(Some(Arc::new(verifier)))
     }
 }
 

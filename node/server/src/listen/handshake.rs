@@ -268,6 +268,10 @@ impl Handshake {
                     false => "the client's certificate is not from a CA in tls.client_ca".into(),
                 }
             }
+            // The `Display` of rustls shows only the `Debug` form of this reason.
+            Some(RustlsError::InvalidCertificate(CertificateError::Other(reason))) => {
+                format!("invalid certificate: {}", reason.0)
+            }
             Some(error) => error.to_string(),
         })
     }

@@ -59,7 +59,7 @@ impl Calls<'_> {
             None if is_anonymous && self.client.credentials.has_certificate() => report.warn(
                 "identity",
                 "anonymous: the certificate is not used; that needs https://, and tls.client_ca \
-                 on the node",
+                 or tls.client_certificates on the node",
             ),
             None if is_anonymous && self.target.token.is_some() => report.warn(
                 "identity",
