@@ -23,6 +23,11 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The last segment of an instance name that no upstream is expected to have.
 const PROBE_INSTANCE: &str = "weir-upstream-check";
 
+/// The reason why an upstream without a service for lookups is rejected.
+const ONLY_BLOBS: &str = "it has blobs, but neither the Remote Asset API nor an action cache, so it \
+    can give no hits (if it is a bst-artifact-server, copy its directory with `weir import`; if \
+    another server has its refs, add that one, with this one as --storage-url)";
+
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     #[error("{0} is this cluster itself")]
@@ -49,8 +54,8 @@ struct Found {
 }
 
 /// Checks that the upstream's servers respond, are not `cluster` itself, and let this node read
-/// blobs. An upstream need not offer Remote Asset or an action cache, but the check fails if it
-/// denies access to all of these that it does offer.
+/// blobs. It must also be able to look up assets or action results, since clients ask only for the
+/// blobs that those name.
 pub async fn check(
     name: &str,
     config: &Upstream,
@@ -99,15 +104,22 @@ pub async fn check(
         failure.is_some_and(|it| it.is_no_response() || !(is_usable || is_absent(it)))
     };
     let fatal = at_index.into_iter().find(is_fatal).unwrap_or(&blobs);
-    match &fatal.failure {
-        Some(failure) => Err(failed(remote, &fatal.url, failure)),
-        None => Ok(Services {
-            assets,
-            results,
-            blobs,
-            rejects_unknown_instances,
-        }),
+    if let Some(failure) = &fatal.failure {
+        return Err(failed(remote, &fatal.url, failure));
     }
+    let has_lookups = assets.failure.is_none() || results.iter().any(|it| it.failure.is_none());
+    if !has_lookups {
+        return Err(CheckError::Failed {
+            url: assets.url,
+            cause: ONLY_BLOBS.into(),
+        });
+    }
+    Ok(Services {
+        assets,
+        results,
+        blobs,
+        rejects_unknown_instances,
+    })
 }
 
 /// Probes the Remote Asset service and each action cache.

@@ -287,3 +287,20 @@ async fn a_named_instance_reads_the_default_instance_of_weir_only_on_request() {
         assert_eq!(fetch_in_os(&mirror, &key("a").uri).await, expected);
     }
 }
+
+#[tokio::test]
+async fn the_check_rejects_an_upstream_that_can_give_no_hits() {
+    for lookup in ["FetchBlob", "GetActionResult", "GetReference"] {
+        let server = Scripted::with_statuses(move |method, _| {
+            let status = match method == "Read" || method == lookup {
+                true => Status::not_found(""),
+                false => Status::unimplemented(""),
+            };
+            Some((Vec::new(), status))
+        });
+        let config = Upstream::new(&server.await.url);
+        let error = weir_upstream::check("a", &config, ClusterId(1)).await.err();
+        let is_explained = error.map(|it| it.to_string().contains("can give no hits"));
+        assert_eq!(is_explained, (lookup == "GetReference").then_some(true));
+    }
+}
