@@ -42,6 +42,7 @@ nav:
   - clients.md
   - buildstream.md
   - buildstream-full.md
+  - buildstream-1.md
   - bazel.md
   - remote-execution.md
   - key-value.md

@@ -24,6 +24,8 @@
 
 #[path = "docs/blocks.rs"]
 mod blocks;
+#[path = "docs/buildstream1.rs"]
+mod buildstream1;
 #[path = "docs/deployment.rs"]
 mod deployment;
 #[path = "docs/first_year.rs"]
@@ -99,7 +101,9 @@ fn commands_in_the_documents_work() {
         let bst = has_bst.then(|| BuildStream::install(trial, Release::Two));
         let runner = Runner::new(trial, Machines::new(trial)?, bst.transpose()?.as_ref())?;
         copy_from_checkout(EXAMPLE, &runner.home(LAPTOP)?)?;
-        let has_own_test = |path: &str| path == DOCKER_PAGE || describes_deployment(path);
+        let has_own_test = |path: &str| {
+            [DOCKER_PAGE, buildstream1::PAGE].contains(&path) || describes_deployment(path)
+        };
         for (path, page) in pages()?.iter().filter(|(path, _)| !has_own_test(path)) {
             let first = FIRST_PAGES.iter().find(|(first, _)| first == path);
             let default = first.map_or(FIRST_NODE, |(_, machine)| machine);

@@ -47,9 +47,17 @@ const OLD_PYTHON: &str = "from configparser import ConfigParser\n\
                           configparser.SafeConfigParser = ConfigParser\n\
                           ConfigParser.readfp = ConfigParser.read_file\n";
 
-/// The two lines of BuildStream that are in use.
+/// Makes each start of an environment's Python bring back the names in `collections` that
+/// BuildStream 1.4 imports, and Python 3.10 removed.
+const OLD_COLLECTIONS: &str = "import pathlib, site\n\
+    pathlib.Path(site.getsitepackages()[0], 'old_collections.pth').write_text(\
+    'import collections.abc; collections.__getattr__ = collections.abc.__getattribute__')";
+
+/// The versions of BuildStream that are in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
+    /// 1.4.3: speaks only `buildstream.v2.ReferenceStorage`.
+    OneFour,
     /// 1.6.9: speaks `buildstream.v2.ReferenceStorage` or Remote Asset.
     One,
     /// 2.8.1: speaks Remote Asset, through its own `buildbox-casd`.
@@ -59,8 +67,15 @@ pub enum Release {
 impl Release {
     fn requirements(self) -> &'static [&'static str] {
         match self {
-            // 1.6.9 was written for these; newer ones are installed without
+            // BuildStream 1 was written for these; newer ones are installed without
             // complaint and fail when it starts.
+            Release::OneFour => &[
+                "BuildStream==1.4.3",
+                "click<8.1",
+                "protobuf<4",
+                "ruamel.yaml<0.18",
+                "setuptools<81",
+            ],
             Release::One => &[
                 "BuildStream==1.6.9",
                 "protobuf<4",
@@ -73,6 +88,7 @@ impl Release {
 
     fn folder(self) -> &'static str {
         match self {
+            Release::OneFour => "buildstream-1.4.3",
             Release::One => "buildstream-1.6.9",
             Release::Two => "buildstream-2.8.1",
         }
@@ -98,6 +114,10 @@ impl BuildStream {
             release.folder(),
             packages,
             |environment| match release {
+                Release::OneFour => {
+                    install_old(trial, environment, packages)?;
+                    environment.python(OLD_COLLECTIONS)
+                }
                 Release::One => install_old(trial, environment, packages),
                 Release::Two => Ok(environment.install(packages, |_| {})?),
             },

@@ -184,7 +184,7 @@ impl Machine {
     fn artifact(&self, project: &Project, verb: &str, element: &str, deps: Deps) -> Result<()> {
         let words = [verb, "--deps", deps.word(), element];
         let queues = match self.bst.release {
-            Release::One => self.bst(project, &words)?,
+            Release::OneFour | Release::One => self.bst(project, &words)?,
             Release::Two => self.bst(project, &[&["artifact"], &words[..]].concat())?,
         };
         let name = if verb == "push" { "Push" } else { "Pull" };
@@ -197,7 +197,9 @@ impl Machine {
         let dir = self.scratch("checkout")?;
         let to = dir.to_str().context("a path that is no text")?;
         match self.bst.release {
-            Release::One => self.bst(project, &["checkout", "--deps", "none", element, to])?,
+            Release::OneFour | Release::One => {
+                self.bst(project, &["checkout", "--deps", "none", element, to])?
+            }
             Release::Two => {
                 let words = [
                     "artifact",

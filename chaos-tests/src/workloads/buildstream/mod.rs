@@ -5,11 +5,13 @@
 //! its whole output; nothing is tried a second time here, because a user would
 //! see that failure too.
 
+mod artifact_server;
 mod install;
 mod machine;
 mod project;
 mod remotes;
 
+pub use artifact_server::ArtifactServer;
 pub use install::{BuildStream, Release};
 pub use machine::{Deps, Machine, Queues};
 pub use project::{Project, SourceKind};

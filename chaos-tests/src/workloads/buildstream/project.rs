@@ -238,7 +238,7 @@ impl Project {
 
     fn write_elements(&self) -> Result<()> {
         let mut conf = match self.release {
-            Release::One => "name: sample\nformat-version: 18\n",
+            Release::OneFour | Release::One => "name: sample\nformat-version: 17\n",
             Release::Two => "name: sample\nmin-version: 2.0\n",
         }
         .to_owned();
@@ -252,7 +252,7 @@ impl Project {
             SourceKind::Archive => "- kind: tar\n  url: upstream:src.tar\n",
         };
         let depends = match self.release {
-            Release::One => {
+            Release::OneFour | Release::One => {
                 "depends:\n- {filename: base.bst, type: build}\n- {filename: src.bst, type: build}\n"
             }
             Release::Two => "build-depends:\n- base.bst\n- src.bst\n",

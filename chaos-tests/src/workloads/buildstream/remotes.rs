@@ -109,7 +109,7 @@ impl Remotes {
     /// cache below `home`.
     pub(super) fn config(&self, release: Release, home: &Path) -> String {
         match release {
-            Release::One => {
+            Release::OneFour | Release::One => {
                 let home = home.display();
                 let mut text = format!(
                     "sourcedir: {home}/cache/sources\nbuilddir: {home}/cache/build\n\

@@ -1,19 +1,26 @@
-//! BuildStream 1 against a cluster of three real nodes in three zones.
+//! BuildStream 1 against real nodes.
 
 use std::time::Duration;
 
+use anyhow::Result;
 use weir_chaos_tests::{
     Trial,
     checkers::tree,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, says},
+        last_release, program,
+        support::{ask, one_node, refused, says},
     },
-    workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
+    workloads::buildstream::{
+        ArtifactServer, BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind,
+    },
 };
 
 /// A trial starts a cluster and runs `bst` some six times.
 const LIMIT: Duration = Duration::from_secs(600);
+
+/// The last release may have to be built first.
+const RELEASE_BUILD_LIMIT: Duration = Duration::from_secs(1_800);
 
 /// Also protects browsing and pinning by name: the URN differs from that of BuildStream 2.
 #[test]
@@ -52,5 +59,57 @@ fn artifacts_pushed_to_one_node_are_pulled_from_another() {
         let pinned = ask(&fleet, 1, &["ref", "pin", "--element", "app.bst"])?;
         says(&pinned, "2 refs are pinned")?;
         says(&fleet.get(1, "/ui/find?q=app.bst")?.1, "./element?")
+    });
+}
+
+/// The last release does the import, so its refs have to give hits as they are stored.
+#[test]
+fn an_imported_artifact_server_gives_hits_to_all_versions() {
+    Trial::run("bst1-import", LIMIT + RELEASE_BUILD_LIMIT, |trial| {
+        last_release::available()?;
+        let old = BuildStream::install(trial, Release::OneFour)?;
+        let new = BuildStream::install(trial, Release::One)?;
+        trial.step("project of seed 1002");
+        let dir = trial.dir().join("project");
+        let project = Project::write(trial, &dir, Release::One, SourceKind::Local, 1002)?;
+        let artifacts = trial.dir().join("artifacts");
+        let server = ArtifactServer::start(trial, &old, &artifacts)?;
+        let builder = Machine::new(trial, &old, "builder", &Remotes::artifacts(&server.url))?;
+        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        let built = builder.checkout(&project, "app.bst")?;
+
+        let options = Options {
+            program: Some(last_release::program(trial)?),
+            ..one_node(false)
+        };
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        let url = fleet.node(0).client.clone();
+        fleet.weir(0, &["import", &artifacts.to_string_lossy(), &url], LIMIT)?;
+        // The old server could be added as an upstream, and must not keep the node from starting.
+        let add = ["upstream", "add", "stored", &server.url, "--no-check"];
+        ask(&fleet, 0, &add)?;
+        fleet.stop(0)?;
+        fleet.set_program(0, Some(&program::weir(trial)?));
+        fleet.start_node(0)?;
+        fleet.wait_serving(0)?;
+
+        let readers = [("reader-1.4", &old), ("reader-1.6", &new)];
+        let readers =
+            readers.map(|(name, bst)| Machine::new(trial, bst, name, &Remotes::artifacts(&url)));
+        let readers = readers.into_iter().collect::<Result<Vec<_>>>()?;
+        for reader in &readers {
+            reader.pull(&project, "app.bst", Deps::All)?;
+            tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
+        }
+        let urn = "urn:fdc:buildstream.build:2020:v1:sample/app/*";
+        ask(&fleet, 0, &["ref", "rm", urn])?;
+        for reader in &readers {
+            reader.forget()?;
+            let queues = reader.bst(&project, &["pull", "--deps", "all", "app.bst"])?;
+            queues.insist("Pull", 2, 1)?;
+        }
+
+        let add = ["upstream", "add", "old", &server.url];
+        refused(&fleet, 0, &add, "it can give no hits")
     });
 }
