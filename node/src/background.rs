@@ -1,6 +1,7 @@
 //! Background tasks of a node: repair, scrubbing as the cluster's settings say, erasure of purged
 //! blobs, catching up with retention marks, and requests for retention passes.
 
+mod losses;
 pub(crate) mod marks;
 mod pin_check;
 mod purges;
@@ -106,7 +107,13 @@ pub(crate) fn start(
     let repair = Arc::new(repair);
     let store = || Arc::clone(&parts.store);
     background::spawn("damaged-copies", |task| {
-        refetch_damaged(store(), Arc::clone(&repair), Arc::clone(&consensus), task)
+        losses::follow(
+            parts.me,
+            store(),
+            Arc::clone(&repair),
+            Arc::clone(&consensus),
+            task,
+        )
     });
     background::spawn("stall-recovery", |task| {
         catch_up_after_stalls(store(), Arc::clone(&repair), task)
@@ -120,34 +127,6 @@ pub(crate) fn start(
     spawn(count_retained(store(), Arc::clone(&consensus)));
     spawn(follow_settings(parts.me, parts.store, consensus));
     (repair, offered)
-}
-
-/// Wakes repair when a replica is found damaged, so that it is fetched again immediately. Also
-/// requests a retention pass if refs are pinned, to detect whether the last copy of a pinned blob
-/// was lost.
-async fn refetch_damaged(
-    store: Arc<LocalStore>,
-    repair: Arc<Repair>,
-    consensus: Arc<dyn Consensus>,
-    task: Task,
-) {
-    let (damaged, mut needs_pass) = (store.damage_notify(), false);
-    drop(store);
-    loop {
-        tokio::select! {
-            () = damaged.notified() => {
-                let _run = task.begin();
-                repair.wake();
-                needs_pass = consensus.state().borrow().retention.pinned > 0;
-            }
-            () = tokio::time::sleep(RETRY), if needs_pass => {
-                let now = cluster_now(&*consensus);
-                if consensus.state().borrow().allows_pass_request(now) {
-                    needs_pass = task.run(consensus.propose(Command::RequestPass)).await.is_err();
-                }
-            }
-        }
-    }
 }
 
 /// Wakes repair when a stalled volume responds again. Uploads bypassed it in the meantime, and

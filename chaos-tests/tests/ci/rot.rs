@@ -5,6 +5,7 @@
 //! journal holds promises that nobody else can repeat for this node: it stops, and says how
 //! to go on. The applied state is a copy: it is built anew.
 
+mod losses;
 mod verify;
 
 use std::{

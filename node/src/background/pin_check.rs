@@ -46,7 +46,7 @@ async fn request(me: NodeId, consensus: &dyn Consensus) -> Result<(), Error> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use weir_core::Digest;
     use weir_state::{
         Pin, RefKey, RefKind, RefValue, Response, Settings,
@@ -62,8 +62,8 @@ mod tests {
         }
     }
 
-    /// Nodes 1 and 2 have taken over from a lost node, and node 2 runs the task.
-    async fn cluster_with_unchecked_pin() -> Arc<MemoryConsensus> {
+    /// Creates a cluster of three nodes with a pinned ref.
+    pub(crate) async fn cluster_with_pin() -> Arc<MemoryConsensus> {
         let members = (1..=3).map(|id| (NodeId(id), member(id))).collect();
         let consensus = Arc::new(MemoryConsensus::founded(Settings::default(), members).unwrap());
         let key = RefKey::new(RefKind::Blob, "main", "release", vec![]);
@@ -83,6 +83,12 @@ mod tests {
         });
         let refs = vec![(key, revision)];
         apply(&consensus, Command::PinRefs { refs, pin }).await;
+        consensus
+    }
+
+    /// Nodes 1 and 2 have taken over from a lost node, and node 2 runs the task.
+    async fn cluster_with_unchecked_pin() -> Arc<MemoryConsensus> {
+        let consensus = cluster_with_pin().await;
         let (id, force) = (NodeId(3), true);
         apply(&consensus, Command::Remove { id, force }).await;
         let epoch = consensus.state().borrow().epochs.last().unwrap().epoch;
@@ -95,7 +101,7 @@ mod tests {
     }
 
     /// Ends a pass that has reached these nodes, if one is pending. Returns `true` if it was.
-    async fn end_pass(consensus: &MemoryConsensus, nodes: &[u64]) -> bool {
+    pub(crate) async fn end_pass(consensus: &MemoryConsensus, nodes: &[u64]) -> bool {
         let retention = consensus.state().borrow().retention.clone();
         if retention.is_pass_pending() {
             let end = Command::EndPass {

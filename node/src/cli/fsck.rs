@@ -1,6 +1,11 @@
 //! `weir fsck`: checks the blob store and the Raft files of a stopped node.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    fs, io,
+    os::unix::fs::{MetadataExt, lchown},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -26,9 +31,9 @@ const DAMAGED: Exit = Exit(3);
 ///
 /// Reads and verifies every blob in the data directory, the Raft journal and its
 /// snapshot, and reports damage. After a clean shutdown, missing segments and files
-/// count as damage too. With --repair, damaged copies are quarantined and the index
-/// is rebuilt from the segments; the node later fetches these blobs from other nodes.
-/// Raft files are never changed or repaired.
+/// count as damage too. With --repair, damaged copies are removed, and all other blobs
+/// keep their leases. After its start, the node fetches the removed blobs from other
+/// nodes and checks the pinned refs. Raft files are never changed or repaired.
 ///
 /// With --list, prints one line per blob: hash and size; kind, digest function and
 /// namespace (0 is shared by all instances); and the segment or file. Damaged and
@@ -47,7 +52,7 @@ const DAMAGED: Exit = Exit(3);
 pub(super) struct Fsck {
     /// The data directory (node.data)
     dir: PathBuf,
-    /// Quarantine damaged copies and rebuild the index
+    /// Remove damaged copies
     #[arg(long, conflicts_with = "list")]
     repair: bool,
     /// Print every blob that the node stores, and its location
@@ -60,13 +65,17 @@ pub(super) struct Fsck {
 impl Fsck {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let data = DataDir::open(&self.dir)?;
-        let disk = RealDisk::new(data.subfolder("blobs")?);
+        let blobs = data.subfolder("blobs")?;
+        let disk = RealDisk::new(&blobs);
         let (mut report, holdings) = if self.repair {
-            fsck::repair(&disk).map(|report| (report, Holdings::default()))
+            let report = fsck::repair(&disk);
+            return_to_owner(&blobs)
+                .context("cannot give the new files to the directory's owner")?;
+            let report = report.with_context(|| format!("cannot repair {}", self.dir.display()))?;
+            (report, Holdings::default())
         } else {
-            fsck::list(&disk)
-        }
-        .with_context(|| format!("cannot read {}", self.dir.display()))?;
+            fsck::list(&disk).with_context(|| format!("cannot read {}", self.dir.display()))?
+        };
         let has_run = data.has_applied_state();
         let raft_damages =
             raft::check_files(Arc::new(RealDisk::new(self.dir.join("raft"))), has_run)
@@ -96,6 +105,27 @@ impl Fsck {
         ensure!(is_ok, DAMAGED);
         Ok(())
     }
+}
+
+/// Gives the files that root has created below `blobs` to the owner of that directory. The node
+/// could not open them otherwise.
+fn return_to_owner(blobs: &Path) -> io::Result<()> {
+    let owner = fs::metadata(blobs)?;
+    if owner.uid() == 0 || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let mut directories = vec![blobs.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory)? {
+            let path = entry?.path();
+            let found = fs::symlink_metadata(&path)?;
+            if found.uid() == 0 {
+                lchown(&path, Some(owner.uid()), Some(owner.gid()))?;
+            }
+            directories.extend(found.is_dir().then_some(path));
+        }
+    }
+    Ok(())
 }
 
 /// The output of `--json`.

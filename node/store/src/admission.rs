@@ -239,6 +239,23 @@ impl Admission {
         )
     }
 
+    /// Explains why nothing is evicted, if that is because the leases from before a start are
+    /// unknown.
+    pub(crate) fn explain_unknown_leases(&self) -> Option<String> {
+        let now = self.clock.now();
+        let until = match self.index.lease_floor(now).saturating_sub(now) {
+            _ if self.index.has_lost_marks() => {
+                "for one lease period after its start, and until a retention pass has ended".into()
+            }
+            0 => return None,
+            seconds => format!("for another {}", duration_text(seconds.into())),
+        };
+        Some(format!(
+            "its leases are unknown, because its checkpoint or lease journal was damaged or could \
+             not be written, so it evicts nothing {until}"
+        ))
+    }
+
     /// Explains why nothing can be evicted, and lists the remedies. `grow` is the first remedy to
     /// suggest.
     fn explain_no_eviction(&self, grow: &str) -> String {
@@ -247,10 +264,8 @@ impl Admission {
                     and caught up; see `weir status`"
                 .into();
         }
-        if self.index.has_lost_marks() {
-            return "it lost its record of retained blobs in a crash, so it evicts nothing until \
-                    the next retention pass has ended"
-                .into();
+        if let Some(reason) = self.explain_unknown_leases() {
+            return format!("{reason}; to accept uploads sooner, {grow}, or add a node");
         }
         let retention_summary = self.retention_summary.lock().clone();
         let (retained, less) = match &*retention_summary {
@@ -262,11 +277,7 @@ impl Admission {
         };
         // A running build relies on its leases, so lowering the setting does not shorten existing
         // ones.
-        let now = self.clock.now();
-        let end = self
-            .candidates
-            .next_lease_end()
-            .max(self.index.lease_floor(now));
+        let (now, end) = (self.clock.now(), self.candidates.next_lease_end());
         let next = match end.saturating_sub(now) {
             0 => String::new(),
             seconds => format!("; the next ends in {}", duration_text(seconds.into())),

@@ -4,6 +4,9 @@
 //! While the marker exists, the checkpoint or increment that it names lists exactly the segments
 //! and files that must be present. After a crash, a missing one may simply have been evicted. The
 //! file has the same format as the [lease marker](crate::leases::marker).
+//!
+//! The marker `unchecked` accompanies it if the store stopped before a possible loss was checked.
+//! Without that, a clean stop or a repair would make the next start forget the loss.
 
 use std::{io, path::Path};
 
@@ -15,8 +18,12 @@ use crate::{
 };
 
 const PATH: &str = "stopped";
+const UNCHECKED_PATH: &str = "unchecked";
 
-pub(crate) fn write(disk: &dyn Disk, checkpoint: u64) -> io::Result<()> {
+pub(crate) fn write(disk: &dyn Disk, checkpoint: u64, has_unchecked_loss: bool) -> io::Result<()> {
+    if has_unchecked_loss {
+        marker::write_at(disk, UNCHECKED_PATH, checkpoint)?;
+    }
     marker::write_at(disk, PATH, checkpoint)
 }
 
@@ -24,6 +31,11 @@ pub(crate) fn write(disk: &dyn Disk, checkpoint: u64) -> io::Result<()> {
 /// cleanly.
 pub(crate) fn read(disk: &dyn Disk) -> io::Result<Option<u64>> {
     marker::read_at(disk, PATH)
+}
+
+/// Returns `true` if the store was closed before a possible loss was checked.
+pub(crate) fn has_unchecked_loss(disk: &dyn Disk) -> io::Result<bool> {
+    Ok(marker::read_at(disk, UNCHECKED_PATH)?.is_some())
 }
 
 /// Opens the increment that was added to the checkpoint `base` at shutdown, if there is one.
@@ -39,9 +51,10 @@ pub(crate) fn increment(disk: &dyn Disk, base: &Head) -> io::Result<Option<Reade
     Ok(reader.filter(|reader| reader.head.number == number))
 }
 
-/// Removes the marker durably, and any increment. Call this before the store deletes anything.
+/// Removes the markers durably, and any increment. Call this before the store deletes anything.
 pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
     marker::remove_at(disk, PATH)?;
+    marker::remove_at(disk, UNCHECKED_PATH)?;
     match disk.remove(Path::new(INCREMENT_PATH)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,

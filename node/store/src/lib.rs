@@ -24,6 +24,8 @@
 //! - compression changes neither the bytes that are read nor a blob's last use, lease or retention
 //!   mark (see `compressor`);
 //! - the index can be rebuilt from the files alone;
+//! - a start logs what it discards, and the store remembers every possible loss until its user has
+//!   checked what that affects (see `quarantine`);
 //! - all replicas are verified once per scrub interval, if one is set (see `scrub`);
 //! - all I/O happens in the directory that was opened, and the volume is fenced if its path comes
 //!   to refer to another directory.
@@ -36,6 +38,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod absent;
 mod admission;
 mod blocking;
 mod capacity;

@@ -1,4 +1,7 @@
 //! Quarantine: removes damaged replicas from the index, moves their files away and reports them.
+//!
+//! It also counts every event that may have lost a blob, until the node has checked the pinned refs
+//! after it.
 
 use std::{
     collections::VecDeque,
@@ -65,6 +68,9 @@ pub(crate) struct Quarantine {
     // A blocking mutex: held for list operations only, never across an await.
     held: Mutex<VecDeque<Digest>>,
     total: AtomicU64,
+    /// The number of possible losses since startup. The first `checked_losses` have been checked.
+    losses: AtomicU64,
+    checked_losses: AtomicU64,
     noted: Arc<Notify>,
 }
 
@@ -82,6 +88,8 @@ impl Quarantine {
             maintenance,
             held: Mutex::default(),
             total: AtomicU64::new(0),
+            losses: AtomicU64::new(0),
+            checked_losses: AtomicU64::new(0),
             noted: Arc::default(),
         }
     }
@@ -105,7 +113,29 @@ impl Quarantine {
                 held.push_back(digest);
             }
         }
+        self.suspect_loss();
         self.noted.notify_one();
+    }
+
+    /// Counts segments and files that a start has found missing or truncated.
+    pub(crate) fn note_lost(&self, count: u64) {
+        self.total.fetch_add(count, Relaxed);
+        self.suspect_loss();
+    }
+
+    /// Records that blobs may have been lost, without counting that as damage.
+    pub(crate) fn suspect_loss(&self) {
+        self.losses.fetch_add(1, SeqCst);
+    }
+
+    /// Returns the number of the latest possible loss, unless it has been checked.
+    pub(crate) fn unchecked_loss(&self) -> Option<u64> {
+        Some(self.losses.load(SeqCst)).filter(|it| *it > self.checked_losses.load(SeqCst))
+    }
+
+    /// Records that the losses up to this number have been checked.
+    pub(crate) fn set_checked(&self, loss: u64) {
+        self.checked_losses.fetch_max(loss, SeqCst);
     }
 
     /// Returns the remembered digests, oldest first.

@@ -3,12 +3,16 @@
 //! The data on disk is authoritative. A torn write is dropped. A damaged record is quarantined and
 //! affects no other record. Everything that recovery makes visible is synced first, because if only
 //! the process crashed, the data may still be only in the kernel's page cache.
+//!
+//! Only a clean stop proves that nothing is missing. After a crash, a lost segment looks like an
+//! evicted one, a damaged last record like a torn write, and a lost new file like nothing at all. So
+//! every other start counts as a possible loss, and the node checks its pinned refs.
 
 use std::{
     collections::{BTreeMap, HashMap},
     io,
     path::Path,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::SeqCst},
 };
 
 use weir_core::{
@@ -17,6 +21,7 @@ use weir_core::{
 };
 
 use crate::{
+    absent::Absent,
     clean_stop,
     clock::{Clock, INITIAL_TIME, TIME_MAX},
     config::StoreConfig,
@@ -24,7 +29,7 @@ use crate::{
     files::{self, FileNames},
     index::{Index, SmallEntry},
     layout::{
-        FileExtent, Location, SmallKey,
+        Extent, FileExtent, Location, SmallKey,
         checkpoint::{self, Head, Section},
         prefix_of,
         scan::{ScanItem, Scanned, Verify, is_unwritten, scan},
@@ -43,6 +48,9 @@ use crate::{
 /// writes enough in one run to cause one, and its starts would get slower and slower.
 const MAX_SCANNED_SEGMENTS: usize = 64;
 
+/// Maximum number of missing or truncated files that a start names in its log.
+const MAX_LOGGED_LOSSES: usize = 20;
+
 /// The information that recovery collects in addition to the index.
 #[derive(Debug, Default)]
 struct Findings {
@@ -51,14 +59,32 @@ struct Findings {
     /// The number of damaged records and files.
     bad: u64,
     /// The extents and leases of the large blobs in the checkpoint. The files on disk decide which
-    /// blobs exist.
+    /// blobs exist. Each file that is found is removed from this map.
     large: HashMap<Digest, (FileExtent, LeaseState)>,
     /// The checkpoint's leases for small blobs whose segment no longer exists. If such a blob was
     /// rewritten, its new record may have an older lease, and has no retention mark.
     displaced: Vec<(SmallKey, LeaseState)>,
+    /// The segments that the checkpoint lists, but that do not exist.
+    absent: Absent,
+    /// The number of blobs that the checkpoint lists beyond the end of each truncated segment.
+    truncated: BTreeMap<u32, u64>,
     /// Records whose timestamps a client may have forged, each with its claimed write time and
     /// lease state.
     untrusted: Vec<(Digest, u32, LeaseState)>,
+}
+
+impl Findings {
+    /// Returns `true` if a listed record lies within its segment, whose length is `len`. Otherwise
+    /// counts it.
+    fn is_on_disk(&mut self, extent: Extent, len: Option<&u64>) -> bool {
+        let lost = match len {
+            Some(len) if extent.range().end <= *len => return true,
+            Some(_) => &mut self.truncated,
+            None => &mut self.absent.segments,
+        };
+        *lost.entry(extent.location.segment).or_default() += 1;
+        false
+    }
 }
 
 /// The parts of a store that recovery restores from the disk.
@@ -173,8 +199,7 @@ impl Recovery<'_> {
         for (number, _) in ends.chain(found.range(uncovered..)) {
             self.check_version(*number)?;
         }
-        clean_stop::remove(&*self.volume.disk)
-            .map_err(OpenError::io("cannot mark the store as open"))?;
+        let was_clean = self.mark_open(head.as_ref())?;
         for (number, len) in found {
             let newest = newest == Some(number);
             self.recover_segment(number, len, newest, head.as_ref(), &mut findings)?;
@@ -183,6 +208,7 @@ impl Recovery<'_> {
             self.index.restore_lease_of(&key.digest(), lease_state);
         }
         self.recover_files(&mut findings)?;
+        self.report_losses(was_clean, &mut findings);
 
         let restored = journal.open(self.volume, self.index, segment_bytes, base.as_ref())?;
         findings.time = findings.time.max(restored.time);
@@ -191,7 +217,10 @@ impl Recovery<'_> {
         }
         self.restore_untrusted(&findings);
         match head {
-            _ if !restored.complete => self.index.set_crashed(findings.time),
+            _ if !restored.complete => {
+                tracing::warn!("the leases are unknown; nothing is evicted for one lease period");
+                self.index.set_crashed(findings.time);
+            }
             Some(head) => self.index.restore_lease_floor(head.lease_floor, head.time),
             None => {}
         }
@@ -199,6 +228,48 @@ impl Recovery<'_> {
             tracing::error!(bad = findings.bad, "damaged blobs found in the store");
         }
         Ok(findings.time)
+    }
+
+    /// Removes the marker of a clean stop. Returns `true` if it named the checkpoint `head`.
+    fn mark_open(&self, head: Option<&Head>) -> Result<bool, OpenError> {
+        let disk = &*self.volume.disk;
+        let mark = || {
+            let stopped = clean_stop::read(disk)?;
+            let was_clean = head.is_some_and(|head| stopped == Some(head.number));
+            if !was_clean || clean_stop::has_unchecked_loss(disk)? {
+                self.quarantine.suspect_loss();
+            }
+            clean_stop::remove(disk).map(|()| was_clean)
+        };
+        mark().map_err(OpenError::io("cannot mark the store as open"))
+    }
+
+    /// Reports what the checkpoint lists, but the disk does not have.
+    fn report_losses(&self, was_clean: bool, findings: &mut Findings) {
+        let mut absent = std::mem::take(&mut findings.absent);
+        absent.files.extend(findings.large.keys());
+        if !was_clean && absent.count() > 0 {
+            tracing::info!(
+                segments = absent.segments.len(),
+                files = absent.files.len(),
+                "the store was not closed cleanly; files of its checkpoint were evicted or are lost"
+            );
+            absent = Absent::default();
+        }
+        let count = absent.count() + findings.truncated.len() as u64;
+        if count == 0 {
+            return;
+        }
+        let truncated = findings.truncated.iter().map(|(number, blobs)| {
+            let path = segments::path(*number);
+            format!("{} is truncated by {blobs} blobs", path.display())
+        });
+        let losses = truncated.chain(absent.descriptions());
+        let first = Vec::from_iter(losses.take(MAX_LOGGED_LOSSES)).join("; ");
+        tracing::error!(files = count, first, "the volume has lost stored blobs");
+        self.quarantine.note_lost(count);
+        // The next checkpoint must be a whole one, because an increment cannot remove entries.
+        self.index.unsaved_damage.fetch_add(1, SeqCst);
     }
 
     /// Restores the last use and lease of records with untrusted timestamps. They do not advance
@@ -268,7 +339,7 @@ impl Recovery<'_> {
                 if len.is_none() {
                     findings.displaced.push((*key, *lease_state));
                 }
-                len.is_some_and(|len| extent.range().end <= *len)
+                findings.is_on_disk(*extent, len)
             });
             let held =
                 held.map(|(key, extent, lease_state)| SmallEntry::new(key, extent, lease_state));
@@ -285,14 +356,26 @@ impl Recovery<'_> {
         findings: &mut Findings,
     ) -> Result<Option<Head>, OpenError> {
         let reader = clean_stop::increment(&*self.volume.disk, base);
-        self.load(reader, findings, |section, _| {
+        let mut later = Findings::default();
+        let head = self.load(reader, &mut later, |section, later| {
             for (key, extent, lease_state) in section.small() {
                 let len = lens.get(&extent.location.segment);
-                if extent.location >= base.position && len >= Some(&extent.range().end) {
+                if later.is_on_disk(extent, len) && extent.location >= base.position {
                     self.index.put_small(key.digest(), extent, lease_state);
                 }
             }
-        })
+        })?;
+        if head.is_some() {
+            // What only the checkpoint lists was evicted before the stop.
+            findings.time = later.time;
+            findings.absent = later.absent.with_counts_of(&findings.absent);
+            findings.large.clear();
+        }
+        findings.large.extend(later.large);
+        for (number, blobs) in later.truncated {
+            findings.truncated.entry(number).or_insert(blobs);
+        }
+        Ok(head)
     }
 
     /// Reads a checkpoint or an increment, and returns its header unless it is absent or damaged.
@@ -394,10 +477,11 @@ impl Recovery<'_> {
             ScanItem::Damaged { .. } => damage.push(item),
         })
         .map_err(OpenError::io("cannot read a segment"))?;
-        damage.retain(|item| match item {
-            ScanItem::Damaged { offset, .. } => !scanned.may_be_torn(*offset),
+        let may_be_torn = |item: &ScanItem| match item {
+            ScanItem::Damaged { offset, .. } => scanned.may_be_torn(*offset),
             ScanItem::Record { .. } => false,
-        });
+        };
+        let (mut dropped, mut damage): (Vec<_>, Vec<_>) = damage.into_iter().partition(may_be_torn);
         let Scanned {
             mut end,
             tail,
@@ -405,16 +489,27 @@ impl Recovery<'_> {
             sealed,
         } = scanned;
         let len = file.len().map_err(OpenError::io("cannot read a segment"))?;
-        let torn = !unreadable && !sealed && (newest || is_unwritten(file, end).unwrap_or(false));
+        let is_blank = !unreadable && !sealed && is_unwritten(file, end).unwrap_or(false);
+        let torn = is_blank || (!unreadable && !sealed && newest);
         if !torn {
             damage.extend(tail);
             end = len;
         } else if len > end {
+            dropped.extend(tail.into_iter().filter(|_| !is_blank));
             file.set_len(end)
                 .map_err(OpenError::io("cannot truncate a segment"))?;
         }
         file.sync()
             .map_err(OpenError::io("cannot sync a segment"))?;
+        if let Some(ScanItem::Damaged { offset, .. }) = dropped.first() {
+            tracing::warn!(
+                segment = number,
+                offset,
+                records = dropped.len(),
+                "dropped invalid records that were written last before a crash; they were \
+                 unfinished, or are damaged"
+            );
+        }
         for item in damage {
             if let ScanItem::Damaged { offset, digest } = item {
                 findings.bad += 1;

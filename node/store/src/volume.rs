@@ -26,6 +26,7 @@ use weir_core::{
     Error,
     disk::{Disk, is_full, is_open_file_limit, is_process_limit},
     shortage::{self, Resource},
+    types::units::display::bytes_text,
 };
 
 use crate::{
@@ -43,8 +44,8 @@ pub(crate) struct Volume {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) stall: Arc<StallDetector>,
     configured: Capacity,
-    /// The capacity in bytes as of the last [`Self::refresh_limit`], or 0 before the first call.
-    capacity: AtomicU64,
+    /// The size of the volume as of the last [`Self::refresh_limit`], or 0 before the first call.
+    total: AtomicU64,
     /// The maximum that the capacity may grow to, in bytes.
     capacity_max: u64,
     /// The bytes reserved for the rest of the active segment and for blobs that survive an
@@ -99,7 +100,7 @@ impl Volume {
             disk: Arc::new(WatchedDisk { disk, detector }),
             stall,
             configured: config.capacity,
-            capacity: AtomicU64::new(0),
+            total: AtomicU64::new(0),
             capacity_max: config.capacity_max(),
             reserve,
             limit: AtomicU64::new(0),
@@ -329,8 +330,23 @@ impl Volume {
         self.limit.load(Relaxed)
     }
 
+    /// Returns the configured capacity in bytes, or the size of the volume if that is less.
     pub(crate) fn capacity(&self) -> u64 {
-        self.capacity.load(Relaxed)
+        let total = self.total.load(Relaxed);
+        self.configured.on(total).min(self.capacity_max).min(total)
+    }
+
+    /// Returns a warning if the configured capacity is larger than the volume.
+    pub(crate) fn capacity_notice(&self) -> Option<String> {
+        let total = self.total.load(Relaxed);
+        let configured = self.configured.on(total);
+        (total > 0 && configured > total).then(|| {
+            format!(
+                "store.capacity is {}, but the volume has only {}; lower it, or enlarge the volume",
+                bytes_text(configured),
+                bytes_text(total)
+            )
+        })
     }
 
     /// Returns the disk's size and free space if the disk is the limiting factor, so that a larger
@@ -353,7 +369,7 @@ impl Volume {
         match space.and_then(|total| Ok((total, self.disk.free_bytes()?))) {
             Ok((total, free)) => {
                 let capacity = self.configured.on(total).min(self.capacity_max);
-                self.capacity.store(capacity, Relaxed);
+                self.total.store(total, Relaxed);
                 let available = self.used().saturating_add(free);
                 let usable = available.min(capacity.saturating_sub(checkpoint));
                 *self.short_disk.lock() =

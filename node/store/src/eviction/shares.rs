@@ -167,16 +167,22 @@ impl Shares {
         }
     }
 
+    /// Returns the error for an upload of an instance that is over its share, and whose blobs are
+    /// all protected.
+    pub(crate) fn reject(&self, bytes: u64, reason: &str) -> Error {
+        let reason = format!(
+            "{reason}, and this instance has more than its share, all of which is retained or was \
+             uploaded, looked up or read within the period of the setting `lease`; give it a \
+             larger share in the access rules, or try again later"
+        );
+        self.reject_because(bytes, &reason)
+    }
+
     /// Returns the error for an upload of an instance that is over its share. This is a configured
     /// limit, so it is not reported as a problem of the volume.
-    pub(crate) fn reject(&self, bytes: u64, reason: &str) -> Error {
+    pub(crate) fn reject_because(&self, bytes: u64, reason: &str) -> Error {
         *self.rejected.lock() = Some(Instant::now());
-        Error::Exhausted(format!(
-            "no space for {}: {reason}, and this instance has more than its share, all of which \
-             is retained or was uploaded, looked up or read within the period of the setting \
-             `lease`; give it a larger share in the access rules, or try again later",
-            bytes_text(bytes)
-        ))
+        Error::Exhausted(format!("no space for {}: {reason}", bytes_text(bytes)))
     }
 
     pub(crate) fn has_just_rejected(&self) -> bool {

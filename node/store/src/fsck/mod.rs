@@ -1,10 +1,10 @@
 //! Offline check and repair of a store (`weir fsck`), including the digests of its blobs.
 //!
 //! The check verifies that the index built at startup would match the one derived from the segments
-//! and files alone. `repair` quarantines damaged files and removes the checkpoint, so that the next
-//! start rebuilds the index from the data on disk.
+//! and files alone. [`repair()`] removes the damage that the check finds.
 
-mod absent;
+mod lent_disk;
+mod repair;
 mod report;
 
 use std::{
@@ -15,13 +15,14 @@ use std::{
 
 use weir_core::{
     Digest,
-    disk::{Disk, DiskFile, read_exact_at},
+    disk::{Disk, DiskFile, is_process_limit, read_exact_at},
     types::hasher::Hasher,
 };
 
-use self::absent::Absent;
+use self::repair::Defects;
 pub use self::report::{FsckReport, Holdings, Place};
 use crate::{
+    absent::Absent,
     clean_stop,
     error::{OpenError, UnknownFormat},
     files,
@@ -39,47 +40,44 @@ const PIECE: u64 = 1 << 20;
 
 /// Checks the whole store without modifying it. The store must not be open.
 pub fn check(disk: &dyn Disk) -> Result<FsckReport, OpenError> {
-    Ok(run(disk, false)?.0)
+    Ok(list(disk)?.0)
 }
 
 /// Checks like [`check`], and lists the blobs that the store holds. The store must
 /// not be open.
 pub fn list(disk: &dyn Disk) -> Result<(FsckReport, Holdings), OpenError> {
-    run(disk, false)
+    run(disk, &mut Defects::default())
 }
 
-/// Checks the store, quarantines damaged files, and makes the next start rebuild the index. Damaged
-/// records stay in their segments, unreachable, until those are evicted. The store must not be
-/// open.
+/// Checks the store and removes all damage, so that the next check is clean. Damaged files are
+/// quarantined, and segments are rewritten without their damaged records. Leases and retention marks
+/// are preserved. Returns what the check found. The store must not be open.
 pub fn repair(disk: &dyn Disk) -> Result<FsckReport, OpenError> {
-    Ok(run(disk, true)?.0)
+    let mut defects = Defects::default();
+    let (report, _) = run(disk, &mut defects)?;
+    if !report.is_clean() {
+        defects.repair(disk)?;
+    }
+    Ok(report)
 }
 
 /// The digests of intact records, keyed by location.
 type Records = BTreeMap<Location, Digest>;
 
-fn run(disk: &dyn Disk, repair: bool) -> Result<(FsckReport, Holdings), OpenError> {
+fn run(disk: &dyn Disk, defects: &mut Defects) -> Result<(FsckReport, Holdings), OpenError> {
     let mut report = FsckReport::default();
     leases::marker::read(disk).map_err(OpenError::io("cannot read the lease marker"))?;
-    let intact = check_segments(disk, &mut report)?;
-    let mut holdings = check_checkpoint(disk, &intact, &mut report)?;
-    check_files(disk, repair, &mut holdings, &mut report)?;
-    if repair && report.damaged > 0 {
-        for path in [leases::marker::PATH, checkpoint::PATH] {
-            match disk.remove(Path::new(path)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(OpenError::io("cannot remove the checkpoint")(error));
-                }
-                _ => {}
-            }
-        }
-        disk.sync_dir(Path::new(""))
-            .map_err(OpenError::io("cannot remove the checkpoint"))?;
-    }
+    let intact = check_segments(disk, defects, &mut report)?;
+    let mut holdings = check_checkpoint(disk, &intact, defects, &mut report)?;
+    check_files(disk, &mut holdings, defects, &mut report)?;
     Ok((report, holdings))
 }
 
-fn check_segments(disk: &dyn Disk, report: &mut FsckReport) -> Result<Records, OpenError> {
+fn check_segments(
+    disk: &dyn Disk,
+    defects: &mut Defects,
+    report: &mut FsckReport,
+) -> Result<Records, OpenError> {
     let mut intact = Records::new();
     let mut blobs = HashSet::new();
     let names = names(disk, Path::new(segments::DIR))?;
@@ -90,6 +88,7 @@ fn check_segments(disk: &dyn Disk, report: &mut FsckReport) -> Result<Records, O
     for name in names {
         let Some(number) = segments::number_of(&name) else {
             report.damage(format!("segments/{name} is not a segment"));
+            defects.foreign.push(Path::new(segments::DIR).join(name));
             continue;
         };
         let file = disk
@@ -120,6 +119,11 @@ fn check_segments(disk: &dyn Disk, report: &mut FsckReport) -> Result<Records, O
             },
         )
         .map_err(OpenError::io("cannot read a segment"))?;
+        let has_tail = !scanned.tail.is_empty()
+            && (scanned.sealed || !is_unwritten(&*file, scanned.end).unwrap_or(false));
+        if has_tail || !bad.is_empty() || version.is_none() {
+            defects.segments.insert(number);
+        }
         bad.retain(|(offset, _)| !scanned.may_be_torn(*offset));
         for (offset, digest) in bad {
             damaged_record(report, number, offset, digest);
@@ -129,9 +133,7 @@ fn check_segments(disk: &dyn Disk, report: &mut FsckReport) -> Result<Records, O
         if version.is_none() && !(is_newest && scanned.end == SEGMENT_HEADER) {
             report.damage(format!("segment {number}: header is damaged"));
         }
-        let torn =
-            !scanned.sealed && (is_newest || is_unwritten(&*file, scanned.end).unwrap_or(false));
-        if scanned.unreadable || !torn {
+        if has_tail && (scanned.unreadable || scanned.sealed || !is_newest) {
             for found in scanned.tail {
                 if let ScanItem::Damaged { offset, digest } = found {
                     damaged_record(report, number, offset, digest);
@@ -149,8 +151,8 @@ fn damaged_record(report: &mut FsckReport, segment: u32, offset: u64, digest: Op
 
 fn check_files(
     disk: &dyn Disk,
-    repair: bool,
     holdings: &mut Holdings,
+    defects: &mut Defects,
     report: &mut FsckReport,
 ) -> Result<(), OpenError> {
     for first in 0..=u8::MAX {
@@ -158,6 +160,7 @@ fn check_files(
         for name in names(disk, &directory)? {
             let Some(digest) = files::digest_of(&name)? else {
                 report.damage(format!("{} is not a blob", directory.join(&name).display()));
+                defects.foreign.push(directory.join(name));
                 continue;
             };
             let checked = disk
@@ -171,19 +174,16 @@ fn check_files(
                     continue;
                 }
                 Ok(false) => "bytes do not match".to_owned(),
+                Err(error) if is_process_limit(&error) => {
+                    return Err(OpenError::io("cannot open a file")(error));
+                }
                 Err(error) => match UnknownFormat::of(&error) {
                     Some(unknown) => return Err(unknown.into()),
                     None => error.to_string(),
                 },
             };
             report.damage(format!("file of blob {digest}: {reason}"));
-            if repair {
-                disk.create_dir(Path::new(files::QUARANTINE_DIR))
-                    .and_then(|()| files::quarantine(disk, &digest))
-                    .and_then(|()| disk.sync_dir(&directory))
-                    .and_then(|()| disk.sync_dir(Path::new(files::QUARANTINE_DIR)))
-                    .map_err(OpenError::io("cannot quarantine a damaged file"))?;
-            }
+            defects.files.push(digest);
         }
     }
     Ok(())
@@ -213,6 +213,7 @@ fn is_intact(file: &dyn DiskFile, digest: &Digest) -> io::Result<bool> {
 fn check_checkpoint(
     disk: &dyn Disk,
     intact: &Records,
+    defects: &mut Defects,
     report: &mut FsckReport,
 ) -> Result<Holdings, OpenError> {
     let opened =
@@ -239,6 +240,7 @@ fn check_checkpoint(
                 if intact.get(&place) == Some(&digest) {
                     listed.insert(place, digest);
                 } else if segments.contains(&place.segment) {
+                    defects.segments.insert(place.segment);
                     report.damage(format!(
                         "checkpoint: blob {digest} is not at segment {} offset {}",
                         place.segment,
@@ -267,7 +269,10 @@ fn check_checkpoint(
         return Ok(held(intact.iter()));
     };
     let stopped = clean_stop::read(disk).map_err(OpenError::io("cannot read the stop marker"))?;
-    absent.report(stopped == Some(reader.head.number), report);
+    match stopped == Some(reader.head.number) {
+        true => absent.descriptions().for_each(|it| report.damage(it)),
+        false => report.evicted_or_missing = absent.count(),
+    }
     report.checkpoint = true;
     let uncovered = intact.range(reader.head.position..);
     Ok(held(listed.iter().chain(uncovered)))

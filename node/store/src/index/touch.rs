@@ -69,6 +69,11 @@ impl Index {
         self.set_lease_floor(self.grant(time).min_end);
     }
 
+    /// Returns `true` if this start has found the earlier leases unknown.
+    pub(crate) fn has_crashed(&self) -> bool {
+        self.crashed.load(Relaxed) > 0
+    }
+
     /// Sets the lease that uploads and reads grant. Existing leases are unchanged, but leases lost
     /// in a crash are assumed to have this length.
     pub(crate) fn set_lease(&self, lease: Lease) {

@@ -120,6 +120,7 @@ impl LocalStore {
             usage,
             version: env!("CARGO_PKG_VERSION").into(),
             scrub: self.scrub_report(),
+            notices: Vec::from_iter(volume.capacity_notice()),
             ..Report::default()
         };
         report.with_compression(compression.saved_bytes, compression.backlog_bytes)
@@ -185,7 +186,8 @@ impl LocalStore {
         };
         match written {
             Ok(number) => {
-                if let Err(error) = clean_stop::write(&*self.volume.disk, number) {
+                let is_unchecked = self.unchecked_loss().is_some();
+                if let Err(error) = clean_stop::write(&*self.volume.disk, number, is_unchecked) {
                     tracing::warn!(%error, "cannot mark the store as stopped cleanly");
                 }
             }
@@ -328,6 +330,21 @@ impl LocalStore {
     #[must_use]
     pub fn damage_notify(&self) -> Arc<Notify> {
         self.quarantine.notify()
+    }
+
+    /// Returns the number of the latest event that may have lost a blob, unless it has been
+    /// checked. Such events are a damaged replica, and a start that cannot prove that the store is
+    /// complete. They are remembered across restarts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unchecked_loss(&self) -> Option<u64> {
+        self.quarantine.unchecked_loss()
+    }
+
+    /// Records that a check has ended which began after [`Self::unchecked_loss`] returned `loss`.
+    #[doc(hidden)]
+    pub fn set_checked(&self, loss: u64) {
+        self.quarantine.set_checked(loss);
     }
 }
 

@@ -83,6 +83,9 @@ impl LocalStore {
             (volume, recovered) = load()?;
         }
         volume.refresh_limit(recovered.index.checkpoint_len());
+        if let Some(notice) = volume.capacity_notice() {
+            tracing::warn!("{notice}");
+        }
         let large_files = OpenFileLimit::new(open_files.large_blobs);
         let mut store = Self::assemble(&config, volume, recovered, large_files, may_evict);
         *store.threads.get_mut() = store.start_threads(&config)?;

@@ -123,7 +123,15 @@ impl Evictor {
         let want = volume.used().saturating_sub(max_used);
         match self.eviction.evict_over_shares(want)? || volume.used() <= max_used {
             true => Ok(()),
-            false => Err(self.eviction.shares.reject(bytes, "this node is full")),
+            false => Err(match self.admission.explain_unknown_leases() {
+                Some(reason) => self.eviction.shares.reject_because(
+                    bytes,
+                    &format!(
+                        "this node is full, this instance has more than its share, and {reason}"
+                    ),
+                ),
+                None => self.eviction.shares.reject(bytes, "this node is full"),
+            }),
         }
     }
 

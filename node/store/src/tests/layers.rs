@@ -4,9 +4,9 @@ use std::{fs, path::Path};
 
 /// The modules of the crate, from the bottom up.
 const LAYERS: &str = "error capacity config clock lease_state layout stall volume blocking index \
-    headroom statistics files segments leases clean_stop checkpoint maintenance_queue quarantine \
-    read purged compressor_control output new_segment format_guard eviction uptime \
-    admission write maintenance compressor scrub purge recovery reset_marks rewind fsck local_store";
+    headroom statistics files segments absent leases clean_stop checkpoint maintenance_queue \
+    quarantine read purged compressor_control output new_segment format_guard eviction uptime \
+    admission write maintenance compressor scrub purge recovery reset_marks rewind local_store fsck";
 
 #[test]
 fn parts_import_only_parts_below_them() {

@@ -27,6 +27,7 @@ mod functions;
 mod inventory;
 mod layers;
 mod leases;
+mod losses;
 mod model;
 mod open_files;
 mod purge;

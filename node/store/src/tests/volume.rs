@@ -115,6 +115,21 @@ async fn a_capacity_in_percent_follows_the_volume() {
     assert_eq!(store.report().capacity_bytes, 100 << 20);
 }
 
+#[tokio::test]
+async fn a_capacity_beyond_the_volume_is_reported_as_the_volume_with_a_notice() {
+    let disk = SimDisk::new();
+    disk.set_capacity(16 << 20);
+    let store = LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
+    let report = store.report();
+    assert_eq!(report.capacity_bytes, 16 << 20);
+    let expected = "store.capacity is 64.0 MiB, but the volume has only 16.0 MiB";
+    assert!(report.notices[0].starts_with(expected), "{report:?}");
+    disk.set_capacity(200 << 20);
+    let _ = store.maintenance.free_space(1, EvictionScope::Any).await;
+    let report = store.report();
+    assert_eq!((report.capacity_bytes, report.notices.len()), (64 << 20, 0));
+}
+
 /// When no inode is free, writes that need a new file are rejected until one is.
 #[tokio::test]
 async fn a_volume_out_of_inodes_refuses_and_recovers() {
