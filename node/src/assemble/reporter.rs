@@ -85,7 +85,7 @@ impl Reporter {
     }
 
     fn report(&self) -> Report {
-        let uploads = self.chunked.counters();
+        let (uploads, store) = (self.chunked.counters(), self.store.report());
         Report {
             chunked_upload_bytes: uploads.uploaded_bytes,
             chunked_upload_new_bytes: uploads.new_bytes,
@@ -95,7 +95,7 @@ impl Reporter {
             state_reloads: self.raft_files.replaced(),
             raft_trouble: self.consensus.trouble().unwrap_or_default(),
             marks_trouble: self.marks_trouble.borrow().clone(),
-            notices: self.notices.borrow().clone(),
+            notices: [&self.notices.borrow()[..], &store.notices[..]].concat(),
             private: self.is_private,
             claimed_by: self.claims.as_ref().and_then(|claims| claims.current()),
             shortage: shortage::lasting(),
@@ -110,7 +110,7 @@ impl Reporter {
             acme_domains: self.acme.domains(),
             untrusted_domains: self.acme.untrusted_domains(),
             searches_chunks: self.purger.is_searching(),
-            ..self.store.report()
+            ..store
         }
     }
 }
