@@ -90,7 +90,7 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
                 .stdout,
         )?;
         for part in [
-            "unavailable",
+            "weir  read-only",
             "weir_epoch",
             "name = \"ci\"",
             "[listen]",

@@ -356,6 +356,14 @@ impl Admin {
         self.monitor.clone()
     }
 
+    /// Returns a function that tells the web pages why pushes fail, if they do.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn push_failure(&self) -> weir_api::ui::PushFailureSource {
+        let monitor = Arc::clone(&self.monitor);
+        Arc::new(move || monitor.push_failure().map(|it| it.text()))
+    }
+
     /// Returns the source of this node's report for its peers: [`AdminParts::report`], plus which
     /// members the node can reach.
     #[must_use]

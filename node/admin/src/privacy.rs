@@ -62,7 +62,7 @@ fn hide_refs(status: &mut ClusterStatus, viewer: &Connection) {
         let texts = status
             .promises
             .iter_mut()
-            .flat_map(|it| [&mut it.what, &mut it.until]);
+            .flat_map(|it| [&mut it.what, &mut it.until, &mut it.remedy]);
         for text in texts.chain(&mut status.weaker) {
             *text = text
                 .replace(&uri.replace('\'', r"'\''"), PRIVATE)

@@ -156,6 +156,7 @@ impl Services {
             me: cluster.me,
             ca: Arc::clone(&cluster.ca),
             usage: usage_source(cluster),
+            push_failure: admin.push_failure(),
             client_port: config.listen.client.port(),
             has_client_tls,
             records_builds: config.api.record_builds,

@@ -65,7 +65,7 @@ async fn overview_page(
     let state = admin.cluster.consensus.state().borrow().clone();
     let rules = privacy::retention_rules(&state.retention.rules.text, &operator);
     let content = overview::overview(&status, &charts, &rules);
-    let mut page = Page::new(status.health().name(), content);
+    let mut page = Page::new(status.state_text(), content);
     page.refresh_seconds = Some(REFRESH_SECONDS);
     respond(&operator, &head, page)
 }

@@ -13,15 +13,21 @@ use super::figure;
 use crate::status::{ClusterStatus, DataSizes, NodeStatus, forecast_text};
 
 pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules: &str) -> Markup {
-    let health = status.health().name();
     html! {
-        header class=(health) {
-            h1 { "The cluster is " (health) }
+        header class=(status.health().name()) {
+            h1 { "The cluster is " (status.state_text()) }
+            dl.diagnosis {
+                @for (label, lines) in status.diagnosis().parts() {
+                    dt { (label) }
+                    dd { @for line in lines { p { (with_code(line)) } } }
+                }
+            }
             p {
                 (status.facts().join(" · "))
                 @if let Some(anonymous) = &status.anonymous { " · " (anonymous.text) }
             }
-            ul { @for trouble in status.troubles() { li { (trouble) } } }
+            ul { @for warning in status.warnings() { li { (with_code(&warning)) } } }
+            @if let Some(guarantees) = status.degraded_guarantees_text() { p.note { (guarantees) } }
         }
         h2 { "Availability" }
         (charts)
@@ -34,6 +40,15 @@ pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules:
         (retention(status, retention_rules))
         (external_sources(status))
         footer.note { "As seen by " (status.seen_by) " · " (status.versions_text()) }
+    }
+}
+
+/// Renders a line of the status, with the commands that it has in backticks as code.
+fn with_code(line: &str) -> Markup {
+    html! {
+        @for (index, part) in line.split('`').enumerate() {
+            @if index % 2 == 0 { (part) } @else { code { (part) } }
+        }
     }
 }
 
@@ -227,6 +242,31 @@ fn external_sources(status: &ClusterStatus) -> Markup {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_header_is_a_diagnosis_that_ends_with_the_guarantees() {
+        let status = ClusterStatus {
+            promises: vec![crate::status::DegradedGuarantee {
+                promise: "P3, P4".into(),
+                promise_names: Vec::new(),
+                what: "<n2> is down".into(),
+                since_seconds: 5,
+                until: String::new(),
+                remedy: "run `weir recover`".into(),
+            }],
+            ..ClusterStatus::default()
+        };
+        let page = overview(&status, &html! {}, "").into_string();
+        let places = [
+            "The cluster is read-only",
+            "&lt;n2&gt; is down",
+            "pulls work; pushes of artifacts fail",
+            "run <code>weir recover</code>",
+            "P3 durable refs",
+        ];
+        let places = places.map(|part| page.find(part).expect(part));
+        assert!(places.is_sorted(), "{page}");
+    }
 
     #[test]
     fn savings_say_what_they_cover() {

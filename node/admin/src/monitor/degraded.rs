@@ -24,27 +24,28 @@ use crate::{
     },
 };
 
-/// Returns every guarantee that is degraded at the time of the reports.
+/// Returns every guarantee that is degraded at the time of the reports. Faults come before their
+/// consequences, so that the list reads as a diagnosis.
 pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
-    let mut degradations = reports.view.degraded_promises();
-    if let Some(moving) = degradations.iter_mut().find(|entry| entry.key == MOVING) {
-        moving.until = until_moved(reports);
-    }
     let each = |check: fn(&MemberReports, NodeId) -> Option<Degraded>| {
         let members = reports.by_node.keys();
         members.filter_map(move |id| check(reports, *id))
     };
-    degradations.extend(each(claimed));
-    degradations.extend(no_leader(reports));
-    degradations.extend(former_voters(reports));
-    degradations.extend(too_few_zones(reports));
+    let mut degradations = Vec::from_iter(each(claimed));
     degradations.extend(each(node_down));
     degradations.extend(each(links::broken_links_to));
-    degradations.extend(each(outside_raft));
-    degradations.extend(replaced_owners(reports));
     degradations.extend(each(volume_trouble));
     degradations.extend(each(raft_reserve_in_use));
     degradations.extend(each(shortage));
+    degradations.extend(each(outside_raft));
+    degradations.extend(no_leader(reports));
+    degradations.extend(reports.view.degraded_promises());
+    if let Some(moving) = degradations.iter_mut().find(|entry| entry.key == MOVING) {
+        moving.until = until_moved(reports);
+    }
+    degradations.extend(former_voters(reports));
+    degradations.extend(replaced_owners(reports));
+    degradations.extend(too_few_zones(reports));
     degradations.extend(each(missing_blobs));
     degradations.extend(OwnerCapacities::of(reports).unequal_volumes());
     degradations.extend(super::build_reserve::degraded(reports));

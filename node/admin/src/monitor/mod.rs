@@ -13,6 +13,7 @@ pub(crate) mod history;
 pub(crate) mod links;
 pub(crate) mod member_reports;
 pub(crate) mod metrics;
+mod remedies;
 pub(crate) mod safe_to_stop;
 pub(crate) mod scrub;
 pub(crate) mod status_document;
@@ -46,7 +47,10 @@ use self::{
     member_reports::{MemberReports, Poller},
     tracker::Tracker,
 };
-use crate::{cluster_handle::ClusterHandle, status::ClusterStatus};
+use crate::{
+    cluster_handle::ClusterHandle,
+    status::{ClusterStatus, diagnosis::PushFailure},
+};
 
 /// Interval of the background polls of all members. The start of a degradation is
 /// known to this precision.
@@ -178,8 +182,25 @@ impl Monitor {
         &self,
         reports: &MemberReports,
     ) -> Vec<crate::status::DegradedGuarantee> {
-        self.tracker
-            .since(Instant::now(), &degraded::promises(reports))
+        let degradations = degraded::promises(reports);
+        let mut promises = self.tracker.since(Instant::now(), &degradations);
+        for (promise, entry) in promises.iter_mut().zip(&degradations) {
+            promise.remedy = remedies::remedy(reports, entry);
+        }
+        promises
+    }
+
+    /// Returns the reason why pushes are not stored, if there is one. It uses the cached reports,
+    /// so that clients cannot cause polls.
+    pub(crate) fn push_failure(&self) -> Option<PushFailure> {
+        let reports = self.last.lock().clone()?;
+        let current = reports.view.current()?;
+        let owners = current.nodes().filter_map(|id| reports.report(id));
+        let volumes = Vec::from_iter(owners.map(|it| it.volume));
+        let leader = self.cluster.consensus.roles().leader;
+        let has_leader = leader.is_some_and(|id| reports.is_up(id));
+        let quorum = reports.view.write_quorum().min(current.width());
+        PushFailure::of(has_leader, &volumes, quorum)
     }
 }
 

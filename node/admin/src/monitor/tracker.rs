@@ -65,6 +65,7 @@ impl Tracker {
                 what: entry.what.clone(),
                 since_seconds: now.saturating_duration_since(first).as_secs(),
                 until: entry.until.clone(),
+                remedy: String::new(),
             }
         };
         degradations.iter().map(entry).collect()

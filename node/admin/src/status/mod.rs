@@ -6,6 +6,7 @@
 mod archive;
 pub(crate) mod certificates;
 mod data_sizes;
+pub(crate) mod diagnosis;
 mod guarantees;
 mod plan;
 mod plural;
@@ -318,6 +319,10 @@ pub struct DegradedGuarantee {
     pub since_seconds: u64,
     /// The condition that ends the degradation.
     pub until: String,
+    /// What an operator can do about it. Empty if the remedy of another degradation covers it.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub remedy: String,
 }
 
 /// Impact of losing a whole zone.

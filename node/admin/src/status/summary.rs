@@ -1,4 +1,4 @@
-//! The text of `weir status`: problems first, then the whole cluster in a few lines.
+//! The text of `weir status`: the diagnosis first, then the whole cluster in a few lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +7,7 @@ use weir_core::types::{printable::printable, units::display::names_text};
 
 use super::{
     ArchiveStatus, ClusterStatus, NodeStatus, ZoneLoss, bytes_text, certificates, count_text,
-    duration_text, forecast_text,
-    guarantees::guarantees_text,
-    share_text,
+    duration_text, forecast_text, share_text,
     text::{costs, losses_text},
     used_text,
 };
@@ -40,12 +38,28 @@ impl Health {
 
 impl ClusterStatus {
     /// Formats the status as text. A healthy cluster of three nodes takes five lines; savings, the
-    /// archive, each upstream and each problem add one line each.
+    /// archive, each upstream and each warning add one line each. Any other cluster begins with its
+    /// diagnosis.
     #[must_use]
     pub fn to_text(&self) -> String {
-        let (health, facts) = (self.health().name(), self.facts().join(" · "));
-        let mut lines = vec![format!("weir  {health} · {facts}")];
-        lines.extend(self.troubles().iter().map(|trouble| format!("- {trouble}")));
+        let (state, facts) = (self.state_text(), self.facts());
+        // The copies and the nodes that are safe to stop follow from the causes.
+        let (first, later) = match self.health() {
+            Health::Healthy => (&facts[..], &[][..]),
+            _ => facts.split_at(1),
+        };
+        let mut lines = vec![format!("weir  {state} · {}", first.join(" · "))];
+        for (label, texts) in self.diagnosis().parts() {
+            let labels =
+                std::iter::once(format!("{label}:")).chain(std::iter::repeat(String::new()));
+            lines.extend(
+                labels
+                    .zip(texts)
+                    .map(|(label, text)| format!("{label:8}{text}")),
+            );
+        }
+        lines.extend((!later.is_empty()).then(|| later.join(" · ")));
+        lines.extend(self.warnings().iter().map(|warning| format!("- {warning}")));
         lines.push(self.use_text());
         lines.extend(self.data.line());
         lines.extend(self.archive.iter().map(ArchiveStatus::line));
@@ -58,6 +72,7 @@ impl ClusterStatus {
             let protections = self.waiting_for_finalize.join("; ");
             lines.push(format!("waiting for `weir finalize`: {protections}"));
         }
+        lines.extend(self.degraded_guarantees_text());
         lines.join("\n") + "\n"
     }
 
@@ -81,7 +96,7 @@ impl ClusterStatus {
 
     #[must_use]
     pub fn health(&self) -> Health {
-        if self.leader.is_none() || self.copies.none > 0 || !self.takes_uploads() {
+        if self.copies.none > 0 || self.stores_nothing() {
             Health::Unavailable
         } else if !self.weaker.is_empty() || !self.archive_troubles().is_empty() {
             Health::Degraded
@@ -90,22 +105,15 @@ impl ClusterStatus {
         }
     }
 
-    /// Returns `true` if enough owners for an upload respond and have a working volume. An owner
-    /// that has just rejected a blob still counts, since it may accept the next.
-    fn takes_uploads(&self) -> bool {
-        let owners = self.epochs.first().map_or(0, |epoch| epoch.owners);
-        let takes = |node: &&NodeStatus| node.slots > 0 && node.is_up() && node.volume.is_working();
-        let taking = self.nodes.iter().filter(takes).count() as u64;
-        taking >= owners.min(self.write_quorum.min(self.replicas).into())
-    }
-
     fn copies_text(&self) -> String {
-        let owners = self.epochs.first().map_or(0, |epoch| epoch.owners);
-        let wanted = count_text(owners.min(self.replicas.into()), "copy");
+        let wanted = count_text(self.width(), "copy");
         let is_settled = |node: &NodeStatus| node.repair.settled;
         match self.copies {
-            copies if copies.none > 0 => {
+            copies if self.unreadable_slots() > 0 => {
                 format!("{} cannot be read now", share_text(copies.none))
+            }
+            copies if copies.none > 0 => {
+                format!("{} are only on failed volumes", share_text(copies.none))
             }
             copies if copies.one > 0 => format!("{} have one copy", share_text(copies.one)),
             copies if copies.few + copies.quorum > 0 => {
@@ -141,26 +149,10 @@ impl ClusterStatus {
         }
     }
 
-    /// Returns one line for each degraded guarantee, each incident, and each zone or node whose
-    /// loss would have an impact.
-    pub(crate) fn troubles(&self) -> Vec<String> {
-        let mut lines: Vec<_> = self
-            .promises
-            .iter()
-            .map(|promise| {
-                format!(
-                    "{}; since {}, until {} ({})",
-                    promise.what,
-                    duration_text(promise.since_seconds),
-                    promise.until,
-                    guarantees_text(&promise.promise),
-                )
-            })
-            .collect();
-        if lines.is_empty() {
-            // The document comes from an older node, and has no `promises`.
-            lines.clone_from(&self.weaker);
-        }
+    /// Returns the lines about what degrades no guarantee: each incident, and each zone or node
+    /// whose loss would have an impact.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let mut lines = Vec::new();
         let expiries = self.nodes.iter().flat_map(certificates::expiry_lines);
         let is_new = |text: &String| !self.weaker.iter().any(|line| line.starts_with(text));
         lines.extend(expiries.filter(is_new));
@@ -172,7 +164,6 @@ impl ClusterStatus {
         lines.extend(self.ca_text());
         lines.extend(self.purge_text());
         lines.extend(self.issuer_keys_text());
-        lines.extend(self.archive_troubles());
         // With a single node, the impact of losing it is obvious.
         if self.nodes.len() > 1 {
             let is_costly = |zone: &&ZoneLoss| !costs(&zone.loss).is_empty();
@@ -195,7 +186,7 @@ impl ClusterStatus {
         nodes.into_iter().map(line)
     }
 
-    fn archive_troubles(&self) -> Vec<String> {
+    pub(super) fn archive_troubles(&self) -> Vec<String> {
         let archive = self.archive.as_ref();
         archive.map(ArchiveStatus::troubles).unwrap_or_default()
     }

@@ -78,6 +78,7 @@ impl Site {
             me: NodeId(1),
             ca: admin.ca.clone(),
             usage: Arc::new(Default::default),
+            push_failure: admin.push_failure(),
             client_port: 8980,
             has_client_tls: false,
             records_builds: true,
@@ -402,6 +403,45 @@ mod slow {
             "builds"
         );
         assert_eq!(site.get_with("", &[]).await.status, 403);
+    }
+
+    #[tokio::test]
+    async fn the_login_form_shows_an_error_only_after_a_failed_attempt() {
+        let site = Site::new(&rules());
+        for (headers, note) in [
+            (&[][..], "Log in to see this page"),
+            (
+                &[("cookie", "weir_token=revoked")],
+                "Your session has ended",
+            ),
+        ] {
+            let Reply { status, body, .. } = site.get_with("space?instance=team", headers).await;
+            assert_eq!(status, 403);
+            assert!(
+                body.contains(note) && !body.contains("role=\"alert"),
+                "{body}"
+            );
+        }
+        let attempt = site.send(Request::post("/ui/login"), &[], "token=wrong");
+        assert!(attempt.await.body.contains("role=\"alert"));
+    }
+
+    #[tokio::test]
+    async fn the_home_page_says_when_pushes_fail() {
+        let site = Site::new("");
+        for (volume, expected) in [
+            (VolumeState::Fenced, Some("pushes and uploads fail")),
+            (VolumeState::Refusing, Some("the cache is full")),
+            (VolumeState::Ok, None),
+        ] {
+            site.cluster.report.lock().unwrap().volume = volume;
+            site.cluster.admin.monitor.poll_members().await;
+            for page in ["", "builds"] {
+                let body = site.get_with(page, &[]).await.body;
+                assert_eq!(body.contains("At the moment"), expected.is_some(), "{body}");
+                assert!(body.contains(expected.unwrap_or_default()), "{body}");
+            }
+        }
     }
 
     #[tokio::test]

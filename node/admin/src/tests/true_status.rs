@@ -198,6 +198,30 @@ mod slow {
     }
 
     #[tokio::test]
+    async fn faults_come_before_their_consequences_and_each_has_a_remedy() {
+        let mut scene = Scene::of(3, 3, 2).await;
+        scene.silence(2);
+        scene.node(3).volume = VolumeState::Fenced;
+        scene.reports.roles.leader = None;
+        let text = scene.status().to_text();
+        let places = [
+            "weir  read-only",
+            "cause:  n2 is down",
+            "the volume of n3 is not in use",
+            "no leader is known",
+            "builds: pulls work; pushes and uploads fail",
+            "action results and key-value entries may miss",
+            "to do:  start n2",
+            "restart n3 on a healthy volume",
+            "weir recover",
+            "guarantees affected: P1 durable blobs, P2",
+        ];
+        let places = places.map(|part| text.find(part).unwrap_or_else(|| panic!("{part}: {text}")));
+        assert!(places.is_sorted(), "{text}");
+        assert_eq!(text.matches("P2").count(), 1, "{text}");
+    }
+
+    #[tokio::test]
     async fn links_between_other_nodes_count() {
         let mut scene = Scene::of(3, 3, 2).await;
         scene.cut(2, 3);
@@ -362,7 +386,7 @@ mod slow {
         };
         scene.node(2).certificate = until(NOW - 1);
         scene.check(Health::Degraded, ALL, "the certificate of n2 has expired");
-        assert_eq!(scene.status().to_text().matches("certificate").count(), 1);
+        assert_eq!(scene.status().to_text().matches("expired").count(), 1);
         scene.node(2).certificate = until(NOW + 90 * DAY);
         scene.node(1).unix_seconds = NOW + 400 * DAY;
         assert!(!scene.status().to_text().contains("certificate"));

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use axum::response::Response;
-use http::StatusCode;
+use http::{StatusCode, header::AUTHORIZATION};
 use maud::html;
 use weir_auth::access::Denied;
 use weir_reapi::inspect;
@@ -19,12 +19,18 @@ use super::{
 pub(super) struct Failure {
     status: StatusCode,
     text: String,
+    /// `true` if the viewer has no valid credentials.
+    needs_login: bool,
 }
 
 impl Failure {
     pub(super) fn new(status: StatusCode, text: impl Display) -> Self {
         let text = text.to_string();
-        Self { status, text }
+        Self {
+            status,
+            text,
+            needs_login: false,
+        }
     }
 
     pub(super) fn invalid(text: impl Display) -> Self {
@@ -47,12 +53,27 @@ impl Failure {
         };
         let content = html! {
             h1 { (title) }
-            article.degraded role="alert" { (text(&self.text)) }
+            @if let Some(invitation) = self.invitation(visit) {
+                p { (invitation) }
+            } @else {
+                article.degraded role="alert" { (text(&self.text)) }
+            }
             @if is_denied { (session::login_form(visit)) }
         };
         let mut response = layout::response(visit.frame().html(Page::new(title, content)).into());
         *response.status_mut() = self.status;
         response
+    }
+
+    /// Returns the text that replaces the error for a viewer who has not tried to log in.
+    fn invitation(&self, visit: &Visit<'_>) -> Option<&'static str> {
+        if !self.needs_login || visit.head.headers.contains_key(AUTHORIZATION) {
+            return None;
+        }
+        Some(match session::token(visit.head) {
+            Some(_) => "Your session has ended. Log in again to see this page.",
+            None => "Log in to see this page.",
+        })
     }
 }
 
@@ -86,6 +107,10 @@ impl From<weir_service::Error> for Failure {
     fn from(error: weir_service::Error) -> Self {
         match error {
             weir_service::Error::Denied(Denied::NoRules) => Self::unavailable(error),
+            weir_service::Error::Denied(Denied::Unauthenticated(_)) => Self {
+                needs_login: true,
+                ..Self::new(StatusCode::FORBIDDEN, error)
+            },
             weir_service::Error::Denied(_) => Self::new(StatusCode::FORBIDDEN, error),
             _ => Self::invalid(error),
         }

@@ -38,6 +38,8 @@ pub struct Page {
     content: Markup,
     /// Interval at which the browser reloads the page, if any.
     pub refresh_seconds: Option<u32>,
+    /// A clause about a current problem of the cluster, which is shown above the content.
+    pub(super) warning: Option<&'static str>,
 }
 
 /// Context needed to render the layout around a page: its location and its viewer.
@@ -56,6 +58,7 @@ impl Page {
             title: title.to_owned(),
             content,
             refresh_seconds: None,
+            warning: None,
         }
     }
 }
@@ -79,7 +82,12 @@ impl Frame<'_> {
                 body {
                     a.skip href="#content" { "Skip to content" }
                     nav aria-label="Sections" { b { "Weir" } (self.sections()) (self.account()) }
-                    main #content { (page.content) }
+                    main #content {
+                        @if let Some(warning) = page.warning {
+                            article.degraded.warning role="status" { "At the moment, " (warning) "." }
+                        }
+                        (page.content)
+                    }
                 }
             }
         };

@@ -64,6 +64,9 @@ const MAX_CONCURRENT_PAGES: usize = 4;
 /// Timeout until a response begins, including the wait for a rendering permit.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Function that returns a clause about why pushes fail, if they do. Every viewer may read it.
+pub type PushFailureSource = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
+
 /// Dependencies of the web pages.
 #[derive(Clone)]
 pub struct UiParts {
@@ -72,6 +75,7 @@ pub struct UiParts {
     pub me: NodeId,
     pub ca: Arc<NodeCa>,
     pub usage: UsageSource,
+    pub push_failure: PushFailureSource,
     pub client_port: u16,
     pub has_client_tls: bool,
     pub records_builds: bool,
@@ -187,7 +191,7 @@ impl Visit<'_> {
             }
         }
         let _permit = self.ui.render_permits.acquire().await;
-        let page = match self.page() {
+        let mut page = match self.page() {
             "login" => session::login_page(self),
             "connect" => connect::page(self)?,
             // The dashboard passes a request on to these routes only if the viewer has to log in.
@@ -207,6 +211,10 @@ impl Visit<'_> {
             "download" => return download::start(self, self.instance().await?).await,
             name => self.page_of_instance(name).await?,
         };
+        // A viewer starts at one of these two pages.
+        if matches!(self.page(), "" | "builds") {
+            page.warning = (self.ui.parts.push_failure)();
+        }
         let html = self.frame().html(page);
         let permit = self.memory().acquire(html.len() as u64).await?;
         let mut response = layout::response(html.into());

@@ -66,7 +66,7 @@ version 0.4.1 everywhere
 }
 
 #[test]
-fn trouble_comes_first() {
+fn a_diagnosis_comes_first_and_the_guarantees_last() {
     let mut status = healthy();
     status.nodes[1].state = "down".into();
     status.nodes[1].up_seconds = 0;
@@ -78,6 +78,7 @@ fn trouble_comes_first() {
         what: "b1 is down (connection refused); all blobs have one copy fewer".into(),
         since_seconds: 180,
         until: "b1 responds or is removed".into(),
+        remedy: "start b1".into(),
     }];
     status.copies = SlotCopies {
         quorum: 16_384,
@@ -88,17 +89,29 @@ fn trouble_comes_first() {
     let text = status.to_text();
     let lines: Vec<_> = text.lines().collect();
     assert_eq!(
-        lines[..3],
+        lines[..7],
         [
-            "weir  degraded · 3 nodes in 3 zones, 1 down · all blobs have fewer than 3 copies · \
-                 safe to stop: no node",
-            "- b1 is down (connection refused); all blobs have one copy fewer; since 3m, until b1 \
-             responds or is removed (P2 fault tolerance)",
+            "weir  degraded · 3 nodes in 3 zones, 1 down",
+            "cause:  b1 is down (connection refused); all blobs have one copy fewer; since 3m",
+            "builds: pulls work; pushes work",
+            "        clients that use only b1 may not reach the cache",
+            "to do:  start b1",
+            "all blobs have fewer than 3 copies · safe to stop: no node",
             "- losing zone a stops pushes of refs (no majority of voters is left)",
         ]
     );
     assert!(text.contains("b1  zone b  down"), "{text}");
-    assert_eq!(lines.last(), Some(&"versions: 0.4.0 on c1; 0.4.1 on a1"));
+    assert!(
+        text.ends_with("0.4.0 on c1; 0.4.1 on a1\nguarantees affected: P2 fault tolerance\n"),
+        "{text}"
+    );
+    // An older node sends no remedies.
+    status.promises[0].remedy.clear();
+    let text = status.to_text();
+    assert!(
+        text.contains("\nto do:  this lasts until b1 responds"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -148,7 +161,7 @@ fn the_worst_is_said_of_the_copies() {
         (few(8_192, 0), "healthy", "50 % of the blobs have one copy"),
         (
             few(8_191, 1),
-            "unavailable",
+            "partly unavailable",
             "less than 1 % of the blobs cannot be read now",
         ),
     ] {
@@ -165,7 +178,7 @@ fn the_worst_is_said_of_the_copies() {
     status.bytes_left = 3 << 30;
     assert!(status.to_text().contains("3.0 GiB to copy"));
     status.leader = None;
-    assert!(status.to_text().starts_with("weir  unavailable"));
+    assert!(status.to_text().starts_with("weir  read-only"));
     status.safe_to_stop.pop();
     assert!(status.to_text().contains("safe to stop: any one of a1, b1"));
 }
@@ -178,7 +191,7 @@ fn a_document_of_an_older_node_is_read() {
     let status: ClusterStatus = serde_json::from_str(text).unwrap();
     assert_eq!(status.bytes_left, 0);
     let text = status.to_text();
-    assert!(text.starts_with("weir  degraded · 0 nodes in 0 zones\n- only one zone (P1)\n"));
+    assert!(text.starts_with("weir  degraded · 0 nodes in 0 zones\ncause:  only one zone (P1)\n"));
 }
 
 #[test]
@@ -200,6 +213,35 @@ fn a_cluster_with_too_few_volumes_for_an_upload_is_unavailable() {
 }
 
 #[test]
+fn a_cluster_is_called_unavailable_only_if_pulls_are_affected() {
+    let check = |status: &ClusterStatus, state: &str, builds: &str| {
+        let text = status.to_text();
+        assert_eq!(status.health(), Health::Unavailable);
+        assert!(text.starts_with(&format!("weir  {state} ·")), "{text}");
+        assert!(text.contains(&format!("builds: {builds}")), "{text}");
+    };
+    let mut status = healthy();
+    status.leader = None;
+    check(&status, "read-only", "pulls work; pushes of artifacts fail");
+    status.settings.push(crate::status::Setting {
+        name: "refs.reads".into(),
+        value: "linearizable".into(),
+    });
+    check(&status, "partly unavailable", "pulls of artifacts fail");
+
+    // The volume of a single node fails.
+    let mut status = healthy();
+    status.nodes.truncate(1);
+    (status.epochs[0].owners, status.write_quorum) = (1, 2);
+    (status.nodes[0].slots, status.copies.none) = (16_384, 16_384);
+    status.nodes[0].volume = VolumeState::Fenced;
+    check(&status, "read-only", "pulls work; pushes and uploads fail");
+    assert!(!status.to_text().contains("cannot be read"));
+    status.nodes[0].volume = VolumeState::Stalled;
+    check(&status, "partly unavailable", "pulls may miss");
+}
+
+#[test]
 fn a_failing_archive_degrades_the_cluster_and_no_more() {
     let mut status = healthy();
     status.archive = Some(ArchiveStatus::default());
@@ -207,5 +249,8 @@ fn a_failing_archive_degrades_the_cluster_and_no_more() {
     status.archive.as_mut().unwrap().error = Some("access is denied".into());
     assert_eq!(status.health(), Health::Degraded);
     let text = status.to_text();
-    assert!(text.contains("\n- archive: access is denied\n"), "{text}");
+    assert!(
+        text.contains("\ncause:  archive: access is denied\n"),
+        "{text}"
+    );
 }
