@@ -17,7 +17,7 @@ use std::{
 
 use weir_core::{
     Digest,
-    disk::{DiskFile, is_process_limit},
+    disk::{DiskFile, is_process_limit, read_exact_at},
 };
 
 use crate::{
@@ -489,13 +489,16 @@ impl Recovery<'_> {
             sealed,
         } = scanned;
         let len = file.len().map_err(OpenError::io("cannot read a segment"))?;
-        let is_blank = !unreadable && !sealed && is_unwritten(file, end).unwrap_or(false);
-        let torn = is_blank || (!unreadable && !sealed && newest);
+        let torn = !unreadable && !sealed && (newest || is_unwritten(file, end).unwrap_or(false));
         if !torn {
             damage.extend(tail);
             end = len;
         } else if len > end {
-            dropped.extend(tail.into_iter().filter(|_| !is_blank));
+            // The unused rest of a segment is zeros. Its first page shows if a write had begun.
+            let next = read_exact_at(file, (len - end).min(4 << 10) as usize, end);
+            if !next.is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0)) {
+                dropped.extend(tail);
+            }
             file.set_len(end)
                 .map_err(OpenError::io("cannot truncate a segment"))?;
         }

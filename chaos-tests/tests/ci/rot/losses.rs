@@ -19,7 +19,9 @@ fn check_reported(
     len: usize,
     lose: impl FnOnce(&mut Fleet, &Path, usize) -> Result<()>,
 ) -> Result<String> {
-    let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
+    let mut options = one_node(false);
+    options.settings.push("store.segment_bytes=1048576".into());
+    let mut fleet = Fleet::on_loopback(trial, options)?;
     let blob = sample(1, len);
     let release = SyntheticArtifact::new("urn:release", [blob.clone()]);
     release.push(&BlockingClient::of(fleet.node(0))?)?;
