@@ -185,10 +185,12 @@ fn files(fleet: &Fleet, folder: &str, ending: &str) -> Result<Vec<PathBuf>> {
 
 /// The file of the applied state.
 fn rows(fleet: &Fleet) -> Result<PathBuf> {
-    let mut folders = files(fleet, "state", "")?;
-    folders.retain(|folder| folder.is_dir());
-    ensure!(folders.len() == 1, "{folders:?}");
-    Ok(folders[0].join("db"))
+    let state = fleet.node(0).data().join("state");
+    let marker = fs::read_to_string(state.join("current"))?;
+    let Some(name) = marker.split(' ').nth(1) else {
+        bail!("the marker names no database: {marker}");
+    };
+    Ok(state.join(name).join("db"))
 }
 
 /// The first journal segment, and the offset of the first payload of a kind in it.

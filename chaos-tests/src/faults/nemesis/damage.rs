@@ -124,14 +124,13 @@ impl Damage {
             return Ok(None);
         }
         if self.part == Part::State {
-            // Most of its bytes are of the past, and nobody reads them again.
-            let from = used / 4;
-            let mut changed = bytes[from as usize..used as usize].to_vec();
+            // If the start of the file were intact, sled might recover an earlier, valid state.
+            let mut changed = bytes[..used as usize].to_vec();
             for byte in changed.iter_mut().step_by(STATE_STEP) {
                 *byte = !*byte;
             }
-            volume.overwrite(path, from, &changed)?;
-            return Ok(Some((path.clone(), from)));
+            volume.overwrite(path, 0, &changed)?;
+            return Ok(Some((path.clone(), 0)));
         }
         let half = used / 2;
         let offset = half / 2 + self.rng.random_range(0..half);

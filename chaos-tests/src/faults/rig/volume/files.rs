@@ -124,7 +124,13 @@ impl Volume {
         let mut found = Vec::new();
         let mut open = vec![root.join(below)];
         while let Some(dir) = open.pop() {
-            for entry in fs::read_dir(&dir).with_context(|| format!("{}", dir.display()))? {
+            let is_top = dir == root.join(below);
+            let entries = match fs::read_dir(&dir) {
+                // A running node replaces the directory of its database.
+                Err(error) if error.kind() == ErrorKind::NotFound && !is_top => continue,
+                entries => entries.with_context(|| format!("{}", dir.display()))?,
+            };
+            for entry in entries {
                 let entry = entry?;
                 let data = match entry.metadata() {
                     // A running node removes files.
