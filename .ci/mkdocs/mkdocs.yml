@@ -172,3 +172,4 @@ nav:
     - adr/0059-chunked-uploads-ask-the-leader.md
     - adr/0060-request-ids-expire.md
     - adr/0061-instances-only-add-to-their-fallbacks.md
+    - adr/0062-compaction-replaces-the-database.md

@@ -10,6 +10,7 @@
 //!   log/             log and vote on disk; log compaction
 //!   state_machine/   applies committed entries
 //!   ref_store/       the applied state in a database
+//!   state_changes    changes of the cluster state, for files that are appended to
 //!   snapshot/        the applied state as a file: built, received, repaired
 //!   recovery/        the state of a stopped node, and a new cluster that starts from it
 //!   transport/       Raft's messages over gRPC
@@ -35,6 +36,7 @@ mod ref_store;
 mod seeded_runtime;
 mod snapshot;
 mod startup;
+mod state_changes;
 mod state_machine;
 mod transport;
 mod types;

@@ -47,6 +47,7 @@ use super::{Codec, decode, encode};
 use crate::raft::{
     ref_store::Position,
     snapshot::{SnapshotHeader, Snapshots},
+    state_changes::{self, StateChange},
     transport::messages::{AppendResponse, Candidacy},
     types::{
         CommittedLeaderId, Entry, LogId, Membership, Proposal, RaftNode, StoredMembership,
@@ -830,6 +831,13 @@ fn snapshots_stay_as_they_are_and_those_of_another_version_are_refused() {
         ..header.state.clone()
     };
     check("state", &with_purges);
+    let mut changed = with_purges.clone();
+    Arc::make_mut(&mut changed.client_tokens.last_used).insert("ci".into(), 6);
+    let record = state_changes::record(&header.state, &changed, 5);
+    check(
+        "state change",
+        &decode::<StateChange>(&record[8..]).unwrap(),
+    );
     let stored = Ref {
         pin: Some(pin()),
         without: ArtifactParts::BUILD_TREE,

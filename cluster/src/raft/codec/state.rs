@@ -13,6 +13,7 @@ use crate::raft::{
     membership::comparison::{Comparison, History},
     ref_store::{Position, RequestBatch},
     snapshot::SnapshotHeader,
+    state_changes::StateChange,
     state_machine::{AnyState, CommittedState},
     transport::{
         LocateRequest, Located,
@@ -53,6 +54,7 @@ plain!(
     ReadIndexResponse,
     CommittedState,
     AnyState,
+    StateChange,
     History,
     Comparison,
     LocateRequest,

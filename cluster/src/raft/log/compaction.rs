@@ -47,10 +47,10 @@ pub(crate) async fn run(
         let purged = metrics.purged.map_or(0, |last| last.index);
         let snapshot = metrics.snapshot.map_or(0, |last| last.index);
         let applied = metrics.last_applied.map_or(0, |last| last.index);
+        let is_due = last_before(bytes) > snapshot || this.machine.needs_snapshot(snapshot);
         // Request at most one snapshot per applied index: a snapshot can only cover applied
         // entries.
-        if last_before(bytes).min(applied) > snapshot && requested.replace(applied) != Some(applied)
-        {
+        if is_due && applied > snapshot && requested.replace(applied) != Some(applied) {
             // An error means that Raft has stopped.
             let _ = this.raft.trigger().snapshot().await;
         }

@@ -29,13 +29,14 @@ use crate::raft::{
 /// File name of the base table, within the directory of its database.
 pub(super) const NAME: &str = "refs.table";
 /// File name of the base table while it is being written. Such a file may be removed at any time.
-pub(super) const TEMPORARY: &str = "refs.temporary";
+const TEMPORARY: &str = "refs.temporary";
 
-/// An immutable table of the refs as of one log index. The default is empty, at index 0.
-#[derive(Default)]
+/// An immutable table of the refs as of one log index.
 pub(super) struct Base {
-    table: Option<Table>,
+    table: Table,
     pub(super) index: u64,
+    /// Size of the file.
+    pub(super) bytes: u64,
     is_damaged: AtomicBool,
 }
 
@@ -64,15 +65,21 @@ impl Base {
             file => Table::open(file?)?,
         };
         let head = decode(&table.head()?)?;
-        Ok(Some((Self::of(table, &head), head)))
+        Ok(Some((Self::of(table, &head)?, head)))
     }
 
-    fn of(table: Table, head: &SnapshotHeader) -> Self {
-        Self {
-            table: Some(table),
+    fn of(table: Table, head: &SnapshotHeader) -> io::Result<Self> {
+        Ok(Self {
+            bytes: table.bytes()?,
+            table,
             index: head.position.index(),
             is_damaged: AtomicBool::new(false),
-        }
+        })
+    }
+
+    /// Reads the header of the table's snapshot.
+    pub(super) fn head(&self) -> io::Result<SnapshotHeader> {
+        decode(&self.table.head()?)
     }
 
     /// Returns `true` if a read of the table has failed.
@@ -96,14 +103,11 @@ impl Base {
         start_key: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<bool>,
     ) -> io::Result<()> {
-        let Some(table) = &self.table else {
-            return Ok(());
-        };
         let note = |error: io::Error| {
             self.is_damaged.store(true, Ordering::Relaxed);
             io::Error::new(error.kind(), DamagedBase(error))
         };
-        let mut cursor = table.seek(start_key).map_err(note)?;
+        let mut cursor = self.table.seek(start_key).map_err(note)?;
         while let Some((key, row)) = cursor.next().map_err(note)?
             && visit(key, row)?
         {}
@@ -148,7 +152,7 @@ impl BaseWriter {
         let directory = &self.directory.0;
         directory.rename(Path::new(TEMPORARY), Path::new(NAME))?;
         directory.sync_dir(Path::new(""))?;
-        Ok(Base::of(table, head))
+        Base::of(table, head)
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   current        names the current database, and how it was closed
-//!   rows-8f3a…/    a database: its table of refs, and sled's files
+//!   rows-8f3a…/    a database: its table of refs, and the changes since
 //!   rows-02bc…/    another database, which is being filled or removed
 //! ```
 
@@ -13,6 +13,7 @@ use std::{
     sync::Arc,
 };
 
+use parking_lot::Mutex;
 use weir_core::entropy;
 
 use super::{RowStore, RowStores, base, clean_marker::CleanMarker, sled_store::SledRefStore};
@@ -20,16 +21,19 @@ use super::{RowStore, RowStores, base, clean_marker::CleanMarker, sled_store::Sl
 const PREFIX: &str = "rows-";
 
 /// The directory of the applied state, used by one process at a time.
+#[derive(Clone)]
 pub(crate) struct RefStoreDirectory {
     dir: PathBuf,
     marker: CleanMarker,
+    /// The name of the database that this process uses. After a failed write, the marker may have
+    /// another. A blocking mutex, held while the marker changes.
+    in_use: Arc<Mutex<Option<String>>>,
 }
 
 /// The directory of one database. Dropping it removes the directory, unless it is the current one.
 pub(super) struct DatabaseDir {
-    dir: PathBuf,
+    parent: RefStoreDirectory,
     name: String,
-    marker: CleanMarker,
 }
 
 impl RefStoreDirectory {
@@ -45,8 +49,11 @@ impl RefStoreDirectory {
                 remove(&dir.join(name))?;
             }
         }
-        let dir = dir.to_owned();
-        Ok(Self { dir, marker })
+        Ok(Self {
+            dir: dir.to_owned(),
+            marker,
+            in_use: Arc::default(),
+        })
     }
 
     /// Opens the current database. Returns `None` if it is missing, unreadable or untrusted.
@@ -86,8 +93,10 @@ impl RefStoreDirectory {
     }
 
     pub(super) fn create_current(&self) -> io::Result<SledRefStore> {
-        if let Some(state) = self.marker.read()? {
-            remove(&self.database_dir(state.dir_name).path())?;
+        let in_use = self.in_use.lock().take();
+        let marked = self.marker.read()?.map(|state| state.dir_name);
+        for name in in_use.into_iter().chain(marked) {
+            remove(&self.dir.join(name))?;
         }
         let rows = self.create_empty()?;
         rows.make_current()?;
@@ -118,9 +127,8 @@ impl RefStoreDirectory {
 
     fn database_dir(&self, name: String) -> DatabaseDir {
         DatabaseDir {
-            dir: self.dir.clone(),
+            parent: self.clone(),
             name,
-            marker: self.marker.clone(),
         }
     }
 }
@@ -148,24 +156,45 @@ impl RowStores for RefStoreDirectory {
 
 impl DatabaseDir {
     pub(super) fn path(&self) -> PathBuf {
-        self.dir.join(&self.name)
+        self.parent.dir.join(&self.name)
+    }
+
+    /// Returns an unused directory next to this one.
+    pub(super) fn sibling(&self) -> Self {
+        self.parent.new_directory()
     }
 
     pub(super) fn make_current(&self) -> io::Result<()> {
-        self.marker.set_open(&self.name)
+        self.mark(&mut self.parent.in_use.lock())
+    }
+
+    /// Makes this database the current one in place of `old`. Returns `false`, and changes nothing,
+    /// if `old` is no longer the current one.
+    pub(super) fn succeed(&self, old: &Self) -> io::Result<bool> {
+        let mut in_use = self.parent.in_use.lock();
+        if in_use.as_ref() != Some(&old.name) {
+            return Ok(false);
+        }
+        self.mark(&mut in_use).map(|()| true)
+    }
+
+    fn mark(&self, in_use: &mut Option<String>) -> io::Result<()> {
+        self.parent.marker.set_open(&self.name)?;
+        *in_use = Some(self.name.clone());
+        Ok(())
     }
 
     /// Syncs all files of the database, which sled does not do, and marks it as closed.
     pub(super) fn close(&self) -> io::Result<()> {
         sync_directory(&self.path())?;
-        self.marker.set_closed(&self.name)
+        self.parent.marker.set_closed(&self.name)
     }
 }
 
 impl Drop for DatabaseDir {
     fn drop(&mut self) {
         // If the marker cannot be read, leave the decision to the next start.
-        if let Ok(Some(state)) = self.marker.read()
+        if let Ok(Some(state)) = self.parent.marker.read()
             && state.dir_name != self.name
             && let Err(error) = remove(&self.path())
         {
@@ -175,7 +204,7 @@ impl Drop for DatabaseDir {
 }
 
 fn remove(dir: &Path) -> io::Result<()> {
-    // Try twice, because a concurrent compaction may rename its file during the first attempt.
+    // Try twice, because sled may add a file to a database that is still open.
     match fs::remove_dir_all(dir).or_else(|_| fs::remove_dir_all(dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -187,7 +216,7 @@ fn sync_directory(dir: &Path) -> io::Result<()> {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             sync_directory(&entry.path())?;
-        } else if entry.file_name() != base::TEMPORARY {
+        } else {
             File::open(entry.path())?.sync_all()?;
         }
     }

@@ -125,9 +125,6 @@ impl RowStore for MemoryRefStore {
             let requests = (*last, batch.requests.clone());
             applied.recent.insert(*last, requests);
         }
-        for last in &batch.forget {
-            applied.recent.remove(last);
-        }
         if let Some(state) = &batch.state {
             applied.state.clone_from(state);
         }
@@ -192,6 +189,10 @@ impl RowStore for MemoryRefStore {
     }
 
     fn is_damaged(&self) -> bool {
+        false
+    }
+
+    fn needs_snapshot(&self, _: u64) -> bool {
         false
     }
 

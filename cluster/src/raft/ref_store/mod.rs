@@ -8,9 +8,10 @@
 //!
 //! The refs as of the last snapshot are in an immutable sorted file ([`base`]), and sled only holds
 //! the changes since then. So neither startup time nor memory use grows with the number of refs
-//! (docs/adr/0013).
+//! (docs/adr/0013). After each snapshot, a new database replaces the old one ([`sled_store`]), so
+//! neither grows with the history either (docs/adr/0062).
 //!
-//! A snapshot is loaded into a separate database next to the current one ([`directory`]), which it
+//! A received snapshot is loaded into a separate database next to the current one ([`directory`]), which it
 //! then replaces atomically. The old database is removed by deleting its files. There are two
 //! tempting alternatives. Clearing and refilling the store would let a concurrent reader miss a ref
 //! that existed all along. A second tree in the same database would have to be emptied by sled row
@@ -18,10 +19,12 @@
 
 mod base;
 mod clean_marker;
+mod database;
 mod directory;
 mod key_codec;
 #[cfg(all(test, tokio_unstable))]
 pub(crate) mod memory;
+mod sled_handle;
 mod sled_store;
 mod table;
 #[cfg(test)]
@@ -68,8 +71,6 @@ pub(crate) struct Batch {
     pub(crate) records: BTreeMap<RecordKey, Option<Record>>,
     /// Ids of the requests in the batch, with their log indices.
     pub(crate) requests: Vec<(u64, RequestId)>,
-    /// Earlier batches whose request ids are to be removed, each identified by its last log index.
-    pub(crate) forget: Vec<u64>,
     /// The cluster state, if it changed.
     pub(crate) state: Option<ClusterState>,
 }
@@ -83,7 +84,8 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
 
     fn state(&self) -> io::Result<ClusterState>;
 
-    /// Returns the ids of recently applied requests, grouped by batch and in log order.
+    /// Returns the ids of recently applied requests, grouped by batch and in log order. Expired
+    /// ones are included until the next compaction.
     fn recent(&self) -> io::Result<Vec<RequestBatch>>;
 
     /// Atomically writes a batch and the log position after it.
@@ -131,6 +133,10 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
 
     /// Returns `true` if a read has found damage that [`Self::compact`] can repair.
     fn is_damaged(&self) -> bool;
+
+    /// Returns `true` if the store takes too much space, and only a snapshot after the one at log
+    /// index `newest` would let [`Self::compact`] free it. Does not block.
+    fn needs_snapshot(&self, newest: u64) -> bool;
 
     /// Returns `true` if a snapshot at this position is usable for [`Self::compact`], and
     /// compacting would be useful.

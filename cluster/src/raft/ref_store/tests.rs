@@ -1,3 +1,6 @@
+mod replacement;
+mod slow;
+
 use std::{
     fs,
     path::Path,
@@ -120,7 +123,7 @@ fn no_start_finds_a_part_of_a_batch() {
         .create_current()
         .unwrap();
     set(&rows, 7);
-    rows.begin_batch(&set_both(8), 8).unwrap();
+    rows.database().write_half(&set_both(8), 8).unwrap();
     drop(rows);
     let (_, rows) = open(dir.path());
     assert_eq!(rows.position().unwrap().index(), 0);
@@ -246,21 +249,25 @@ fn rows_that_do_not_take_over_leave_nothing_and_the_old_ones_stay() {
     assert_eq!(rows.position().unwrap().index(), 0);
 }
 
+/// Writes a snapshot, and returns a reader of its refs.
+fn snapshot(head: &SnapshotHeader, refs: &BTreeMap<RefKey, Ref>) -> Reader {
+    let snapshots = Snapshots::open(Arc::new(SimDisk::new())).unwrap();
+    let mut writer = snapshots.write(head).unwrap();
+    for (key, row) in refs.clone() {
+        writer.push(Row::of_ref((key, row))).unwrap();
+    }
+    let file = snapshots.publish(&head.position, writer.finish().unwrap());
+    snapshots.read(&file.unwrap()).unwrap().1
+}
+
 /// Compacts the database with a snapshot that contains `refs`.
 fn compact(rows: &dyn RowStore, index: u64, refs: &BTreeMap<RefKey, Ref>) {
     let head = SnapshotHeader {
         position: position(index),
         ..SnapshotHeader::default()
     };
-    let snapshots = Snapshots::open(Arc::new(SimDisk::new())).unwrap();
-    let mut writer = snapshots.write(&head).unwrap();
-    for (key, row) in refs.clone() {
-        writer.push(Row::of_ref((key, row))).unwrap();
-    }
-    let file = snapshots.publish(&head.position, writer.finish().unwrap());
     assert!(rows.should_compact(&head.position).unwrap());
-    rows.compact(&head, snapshots.read(&file.unwrap()).unwrap().1)
-        .unwrap();
+    rows.compact(&head, snapshot(&head, refs)).unwrap();
     assert!(!rows.should_compact(&head.position).unwrap());
 }
 
@@ -300,7 +307,7 @@ fn rows_read_like_a_map_while_they_are_changed_and_compacted() {
         });
     }
     compact(&rows, index, &model);
-    assert_eq!(rows.changes(), 0, "sled grows with the history");
+    assert_eq!(rows.database().changes(), 0, "sled grows with the history");
     assert_eq!(
         rows.refs_after(None, usize::MAX).unwrap(),
         Vec::from_iter(model)
@@ -309,23 +316,6 @@ fn rows_read_like_a_map_while_they_are_changed_and_compacted() {
         !rows.should_compact(&position(index + 1)).unwrap(),
         "it is ahead of the rows"
     );
-}
-
-#[test]
-fn a_kill_right_after_a_compaction_does_not_look_like_damage() {
-    let [dir, killed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (_, rows) = open(dir.path());
-    (1..=2).for_each(|index| set(&*rows, index));
-    compact(&*rows, 1, &[(key(1), row(1))].into());
-    // A copy of the files lacks what sled still buffers.
-    let name = database_dirs(dir.path()).remove(0);
-    fs::create_dir(killed.path().join(&name)).unwrap();
-    for file in ["../current", "conf", "db", base::NAME] {
-        let [from, to] = [&dir, &killed].map(|it| it.path().join(&name).join(file));
-        fs::copy(from, to).unwrap();
-    }
-    let (_, rows) = open(killed.path());
-    assert_eq!(rows.position().unwrap(), position(2));
 }
 
 #[test]

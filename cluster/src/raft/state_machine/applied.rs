@@ -108,13 +108,15 @@ impl AppliedState {
 
     /// Loads the applied state from the database `rows`.
     pub(crate) fn of(rows: Arc<dyn RowStore>) -> io::Result<Self> {
-        let position = rows.position()?;
+        let (position, state) = (rows.position()?, rows.state()?);
+        let (mut recent, start) = (rows.recent()?, window_start(&state, position.index()));
+        recent.retain(|(last, _)| *last >= start);
         Ok(Self {
             checkpoints: Checkpoint::of(&position).into_iter().collect(),
             removed: Vec::new(),
             position,
-            recent: AppliedRequests::restore(rows.recent()?),
-            state: Arc::new(rows.state()?),
+            recent: AppliedRequests::restore(recent),
+            state: Arc::new(state),
             rows,
         })
     }
@@ -181,16 +183,14 @@ impl AppliedState {
             checkpoints.extend(Checkpoint::of(&position));
         }
         let mut batch = overlay.batch;
-        if let Some(last) = &position.last {
-            batch.forget = self.recent.outdated(window_start(&state, last.index));
-        }
+        let forget = self.recent.outdated(window_start(&state, position.index()));
         batch.state = changed.then(|| state.clone());
         before_change(&batch)?;
         self.rows.write(&batch, &position)?;
         self.position = position;
         self.checkpoints = checkpoints;
         self.removed = removed;
-        self.recent.advance(&batch.requests, &batch.forget);
+        self.recent.advance(&batch.requests, &forget);
         if changed {
             self.state = Arc::new(state);
         }

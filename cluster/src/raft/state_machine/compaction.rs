@@ -1,4 +1,4 @@
-//! Ref store compaction: after each snapshot, the snapshot's refs become the new base table.
+//! Ref store compaction: after each snapshot, its refs become the base table of a new database.
 //!
 //! The same step replaces a damaged base table. The snapshot and the base table are two copies of
 //! the refs, and each can be rebuilt from the other ([`crate::raft::snapshot::repair`]).

@@ -18,6 +18,7 @@ mod compaction;
 mod dedup;
 mod rebuild;
 mod state_cache;
+mod state_file;
 #[cfg(test)]
 mod tests;
 mod trail;
@@ -49,7 +50,7 @@ use crate::raft::{
 
 pub(crate) use applied::{AppliedState, LogHistory, log_history};
 pub use state_cache::StateCache;
-pub(crate) use state_cache::{AnyState, CommittedState};
+pub(crate) use state_file::{AnyState, CommittedState};
 pub(crate) use trail::Checkpoint;
 
 /// Maximum number of entries applied in one transaction. Larger batches would add more latency than
@@ -224,6 +225,13 @@ impl StateMachine {
 
     pub(crate) fn snapshots(&self) -> &Snapshots {
         &self.shared.snapshots
+    }
+
+    /// Returns `true` if the ref store needs a snapshot after the one at log index `newest`, in
+    /// order to free space.
+    pub(crate) fn needs_snapshot(&self, newest: u64) -> bool {
+        let rows = self.shared.rows();
+        rows.is_some_and(|rows| rows.needs_snapshot(newest))
     }
 
     /// Creates an empty database that can be filled and then made current.

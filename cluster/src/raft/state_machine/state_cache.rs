@@ -13,21 +13,12 @@
 use std::{io, path::Path, sync::Arc};
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use weir_core::disk::{Disk, read_exact_at, replace_file};
-use weir_state::{ClusterState, ClusterVersion};
+use weir_core::disk::Disk;
+use weir_state::ClusterState;
 
-use crate::raft::{
-    Divergence,
-    codec::{decode, encode},
-};
-
-const NAME: &str = "agreed";
-/// Version of the cache file's format. The file holds this byte, a checksum and a
-/// [`CommittedState`].
-const VERSION: u8 = 1;
-const PREFIX_BYTES: usize = 5;
+use super::state_file::{CommittedState, NAME, StateFile};
+use crate::raft::Divergence;
 
 /// The newest cluster state that this node has seen, held in memory and on disk. It is available as
 /// soon as the process starts. Clones share it.
@@ -35,10 +26,17 @@ const PREFIX_BYTES: usize = 5;
 pub struct StateCache {
     pub(crate) state: watch::Sender<Arc<ClusterState>>,
     /// The log position of the published state. A blocking mutex, held on blocking threads while
-    /// the small cache file is written.
+    /// the cache file is written.
     published: Arc<Mutex<Published>>,
+    written: Arc<Mutex<Written>>,
+}
+
+#[derive(Default)]
+struct Written {
     /// Log index of the state in the cache file.
-    written: Arc<Mutex<u64>>,
+    index: u64,
+    /// The cache file, unless its next write has to be a whole state.
+    file: Option<StateFile>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -62,11 +60,11 @@ impl StateCache {
     /// Loads the cached state, or an empty state if the node is new or the file is damaged. Fails
     /// if the cluster has a version that this program does not support.
     pub fn load(disk: &dyn Disk) -> io::Result<Self> {
-        Ok(match read(disk) {
+        Ok(match CommittedState::read(disk) {
             Ok(CommittedState { index, state }) => Self {
                 state: watch::Sender::new(Arc::new(state)),
                 published: Published::at(index),
-                written: Arc::new(Mutex::new(index)),
+                written: Arc::new(Mutex::new(Written { index, file: None })),
             },
             Err(error) if error.kind() == io::ErrorKind::Unsupported => return Err(error),
             Err(error) => {
@@ -102,7 +100,12 @@ impl StateCache {
         }
         published.index = index;
         let before = self.state.borrow().clone();
-        if Arc::ptr_eq(&before, state) || before == *state {
+        if before == *state {
+            // An equal copy takes its place, so that the next batches only compare pointers.
+            self.state.send_if_modified(|published| {
+                published.clone_from(state);
+                false
+            });
             return;
         }
         let epoch = |state: &ClusterState| state.epochs.last().map(|plan| plan.epoch);
@@ -126,11 +129,15 @@ impl StateCache {
 
     fn write_file(&self, disk: &dyn Disk, index: u64, state: &ClusterState) {
         let mut written = self.written.lock();
-        if index < *written {
+        if index < written.index {
             return;
         }
-        match write(disk, index, state) {
-            Ok(()) => *written = index,
+        let file = match written.file.take() {
+            Some(file) => file.update(disk, index, state),
+            None => StateFile::create(disk, index, state),
+        };
+        match file {
+            Ok(file) => (written.index, written.file) = (index, Some(file)),
             Err(error) => {
                 tracing::warn!(%error, "the cluster state cannot be cached on disk");
                 // Having no cache file is safer than having a stale one.
@@ -141,73 +148,10 @@ impl StateCache {
     }
 }
 
-/// Reads the cache file. Fails with [`io::ErrorKind::Unsupported`] if the cluster has an
-/// unsupported version.
-fn read(disk: &dyn Disk) -> io::Result<CommittedState> {
-    let file = disk.open(Path::new(NAME))?;
-    let bytes = read_exact_at(&*file, file.len()? as usize, 0)?;
-    let damaged = |what| io::Error::new(io::ErrorKind::InvalidData, what);
-    match bytes.split_at_checked(PREFIX_BYTES) {
-        Some(([VERSION, crc @ ..], content)) if *crc == crc32c::crc32c(content).to_le_bytes() => {
-            // Check the version first, because a later version's state may have unknown fields.
-            if let Ok(AnyState { state }) = decode(content) {
-                let supported = state.version.check();
-                supported.map_err(|error| io::Error::new(io::ErrorKind::Unsupported, error))?;
-            }
-            decode(content).map_err(|error| damaged(error.to_string()))
-        }
-        _ => Err(damaged(format!("{NAME} is damaged or of another version"))),
-    }
-}
-
-fn write(disk: &dyn Disk, index: u64, state: &ClusterState) -> io::Result<()> {
-    let state = state.clone();
-    let content = encode(&CommittedState { index, state });
-    let mut bytes = vec![VERSION];
-    bytes.extend(crc32c::crc32c(&content).to_le_bytes());
-    bytes.extend(content);
-    replace_file(disk, Path::new(NAME), &bytes)
-}
-
-impl CommittedState {
-    /// Reads the state from the cache file, or returns `None` if that is missing or damaged.
-    pub(crate) fn cached(disk: &dyn Disk) -> io::Result<Option<Self>> {
-        match read(disk) {
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(error),
-            read => Ok(read.ok()),
-        }
-    }
-
-    /// Writes this state to the cache file of a stopped node.
-    pub(crate) fn cache(&self, disk: &dyn Disk) -> io::Result<()> {
-        write(disk, self.index, &self.state)
-    }
-}
-
-/// The cluster state as of one log entry. It is stored in the cache file, and sent to nodes on
-/// which Raft has failed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct CommittedState {
-    /// Index of the last log entry that the state reflects.
-    pub(crate) index: u64,
-    pub(crate) state: ClusterState,
-}
-
-/// The part of [`CommittedState`] that can be read in any cluster version.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct AnyState {
-    state: Versioned,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Versioned {
-    version: ClusterVersion,
-}
-
 #[cfg(test)]
 mod tests {
-    use weir_core::{ClusterId, testing::SimDisk};
-    use weir_state::testing::states::state_of;
+    use weir_core::{ClusterId, disk::read_exact_at, testing::SimDisk};
+    use weir_state::{ClusterVersion, testing::states::state_of};
 
     use super::*;
 

@@ -254,6 +254,8 @@ async fn expired_requests_leave_the_disk_and_later_ones_are_still_recognized() {
     node.apply(4, 4, Command::ExpireRequests { before: 3 })
         .await;
     node.open();
+    node.snapshot().await;
+    node.machine().compact().unwrap();
     let stored = node.machine().shared.rows().unwrap().recent().unwrap();
     assert_eq!(Vec::from_iter(stored.iter().map(|it| it.0)), [3, 4]);
     node.apply(5, 2, set(1, 5)).await;
@@ -283,6 +285,28 @@ async fn a_snapshot_holds_what_was_applied_when_it_began() {
     assert_eq!(other.rows(), revisions(&[(1, 2), (2, 3)]));
     assert_eq!(*other.machine().applied().borrow(), 3);
     assert_eq!(node.rows(), revisions(&[(1, 4), (3, 5)]));
+}
+
+#[tokio::test]
+async fn a_snapshot_is_not_disturbed_by_the_replacement_of_its_database() {
+    let (mut node, mut other) = (Node::new(), Node::new());
+    node.found().await;
+    node.set(2, 1).await;
+    node.snapshot().await;
+    node.set(3, 2).await;
+    let mut builder = node.machine().get_snapshot_builder().await;
+    node.set(4, 1).await;
+    node.machine().compact().unwrap();
+    node.set(5, 2).await;
+    let snapshot = builder.build_snapshot().await.unwrap();
+    other.install(&node, &snapshot).await.unwrap();
+    assert_eq!(other.rows(), revisions(&[(1, 2), (2, 3)]));
+    // Requests from before and after the table are still recognized after a restart.
+    drop(builder);
+    node.open();
+    node.apply(6, 2, set(1, 6)).await;
+    node.apply(7, 3, set(2, 7)).await;
+    assert_eq!(node.rows(), revisions(&[(1, 4), (2, 5)]));
 }
 
 /// Before-images take less memory as a build progresses.

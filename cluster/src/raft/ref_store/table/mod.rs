@@ -70,6 +70,11 @@ impl Table {
         }
     }
 
+    /// Returns the size of the file.
+    pub(super) fn bytes(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
     /// Returns the `head` bytes that were passed to [`TableWriter::finish`].
     pub(super) fn head(&self) -> io::Result<Vec<u8>> {
         self.read(self.head)
