@@ -169,8 +169,9 @@ impl ClusterStatus {
         let (down, up): (Vec<_>, Vec<_>) = self.nodes.iter().partition(|it| !it.is_up());
         // Unlike a blob, a record needs a quorum of its own owners.
         let failed = up.iter().filter(|it| !it.volume.is_working());
-        let lost = failed.chain(&down).filter(|it| it.slots > 0).count() as u64;
-        if lost > 0 && 2 * lost >= self.width() {
+        let lost = Vec::from_iter(failed.chain(&down).filter(|it| it.slots > 0));
+        let is_majority_lost = !lost.is_empty() && 2 * lost.len() as u64 >= self.width();
+        if is_majority_lost || lost.iter().any(|it| self.results_need(&it.name)) {
             effects.push("action results and key-value entries may miss, or not be stored".into());
         }
         if !down.is_empty() {
@@ -183,6 +184,12 @@ impl ClusterStatus {
             effects.push("clients reject a node while it has no valid certificate".into());
         }
         effects
+    }
+
+    /// Returns `true` if the quorums of action results need a node even while all others work.
+    fn results_need(&self, name: &str) -> bool {
+        let mut singles = self.singles.iter();
+        singles.any(|it| it.node == name && it.loss.slots_without_updates > 0)
     }
 
     fn pulls_text(&self) -> String {
