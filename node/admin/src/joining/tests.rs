@@ -135,6 +135,21 @@ async fn a_token_admits_as_many_machines_as_it_is_for() {
 }
 
 #[tokio::test]
+async fn a_token_for_ten_years_replaces_a_revoked_join_secret() {
+    let scene = Scene::new().await;
+    let (members, ten_years) = (&scene.cluster.admin.members, 3_650 * 86_400);
+    let revoked = scene.token(1_000, Duration::from_secs(ten_years)).await;
+    members.revoke_join_tokens().await.unwrap();
+    let created = members.create_join_token(1_000, ten_years).await.unwrap();
+    let secret = Invitation::parse(&created).unwrap().secret;
+    let rejection = scene.join(&revoked, 20).await.err().unwrap();
+    assert!(rejection.contains("was revoked"), "{rejection}");
+    scene.join(&secret, 21).await.unwrap();
+    let too_long = members.create_join_token(1, ten_years + 1).await;
+    assert!(too_long.unwrap_err().message().contains("3650 days"));
+}
+
+#[tokio::test]
 async fn a_node_whose_clock_is_ahead_neither_deletes_nor_rejects_valid_tokens() {
     let scene = Scene::new().await;
     scene.cluster.consensus.set_now(unix_now() - 86_400);

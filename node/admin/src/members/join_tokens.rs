@@ -11,8 +11,9 @@ use crate::{
 };
 
 /// Maximum uses and lifetime of a join token, so that a leaked token does not grant access forever.
+/// They are those of the Helm chart's join secret, which a token replaces after a revocation.
 const MAX_USES: u32 = 1_000;
-const MAX_SECONDS: u64 = 30 * 86_400;
+const MAX_SECONDS: u64 = 3_650 * 86_400;
 
 /// Number of peer addresses that are printed with a token. A new node can use any of them.
 const MAX_ADDRESSES: usize = 3;
