@@ -1,11 +1,14 @@
 //! `weir cluster-ca`: replaces the cluster CA of a running cluster.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::ensure;
-use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::{Args, Subcommand};
-use weir_net::pem::read_certificates;
+use weir_core::text_file;
+use weir_net::pem::{self, PemFile};
 use weir_proto::cluster::RotateCaRequest;
 
 use super::{NodeArgs, Output, duration, terminal::json_help};
@@ -91,25 +94,25 @@ impl Rotate {
 
 impl Switch {
     pub(super) async fn run(&self, output: Output) -> anyhow::Result<()> {
-        ensure!(
-            !weir_core::text_file::read(&self.file)
-                .is_ok_and(|text| text.contains("PRIVATE KEY-----")),
-            "{} holds a private key; name the file that clients have, as \
-             `weir client-config --print-ca` prints it",
-            self.file.display()
-        );
-        // Re-encodes the certificates as plain PEM, whatever format the file has.
-        let certificates = read_certificates(&self.file)?.into_iter();
-        let encoded = certificates.map(|der| BASE64_STANDARD.encode(der));
-        let pem =
-            |text| format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
-        let trusted = encoded.map(pem).collect();
         let request = RotateCaRequest {
-            trusted_by_clients: Some(trusted),
+            trusted_by_clients: Some(read_client_cas(&self.file)?),
             ..RotateCaRequest::default()
         };
         follow(&self.node, request, output).await
     }
+}
+
+/// Returns the certificates in a file as plain PEM, whatever format it has. The file is read only
+/// once, because it may be a pipe, as with `kubectl exec`.
+fn read_client_cas(path: &Path) -> anyhow::Result<String> {
+    let file = PemFile::read(path)?;
+    ensure!(
+        !text_file::decode(&file.bytes).is_ok_and(|text| text.contains("PRIVATE KEY-----")),
+        "{} holds a private key; name the file that clients have, as \
+         `weir client-config --print-ca` prints it",
+        path.display()
+    );
+    Ok(pem::encode(&file.certificates()?))
 }
 
 /// Sends the request, and prints the progress until the end.
@@ -128,4 +131,28 @@ async fn follow(node: &NodeArgs, request: RotateCaRequest, output: Output) -> an
         output.confirm(&response.message);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{io::Write, os::fd::AsRawFd};
+
+    use super::*;
+
+    fn read_from_pipe(text: &str) -> anyhow::Result<String> {
+        let (reader, mut writer) = std::io::pipe()?;
+        writer.write_all(text.as_bytes())?;
+        drop(writer);
+        read_client_cas(format!("/dev/fd/{}", reader.as_raw_fd()).as_ref())
+    }
+
+    #[test]
+    fn the_cas_of_clients_are_read_from_a_pipe_unless_it_has_a_key() {
+        let ca = weir_auth::tls::ClusterCa::create().unwrap();
+        let parse = |text: &str| pem::certificates_in("the CA", text).unwrap();
+        let read = read_from_pipe(ca.public_pem()).unwrap();
+        assert_eq!(parse(&read), parse(ca.public_pem()));
+        let error = read_from_pipe(&ca.pem()).unwrap_err().to_string();
+        assert!(error.contains("holds a private key"), "{error}");
+    }
 }
