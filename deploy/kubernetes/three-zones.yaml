@@ -151,6 +151,8 @@ spec:
         image: "weir"
         envFrom:
         - configMapRef: {name: "weir"}
+        # deploy/kubernetes/upgrade writes this once the cluster exists, so that no pod creates another.
+        - configMapRef: {name: weir-created, optional: true}
         env:
         - {name: WEIR_NODE__ZONE, value: "a"}
         - name: POD
@@ -272,6 +274,8 @@ spec:
         image: "weir"
         envFrom:
         - configMapRef: {name: "weir"}
+        # deploy/kubernetes/upgrade writes this once the cluster exists, so that no pod creates another.
+        - configMapRef: {name: weir-created, optional: true}
         env:
         - {name: WEIR_NODE__ZONE, value: "b"}
         - name: POD
@@ -393,6 +397,8 @@ spec:
         image: "weir"
         envFrom:
         - configMapRef: {name: "weir"}
+        # deploy/kubernetes/upgrade writes this once the cluster exists, so that no pod creates another.
+        - configMapRef: {name: weir-created, optional: true}
         env:
         - {name: WEIR_NODE__ZONE, value: "c"}
         - name: POD

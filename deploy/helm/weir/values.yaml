@@ -26,6 +26,10 @@ storage:
 # An existing Secret whose key `secret` lets nodes join. Default: RELEASE-join.
 joinSecret: ""
 
+# Deny clients without credentials, whatever the access rules say. A new cluster then has no push
+# token: create tokens with `weir client-token create`.
+private: false
+
 # The address for clients outside Kubernetes.
 external:
   # A DNS name or IPv4 address. Printed client configurations use it, and certificates cover it.

@@ -68,6 +68,9 @@ whose container restarts, which may have an older image or lack a mounted file.
 {{- define "weir.podVariables" -}}
 - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "{{ int .Values.shutdown.delaySeconds }}"}
 - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "{{ int .Values.shutdown.graceSeconds }}"}
+{{- if .Values.private }}
+- {name: WEIR_PRIVATE, value: "true"}
+{{- end }}
 {{- with .Values.trustedProxies }}
 - {name: WEIR_LISTEN__TRUSTED_PROXIES, value: {{ join "," . | quote }}}
 {{- end }}

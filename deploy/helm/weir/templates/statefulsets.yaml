@@ -56,6 +56,8 @@ spec:
         image: {{ quote .Values.image }}
         envFrom:
         - configMapRef: {name: {{ quote $name }}}
+        # deploy/kubernetes/upgrade writes this once the cluster exists, so that no pod creates another.
+        - configMapRef: {name: {{ $name }}-created, optional: true}
         env:
         - {name: WEIR_NODE__ZONE, value: {{ quote $zone.name }}}
         - name: POD
