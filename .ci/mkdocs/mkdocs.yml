@@ -67,6 +67,7 @@ nav:
   - operations/machines.md
   - operations/docker.md
   - operations/kubernetes.md
+  - operations/kubernetes-maintenance.md
   - operations/load-balancers.md
   - operations/tls.md
   - operations/access.md

@@ -31,8 +31,9 @@ jobs:
     timeout-minutes: 360
     container:
       image: rust:1.95-bookworm
-      # The fault rig needs namespaces, loop devices, FUSE and TUN.
-      options: --init --privileged --volume /dev:/dev
+      # The fault rig needs namespaces, loop devices, FUSE and TUN. The kubelet needs a control
+      # group with controllers, which cgroup v2 does not allow below that of the container.
+      options: --init --privileged --cgroupns host --volume /dev:/dev
     env:
       STEP: ${{ matrix.step }}
       # A hosted job ends after six hours, including its build.

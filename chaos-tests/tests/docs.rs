@@ -19,8 +19,8 @@
 //! printed one; `--nocapture` shows what was printed.
 //!
 //! The operations pages run in `first_year`, which has three more notes. It needs root, as the
-//! Docker page does. Inline commands and blocks that do not run are checked for arguments that
-//! `weir`, `chaos` or cargo would reject.
+//! Docker page and the Kubernetes pages do. Inline commands and blocks that do not run are checked
+//! for arguments that `weir`, `chaos` or cargo would reject.
 
 #[path = "docs/blocks.rs"]
 mod blocks;
@@ -86,6 +86,7 @@ const FIRST_PAGES: [(&str, &str); 3] = [
 
 const FIRST_NODE: &str = "cache-1";
 
+const OPERATIONS: &str = "docs/operations/";
 const SYSTEMD_PAGE: &str = "docs/operations/machines.md";
 const DOCKER_PAGE: &str = "docs/operations/docker.md";
 
@@ -102,7 +103,7 @@ fn commands_in_the_documents_work() {
         let runner = Runner::new(trial, Machines::new(trial)?, bst.transpose()?.as_ref())?;
         copy_from_checkout(EXAMPLE, &runner.home(LAPTOP)?)?;
         let has_own_test = |path: &str| {
-            [DOCKER_PAGE, buildstream1::PAGE].contains(&path) || describes_deployment(path)
+            path == buildstream1::PAGE || (path.starts_with(OPERATIONS) && path != SYSTEMD_PAGE)
         };
         for (path, page) in pages()?.iter().filter(|(path, _)| !has_own_test(path)) {
             let first = FIRST_PAGES.iter().find(|(first, _)| first == path);
@@ -142,7 +143,8 @@ fn docker_page_commands_work() {
 
 /// `true` for the pages whose commands are for the deployment of the guide.
 fn describes_deployment(path: &str) -> bool {
-    path.starts_with("docs/operations/") && ![SYSTEMD_PAGE, DOCKER_PAGE].contains(&path)
+    let others = [[SYSTEMD_PAGE, DOCKER_PAGE], kubernetes::PAGES];
+    path.starts_with(OPERATIONS) && !others.as_flattened().contains(&path)
 }
 
 /// Copies a directory of the repository to the same relative path in `home`.

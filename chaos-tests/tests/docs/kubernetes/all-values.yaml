@@ -8,6 +8,7 @@ zones:
 nodesPerZone: 2
 storage: {size: 1024Gi, className: fast}
 joinSecret: join
+private: true
 external:
   hostname: cache.example.com
   port: 443

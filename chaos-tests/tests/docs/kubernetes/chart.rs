@@ -11,7 +11,7 @@ use weir_chaos_tests::Trial;
 use weir_node::config::Config;
 
 use super::{
-    ALL_VALUES, CHART, MANIFEST, UPGRADE,
+    ALL_VALUES, CHART, INSTALLATION_PAGE, MAINTENANCE, MANIFEST, UPGRADE,
     tools::{HELM_4, Tools, list, name, text},
 };
 use crate::{LIMIT, manifests::read_yaml, pages, root};
@@ -57,7 +57,7 @@ fn chart_passes_lint_with_the_documented_values() {
         let tools = Tools::with_helm(trial, HELM_4)?;
         let mut files = vec![ALL_VALUES.to_owned()];
         let pages = pages()?.into_iter();
-        let page = pages.filter(|(path, _)| path == "docs/operations/kubernetes.md");
+        let page = pages.filter(|(path, _)| path == INSTALLATION_PAGE);
         for block in page.flat_map(|(_, page)| page.blocks) {
             if block.language == "yaml" {
                 files.push(tools.file(&block.text)?);
@@ -98,6 +98,7 @@ fn wrong_values_and_arguments_are_rejected_by_name() {
             ("trustedProxies: [10.0.0.1]", "/trustedProxies/0"),
             ("shutdown: {delaySeconds: 5s}", "/shutdown/delaySeconds"),
             ("serviceAccount: {create: false}", "serviceAccount.name"),
+            ("private: 'no'", "/private"),
             ("podLabels: {app: other}", "podLabels"),
             ("settings: {store.capacity: 80%}", "store.capacity"),
             ("settings: {tls: {names: [a]}}", "use tls.extraNames"),
@@ -114,6 +115,15 @@ fn wrong_values_and_arguments_are_rejected_by_name() {
             ("--values a --filename b", "either"),
         ] {
             tools.rejects(&format!("{UPGRADE} {arguments}"), reason)?;
+        }
+        for (arguments, reason) in [
+            ("", "name one pod"),
+            ("weir-a-0 weir-b-0", "name one pod"),
+            ("weir-a", "weir-a is not the name of a node's pod"),
+            ("--force weir-a-0", "unknown argument --force"),
+            ("weir-a-0 --context", "--context needs a value"),
+        ] {
+            tools.rejects(&format!("{MAINTENANCE} {arguments}"), reason)?;
         }
         Ok(())
     });
@@ -168,6 +178,8 @@ fn values_reach_their_objects_and_the_node() {
         let pod = &set["template"]["spec"];
         ensure!(pod["serviceAccountName"] == "archive");
         ensure!(pod["terminationGracePeriodSeconds"] == 90);
+        let private = json!({"name": "WEIR_PRIVATE", "value": "true"});
+        ensure!(list(&pod["containers"][0]["env"]).contains(&private));
         let secret = json!({"secretName": certificate["secretName"], "optional": false});
         ensure!(list(&pod["volumes"]).contains(&json!({"name": "tls", "secret": secret})));
 

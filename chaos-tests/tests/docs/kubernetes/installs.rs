@@ -25,7 +25,9 @@ pub(super) const ADOPT: &str = "--take-ownership --server-side=false";
 fn api_server_accepts_installations_and_migrations() {
     Trial::run("kubernetes-installs", LIMIT, |trial| {
         let mut tools = Tools::with_helm(trial, HELM_4)?;
-        let _control_plane = ControlPlane::start(&mut tools)?;
+        ControlPlane::install(&mut tools)?;
+        let controllers = "statefulset,garbagecollector,serviceaccount";
+        let _control_plane = ControlPlane::start(&tools, controllers)?;
         let mut old_tools = Tools::with_helm(trial, HELM_3)?;
         old_tools.directories.extend(tools.directories.clone());
 

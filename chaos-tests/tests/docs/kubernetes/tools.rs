@@ -11,7 +11,13 @@ use std::{
 
 use anyhow::{Result, bail, ensure};
 use serde_json::Value;
-use weir_chaos_tests::{Trial, harness::conda, process};
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        conda,
+        process::{self, Process},
+    },
+};
 
 use super::UPGRADE;
 use crate::{LIMIT, root};
@@ -37,11 +43,10 @@ impl Tools {
         Ok(tools)
     }
 
-    /// Returns the directory of the programs.
-    pub(super) fn install(&mut self, name: &str, packages: &[&str]) -> Result<PathBuf> {
+    pub(super) fn install(&mut self, name: &str, packages: &[&str]) -> Result<()> {
         let programs = conda::environment(&self.trial, name, packages, |_| Ok(()))?.join("bin");
-        self.directories.push(programs.clone());
-        Ok(programs)
+        self.directories.push(programs);
+        Ok(())
     }
 
     /// The only kubeconfig that the programs see. It exists once there is a control plane.
@@ -60,6 +65,13 @@ impl Tools {
         command.env("HOME", self.trial.dir());
         command.env("KUBECONFIG", self.kubeconfig());
         Ok(command)
+    }
+
+    /// Starts a server, whose log is named after its program.
+    pub(super) fn spawn(&self, program: &str, arguments: &str) -> Result<Process> {
+        let command = self.command(&format!("{program} {arguments}"))?;
+        let log = self.trial.dir().join(format!("{program}.log"));
+        Process::spawn(&self.trial, program, command, &log)
     }
 
     /// Returns the standard output and standard error of a command that must succeed.
@@ -92,7 +104,7 @@ impl Tools {
 
     /// Runs the upgrade script, and returns the pods that it replaced.
     pub(super) fn upgrade(&self, arguments: &str) -> Result<Vec<String>> {
-        let said = self.run(&format!("{UPGRADE} --timeout 240 {arguments}"))?;
+        let said = self.run(&format!("{UPGRADE} --timeout 600 {arguments}"))?;
         let pods = said.lines().filter_map(|it| it.strip_prefix("replacing "));
         Ok(pods.map(str::to_owned).collect())
     }
