@@ -47,16 +47,23 @@ pub(super) struct Ready {
     #[arg(long)]
     certificate: bool,
     /// Also require that builds continue if this node stops; by default the node that responds.
-    /// That must hold for 8 seconds. From another machine, this needs the `pull` permission
+    /// That must hold for 8 seconds. Fails at once if the cluster has no node to spare. From another machine, this needs the `pull` permission
     #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
     safe_to_stop: Option<Option<String>>,
 }
 
-/// The error of `--certificate` on a node without ACME. Waiting does not help, because a node reads
-/// `acme.domains` only when it starts.
+/// An error that ends the command at once, because waiting would not help.
 #[derive(Debug, thiserror::Error)]
-#[error("not ready: this node has no acme.domains; set that key, or leave out --certificate")]
-struct AcmeDisabled;
+enum Permanent {
+    /// A node reads `acme.domains` only when it starts.
+    #[error("not ready: this node has no acme.domains; set that key, or leave out --certificate")]
+    AcmeDisabled,
+    #[error(
+        "{name} is not safe to stop: {reason}. Waiting does not change that, so stop it when builds \
+         can do without the cache"
+    )]
+    Indispensable { name: String, reason: String },
+}
 
 impl Ready {
     pub(super) async fn run(self) -> anyhow::Result<()> {
@@ -80,7 +87,7 @@ impl Ready {
                         return Ok(());
                     }
                 }
-                Err(error) if error.is::<AcmeDisabled>() => return Err(error),
+                Err(error) if error.is::<Permanent>() => return Err(error),
                 Err(error) if began.elapsed() >= self.wait => return Err(error),
                 Err(error) => {
                     passing_since = None;
@@ -116,7 +123,7 @@ impl Ready {
             let status = self.node.status().await?;
             let own = status.node(&status.seen_by).filter(|own| own.is_up());
             let own = own.context("not ready: the status has no report from this node yet")?;
-            let trouble = own.acme_trouble.as_ref().ok_or(AcmeDisabled)?;
+            let trouble = own.acme_trouble.as_ref().ok_or(Permanent::AcmeDisabled)?;
             ensure!(trouble.is_empty(), "not ready: {trouble}");
         }
         Ok(())
@@ -128,15 +135,30 @@ fn check_safe(status: &ClusterStatus, member: &str) -> anyhow::Result<String> {
     let Some(node) = status.node(member) else {
         bail!("no member is named {member:?}; see `weir node list`");
     };
+    let name = node.name.clone();
+    if status.safe_to_stop.contains(&name) {
+        return Ok(name);
+    }
+    if let Some(reason) = too_few_nodes(status) {
+        bail!(Permanent::Indispensable { name, reason });
+    }
     let reason = match status.weaker.join("; ") {
-        _ if status.safe_to_stop.contains(&node.name) => return Ok(node.name.clone()),
-        _ if status.nodes.len() == 1 => "it is the only node".into(),
         problems if problems.is_empty() => {
             "the other nodes do not have a quorum and a confirmed copy of all its blobs".into()
         }
         problems => problems,
     };
-    bail!("{} is not safe to stop: {reason}", node.name)
+    bail!("{name} is not safe to stop: {reason}")
+}
+
+/// Returns the reason why a cluster of this size needs all its nodes, however healthy they are.
+fn too_few_nodes(status: &ClusterStatus) -> Option<String> {
+    let (nodes, write_quorum) = (status.nodes.len(), status.write_quorum.min(status.replicas));
+    match nodes {
+        1 => Some("it is the only node".into()),
+        _ => (nodes <= write_quorum as usize)
+            .then(|| format!("write_quorum is {write_quorum}, so uploads need all {nodes} nodes")),
+    }
 }
 
 /// Requests the readiness page that load balancers use, and fails unless the node is ready.
