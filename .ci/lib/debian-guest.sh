@@ -3,6 +3,7 @@
 #
 # Protects: the package installs on a bare Debian, never starts or restarts the node, and leaves its
 # data. In the unit's sandbox, a node listens on port 443, reloads, and tells a crash from a power cut.
+# After a reset, it waits for a volume that is mounted late.
 set -Eeuo pipefail
 trap 'echo "line $LINENO failed: $BASH_COMMAND"; journalctl --unit weir --no-pager --lines 40' ERR
 
@@ -77,14 +78,21 @@ first_boot() {
     logged 0 'lost power'
 
     echo '--- the node starts after a reset of the machine, and notices it'
+    # The next boot finds an empty directory in place of the volume. The node keeps its own mount.
+    mv /var/lib/weir /volume
     touch /was-reset
     sync
     echo b >/proc/sysrq-trigger
 }
 
 second_boot() {
+    await logged 1 'waiting for the volume'
+    { weir ready 2>&1 || true; } | grep 'waiting for the volume'
+    test -z "$(ls -A /var/lib/weir)"
+    mount --bind /volume /var/lib/weir
     check_blob
     logged 1 'lost power'
+    unit_has NRestarts=0
 
     echo '--- a purge stops the node, and leaves its data'
     dpkg --purge weir

@@ -25,4 +25,5 @@ mod savings;
 mod secure_advice;
 mod tasks;
 mod tls;
+mod unattended;
 mod windows;

@@ -1,11 +1,12 @@
-//! Warnings for the log and the status about start options that differ from the cluster's
-//! configuration, and about a secret that is still on the volume.
+//! Warnings for the log and the status about start options and labels that differ from the
+//! cluster's, and about a secret that is still on the volume.
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 use weir_auth::access::{Access, AnonymousAccess, INITIAL_TOKEN, StoredRules};
 use weir_core::{
+    NodeId,
     task::{spawn, spawn_blocking},
     text_file,
     types::printable::printable,
@@ -13,7 +14,7 @@ use weir_core::{
 use weir_state::{ClusterState, Settings};
 
 use crate::{
-    config::StartOptions,
+    config::{Config, NodeConfig, StartOptions},
     data_dir::{DataDir, Founding, INITIAL_TOKEN_FILE, Origin},
 };
 
@@ -22,11 +23,14 @@ const FILE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Keeps the notices of this node up to date, and logs each when it appears.
 pub(super) fn watch(
-    options: &StartOptions,
+    config: &Config,
     data: &DataDir,
     mut states: watch::Receiver<Arc<ClusterState>>,
 ) -> watch::Receiver<Vec<String>> {
+    let (options, me) = (&config.start, data.identity().node);
     let checks = Arc::new(Checks {
+        me,
+        node: config.node.clone(),
         options: options.clone(),
         is_private: options.is_private(data.identity()),
         founding: match &data.identity().origin {
@@ -46,8 +50,11 @@ pub(super) fn watch(
             for notice in notices.iter().filter(|it| !before.contains(it)) {
                 tracing::warn!("{}", printable(notice));
             }
-            let changed =
-                states.wait_for(|now| now.access != state.access || now.settings != state.settings);
+            let changed = states.wait_for(|now| {
+                now.access != state.access
+                    || now.settings != state.settings
+                    || now.members.get(&me) != state.members.get(&me)
+            });
             if let Ok(Err(_)) = tokio::time::timeout(FILE_INTERVAL, changed).await {
                 break;
             }
@@ -58,6 +65,8 @@ pub(super) fn watch(
 }
 
 struct Checks {
+    me: NodeId,
+    node: NodeConfig,
     options: StartOptions,
     is_private: bool,
     /// The initial state with which this node created its cluster, if it did. An option that
@@ -77,6 +86,8 @@ impl Checks {
         notices.extend(self.access_file(&StoredRules::parse(&state.access.text).text));
         let settings = self.options.settings.iter();
         notices.extend(settings.filter_map(|text| self.setting(text, &state.settings)));
+        let labels = self.options.given_labels.iter();
+        notices.extend(labels.filter_map(|key| self.label(key, state)));
         if self.options.has_join_token && self.founding.is_some() {
             notices.push(
                 "WEIR_JOIN_TOKEN has no effect, because this volume holds the node that created \
@@ -85,6 +96,33 @@ impl Checks {
             );
         }
         notices
+    }
+
+    /// Compares a label with the node table. The table takes precedence, or a restart would undo
+    /// `weir node set`, and move blobs.
+    fn label(&self, key: &str, state: &ClusterState) -> Option<String> {
+        let (own, known) = (&self.node, state.members.get(&self.me)?);
+        let label = key.strip_prefix("node.")?;
+        let (configured, current) = match label {
+            "name" => (own.name.clone(), known.name.clone()),
+            "zone" => (own.zone.clone(), known.zone.clone()),
+            "host" => (own.host.clone(), known.host.clone()),
+            _ => (own.weight.to_string(), known.weight.to_string()),
+        };
+        let remedy = match label {
+            "name" => "a node cannot be renamed, so restore its name".to_owned(),
+            _ => format!(
+                "correct the key, or run `weir node set {} --{label} {configured}`",
+                known.name
+            ),
+        };
+        (configured != current).then(|| {
+            format!(
+                "{key} ({}) is {configured}, but applies only to a new node, and this one has the \
+                 {label} {current}; {remedy}",
+                Config::variable(key)
+            )
+        })
     }
 
     fn private(&self, access: &Access) -> Option<String> {

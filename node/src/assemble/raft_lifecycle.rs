@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use tracing::{error, info, warn};
+use tracing::{debug, error, info, warn};
 use weir_admin::joining::token_name;
 use weir_cluster::raft::{
     Barred, CatchUp, DeferredConsensus, Divergence, LogStore, RaftConsensus, Setup, Standing,
@@ -127,8 +127,7 @@ impl RaftLifecycle {
                 && consensus.may_vote()
             {
                 while let Err(error) = found_cluster(consensus, founding, member).await {
-                    info!(%error, "the cluster is not initialized yet");
-                    tokio::time::sleep(ANNOUNCE_RETRY).await;
+                    pause_after(&error).await;
                 }
             }
             if let Err(barred) = announce(consensus, identity.node, member, &self.start).await {
@@ -246,11 +245,8 @@ async fn announce(
         match consensus.propose(command.clone()).await {
             Ok(Response::Done { .. }) => break None,
             Ok(Response::Refused { reason }) => break Some(reason),
-            Err(error) => {
-                info!(%error, "cannot announce this start to the cluster yet; will retry")
-            }
+            Err(error) => pause_after(&error).await,
         }
-        tokio::time::sleep(ANNOUNCE_RETRY).await;
     };
     if let Some(why) = rejection {
         if consensus.state().borrow().removed.contains(&me) {
@@ -259,13 +255,18 @@ async fn announce(
         return Err(Barred::Outdated { node: me, why });
     }
     info!("the cluster knows of this start and this node's addresses");
-    if let Some(known) = consensus.state().borrow().members.get(&me)
-        && (&known.name, &known.zone, &known.host, known.weight)
-            != (&member.name, &member.zone, &member.host, member.weight)
-    {
-        warn!(
-            "name, zone, host or weight in weir.toml differ from the node table, which takes precedence"
-        );
-    }
     Ok(())
+}
+
+/// Logs why a proposal of a starting node has failed, and pauses before the next attempt.
+async fn pause_after(error: &Error) {
+    match error {
+        // This is normal while nodes start, so the error's advice on a lost majority would mislead.
+        Error::NoQuorum(_) => {
+            info!("waiting for a majority of the nodes to start and elect a leader");
+            debug!(%error, "the proposal has failed");
+        }
+        _ => info!(%error, "cannot announce this start to the cluster yet; will retry"),
+    }
+    tokio::time::sleep(ANNOUNCE_RETRY).await;
 }

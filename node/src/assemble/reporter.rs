@@ -73,7 +73,7 @@ impl Reporter {
             dropped_pushes,
             client_tls,
             acme: Arc::clone(&cluster.acme),
-            notices: notices::watch(&config.start, data, cluster.enforced.clone()),
+            notices: notices::watch(config, data, cluster.enforced.clone()),
             is_private: config.start.is_private(data.identity()),
             claims: (data.identity().origin != Origin::Joined).then(|| cluster.peer_tls.claims()),
             started: Instant::now(),

@@ -18,7 +18,7 @@ use weir_server::listen::{Listener, PortSettings};
 
 use super::{
     ConfigArgs, NodeArgs, Output, create::start_hint, create_files_for_owner_alone, init::id_for,
-    terminal::ProgressLine, token,
+    token,
 };
 use crate::{
     config::Config,
@@ -30,12 +30,21 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// How long to wait for a cluster that cannot admit nodes yet.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum JoinWait {
+#[derive(Clone, Copy)]
+pub(super) enum JoinWait<'a> {
     /// Fail after a timeout, because a person is waiting for the command.
     Short,
-    /// Retry forever, because unattended machines start in any order.
-    Endless,
+    /// Retry forever, because unattended machines start in any order. The function receives the
+    /// reason after each attempt.
+    Endless(&'a dyn Fn(&str)),
+}
+
+/// The error for a cluster that has responded, and does not admit this node at present.
+#[derive(Debug, thiserror::Error)]
+#[error("{address} rejected this node: {reason}")]
+pub(super) struct Rejected {
+    address: String,
+    reason: String,
 }
 
 /// Lifetime of a join token that this command creates for itself.
@@ -165,7 +174,7 @@ pub(super) async fn join(
     config: &Config,
     invitation: &Invitation,
     node: NodeId,
-    wait: JoinWait,
+    wait: JoinWait<'_>,
 ) -> anyhow::Result<NodeId> {
     // The data directory is checked first, so that a local failure leaves no trace in the cluster.
     DataDir::prepare(&config.node.data)?;
@@ -185,7 +194,7 @@ pub(super) async fn register_and_create(
     config: &Config,
     invitation: &Invitation,
     node: NodeId,
-    wait: JoinWait,
+    wait: JoinWait<'_>,
 ) -> anyhow::Result<NodeId> {
     let addresses = config.addresses();
     let request = JoinRequest {
@@ -200,7 +209,7 @@ pub(super) async fn register_and_create(
         identifies: true,
         ..JoinRequest::default()
     };
-    let Joined { cluster, ca } = register(invitation, request, wait).await?;
+    let Joined { cluster, ca } = register(config, invitation, request, wait).await?;
     let identity = Identity {
         seeds: invitation.addresses.clone(),
         ..Identity::new(cluster, node, &config.node.name, Origin::Joined)
@@ -212,36 +221,38 @@ pub(super) async fn register_and_create(
 /// Registers the node, and retries while no node responds or the cluster has no leader. A lost
 /// response is harmless, because the same node may repeat its request.
 async fn register(
+    config: &Config,
     invitation: &Invitation,
     request: JoinRequest,
-    wait: JoinWait,
+    wait: JoinWait<'_>,
 ) -> anyhow::Result<Joined> {
     let began = Instant::now();
-    let mut line = ProgressLine::default();
     loop {
         let (address, error) = match query_all(invitation, &request).await? {
-            Ok(joined) => {
-                line.end();
-                return Ok(joined);
-            }
+            Ok(joined) => return Ok(joined),
             Err(failed) => failed,
         };
-        if let JoinError::Rejected(reason) = error {
-            anyhow::bail!("{address} rejected this node: {reason}");
+        if let JoinError::Rejected(mut reason) = error {
+            // Only this node knows whether its address was chosen or derived.
+            if config.advertise.peer.is_none() && reason.contains(&request.peer_address) {
+                reason += ". If that address is wrong, set advertise.peer";
+            }
+            return Err(Rejected { address, reason }.into());
         }
         match wait {
             JoinWait::Short if began.elapsed() > TIMEOUT => {
                 anyhow::bail!("{address} cannot add this node: {error}");
             }
             JoinWait::Short => {}
-            JoinWait::Endless => line.show(&format!("waiting for {address}: {error}")),
+            JoinWait::Endless(report) => report(&format!("waiting for {address}: {error}")),
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Sends the request to all nodes concurrently, because some may not respond. Returns the first
-/// success, or else one of the errors, preferring a rejection.
+/// success, or else one of the errors, preferring a rejection. The choice does not depend on the
+/// order of the responses, so that a waiting node does not log its reason again and again.
 async fn query_all(
     invitation: &Invitation,
     request: &JoinRequest,
@@ -253,13 +264,16 @@ async fn query_all(
             joined.map_err(|error| (address.clone(), error))
         })
         .collect();
-    let mut failed = None;
+    let mut failures = Vec::new();
     while let Some(response) = requests.next().await {
         match response {
             Ok(joined) => return Ok(Ok(joined)),
-            Err(rejected @ (_, JoinError::Rejected(_))) => failed = Some(rejected),
-            Err(unavailable) => failed = failed.or(Some(unavailable)),
+            Err(failure) => failures.push(failure),
         }
     }
-    failed.map(Err).context("the join token names no address")
+    let failure = failures.into_iter().min_by_key(|(address, error)| {
+        let position = invitation.addresses.iter().position(|it| it == address);
+        (matches!(error, JoinError::Unavailable(_)), position)
+    });
+    failure.map(Err).context("the join token names no address")
 }

@@ -59,6 +59,7 @@ mod times;
 mod token;
 mod upstream;
 mod variables;
+mod waiting;
 mod whoami;
 
 use std::{path::PathBuf, process::ExitCode};

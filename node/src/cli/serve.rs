@@ -6,7 +6,9 @@ use anyhow::ensure;
 use clap::Args;
 use weir_core::types::{hasher::Backend, printable::printable};
 
-use super::{ConfigArgs, create::Create, create_files_for_owner_alone, runner::Exit, variables};
+use super::{
+    ConfigArgs, create::Create, create_files_for_owner_alone, runner::Exit, variables, waiting,
+};
 use crate::{
     allocator, serve,
     telemetry::{self, Telemetry},
@@ -29,6 +31,7 @@ const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(250);
 ///
 /// Create its data directory first, with `weir init --secure` or `weir join`. In a container,
 /// let --create do that. A data directory of an earlier format is migrated first.
+/// If the machine does not have one of the addresses in the listen section yet, the node waits for it.
 ///
 /// After SIGTERM, the node fails its readiness checks and keeps serving for
 /// shutdown.delay_seconds, so that load balancers can react. Ctrl-C skips that delay.
@@ -54,8 +57,9 @@ pub(super) struct Serve {
 impl Serve {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let mut config = self.config.load_quietly()?;
-        config.start = self.create.start_options();
+        self.create.set_start_options(&mut config.start);
         create_files_for_owner_alone();
+        waiting::for_addresses(&config)?;
         let is_new = self.create.run(&config)?;
         if self.stop_with_parent {
             let signal = Some(rustix::process::Signal::INT);

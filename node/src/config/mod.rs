@@ -178,7 +178,9 @@ impl Config {
         let overrides: Vec<_> = overrides.collect();
         let is_given = |key| read::is_given(key, text, &overrides);
         let given = ["api.memory_bytes", "api.max_result_bytes"].map(is_given);
+        let labels = Vec::from_iter(start::LABEL_KEYS.into_iter().filter(|key| is_given(key)));
         let (mut config, rejected) = read::apply_overrides(config, overrides.into_iter());
+        config.start.given_labels = labels;
         faults.extend(rejected);
         let defaults = ApiConfig::within(config.memory_limit());
         if !given[0] {

@@ -7,6 +7,9 @@ use crate::data_dir::{Identity, Origin};
 /// The access rules with which `--private` creates a cluster.
 pub(crate) const PRIVATE_RULES: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"nothing\"\n";
 
+/// The keys that a node takes from its configuration only when it is created.
+pub(super) const LABEL_KEYS: [&str; 4] = ["node.name", "node.zone", "node.host", "node.weight"];
+
 /// The options with which the node was started. A container passes them at every start, so
 /// operators treat them as configuration. The node therefore enforces `--private`, and warns if the
 /// cluster differs from the other options.
@@ -18,6 +21,8 @@ pub struct StartOptions {
     /// The values of `--setting`, each as `name=value`.
     pub(crate) settings: Vec<String>,
     pub(crate) access: Option<PathBuf>,
+    /// Those of `LABEL_KEYS` that the operator has set.
+    pub(crate) given_labels: Vec<&'static str>,
 }
 
 impl StartOptions {

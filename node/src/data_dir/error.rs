@@ -55,8 +55,9 @@ pub enum DataDirError {
     )]
     UnreadableBoots { path: PathBuf, cause: String },
     #[error(
-        "{path} belongs to user {owner}, and weir runs as user {user}. As root, run `chown -R \
-         {user} {folder}`; for a container, with the path of the directory that is mounted there"
+        "{path} belongs to user {owner}, and weir runs as user {user}. If a volume belongs \
+         there, check that it is mounted. Otherwise, as root, run `chown -R {user} {folder}`; \
+         for a container, with the path of the directory that is mounted there"
     )]
     OtherOwner {
         path: PathBuf,

@@ -51,8 +51,8 @@ pub(super) async fn check(address: &str) -> Result<(), Status> {
         sleep(PAUSE).await;
     }
     Err(Status::failed_precondition(format!(
-        "cannot connect to the new node at its peer address {address:?}: {reason}. Set \
-         advertise.peer in its weir.toml to a name or an address that every node can connect to"
+        "cannot connect to the new node at its peer address {address:?}: {reason}. Every node \
+         must be able to resolve that address, and to connect to its port"
     )))
 }
 
@@ -76,8 +76,8 @@ pub(super) async fn check_identity(address: &str, node_id: u64) -> Result<(), St
         Ok(Err(_)) | Err(_) => "another program".to_owned(),
     };
     Err(Status::failed_precondition(format!(
-        "from here, the new node's peer address {address:?} leads to {what}. Set advertise.peer \
-         in its weir.toml to a name or an address that leads to it from every node"
+        "from here, the new node's peer address {address:?} leads to {what}. It must lead to the \
+         new node from every node"
     )))
 }
 
@@ -102,9 +102,8 @@ mod tests {
             for wrong in [&*address, "rack1-box3", ""] {
                 let rejected = check(wrong).await.unwrap_err();
                 assert_eq!(rejected.code(), Code::FailedPrecondition);
-                for part in [wrong, "advertise.peer"] {
-                    assert!(rejected.message().contains(part), "{rejected}");
-                }
+                let address = format!("peer address {wrong:?}");
+                assert!(rejected.message().contains(&address), "{rejected}");
             }
         }
     }

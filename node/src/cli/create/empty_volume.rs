@@ -1,15 +1,12 @@
-//! A node with an empty volume that must not create a cluster waits for its operator.
-//!
-//! It does not exit, because `docker exec` needs a running container. It opens no client port, so
-//! clients move on to the next address of the name.
+//! An empty data directory: is its volume missing, and if not, what can the operator do?
 
-use std::{env, time::Duration};
+use std::{env, fs, os::unix::fs::MetadataExt, path::Path};
 
-use weir_admin::joining::DomainInUse;
+use rustix::fs::Access;
+use tokio::time::sleep;
 
-use super::join_with;
 use crate::{
-    cli::{ConfigArgs, say, terminal::note},
+    cli::{ConfigArgs, waiting::POLL_INTERVAL},
     config::Config,
     data_dir::{DataDir, DataDirError},
 };
@@ -17,64 +14,48 @@ use crate::{
 /// The environment variable for `weir serve --join-only`.
 pub(super) const VARIABLE: &str = "WEIR_JOIN_ONLY";
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Returns `true` for a directory that looks like the mount point of a missing volume: it has no
+/// entry, not even `lost+found`, and only root may write to it.
+pub(super) fn is_bare_mount_point(data: &Path) -> bool {
+    fs::metadata(data).is_ok_and(|it| it.uid() == 0)
+        && fs::read_dir(data).is_ok_and(|mut entries| entries.next().is_none())
+        && rustix::fs::access(data, Access::WRITE_OK).is_err()
+}
 
-/// Joins with the token, if there is a valid one. Returns once the data directory holds a node.
-pub(super) async fn join_or_wait(config: &Config, token: Option<&str>) -> anyhow::Result<()> {
-    let joining = async {
-        // A container retains the token with which it first joined, so a rejection is normal.
-        if let Some(token) = token {
-            match join_with(config, token).await {
-                Ok(()) => return,
-                Err(error) => note(&format!("cannot join with WEIR_JOIN_TOKEN: {error:#}")),
-            }
-        }
-        say(instructions(config));
-        std::future::pending().await
-    };
-    tokio::select! {
-        () = joining => Ok(()),
-        created = wait_for_node(config) => created,
+/// Returns `true` if the directory holds a node, and no command is still creating it.
+pub(super) fn has_node(data: &Path) -> Result<bool, DataDirError> {
+    match DataDir::holds_node(data) {
+        Err(DataDirError::InUse { .. }) => Ok(false),
+        holds => holds,
     }
 }
 
-/// Reports that a cluster already serves the domain, and waits until the node is created. A node
-/// that exited instead would be restarted until it found the other nodes down.
-pub(super) async fn instead_of_founding(
-    config: &Config,
-    in_use: &DomainInUse,
-) -> anyhow::Result<()> {
-    say(format!(
-        "{} is empty, and {in_use}. This node creates no second one, and waits.\n\
-         To rejoin as {}, run `weir join-token create` on another node, and start this one again \
-         with the token in WEIR_JOIN_TOKEN.",
-        config.node.data.display(),
-        config.node.name,
-    ));
-    wait_for_node(config).await
-}
-
-async fn wait_for_node(config: &Config) -> anyhow::Result<()> {
-    loop {
-        match DataDir::holds_node(&config.node.data) {
-            Ok(true) => return Ok(()),
-            // The command that creates the node holds the lock.
-            Ok(false) | Err(DataDirError::InUse { .. }) => tokio::time::sleep(POLL_INTERVAL).await,
-            Err(error) => return Err(error.into()),
-        }
+/// Waits until another command has created the node, or its volume has been mounted.
+pub(super) async fn wait_for_node(data: &Path) -> anyhow::Result<()> {
+    while !has_node(data)? {
+        sleep(POLL_INTERVAL).await;
     }
+    Ok(())
 }
 
-/// Returns the instructions for the operator, with the commands from the deployment guide.
-fn instructions(config: &Config) -> String {
+/// Returns the command of the deployment guide that gives this node a new join token.
+pub(super) fn how_to_join(config: &Config) -> String {
     let (data, name) = (config.node.data.display(), &config.node.name);
     format!(
         "{data} is empty, so {name} waits.\n\
-         To join its cluster, in its old place if it had one, run this as an operator:\n  \
-         weir join-token create | ssh {name} 'WEIR_JOIN_TOKEN=$(cat) docker compose up --detach'\n\
-         Only if there is no cluster yet, create it on one machine:\n  \
-         ssh {name} docker exec weir weir init --private\n\
-         Without Compose, run `weir join` or `weir init --private` with this node's configuration."
+         To give it a new join token, with which it takes its old place if it had one, run this as \
+         an operator:\n  \
+         weir join-token create | ssh {name} 'WEIR_JOIN_TOKEN=$(cat) docker compose up --detach'"
+    )
+}
+
+/// Returns the command of the deployment guide that creates a cluster on this node.
+pub(super) fn how_to_found(config: &Config) -> String {
+    format!(
+        "Only if there is no cluster yet, create it on one machine:\n  \
+         ssh {} docker exec weir weir init --private\n\
+         Without Compose, run `weir join` or `weir init --private` with this node's configuration.",
+        config.node.name
     )
 }
 
