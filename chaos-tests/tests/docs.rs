@@ -36,6 +36,8 @@ mod kubernetes;
 mod machines;
 #[path = "docs/manifests.rs"]
 mod manifests;
+#[path = "docs/reboots.rs"]
+mod reboots;
 #[path = "docs/runner.rs"]
 mod runner;
 #[path = "docs/samples.rs"]

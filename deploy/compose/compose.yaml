@@ -1,5 +1,9 @@
 # One node of a production cluster. This file is the same on every machine; .env beside it has
-# what differs, and any other WEIR_SECTION__KEY variable. See docs/operations/deploy.md.
+# what differs, and any other WEIR_SECTION__KEY variable. Run prepare-machine first. See
+# docs/operations/deploy.md.
+#
+# Docker never retries a container that it could not start. So starting this one needs neither the
+# volume nor an address, and the node waits for them itself.
 
 services:
   weir:
@@ -14,12 +18,12 @@ services:
     cap_drop: [ALL]
     # Unlike the default driver, this one rotates the log.
     logging: {driver: local}
-    network_mode: bridge
-    ports:
-      - 443:8980
-      - ${PRIVATE_ADDRESS:?set it in .env}:8981:8981
+    # Unlike published ports, this shows the node the address of every client, and leaves the
+    # machine's firewall in charge.
+    network_mode: host
     volumes:
-      - weir:/var/lib/weir
+      # With rslave, the container also sees a volume that is mounted after it has started.
+      - /srv/weir:/var/lib/weir:rslave
       - /etc/weir:/run/secrets:ro
     env_file: .env
     environment:
@@ -28,16 +32,9 @@ services:
       - WEIR_JOIN_ONLY=true
       - WEIR_CREATE=false
       - WEIR_JOIN_TOKEN=${WEIR_JOIN_TOKEN:-}
-      - WEIR_ADVERTISE__PEER=${PRIVATE_ADDRESS}:8981
+      - WEIR_LISTEN__CLIENT=${WEIR_LISTEN__CLIENT:-[::]:443}
+      - WEIR_LISTEN__PEER=${PRIVATE_ADDRESS:?set it in .env}:8981
       # Clients without credentials are denied, whatever the access rules say.
       - WEIR_PRIVATE=${WEIR_PRIVATE:-true}
       # Metrics, the dashboard and admin commands are served on port 443, to credentials only.
       - WEIR_LISTEN__PUBLIC_ADMIN=${WEIR_LISTEN__PUBLIC_ADMIN-true}
-
-volumes:
-  # Docker mounts the volume whenever the container starts, and fails if it is not attached.
-  weir:
-    name: weir
-    driver_opts:
-      type: ext4
-      device: /dev/disk/by-label/weir

@@ -13,6 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use rustix::process::Signal;
 
 use crate::{
@@ -64,7 +65,7 @@ pub fn available() -> Result<(), Missing> {
 pub struct Docker {
     trial: Trial,
     network: Arc<Namespace>,
-    daemon: Process,
+    daemon: Mutex<Option<Process>>,
     socket: PathBuf,
 }
 
@@ -74,18 +75,6 @@ impl Docker {
         available()?;
         let dir = trial.dir().join("docker");
         fs::create_dir(&dir)?;
-        let socket = dir.join("socket");
-        let mut command = Command::new(require("dockerd", "docker.io")?);
-        command
-            .arg("--host")
-            .arg(format!("unix://{}", socket.display()));
-        for (option, name) in [
-            ("--data-root", "data"),
-            ("--exec-root", "exec"),
-            ("--pidfile", "pid"),
-        ] {
-            command.arg(option).arg(dir.join(name));
-        }
         // Its mounts, its bridge and its rules for packets are there alone.
         let network = Namespace::with_mounts()?.with_network()?;
         let has_groups = ["devices", "cgroup.controllers"]
@@ -94,20 +83,45 @@ impl Docker {
         if !has_groups {
             network.command("cgroupfs-mount", &[])?;
         }
-        let daemon = network.spawn(trial, "dockerd", &command, &dir.join("dockerd.log"))?;
-        let mut docker = Docker {
+        let docker = Docker {
             trial: trial.clone(),
             network,
-            daemon,
-            socket,
+            daemon: Mutex::new(None),
+            socket: dir.join("socket"),
         };
-        until("the Docker engine to answer", START_LIMIT, || {
-            docker.daemon.still_runs()?;
-            Ok(docker.run(&["info"], START_LIMIT).ok())
-        })?;
+        docker.start_engine()?;
         docker.build_image("weir", &program::weir(trial)?)?;
         docker.import_haproxy(&dir.join("haproxy"))?;
         Ok(docker)
+    }
+
+    /// Starts the engine, which starts the containers that have a restart policy.
+    pub fn start_engine(&self) -> Result<()> {
+        let dir = self.trial.dir().join("docker");
+        let mut command = Command::new(require("dockerd", "docker.io")?);
+        command.arg("--host").arg(self.host());
+        for (option, name) in [
+            ("--data-root", "data"),
+            ("--exec-root", "exec"),
+            ("--pidfile", "pid"),
+        ] {
+            command.arg(option).arg(dir.join(name));
+        }
+        let log = dir.join("dockerd.log");
+        let started = self.network.spawn(&self.trial, "dockerd", &command, &log)?;
+        let mut daemon = self.daemon.lock();
+        let daemon = daemon.insert(started);
+        until("the Docker engine to answer", START_LIMIT, || {
+            daemon.still_runs()?;
+            Ok(self.run(&["info"], START_LIMIT).ok().map(drop))
+        })
+    }
+
+    /// Stops the engine and its containers, as the shutdown of a machine does.
+    pub fn stop_engine(&self) -> Result<()> {
+        let mut daemon = self.daemon.lock().take().context("the engine is stopped")?;
+        daemon.signal(Signal::TERM)?;
+        daemon.wait(STOP_LIMIT).map(drop)
     }
 
     /// Builds the image by its Dockerfile, from a first stage that has the program already.
@@ -192,7 +206,6 @@ impl Drop for Docker {
                 );
             }
         }
-        let _ = self.daemon.signal(Signal::TERM);
-        let _ = self.daemon.wait(STOP_LIMIT);
+        let _ = self.stop_engine();
     }
 }

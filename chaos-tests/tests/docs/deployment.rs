@@ -34,6 +34,9 @@ pub(crate) const WORKSTATION: &str = "workstation";
 
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 
+/// A `sed` script that makes `prepare-machine` use files in a machine's home, instead of the system's.
+const OWN_FILES: &str = "s|/srv/weir|$HOME/srv|; s|/etc/fstab|fstab|; s|/etc/sysctl.d/||; s|/run/systemd/system|systemd|";
+
 pub(crate) struct Deployment {
     pub(crate) pebble: Pebble,
     dir: PathBuf,
@@ -83,6 +86,7 @@ pub(crate) fn with_machines(
         let address = address(&machine)?;
         let setup = format!(
             "ip address add {address}/32 dev lo; cp \"$SAMPLES/compose/compose.yaml\" .
+             sed \"{OWN_FILES}\" \"$SAMPLES/compose/prepare-machine\" > prepare-machine
              mkdir secrets; umask 077; truncate -s 1G disk"
         );
         runner.run(&machine, &setup)?;
