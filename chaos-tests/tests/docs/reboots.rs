@@ -6,14 +6,21 @@
 //! `compose.yaml` and `prepare-machine` run unchanged, with a private `/etc` and `/srv`. The other two
 //! nodes are plain processes. The test mounts the volume in place of systemd.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::{net::Ipv4Addr, process::Command, time::Duration};
 
 use anyhow::{Context, Result};
-use weir_chaos_tests::{Trial, docker::Docker, harness::pebble::Pebble};
+use weir_chaos_tests::{
+    Trial,
+    docker::Docker,
+    harness::{pebble::Pebble, process::Process},
+    program,
+};
 
 use crate::{copy_from_checkout, machines::DockerHost, read_page, root, runner::Runner};
 
 const TIMEOUT: Duration = Duration::from_secs(3_600);
+
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 const MACHINE: &str = "cache-1";
 
@@ -49,6 +56,7 @@ struct Machine<'a> {
     runner: Runner<DockerHost>,
     docker: &'a Docker,
     pebble: &'a Pebble,
+    other_nodes: Vec<Process>,
 }
 
 #[test]
@@ -65,10 +73,11 @@ fn a_node_returns_after_a_reboot_in_each_order_in_docker() {
         for directory in ["deploy/compose", "deploy/docker"] {
             copy_from_checkout(directory, &runner.home(MACHINE)?)?;
         }
-        let machine = Machine {
+        let mut machine = Machine {
             runner,
             docker: &docker,
             pebble: &pebble,
+            other_nodes: Vec::new(),
         };
         machine.deploy_with_released_file()?;
         machine.move_to_current_file()?;
@@ -76,7 +85,16 @@ fn a_node_returns_after_a_reboot_in_each_order_in_docker() {
         for (number, order) in orders().iter().enumerate() {
             trial.step(format!("reboot {number}: {order:?}"));
             let returned = machine.reboot(number, order);
-            returned.with_context(|| format!("in the order {order:?}"))?;
+            for node in &mut machine.other_nodes {
+                node.still_runs()?;
+            }
+            returned.with_context(|| {
+                let log = docker.run(&["logs", "--tail", "30", "weir"], COMMAND_TIMEOUT);
+                format!(
+                    "in the order {order:?}, with this log:\n{}",
+                    log.unwrap_or_default()
+                )
+            })?;
         }
         Ok(())
     });
@@ -86,7 +104,7 @@ fn a_node_returns_after_a_reboot_in_each_order_in_docker() {
 /// differ only before Docker count as one.
 fn orders() -> Vec<Vec<Part>> {
     fn extend(late: Vec<Part>, orders: &mut Vec<Vec<Part>>) {
-        let early = [Part::Volume, Part::Address, Part::Dns, Part::OtherNodes];
+        let early = [Part::OtherNodes, Part::Dns, Part::Address, Part::Volume];
         let early = Vec::from_iter(early.into_iter().filter(|it| !late.contains(it)));
         orders.push([&early[..], &[Part::Docker], &late].concat());
         for next in early {
@@ -123,7 +141,7 @@ impl Machine<'_> {
     }
 
     /// Runs the commands of the upgrade page, without the check that a single node never passes.
-    fn move_to_current_file(&self) -> Result<()> {
+    fn move_to_current_file(&mut self) -> Result<()> {
         let blocks = read_page("docs/operations/upgrade.md")?.blocks;
         let block = blocks.iter().find(|it| it.is_shell && it.section == MOVE);
         let lines = block.context("the section has no commands")?.text.lines();
@@ -141,7 +159,7 @@ impl Machine<'_> {
 
     /// Also leaves a valid token in the container, with which it must not join while its volume is
     /// missing.
-    fn add_other_nodes(&self) -> Result<()> {
+    fn add_other_nodes(&mut self) -> Result<()> {
         self.run(
             r#"for number in 2 3; do
                 mkdir ../cache-$number
@@ -161,12 +179,11 @@ impl Machine<'_> {
         )
     }
 
-    fn reboot(&self, number: usize, order: &[Part]) -> Result<()> {
+    fn reboot(&mut self, number: usize, order: &[Part]) -> Result<()> {
         self.docker.stop_engine()?;
+        self.other_nodes.clear();
         self.set_records(false);
-        self.run(
-            "stop KILL cache-2; stop KILL cache-3; umount /srv/weir; ip address del 10.0.1.5/32 dev lo",
-        )?;
+        self.run("umount /srv/weir; ip address del 10.0.1.5/32 dev lo")?;
         for (index, part) in order.iter().enumerate() {
             self.appear(*part)?;
             self.check_waiting(&order[index + 1..])?;
@@ -179,7 +196,7 @@ impl Machine<'_> {
         ))
     }
 
-    fn appear(&self, part: Part) -> Result<()> {
+    fn appear(&mut self, part: Part) -> Result<()> {
         match part {
             Part::Docker => self.docker.start_engine(),
             // A search by label would also find the volumes of other tests.
@@ -192,11 +209,16 @@ impl Machine<'_> {
                 self.set_records(true);
                 Ok(())
             }
-            Part::OtherNodes => self.run(
-                "for number in 2 3; do
-                    (cd ../cache-$number; setsid program serve >> weir.log 2>&1 & echo $! > weir.pid)
-                done",
-            ),
+            Part::OtherNodes => {
+                for name in ["cache-2", "cache-3"] {
+                    let (trial, home) = (&self.runner.trial, self.runner.home(name)?);
+                    let mut serve = Command::new(program::weir(trial)?);
+                    serve.args(["serve", "--config", "weir.toml"]).current_dir(&home);
+                    let node = Process::spawn(trial, name, serve, &home.join("weir.log"))?;
+                    self.other_nodes.push(node);
+                }
+                Ok(())
+            }
         }
     }
 
