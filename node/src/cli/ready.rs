@@ -47,7 +47,8 @@ pub(super) struct Ready {
     #[arg(long)]
     certificate: bool,
     /// Also require that builds continue if this node stops; by default the node that responds.
-    /// That must hold for 8 seconds. Fails at once if the cluster has no node to spare. From another machine, this needs the `pull` permission
+    /// That must hold for 8 seconds. Fails at once if the cluster has no node to spare. From
+    /// another machine, this needs the `pull` permission
     #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
     safe_to_stop: Option<Option<String>>,
 }
@@ -77,13 +78,11 @@ impl Ready {
         loop {
             let checked_at = Instant::now();
             match self.check(member.as_mut()).await {
-                Ok(safe_node) => {
+                Ok(verdict) => {
                     let since = *passing_since.get_or_insert_with(Instant::now);
                     if checked_at.saturating_duration_since(since) >= confirmation_time {
                         progress.end();
-                        if let Some(name) = safe_node {
-                            say(format_args!("{name} is safe to stop"));
-                        }
+                        verdict.into_iter().for_each(say);
                         return Ok(());
                     }
                 }
@@ -101,7 +100,7 @@ impl Ready {
     }
 
     /// Runs all requested checks once. `member` is the value of `--safe-to-stop`; if that option is
-    /// given, returns the name of the node that is safe to stop.
+    /// given, returns the sentence which says that the node is safe to stop.
     async fn check(&self, member: Option<&mut Option<String>>) -> anyhow::Result<Option<String>> {
         self.check_ready().await?;
         let Some(member) = member else {
@@ -130,16 +129,22 @@ impl Ready {
     }
 }
 
-/// Returns the name of a member if the status lists it as safe to stop.
+/// Returns the sentence to print if the status lists a member as safe to stop.
 fn check_safe(status: &ClusterStatus, member: &str) -> anyhow::Result<String> {
     let Some(node) = status.node(member) else {
         bail!("no member is named {member:?}; see `weir node list`");
     };
     let name = node.name.clone();
     if status.safe_to_stop.contains(&name) {
-        return Ok(name);
+        return Ok(format!("{name} is safe to stop"));
     }
-    if let Some(reason) = too_few_nodes(status) {
+    if status.safe_except_results.contains(&name) {
+        return Ok(format!(
+            "{name} is safe to stop, except for action results and key-value entries: with these \
+             settings, some of them need it. See `weir plan`"
+        ));
+    }
+    if let Some(reason) = needs_every_node(status) {
         bail!(Permanent::Indispensable { name, reason });
     }
     let reason = match status.weaker.join("; ") {
@@ -151,11 +156,12 @@ fn check_safe(status: &ClusterStatus, member: &str) -> anyhow::Result<String> {
     bail!("{name} is not safe to stop: {reason}")
 }
 
-/// Returns the reason why a cluster of this size needs all its nodes, however healthy they are.
-fn too_few_nodes(status: &ClusterStatus) -> Option<String> {
+/// Returns the reason why a cluster of this size and these settings needs all its nodes, however healthy they are.
+fn needs_every_node(status: &ClusterStatus) -> Option<String> {
     let (nodes, write_quorum) = (status.nodes.len(), status.write_quorum.min(status.replicas));
     match nodes {
         1 => Some("it is the only node".into()),
+        _ if status.replicas == 1 => Some("replicas is 1, so no other node has its blobs".into()),
         _ => (nodes <= write_quorum as usize)
             .then(|| format!("write_quorum is {write_quorum}, so uploads need all {nodes} nodes")),
     }
