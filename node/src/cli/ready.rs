@@ -156,7 +156,8 @@ fn check_safe(status: &ClusterStatus, member: &str) -> anyhow::Result<String> {
     bail!("{name} is not safe to stop: {reason}")
 }
 
-/// Returns the reason why a cluster of this size and these settings needs all its nodes, however healthy they are.
+/// Returns the reason why a cluster of this size and these settings needs all its nodes, however
+/// healthy they are.
 fn needs_every_node(status: &ClusterStatus) -> Option<String> {
     let (nodes, write_quorum) = (status.nodes.len(), status.write_quorum.min(status.replicas));
     match nodes {

@@ -24,8 +24,8 @@ const WINDOW_ENTRIES: u64 = 131_072;
 /// Number of requests by which the queue's capacity grows. Doubling could waste a whole window.
 const GROWTH: usize = 4_096;
 
-/// Maximum number of outdated batches that are removed after one transaction, so that an expiry of the whole
-/// window does not delay pushes.
+/// Maximum number of outdated batches that are removed after one transaction, so that an expiry of
+/// the whole window does not delay pushes.
 const REMOVED_AT_ONCE: usize = 512;
 
 /// Returns the first log index of the window that applies to the entry at index `now`.
