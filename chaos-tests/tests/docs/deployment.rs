@@ -34,7 +34,8 @@ pub(crate) const WORKSTATION: &str = "workstation";
 
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 
-/// A `sed` script that makes `prepare-machine` use files in a machine's home, instead of the system's.
+/// A `sed` script that makes `prepare-machine` use files in a machine's home, instead of the
+/// system's.
 const OWN_FILES: &str = "s|/srv/weir|$HOME/srv|; s|/etc/fstab|fstab|; s|/etc/sysctl.d/||; s|/run/systemd/system|systemd|";
 
 pub(crate) struct Deployment {

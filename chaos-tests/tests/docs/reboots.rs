@@ -3,8 +3,8 @@
 //! and writes nothing beneath the missing volume. The Compose file of version 1.3.0 still works, and
 //! moving from it loses nothing.
 //!
-//! `compose.yaml` and `prepare-machine` run unchanged, with a private `/etc` and `/srv`. The other two
-//! nodes are plain processes. The test mounts the volume in place of systemd.
+//! `compose.yaml` and `prepare-machine` run unchanged, with a private `/etc` and `/srv`. The other
+//! two nodes are plain processes. The test mounts the volume in place of systemd.
 
 use std::{net::Ipv4Addr, process::Command, time::Duration};
 

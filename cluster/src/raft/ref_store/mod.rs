@@ -11,11 +11,11 @@
 //! (docs/adr/0013). After each snapshot, a new database replaces the old one ([`sled_store`]), so
 //! neither grows with the history either (docs/adr/0062).
 //!
-//! A received snapshot is loaded into a separate database next to the current one ([`directory`]), which it
-//! then replaces atomically. The old database is removed by deleting its files. There are two
-//! tempting alternatives. Clearing and refilling the store would let a concurrent reader miss a ref
-//! that existed all along. A second tree in the same database would have to be emptied by sled row
-//! by row.
+//! A received snapshot is loaded into a separate database next to the current one ([`directory`]),
+//! which it then replaces atomically. The old database is removed by deleting its files. There are
+//! two tempting alternatives. Clearing and refilling the store would let a concurrent reader miss a
+//! ref that existed all along. A second tree in the same database would have to be emptied by sled
+//! row by row.
 
 mod base;
 mod clean_marker;

@@ -174,7 +174,8 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    /// Deletes a volume, another one each time. Its pod must return as a new node of the same cluster.
+    /// Deletes a volume, another one each time. Its pod must return as a new node of the same
+    /// cluster.
     fn check_rejoin(&mut self) -> Result<()> {
         let before = self.cluster.await_healthy()?;
         let pod = ["weir-a-0", "weir-b-0", "weir-c-0"][self.checked % 3];
