@@ -40,6 +40,7 @@ struct Subject {
 }
 
 impl Subject {
+    #[expect(clippy::print_stdout, reason = "the seed is shown if a test fails")]
     fn new(seed: u64) -> Self {
         println!("seed {seed}");
         let dir = tempfile::tempdir().unwrap();
