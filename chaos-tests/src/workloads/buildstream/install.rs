@@ -144,7 +144,7 @@ impl BuildStream {
 fn install_old(trial: &Trial, environment: &Environment<'_>, packages: &[&str]) -> Result<()> {
     environment.install(&["setuptools<81", "wheel"], |_| {})?;
     let old = trial.dir().join("old-python");
-    fs::create_dir(&old)?;
+    fs::create_dir_all(&old)?;
     fs::write(old.join("sitecustomize.py"), OLD_PYTHON)?;
     environment.install(packages, |pip| {
         pip.arg("--no-build-isolation").env("PYTHONPATH", old);
