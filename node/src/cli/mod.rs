@@ -1,66 +1,25 @@
-//! The commands of the `weir` binary, one per module.
+//! The commands of the `weir` binary, one per module, in the groups of `weir --help`.
+//!
+//! No command imports another. A group exports only the arguments of its commands. Code that
+//! several of them need is in `shared`, or in `founding` if it creates a node.
 //!
 //! Commands write their result to standard output, and progress and errors to
 //! standard error. The exit status is 0 on success, 1 on failure and 2 for wrong
 //! arguments; `weir fsck`, `weir blob purge` and `weir status --check` have more.
 
-mod access;
-mod action_cache;
-mod admin_client;
-mod apply;
-mod archive;
-mod backup;
-mod blob;
-mod blob_directory;
-mod ca_option;
-mod certs;
-mod check_config;
-mod client_config;
-mod client_token;
-mod cluster_ca;
-mod connection;
-mod create;
-mod dev;
-mod doctor;
-mod errors;
-mod export;
-mod finalize;
-mod fsck;
-mod get;
-mod history;
-mod identity;
-mod import;
-mod init;
-mod join;
-mod key_value;
-mod login;
-mod manuals;
-mod node;
+mod cluster;
+mod connect;
+mod contents;
+mod diagnose;
+mod founding;
 mod overview;
-mod plan;
-mod ready;
-mod recover;
+mod recovery;
 #[cfg(test)]
 mod reference_pages;
-mod refs;
-mod removal;
-mod retention;
-mod revert;
-mod rules_file;
-mod runner;
-mod scrub;
-mod serve;
-mod settings;
-mod status;
-mod support;
-mod tail;
-mod terminal;
-mod times;
-mod token;
-mod upstream;
-mod variables;
-mod waiting;
-mod whoami;
+mod run;
+mod scripts;
+mod security;
+mod shared;
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -70,15 +29,16 @@ use rustix::fs::Mode;
 use weir_core::types::units::parse_duration as duration;
 
 #[doc(hidden)]
-pub use self::apply::document::ClusterDocument;
-pub use self::connection::{Authorization, CredentialArgs, Dialer, DialerError};
+pub use self::cluster::ClusterDocument;
 #[cfg(any(test, fuzzing))]
-pub(crate) use self::refs::key_list;
+pub(crate) use self::contents::key_list;
+pub use self::shared::connection::{Authorization, CredentialArgs, Dialer, DialerError};
 use weir_net::outbound::Outbound;
 
-use self::{
+use self::shared::{
     connection::NodeArgs,
-    terminal::{Output, say, say_json},
+    runner,
+    terminal::{self, Output, say, say_json},
 };
 use crate::config::{Config, ConfigError};
 
@@ -97,57 +57,57 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    Dev(dev::Dev),
-    Serve(serve::Serve),
-    Init(init::Init),
-    Join(join::Join),
-    #[command(mut_args = token::hide_writing)]
-    JoinToken(token::Token),
-    ClientToken(client_token::ClientToken),
+    Dev(run::Dev),
+    Serve(run::Serve),
+    Init(run::Init),
+    Join(run::Join),
+    #[command(mut_args = security::hide_writing)]
+    JoinToken(security::Token),
+    ClientToken(security::ClientToken),
     #[command(hide = true)]
-    Token(token::Token),
+    Token(security::Token),
     #[command(hide = true)]
-    PushToken(create::PushToken),
-    Status(status::Status),
-    Tail(tail::Tail),
-    Ready(ready::Ready),
-    Node(node::Node),
-    Plan(plan::Plan),
-    Settings(settings::Settings),
-    Apply(apply::Apply),
-    Ref(refs::Refs),
-    History(history::History),
-    Revert(revert::Revert),
-    Blob(blob::Blob),
-    Ac(action_cache::ActionCache),
-    Kv(key_value::KeyValue),
-    Retention(retention::Retention),
-    Upstream(upstream::Upstream),
-    Archive(archive::Archive),
-    Access(access::Access),
-    Scrub(scrub::Scrub),
-    Finalize(finalize::Finalize),
-    Backup(backup::Backup),
-    Restore(backup::Restore),
-    Recover(recover::Recover),
-    Import(import::Import),
-    ClientConfig(client_config::ClientConfig),
-    Doctor(doctor::Doctor),
-    Login(login::Login),
-    Whoami(whoami::Whoami),
-    Get(get::Get),
-    CheckConfig(check_config::CheckConfig),
-    Certs(certs::Certs),
-    ClusterCa(cluster_ca::ClusterCa),
-    Fsck(fsck::Fsck),
-    Support(support::Support),
-    Completions(manuals::Completions),
-    Man(manuals::Man),
+    PushToken(security::PushToken),
+    Status(diagnose::Status),
+    Tail(diagnose::Tail),
+    Ready(scripts::Ready),
+    Node(cluster::Node),
+    Plan(cluster::Plan),
+    Settings(cluster::Settings),
+    Apply(cluster::Apply),
+    Ref(contents::Refs),
+    History(security::History),
+    Revert(security::Revert),
+    Blob(contents::Blob),
+    Ac(contents::ActionCache),
+    Kv(contents::KeyValue),
+    Retention(contents::Retention),
+    Upstream(contents::Upstream),
+    Archive(recovery::Archive),
+    Access(security::Access),
+    Scrub(diagnose::Scrub),
+    Finalize(cluster::Finalize),
+    Backup(recovery::Backup),
+    Restore(recovery::Restore),
+    Recover(recovery::Recover),
+    Import(contents::Import),
+    ClientConfig(connect::ClientConfig),
+    Doctor(connect::Doctor),
+    Login(connect::Login),
+    Whoami(connect::Whoami),
+    Get(scripts::Get),
+    CheckConfig(run::CheckConfig),
+    Certs(security::Certs),
+    ClusterCa(security::ClusterCa),
+    Fsck(diagnose::Fsck),
+    Support(diagnose::Support),
+    Completions(scripts::Completions),
+    Man(scripts::Man),
 }
 
 /// Arguments of commands that read a configuration file.
 #[derive(Args, Clone)]
-struct ConfigArgs {
+pub(crate) struct ConfigArgs {
     /// The node's configuration file
     #[arg(
         long,

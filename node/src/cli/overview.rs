@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use clap::{Command, CommandFactory};
 
-use super::Cli;
+use crate::cli::Cli;
 
 type Group = (&'static str, &'static [(&'static str, &'static str)]);
 
@@ -67,7 +67,7 @@ const GROUPS: [Group; 7] = [
 const PLUMBING: [&str; 4] = ["ready", "get", "completions", "man"];
 
 /// Returns the command-line definition, with the overview as its help text.
-pub(super) fn command() -> Command {
+pub(crate) fn command() -> Command {
     let mut command = Cli::command();
     let heading = command.get_styles().get_header();
     let name = command.get_styles().get_literal();

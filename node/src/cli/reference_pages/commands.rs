@@ -6,7 +6,7 @@ use clap::{Arg, Args, Command, CommandFactory};
 use super::markdown::{code, prose, table};
 use crate::cli::{
     Cli, ConfigArgs,
-    connection::{CredentialArgs, NodeArgs},
+    shared::connection::{NodeArgs, credentials::CredentialArgs},
 };
 
 /// Options that the introduction of the page covers, and that the tables leave out.

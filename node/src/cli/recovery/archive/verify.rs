@@ -1,0 +1,130 @@
+//! `weir archive verify`: finds damage in the bucket.
+
+use anyhow::ensure;
+use clap::Args;
+use serde_json::{Value, json};
+use weir_admin::status::{count_phrase, count_text};
+use weir_core::types::{printable::printable, units::display::bytes_text};
+use weir_proto::cluster::{VerifyArchiveRequest, VerifyArchiveResponse};
+
+use crate::cli::{
+    Output,
+    shared::{
+        admin_client::{Client, next},
+        runner::Exit,
+        terminal::ProgressLine,
+    },
+};
+
+/// Check the packs and backups in the bucket, and that every archived ref has all its blobs there
+///
+/// Downloads the whole archive to one node, unless --quick is given. Exits with 1 if it
+/// finds a problem.
+///
+/// Examples:
+///   weir archive verify --quick
+///   weir archive verify --repair
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Verify {
+    /// Read only the table of each pack, not its blobs
+    #[arg(long)]
+    quick: bool,
+    /// Replace damaged packs, as far as their blobs still exist. Write a new backup, and stop
+    /// reporting the edited or damaged ones
+    #[arg(long)]
+    repair: bool,
+}
+
+impl Verify {
+    pub(super) async fn run(self, mut admin: Client, output: Output) -> anyhow::Result<()> {
+        let Self { quick, repair } = self;
+        let call = admin.verify_archive(VerifyArchiveRequest { quick, repair });
+        let mut updates = call.await?.into_inner();
+        let (mut sum, mut progress) = (VerifyArchiveResponse::default(), ProgressLine::default());
+        while let Some(mut update) = next(&mut updates).await? {
+            let (packs, total, refs) = (update.packs, update.total_packs, update.refs);
+            let total = count_text(total, "pack");
+            progress.show(&format!("{packs} of {total}, {}", count_text(refs, "ref")));
+            sum.damaged.append(&mut update.damaged);
+            sum.incomplete.append(&mut update.incomplete);
+            (sum.packs, sum.bytes, sum.refs) = (packs, update.bytes, refs);
+        }
+        progress.end();
+        output.report(text(&sum, quick, repair), &document(&sum));
+        ensure!(is_intact(&sum), Exit::FAILURE);
+        Ok(())
+    }
+}
+
+fn is_intact(sum: &VerifyArchiveResponse) -> bool {
+    sum.damaged.is_empty() && sum.incomplete.is_empty()
+}
+
+fn text(sum: &VerifyArchiveResponse, is_quick: bool, is_repaired: bool) -> String {
+    let damaged = sum.damaged.iter();
+    let damaged = damaged.map(|it| format!("damaged: {}: {}", it.name, it.problem));
+    let incomplete = sum.incomplete.iter().map(|it| {
+        let place = match &*it.instance {
+            "" => String::new(),
+            instance => format!(" in {instance}"),
+        };
+        let (uri, missing) = (&it.uri, it.missing_blobs);
+        format!(
+            "incomplete: {uri}{place}: {} missing",
+            count_phrase(missing, "blob is", "blobs are")
+        )
+    });
+    let findings = damaged.chain(incomplete);
+    let mut text: String = findings.map(|it| format!("{}\n", printable(&it))).collect();
+    let (packs, refs) = (count_text(sum.packs, "pack"), count_text(sum.refs, "ref"));
+    let bytes = bytes_text(sum.bytes);
+    // A quick check counts only the bytes of the tables, which is not the size of the packs.
+    let size = match is_quick {
+        true => "tables only",
+        false => bytes.as_str(),
+    };
+    text += &format!("{packs} ({size}) and {refs} were verified: ");
+    if is_intact(sum) {
+        return text + "the archive is intact";
+    }
+    let next_step = match is_repaired {
+        true => "Run `weir archive sync`, then verify again",
+        false => "To repair what can be repaired: weir archive verify --repair",
+    };
+    let damaged = count_text(sum.damaged.len(), "damaged object");
+    let incomplete = count_text(sum.incomplete.len(), "incomplete ref");
+    text + &format!("{damaged}, {incomplete}\n{next_step}")
+}
+
+fn document(sum: &VerifyArchiveResponse) -> Value {
+    let damaged = sum.damaged.iter();
+    let damaged = damaged.map(|it| json!({ "name": it.name, "problem": it.problem }));
+    let incomplete = sum.incomplete.iter().map(
+        |it| json!({ "instance": it.instance, "uri": it.uri, "missing_blobs": it.missing_blobs }),
+    );
+    json!({
+        "packs": sum.packs,
+        "bytes": sum.bytes,
+        "refs": sum.refs,
+        "damaged": Vec::from_iter(damaged),
+        "incomplete": Vec::from_iter(incomplete),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_full_check_prints_a_size() {
+        let sum = VerifyArchiveResponse {
+            packs: 1,
+            bytes: 4096,
+            refs: 3,
+            ..VerifyArchiveResponse::default()
+        };
+        assert!(text(&sum, false, false).starts_with("1 pack (4.0 KiB) and 3 refs were"));
+        assert!(text(&sum, true, false).starts_with("1 pack (tables only) and 3 refs were"));
+    }
+}

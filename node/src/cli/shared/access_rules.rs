@@ -1,0 +1,130 @@
+//! Reads a cluster's access rules together with its tokens, and changes both in one step.
+
+use std::time::Duration;
+
+use tonic::{Code, Status};
+use weir_auth::access::{Access, StoredRules, token_hash};
+use weir_proto::cluster::{EditTokensRequest, GetAccessRequest, GetTokensRequest, Rules};
+use weir_state::client_tokens::{ClientTokens, TokenEdit};
+
+use super::{admin_client::Client, errors::RpcResult};
+use crate::cli::NodeArgs;
+
+/// Maximum number of attempts to change the rules while other clients change them too.
+const MAX_ATTEMPTS: u64 = 100;
+
+/// The longest pause between two attempts grows by this much with each.
+const BACKOFF_MILLIS: u64 = 20;
+
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+
+pub(crate) struct Current {
+    pub(crate) rules: Rules,
+    pub(crate) tokens: ClientTokens,
+    /// The cluster time, or `None` if the cluster version still has all tokens in the rules.
+    pub(crate) now: Option<u64>,
+}
+
+impl Current {
+    /// Reads what a change of the token `name` depends on, or everything if that is empty.
+    pub(crate) async fn read(admin: &mut Client, name: &str) -> anyhow::Result<Self> {
+        let mut large = admin.clone().max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let response = large
+            .get_tokens(GetTokensRequest { name: name.into() })
+            .await;
+        let response = response
+            .if_implemented()?
+            .map(|it| it.into_inner())
+            .unwrap_or_default();
+        Ok(Self {
+            rules: match response.rules {
+                Some(rules) => rules,
+                None => admin.get_access(GetAccessRequest {}).await?.into_inner(),
+            },
+            now: response.tokens.is_some().then_some(response.cluster_time),
+            tokens: response
+                .tokens
+                .as_deref()
+                .map(serde_json::from_str)
+                .transpose()?
+                .unwrap_or_default(),
+        })
+    }
+
+    pub(crate) fn access(&self) -> anyhow::Result<Access> {
+        Ok(Access::read(&self.rules.text)?.with_tokens(&self.tokens))
+    }
+
+    /// Replaces the rules and edits the tokens. Returns the node's message.
+    pub(crate) async fn replace(
+        &self,
+        admin: &mut Client,
+        text: String,
+        edit: &TokenEdit,
+    ) -> Result<String, Status> {
+        let rules = Rules {
+            text,
+            revision: self.rules.revision,
+        };
+        let response = match edit.is_empty() {
+            true => admin.set_access(rules).await?,
+            false => {
+                let edit = serde_json::json!(edit).to_string();
+                admin
+                    .edit_tokens(EditTokensRequest {
+                        rules: Some(rules),
+                        edit,
+                    })
+                    .await?
+            }
+        };
+        Ok(response.into_inner().message)
+    }
+}
+
+/// Applies `edit` to the rules as operators see them, and retries if somebody else has changed them
+/// in the meantime. `name` is as for [`Current::read`]. Returns the new rules and the node's
+/// message.
+pub(crate) async fn change(
+    node: &NodeArgs,
+    name: &str,
+    mut edit: impl FnMut(&str, &Current) -> anyhow::Result<(String, TokenEdit)>,
+) -> anyhow::Result<(Access, String)> {
+    let mut admin = node.admin().await?;
+    let (mut current, mut attempts) = (Current::read(&mut admin, name).await?, 1..MAX_ATTEMPTS);
+    loop {
+        // Nodes of earlier releases do not record revocations themselves.
+        let stored = StoredRules::parse(&current.rules.text);
+        let (text, edit) = edit(&stored.text, &current)?;
+        let tokens = current.tokens.edited(&edit).map_err(anyhow::Error::msg)?;
+        let access = Access::read(&text)?.with_tokens(&tokens);
+        let status = match current
+            .replace(&mut admin, stored.replaced_by(&text), &edit)
+            .await
+        {
+            Ok(message) => return Ok((access, message)),
+            Err(status) => status,
+        };
+        let is_rejected = matches!(
+            status.code(),
+            Code::FailedPrecondition | Code::InvalidArgument
+        );
+        let Some(attempt) = attempts.next().filter(|_| is_rejected) else {
+            return Err(status.into());
+        };
+        tokio::time::sleep(Duration::from_millis(rand::random_range(
+            0..attempt * BACKOFF_MILLIS,
+        )))
+        .await;
+        let before = std::mem::replace(&mut current, Current::read(&mut admin, name).await?);
+        if before.rules == current.rules && before.tokens.by_name == current.tokens.by_name {
+            return Err(status.into());
+        }
+    }
+}
+
+/// Returns the `[[token]]` entry for the access rules, which contains only the token's hash.
+pub(crate) fn token_entry(name: &str, token: &str) -> String {
+    let hash = token_hash(token);
+    format!("\n[[token]]\nname = {name:?}\nsha256 = {hash:?}\n")
+}
