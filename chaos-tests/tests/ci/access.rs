@@ -1,7 +1,7 @@
 //! Access rules for BuildStream 2 and `buildbox-casd`, and on a node that joins.
 //!
-//! Protects: everybody pulls and CI pushes with a token, as the manual says; a client that may not
-//! push is told so, and still pulls.
+//! Protects: everybody pulls and CI pushes with a token, as the manual describes. A client that may
+//! not push gets an error, and can still pull.
 
 use std::{
     fs,
@@ -28,15 +28,15 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang: a trial runs `bst` some six times.
+/// Timeout that only a hang reaches. A trial runs `bst` about six times.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
-/// Creates the token `ci`; the file that has it.
+/// Creates the token `ci`, and returns the file that contains it.
 fn new_token(fleet: &Fleet) -> Result<PathBuf> {
     let create = ["access", "token", "ci", "--node", &fleet.node(0).admin];
     let token = fleet.node(0).dir.join("token");
-    // Below what it tells people.
+    // The secret is on the last line, below the instructions.
     let printed = fleet.weir(0, &create, STEP_LIMIT)?;
     let (secret, file) = (
         printed.lines().last().unwrap_or_default(),
@@ -53,7 +53,7 @@ fn new_token(fleet: &Fleet) -> Result<PathBuf> {
 const EVERYBODY_PULLS: &str = "[[rule]]\nwho = 'token:ci'\nmay = 'push'\n\
                                [[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
 
-/// It replays the log, which begins with a cluster that is open to anyone.
+/// A joining node replays the log, whose first entries leave the cluster open to anyone.
 #[test]
 fn a_joining_node_applies_no_earlier_rules() {
     Trial::run("rights-join", LIMIT, |trial| {
@@ -70,7 +70,7 @@ fn a_joining_node_applies_no_earlier_rules() {
         let new = fleet.make()?;
         fleet.join(new)?;
         fleet.start_node(new)?;
-        // Without a pause, so that the request arrives before the log.
+        // The loop does not sleep, so that a request arrives before the node has the log.
         let (deadline, url) = (Instant::now() + STEP_LIMIT, &fleet.node(new).client);
         loop {
             match BlockingClient::at(url)?.download(blob) {
@@ -107,7 +107,7 @@ mod long {
             let guest = Machine::new(trial, &bst, "guest", &tls_remotes(&fleet, None))?;
             guest.pull(&project, "app.bst", Deps::All)?;
 
-            // A build that may not push fails, with the number of PERMISSION_DENIED.
+            // A build that may not push fails with code 7, PERMISSION_DENIED.
             project.change()?;
             let Err(refused) = guest.build(&project, "app.bst") else {
                 bail!("a guest has pushed");
@@ -118,7 +118,7 @@ mod long {
                 lines.any(|line| line.contains("Failed to upload blob") && line.ends_with(": 7"));
             ensure!(says, "{refused}");
 
-            // With this rule it goes on, and nothing is kept.
+            // With this rule the push succeeds, but the cluster stores nothing.
             set_rules(&fleet, &format!("{EVERYBODY_PULLS}denied = 'skip'\n"))?;
             guest.push(&project, "app.bst", Deps::None)?;
             let other = Machine::new(trial, &bst, "other", &tls_remotes(&fleet, None))?;
@@ -127,7 +127,7 @@ mod long {
         });
     }
 
-    /// `buildbox-casd` asks `weir` for the token, and uploads with it what a client gives it.
+    /// `buildbox-casd` gets the token from `weir`, and uses it to forward the uploads of a client.
     #[test]
     fn casd_gets_its_token_from_weir() {
         Trial::run("rights-casd", LIMIT, |trial| {

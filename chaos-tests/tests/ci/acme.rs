@@ -43,7 +43,7 @@ fn nodes_renew_one_certificate_while_a_node_is_down() {
         let mut fleet = start(trial, &pebble, 3)?;
         let first = wait_shared(&pebble, &[0, 1, 2], None)?;
 
-        // The CA reaches only one node, so in one of these renewals it is not the one that orders.
+        // The CA reaches only one node, so in one of these renewals another node places the order.
         let mut held = eventually("a connection", STEP_LIMIT, || Client::connect(&pebble, 1))?;
         pebble.names.set_addresses(DOMAIN, vec![address(2)]);
         let second = wait_shared(&pebble, &[0, 1, 2], Some(&first))?;
@@ -94,7 +94,7 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
         )?;
         ensure!(!bazel.contains("tls_certificate"), "{bazel}");
 
-        // One node has its own copy, and the other gets it back from that.
+        // Node 1 still has its copy of the certificate, and node 0 gets it back from node 1.
         fleet.kill_all(&[0, 1])?;
         fs::write(fleet.node(0).data().join("acme.json"), "{\"scope")?;
         for node in [1, 0] {
@@ -112,7 +112,7 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
             ensure!(new.iter().all(|key| !keys.contains(key)), "one is the same");
             Ok(())
         })?;
-        // The CA accepts the requests of one node, and tells the other that they are repeated.
+        // The CA accepts the requests of one node, and rejects those of the other as duplicates.
         eventually("the end of the old keys", STEP_LIMIT, || {
             for node in fleet.nodes() {
                 let log = fs::read_to_string(node.log())?;
@@ -203,7 +203,7 @@ fn address(node: usize) -> Ipv4Addr {
     Ipv4Addr::new(127, 0, 0, 11 + node as u8)
 }
 
-/// Starts nodes one after the other. The name leads to the first.
+/// Starts nodes one after the other. The domain resolves to the first node.
 fn start(trial: &Trial, pebble: &Pebble, nodes: usize) -> Result<Fleet> {
     let mut options = Options::plain();
     options.nodes = 0;
@@ -233,7 +233,7 @@ fn start(trial: &Trial, pebble: &Pebble, nodes: usize) -> Result<Fleet> {
     Ok(fleet)
 }
 
-/// Waits until these nodes present one trusted certificate, other than an earlier one.
+/// Waits until these nodes present the same trusted certificate, and it differs from `earlier`.
 fn wait_shared(pebble: &Pebble, nodes: &[usize], earlier: Option<&[u8]>) -> Result<Vec<u8>> {
     eventually("one certificate on all nodes", STEP_LIMIT, || {
         let of = |node: &usize| Client::connect(pebble, *node)?.certificate();
@@ -245,7 +245,7 @@ fn wait_shared(pebble: &Pebble, nodes: &[usize], earlier: Option<&[u8]>) -> Resu
     })
 }
 
-/// Parts of the private keys of the certificate and of the account.
+/// Returns parts of the private keys of the certificate and of the account.
 fn saved_keys(fleet: &Fleet, node: usize) -> Result<[String; 2]> {
     let file = fleet.node(node).data().join("acme.json");
     ensure!(fs::metadata(&file)?.permissions().mode() & 0o077 == 0);

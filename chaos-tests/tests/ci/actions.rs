@@ -1,7 +1,7 @@
 //! The action cache of a cluster for tools that reach it through BuildStream.
 //!
-//! Protects: what a command made through one node is found through the others, with that node
-//! killed.
+//! Protects: a result that was stored through one node is found through the others after that node
+//! is killed.
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
@@ -21,11 +21,11 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang.
+/// Timeout that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
-/// A machine with a `buildbox-casd` of its own before one node.
+/// A machine with its own `buildbox-casd`, which connects to one node.
 struct Machine {
     name: &'static str,
     dir: PathBuf,
@@ -56,8 +56,8 @@ impl Machine {
         })
     }
 
-    /// Runs a command that prints something else each time. Returns what it printed, here or
-    /// where its result comes from.
+    /// Runs a command whose output differs on each execution, and returns the new or cached output.
+    /// Fails unless the cache hit or miss matches `from_cache`.
     fn run(&self, input: &str, from_cache: bool) -> Result<String> {
         let [file, output] = ["input", "output"].map(|name| self.dir.join(name));
         fs::write(&file, input)?;

@@ -20,7 +20,7 @@ fn a_short_life_loses_no_release_and_stays_close_to_lru() {
             trial,
             Span {
                 years: 1,
-                // The other nodes have then evicted the builds that the absent one still retains.
+                // At this size, the other nodes evict builds that the absent node still retains.
                 capacity_mib: 11,
                 nights_per_year: 100,
                 runs_alone: false,

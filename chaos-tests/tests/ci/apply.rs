@@ -16,7 +16,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang.
+/// Timeout that only a hang reaches.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 const RETENTION: &str = "[[retention.rule]]\nname = 'month'\nkeep = '30d'\n";
@@ -63,7 +63,7 @@ fn a_document_is_applied_only_if_it_is_valid_and_its_risks_are_confirmed() {
         trial.step("an invalid part, and a dry run");
         ensure_rejected(&fleet, &whole.replace("'6h'", "'6'"), "settings: lease")?;
         ensure_rejected(&fleet, &whole.replace(":ci", ":cd"), "there is no token")?;
-        // The node finds that the upstream is its own cluster.
+        // The node detects that the upstream is its own cluster.
         ensure_rejected(&fleet, &whole.replace("true", "false"), "upstream sdk: ")?;
         ensure_rejected(&fleet, &format!("{whole}{upstream}"), "two upstreams")?;
         let oversized = format!("{whole}upstream_token_file = '/{}'", "a".repeat(40_000));

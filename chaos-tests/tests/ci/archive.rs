@@ -1,6 +1,6 @@
 //! The archive in object storage, with SeaweedFS as the bucket.
 //!
-//! A server takes 15 s to start, so a test either shares one or has several steps.
+//! An S3 server takes 15 s to start, so a test either shares a server or has several steps.
 
 mod bucket_faults;
 mod disaster;
@@ -26,7 +26,7 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, synthetic_artifact::SyntheticArtifact},
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(900);
 const STEP_LIMIT: Duration = Duration::from_secs(120);
 
@@ -48,7 +48,7 @@ fn push_and_pin(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<()> {
     ask(fleet, 0, &["ref", "pin", &artifact.uri]).map(drop)
 }
 
-/// Fails if the ref does not exist.
+/// Returns `true` if the artifact is archived. Fails if its ref does not exist.
 fn is_archived(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<bool> {
     let mut rows = fleet.refs(0)?;
     rows.retain(|row| row.uri == artifact.uri);
@@ -81,7 +81,7 @@ fn wait_status(fleet: &Fleet, what: &str, is_met: impl Fn(&Value) -> bool) -> Re
     })
 }
 
-/// Fails unless `weir archive verify` checks some packs and finds nothing.
+/// Fails unless `weir archive verify` checks at least one pack and finds no damage.
 fn ensure_intact(fleet: &Fleet) -> Result<()> {
     let (exit, found) = report(fleet, 0, &["archive", "verify"])?;
     let has_packs = found["packs"].as_u64() > Some(0);
@@ -89,12 +89,12 @@ fn ensure_intact(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// An artifact of one file that is small enough to be stored in one piece.
+/// Returns an artifact with one file that is too small to be chunked.
 fn release(uri: &str, seed: u64) -> SyntheticArtifact {
     SyntheticArtifact::new(uri, [sample(seed, 50_000)])
 }
 
-/// A cluster of one node that has archived these releases, each in a pack of its own.
+/// Starts a cluster of one node and archives these releases, each in its own pack.
 fn cluster_with(trial: &Trial, bucket: &Bucket, releases: &[&SyntheticArtifact]) -> Result<Fleet> {
     let fleet = Fleet::on_loopback(trial, one_node(false))?;
     set_archive(&fleet, bucket, &[])?;
@@ -105,7 +105,7 @@ fn cluster_with(trial: &Trial, bucket: &Bucket, releases: &[&SyntheticArtifact])
     Ok(fleet)
 }
 
-/// Starts a new cluster of one node from nothing but the bucket.
+/// Starts a new cluster of one node from the bucket alone.
 fn restore_one_node(trial: &Trial, bucket: &Bucket) -> Result<Fleet> {
     let (url, args) = (bucket.url(), bucket.args());
     let mut words = vec!["--restore", &url];

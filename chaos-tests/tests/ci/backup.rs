@@ -1,8 +1,8 @@
 //! `weir backup` and `weir restore`.
 //!
-//! Protects: when all nodes have lost what Raft knew, refs, settings and access rules come
-//! back from a file, and the blobs are where they were; a backup needs no quorum; a restore
-//! neither opens the cluster nor drops a pin silently.
+//! Protects: when all nodes have lost their Raft state, refs, settings and access rules are
+//! restored from a file, and the blobs stay in place; a backup needs no quorum; a restore neither
+//! opens the cluster to anyone nor drops a pin silently.
 
 mod meaning;
 mod recorded_bucket;
@@ -31,14 +31,14 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang.
+/// Timeout that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(300);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
 const NODES: usize = 3;
 const REFS: u64 = 300;
 
-/// Ids of the nodes, and the files of their large blobs with their inodes.
+/// Returns the IDs of the nodes.
 fn ids(fleet: &Fleet) -> Result<BTreeSet<String>> {
     let words = ["status", "--json", "--node", &fleet.node(0).admin];
     let status: Value = serde_json::from_str(&fleet.weir(0, &words, COMMAND_LIMIT)?)?;
@@ -59,7 +59,7 @@ fn ask_with_bucket(
     ask(fleet, 0, &[command, &[&url], &args, flags].concat())
 }
 
-/// Runs a line of the shell, in which `$0` is `weir`; returns what it printed.
+/// Runs a shell command in which `$0` is `weir`, and returns its output.
 fn shell(trial: &Trial, line: &str) -> Result<String> {
     let mut command = Command::new("sh");
     command.args(["-ec", line]).arg(program::weir(trial)?);
@@ -110,7 +110,7 @@ fn a_backup_without_a_quorum_begins_a_cluster_that_is_never_open() {
         };
         ensure!(refs("running.json")? == refs("stopped.json")?);
 
-        // As it comes back from a mail program: with a byte order mark and CRLF.
+        // The backup is restored as a mail program delivers it: with a byte order mark and CRLF.
         let init = fleet.with_config("init", 2).join(" ");
         let init = format!("$0 {init} --keep-blobs --restore -");
         let damaged = shell(trial, &format!("head -n 2 running.json | {init}"));
@@ -179,7 +179,7 @@ fn a_restore_brings_pins_back_over_later_pushes_or_names_those_it_cannot() {
 mod long {
     use super::*;
 
-    /// As of a volume, or of a file system that can make them: the state of one moment.
+    /// The copy is a point-in-time state, like a snapshot of a volume or of a file system.
     #[test]
     fn a_cluster_of_one_node_starts_from_a_snapshot_of_its_volume() {
         Trial::run("snapshot", LIMIT, |trial| {
@@ -191,7 +191,7 @@ mod long {
                 client.push(&format!("urn:snapshot:{number}"), digest)?;
                 pushed.push(digest);
             }
-            // Nothing is written meanwhile.
+            // The node is paused so that it writes nothing during the copy.
             fleet.pause(0)?;
             let copy = fleet.make()?;
             let (from, to) = (fleet.node(0).data(), fleet.node(copy).data());
@@ -246,7 +246,7 @@ mod long {
             ensure!(said.contains(&format!("{REFS} refs")), "{said}");
             let before = ids(&fleet)?;
 
-            // Every node loses its journal and its state, and all of them begin a new cluster.
+            // Every node loses its journal and its state, and the nodes then form a new cluster.
             fleet.kill_all(&[0, 1, 2])?;
             for number in 0..NODES {
                 let data = fleet.node(number).data();

@@ -1,6 +1,6 @@
-//! Protects: `weir ref files`, `log`, `get` and `diff` show what real BuildStream has built, on both
-//! ports; every node knows the builds of all, also after a restart; the Connect page has a CA that
-//! works; and `api.browsing = false` closes the client port alone.
+//! Protects: `weir ref files`, `log`, `get` and `diff` show what real BuildStream has built, on
+//! both ports; every node lists the builds of all nodes, also after a restart; the Connect page
+//! offers a working CA; and `api.browsing = false` affects only the client port.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -97,7 +97,7 @@ fn without_browsing_only_the_admin_port_has_pages() {
     });
 }
 
-/// The body of a successful response.
+/// Runs `curl`, and returns the body of a successful response.
 fn curl(trial: &Trial, arguments: &[&str]) -> Result<String> {
     let mut curl = Command::new(require("curl", "curl")?);
     curl.args(["--silent", "--show-error", "--fail", "--noproxy", "*"]);
@@ -197,7 +197,7 @@ fn remember_builds(fleet: &mut Fleet) -> Result<()> {
     until("the builds of the restarted node", STEP_LIMIT, || {
         Ok((builds(fleet, 1)?.matches("./build?").count() == before).then_some(()))
     })?;
-    // Each node reconnects in its own time.
+    // The other nodes reconnect to the restarted node at different times.
     eventually("the findings of the restarted node", STEP_LIMIT, || {
         says(&fleet.get(0, "/ui/rebuilds")?.1, "os/stamp")
     })

@@ -42,7 +42,7 @@ fn the_counts_are_those_of_buildstream_and_ccache() {
     });
 }
 
-/// Hits, misses and pushes of each run, the last first.
+/// Builds twice, and returns the hits, misses and pushes of each run, newest first.
 fn build_with_buildstream(trial: &Trial, url: &str) -> Result<Vec<[u64; 3]>> {
     let bst = BuildStream::install(trial, Release::Two)?;
     let project = Project::for_trial(trial, SourceKind::Local, 6_900)?;

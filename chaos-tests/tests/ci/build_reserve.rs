@@ -1,5 +1,6 @@
 //! Protects: with `build_reserve`, neither rules nor pins take the space that builds need, and
-//! nothing that they have protected is lost. What was pushed at the limit is retained later.
+//! nothing that they already protect is lost. A ref pushed at the limit is retained once there is
+//! space.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 

@@ -20,14 +20,14 @@ use weir_chaos_tests::{
     },
 };
 
-/// A trial starts a cluster and runs `bst` some ten times.
+/// Timeout of a trial, which starts a cluster and runs `bst` about ten times.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// One command of `weir`, or one call.
+/// Timeout of one `weir` command or one request.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// A cache that has nothing to evict refuses what is pushed to it, and no build
-/// fails for that: not before a crash of the cache, nor after it.
+/// A full cache that can evict nothing drops pushes. No build fails because of that, before or
+/// after a crash of the cache.
 #[test]
 fn a_full_cache_ends_no_build() {
     Trial::run("bst2-full", LIMIT, |trial| {
@@ -66,8 +66,8 @@ fn a_full_cache_ends_no_build() {
     });
 }
 
-/// A large blob is refused half-way, while the small one that BuildStream then pushes would fit.
-/// One of the pushes goes through a node that has refused nothing.
+/// A large blob is rejected halfway, although the small blob that BuildStream pushes next would
+/// fit. One of the pushes goes through a node that has rejected nothing.
 #[test]
 fn a_push_is_answered_after_a_large_blob_was_refused() {
     push_after_a_rejected_upload("nearly-full", false);
@@ -112,7 +112,7 @@ fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
         })?;
         ensure!(code == Some(Code::ResourceExhausted), "{code:?}");
         for client in &clients {
-            // This client reports an OK with `weir-not-kept` as a refusal.
+            // This client reports an OK response with `weir-not-kept` as a rejection.
             let told = client.push("urn:a", skipped).map_err(|it| it.message);
             ensure!(
                 told.as_ref().is_err_and(|it| it.starts_with("not kept")),
@@ -126,8 +126,8 @@ fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
 mod long {
     use super::*;
 
-    /// Sources and artifacts live on the same server, and sources come back from
-    /// it when upstream is gone and the machine's own cache is empty.
+    /// Sources and artifacts are stored on the same server. BuildStream fetches the sources from
+    /// there when the upstream is gone and the local cache is empty.
     #[test]
     fn sources_come_from_the_cluster_when_upstream_is_gone() {
         Trial::run("bst2-sources", LIMIT, |trial| {
@@ -156,8 +156,8 @@ mod long {
         });
     }
 
-    /// Artifacts that were pushed to one node are pulled from every other, while a node is
-    /// killed, while it is away and after it came back.
+    /// Artifacts that were pushed to one node can be pulled from the others, before that node is
+    /// killed, while it is down and after its restart.
     #[test]
     fn artifacts_survive_a_node_that_is_killed() {
         Trial::run("bst2-kill", LIMIT, |trial| {
@@ -184,7 +184,7 @@ mod long {
 
             project.change()?;
             builder.point_at(&Remotes::artifacts(&two))?;
-            // The unchanged base is there already, pushed to the node that is dead.
+            // The unchanged base is skipped, because it was pushed to the node that is now dead.
             builder.build(&project, "app.bst")?.insist("Push", 2, 1)?;
             let changed = builder.checkout(&project, "app.bst")?;
             assert!(

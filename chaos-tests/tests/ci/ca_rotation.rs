@@ -1,7 +1,7 @@
 //! `weir cluster-ca rotate`.
 //!
-//! Protects: an interrupted rotation is finished later, and nothing on the volume of a removed node
-//! admits a node afterwards.
+//! Protects: an interrupted rotation is finished later. After a rotation, nothing on the volume of
+//! a removed node lets a node join.
 
 use std::{
     fs,
@@ -28,7 +28,7 @@ use weir_chaos_tests::{
 };
 use weir_proto::bytestream::{WriteRequest, byte_stream_client::ByteStreamClient};
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -38,7 +38,7 @@ fn ca_file(fleet: &Fleet, node: usize) -> PathBuf {
     fleet.node(node).data().join("ca.pem")
 }
 
-/// The content of `ca.pem`, which has to be the same on all members.
+/// Returns the content of `ca.pem`. Fails unless it is the same on all members.
 fn common_ca(fleet: &Fleet) -> Result<String> {
     let read = |node| fs::read_to_string(ca_file(fleet, node));
     let mut all: Vec<_> = Result::from_iter(fleet.members().into_iter().map(read))?;
@@ -47,7 +47,7 @@ fn common_ca(fleet: &Fleet) -> Result<String> {
     Ok(all.remove(0))
 }
 
-/// An upload that is half sent, and so keeps connections between nodes in use.
+/// An unfinished upload, which keeps connections between nodes in use.
 struct SlowUpload {
     runtime: tokio::runtime::Runtime,
     messages: mpsc::Sender<WriteRequest>,
@@ -58,7 +58,8 @@ struct SlowUpload {
 impl SlowUpload {
     fn begin(url: &str, seed: u64) -> Result<Self> {
         const PIECE: usize = 1 << 20;
-        // Too small to be chunked: chunks go to other nodes in short calls, not in one stream.
+        // The blob is too small to be chunked. Chunks would go to other nodes in short calls, not
+        // in one stream.
         const PIECES: usize = 15;
         let data = sample(seed, PIECES * PIECE);
         let name = upload_name(Digest::of(&data), seed);
@@ -71,7 +72,7 @@ impl SlowUpload {
             client.write(ReceiverStream::new(queue)).await?;
             Ok(())
         });
-        // More than the flow control window holds: the node has begun to pass it on.
+        // This exceeds the flow control window, so the node has started to forward the upload.
         for index in 0..PIECES - 1 {
             messages.blocking_send(piece(index))?;
         }
@@ -149,7 +150,7 @@ fn the_volume_of_a_removed_node_is_useless_after_a_rotation() {
     });
 }
 
-/// The files below a directory that contain a text, sorted.
+/// Returns the sorted paths of the files below a directory that contain a text.
 fn files_with(dir: &Path, text: &str) -> Result<Vec<PathBuf>> {
     let mut grep = Command::new("grep");
     let found = grep.args(["-rlF", "-e", text]).arg(dir).output()?.stdout;

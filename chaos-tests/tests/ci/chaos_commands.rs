@@ -12,7 +12,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// The comparison of nodes would pass whatever they hold if it did not see all of their state.
+/// The comparison of nodes would miss differences in any state that this view omits.
 #[test]
 fn the_applied_state_of_a_node_shows_refs_pins_settings_and_access_rules() {
     Trial::run("applied-state", Duration::from_secs(300), |trial| {

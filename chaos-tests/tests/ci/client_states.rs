@@ -1,9 +1,10 @@
-//! Protects: the tables of clients in the manual are true. This has one row for each protocol, and
-//! `long::clients::states` the others.
+//! Protects: the tables of clients in the manual are correct. This module checks one row for each
+//! protocol, and `long::clients::states` checks the others.
 
 use weir_chaos_tests::workloads::printed_config::{Tool, check_cache_states, check_states};
 
-/// A renewed token takes BuildStream over a minute, so its daily use is in the long suite.
+/// BuildStream needs over a minute to pick up a renewed token, so the long suite tests its daily
+/// use.
 #[test]
 fn buildstream() {
     check_cache_states("states-buildstream", "BuildStream 2.8.1", Tool::buildstream);

@@ -1,6 +1,6 @@
 //! Nodes whose clocks are wrong.
 //!
-//! Protects: they reach each other over TLS, and purges select by cluster time.
+//! Protects: such nodes reach each other over TLS, and purges select by cluster time.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,7 +16,7 @@ use weir_chaos_tests::{
 };
 use weir_proto::reapi::ActionResult;
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(200);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
@@ -55,7 +55,7 @@ fn a_purge_by_time_depends_on_no_clock_of_a_writer_or_of_the_operator() {
             ..Options::plain()
         };
         let fleet = Fleet::on_loopback(trial, options)?;
-        // Commands keep the true time, which is then ahead of the cluster's.
+        // Commands use the real time, which is then ahead of the cluster's time.
         for (node, hours) in [(0, -3), (1, -3), (2, -6)] {
             fleet.step_clock(node, hours * 3_600)?;
         }

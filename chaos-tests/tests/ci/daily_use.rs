@@ -1,7 +1,7 @@
 //! The command line as people and scripts use it.
 //!
-//! Protects: no token travels in plain text by surprise; every command takes the same
-//! credentials; `weir doctor` and `weir check-config` name what is wrong; reports have `--json`.
+//! Protects: no token is sent in plain text unexpectedly; every command takes the same credentials;
+//! `weir doctor` and `weir check-config` name what is wrong; reports have `--json`.
 
 mod check_config;
 mod credentials;
@@ -26,11 +26,11 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(300);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// What a command has done.
+/// The exit code and output of a command.
 #[derive(Debug)]
 struct Ran {
     code: Option<i32>,
@@ -43,7 +43,7 @@ impl Ran {
         serde_json::from_str(&self.out).with_context(|| format!("{self:?}"))
     }
 
-    /// Insists on the exit code, and on a text in either output.
+    /// Fails unless the command exited with `code` and printed `text` to stdout or stderr.
     fn ends(&self, code: i32, text: &str) -> Result<()> {
         let says = self.out.contains(text) || self.err.contains(text);
         ensure!(
@@ -54,13 +54,13 @@ impl Ran {
     }
 }
 
-/// Runs a line as a shell would, `NAME=value` included, in the trial's directory and with no other
-/// variables. Words have no spaces.
+/// Runs `weir` with the words of a line, in the trial's directory. Leading `NAME=value` words are
+/// the only environment variables. A word cannot contain spaces.
 fn weir(trial: &Trial, line: &str) -> Result<Ran> {
     run_line(trial, Command::new(program::weir(trial)?), line)
 }
 
-/// As [`weir`], for any command.
+/// Like [`weir`], but runs any command.
 fn run_line(trial: &Trial, mut command: Command, line: &str) -> Result<Ran> {
     command.env_clear().current_dir(trial.dir());
     let mut words = line.split_whitespace().peekable();
@@ -77,8 +77,8 @@ fn run_line(trial: &Trial, mut command: Command, line: &str) -> Result<Ran> {
     })
 }
 
-/// A node with TLS from which everybody pulls, and to which CI pushes with `ci.token` or with
-/// `ci.crt` and `ci.key`. These files and `ca.pem` are in the trial's directory.
+/// Starts a node with TLS from which everybody pulls, and to which CI pushes with `ci.token` or
+/// with `ci.crt` and `ci.key`. These files and `ca.pem` are in the trial's directory.
 fn secured_node(trial: &Trial, settings: &[&str]) -> Result<Fleet> {
     let mut options = one_node(true);
     let settings = settings.iter().map(|setting| (*setting).to_owned());

@@ -1,4 +1,4 @@
-//! Builds against a cluster without a quorum, or without room.
+//! Builds against a cluster without a quorum, or without free space.
 
 use std::{fs, time::Duration};
 
@@ -17,18 +17,18 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// A machine with the configuration that `weir client-config` prints on the first node.
+/// Returns a machine with the configuration that `weir client-config` prints on the first node.
 fn machine(fleet: &Fleet, bst: &BuildStream, name: &str) -> Result<Machine> {
     let machine = Machine::new(fleet.trial(), bst, name, &Remotes::none())?;
     machine.paste(&ask(fleet, 0, &["client-config"])?)?;
     Ok(machine)
 }
 
-/// The only voter leads, and every upload needs the other node.
+/// The first node is the only voter and stays the leader, but every upload needs the other node.
 #[test]
 fn a_build_succeeds_without_a_write_quorum_of_volumes() {
     Trial::run("degraded-no-volumes", LIMIT, |trial| {
@@ -71,8 +71,8 @@ fn a_full_cache_fails_no_build_with_the_printed_configuration() {
 mod long {
     use super::*;
 
-    /// The last node of three, restarted, serves what was pushed and misses the rest. A build that
-    /// would push is warned, and succeeds.
+    /// The last node of three serves what was pushed, even after a restart, and reports other refs
+    /// as misses. A build that tries to push gets a warning, and succeeds.
     #[test]
     fn a_build_succeeds_through_the_last_node() {
         Trial::run("degraded-last-node", LIMIT, |trial| {

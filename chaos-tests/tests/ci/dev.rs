@@ -42,8 +42,8 @@ mod long {
         });
     }
 
-    /// Every node is killed in the same instant, in the middle of pushes: what
-    /// was acknowledged is there again, whole, through every node.
+    /// All nodes are killed at the same moment, during pushes. Afterwards, every node serves each
+    /// acknowledged push completely.
     #[test]
     fn a_crash_of_all_nodes_at_once_loses_nothing_acknowledged() {
         Trial::run("dev-crash", LIMIT, |trial| {

@@ -16,11 +16,11 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(900);
 const STEP_LIMIT: Duration = Duration::from_secs(240);
 
-/// Words of a command for the first node.
+/// Returns the arguments of a command, with the first node as its target.
 fn at_first<'a>(fleet: &'a Fleet, words: &[&'a str]) -> Vec<&'a str> {
     [words, &["--node", &fleet.node(0).admin]].concat()
 }
@@ -32,7 +32,7 @@ fn weir(fleet: &Fleet, words: &[&str]) -> Result<String> {
 #[test]
 fn commands_show_requests_and_health_and_report_without_secrets() {
     Trial::run("looking", LIMIT, |trial| {
-        // With this capacity in it, the configuration file is valid by itself.
+        // This capacity makes the configuration file valid by itself.
         let mut options = Options::plain();
         options.volume.bytes = 100 << 30;
         let mut fleet = Fleet::on_loopback(trial, options)?;
@@ -45,7 +45,7 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
         let client = BlockingClient::of(fleet.node(2))?;
         until("a request to be shown", STEP_LIMIT, || {
             client.upload(sample(1, 10))?;
-            // It comes first, and has to be hidden.
+            // The probe comes before the fetch, and `weir tail` must hide it.
             ensure!(client.probe().is_err());
             ensure!(client.fetch("urn:never").is_err());
             Ok(tail.is_finished().then_some(()))
@@ -72,7 +72,7 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
             })?;
         }
 
-        // Without a majority, as when it is needed most.
+        // The report is created without a majority, which is when it is needed most.
         let paths = [
             fleet.node(0).config(),
             fleet.node(0).log(),

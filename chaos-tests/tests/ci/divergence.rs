@@ -17,7 +17,7 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -27,7 +27,7 @@ fn settled(trial: &Trial, options: Options) -> Result<Fleet> {
     Ok(fleet)
 }
 
-/// Pushes a ref through a node, and waits for a leader if it has to.
+/// Pushes a ref through a node, and waits for a leader if necessary.
 fn push(fleet: &Fleet, number: usize, uri: &str) -> Result<()> {
     let client = BlockingClient::of(fleet.node(number))?;
     until(format!("a push of {uri}"), STEP_LIMIT, || {
@@ -50,7 +50,7 @@ fn wait_log(fleet: &Fleet, number: usize, text: &str) -> Result<()> {
     })
 }
 
-/// Copies the data directory of a running node as of one moment.
+/// Takes a point-in-time copy of the data directory of a running node.
 fn snapshot(fleet: &mut Fleet, number: usize, to: &Path) -> Result<()> {
     fleet.pause(number)?;
     copy_dir(&fleet.node(number).data(), to)?;
@@ -84,7 +84,7 @@ fn the_original_of_a_cloned_volume_exits_and_says_why() {
         let mut fleet = settled(trial, Options::plain())?;
         let original = (fleet.wait_leader()? + 1) % 3;
         let clone = fleet.make()?;
-        // The leader refuses a copy that lacks an entry, as one of a retention pass.
+        // The leader rejects a copy that is missing an entry, such as one from a retention pass.
         until("the clone to take over", STEP_LIMIT, || {
             if fleet.has_ended(clone)? {
                 let data = fleet.node(clone).data();
@@ -118,7 +118,7 @@ fn a_node_whose_clock_is_a_year_ahead_ends_no_pin() {
         let client = BlockingClient::of(fleet.node(wrong))?;
         let pinned = client.fetch(uri)?;
         client.push(uri, client.upload(sample(1, 100))?)?;
-        // It reports that it has left a pinned ref alone.
+        // The command may fail, because it reports that it has skipped a pinned ref.
         let _ = ask(&fleet, wrong, &["ref", "rm", uri]);
         ensure!(client.fetch(uri)? == pinned, "the pinned ref was replaced");
         Ok(())
@@ -159,7 +159,7 @@ mod long {
             wait_log(&fleet, 2, "differs from the leader")?;
             let aside = fleet.node(2).data().join("left/diverged/raft/log");
             ensure!(aside.is_dir(), "its log was not kept");
-            // It votes again, also after a restart.
+            // The node votes again, also after a restart.
             wait_log(&fleet, 2, "may vote again")?;
             fleet.kill(0);
             fleet.stop(2)?;
@@ -181,7 +181,7 @@ mod long {
             for directory in ["raft", "state"] {
                 fs::remove_dir_all(fleet.node(0).data().join(directory))?;
             }
-            // The second start must remember it.
+            // At its second start, the node must remember that it has lost its log.
             fleet.start_node(0)?;
             wait_log(&fleet, 0, "the Raft log is gone")?;
             fleet.kill(0);
@@ -210,7 +210,7 @@ mod long {
             fleet.kill(victim);
             restore(&fleet, victim, &saved)?;
             says(&fleet.start_refused(victim)?, "is an older copy")?;
-            // Only the leader knew better.
+            // Only the leader knew that the copy is outdated.
             fleet.kill(leader);
             fleet.start_node(victim)?;
             let change = ask(&fleet, behind, &["settings", "set", "lease=7h"]);

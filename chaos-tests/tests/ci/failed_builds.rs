@@ -213,7 +213,7 @@ impl Site {
         Ok(self.machine("faulty")?.with_max_open_files(FEW_OPEN_FILES))
     }
 
-    /// Checks that a build fails, and shows the log of the faulty machine.
+    /// Fails unless the build fails and prints the log of the faulty machine.
     fn build_fails(&self, machine: &Machine, mode: &str) -> Result<()> {
         let built = machine.bst(&self.project, &[mode, "build", APP]);
         ensure!(built.is_err(), "the build has succeeded");

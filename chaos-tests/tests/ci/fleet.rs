@@ -1,5 +1,4 @@
-//! Fleets in a testbed: nodes are killed, paused, cut off and partitioned, and come
-//! back.
+//! Fleets in a testbed: nodes recover from kills, pauses, power cuts and partitions.
 
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ fn three() -> Options {
     }
 }
 
-/// A node whose clock is days off serves on, and its log tells the time.
+/// A node keeps serving when its clock jumps by days, and its log shows the new time.
 #[test]
 fn clocks_step_under_a_running_node() {
     let options = Options {
@@ -33,7 +32,7 @@ fn clocks_step_under_a_running_node() {
     };
     in_a_testbed("fleet-clock", LIMIT, options, |fleet| {
         let day = 24 * 3600;
-        // Its own words: every line of its log begins with the date.
+        // Every line of the node's log begins with the date according to its clock.
         let year = |fleet: &Fleet| -> Result<String> {
             let log = std::fs::read_to_string(fleet.node(0).log())?;
             let last = log.lines().last().unwrap_or_default();
@@ -67,7 +66,7 @@ mod long {
             let third = fleet.wait_other_leader(next)?;
             fleet.resume(next)?;
 
-            // The leader alone, while clients still reach it.
+            // The leader is isolated from its peers, while clients still reach it.
             let alone = fleet.namespace_number(third)?;
             let others = (1..=3).filter(|namespace| *namespace != alone);
             let cuts = others.flat_map(|namespace| rig::testbed::both(alone, namespace));

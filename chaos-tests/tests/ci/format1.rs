@@ -26,11 +26,12 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(300);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Environment variable with the path of a `weir` of 7b22a1f, which then writes missing archives.
+/// Environment variable with the path of a `weir` built from 7b22a1f. If it is set, that program
+/// writes any missing archives.
 const PROGRAM_VARIABLE: &str = "WEIR_FORMAT_1_PROGRAM";
 
 const NODES: [usize; 3] = [0, 1, 2];
@@ -66,7 +67,7 @@ fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
                 fleet.insist_running(node)?;
                 let logged = fs::read(&log)?;
                 let logged = String::from_utf8_lossy(&logged[before..]);
-                // The kill before may have come too late.
+                // The previous kill may have come after this phase.
                 Ok((logged.contains(phase) || logged.contains("serving")).then_some(()))
             })?;
             fleet.kill(node);
@@ -81,7 +82,7 @@ fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
     });
 }
 
-/// In a testbed, since the nodes have to find each other at the addresses in the archives.
+/// This test needs a testbed, because the nodes must have the addresses stored in the archives.
 #[test]
 fn a_cluster_is_migrated_whose_nodes_stopped_at_different_positions() {
     Trial::run("format-1-cluster", LIMIT, |trial| {
@@ -110,7 +111,7 @@ fn a_cluster_is_migrated_whose_nodes_stopped_at_different_positions() {
             fs::copy(data[1].join("migration/ca.pem"), dir.join("ca.pem"))?;
         }
 
-        // The node that lacks the later refs comes first.
+        // The node that is missing the later refs starts first.
         fleet.start_all(&[2, 1, 0])?;
         for node in NODES {
             check(&fleet, node)?;
@@ -126,7 +127,7 @@ fn a_cluster_is_migrated_whose_nodes_stopped_at_different_positions() {
                 names == Some(3) && row(&status, "n1")["weight"] == 2,
                 "{status}"
             );
-            // After `weir finalize` they compare checksums of their state.
+            // After `weir finalize`, the nodes compare checksums of their state.
             let own = row(&status, &fleet.node(node).name);
             ensure!(own["state_reloads"] == 0, "{status}");
         }
@@ -139,7 +140,7 @@ fn archive(name: &str) -> PathBuf {
     program::workspace().join(file)
 }
 
-/// The program that is to write an archive.
+/// Returns the old program if it is configured and the archive does not exist yet.
 fn writer(archive: &Path) -> Option<PathBuf> {
     let given = env::var_os(PROGRAM_VARIABLE).map(PathBuf::from);
     given.filter(|_| !archive.exists())
@@ -154,7 +155,7 @@ fn options(folder: &'static str, program: Option<PathBuf>) -> Options {
     }
 }
 
-/// Rewrites the configuration of a node with the keys of 7b22a1f, and appends to it.
+/// Rewrites the configuration of a node with the keys of 7b22a1f, and appends `more`.
 fn use_old_config(fleet: &Fleet, node: usize, more: &str) -> Result<()> {
     let file = fleet.node(node).config();
     let text = fs::read_to_string(&file)?
@@ -210,7 +211,7 @@ fn fill(fleet: &Fleet, life: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a node has everything in the archives, and takes a push.
+/// Fails unless a node has everything in the archives and accepts a push.
 fn check(fleet: &Fleet, node: usize) -> Result<()> {
     let client = BlockingClient::of(fleet.node(node))?;
     until("the node to take pushes", COMMAND_LIMIT, || {
@@ -229,7 +230,7 @@ fn with_snapshots() -> String {
     format!("[raft]\nsnapshot_entries = {SNAPSHOT_ENTRIES}\n")
 }
 
-/// A node that was stopped, started again, and killed.
+/// Writes the archive of a single node that was stopped, restarted and killed.
 fn write_node(trial: &Trial, old: PathBuf, release: &Artifact, archive: &Path) -> Result<()> {
     let mut fleet = Fleet::on_loopback(trial, options("old", Some(old)))?;
     fleet.make()?;
@@ -247,8 +248,8 @@ fn write_node(trial: &Trial, old: PathBuf, release: &Artifact, archive: &Path) -
     pack(trial, &fleet.node(0).data(), archive)
 }
 
-/// Three nodes with two copies of each blob. n3 was stopped halfway; the others were killed during a
-/// handoff. n2 has no snapshot, so it replays every command.
+/// Writes the archives of three nodes with two copies of each blob. n3 is stopped halfway, and the
+/// others are killed during a handoff. n2 has no snapshot, so it replays every command.
 fn write_cluster(
     trial: &Trial,
     old: PathBuf,

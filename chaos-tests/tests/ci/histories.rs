@@ -1,6 +1,6 @@
-//! Operator histories: a few seeds, and the shortest history of each fault that Weir has had.
+//! Operator histories: a few seeds, and the shortest history that reproduces each past bug.
 //!
-//! Every history ends with a check of all promises, including a restore from the bucket alone.
+//! Every history ends with a check of all guarantees, including a restore from the bucket alone.
 
 use anyhow::{bail, ensure};
 use weir_chaos_tests::{
@@ -19,7 +19,7 @@ fn assert_passes(history: History, accept: fn(&Played) -> anyhow::Result<()>) {
     });
 }
 
-/// Every step must take effect, or the history would not test what its name says.
+/// Plays a history. Every step must take effect, or the test would not check what its name says.
 fn check(history: &str) {
     assert_passes(history.parse().unwrap(), |played| {
         ensure!(played.skipped.is_empty(), "no effect: {:?}", played.skipped);

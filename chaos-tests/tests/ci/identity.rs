@@ -1,5 +1,5 @@
-//! Node identity: no removed node comes back, no copy of a node takes part beside it or
-//! after it, and two clusters never become one.
+//! Node identity: a removed node cannot return, a copy of a node cannot take part alongside or
+//! after the original, and two clusters never merge.
 
 use std::{fs, time::Duration};
 
@@ -17,18 +17,17 @@ use weir_chaos_tests::{
 
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Limit from the start of a load until its pushes are acknowledged: a bound for a
-/// hang, no expectation.
+/// Timeout for the pushes of a load to be acknowledged. Only a hang reaches it.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Pushes of each round.
+/// Number of pushes in each round.
 const PUSHES: usize = 15;
 
 fn three_nodes(trial: &Trial) -> Result<Fleet> {
     Fleet::on_loopback(trial, Options::plain())
 }
 
-/// Pushes through these nodes; returns the finished load.
+/// Pushes through these nodes, and returns the result of the load.
 fn push(trial: &Trial, fleet: &Fleet, through: &[usize], seed: u64) -> Result<LoadResult> {
     trial.step(format!(
         "pushing through {} nodes, seed {seed}",
@@ -42,7 +41,7 @@ fn push(trial: &Trial, fleet: &Fleet, through: &[usize], seed: u64) -> Result<Lo
     load.finish()
 }
 
-/// Insists that each of these nodes has everything of each load.
+/// Fails unless each of these nodes serves everything that each load pushed.
 fn confirm(fleet: &Fleet, nodes: &[usize], loads: &[&LoadResult]) -> Result<()> {
     for number in nodes {
         for done in loads {
@@ -55,7 +54,7 @@ fn confirm(fleet: &Fleet, nodes: &[usize], loads: &[&LoadResult]) -> Result<()> 
 mod long {
     use super::*;
 
-    /// A second `init` or `join` never touches a node that is there.
+    /// A second `init` or `join` never changes an existing node.
     #[test]
     fn a_directory_is_made_a_node_once() {
         Trial::run("identity-twice", LIMIT, |trial| {
@@ -81,7 +80,7 @@ mod long {
         });
     }
 
-    /// A node that was removed while it was away is told so when it comes back.
+    /// A node that was removed while it was down reports the removal at its next start.
     #[test]
     fn a_removed_node_does_not_come_back() {
         Trial::run("identity-removed", LIMIT, |trial| {
@@ -98,7 +97,7 @@ mod long {
             ensure!(row(&status, "n3").is_null(), "n3 is back: {status}");
             fleet.wait_settled()?;
             confirm(&fleet, &[0, 1], &[&before, &after])?;
-            // The same machine is welcome as a new node.
+            // The same machine can join as a new node.
             fleet.erase(2)?;
             fleet.join(2)?;
             fleet.start_all(&[2])?;
@@ -107,7 +106,7 @@ mod long {
         });
     }
 
-    /// A voter that forgot what it promised could elect a leader that lacks
+    /// A voter that has forgotten its votes and log entries could elect a leader that is missing
     /// acknowledged refs.
     #[test]
     fn a_rolled_back_voter_is_refused_and_does_no_harm() {
@@ -129,14 +128,15 @@ mod long {
             let said = fleet.start_refused(victim)?;
             says(&said, "is an older copy")?;
             says(&said, "weir join")?;
-            // Refused as well with one other node alone, which it could outvote.
+            // The copy is also rejected when only one other node runs, with which it could form a
+            // majority.
             fleet.kill(1);
             says(&fleet.start_refused(victim)?, "is an older copy")?;
             fleet.start_all(&[1])?;
             let third = push(trial, &fleet, &[1, 2], 6006)?;
             confirm(&fleet, &[1, 2], &[&first, &second, &third])?;
 
-            // What was moved away is the node, and goes on.
+            // With its current data directory back, the node works again.
             fs::rename(&data, &old)?;
             fs::rename(&new, &data)?;
             fleet.start_all(&[victim])?;
@@ -145,8 +145,8 @@ mod long {
         });
     }
 
-    /// Two clusters whose nodes have the same names, and one node of each at the
-    /// other's address.
+    /// Two clusters have nodes with the same names, and one node of each takes the address of its
+    /// counterpart.
     #[test]
     fn clusters_that_meet_at_swapped_addresses_stay_apart() {
         Trial::run("identity-swap", LIMIT, |trial| {
@@ -161,7 +161,7 @@ mod long {
             one.kill(2);
             two.kill(2);
             Fleet::swap_ports((&mut one, 2), (&mut two, 2))?;
-            // A stranger answers where the first cluster knows its third node.
+            // A node of the second cluster now responds at the address of the first cluster's n3.
             two.start_all(&[2])?;
             let ours_later = push(trial, &one, &[0, 1], 6009)?;
             until("a stranger not to pass for n3", STEP_LIMIT, || {

@@ -1,7 +1,7 @@
 //! `weir import`.
 //!
-//! Protects: whoever moves from another cache server finds everything here that was there,
-//! and the command can be run again.
+//! Protects: an import from another cache server copies everything that the server had, and the
+//! command can be repeated.
 
 mod buildstream;
 mod incomplete;
@@ -32,11 +32,11 @@ use weir_proto::buildstream::v2::{
     GetReferenceRequest, reference_storage_client::ReferenceStorageClient,
 };
 
-/// A bound for a hang.
+/// Timeout that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(120);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// The file of a blob, as buildbox-casd has it.
+/// Returns the path of a blob in the layout of buildbox-casd.
 fn object(dir: &Path, digest: Digest) -> PathBuf {
     let hash = digest.hex();
     let (two, rest) = hash.split_at(2);
@@ -78,21 +78,21 @@ fn everything_of_another_server_is_taken_over() {
         for data in &blobs {
             names.push(put(&dir, data)?);
         }
-        // As bazel-remote has one.
+        // A blob in the layout of bazel-remote.
         let data = Bytes::from(vec![7; 3 << 20]);
         let digest = Digest::of(&data);
         let hash = digest.hex();
         let file = format!("cas.v2/{}/{hash}-{}-x7Y", &hash[..2], data.len());
         write(&dir.join(file), &zstd::encode_all(&*data, 1)?)?;
         names.push(digest);
-        // As BuildStream 1 has an artifact.
+        // An artifact in the layout of BuildStream 1.
         let tree = put(&dir, &encode_directory(&[("a", Entry::File(names[0]))]))?;
         let head = dir.join("cas/refs/heads/project/app/0a1b");
         write(&head, &tree.to_wire().encode_to_vec())?;
-        // And one that is damaged.
+        // A damaged blob.
         let damaged = put(&dir, b"damaged")?;
         write(&object(&dir, damaged), b"DAMAGED")?;
-        // And two that cannot be decompressed.
+        // Two blobs that cannot be decompressed.
         for len in [100, 2 << 20] {
             let hash = Digest::of(&vec![8; len]).hex();
             let file = format!("cas.v2/{}/{hash}-{len}-x7Y", &hash[..2]);
@@ -116,7 +116,8 @@ fn everything_of_another_server_is_taken_over() {
 
         let client = BlockingClient::of(fleet.node(0))?;
         for name in names {
-            // What is too large for an answer in one message is there if it is not missing.
+            // Larger blobs do not fit into one response. The second import has shown that they are
+            // present.
             if name.size < 3 << 20 {
                 client.read(name)?;
             }

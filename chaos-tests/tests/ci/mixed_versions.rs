@@ -17,7 +17,7 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-/// Includes building the last release, unless an earlier test has done so.
+/// Timeout of the trial. It includes building the last release, unless an earlier test has done so.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(2_400);
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -25,7 +25,8 @@ const LEADER: usize = 0;
 const VOTER: usize = 1;
 const LAGGING: usize = 2;
 
-/// Pushes that a node misses. With a snapshot every 10 entries, a leader retains at most 80.
+/// Number of pushes that a node misses. With a snapshot every 10 entries, a leader retains at most
+/// 80.
 const MISSED_PUSHES: u64 = 120;
 
 #[test]

@@ -21,7 +21,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(120);
 
@@ -31,10 +31,11 @@ const NIGHTS: usize = 10;
 const PACKAGES: usize = 40;
 const PACKAGE_BYTES: usize = 500_000;
 
-/// Of each node: enough for two whole images, and not for three.
+/// Capacity of each node. It is enough for two whole images, but not for three.
 const CAPACITY_MIB: u64 = 56;
 
-/// Name and content of each night's image. An updated package grows, which shifts all after it.
+/// Returns the name and content of each night's image. An updated package grows, which shifts all
+/// later packages.
 fn images() -> Vec<(String, Vec<u8>)> {
     let package = |seed: usize, growth| random::compressible(seed as u64, PACKAGE_BYTES + growth);
     let mut packages: Vec<_> = (0..PACKAGES).map(|seed| package(seed, 0)).collect();
@@ -45,7 +46,7 @@ fn images() -> Vec<(String, Vec<u8>)> {
     nights.collect()
 }
 
-/// The nights whose images a `weir ref list` with these options lists.
+/// Returns the nights whose images `weir ref list` lists with these options.
 fn listed(fleet: &Fleet, options: &[&str]) -> Result<Vec<usize>> {
     let rows = documents(
         fleet,
@@ -82,7 +83,7 @@ mod long {
             let mut fleet = Fleet::on_loopback(trial, options)?;
             let machine =
                 |name: &str, url: &str| Machine::new(trial, &bst, name, &Remotes::artifacts(url));
-            // Checks out an element with its dependencies, and compares these images.
+            // Checks out an element with its dependencies, and verifies the images of these nights.
             let verify = |machine: &Machine, element: &str, nights: &[usize]| -> Result<()> {
                 let dir = trial.dir().join(format!("checkout-{element}"));
                 let to = dir.display().to_string();
@@ -137,8 +138,9 @@ mod long {
             until("a retention pass", STEP_LIMIT, || {
                 Ok((fleet.status(0)?["retention_pass_pending"] == false).then_some(()))
             })?;
-            // Blobs that were read get a second chance, so the volumes have to fill twice. The rest
-            // makes up for uploads that a full node misses while the two others take them.
+            // Blobs that were read get a second chance, so the volumes have to fill twice. The
+            // extra half makes up for uploads that a full node misses while the other two accept
+            // them.
             displace(&fleet.node(0).client, 1, CAPACITY_MIB * 5 / 2)?;
             let reader = machine("late-reader", &fleet.node(1).client)?;
             reader.pull(&project, "image-0.bst", Deps::None)?;

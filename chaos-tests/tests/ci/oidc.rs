@@ -19,11 +19,12 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// The page that has the rules for a service, and the key-value space of its public project.
+/// The page of the manual with the rules for a CI service, and the key-value space of its public
+/// project.
 struct Recipe {
     service: &'static str,
     page: &'static str,
@@ -42,8 +43,8 @@ const GITLAB: Recipe = Recipe {
     space: "kv/os",
 };
 
-/// Sets the rules of a recipe, with the mock as the source of its keys. The project's space becomes
-/// the one that `put_and_get` uses.
+/// Sets the rules of a recipe, with the mock issuer as the source of its keys. The project's space
+/// is replaced with the one that `put_and_get` uses.
 fn follow_recipe(trial: &Trial, fleet: &Fleet, recipe: &Recipe, subject: &str) -> Result<Issuer> {
     let guide = fs::read_to_string(program::workspace().join(recipe.page))?;
     let mut blocks = guide
@@ -52,7 +53,7 @@ fn follow_recipe(trial: &Trial, fleet: &Fleet, recipe: &Recipe, subject: &str) -
     let entry = format!("[[jwt]]\nname = \"{}\"", recipe.service);
     let rules = blocks.find(|block| block.contains(&entry));
     let rules = rules.context("the guide has no such recipe")?;
-    // Setting rules for people would contact their provider.
+    // Rules for people are omitted, because setting them would contact the real provider.
     let parts = rules.split("\n\n");
     let for_jobs = parts.filter(|it| !it.contains("[login]") && !it.contains("person:"));
     let rules = Vec::from_iter(for_jobs).join("\n\n");
@@ -92,7 +93,8 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
 
         issuer.state.lock().key = 2;
         let rotated = token()?;
-        // At once, unless the first request has come before the first fetch.
+        // The new key works immediately, unless the first request came before the node's first key
+        // fetch.
         until("the new key", STEP_LIMIT, || {
             Ok((put_and_get(&fleet, &rotated)? == [200, 200]).then_some(()))
         })?;
@@ -171,7 +173,7 @@ fn a_github_job_gets_tokens_for_as_long_as_it_runs() {
             .as_str()
             .context("no header")?;
         ensure!(put_and_get(&fleet, header.trim_start_matches("Bearer "))? == [200, 200]);
-        // A pull request from a fork, and a job that has not asked for tokens.
+        // Neither a pull request from a fork nor a job that has not requested tokens gets one.
         for variables in [&variables[2..], &variables[..2]] {
             let response = get(variables)?;
             ensure!(response["headers"] == json!({}) && response["expires"].is_string());

@@ -1,5 +1,5 @@
-//! The upgrade from cluster version 11, which kept each pin in its refs and did not tell failed
-//! builds from successful ones.
+//! The upgrade from cluster version 11, which stored each pin in its refs and did not distinguish
+//! failed builds from successful ones.
 //!
 //! `data-directories/pins` has a data directory that [`record`] wrote with version 1.2.0, and the
 //! pins as that version listed them. Neither may change.

@@ -14,7 +14,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang, including the installation.
+/// Timeout that only a hang reaches. It includes the installation of the tool.
 const LIMIT: Duration = Duration::from_secs(900);
 
 #[test]

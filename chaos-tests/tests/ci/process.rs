@@ -11,11 +11,11 @@ use weir_chaos_tests::{
     },
 };
 
-/// As after a `kill -9`, when threads end one after the other.
+/// This state also occurs after a `kill -9`, when threads end one after the other.
 #[test]
 fn a_process_runs_until_its_last_thread_has_ended() {
     Trial::run("process-threads", Duration::from_secs(60), |trial| {
-        // The system call `exit` ends the calling thread alone.
+        // The system call `exit` ends only the calling thread.
         let script = "import ctypes, platform, threading, time\n\
                           threading.Thread(target=time.sleep, args=(600,)).start()\n\
                           number = 60 if platform.machine() == 'x86_64' else 93\n\

@@ -1,7 +1,8 @@
 //! Purges of chunked blobs.
 //!
-//! Protects: the chunks that only a purged blob uses are on no disk afterwards, also of a node that
-//! was down; other blobs stay whole; a corrected blob is cached during the erasure and after it.
+//! Protects: the chunks that only a purged blob uses are erased from every disk, even that of a
+//! node that was down; other blobs stay intact; a corrected blob is cached during and after the
+//! erasure.
 
 use std::{fs, thread, time::Duration};
 
@@ -52,7 +53,8 @@ fn is_readable(fleet: &Fleet, node: usize, blob: &Bytes) -> Result<bool> {
     })
 }
 
-/// The numbers of chunks that a purge of a blob would erase and spare; none if it is stored whole.
+/// Returns the numbers of chunks that a purge of a blob would erase and spare, or `None` if the
+/// blob is not chunked.
 fn chunks_of(fleet: &Fleet, blob: &Bytes) -> Result<Option<(u64, u64)>> {
     let report = documents(fleet, &["blob", "purge", &Digest::of(blob).hex()])?;
     Ok(report.iter().find_map(|document| {
@@ -69,7 +71,7 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
         let mut fleet = Fleet::on_loopback(trial, options)?;
         let data = [0, 1, 2].map(|node| fleet.node(node).data_outside());
 
-        // All of it is incompressible, so the secret is on disk as it is.
+        // The data is incompressible, so the secret appears verbatim on disk.
         let (base, update, secret) = (sample(1, 2 << 20), sample(2, 3 << 20), sample(3, 32));
         let image = |parts: &[&[u8]]| Bytes::from(parts.concat());
         let (front, back) = update.split_at(2 << 20);
@@ -132,7 +134,7 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
     });
 }
 
-/// The first chunk of a stored blob.
+/// Returns the first chunk of a stored blob.
 fn first_chunk(fleet: &Fleet, blob: &Bytes) -> Result<Bytes> {
     let request = SplitBlobRequest {
         blob_digest: Some(reapi::Digest {
@@ -151,8 +153,8 @@ fn first_chunk(fleet: &Fleet, blob: &Bytes) -> Result<Bytes> {
     Ok(blob.slice(..size))
 }
 
-/// A node that joins with an old volume has the purge repeated, but may fail before that, when
-/// repair has already copied its chunks. Here an upload takes the place of repair.
+/// The purge is repeated when a node joins with an old volume. The node may fail before that, when
+/// repair has already copied its chunks. In this test, an upload takes the place of repair.
 #[test]
 fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
     Trial::run("purge-chunks-returned", LIMIT, |trial| {
@@ -168,7 +170,8 @@ fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
         for is_recovered in [false, true] {
             trial.step(format!("a node joins and fails; recovery: {is_recovered}"));
             until("the chunk to be stored", STEP_LIMIT, || {
-                // Uploads of it are discarded until every member has finished the last erasure.
+                // Uploads of the chunk are discarded until every member has finished the last
+                // erasure.
                 upload(&fleet, 0, &chunk)?;
                 Ok(is_on_disk(&data, secret)?.then_some(()))
             })?;

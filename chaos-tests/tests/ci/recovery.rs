@@ -1,7 +1,7 @@
 //! `weir recover`.
 //!
-//! Protects: any surviving volume gives a working cluster with its refs, pins and rules; a
-//! cluster that works is not recovered by mistake; and members of the old one that come back stop.
+//! Protects: any surviving volume yields a working cluster with its refs, pins and rules; a working
+//! cluster is not recovered by mistake; and members of the old cluster stop if they return.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +22,7 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, load::content::Digest, pinned_release::PinnedRelease},
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(400);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -52,7 +52,7 @@ fn uri(number: u64) -> String {
     format!("urn:recovery:{number}")
 }
 
-/// Pushes refs, and waits for a leader if it has to.
+/// Pushes refs, and waits for a leader if necessary.
 fn push(fleet: &Fleet, node: usize, numbers: std::ops::Range<u64>) -> Result<()> {
     let client = BlockingClient::of(fleet.node(node))?;
     numbers.into_iter().try_for_each(|number| {
@@ -75,7 +75,7 @@ fn wait_served(fleet: &Fleet, node: usize, numbers: std::ops::Range<u64>) -> Res
     Ok(())
 }
 
-/// Names and hashes of all files in a directory.
+/// Returns the paths and digests of all files below a directory.
 fn contents(dir: &Path) -> Result<BTreeMap<String, Digest>> {
     let mut all = BTreeMap::new();
     for entry in fs::read_dir(dir)? {
@@ -127,7 +127,7 @@ fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejo
         says(&ask(&fleet, 2, &["access"])?, "may = \"push\"")?;
         says(&ask(&fleet, 2, &["settings", "--json"])?, "\"7h\"")?;
 
-        // Together they are a majority of the old cluster.
+        // Nodes 0 and 1 together are a majority of the old cluster.
         fleet.start_node(0)?;
         says(&fleet.start_refused(1)?, "weir join --keep-blobs")?;
         until("the other to stop", STEP_LIMIT, || {
@@ -234,7 +234,7 @@ mod long {
             fleet.start_node(newer)?;
             fleet.wait_status(newer, "a leader", |status| status["leader"].is_string())?;
 
-            // A failed fetch has its ref withdrawn if the blob is on no node.
+            // A failed fetch would withdraw its ref if the blob were on no node.
             let client = BlockingClient::of(fleet.node(newer))?;
             let misses = (0..40).filter(|number| client.fetch(&uri(*number)).is_err());
             ensure!(
@@ -273,7 +273,8 @@ mod long {
                 fs::remove_dir_all(&data)?;
                 copy_dir(&intact, &data)?;
                 let running = fleet.begin_weir(1, &words(&fleet, 1, &["--yes"]))?;
-                // No pause, since each stage lasts for a few milliseconds. The last one stays.
+                // The loop does not sleep, because each stage lasts a few milliseconds. Only `left`
+                // is permanent.
                 let began = Instant::now();
                 while !data.join(stage).exists() && !data.join("left").exists() {
                     ensure!(began.elapsed() < STEP_LIMIT, "it never reached {stage}");

@@ -1,5 +1,5 @@
-//! Protects: in a full store, the old value of a retained ref outlives newer garbage but does not
-//! hold its space, and a value that a revert has restored is retained again.
+//! Protects: in a full store, the old value of a retained ref is evicted after newer garbage, but
+//! can be evicted. A value that a revert has restored is retained again.
 
 use std::time::Duration;
 
@@ -85,7 +85,8 @@ fn run_retention_pass(fleet: &Fleet, number: u32) -> Result<()> {
     })
 }
 
-/// Waits for a whole run of the task that renews old values. That also moves the store's clock on.
+/// Waits for a whole run of the task that renews old values. The run also advances the store's
+/// clock.
 fn wait_for_renewal(fleet: &Fleet) -> Result<()> {
     let runs = || {
         let status = fleet.status(0)?;

@@ -1,9 +1,9 @@
-//! Bit rot at rest: in blobs, and in the files of Raft. Bytes are changed in a node's
-//! files while it is stopped.
+//! Bit rot in stored blobs and in Raft's files. The tests change bytes in the files of a stopped
+//! node.
 //!
-//! Protects: no wrong byte is sent, and damaged copies are replaced by those of others. The
-//! journal holds promises that nobody else can repeat for this node: it stops, and says how
-//! to go on. The applied state is a copy: it is built anew.
+//! Protects: no wrong byte is sent, and damaged copies are replaced from other replicas. No other
+//! node can restore a node's votes and acknowledgements, so a node with a damaged journal stops and
+//! says how to proceed. The applied state is derived, so it is rebuilt.
 
 mod losses;
 mod verify;
@@ -27,7 +27,7 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
-/// A bound for a hang, for trials as for single steps.
+/// Timeouts of a trial and of a single step. Only a hang reaches them.
 const LIMIT: Duration = Duration::from_secs(400);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -37,7 +37,7 @@ const RECORD_HEADER: usize = 16;
 const ENTRY: u8 = 1;
 const VOTE: u8 = 0x80;
 
-/// Three nodes that make snapshots early.
+/// Starts three nodes that take snapshots early.
 fn three(trial: &Trial) -> Result<Fleet> {
     let mut options = Options::plain();
     let settings = ["store.segment_bytes=1048576", "raft.snapshot_entries=20"];
@@ -45,7 +45,7 @@ fn three(trial: &Trial) -> Result<Fleet> {
     Fleet::on_loopback(trial, options)
 }
 
-/// The files of a folder and of all below it.
+/// Returns all files below a directory.
 fn files_below(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -58,11 +58,11 @@ fn files_below(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The file of a node that has the bytes of a blob, and where.
+/// Returns the file and the offset at which a node stores a blob.
 fn place(node: &Node, blob: &Bytes) -> Result<Option<(PathBuf, usize)>> {
     let head = &blob[..1_000];
     for file in files_below(&node.data().join("blobs"))? {
-        // It may have been removed meanwhile.
+        // The file may have been removed since it was listed.
         let bytes = fs::read(&file).unwrap_or_default();
         let at = bytes.windows(head.len()).position(|part| part == head);
         if let Some(at) = at
@@ -74,14 +74,14 @@ fn place(node: &Node, blob: &Bytes) -> Result<Option<(PathBuf, usize)>> {
     Ok(None)
 }
 
-/// Flips a bit of a file.
+/// Flips a bit in the byte at offset `at` of a file.
 fn flip(file: &Path, at: usize) -> Result<()> {
     let mut bytes = fs::read(file)?;
     bytes[at] ^= 0x04;
     Ok(fs::write(file, bytes)?)
 }
 
-/// Starts the first node, and waits until it takes part again.
+/// Starts the first node, and waits until it is active and knows a leader.
 fn bring_back(fleet: &mut Fleet) -> Result<()> {
     fleet.start_node(0)?;
     is_back(fleet)
@@ -94,13 +94,14 @@ fn is_back(fleet: &Fleet) -> Result<()> {
     status.map(drop)
 }
 
-/// Copies that are read heal at once, the others when they are scrubbed.
+/// A read repairs a damaged copy immediately. The scrub repairs the others.
 #[test]
 fn rotten_copies_are_never_sent_and_come_back_from_other_replicas() {
     Trial::run("rot-blobs", LIMIT, |trial| {
         let mut fleet = three(trial)?;
         let client = BlockingClient::of(fleet.node(0))?;
-        // One small and one large that will be read, one of each that will not.
+        // The test reads the first small and the first large blob, and leaves the others to the
+        // scrub.
         let blobs = [(1, 50_000), (2, 2 << 20), (3, 50_000), (4, 2 << 20)];
         let blobs = blobs.map(|(seed, len)| sample(seed, len));
         let uploads = blobs.iter().map(|blob| client.upload(blob.clone()));
@@ -135,14 +136,14 @@ fn rotten_copies_are_never_sent_and_come_back_from_other_replicas() {
             })?;
         }
 
-        // All by itself it has every one of them.
+        // The node now serves all four blobs without its peers.
         fleet.kill_all(&[1, 2])?;
         client.read_all(&names)?;
         fleet.insist_running(0)
     });
 }
 
-/// Pushes so many refs through the first node, each to a blob of its own.
+/// Pushes `count` refs through the first node, each with its own blob.
 fn push_refs(fleet: &Fleet, from: u64, count: u64) -> Result<Vec<(String, Digest)>> {
     let client = BlockingClient::of(fleet.node(0))?;
     let refs = (from..from + count).map(|number| {
@@ -154,8 +155,8 @@ fn push_refs(fleet: &Fleet, from: u64, count: u64) -> Result<Vec<(String, Digest
     refs.collect()
 }
 
-/// Insists that these nodes find every ref. "Not now" is asked again; "there is none" is a
-/// lie.
+/// Fails unless these nodes serve every ref. Other errors are retried, but a response that the ref
+/// does not exist is a failure.
 fn find(fleet: &Fleet, nodes: &[usize], refs: &[(String, Digest)]) -> Result<()> {
     for number in nodes {
         let client = BlockingClient::of(fleet.node(*number))?;
@@ -173,7 +174,7 @@ fn find(fleet: &Fleet, nodes: &[usize], refs: &[(String, Digest)]) -> Result<()>
     Ok(())
 }
 
-/// The files in a folder of the first node with this ending.
+/// Returns the sorted files with this suffix in a directory of the first node.
 fn files(fleet: &Fleet, folder: &str, ending: &str) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(fleet.node(0).data().join(folder))?;
     let files = entries.map(|entry| Ok(entry?.path()));
@@ -183,7 +184,7 @@ fn files(fleet: &Fleet, folder: &str, ending: &str) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// The file of the applied state.
+/// Returns the database file of the first node's applied state.
 fn rows(fleet: &Fleet) -> Result<PathBuf> {
     let state = fleet.node(0).data().join("state");
     let marker = fs::read_to_string(state.join("current"))?;
@@ -193,7 +194,7 @@ fn rows(fleet: &Fleet) -> Result<PathBuf> {
     Ok(state.join(name).join("db"))
 }
 
-/// The first journal segment, and the offset of the first payload of a kind in it.
+/// Returns the first journal segment, and the offset of its first payload of this kind.
 fn payload(fleet: &Fleet, kind: u8) -> Result<(PathBuf, usize)> {
     let segment = files(fleet, "raft/log", ".segment")?.remove(0);
     let bytes = fs::read(&segment)?;
@@ -232,12 +233,12 @@ fn a_damaged_journal_or_vote_stops_the_node_and_says_how_to_go_on() {
             ensure!(fs::read(&segment)? == before, "it was changed");
             flip(&segment, at)?;
         }
-        // Undone, all is well again.
+        // With the damage undone, the node starts again.
         bring_back(&mut fleet)?;
         find(&fleet, &[0], &refs)?;
         fleet.stop(0)?;
 
-        // What the message says to do.
+        // The test now follows the advice in the error message.
         let (segment, at) = payload(&fleet, ENTRY)?;
         flip(&segment, at)?;
         fleet.start_refused(0)?;
@@ -259,7 +260,8 @@ mod long {
     fn damaged_applied_state_is_built_anew() {
         Trial::run("rot-rows", LIMIT, |trial| {
             let mut fleet = three(trial)?;
-            // More than a snapshot's worth, so that both that and the journal count.
+            // These pushes exceed the snapshot interval, so the rebuild needs both a snapshot and
+            // the journal.
             let mut refs = push_refs(&fleet, 1, 30)?;
             let damages: [Damage; 3] = [
                 ("changed", |bytes| {
@@ -284,8 +286,8 @@ mod long {
         });
     }
 
-    /// While the applied state is there, its snapshot is not needed. Without both the node
-    /// gets them from the others, or says that it cannot go on.
+    /// A node does not need its snapshot while its applied state is intact. If both are damaged, it
+    /// gets the state from the other nodes, or exits with an explanation.
     #[test]
     fn a_damaged_snapshot_costs_no_ref() {
         Trial::run("rot-snapshot", LIMIT, |trial| {
@@ -305,7 +307,7 @@ mod long {
             find(&fleet, &[0], &refs)?;
             fleet.stop(0)?;
 
-            // Its head, and a place further on.
+            // The offsets are in the header and in the middle of the snapshot.
             for at in [24, middle] {
                 let file = snapshot(&fleet)?;
                 flip(&file, at)?;

@@ -17,11 +17,11 @@ use weir_chaos_tests::{
     workloads::routed_client::{Pauses, RoutedClient},
 };
 
-/// A bound for a hang, including the installation of Traefik.
+/// Timeout that only a hang reaches. It includes the installation of Traefik.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// More than the flow control windows on its way.
+/// Size of a blob that exceeds the flow control windows along the route.
 const LARGE_BYTES: usize = 12 << 20;
 
 #[test]
@@ -77,7 +77,7 @@ fn check(route: Route) {
     });
 }
 
-/// The end of a stream is a frame of its own, which may come after the node could respond.
+/// The end of a stream is a separate HTTP/2 frame, which may arrive after the node could respond.
 async fn late_ends(cluster: &RoutedCluster) -> Result<()> {
     let client = &RoutedClient::new(cluster)?;
     let uploads = stream::iter(0..200).map(|seed| async move {
@@ -90,7 +90,7 @@ async fn late_ends(cluster: &RoutedCluster) -> Result<()> {
     uploads.buffer_unordered(8).try_collect().await
 }
 
-/// A node can respond to the first message of a blob that it has.
+/// If a node already has a blob, it can respond after the first message of the upload.
 async fn present_blob(cluster: &RoutedCluster) -> Result<()> {
     let (client, data) = (RoutedClient::new(cluster)?, sample(1000, LARGE_BYTES));
     let digest = client.write(&data, Pauses::default()).await?;
@@ -164,7 +164,7 @@ fn pages_know_the_address(cluster: &RoutedCluster) -> Result<()> {
     let token = format!("token={}", cluster.token);
     for version in ["--http1.1", "--http2"] {
         let page = cluster.curl("/ui/connect", &["--fail", version])?;
-        // A browser leaves out the default port.
+        // A browser omits the default port.
         let url = cluster.url.trim_end_matches(":443");
         says(&page, &format!("url: {url}"))?;
         let options = [version, "--include", "--data-urlencode", &token];

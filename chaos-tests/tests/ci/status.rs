@@ -1,6 +1,6 @@
 //! `weir status` during a partial network partition.
 //!
-//! Protects: a node that is called safe to stop can be stopped.
+//! Protects: a node that the status lists as safe to stop can be stopped.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use weir_chaos_tests::{
     harness::{fleet::Options, support::in_a_testbed, tools::require},
 };
 
-/// A bound for a hang.
+/// Timeout that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(300);
 
 #[test]

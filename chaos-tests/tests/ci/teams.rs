@@ -131,7 +131,7 @@ fn start_public(trial: &Trial, rules: &str) -> Result<(Fleet, Issuer)> {
     Ok((fleet, provider))
 }
 
-/// Begins a sign-in on the first node, and ends it on the last. Returns the token, or the error
+/// Begins a sign-in on the first node, and finishes it on the last. Returns the token or the error
 /// page.
 fn sign_in(
     fleet: &Fleet,

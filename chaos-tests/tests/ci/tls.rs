@@ -12,7 +12,7 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-/// A bound for a hang.
+/// Timeout that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(600);
 
 #[test]
@@ -29,7 +29,7 @@ fn uploads_from_other_machines_need_tls() {
         ensure!(refusal.code == Code::PermissionDenied, "{refusal}");
         let says = refusal.message.contains("tls.allow_insecure_push");
         ensure!(says, "{refusal}");
-        // Reading is free.
+        // Reads do not need TLS.
         let absent = client.fetch("urn:test:unknown").expect_err("unknown");
         ensure!(absent.is_absence(), "{absent}");
         Ok(())

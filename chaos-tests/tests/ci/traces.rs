@@ -1,7 +1,7 @@
 //! Traces, as a collector receives them from the nodes of a cluster.
 //!
-//! Protects: a trace follows a push to every node that takes part in it; a collector that
-//! does not answer hurts nobody.
+//! Protects: a trace follows a push to every node that takes part in it; an unreachable collector
+//! fails no request.
 
 use std::{
     collections::BTreeSet,
@@ -43,7 +43,7 @@ const STEP_LIMIT: Duration = Duration::from_secs(60);
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const CLIENT_SPAN: &str = "b7ad6b7169203331";
 
-/// A collector that keeps the spans of each node.
+/// A collector that records the spans of each node.
 #[derive(Clone, Default)]
 struct Collector {
     spans: Arc<Mutex<Vec<(String, Span)>>>,
@@ -88,7 +88,7 @@ fn node_of(spans: &ResourceSpans) -> String {
 }
 
 impl Collector {
-    /// Serves on a free port; returns its URL.
+    /// Serves on a free port, and returns the URL.
     async fn serve(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -99,7 +99,7 @@ impl Collector {
     }
 }
 
-/// A message of a client that traces what it does.
+/// Returns a request with the trace context of a client.
 fn traced<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     let context = format!("00-{TRACE}-{CLIENT_SPAN}-01").parse().unwrap();
@@ -120,7 +120,8 @@ async fn push(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Nodes that send their traces to a collector, and this part of their own ones.
+/// Returns options for nodes that export to a collector, and sample this fraction of their own
+/// traces.
 fn traced_nodes(nodes: usize, collector: &str, sample_ratio: f64) -> Options {
     let mut options = Options {
         nodes,
@@ -143,7 +144,7 @@ fn one_trace_follows_a_push_to_its_owners_and_into_raft() {
         let runtime = Runtime::new()?;
         let collector = Collector::default();
         let url = runtime.block_on(collector.serve());
-        // Nothing but what a client traces itself.
+        // With a ratio of 0, nodes trace only the requests that a client traces.
         let mut fleet = Fleet::on_loopback(trial, traced_nodes(3, &url, 0.0))?;
         let leader = fleet.wait_leader()?;
         let gateway = (leader + 1) % 3;
@@ -152,7 +153,7 @@ fn one_trace_follows_a_push_to_its_owners_and_into_raft() {
             fleet.node(leader).name.clone(),
             fleet.node(gateway).name.clone(),
         );
-        // The last spans are exported before a node ends.
+        // A node exports its remaining spans before it exits.
         for node in 0..3 {
             fleet.stop(node)?;
         }
@@ -176,7 +177,7 @@ fn one_trace_follows_a_push_to_its_owners_and_into_raft() {
         );
         ensure!(on("Raft/Forward") == [&*leader].into(), "{all:#?}");
         ensure!(on("propose_as_leader") == [&*leader].into(), "{all:#?}");
-        // Each span hangs on another one, or on that of the client.
+        // The parent of each span is another exported span or the client's span.
         let ids: BTreeSet<_> = spans.iter().map(|(_, span)| hex(&span.span_id)).collect();
         for (node, span) in spans.iter() {
             let parent = hex(&span.parent_span_id);
@@ -191,7 +192,7 @@ fn one_trace_follows_a_push_to_its_owners_and_into_raft() {
 fn a_collector_that_is_gone_hurts_no_request() {
     Trial::run("traces-lost", LIMIT, |trial| {
         let runtime = Runtime::new()?;
-        // Reserved, so that no concurrent test listens there.
+        // The port is reserved, so that no concurrent test listens on it.
         let [unused] = ports::free()?;
         let url = format!("http://{unused}");
         let mut fleet = Fleet::on_loopback(trial, traced_nodes(1, &url, 1.0))?;

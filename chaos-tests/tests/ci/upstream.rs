@@ -1,7 +1,7 @@
 //! Mirrors of upstream caches.
 //!
-//! Protects: what a client has pulled through a mirror outlives the upstream and costs it no
-//! further blob request; a mirror uses its own credentials; an upstream that hangs fails no build.
+//! Protects: what a client has pulled through a mirror outlives the upstream and causes no further
+//! blob request to it; a mirror uses its own credentials; an upstream that hangs fails no build.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -28,7 +28,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -91,7 +91,7 @@ fn a_mirror_of_weir_fetches_compressed_bytes_and_only_the_chunks_that_it_lacks()
             BlockingClient::of(origin.node(0))?,
             BlockingClient::of(mirror.node(0))?,
         );
-        // Returns the bytes from the upstream, in percent of the size.
+        // Returns the bytes fetched from the upstream, as a percentage of the blob's size.
         let mirror_blob = |bytes: Vec<u8>| {
             let (size, before) = (bytes.len() as u64, total(&mirror, "bytes")?);
             let blob = far.write(bytes.into())?;
@@ -152,7 +152,7 @@ fn artifacts_that_were_pulled_or_pinned_from_buildbox_casd_outlive_it() {
         let file = write_file(trial, "keys", &sdk.keys.join("\n"))?;
         let pin = ["ref", "pin", "--name", "1.0", "--keys", &file];
         refused(&pinned, 0, &pin, "only by its name")?;
-        // Only the last key has its element. The artifact of that one names the others.
+        // Only the last key is given with its element. Its artifact names the other elements.
         fs::write(&file, sdk.keys.join("\n") + " app.bst")?;
         let uri = mirror.refs(0)?.remove(0).uri;
         let project = uri
@@ -259,7 +259,7 @@ fn a_frozen_upstream_is_a_miss_and_the_build_goes_on() {
         queues.insist("Push", 1, 0)?;
 
         origin.resume(0)?;
-        // No request is needed for the mirror to notice.
+        // The mirror notices the recovery without any client request.
         eventually("the upstream to be up", 2 * STEP_LIMIT, || {
             says(
                 &mirror.get(0, "/metrics")?.1,
@@ -355,7 +355,7 @@ fn add_upstream(mirror: &Fleet, url: &str, flags: &[&str]) -> Result<()> {
         .try_for_each(|node| mirror.refs(node).map(drop))
 }
 
-/// A machine that never pushes: one that does would upload what the mirror fails to copy.
+/// Returns a machine that never pushes. A push would upload what the mirror failed to copy.
 fn puller(mirror: &Fleet, node: usize, bst: &BuildStream, name: &str) -> Result<Machine> {
     let machine = Machine::new(mirror.trial(), bst, name, &Remotes::none())?;
     let url = &mirror.node(node).client;
@@ -376,7 +376,7 @@ fn wait_mirrored(mirror: &Fleet, keys: &[String]) -> Result<()> {
     })
 }
 
-/// The sum over all nodes of a counter in `weir upstream list`.
+/// Returns the sum over all nodes of a counter in `weir upstream list`.
 fn total(mirror: &Fleet, counter: &str) -> Result<u64> {
     let counts = mirror.members().into_iter().map(|node| {
         let (_, list) = report(mirror, node, &["upstream", "list"])?;

@@ -1,8 +1,7 @@
 //! Nodes whose volume runs full, turns read-only or vanishes.
 //!
-//! Protects: nothing acknowledged is lost, whatever the volume does; a node whose volume
-//! fails says so and goes on without it; a node that may not go on stops and says what to
-//! do.
+//! Protects: no volume fault loses an acknowledged write; a node whose volume fails reports it and
+//! continues without the volume; a node that cannot continue stops and says what to do.
 
 use std::{fs, time::Duration};
 
@@ -19,14 +18,14 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
-/// A bound for a hang, for trials as for single steps.
+/// Timeouts of a trial and of a single step. Only a hang reaches them.
 const LIMIT: Duration = Duration::from_secs(400);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Inodes of a volume; a node needs some hundred.
+/// Number of inodes of a volume. A node needs a few hundred.
 const INODES: u64 = 2048;
 
-/// Nodes with small segments on small volumes.
+/// Returns options for nodes with small segments on small volumes.
 pub(crate) fn nodes(nodes: usize) -> Options {
     let settings = [
         "store.segment_bytes=1048576",
@@ -44,8 +43,8 @@ pub(crate) fn nodes(nodes: usize) -> Options {
     }
 }
 
-/// Uploads until one is refused, and returns those that were not. The segment in use
-/// still has room when the volume has none.
+/// Uploads blobs until one is rejected, and returns the accepted ones. The open segment still has
+/// free space when the volume has none.
 fn upload_until_refused(client: &BlockingClient, seed: u64, len: usize) -> Result<Vec<Digest>> {
     let mut stored = Vec::new();
     loop {
@@ -58,7 +57,7 @@ fn upload_until_refused(client: &BlockingClient, seed: u64, len: usize) -> Resul
     }
 }
 
-/// Tries a call again until it succeeds.
+/// Retries a call until it succeeds or the step times out.
 pub(crate) fn in_the_end<T, E: std::fmt::Display>(
     what: &str,
     mut call: impl FnMut() -> Result<T, E>,
@@ -92,7 +91,7 @@ fn a_full_volume_refuses_uploads_and_takes_them_again_when_there_is_room() {
     in_a_testbed("volume-full", LIMIT, nodes(1), refuses_while_it_is_full);
 }
 
-/// On file systems that cannot reserve space, as NFS, the write itself meets a full disk.
+/// On file systems that cannot reserve space, such as NFS, the write itself fails on a full disk.
 #[test]
 fn a_volume_that_cannot_reserve_room_does_the_same() {
     let mut options = nodes(1);
@@ -127,11 +126,11 @@ fn refuses_while_it_is_full(fleet: &mut Fleet) -> Result<()> {
     client.push("urn:test:first", first)?;
 
     fleet.fill(0, Some(0))?;
-    // That may take a while, in which the node closes idle connections.
+    // Filling may take so long that the node closes idle connections.
     let client = BlockingClient::of(fleet.node(0))?;
     let mut stored = upload_until_refused(&client, 100, 60_000)?;
     stored.push(first);
-    // Refused again, small and large, and no harm done.
+    // A large upload is rejected too, and the stored data stays readable.
     ensure!(upload_until_refused(&client, 300, 2 << 20)?.is_empty());
     client.read_all(&stored)?;
     ensure!(client.fetch("urn:test:first")? == first);
@@ -178,7 +177,7 @@ fn a_volume_without_inodes_refuses_files_and_takes_them_again() {
     });
 }
 
-/// A vote is a write of Raft's journal, which has to find room.
+/// A vote is a write to the Raft journal, which must succeed even on a full volume.
 #[test]
 fn a_node_with_a_full_volume_starts_votes_and_answers() {
     in_a_testbed("volume-full-voter", LIMIT, nodes(3), |fleet| {
@@ -188,17 +187,17 @@ fn a_node_with_a_full_volume_starts_votes_and_answers() {
         client.push("urn:test:first", first)?;
         fleet.fill(0, Some(0))?;
 
-        // It starts again on the full volume, as a follower.
+        // The node restarts on the full volume, as a follower.
         fleet.kill(0);
         fleet.wait_other_leader(0)?;
         fleet.start_node(0)?;
-        // The others take what it has no room for.
+        // The other nodes store the blobs for which the full node has no space.
         let client = BlockingClient::of(fleet.node(0))?;
         let stored = in_the_end("an upload through the full node", || {
             client.upload(sample(2, 60_000))
         })?;
-        // The leader goes; without the full node there is no other. It may be the full one
-        // itself: its reserve has room for what is agreed.
+        // Once the leader is killed, an election needs the full node. That node may even win,
+        // because its reserve has space for the Raft log.
         let leader = fleet.wait_other_leader(0)?;
         fleet.kill(leader);
         fleet.wait_other_leader(leader)?;
@@ -212,7 +211,7 @@ fn a_node_with_a_full_volume_starts_votes_and_answers() {
     });
 }
 
-/// Blobs that are acknowledged by the node, one small and one large.
+/// Uploads a small and a large blob through a node, and returns their digests.
 fn store(fleet: &Fleet, number: usize, seed: u64) -> Result<[Digest; 2]> {
     let client = BlockingClient::of(fleet.node(number))?;
     let upload = |len| {
@@ -223,14 +222,14 @@ fn store(fleet: &Fleet, number: usize, seed: u64) -> Result<[Digest; 2]> {
     Ok([upload(50_000)?, upload(2 << 20)?])
 }
 
-/// `true` if a status document reports the volume of n1 as out of use.
+/// Returns `true` if a status document reports the volume of n1 as out of use.
 fn is_fenced(status: &Value) -> bool {
     let row = row(status, "n1");
     row["volume"].as_str().is_some_and(|volume| volume != "ok")
 }
 
-/// Keeps writing through another node, since whoever never writes need not notice, until
-/// that one sees that n1 does not use its volume.
+/// Uploads through another node until that node reports the volume of n1 as out of use. Without
+/// writes, n1 might never notice the fault.
 fn write_until_fenced(fleet: &Fleet, stored: &mut Vec<Digest>) -> Result<()> {
     let client = BlockingClient::of(fleet.node(1))?;
     let mut seed = 1_000;
@@ -256,7 +255,7 @@ fn a_volume_that_turns_read_only_is_fenced_and_its_node_is_a_gateway() {
         client.push("urn:test:before", stored[0])?;
 
         fleet.read_only(0)?;
-        // Two of three owners are enough, also for those who come through n1.
+        // Two of three owners are enough, also for uploads through n1.
         stored.extend(store(fleet, 0, 2)?);
         write_until_fenced(fleet, &mut stored)?;
         for number in 0..3 {
@@ -264,10 +263,10 @@ fn a_volume_that_turns_read_only_is_fenced_and_its_node_is_a_gateway() {
             let weaker = status["weaker"].to_string();
             ensure!(weaker.contains("n1"), "{weaker}");
         }
-        // A gateway: blobs come and go through it.
+        // n1 still works as a gateway for blobs.
         stored.extend(store(fleet, 0, 3)?);
-        // Its part in Raft was on the same volume. What it cannot agree on it says at
-        // once, and the others go on.
+        // The Raft journal of n1 was on the same volume, so n1 rejects pushes immediately. The
+        // other nodes still accept them.
         until("a push to be refused in clear words", STEP_LIMIT, || {
             let push = client.push("urn:test:refused", stored[2]);
             let says = |error: String| error.contains("raft on this node has stopped");
@@ -294,7 +293,7 @@ fn a_volume_that_vanishes_is_noticed_and_nothing_is_written_in_its_place() {
     in_a_testbed("volume-vanishes", LIMIT, three_with_inodes(), |fleet| {
         let _network = fleet.enter()?;
         let mut stored = store(fleet, 0, 1)?.to_vec();
-        // What is seen from outside of the testbed is the folder below the mount.
+        // From outside the testbed, this path is the directory underneath the mount.
         let mount = fleet.node(0).volume()?.path().to_owned();
         let empty = |when: &str| -> Result<()> {
             let left: Vec<_> = fs::read_dir(&mount)?.collect();
@@ -320,7 +319,7 @@ fn a_volume_that_vanishes_is_noticed_and_nothing_is_written_in_its_place() {
         fleet.kill(0);
         empty("once it was stopped")?;
 
-        // It does not begin anew where its volume should be.
+        // The node does not create a new data directory at the empty mount point.
         let said = fleet.start_refused(0)?;
         ensure!(said.contains("holds no node"), "{said}");
         empty("once it was started again")

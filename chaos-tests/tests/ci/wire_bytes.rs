@@ -131,7 +131,7 @@ fn export_and_import_transfer_compressed_bytes() {
         let from = Fleet::on_loopback(trial, one_node(false))?;
         let to = Fleet::on_loopback(trial, elsewhere)?;
         let (client, mut blobs) = (BlockingClient::of(from.node(0))?, Vec::new());
-        // One for a batch, and one for a stream of several messages.
+        // The first blob fits into a batch, and the second needs a stream of several messages.
         for lines in [150_000, 500_000] {
             blobs.push(client.write("weir\n".repeat(lines).into())?);
             client.push(&format!("urn:{lines}"), blobs[blobs.len() - 1])?;

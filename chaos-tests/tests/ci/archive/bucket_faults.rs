@@ -1,5 +1,5 @@
-//! Protects: a fault of the bucket costs only the releases that need the affected objects, and is
-//! never taken for success.
+//! Protects: a bucket fault affects only the releases that need the faulty objects, and is never
+//! mistaken for success.
 
 use std::{
     fs,
@@ -25,7 +25,7 @@ use super::{
     LIMIT, STEP_LIMIT, cluster_with, push_and_pin, release, restore_one_node, s3_error, sync,
 };
 
-/// Longer than the quick retries of a failed request.
+/// Duration of the throttling. It outlasts the quick retries of a failed request.
 const THROTTLED: Duration = Duration::from_secs(2);
 
 #[test]
@@ -99,7 +99,7 @@ fn a_throttled_bucket_slows_a_pull_and_does_not_fail_it() {
         let start = Arc::new(OnceLock::new());
         let began = Arc::clone(&start);
         proxy.intercept(move |request| {
-            // Only the file is that long, so the pull is under way.
+            // Only a read of the file has such a long range, so the pull has started.
             if range_bytes(request) > Some(200_000) {
                 began.get_or_init(Instant::now);
             }
@@ -169,8 +169,8 @@ fn status_names_a_node_that_cannot_read_the_bucket() {
     });
 }
 
-/// From its next start, a path below `/proc/self/cwd` differs between nodes as it does between
-/// machines.
+/// Makes a node run in its own directory from its next start. A path below `/proc/self/cwd` then
+/// names a different file on each node, as a path does on separate machines.
 fn run_in_own_directory(fleet: &mut Fleet, node: usize) -> Result<()> {
     let (dir, weir) = (
         &fleet.node(node).dir,

@@ -28,7 +28,7 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
         let release = PinnedRelease::push_from(&lost, SourceKind::Archive)?;
         bucket.wait_ready()?;
         set_archive(&lost, &bucket, &[])?;
-        // No `sync`: what status calls archived must be restorable without a further backup.
+        // There is no `sync`: a ref reported as archived must be restorable without another backup.
         wait_status(&lost, "the release to be archived", |status| {
             status["archived_refs"].as_u64() >= Some(3) && status["waiting_refs"] == 0
         })?;
@@ -38,7 +38,7 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
         (0..3).try_for_each(|node| lost.erase(node))?;
         let objects = bucket.list("")?;
         let fleet = restore(trial, &bucket)?;
-        // From the bucket: no node has these blobs yet.
+        // These commands read from the bucket, because no node has the blobs yet.
         says(&ask(&fleet, 1, &["ref", "files", "app.bst"])?, "out/sums")?;
         says(
             &ask(&fleet, 1, &["ref", "get", "app.bst", "out/sums"])?,
@@ -52,7 +52,7 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
         push_and_pin(&fleet, &next)?;
         ensure!(sync(&fleet).is_err(), "a foreign archive was synced");
         says(&status(&fleet)?["error"].to_string(), "--take-over")?;
-        // Its options can be changed without taking it over.
+        // The options of the archive can be changed without a take-over.
         set_archive(&fleet, &bucket, &[])?;
         ensure!(sync(&fleet).is_err(), "it was taken over without the flag");
         ensure!(!is_archived(&fleet, &next)?, "a ref is archived");
@@ -74,7 +74,7 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
 fn an_archive_without_a_backup_is_taken_over_as_the_errors_advise() {
     SharedStorage::run_trial("archive-no-backup", LIMIT, |trial, bucket| {
         let release = archive_and_lose_the_cluster(trial, bucket)?;
-        // As if the cluster had been lost between its first pack and its first backup.
+        // This simulates a cluster that was lost between its first pack and its first backup.
         for (backup, _) in bucket.list("backups/")? {
             bucket.delete(&backup)?;
         }
@@ -144,7 +144,7 @@ fn archive_and_lose_the_cluster(trial: &Trial, bucket: &Bucket) -> Result<Synthe
     Ok(release)
 }
 
-/// Starts a new cluster of three nodes from nothing but the bucket.
+/// Starts a new cluster of three nodes from the bucket alone.
 fn restore(trial: &Trial, bucket: &ObjectStorage) -> Result<Fleet> {
     let options = Options {
         nodes: 0,

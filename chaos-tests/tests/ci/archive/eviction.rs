@@ -1,5 +1,5 @@
-//! Protects: archived closures free their disk space and come back when they are needed; releases
-//! share their bytes in the bucket; a bucket that is down affects only what has left the disks.
+//! Protects: archived closures free their disk space and are copied back on demand; releases share
+//! their bytes in the bucket; a bucket outage affects only the blobs that were evicted.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -21,10 +21,10 @@ use super::{
     LIMIT, STEP_LIMIT, ensure_intact, is_archived, set_archive, sync, wait_archived, wait_status,
 };
 
-/// Of each node.
+/// Capacity of each node.
 const CAPACITY_MIB: u64 = 48;
 
-/// Above the size from which nodes store a blob as chunks.
+/// Size of an image. It is large enough for nodes to store the image as chunks.
 const IMAGE_BYTES: usize = 17 << 20;
 
 const RULES: &str = "[[rule]]\nname = 'releases'\nuri = 'urn:release:*'\nkeep = 'forever'\n\
@@ -56,7 +56,7 @@ fn archived_closures_leave_full_volumes_and_come_back() {
 
         let nightly = small("urn:nightly:1", 100);
         nightly.push(&one)?;
-        // Each stays in the bucket alone until its step.
+        // After the eviction, each of these stays only in the bucket until the step that uses it.
         let fetched = small("urn:release:fetched", 200);
         let unreachable = small("urn:release:unreachable", 300);
         let dormant = small("urn:release:dormant", 400);
@@ -136,7 +136,7 @@ fn evict(fleet: &Fleet, releases: &[&SyntheticArtifact]) -> Result<()> {
         fleet
             .trial()
             .step(format!("filling the volumes, round {round}"));
-        // A mark outlasts the pass during which it was set.
+        // A retention mark outlasts the pass during which it was set, so two passes are needed.
         for _ in 0..2 {
             fleet.start_retention_pass(RULES)?;
             fleet.wait_status(0, "a retention pass", |status| {
@@ -198,7 +198,7 @@ fn survive_an_outage(
     ensure_intact(fleet)
 }
 
-/// An artifact of five files with consecutive seeds.
+/// Returns an artifact of five files with consecutive seeds.
 fn small(uri: &str, seed: u64) -> SyntheticArtifact {
     SyntheticArtifact::new(uri, (seed..seed + 5).map(|seed| sample(seed, 20_000)))
 }

@@ -29,7 +29,7 @@ fn newest(bucket: &Bucket) -> Result<String> {
         .0)
 }
 
-/// Renames a ref, and makes the backup look like one from before signatures.
+/// Renames a ref in a backup, and converts the backup to the format that had no signatures.
 fn forge(bucket: &Bucket, name: &str) -> Result<()> {
     let text = String::from_utf8(zstd::decode_all(&*bucket.read(name)?)?)?;
     let body = text.split_inclusive('\n').take(2).collect::<String>();

@@ -1,5 +1,6 @@
-//! Protects: garbage leaves the bucket after the grace period and purged blobs at once; damage is
-//! found and healed; the secret key is written nowhere.
+//! Protects: garbage is deleted from the bucket after the grace period, and purged blobs
+//! immediately; damage is found and repaired; the secret key is never written to disk or to the
+//! bucket.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -36,7 +37,8 @@ fn the_bucket_is_cleaned_and_repaired_and_its_key_stays_secret() {
         bucket.wait_ready()?;
 
         reject_wrong_credentials(&fleet, &bucket)?;
-        // The scrub would heal the damage that `weir archive verify` is to find.
+        // The scrub is off, because it would repair the damage that `weir archive verify` must
+        // find.
         set_archive(&fleet, &bucket, &["--grace", "1h", "--scrub", "0"])?;
         erase_a_purged_blob(&fleet, &bucket)?;
         collect_an_unpinned_release(&fleet, &bucket)?;
@@ -48,7 +50,7 @@ fn the_bucket_is_cleaned_and_repaired_and_its_key_stays_secret() {
 fn reject_wrong_credentials(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
     fleet.trial().step("wrong credentials are rejected");
     let file = fleet.trial().dir().join("wrong-credentials");
-    // It contains the right key, so the search for leaks covers it too.
+    // The wrong key contains the right one, so the search for leaks covers both.
     write_credentials(&file, &format!("{SECRET_KEY}-with-a-typo"))?;
     let (url, args) = (bucket.url(), bucket.args_with(&file));
     let mut words = vec!["archive", "set", &url];
@@ -65,7 +67,7 @@ fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
     let (secret, shared) = (sample(1, 500), sample(2, 50_000));
     let leaky = SyntheticArtifact::new("urn:leaky", [shared.clone(), secret.clone()]);
     archive(fleet, &leaky)?;
-    // It relies on the pack with the secret, which therefore has to be rewritten.
+    // This artifact needs the pack with the secret, so the purge has to rewrite that pack.
     let innocent = SyntheticArtifact::new("urn:innocent", [shared.clone()]);
     archive(fleet, &innocent)?;
     ensure!(pack_with(bucket, &secret)?.is_some(), "the search is blind");
@@ -81,7 +83,7 @@ fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
         admin,
     ];
     let (exit, printed) = fleet.begin_weir(0, &purge)?.end(STEP_LIMIT)?;
-    // 3 means that the erasure is pending.
+    // Exit code 3 means that the erasure is pending.
     ensure!(matches!(exit.code(), Some(0 | 3)), "{exit}: {printed}");
     wait_status(fleet, "the erasure in the bucket", |status| {
         status["erased_purge"].as_u64() > Some(0)
@@ -104,7 +106,7 @@ fn collect_an_unpinned_release(fleet: &Fleet, bucket: &ObjectStorage) -> Result<
     archive(fleet, &old)?;
     archive(fleet, &current)?;
     ask(fleet, 0, &["ref", "unpin", &old.uri])?;
-    // The first retires the pack, and the second could delete it.
+    // The first sync retires the pack, and the second could delete it.
     sync(fleet)?;
     sync(fleet)?;
     ensure!(!is_archived(fleet, &old)?, "it was not released");
@@ -151,7 +153,7 @@ fn heal_damaged_packs(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
     let flipped = release("urn:flipped", 6);
     let name = archive_in_own_pack(&flipped)?;
     let mut pack = bucket.read(&name)?;
-    // Nearly all of the pack is the one file.
+    // The file takes up nearly all of the pack.
     let middle = pack.len() / 2;
     pack[middle] ^= 1;
     bucket.write(&name, &pack)?;
@@ -168,7 +170,7 @@ fn heal_damaged_packs(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
 fn search_for_the_secret_key(fleet: &mut Fleet, bucket: &ObjectStorage) -> Result<()> {
     fleet.trial().step("the secret key is written nowhere");
     let secret = SECRET_KEY.as_bytes();
-    // Their output is kept in the cluster's directory.
+    // The output of these commands is saved in the cluster's directory.
     for command in [&["backup", "-"][..], &["status"], &["archive", "status"]] {
         ask(fleet, 0, command)?;
     }
@@ -195,7 +197,7 @@ fn archive(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<()> {
     wait_archived(fleet, artifact)
 }
 
-/// The name of a pack that contains a file. Compression leaves random bytes as they are.
+/// Returns the name of a pack that contains a file. Compression leaves random bytes unchanged.
 fn pack_with(bucket: &ObjectStorage, file: &[u8]) -> Result<Option<String>> {
     for (name, _) in bucket.list("packs/")? {
         match bucket.read(&name) {

@@ -1,5 +1,5 @@
-//! Protects: buckets with Object Lock or without the permission to delete work, and a purge says
-//! what they still hold.
+//! Protects: the archive works in buckets with Object Lock or without the permission to delete, and
+//! a purge reports what such a bucket still holds.
 
 use std::{thread, time::Duration};
 
@@ -23,7 +23,7 @@ use super::{
 /// Time for the first three retries of a failed round.
 const IDLE: Duration = Duration::from_secs(15);
 
-/// Amazon S3 requires that in a bucket with a default retention period. SeaweedFS does not.
+/// Amazon S3 requires a checksum in a bucket with a default retention period. SeaweedFS does not.
 #[test]
 fn every_upload_has_the_checksum_that_object_lock_requires() {
     SharedStorage::run_trial("checksums", LIMIT, |trial, bucket| {
@@ -124,7 +124,7 @@ fn set_legal_hold(bucket: &Bucket, name: &str, state: &str) -> Result<()> {
         .map(drop)
 }
 
-/// `true` if the bucket has the bytes of an object, even behind a delete marker.
+/// Returns `true` if the bucket has the bytes of an object, even behind a delete marker.
 fn has_version(bucket: &Bucket, name: &str) -> Result<bool> {
     let listing = String::from_utf8(bucket.request("?versions=", &[])?)?;
     let mut versions = listing.split("<Version>").skip(1);

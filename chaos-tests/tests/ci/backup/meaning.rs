@@ -1,5 +1,5 @@
-//! Protects: backups carry releases once each, blocks and the history, and a restore neither puts a
-//! failure over a success nor brings back a blocked value.
+//! Protects: a backup contains each release once, the blocks and the history. A restore neither
+//! replaces a success with a failure nor brings back a blocked value.
 
 use std::fs;
 
@@ -17,7 +17,7 @@ use weir_chaos_tests::{
 
 use super::{LIMIT, release::BUCKET_LIMIT};
 
-/// More than one batch of a restore, and more than a ref could have inline.
+/// Number of releases. It exceeds one batch of a restore, and what a ref could store inline.
 const RELEASES: usize = 450;
 
 /// Edits the lines of a backup, and gives it a new last line without a signature.
@@ -168,7 +168,7 @@ fn a_release_that_a_failure_replaced_comes_back_from_backups_without_flags() {
         ask(&new, 0, &["ref", "unpin", &uri])?;
         refused(&new, 0, &restore, "it is a failed build")?;
         ensure!(client.fetch(&uri)? == good, "the failure is back");
-        // What a restore leaves out does not count as later history.
+        // A value that a restore skips does not count as later history.
         ask(
             &new,
             0,

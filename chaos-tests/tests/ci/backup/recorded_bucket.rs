@@ -1,7 +1,7 @@
 //! Buckets that earlier releases wrote (`chaos-tests/data-directories/buckets`).
 //!
-//! Protects: a cluster is restored from each, serves every byte, and goes on with its archive.
-//! Recordings are never changed, so neither is the content of [`releases`].
+//! Protects: a cluster that is restored from any of them serves every byte and continues the
+//! archive. Recordings never change, so the content of [`releases`] must not change either.
 
 use std::{
     env, fs,
@@ -25,12 +25,12 @@ use weir_chaos_tests::{
 
 use super::ask_with_bucket;
 
-/// Bounds for a hang.
+/// Timeouts that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(900);
 const STEP_LIMIT: Duration = Duration::from_secs(120);
 
-/// Environment variable with the name of a recording to write, if there is none of that name: the
-/// release of the program under test, which may be given as `WEIR_PROGRAM`.
+/// Environment variable with the name of a recording to write if it does not exist. Use the version
+/// of the program under test as the name. `WEIR_PROGRAM` can select that program.
 const WRITE_VARIABLE: &str = "WEIR_WRITE_BUCKET";
 
 /// The directory of a restored cluster.
@@ -51,7 +51,8 @@ fn buckets_of_earlier_releases_are_restored_and_continued() {
     });
 }
 
-/// Each is pinned under its URI. All share a file; the last has a large file and a chunked one.
+/// Returns the recorded releases. Each is pinned with its URI as the name. All share one file, and
+/// the last also has a large file and a chunked file.
 fn releases() -> [SyntheticArtifact; 3] {
     let release = |uri, sizes: &[usize]| {
         let own = sizes.iter().map(|len| content(uri, *len));

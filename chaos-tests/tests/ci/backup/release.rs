@@ -15,10 +15,10 @@ use weir_chaos_tests::{
 
 use super::{LIMIT, ask_with_bucket};
 
-/// A bound for a hang, with the installation of the S3 server.
+/// Timeout that only a hang reaches. It includes the installation of the S3 server.
 pub(super) const BUCKET_LIMIT: Duration = Duration::from_secs(900);
 
-/// The URI of each ref, with the names of its pins.
+/// Returns the URI of each ref, with the names of its pins.
 fn pins(fleet: &Fleet) -> Result<Vec<String>> {
     let rows = fleet.refs(0)?.into_iter().map(|row| {
         let names: Vec<_> = row.pins.iter().map(|pin| &*pin.name).collect();
@@ -71,7 +71,7 @@ fn a_release_comes_back_from_the_backups_in_a_bucket() {
         ask_with_bucket(&old, &bucket, &["archive", "set"], &[])?;
         let client = BlockingClient::of(old.node(0))?;
         let artifact = |uri, seed| SyntheticArtifact::new(uri, [sample(seed, 1_000)]);
-        // The cluster thins out its backups, so these are put back afterwards.
+        // The cluster prunes its backups, so the test saves them and writes them back afterwards.
         let mut saved = Vec::new();
         let mut sync = || {
             ask(&old, 0, &["archive", "sync"])?;

@@ -15,7 +15,7 @@ use super::{COMMAND_LIMIT, LIMIT};
 
 const CANNOT_KNOW: &str = "cannot know of purges and revocations";
 
-/// Returns the secret.
+/// Creates a token, and returns its secret.
 fn create_token(fleet: &Fleet, words: &[&str]) -> Result<String> {
     let printed = ask(fleet, 0, &[&["access", "token", "create"], words].concat())?;
     let secret = printed.split_whitespace().max_by_key(|word| word.len());
@@ -133,7 +133,7 @@ fn a_new_cluster_keeps_or_names_the_purges_of_a_backup_and_cannot_know_later_one
         let restored = Fleet::restored(trial, options("restored", 1), &["--restore", &unpinned])?;
         let client = BlockingClient::of(restored.node(0))?;
         client.read(client.upload(sample(3, 100))?)?;
-        // Whether it is acknowledged or not, it must not be served.
+        // The purged blob must not be served, whether or not the upload is acknowledged.
         let _ = client.upload(secret.clone());
         ensure!(client.read(Digest::of(&secret)).is_err(), "it is back");
         Ok(())

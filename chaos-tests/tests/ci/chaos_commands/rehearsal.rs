@@ -19,7 +19,7 @@ use weir_chaos_tests::{
 
 use self::cluster::{HEALTHY, SecureCluster};
 
-/// A bound for a hang.
+/// Timeout that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(300);
 
 const CREDENTIALS: &str = "--ca ca.pem --token-file push.token";
@@ -27,7 +27,7 @@ const CREDENTIALS: &str = "--ca ca.pem --token-file push.token";
 /// The URI of the probe's first ref, which other instances may have too.
 const FIRST_URI: &str = "urn:weir:rehearsal:0";
 
-/// Instances next to that of a run.
+/// Instances whose names resemble that of a run, and which the run must not touch.
 const FOREIGN_INSTANCES: [&str; 3] = ["", "rehearsal", "rehearsal/another-run"];
 
 #[test]
@@ -174,7 +174,7 @@ fn writes_end_at_the_limit(cluster: &mut SecureCluster) -> Result<()> {
     Ok(())
 }
 
-/// The rules with their revisions, the purges, and the refs of another run.
+/// Returns the rules with their revisions, the purges, and the refs of another run.
 fn foreign_state(cluster: &SecureCluster) -> Result<String> {
     let commands = [
         "access",
@@ -198,7 +198,7 @@ fn none_is_served(cluster: &SecureCluster, rehearsal: &Rehearsal) -> Result<()> 
     })
 }
 
-/// The start of a target file that has only what a push token and ssh would give.
+/// Returns the start of a target file for an operator who has only a push token and ssh.
 fn routed(cluster: &SecureCluster) -> String {
     let healthy = cluster.weir_command(HEALTHY);
     format!("route = {:?}\nhealthy = {healthy:?}\n", cluster.route)
@@ -215,7 +215,7 @@ fn results(cluster: &SecureCluster) -> Result<Rehearsal> {
     report.rehearsal.context("the report has no rehearsal")
 }
 
-/// A running `chaos run --target`, without a `weir` or a cargo that it could use.
+/// A running `chaos run --target`, with neither `weir` nor cargo on its path.
 struct Run(Process);
 
 impl Run {
@@ -231,7 +231,7 @@ impl Run {
         Process::spawn(&cluster.trial, "chaos", chaos, &log).map(Run)
     }
 
-    /// Returns its output.
+    /// Waits for the run to exit with `code`, and returns its output.
     fn exits_with(mut self, cluster: &mut SecureCluster, code: i32) -> Result<String> {
         let status = until("chaos to exit", LIMIT, || {
             cluster.start_requested_nodes()?;

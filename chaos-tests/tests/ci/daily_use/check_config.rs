@@ -7,7 +7,7 @@ use weir_chaos_tests::Trial;
 
 use super::{LIMIT, weir};
 
-/// A file without warnings. The lines of a case are added to its `[tls]`.
+/// A configuration without warnings. Lines that a test appends become part of its `[tls]` table.
 const CLEAN: &str = "node.data = 'data'\nadvertise.client = 'cache.example:8980'\n\
                      [tls]\nnames = ['cache.example']\n";
 

@@ -34,7 +34,7 @@ fn a_command_that_is_told_to_use_tls_sends_nothing_else() {
             "import . grpcs://HOST --token secret",
             "doctor HOST --ca certs/ca.pem --token secret",
         ] {
-            // It closes each connection after its first byte, as a port without TLS does.
+            // The listener closes each connection after its first byte, as a port without TLS does.
             let listener = TcpListener::bind("127.0.0.1:0")?;
             let address = listener.local_addr()?;
             let first_bytes = thread::spawn(move || {

@@ -11,7 +11,7 @@ use weir_chaos_tests::{
 
 use super::{LIMIT, Ran, secured_node, weir};
 
-/// Each check as `name=result`. The round trip is left out: its result is a measured time.
+/// Returns each check as `name=result`. Omits the round trip, whose result depends on timing.
 fn results(ran: &Ran) -> Result<String> {
     let document = ran.json()?;
     let checks = document["checks"].as_array().into_iter().flatten();
@@ -43,7 +43,7 @@ fn the_doctor_passes_a_reader_and_a_writer_and_names_each_mistake() {
         weir(trial, "certs client ci --dir other")?.ends(0, "ci.crt")?;
         let [closed] = ports::free()?;
         let (closed, plain) = (closed.to_string(), url.replace("grpcs://", "grpc://"));
-        // Another spelling of 127.0.0.1, which the certificate does not have.
+        // This is another spelling of 127.0.0.1, which the certificate does not list.
         let port = url.rsplit(':').next().unwrap_or_default();
         let unnamed = format!("grpcs://[::ffff:127.0.0.1]:{port} --ca ca.pem");
         let stranger = "URL --ca ca.pem --cert other/ci.crt --key other/ci.key";

@@ -1,7 +1,7 @@
 //! Operators who reach the cluster only through its client ports (`listen.public_admin`).
 //!
-//! Protects: only credentials with the permission are served there; the cache's paths are
-//! unchanged; commands work while addresses of the name are dead or silent.
+//! Protects: only callers with the required permission are served there; the cache's paths are
+//! unchanged; commands work while some addresses of the DNS name are down or unresponsive.
 
 use std::{
     fs, io,
@@ -187,7 +187,7 @@ fn commands_work_through_a_name_with_unusable_addresses() {
     });
 }
 
-/// Creates the token, and saves it as `admin.token`.
+/// Creates an admin token, saves it as `admin.token`, and returns it.
 fn create_admin_token(trial: &Trial, fleet: &Fleet, options: &str) -> Result<String> {
     let node = &fleet.node(0).admin;
     let created = weir(
@@ -228,7 +228,7 @@ impl<'a> PublicName<'a> {
         TcpListener::bind((format!("127.0.0.{host}"), self.port))
     }
 
-    /// Passes the connections of one address on to a node, as a published container port does.
+    /// Forwards the connections of one address to a node, as a published container port does.
     fn forward(&self, host: u8, url: &str) -> Result<()> {
         let (listener, node) = (self.listen(host)?, url.replace("https://", ""));
         let relay = move |near: TcpStream| {

@@ -14,15 +14,14 @@ use weir_chaos_tests::{
 
 use crate::volumes::{in_the_end, nodes};
 
-/// A bound for a hang.
+/// Timeout that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(400);
 
 /// Interval at which sled writes to disk.
 const SLED_FLUSHES: Duration = Duration::from_secs(1);
 
-/// sled writes what it was given last behind its callers' back, up to a second later: when
-/// the volume is full by then, it has no room any more. It is lost to sled, and the node
-/// goes on.
+/// sled writes its latest data in the background, up to a second later. If the volume is full by
+/// then, sled loses that data. The node must recover without a restart.
 #[test]
 fn rows_that_a_full_volume_ended_are_back_without_a_restart() {
     Trial::run_exclusive("volume-full-rows", LIMIT, |trial| {
@@ -35,9 +34,9 @@ fn rows_that_a_full_volume_ended_are_back_without_a_restart() {
             Ok(fs::read_to_string(&log)?.contains("hit error while writing iobuf"))
         };
         let mut pushed = Vec::new();
-        // A row that hardly fits into what is left of sled's last block.
+        // A row of this size is unlikely to fit into the rest of sled's last block.
         let long = "x".repeat(4000);
-        // The write and the filler race; either may be first.
+        // sled's write races with the filling of the volume, so the test may need several rounds.
         for round in 0.. {
             ensure!(round < 20, "sled's writes find room on a full volume");
             for what in ["short", &long] {

@@ -11,7 +11,7 @@ const SCENARIOS: [&str; 3] = ["kill-leader-available", "power-cut-all", "isolate
 
 #[test]
 fn guarantees_hold_through_a_killed_leader_a_power_cut_and_a_partition() {
-    // One at a time: three unoptimised nodes under load need about a core.
+    // Scenarios run one at a time, because three unoptimised nodes under load need about a core.
     let options = ["--only", &SCENARIOS.join(","), "--at-once", "1"];
     assert_smoke_passes(&options, SCENARIOS.len());
 }

@@ -1,9 +1,9 @@
 //! Power cuts of a store on a real file system: an ext4 volume is shut down without a flush
 //! while the store writes to it.
 //!
-//! As often as `WEIR_CUTS` says; the default is for every change of the code. How long a
-//! store writes before each cut, and whether it was closed in good order before, follows
-//! from `WEIR_SEED`.
+//! `WEIR_CUTS` sets the number of cuts. The default is small enough to run on every change.
+//! `WEIR_SEED` determines how long the store writes before each cut, and whether it was closed
+//! cleanly before.
 
 use std::{
     fmt,
@@ -30,27 +30,27 @@ use weir_cluster::{
 };
 use weir_node::store::{Capacity, LocalStore, StoreConfig, fsck};
 
-/// A bound for a hang; a cut takes a second at most.
+/// Timeout that only a hang reaches. A cut takes at most a second.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Name of the test that is the writing process.
+/// Name of the test that runs as the writing child process.
 const CHILD: &str = "exclusive::power_cuts::child_that_writes";
 
-/// Folder of the store on its volume.
+/// Directory of the store on its volume.
 const STORE: &str = "store";
 
-/// Tells the child process where to write.
+/// Environment variable with the directory in which the child process writes.
 const CHILD_DIR: &str = "WEIR_POWER_CUT_DIR";
 const CHILD_ROUND: &str = "WEIR_POWER_CUT_ROUND";
 
 const DEFAULT_CUTS: u64 = 60;
 const DEFAULT_SEED: u64 = 1;
 
-/// Acknowledgements before a cut, at most; the child is some ahead of them.
+/// Maximum number of acknowledgements to read before a cut. The child is a few writes ahead.
 const ENOUGH_MAX: u64 = 60;
 
-/// Cuts that one store lives through; then the next begins with nothing. No
-/// blob can be evicted so soon, and the volume has room for so many.
+/// Number of cuts after which the test starts with an empty store. Until then no blob can be
+/// evicted, and the volume has enough free space.
 const CUTS_OF_A_STORE: u64 = 15;
 
 const WRITERS: u64 = 8;
@@ -67,7 +67,7 @@ fn open(dir: &Path) -> Result<Arc<LocalStore>> {
     Ok(LocalStore::open(config(), Arc::new(RealDisk::new(dir)))?)
 }
 
-/// One of each ten is a file or has several checksums.
+/// Returns a test blob. One in ten is large enough to have its own file or several checksums.
 fn blob(round: u64, writer: u64, count: u64) -> bytes::Bytes {
     let seed = round << 40 | writer << 32 | count;
     let len = match count % 20 {
@@ -78,7 +78,7 @@ fn blob(round: u64, writer: u64, count: u64) -> bytes::Bytes {
     sample(seed, len)
 }
 
-/// The number in a variable of the environment.
+/// Returns the number in an environment variable, or `default` if the variable is not set.
 fn number<T: FromStr>(name: &str, default: T) -> T
 where
     T::Err: fmt::Debug,
@@ -86,8 +86,7 @@ where
     std::env::var(name).map_or(default, |text| text.parse().expect(name))
 }
 
-/// Runs as a process of its own: stores blobs until it is killed, and prints each that was
-/// acknowledged.
+/// Runs as a child process. Stores blobs until it is killed, and prints each acknowledged blob.
 #[test]
 fn child_that_writes() {
     let Ok(dir) = std::env::var(CHILD_DIR) else {
@@ -115,7 +114,7 @@ fn child_that_writes() {
     });
     let mut out = io::stdout();
     while let Some((writer, count)) = received.blocking_recv() {
-        // The parent may be gone; then there is nobody to write for.
+        // A failed write means that the parent has exited.
         if writeln!(out, "stored {writer} {count}")
             .and_then(|()| out.flush())
             .is_err()
@@ -125,8 +124,8 @@ fn child_that_writes() {
     }
 }
 
-/// Lets a child write to the volume, cuts the power after `enough` blobs were acknowledged,
-/// and returns those.
+/// Lets a child write to the volume, cuts the power after `enough` blobs were acknowledged, and
+/// returns their digests.
 fn write_and_cut(
     namespace: &Namespace,
     volume: &Volume,
@@ -140,12 +139,12 @@ fn write_and_cut(
         .env(CHILD_ROUND, round.to_string())
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
-    // There the volume is mounted.
+    // The volume is mounted only in this namespace.
     let mut child = namespace.run(move || command.spawn())??;
     let lines = BufReader::new(child.stdout.take().context("it has an output")?).lines();
     let mut acknowledged = Vec::new();
     for line in lines.map_while(io::Result::ok) {
-        // The test harness prints lines of its own, also before ours.
+        // The test runner prints its own output, which can precede ours on the same line.
         if let Some((_, numbers)) = line.split_once("stored ") {
             let (writer, count) = numbers.split_once(' ').context("two numbers")?;
             acknowledged.push(Digest::of(&blob(round, writer.parse()?, count.parse()?)));
@@ -154,8 +153,8 @@ fn write_and_cut(
             break;
         }
     }
-    // What was acknowledged after the cut was ordered is unknown: a sync that is under way
-    // when a file system is shut down may still report success.
+    // Acknowledgements after this point are ignored: a sync that is in progress when the file
+    // system is shut down may still report success.
     let cut = volume.cut();
     child.kill()?;
     child.wait()?;
@@ -186,7 +185,7 @@ impl fmt::Display for Totals {
     }
 }
 
-/// Everything acknowledged is there and is read back, byte for byte.
+/// Fails unless all these blobs are present and intact. Returns their number.
 async fn insist_whole(store: &LocalStore, all: &[Digest]) -> Result<usize> {
     let missing = store.find_missing(all, Lease::SHORT).await?;
     let (lost, of) = (missing.len(), all.len());
@@ -221,7 +220,7 @@ fn acknowledged_blobs_survive_the_shutdown_of_a_real_file_system() {
             totals.acknowledged += new.len();
             all.extend(new);
             volume.unmount()?;
-            // Replays the journal, as a machine does that starts.
+            // Mounting replays the journal of the file system, as a reboot does.
             volume.mount()?;
             let closes = drawn[1].is_multiple_of(2);
             totals.read += check(&volume, &all, closes)
@@ -232,7 +231,8 @@ fn acknowledged_blobs_survive_the_shutdown_of_a_real_file_system() {
     });
 }
 
-/// Begins a store with nothing, as `weir init` leaves it: only the store is cut short.
+/// Creates an empty store directory, as `weir init` does. The directory is synced, so that a cut
+/// affects only the store's own writes.
 fn begin_anew(volume: &Volume) -> Result<()> {
     let dir = volume.outside().join(STORE);
     if dir.exists() {
@@ -242,8 +242,8 @@ fn begin_anew(volume: &Volume) -> Result<()> {
     Ok(std::fs::File::open(volume.outside())?.sync_all()?)
 }
 
-/// Opens the store after a cut, and returns how many blobs were read back. It is closed in
-/// good order, or left as if its process had been killed.
+/// Opens the store after a cut, and returns how many blobs were read back. If `closes` is set, the
+/// store is closed cleanly. Otherwise it is left as if its process had been killed.
 fn check(volume: &Volume, all: &[Digest], closes: bool) -> Result<usize> {
     let dir = volume.outside().join(STORE);
     let report = fsck::check(&RealDisk::new(&dir))?;

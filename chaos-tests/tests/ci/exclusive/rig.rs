@@ -1,5 +1,5 @@
-//! Tests of the rig: faults that are ordered really happen, and nothing of a testbed is
-//! left behind. Runs on faults that do not happen would pass for the wrong reason.
+//! Tests of the fault rig: injected faults really happen, and a testbed leaves nothing behind. A
+//! run whose faults do not happen would pass for the wrong reason.
 
 use std::{
     fs,
@@ -31,7 +31,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 const PORT: u16 = 4000;
 const MS: Duration = Duration::from_millis(1);
 
-/// Runs a body in a testbed with two namespaces for nodes.
+/// Runs `body` in a testbed with two namespaces for nodes.
 fn in_a_testbed(
     name: &'static str,
     body: impl FnOnce(&Trial, &mut Testbed) -> Result<()> + Send + 'static,
@@ -45,8 +45,8 @@ fn in_a_testbed(
     });
 }
 
-/// Sends numbered datagrams from one namespace to another, one every `gap`, and
-/// returns those that arrived, in their order, with the time that each took.
+/// Sends numbered datagrams from one namespace to another, one every `gap`. Returns the number and
+/// latency of each datagram that arrived, in order of arrival.
 fn datagrams(
     testbed: &Testbed,
     from: usize,
@@ -54,7 +54,8 @@ fn datagrams(
     count: u32,
     gap: Duration,
 ) -> Result<Vec<(u32, Duration)>> {
-    // A free port: a process that another test forks holds the last socket until its `exec`.
+    // The port is not fixed: a process that another test forks holds the previous socket until its
+    // `exec`.
     let address: SocketAddr = (testbed.address(to), 0).into();
     let receiver = testbed
         .namespace(to)
@@ -86,7 +87,7 @@ fn datagrams(
     Ok(arrived)
 }
 
-/// Duration of a transfer of `bytes` from one namespace to another.
+/// Transfers `bytes` from one namespace to another, and returns how long that took.
 fn transfer(testbed: &Testbed, from: usize, to: usize, bytes: usize) -> Result<Duration> {
     let address: SocketAddr = (testbed.address(to), 0).into();
     let listener = testbed
@@ -195,7 +196,7 @@ fn a_cut_of_one_direction_leaves_the_other() {
         ensure!(there.is_empty(), "{} passed a cut wire", there.len());
         let back = datagrams(testbed, 2, 1, 100, MS)?;
         ensure!(back.len() == 100, "{} of 100 came back", back.len());
-        // Clients are elsewhere.
+        // Clients are in namespace 0, which the cut does not affect.
         ensure!(datagrams(testbed, 0, 2, 10, MS)?.len() == 10);
         testbed.switch().lift(layer);
         ensure!(datagrams(testbed, 1, 2, 10, MS)?.len() == 10);
@@ -253,7 +254,7 @@ fn swapped_addresses_lead_to_the_other_room() {
     });
 }
 
-/// Everything that a volume can be made to do, on one.
+/// Applies every kind of volume fault to one volume.
 #[test]
 fn a_volume_loses_what_was_not_synced_and_fills_and_rots() {
     in_a_testbed("rig-volume", |trial, testbed| {
@@ -333,7 +334,7 @@ fn a_volume_loses_what_was_not_synced_and_fills_and_rots() {
     });
 }
 
-/// Writes a file and has it on disk, its name as well.
+/// Writes a file, and syncs it and its directory.
 fn write_synced(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let mut file = fs::File::create(dir.join(name))?;
     file.write_all(bytes)?;
@@ -349,7 +350,7 @@ fn failing() -> VolumeSpec {
     }
 }
 
-/// Everything that a disk can be ordered to do, below a mounted file system.
+/// Applies every kind of disk fault below a mounted file system.
 #[test]
 fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
     in_a_testbed("rig-faultdisk", |trial, testbed| {
@@ -367,11 +368,11 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
         for (round, keep) in (0..9).zip(keeps.into_iter().cycle()) {
             let (kept, lost) = (format!("kept{round}"), format!("lost{round}"));
             write_synced(&seen, &kept, &[round; 100_000])?;
-            // In place, so that nothing but the data has to reach the disk.
+            // The file already exists, so syncing it writes no metadata to the disk.
             let over = fs::File::options().write(true).open(seen.join(&kept))?;
             fs::write(seen.join(&lost), vec![round; 300_000])?;
             over.sync_data()?;
-            // Begins to write it, and flushes nothing.
+            // This starts the writeback of the file without flushing the disk.
             volume.uncache(Path::new(&lost))?;
             until("writes that are not synced", LIMIT, || {
                 Ok((volume.told()?.unsynced_bytes > 0).then_some(()))
@@ -441,7 +442,7 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
         std::os::unix::fs::FileExt::write_all_at(&over, &[2; 8192], 0)?;
         ensure!(over.sync_data().is_err(), "a failed flush is not told");
         ensure!(!volume.is_well());
-        // As the kernel has it, this is fine; the disk knows better.
+        // The kernel may report success for the next sync, although the disk has lost the data.
         let again = over.sync_data();
         trial.step(format!("the next sync: {again:?}"));
         drop(over);
@@ -462,8 +463,7 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
     });
 }
 
-/// A testbed leaves no namespaces of its threads, no processes, no loop devices and no
-/// files.
+/// A testbed leaves no namespaces, processes, loop devices or files behind.
 #[test]
 fn a_testbed_leaves_nothing_behind() {
     report_missing_fault_disk();
@@ -498,14 +498,14 @@ fn a_testbed_leaves_nothing_behind() {
     });
 }
 
-/// Reports the test as skipped in part if it has to do without a disk that can fail.
+/// Reports the test as partly skipped if no fault disk is available.
 fn report_missing_fault_disk() {
     if let Err(reason) = faultdisk::available() {
         skip(&format!("no disk that can fail is cleaned up: {reason}"));
     }
 }
 
-/// A run that is killed in the middle cannot clean up; its testbed does.
+/// A run that is killed cannot clean up, so its testbed has to.
 #[test]
 fn a_testbed_whose_process_is_killed_leaves_nothing_behind() {
     const CHILD: &str = "WEIR_RIG_CHILD";
@@ -565,14 +565,13 @@ fn a_testbed_whose_process_is_killed_leaves_nothing_behind() {
                 left.filter(|one| one.file_name().to_string_lossy().starts_with(&groups));
             Ok(left.next().is_none().then_some(()))
         })?;
-        // The trial's own directory is the trial's to remove; it had no time.
+        // The child was killed before it could remove its trial's directory.
         fs::remove_dir_all(testbed.parent().context("a testbed is in a directory")?)?;
         Ok(())
     });
 }
 
-/// Loop devices with a file below `dir` behind them.
-/// Processes that are the disk of a volume in this folder, which they are in.
+/// Returns the IDs of the processes that serve a fault disk in `dir`, their working directory.
 fn disks(dir: &Path) -> Vec<String> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     let works_there = |path: &Path| fs::read_link(path.join("cwd")).is_ok_and(|cwd| cwd == dir);
@@ -581,6 +580,7 @@ fn disks(dir: &Path) -> Vec<String> {
         .collect()
 }
 
+/// Returns the backing files below `dir` that are attached to loop devices.
 fn loops(dir: &Path) -> Result<Vec<String>> {
     let output = Command::new("losetup")
         .args(["-n", "-O", "BACK-FILE"])

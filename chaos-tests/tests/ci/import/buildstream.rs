@@ -17,7 +17,7 @@ use weir_chaos_tests::{
 
 use super::import;
 
-/// A bound for a hang.
+/// Timeout that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(900);
 
 const ELEMENT: &str = "app.bst";
@@ -28,7 +28,8 @@ fn buildstream_pulls_what_was_imported_from_casd_and_from_a_local_cache() {
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Archive, 6_300)?;
-        // It pushes only at the end, so that the import of its cache cannot rely on a push.
+        // The builder pushes only at the end, so that the import of its cache cannot rely on a
+        // push.
         let builder = Machine::new(trial, &bst, "builder", &Remotes::none())?;
         builder.source_track(&project, "src.bst")?;
         builder.build(&project, ELEMENT)?;

@@ -1,4 +1,5 @@
-//! Protects: an import exits with 0 only if clients can pull every ref, and sets no other ref.
+//! Protects: an import exits with 0 only if clients can pull every ref, and it sets no ref that
+//! they cannot pull.
 
 use std::{fs, path::Path};
 
@@ -74,7 +75,7 @@ fn only_complete_artifacts_of_a_local_cache_that_the_cluster_keeps_count_as_impo
         };
         let (artifact, refs) = (artifact.encode_to_vec(), dir.join("artifacts/refs/project"));
         write(&refs.join("app/0a1b"), &artifact)?;
-        // With field 7, was_workspaced.
+        // This artifact also sets field 7, `was_workspaced`.
         let from_workspace = [&artifact[..], &[7 << 3, 1]].concat();
         write(&refs.join("edited/0a1b"), &from_workspace)?;
 

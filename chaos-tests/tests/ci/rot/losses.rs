@@ -1,7 +1,7 @@
 //! Data that a single node loses while it is down.
 //!
-//! Protects: the start logs the loss, and the status names the damaged release without any client
-//! asking for it; `weir fsck --repair` hides no loss.
+//! Protects: the node logs the loss when it starts, and the status names the damaged release before
+//! any client requests it; `weir fsck --repair` hides no loss.
 
 use std::os::unix::fs::{MetadataExt, chown};
 
@@ -12,8 +12,8 @@ use weir_chaos_tests::{
 
 use super::*;
 
-/// Pins a release, lets `lose` take away its blob, and waits for the report. `lose` gets the file
-/// and offset of the blob, and must stop the node.
+/// Pins a release, lets `lose` destroy its blob, waits for the status to report it, and returns the
+/// node's log. `lose` gets the file and offset of the blob, and must stop the node.
 fn check_reported(
     trial: &Trial,
     len: usize,

@@ -1,5 +1,5 @@
 //! Protects: `weir ref verify --read` checks the stored bytes on every node and in the bucket, even
-//! those that were just read, and tells damage from an outage and from a failed build.
+//! those that were just read, and distinguishes damage from an outage and from a failed build.
 
 use std::os::unix::fs::FileExt;
 
@@ -20,7 +20,7 @@ fn damage(fleet: &Fleet, node: usize, bytes: &Bytes) -> Result<()> {
     Ok(file.write_all_at(&[0; 16], (at + bytes.len() / 2) as u64)?)
 }
 
-/// Verifies a ref, and insists on the exit code and the state.
+/// Verifies a ref, and returns the report. Fails unless the exit code and the state are as given.
 fn verify(fleet: &Fleet, uri: &str, code: i32, state: &str) -> Result<Value> {
     let (exit, found) = report(fleet, 0, &["ref", "verify", uri, "--read", "--stale"])?;
     ensure!(

@@ -1,4 +1,5 @@
-//! Protects: an instance with a fallback only adds to it, and a revert holds in every instance.
+//! Protects: an instance with a fallback serves at least what its fallback serves, and a revert
+//! applies to every instance.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -137,7 +138,8 @@ fn a_revert_removes_and_blocks_an_artifact_in_every_instance() {
         let (good, bad, uri) = (build(1, 0), build(2, 13), app(2).strong_uri());
         good.push(&main)?;
         bad.offer(&main, Some(FAULTY))?;
-        // A sound runner has pulled it, and carries it elsewhere before and after the revert.
+        // A healthy runner has pulled the artifact, and pushes it to other instances before and
+        // after the revert.
         bad.push(&request)?;
         says(&ask(&fleet, 0, &REVERT)?, "in os/mr/7")?;
         for client in [&main, &request, &release] {
@@ -168,7 +170,8 @@ fn a_revert_spares_what_another_writer_had_pushed_first() {
         let good = build(1, 0);
         good.push(&main)?;
         good.offer(&request, Some(FAULTY))?;
-        // Everybody gets the same bytes from a source, so main's are no copy of the faulty runner's.
+        // Everybody gets the same bytes from a source, so main's ref is not a copy of the faulty
+        // runner's.
         let source = SyntheticArtifact::new("urn:source", [sample(1, 100)]);
         source.offer(&request, Some(FAULTY))?;
         source.push(&main)?;

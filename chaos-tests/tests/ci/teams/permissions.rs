@@ -33,19 +33,20 @@ enum Level {
 #[derive(Clone, Copy, PartialEq)]
 enum Scope {
     Instance,
-    /// In the instance, but admins see and pin everything.
+    /// In the instance, except that admins may view and pin in every instance.
     InstanceOrAdmin,
     Cluster,
     /// In any instance. The response omits the others.
     Anywhere,
-    /// In the instance, unless the caller may view the cluster, which filters the response.
+    /// In the instance. A caller who may view the cluster gets a filtered response instead.
     InstanceOrViewer,
     /// The route is served only to other nodes.
     PeerPort,
 }
 
-/// HTTP routes are `METHOD:PATH`, in which `@` is the instance and `#` a hash. A gRPC service
-/// stands before its methods, and stands for all of them on the peer port.
+/// The permission that each route needs. HTTP routes are `METHOD:PATH`, in which `@` is the
+/// instance and `#` a hash. The name of a gRPC service precedes its methods. On the peer port, the
+/// name covers all methods of the service.
 const ROUTES: &[(Scope, Level, &str)] = &[
     (Instance, Nothing, "Capabilities GetCapabilities ReferenceStorage Status Login BeginLogin FinishLogin
          GET:/ GET:/status GET:/healthz GET:/readyz GET:/readyz/quorum GET:/ui GET:/ui/login
@@ -91,7 +92,7 @@ rule = [
   { who = 'person:staff:*', claims = { groups = 'developers' }, instance = ['own', 'kv/own'], may = 'pull' },
 ]";
 
-/// Returns the path of every gRPC method, with the names of its service and itself.
+/// Returns the path, service name and method name of every gRPC method.
 fn methods() -> Vec<(String, String, String)> {
     let files = prost_types::FileDescriptorSet::decode(weir_proto::DESCRIPTORS).unwrap();
     let mut methods = Vec::new();

@@ -28,7 +28,8 @@ use super::LIMIT;
 /// The health check of the examples.
 pub(super) const HEALTHY: &str = "status | grep 'safe to stop: any one node'";
 
-/// Its files are in the trial's directory: `ca.pem`, `push.token`, and `N.pid` for each node.
+/// A cluster with TLS and access rules. Its files are in the trial's directory: `ca.pem`,
+/// `push.token`, and `N.pid` for each node.
 pub(super) struct SecureCluster {
     pub(super) trial: Trial,
     pub(super) weir: PathBuf,
@@ -86,7 +87,7 @@ impl SecureCluster {
         self.trial.dir().join(name)
     }
 
-    /// The shell command that runs `weir` as an operator on the first machine.
+    /// Returns the shell command that runs `weir` as an operator on the first machine.
     pub(super) fn weir_command(&self, arguments: &str) -> String {
         let (weir, admin) = (self.weir.display(), self.addresses[0][2]);
         format!("WEIR_NODE=http://{admin} \"{weir}\" {arguments}")
@@ -101,7 +102,8 @@ impl SecureCluster {
         process::run(&self.trial, "weir", sh, &log, LIMIT)
     }
 
-    /// Plays the service manager: starts each node for which a heal command has left `N.start`.
+    /// Acts as the service manager: starts each node for which a heal command has created
+    /// `N.start`.
     pub(super) fn start_requested_nodes(&mut self) -> Result<()> {
         for number in 0..3 {
             if fs::remove_file(self.file(&format!("{number}.start"))).is_ok() {
@@ -127,7 +129,7 @@ impl SecureCluster {
         })
     }
 
-    /// `true` if any of these refs is served.
+    /// Returns `true` if any of these refs is served.
     pub(super) fn serves(&self, instance: &str, uris: &[String]) -> Result<bool> {
         let request = FetchBlobRequest {
             instance_name: instance.into(),
