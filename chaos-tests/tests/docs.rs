@@ -143,7 +143,7 @@ fn docker_page_commands_work() {
     });
 }
 
-/// `true` for the pages whose commands are for the deployment of the guide.
+/// Returns `true` for the pages whose commands run on the deployment of the guide.
 fn describes_deployment(path: &str) -> bool {
     let others = [[SYSTEMD_PAGE, DOCKER_PAGE], kubernetes::PAGES];
     path.starts_with(OPERATIONS) && !others.as_flattened().contains(&path)
@@ -203,7 +203,7 @@ fn commands_that_weir_prints_are_spelled_as_it_takes_them() {
     });
 }
 
-/// All pages with their paths, in the order in which they run.
+/// Returns all pages with their paths, in the order in which they run.
 fn pages() -> Result<Vec<(String, Page)>> {
     let root = root();
     let mut paths = vec!["README.md".to_owned()];

@@ -18,7 +18,7 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-/// A bound for a hang.
+/// Only a test that hangs reaches this timeout.
 const LIMIT: Duration = Duration::from_secs(600);
 
 #[test]
@@ -79,7 +79,8 @@ fn a_stale_copy_of_the_rules_is_refused_however_it_was_edited() {
             set(command, &edited)?;
             ensure!(set(command, &edited)?.contains("nothing changes"));
             for before in ["\u{feff}", "\n", "# ours\n", rules] {
-                let error = set(command, &format!("{before}{copy}")).expect_err("it is stale");
+                let error =
+                    set(command, &format!("{before}{copy}")).expect_err("the copy is stale");
                 ensure!(
                     error.to_string().contains("has the line `# revision "),
                     "{error}"
@@ -115,7 +116,9 @@ fn a_second_port_for_clients_may_allow_more() {
         set_rules(&fleet, &rules)?;
         let public = BlockingClient::of(fleet.node(0))?;
         let inside = BlockingClient::at(&format!("http://{address}"))?;
-        let refusal = public.upload(sample(1, 100)).expect_err("it may pull only");
+        let refusal = public
+            .upload(sample(1, 100))
+            .expect_err("this port allows only pulls");
         ensure!(refusal.code == Code::PermissionDenied, "{refusal}");
         let digest = inside.upload(sample(1, 100))?;
         inside.push("urn:test:inside", digest)?;

@@ -1,6 +1,6 @@
 //! Wrong advertised addresses.
 //!
-//! Protects: a wrong address is rejected at the join, or can be corrected afterwards.
+//! Protects: a wrong address is rejected when the node joins, or can be corrected afterwards.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use weir_chaos_tests::{
     harness::fleet::{Fleet, Options},
 };
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(400);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -28,7 +28,7 @@ fn an_address_that_leads_to_another_node_is_refused_and_a_wrong_one_can_be_corre
         words.extend(["--set".into(), wrong]);
         fleet.weir_refused(new, &words, "leads to another node", STEP_LIMIT)?;
 
-        // The cluster calls the address of the join, at which the node never starts.
+        // The node joins with one address and starts on another, so the cluster has a wrong one.
         fleet.join(new)?;
         fleet.move_node(new)?;
         fleet.start_node(new)?;

@@ -37,7 +37,7 @@ use weir_proto::{
     reapi::{ActionResult, OutputFile},
 };
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -58,7 +58,7 @@ fn large(seed: u64) -> (Digest, Bytes) {
     (Digest::of(&data), data.into())
 }
 
-/// Sends a request of the HTTP API.
+/// Sends a request to the HTTP API.
 async fn http(node: &Connection, request: Builder, body: Bytes) -> Result<(StatusCode, Bytes)> {
     let request = request.header("content-length", body.len());
     let request = request.body(Body::new(Full::new(body)))?;
@@ -92,7 +92,7 @@ async fn read_zstd(node: &Connection, digest: Digest) -> Result<Vec<u8>> {
     Ok(zstd::decode_all(&*compressed)?)
 }
 
-/// Reads a blob in every way, whole and in ranges.
+/// Reads a blob through every protocol, whole and in ranges.
 async fn read_in_every_way(node: &Connection, digest: Digest, data: &Bytes) -> Result<()> {
     ensure!(node.find_missing(&[digest]).await?.is_empty());
     verify::whole(node, digest).await?;
@@ -104,7 +104,7 @@ async fn read_in_every_way(node: &Connection, digest: Digest, data: &Bytes) -> R
     ensure!(status == StatusCode::OK && body == *data, "GET: {status}");
     let (status, _) = http(node, Request::head(&path), Bytes::new()).await?;
     ensure!(status == StatusCode::OK, "HEAD: {status}");
-    // The second is longer than any chunk.
+    // The second range is longer than any chunk.
     for range in [0..1, 70_000..1_200_000, LARGE - 100..LARGE] {
         let (from, to) = (range.start as u64, range.end as u64);
         verify::part(node, digest, from..to, &data[range.clone()]).await?;
@@ -156,7 +156,7 @@ fn a_chunked_blob_is_written_and_read_through_every_protocol() {
         client.put_value("image", value.clone())?;
         ensure!(client.get_value("image")? == value);
 
-        // A stop would wait for its connection.
+        // The node would wait for this client's connection before it stops.
         drop(client);
         fleet.stop(0)?;
         fleet.ensure_chunked(&[0], &blobs.map(|(digest, _)| digest))
@@ -175,7 +175,7 @@ mod slow {
             let data = sample(1, SIZE);
             let digest = Digest::of(&data);
             let upload = upload_name(digest, 1);
-            // Its threads keep the upload going while this one waits.
+            // The runtime's threads continue the upload while this thread waits.
             let runtime = Runtime::new()?;
             let (gateway, other) = {
                 let _inside = runtime.enter();
@@ -190,7 +190,7 @@ mod slow {
             let mut client = ByteStreamClient::new(gateway.channel);
             runtime.spawn(async move { client.write(messages).await });
             let reported = until("progress that another node sees", STEP_LIMIT, || {
-                // NOT_FOUND until the first progress is durable.
+                // The query returns NOT_FOUND until the first progress is durable.
                 let status = runtime.block_on(other.query_write(&upload)).ok();
                 Ok(status.filter(|(committed, _)| *committed > 0))
             })?;
@@ -222,7 +222,7 @@ mod slow {
                 let (status, _) = http(&node, Request::put(&path), data.clone()).await?;
                 ensure!(status.is_success(), "PUT: {status}");
                 let (_, body) = http(&node, Request::get(&path), Bytes::new()).await?;
-                ensure!(body == data, "its own instance cannot read it");
+                ensure!(body == data, "the isolated instance cannot read its blob");
                 let shared = Request::get(format!("/cas/{}", digest.hex()));
                 let (status, _) = http(&node, shared, Bytes::new()).await?;
                 ensure!(status == StatusCode::NOT_FOUND, "GET: {status}");

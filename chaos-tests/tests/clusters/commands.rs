@@ -1,9 +1,9 @@
-//! The commands of `weir`, and starts of nodes.
+//! The commands of `weir`, and node startup.
 //!
-//! Protects: a wrong start is refused with what to do, and changes nothing; what could
-//! lose a blob is refused with what to do first; what is shown before a change is what
-//! the change does; a name is never taken from a node that lives; a drain ends only when
-//! the node holds no copy that another may lack.
+//! Protects: an invalid start fails with advice and changes nothing; an operation that could lose a
+//! blob is rejected with the step to take first; a plan matches the change that it previews; a
+//! running node never loses its name; a drain ends only when the node holds no copy that another
+//! node may be missing.
 
 use std::{
     ffi::OsStr,
@@ -35,14 +35,14 @@ use weir_chaos_tests::{
 };
 use weir_proto::bytestream::{WriteRequest, byte_stream_client::ByteStreamClient};
 
-/// A bound for a hang, for trials as for single commands.
+/// Only a trial or a command that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(300);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
 /// Time after which Docker, Kubernetes and others kill a stopping process.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// Nodes that the test makes by itself.
+/// Returns the options for an empty fleet, whose nodes the test creates.
 fn no_nodes() -> Options {
     Options {
         nodes: 0,
@@ -50,7 +50,7 @@ fn no_nodes() -> Options {
     }
 }
 
-/// Three nodes that are owners from the first epoch on.
+/// Returns the options for three nodes that are owners from the first epoch on.
 fn three(settings: &[&str]) -> Options {
     let mut cluster = vec!["initial_nodes=3".to_owned()];
     cluster.extend(settings.iter().copied().map(String::from));
@@ -60,14 +60,14 @@ fn three(settings: &[&str]) -> Options {
     }
 }
 
-/// Commands that are given to one node.
+/// Runs commands against one node.
 struct Operator<'a> {
     fleet: &'a Fleet,
     at: usize,
 }
 
 impl<'a> Operator<'a> {
-    /// An operator who asks the first node.
+    /// Returns an operator that uses the first node.
     fn of(fleet: &'a Fleet) -> Operator<'a> {
         Operator { fleet, at: 0 }
     }
@@ -111,7 +111,10 @@ fn a_token_that_cannot_be_read_leaves_a_node_in_its_cluster() {
             words.push("--keep-blobs".into());
             words.extend(more.iter().copied().map(String::from));
             fleet.weir_refused(node, &words, why, COMMAND_LIMIT)?;
-            ensure!(identity.exists(), "{why}, and the node has left");
+            ensure!(
+                identity.exists(),
+                "the node left its cluster despite the error: {why}"
+            );
         }
         Ok(())
     });
@@ -165,7 +168,7 @@ fn a_drained_node_leaves_and_nothing_is_lost() {
         let blobs: Result<Vec<Digest>, _> = blobs.map(|blob| client.upload(blob)).collect();
         let blobs = blobs?;
 
-        // The node that is asked is restarted while the drain is looked on.
+        // The node that the command queries restarts while the command waits for the drain.
         let asked = fleet.node(2).admin.clone();
         let drain = ["node", "drain", "n2", "--wait", "--timeout", "5m"];
         let draining = fleet.begin_weir(2, &[&drain[..], &["--node", &asked]].concat())?;
@@ -185,19 +188,19 @@ fn a_drained_node_leaves_and_nothing_is_lost() {
         let removed = operator.runs(&["node", "remove", "n2"])?;
         says(&removed, "n2 was removed")?;
         operator.refuses(&["node", "remove", "n2"], "no member is named")?;
-        until("the removed node to end by itself", COMMAND_LIMIT, || {
+        until("the removed node to exit", COMMAND_LIMIT, || {
             Ok(fleet.has_ended(1)?.then_some(()))
         })?;
 
-        // Each of the two that are left has every blob: with one of them gone too, the
-        // other can only answer from its own disk.
+        // Both remaining nodes have every blob. Once one of them is stopped too, the other can
+        // serve only from its own disk.
         client.read_all(&blobs)?;
         fleet.stop(0)?;
         BlockingClient::of(fleet.node(2))?.read_all(&blobs)
     });
 }
 
-/// Founds a cluster of one node, and does not wait for anything.
+/// Creates and starts a cluster of one node, without waiting for it to be ready.
 fn founded(trial: &Trial) -> Result<Fleet> {
     let mut fleet = Fleet::on_loopback(trial, no_nodes())?;
     let node = fleet.make()?;
@@ -206,13 +209,13 @@ fn founded(trial: &Trial) -> Result<Fleet> {
     Ok(fleet)
 }
 
-/// A client that never finishes holds no node up for longer than that.
+/// A client that never finishes its upload cannot delay a shutdown beyond [`GRACE`].
 #[test]
 fn a_node_with_uploads_under_way_stops_in_time() {
     Trial::run("stop-in-time", LIMIT, |trial| {
         let mut fleet = founded(trial)?;
         fleet.wait_serving(0)?;
-        // Its threads go on while this one waits.
+        // The runtime's threads continue the upload while this thread waits.
         let runtime = Runtime::new()?;
         let digest = Digest::of(&sample(1, 5 << 20));
         let first = WriteRequest {
@@ -227,7 +230,7 @@ fn a_node_with_uploads_under_way_stops_in_time() {
             let upload =
                 tokio::spawn(async move { client.write(ReceiverStream::new(queue)).await });
             messages.send(first.clone()).await?;
-            // Taken once there is room for the next.
+            // The queue holds one message, so this returns once the upload has taken the first.
             messages.send(first).await?;
             anyhow::Ok((messages, upload))
         })?;
@@ -284,8 +287,11 @@ mod slow {
             refused(&fleet, &init, "start it with `weir serve`")?;
             fleet.start_node(node)?;
             let is_active = |status: &Value| row(status, "n1")["state"] == "active";
-            let status = fleet.wait_status(node, "itself active", is_active)?;
-            ensure!(status["weaker"] == json!([]), "it is meant to be one");
+            let status = fleet.wait_status(node, "n1 active", is_active)?;
+            ensure!(
+                status["weaker"] == json!([]),
+                "a one-node cluster is degraded"
+            );
             let (client, admin) = (&fleet.node(node).client, &fleet.node(node).admin);
             let ask = |node: &str| ["status", "--node", node].map(String::from);
             refused(&fleet, &ask(client), "not the admin address")?;
@@ -304,7 +310,7 @@ mod slow {
             says(&check(&[])?, "0 damaged")?;
             let listed: Value = serde_json::from_str(&check(&["--list", "--json"])?)?;
             ensure!(listed["damaged"] == 0 && listed["blobs"] == json!([]));
-            // A file without the bytes that its name promises.
+            // The content of this file does not match the digest in its name.
             let folder = data.join("blobs/files/ab");
             fs::create_dir_all(&folder)?;
             fs::write(
@@ -373,7 +379,7 @@ mod slow {
             says(&page, "weir_members{state=\"active\"} 3")?;
             ensure!(fleet.get(0, "/readyz")?.0 == 200);
 
-            // Every node says the same of a cluster that is whole.
+            // Every node reports the same status for a healthy cluster.
             fleet.wait_settled()?;
             for at in 0..3 {
                 let fleet = &fleet;
@@ -384,7 +390,8 @@ mod slow {
                     ensure!(status["nodes"][0].get(key).is_some(), "{key}");
                 }
             }
-            // Without a node it says what is weaker, and a leader is found.
+            // With a node down, the status lists the degraded guarantees, and a new leader is
+            // elected.
             fleet.stop(0)?;
             let status = fleet.wait_status(1, "n1 down and another leader", |status| {
                 let leader = &status["leader"];
@@ -407,8 +414,8 @@ mod slow {
             operator.refuses(&["node", "remove", "--dead", "n2"], alive)?;
             operator.refuses(&["node", "drain", "zonk"], "there are n1, n2, n3")?;
 
-            // A name that a living node has stays its own, a node that the others could not
-            // connect to is refused as well, and nothing is left behind.
+            // A join is rejected if a running node has the name, or if the other nodes cannot
+            // connect to the new node. A rejected join leaves nothing behind.
             for (setting, why) in [
                 (
                     "node.name=n2",
@@ -424,7 +431,7 @@ mod slow {
                 fleet.weir_refused(double, &serve, "run `weir init --secure`", COMMAND_LIMIT)?;
             }
 
-            // Once that node is dead, a new one on an empty directory takes its place.
+            // Once n2 is dead, a new node with an empty data directory can take its place.
             let before = row(&fleet.status(0)?, "n2")["id"].clone();
             fleet.stop(1)?;
             let operator = Operator::of(&fleet);
@@ -437,9 +444,9 @@ mod slow {
             ensure!(after["nodes"].as_array().map(Vec::len) == Some(3));
             fleet.wait_status(0, "all copies", |status| status["under_replicated"] == 0)?;
 
-            // A dead one is removed where the others have what it had.
+            // A dead node can be removed if the other nodes have all of its data.
             fleet.stop(1)?;
-            let said = fleet.wait_status(0, "what n2 weakens", |status| {
+            let said = fleet.wait_status(0, "the guarantees that n2 degrades", |status| {
                 let promises = status["promises"].as_array().cloned().unwrap_or_default();
                 let down = |entry: &Value| entry["until"] == "n2 responds or is removed";
                 promises.iter().any(down)
@@ -452,7 +459,7 @@ mod slow {
             ensure!(status["nodes"].as_array().map(Vec::len) == Some(2));
             ensure!(
                 status["weaker"] != json!([]),
-                "two nodes are not three copies"
+                "the status is not degraded, but two nodes cannot hold three copies"
             );
             Ok(())
         });
@@ -464,12 +471,12 @@ mod slow {
             let mut fleet = founded(trial)?;
             let client = BlockingClient::of(fleet.node(0))?;
             let address = fleet.node(0).client.trim_start_matches("http://");
-            // More often than other waits look: the first moment is what counts.
+            // Poll more often than other waits do, to upload as soon as the port opens.
             while TcpStream::connect(address).is_err() {
                 thread::sleep(Duration::from_millis(2));
             }
             client.upload(sample(1, 1_000))?;
-            // `systemctl reload` does that, whether or not there is something to read again.
+            // `systemctl reload` sends this signal even if the node has nothing to reload.
             fleet.reload(0)?;
             fleet.wait_serving(0)?;
             fleet.insist_running(0)

@@ -10,10 +10,11 @@ use std::{env, fs};
 use anyhow::ensure;
 use weir_chaos_tests::{Trial, harness::program};
 
-/// Bounds a hang.
+/// Only a test that hangs reaches this timeout.
 const LIMIT: std::time::Duration = std::time::Duration::from_secs(300);
 
-/// Environment variable with the name of a list to record, from the program under test.
+/// If this environment variable is set, the test records the interface of the program under test in
+/// the list of that name.
 const RECORD_VARIABLE: &str = "WEIR_RECORD_SURFACE";
 
 mod slow {
@@ -47,7 +48,7 @@ mod slow {
             }
             ensure!(
                 missing.is_empty(),
-                "released, and gone:\n{}",
+                "these released items are missing:\n{}",
                 missing.join("\n")
             );
             Ok(())

@@ -12,14 +12,14 @@ use weir_chaos_tests::{
 
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Limit from a death until `weir dev` reports it, and from the start of a load until
-/// its pushes are acknowledged: bounds for a hang, not expectations.
+/// The timeout for `weir dev` to report a dead node, and for a load's pushes to be acknowledged.
+/// Only a test that hangs reaches it.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
 mod slow {
     use super::*;
 
-    /// SIGTERM to `weir dev` ends its nodes too, by themselves.
+    /// When `weir dev` receives SIGTERM, its nodes exit too.
     #[test]
     fn sigterm_leaves_no_process_behind() {
         Trial::run("dev-stop", LIMIT, |trial| {
@@ -32,13 +32,13 @@ mod slow {
             cluster.stop()?;
             ensure!(
                 !nodes.iter().any(|pid| is_running(*pid)),
-                "a node runs on without weir dev"
+                "a node is still running after weir dev has stopped"
             );
             Ok(())
         });
     }
 
-    /// A node that dies is reported by name, and the others go on.
+    /// A node that dies is reported by name, and the other nodes keep serving.
     #[test]
     fn a_node_that_dies_is_reported() {
         Trial::run("dev-death", LIMIT, |trial| {

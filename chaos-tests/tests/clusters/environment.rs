@@ -1,6 +1,6 @@
 //! Faults of a node's environment: logs, file limits and disks.
 //!
-//! Protects: a node serves and stops while nobody reads its log; idle clients cannot take the
+//! Protects: a node serves and stops while nobody reads its log; idle clients cannot use up the
 //! admin port's file descriptors; and `weir fsck` finds what is missing from a stopped node.
 
 use std::{
@@ -29,7 +29,7 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(200);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
@@ -91,7 +91,7 @@ mod slow {
             let address = fleet.node(0).client.trim_start_matches("http://");
             let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(address)).collect();
             ensure!(idle.iter().all(Result::is_ok));
-            until("connections to be refused", STEP_LIMIT, || {
+            until("connections to be rejected", STEP_LIMIT, || {
                 let (_, metrics) = fleet.get(0, "/metrics")?;
                 let counts =
                     |line: &str| line.contains("refused_connections_total{port=\"client\"}");

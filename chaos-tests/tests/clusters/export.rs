@@ -1,6 +1,6 @@
-//! `weir ref export`, and `weir import` of its folder.
+//! `weir ref export`, and `weir import` of the exported directory.
 //!
-//! Protects: refs arrive in another cluster as they were, or the operator is told.
+//! Protects: refs arrive in another cluster unchanged, or the operator is told that they did not.
 
 use std::{fs, time::Duration};
 
@@ -30,11 +30,11 @@ use weir_proto::{
     },
 };
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(120);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Returns the report of the command.
+/// Runs `weir import`, and returns its JSON report.
 fn import(fleet: &Fleet, archive: &str) -> Result<Value> {
     let words = ["import", archive, &fleet.node(0).client, "--json"];
     let printed = fleet.weir(0, &words, COMMAND_LIMIT)?;
@@ -53,7 +53,7 @@ fn elsewhere() -> Options {
     }
 }
 
-/// Pushes the ref `urn:LEN` to a sample of that length.
+/// Pushes the ref `urn:LEN`, which points to a sample blob of that length.
 fn push(fleet: &Fleet, instance: &str, function: DigestFunction, len: usize) -> Result<()> {
     let data = sample(1, len);
     let digest = weir_cluster::Digest::of_within(&data, Keyspace::SHARED.hashed_by(function));
@@ -98,7 +98,7 @@ mod slow {
             client.push("urn:a", client.upload(sample(1, 100))?)?;
             let dir = trial.dir().join("archive");
             let archive = dir.display().to_string();
-            // With this in its way, no export comes to its end.
+            // A directory with this name makes every export fail before it completes.
             fs::create_dir_all(dir.join("refs.part"))?;
             for _ in 0..2 {
                 ensure!(ask(&fleet, 0, &["ref", "export", &archive, "urn:*"]).is_err());
@@ -128,7 +128,10 @@ mod slow {
 
             let (blobs, away) = (format!("{archive}/cas"), trial.dir().join("away"));
             fs::rename(&blobs, &away)?;
-            ensure!(import(&far, &archive).is_err(), "no ref can be set");
+            ensure!(
+                import(&far, &archive).is_err(),
+                "the import succeeded without blobs"
+            );
             fs::rename(away, blobs)?;
 
             let said = import(&far, &archive)?;
@@ -145,7 +148,7 @@ mod slow {
     fn refs_of_both_digest_functions_are_copied() {
         Trial::run("export-functions", LIMIT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
-            // The small ones are imported in batches, the large ones as streams.
+            // Small blobs are imported in batches, and large ones as streams.
             for (function, len) in DigestFunction::ALL.into_iter().zip([100, 200]) {
                 push(&fleet, "", function, len)?;
                 push(&fleet, "", function, len + (1 << 20))?;
@@ -171,7 +174,10 @@ mod slow {
             let file = format!("{archive}/cas/objects/{}/{}", &hash[..2], &hash[2..]);
             fs::write(&file, sample(2, 100))?;
             ask(&fleet, 0, &export)?;
-            ensure!(fs::read(&file)? == sample(1, 100), "it is still damaged");
+            ensure!(
+                fs::read(&file)? == sample(1, 100),
+                "the file is still damaged"
+            );
             Ok(())
         });
     }
@@ -187,7 +193,7 @@ mod slow {
             let artifact = Artifact {
                 files: Some(files.to_wire()),
                 low_diversity_meta: Some(client.upload(sample(2, 10))?.to_wire()),
-                // BuildStream names build trees that it does not have.
+                // BuildStream's artifacts can refer to build trees that it does not have.
                 buildtree: Some(Digest::of(b"a build tree").to_wire()),
                 ..Artifact::default()
             };

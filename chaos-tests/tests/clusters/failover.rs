@@ -17,7 +17,7 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -45,13 +45,13 @@ fn acknowledged_pushes_survive_the_kill_of_the_leader_and_of_all_nodes() {
     });
 }
 
-/// URI and blob of a ref. The first blob is large enough for a file of its own.
+/// Returns the URI and the blob of a ref. The first blob is large enough for its own file.
 fn content(number: u64) -> (String, Bytes) {
     let len = if number == 0 { 2 << 20 } else { 10_000 };
     (format!("urn:failover:{number}"), sample(number, len))
 }
 
-/// Retries, since there may be no leader yet.
+/// Pushes these refs through a node. Retries, since there may be no leader yet.
 fn push(fleet: &Fleet, node: usize, numbers: Range<u64>) -> Result<()> {
     let client = BlockingClient::of(fleet.node(node))?;
     numbers.map(content).try_for_each(|(uri, blob)| {
@@ -67,7 +67,7 @@ fn pull(fleet: &Fleet, node: usize, numbers: Range<u64>) -> Result<()> {
         let pulled = eventually(format!("a pull of {uri}"), STEP_LIMIT, || {
             client.read(client.fetch(&uri)?)
         })?;
-        ensure!(pulled == blob, "{uri} has other content");
+        ensure!(pulled == blob, "{uri} has the wrong content");
     }
     Ok(())
 }

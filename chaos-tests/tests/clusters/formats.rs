@@ -1,9 +1,9 @@
 //! Data directories that earlier versions wrote (`chaos-tests/data-directories`).
 //!
-//! Protects: a node opens what each of them left behind, and has all that was acknowledged.
-//! Archives are never changed, so neither is the content that [`fill`] writes: a new kind of
-//! content is checked only in the archives that have it. The CA keys in them are of clusters that
-//! never served anybody.
+//! Protects: a node opens the data directory of each version, and has all acknowledged data. The
+//! archives never change, so the content that [`fill`] writes must not change either. A new kind of
+//! content is checked only in the archives that have it. The CA keys in the archives belong to
+//! clusters that were never used outside this test.
 
 use std::{
     env, fs,
@@ -28,18 +28,18 @@ use weir_chaos_tests::{
 use weir_cluster::state::ClusterVersion;
 use weir_proto::reapi::{ActionResult, ExecutedActionMetadata};
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(300);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Environment variable that has an archive written, if there is none yet: 1 for that of this
-/// version, or the name of a commit whose program is given as `WEIR_PROGRAM`.
+/// If this environment variable is set, the test writes a missing archive. The value is 1 for this
+/// version's archive, or the name of a commit whose program is given as `WEIR_PROGRAM`.
 const WRITE_VARIABLE: &str = "WEIR_WRITE_ARCHIVE";
 
 const ACCESS: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"push\"\n";
 const RETENTION: &str = "[[rule]]\nname = \"releases\"\nkeep_last = 3\n";
 
-/// Action and result of a life.
+/// Returns the action and the result that are stored during one of the node's [`LIVES`].
 fn result(life: &str) -> (Digest, ActionResult) {
     let result = ActionResult {
         stdout_raw: content(life, 100),
@@ -49,7 +49,7 @@ fn result(life: &str) -> (Digest, ActionResult) {
     (Digest::of(life.as_bytes()), result)
 }
 
-/// Writes a data directory with the present program, and returns its archive.
+/// Writes a data directory with the program under test, and returns its archive.
 fn archive(trial: &Trial) -> Result<PathBuf> {
     let mut options = one_node(false);
     let snapshots = format!("raft.snapshot_entries={SNAPSHOT_ENTRIES}");
@@ -68,7 +68,7 @@ fn archive(trial: &Trial) -> Result<PathBuf> {
         Ok(fs::read_dir(data.join("raft/snapshots"))?.next())
     })??;
     if env::var_os(WRITE_VARIABLE).is_some() {
-        // More than the one file can save, so records in segments are compressed too.
+        // The one large file cannot save this much, so records in segments are compressed too.
         fleet.wait_saved(0, CHUNK_ABOVE_BYTES as u64)?;
         fleet.wait_compressed()?;
     }
@@ -95,7 +95,7 @@ fn fill(fleet: &Fleet, life: &str) -> Result<()> {
     ask(fleet, 0, &["ref", "pin", &uri, "--note", "a release"]).map(drop)
 }
 
-/// Starts a node on an archive, and checks all that [`archive`] has written.
+/// Starts a node on an archive, and checks everything that [`archive`] has written.
 fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
     fleet.trial().step(archive.display());
     let node = fleet.make()?;
@@ -104,7 +104,7 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
     fleet.weir(node, &["fsck", &data.to_string_lossy()], COMMAND_LIMIT)?;
     fleet.start_node(node)?;
     let client = BlockingClient::of(fleet.node(node))?;
-    until("the node to take pushes", COMMAND_LIMIT, || {
+    until("the node to accept pushes", COMMAND_LIMIT, || {
         let blob = client.upload(content("new", 100));
         Ok(blob.and_then(|blob| client.push("urn:new", blob)).ok())
     })?;
@@ -134,7 +134,7 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
         let said = ask(fleet, node, words)?;
         ensure!(said.contains(expected), "weir {words:?}: {said}");
     }
-    // A stop would wait for its connection.
+    // The node would wait for this client's connection before it stops.
     drop(client);
     fleet.stop(node)?;
     fleet.ensure_chunked(&[node], &chunked)

@@ -1,7 +1,7 @@
 //! The history of changes, and reverts.
 //!
-//! Protects: every change names its caller and no secret; replaced
-//! values can be downloaded.
+//! Protects: the history records the caller of every change, and no secrets; replaced values can be
+//! downloaded.
 
 mod revert;
 
@@ -25,7 +25,7 @@ use weir_chaos_tests::{
 };
 use weir_proto::asset::push_client::PushClient;
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 

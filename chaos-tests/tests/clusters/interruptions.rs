@@ -1,7 +1,7 @@
 //! Uploads that a client or a shutdown interrupts.
 //!
-//! Protects: every attempt of a resumed upload begins further on, through whichever node; and a
-//! node that is asked to stop first fails its readiness checks, and finishes what it has begun.
+//! Protects: every attempt of a resumed upload starts at a later offset, through any node; a
+//! stopping node first fails its readiness checks, and then finishes its requests in flight.
 
 use std::{
     io::{Read, Write},
@@ -38,20 +38,20 @@ use weir_proto::bytestream::{
     QueryWriteStatusRequest, WriteRequest, byte_stream_client::ByteStreamClient,
 };
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
-/// The messages for a part of a blob.
+/// Returns the write requests for a part of a blob.
 fn messages(name: &str, data: &Bytes, part: Range<usize>) -> Vec<WriteRequest> {
     let message = |start| requests::write(name, data, start..part.end.min(start + 64 * KIB));
     part.clone().step_by(64 * KIB).map(message).collect()
 }
 
-/// The offset that a node reports through an HTTP proxy.
+/// Returns the committed offset that a node reports to a client behind an HTTP proxy.
 async fn committed(node: &Connection, name: &str) -> Result<usize> {
     let mut request = tonic::Request::new(QueryWriteStatusRequest {
         resource_name: name.to_owned(),
@@ -60,7 +60,10 @@ async fn committed(node: &Connection, name: &str) -> Result<usize> {
     request.metadata_mut().insert("x-forwarded-for", address);
     let mut client = ByteStreamClient::new(node.channel.clone());
     let status = client.query_write_status(request).await?.into_inner();
-    ensure!(!status.complete, "an unfinished upload is complete");
+    ensure!(
+        !status.complete,
+        "an unfinished upload is reported as complete"
+    );
     Ok(status.committed_size.try_into()?)
 }
 
@@ -91,7 +94,8 @@ fn a_resumed_upload_advances_through_any_node() {
         let _inside = runtime.enter();
         let connect = |node| Connection::at(0, &fleet.node(node).client, LIMIT);
         let nodes = [connect(0)?, connect(1)?, connect(2)?];
-        // Too small for chunks, stored whole, and chunked. Only the first two repeat one attempt.
+        // The first blob is smaller than any chunk, the second is stored whole, and the third is
+        // chunked. Only the first two need one extra attempt.
         for (size, step, attempts) in [
             (700 * KIB, 300 * KIB, 4),
             (5 * MIB, 2 * MIB, 4),
@@ -101,7 +105,10 @@ fn a_resumed_upload_advances_through_any_node() {
             let starts = runtime.block_on(upload_in_attempts(&nodes, &data, step))?;
             ensure!(starts.len() == attempts, "{size} bytes from {starts:?}");
             let read = runtime.block_on(nodes[0].read(Digest::of(&data), 0, 0))?;
-            ensure!(read == data, "{size} bytes are read back wrong");
+            ensure!(
+                read == data,
+                "the blob of {size} bytes has the wrong content"
+            );
         }
         Ok(())
     });
@@ -119,7 +126,7 @@ fn a_stopping_node_fails_its_checks_keeps_serving_and_finishes_its_calls() {
             .node(0)
             .pid()
             .and_then(|pid| Pid::from_raw(pid as i32));
-        let pid = pid.context("the node does not run")?;
+        let pid = pid.context("the node is not running")?;
         let runtime = Runtime::new()?;
         let channel = {
             let _inside = runtime.enter();

@@ -1,7 +1,7 @@
 //! Joining of new nodes, and TLS between nodes.
 //!
-//! Protects: nobody becomes a node without a token that is good now; machines that start by
-//! themselves find each other; TLS comes to a running cluster, and goes, without a stop.
+//! Protects: no node joins without a currently valid token; machines that start unattended find
+//! each other; TLS between nodes can be enabled and disabled without downtime.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
@@ -15,7 +15,7 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-/// A bound for a hang, for trials as for single commands.
+/// Only a trial or a command that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(300);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
@@ -26,7 +26,7 @@ fn nodes(nodes: usize) -> Options {
     }
 }
 
-/// Insists that `weir join` refuses a node, and that the cluster knows nothing of it.
+/// Fails unless `weir join` rejects a node, and the cluster has no record of that node.
 fn refuses(fleet: &Fleet, number: usize, arguments: &[&str], why: &str) -> Result<()> {
     let mut words = fleet.with_config("join", number);
     words.extend(arguments.iter().copied().map(String::from));
@@ -38,7 +38,7 @@ fn refuses(fleet: &Fleet, number: usize, arguments: &[&str], why: &str) -> Resul
     Ok(())
 }
 
-/// Insists that nobody but the owner reads what is in a data directory.
+/// Fails unless only the owner has access to the entries of a data directory.
 fn is_private(dir: &Path) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -88,7 +88,7 @@ mod slow {
             let by_secret = ["--secret", &secret, "--peer", &founder];
             fleet.init_with(0, &["--join-secret", &secret, "--join-uses", "1"])?;
             fleet.start_node(0)?;
-            // It does not even listen yet.
+            // The first node is not even listening yet.
             fleet.join_with(1, &by_secret)?;
             fleet.start_node(1)?;
             fleet.wait_members()?;
@@ -138,7 +138,7 @@ mod slow {
                     let section = format!("[tls]\npeer = {mode:?}\n");
                     fs::write(&configs[number], plain[number].replace("[tls]\n", &section))?;
                     fleet.stop(number)?;
-                    // The others go on, by whatever each of them speaks.
+                    // The other nodes keep serving, whichever TLS mode each of them has.
                     let through = BlockingClient::of(fleet.node((number + 1) % 3))?;
                     blobs.push(through.upload(sample(blobs.len() as u64, 1_000))?);
                     fleet.start_all(&[number])?;

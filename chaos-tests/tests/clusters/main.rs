@@ -2,7 +2,7 @@
 //!
 //! These tests need no root, no network and no installed client, are never skipped, and take a few
 //! seconds each. Any other test belongs in `tests/ci` or `tests/long`. Each tier is one binary,
-//! because every binary costs a link.
+//! because every additional binary takes time to link.
 
 mod access;
 mod addresses;

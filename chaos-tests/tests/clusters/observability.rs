@@ -17,10 +17,10 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
-/// A bound for a hang.
+/// Only a test that hangs reaches this timeout.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// A node's page of metrics has fewer lines than this.
+/// A node's metrics page must have fewer lines than this.
 const PAGE_LINES: usize = 1_000;
 
 const RULES: &str = "deploy/observability/alerts.yaml";
@@ -34,9 +34,9 @@ fn every_alert_has_its_section_and_its_test() -> Result<()> {
     let (rules, tests, page) = (read(RULES)?, read(RULE_TESTS)?, read(ALERTS_PAGE)?);
     let mut alerts = Vec::new();
     for rule in rules.split("- alert: ").skip(1) {
-        let name = rule.lines().next().context("an alert has a name")?;
+        let name = rule.lines().next().context("an alert has no name")?;
         let link = format!("runbook_url: {ALERTS_PAGE}#{}\n", name.to_lowercase());
-        ensure!(rule.contains(&link), "{name} lacks {link}");
+        ensure!(rule.contains(&link), "{name} is missing {link}");
         let fires = format!("'{{alertname=\"{name}\"}}', value: 1");
         ensure!(tests.contains(&fires), "{name} fires in no test");
         alerts.push(name);
@@ -46,7 +46,7 @@ fn every_alert_has_its_section_and_its_test() -> Result<()> {
     Ok(())
 }
 
-/// Names of Weir's metrics in a text.
+/// Returns the names of Weir's metrics that occur in a text.
 fn metrics(text: &str) -> Vec<&str> {
     text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
         .filter(|word| word.starts_with("weir_"))

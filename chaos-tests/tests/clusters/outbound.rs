@@ -1,6 +1,7 @@
-//! Calls out of a network whose only exit is an HTTP proxy. The `.test` names exist only for that proxy.
+//! Outbound requests from a network whose only exit is an HTTP proxy. Only that proxy resolves the
+//! `.test` names.
 //!
-//! Protects: upstreams, downloads, the archive and commands use the proxy when a setting names it.
+//! Protects: upstreams, downloads, the archive and commands use the proxy when it is configured.
 
 use std::{collections::BTreeSet, net::SocketAddr, process::Command, sync::Arc, time::Duration};
 
@@ -23,11 +24,11 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// `me:s3cret`.
+/// The header for the credentials `me:s3cret`.
 const AUTHORIZATION: &str = "Proxy-Authorization: Basic bWU6czNjcmV0\r\n";
 
 /// A proxy that connects every tunnel to one server.
@@ -130,7 +131,7 @@ fn a_node_reaches_upstreams_origins_and_buckets_through_its_proxy() {
         })?;
         ensure!(mirrored == artifact && proxy.has_seen("upstream.test:1"));
 
-        // A node is no bucket, so this fails once it gets there.
+        // The tunnel leads to a node, not to an S3 server, so this fails after it has connected.
         let keys = write_file(
             trial,
             "keys",
@@ -172,7 +173,7 @@ fn a_command_uses_the_proxy_of_the_environment_except_on_loopback() {
             !is_ok && output.contains("407") && !output.contains("wr0ng"),
             "{output}"
         );
-        // Loopback is direct, so the password does not matter.
+        // Requests to loopback bypass the proxy, so the password does not matter.
         let (is_ok, output) = doctor(&outside.node(0).client, "environment", "unused")?;
         ensure!(is_ok, "{output}");
         Ok(())

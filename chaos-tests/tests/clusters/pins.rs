@@ -1,7 +1,7 @@
 //! Pins through the command line.
 //!
-//! Protects: CI pins with the credentials with which it pushes; backups keep pins; a command that
-//! keeps nothing does not report success.
+//! Protects: CI can pin with its push credentials; backups preserve pins; a command that matches
+//! nothing does not report success.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 

@@ -1,7 +1,7 @@
-//! What compression and deduplication save, as operators see it.
+//! The space that compression and deduplication save, as reported to operators.
 //!
-//! Protects: both savings reach the status, the metrics, the dashboard and the retention plan, also
-//! in a cluster without retention rules.
+//! Protects: both savings appear in the status, the metrics, the dashboard and the retention plan,
+//! even in a cluster without retention rules.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(300);
 const CALL_LIMIT: Duration = Duration::from_secs(60);
 
@@ -30,7 +30,8 @@ const IMAGE_BYTES: u64 = 3 << 20;
 const IMAGES: u64 = 3;
 const COPIES: u64 = 3;
 
-/// Bytes with two random bits each. Images differ only in their last byte, so in their last chunk.
+/// Returns an image with two random bits in each byte. Images differ only in their last byte, and
+/// therefore only in their last chunk.
 fn image(number: u64) -> Bytes {
     let mut bytes = random::bytes(1, IMAGE_BYTES as usize - 1);
     bytes.iter_mut().for_each(|byte| *byte &= 3);
@@ -98,7 +99,7 @@ mod slow {
             let rules = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
             let rules = write_file(trial, "retention.toml", rules)?;
             let plan = ask(&fleet, 1, &["retention", "plan", &rules, "--json"])?;
-            // Progress precedes the document.
+            // Progress messages precede the JSON document.
             let document = &plan[plan.find('{').context("no document")?..];
             let plan: Value = serde_json::from_str(document)?;
             let stored = &plan["stored"];

@@ -12,7 +12,7 @@ const FLAGS: [&str; 4] = ["--secure", "--private", "--access", "--restore"];
 
 const ROOTS: [&str; 5] = ["README.md", "deploy", "docs", "node/samples", "node/src"];
 
-/// History, and the reference that is generated from the help texts.
+/// Historical records, and the reference that is generated from the help texts.
 const SKIPPED: [&str; 3] = ["docs/adr", "docs/changelog.md", "docs/commands.md"];
 
 #[test]
@@ -21,7 +21,10 @@ fn nothing_advises_a_cluster_without_access_rules() {
     for root in ROOTS {
         collect(Path::new(root), &mut commands);
     }
-    assert!(commands.len() > 10, "the search is blind: {commands:?}");
+    assert!(
+        commands.len() > 10,
+        "the search found too few commands: {commands:?}"
+    );
     commands.retain(|command| !FLAGS.iter().any(|flag| command.contains(flag)));
     assert!(commands.is_empty(), "add --secure: {commands:#?}");
 }
@@ -46,7 +49,7 @@ fn collect(path: &Path, commands: &mut Vec<String>) {
     }
 }
 
-/// The text without comments for developers, and with wrapped commands on one line.
+/// Returns the text without comments for developers, and with wrapped commands on one line.
 fn shown_text(path: &Path, text: &str) -> String {
     let is_rust = path.extension().is_some_and(|it| it == "rs");
     let has_help = path.starts_with("node/src/cli") || path.starts_with("node/src/config");

@@ -14,7 +14,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 

@@ -1,6 +1,7 @@
-//! TLS for clients, with certificates of `weir certs`.
+//! TLS for clients, with certificates from `weir certs`.
 //!
-//! Protects: a certificate is renewed during an upload, and a command that cannot connect says why.
+//! Protects: a certificate can be renewed during an upload, and a command that cannot connect
+//! reports the reason.
 
 use std::{fs, os::unix::fs::symlink, time::Duration};
 
@@ -23,7 +24,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang.
+/// Only a test that hangs reaches these timeouts.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
@@ -97,7 +98,7 @@ mod slow {
         });
     }
 
-    /// As certbot and Kubernetes renew: by a symbolic link that is switched.
+    /// Renews the certificate as certbot and Kubernetes do, by switching a symbolic link.
     #[test]
     fn a_new_certificate_breaks_no_upload() {
         Trial::run("tls-renewal", LIMIT, |trial| {
@@ -132,7 +133,7 @@ mod slow {
                     }
                 };
                 timeout(STEP_LIMIT, renewed).await?;
-                ensure!(!upload.is_finished(), "it has ended early");
+                ensure!(!upload.is_finished(), "the upload ended early");
                 messages.send(second).await?;
                 drop(messages);
                 anyhow::Ok(upload.await??.into_inner().committed_size)

@@ -1,4 +1,4 @@
-//! Nodes that start with nobody watching.
+//! Nodes that start without an operator present.
 //!
 //! Protects: a node waits for its volume and retries a rejected join, while its log and `weir ready`
 //! say why; no message sends the operator to the wrong command, or makes them wait in vain.
@@ -169,7 +169,7 @@ mod slow {
         });
     }
 
-    /// The first node proposes the token of its secret at every start, which needs a leader.
+    /// The first node proposes the token of its secret at every start, which requires a leader.
     #[test]
     fn a_restart_without_a_leader_does_not_read_like_a_disaster() {
         Trial::run("unattended-restart", TIMEOUT, |trial| {
@@ -188,7 +188,7 @@ mod slow {
             }
             fleet.wait_settled()?;
             fleet.kill_all(&nodes)?;
-            // Neither node stands for election in time, so both check in and find no leader.
+            // Neither node starts an election in time, so both check in and find no leader.
             let slow = [
                 "--set",
                 "raft.election_min_ms=50000",

@@ -18,8 +18,8 @@ use weir_chaos_tests::{
 const LIMIT: Duration = Duration::from_secs(120);
 const UPLOAD_BYTES: usize = 12 << 20;
 
-/// Uploads from a client whose first ping takes a second. Returns the most bytes that the node
-/// allowed it to send at once.
+/// Uploads from a client whose first ping takes a second. Returns the largest number of bytes that
+/// the node allowed it to send at once.
 fn widest_window(trial: &Trial, settings: &[&str]) -> Result<usize> {
     let mut options = Options::plain();
     options.nodes = 1;

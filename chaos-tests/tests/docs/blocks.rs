@@ -1,27 +1,27 @@
-//! Commands of a Markdown page: its code blocks with the comments above them, and the code
-//! within its text.
+//! Parses the commands of a Markdown page: its code blocks with the comments above them, and its
+//! inline code.
 
 use anyhow::{Context, Result, ensure};
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TagEnd};
 
-/// Languages that a block may not have, since the commands in it would not be run.
+/// Languages that are rejected for a block, because its commands would silently not run.
 const NOT_SH: &[&str] = &["", "bash", "console", "shell", "zsh"];
 
-/// Keys of a comment above a block, which has `key: value`, one a line.
+/// The keys allowed in the comment above a block. Each line of that comment is `key: value`.
 const KEYS: &[&str] = &[
     "not run", "on", "for", "before", "after", "shows", "file", "again", "dns", "down",
 ];
 
-/// A page of the documents.
+/// A page of the documentation.
 pub(crate) struct Page {
     pub(crate) blocks: Vec<Block>,
-    /// Code within the text.
+    /// The inline code spans.
     pub(crate) spans: Vec<String>,
 }
 
 /// A fenced block.
 pub(crate) struct Block {
-    /// `README.md:16`.
+    /// The file and line of the block, such as `README.md:16`.
     pub(crate) place: String,
     /// The heading above the block.
     pub(crate) section: String,
@@ -60,7 +60,7 @@ impl Page {
                     };
                     ensure!(
                         !NOT_SH.contains(&&*language),
-                        "{place}: a block begins with ```sh if it has commands, and with \
+                        "{place}: a block must begin with ```sh if it has commands, and with \
                          another language, e.g. ```text, if it has none"
                     );
                     is_output = &*language == "text"
@@ -83,7 +83,10 @@ impl Page {
                     });
                 }
                 Event::Text(more) if is_in_block => {
-                    let block = page.blocks.last_mut().context("text is in a block")?;
+                    let block = page
+                        .blocks
+                        .last_mut()
+                        .context("the text is outside a block")?;
                     match is_output {
                         true => block.output += &more,
                         false => block.text += &more,
@@ -101,13 +104,13 @@ impl Page {
 }
 
 impl Block {
-    /// Values of a key in the comment above the block.
+    /// Returns the values of a key in the comment above the block.
     pub(crate) fn notes(&self, key: &str) -> impl Iterator<Item = &str> {
         let notes = self.notes.iter();
         notes.filter_map(move |(name, value)| (name == key).then_some(&**value))
     }
 
-    /// `true` if the comment above the block gives a reason not to run it.
+    /// Returns `true` if the comment above the block gives a reason not to run it.
     pub(crate) fn is_excused(&self) -> bool {
         self.notes("not run").next().is_some()
     }
@@ -122,7 +125,7 @@ fn notes(comment: &str) -> Result<Vec<(String, String)>> {
         let (key, value) = line.split_once(": ").unwrap_or((line, ""));
         ensure!(
             KEYS.contains(&key) && !value.is_empty(),
-            "the comment above says {line:?}, which is none of {KEYS:?} with a value"
+            "invalid note {line:?} above the block: expected one of {KEYS:?} with a value"
         );
         Ok((key.to_owned(), value.to_owned()))
     };
@@ -137,7 +140,7 @@ fn blocks_are_found_with_their_notes() {
     let page = Page::parse("page", text).unwrap();
     assert_eq!(page.spans, ["weir status"]);
     let [first, second] = &page.blocks[..] else {
-        panic!("there are two");
+        panic!("expected two blocks");
     };
     assert_eq!(
         (&*first.place, &*first.text, first.is_shell),
@@ -146,7 +149,10 @@ fn blocks_are_found_with_their_notes() {
     assert_eq!(first.output, "printed\n");
     assert_eq!(first.notes("on").collect::<Vec<_>>(), ["a b"]);
     assert_eq!(first.notes("shows").collect::<Vec<_>>(), ["x: y"]);
-    assert!(!second.is_excused(), "the comment stands above a list");
+    assert!(
+        !second.is_excused(),
+        "the comment is above the list, not the block"
+    );
     assert_eq!(second.text, "three\n");
     let misspelled = "<!-- nor run: x -->\n```sh\nx\n```\n";
     for wrong in ["```bash\nx\n```\n", "```\nx\n```\n", "    x\n", misspelled] {

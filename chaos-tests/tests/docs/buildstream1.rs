@@ -1,5 +1,5 @@
-//! Protects: users of `bst-artifact-server` can move to the cache of the deployment guide, which is
-//! private and has tokens, by following their page with real clients.
+//! Protects: by following their page with real clients, users of `bst-artifact-server` can migrate
+//! to the cache of the deployment guide, which is private and uses tokens.
 
 /// This page runs only here, because it needs both the guide's deployment and BuildStream 1.
 pub(crate) const PAGE: &str = "docs/buildstream-1.md";

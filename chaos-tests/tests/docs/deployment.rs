@@ -1,7 +1,7 @@
 //! The site of "Deploy a secure cache": machines, a workstation, a CA, a name server and a bucket.
 //!
-//! All share one private network. `docker` and `ssh` are the scripts in `deployment/`. They run the
-//! guide's Compose file as processes with a read-only root, or on one real engine.
+//! They all share one private network. `docker` and `ssh` are the scripts in `deployment/`, which
+//! run the guide's Compose file as processes with a read-only root, or on one real engine.
 
 use std::{
     fs,
@@ -43,12 +43,12 @@ pub(crate) struct Deployment {
     dir: PathBuf,
     /// The value of `DOCKER_HOST`, if containers are real.
     engine: Option<String>,
-    /// The names in the pages, each with that of the trial.
+    /// The names in the pages, each with its replacement in the trial.
     names: Vec<(String, String)>,
 }
 
-/// Runs a test on empty machines. The images `weir` and `weir:new` have this build's program, and
-/// `weir:old` has `old`.
+/// Runs a test on empty machines. The images `weir` and `weir:new` contain this build's program,
+/// and `weir:old` contains the program `old`.
 pub(crate) fn with_machines(
     trial: &Trial,
     engine: Option<&Docker>,

@@ -36,15 +36,16 @@ use crate::{
 
 pub(crate) const GUIDE: &str = "docs/operations/deploy.md";
 
-/// This page runs twice, since the recoveries need its pin before there is a team.
+/// This page runs twice, since the recovery steps need its pin before the team exists.
 pub(crate) const RELEASES: &str = "docs/operations/releases.md";
 
-/// This includes the build of the last release.
+/// This timeout includes building the last release.
 const YEAR_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// The order of the year, as `page` or `page#section`. `*` stands for all other operations pages.
-/// The guide runs on what the last release has left, before and after the upgrade is finalized. The
-/// team's pages run before the last stop, because they name the first domain.
+/// The order in which the blocks run, as `page` or `page#section`. `*` stands for all other
+/// operations pages. The guide runs on the cluster that the last release created, both before and
+/// after the upgrade is finalized. The team's pages run before the last entry, because they use the
+/// first domain.
 const ITINERARY: [&str; 12] = [
     "deploy.md#Prepare a machine",
     "upgrade.md#Move from `docker run` to Compose",
@@ -189,7 +190,7 @@ fn follow_and_check(runner: &Runner<Deployment>, blocks: &[Block]) -> Result<()>
     Ok(())
 }
 
-/// The place of a block in the [`ITINERARY`].
+/// Returns the position of a block in the [`ITINERARY`].
 fn stop(block: &Block) -> Option<usize> {
     let page = block.place.rsplit(['/', ':']).nth(1)?;
     let names = [&format!("{page}#{}", block.section), page, "*"];
@@ -211,7 +212,7 @@ pub(crate) fn follow(runner: &Runner<Deployment>, block: &Block) -> Result<()> {
     Ok(())
 }
 
-/// Runs a block whose work is done already. Like a terminal, it continues after the expected error.
+/// Runs a block a second time. Like a terminal, the shell continues after the expected error.
 fn repeat(runner: &Runner<Deployment>, block: &Block) -> Result<()> {
     let Some(error) = block.notes("again").next() else {
         return follow(runner, block);
@@ -225,7 +226,7 @@ fn repeat(runner: &Runner<Deployment>, block: &Block) -> Result<()> {
     Ok(())
 }
 
-/// Runs a step while a client writes and reads, and fails if one of its requests does.
+/// Runs a step while a client writes and reads. Fails if any of the client's requests fails.
 fn while_in_use(runner: &Runner<Deployment>, step: impl FnOnce() -> Result<()>) -> Result<()> {
     let script = r#"request() { sed 's/^/Authorization: Bearer /' ~/.config/weir/token |
         curl -fsS -H @- "$@" https://cache.example.com/kv/probe/$$; }
@@ -274,7 +275,7 @@ fn check_secrets(runner: &Runner<Deployment>) -> Result<()> {
         } else if metadata.is_file() && metadata.permissions().mode() & 0o044 != 0 {
             let content = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
             let leaks = secrets.iter().any(|secret| content.contains(secret));
-            ensure!(!leaks, "{} has a secret", file.display());
+            ensure!(!leaks, "{} contains a secret", file.display());
         }
     }
     Ok(())

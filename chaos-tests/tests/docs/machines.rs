@@ -1,4 +1,4 @@
-//! The sites of the quick start, of the page on systemd and of the page on Docker.
+//! The sites for the quick start, the systemd page and the Docker page.
 
 use std::{path::PathBuf, process::Command};
 
@@ -10,7 +10,7 @@ use crate::runner::{MAX_MACHINES, Site, number, replace, zone};
 /// A developer's machine. It runs `weir dev` with three nodes.
 pub(crate) const LAPTOP: &str = "laptop";
 
-/// First port in the pages; each node has three.
+/// The first port in the pages. Each node has three ports.
 const FIRST_PORT: u16 = 8980;
 const PORTS_OF_A_NODE: u16 = 3;
 
@@ -31,10 +31,10 @@ impl Machines {
         })
     }
 
-    /// First port of a machine.
+    /// Returns the first port of a machine.
     fn port(&self, machine: &str) -> Result<u16> {
         let nodes_before = match machine {
-            // The pages kill the first node of the laptop.
+            // The pages kill the laptop's first node, so commands go to the second.
             LAPTOP => 1,
             _ => DEV_NODES + u16::from(number(machine)?) - 1,
         };

@@ -1,7 +1,7 @@
-//! The Kubernetes manifest does what its page says.
+//! Checks that the Kubernetes manifest does what its page says.
 //!
-//! Protects: applying a change restarts no zone by itself, and Prometheus, but no client, reaches
-//! the admin port.
+//! Protects: applying a change restarts no zone by itself, and Prometheus can reach the admin port
+//! while clients cannot.
 
 use std::{path::Path, process::Command};
 
@@ -26,7 +26,7 @@ fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
         ensure!(of_kind("StatefulSet").count() == 3);
         for set in of_kind("StatefulSet") {
             let (name, pod) = (&set["metadata"]["name"], &set["spec"]["template"]);
-            // Without the null, the API server rejects it as a change of an existing StatefulSet.
+            // Without the null, the API server rejects this change to an existing StatefulSet.
             let on_delete = json!({ "type": "OnDelete", "rollingUpdate": null });
             ensure!(set["spec"]["updateStrategy"] == on_delete, "{name}");
             let ports = list(&pod["spec"]["containers"][0]["ports"]);
@@ -43,7 +43,7 @@ fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
             .next()
             .context("no NetworkPolicy")?;
         let rules = list(&policy["spec"]["ingress"]).iter();
-        // A rule without ports admits to all of them.
+        // A rule without ports allows all ports.
         let admits = |rule: &&Value| {
             let ports = list(&rule["ports"]);
             ports.is_empty() || ports.iter().any(|it| it["port"] == port)
@@ -56,7 +56,7 @@ fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
     });
 }
 
-/// The documents of a YAML file.
+/// Returns the documents of a YAML file.
 pub(crate) fn read_yaml(trial: &Trial, file: &Path) -> Result<Vec<Value>> {
     let mut convert = Command::new(python_with_yaml(trial)?);
     let output = convert.args(["-c", TO_JSON]).arg(file).output()?;
@@ -65,13 +65,16 @@ pub(crate) fn read_yaml(trial: &Trial, file: &Path) -> Result<Vec<Value>> {
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
-/// The port on which a node with these variables serves `/metrics` to other machines.
+/// Returns the port on which a node with these variables serves `/metrics` to other machines.
 fn admin_port(variables: &Value) -> Result<u16> {
     let address = variables["WEIR_LISTEN__ADMIN"].as_str();
     let address = address.context("the admin port is on loopback")?;
     let text = format!("[listen]\nadmin = {address:?}");
     let admin = Config::parse("weir.toml", &text, &[])?.listen.admin;
-    ensure!(admin.ip().is_unspecified(), "probes need loopback as well");
+    ensure!(
+        admin.ip().is_unspecified(),
+        "the admin port must also listen on loopback, for probes"
+    );
     Ok(admin.port())
 }
 

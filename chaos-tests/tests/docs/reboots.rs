@@ -1,7 +1,7 @@
 //! Protects: after a reboot, the node of the guide's Compose file returns by itself, in whichever
-//! order Docker, the volume, the address, DNS and the other nodes appear. It says what it waits for,
-//! and writes nothing beneath the missing volume. The Compose file of version 1.3.0 still works, and
-//! moving from it loses nothing.
+//! order Docker, the volume, the address, DNS and the other nodes appear. It reports what it is
+//! waiting for, and writes nothing to the empty mount point. The Compose file of version 1.3.0
+//! still works, and migrating from it loses nothing.
 //!
 //! `compose.yaml` and `prepare-machine` run unchanged, with a private `/etc` and `/srv`. The other
 //! two nodes are plain processes. The test mounts the volume in place of systemd.
@@ -65,7 +65,7 @@ fn a_node_returns_after_a_reboot_in_each_order_in_docker() {
         let docker = Docker::start(trial)?;
         let (dir, namespace) = (trial.dir().display().to_string(), docker.namespace());
         namespace.command("sh", &["-euc", ISOLATE, &dir])?;
-        // Only its name server is used.
+        // Only Pebble's name server is used.
         let pebble = Pebble::start_in(trial, namespace, TIMEOUT)?;
         let _network = pebble.enter()?;
         let (dir, engine) = (trial.dir().into(), docker.host());
@@ -157,8 +157,8 @@ impl Machine<'_> {
         ))
     }
 
-    /// Also leaves a valid token in the container, with which it must not join while its volume is
-    /// missing.
+    /// Adds two nodes. Also leaves a valid join token in the container, which the first node must
+    /// not use while its volume is missing.
     fn add_other_nodes(&mut self) -> Result<()> {
         self.run(
             r#"for number in 2 3; do

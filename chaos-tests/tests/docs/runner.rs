@@ -43,7 +43,7 @@ const UNITS: [&str; 11] = [
     "B", "KiB", "MiB", "GiB", "TiB", "ms", "s", "min", "h", "d", "%",
 ];
 
-/// The machines that a page talks about. Each has a home directory in the trial.
+/// The machines that a page refers to. Each has a home directory in the trial.
 pub(crate) trait Site {
     /// Replaces the names, paths and addresses of the pages with those of the trial.
     fn translate(&self, _machine: &str, text: &str) -> Result<String> {
@@ -58,7 +58,7 @@ pub(crate) trait Site {
     /// Sets the variables of a shell on this machine.
     fn configure(&self, machine: &str, shell: &mut Command) -> Result<()>;
 
-    /// Directories whose programs take precedence over all others.
+    /// Returns the directories whose programs take precedence over all others.
     fn programs(&self) -> Vec<PathBuf> {
         Vec::new()
     }
@@ -152,14 +152,14 @@ impl<S: Site> Runner<S> {
         Ok(())
     }
 
-    /// Runs a script and returns its output. An error also has the commands that ran.
+    /// Runs a script and returns its output. An error also lists the commands that ran.
     pub(crate) fn run(&self, machine: &str, script: &str) -> Result<String> {
         let (shell, log) = (
             self.shell(machine, script)?,
             self.trial.dir().join("block.log"),
         );
         let printed = process::run(&self.trial, "the script", shell, &log, SCRIPT_TIMEOUT)?;
-        // A failed trial prints every remaining log, so only that of the failing script stays.
+        // A failed trial prints every remaining log, so only the failing script's log is retained.
         fs::remove_file(log)?;
         let lines = printed
             .lines()
@@ -167,7 +167,7 @@ impl<S: Site> Runner<S> {
         Ok(lines.collect::<Vec<_>>().join("\n"))
     }
 
-    /// A shell that runs the machine's `.profile`, and then a script.
+    /// Returns a shell that runs the machine's `.profile`, and then a script.
     pub(crate) fn shell(&self, machine: &str, script: &str) -> Result<Command> {
         let (home, script) = (self.home(machine)?, self.site.translate(machine, script)?);
         let script =
@@ -188,12 +188,13 @@ impl<S: Site> Runner<S> {
 }
 
 fn write(file: &Path, text: &str, mode: u32) -> Result<()> {
-    fs::create_dir_all(file.parent().context("a file has a parent")?)?;
+    fs::create_dir_all(file.parent().context("the file has no parent directory")?)?;
     fs::write(file, text)?;
     Ok(fs::set_permissions(file, fs::Permissions::from_mode(mode))?)
 }
 
-/// `true` if a line has the words of a sample in their order, apart from numbers, ids and units.
+/// Returns `true` if a line has the words of a sample in the same order, ignoring numbers, IDs and
+/// units.
 fn resembles(line: &str, sample: &str) -> bool {
     let varies = |word: &str| {
         word.contains(|it: char| it.is_ascii_digit() || it == '…')
@@ -201,7 +202,7 @@ fn resembles(line: &str, sample: &str) -> bool {
     };
     let mut words = line.split_whitespace();
     let mut expected = sample.split_whitespace().filter(|word| !varies(word));
-    // A count may be 1 on only one side, which changes the words that agree with it.
+    // A count may be 1 on only one side, which changes the adjacent nouns and verbs.
     let has_one = |text: &str| text.split_whitespace().any(|word| word == "1");
     let ignores_plural = has_one(line) || has_one(sample);
     expected.all(|expected| {

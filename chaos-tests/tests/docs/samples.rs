@@ -1,8 +1,8 @@
 //! Configuration samples: every `toml` and `yaml` block.
 //!
-//! TOML is read by the parser that a reader's file would meet. YAML is for other programs:
-//! that of Prometheus is read by promtool, blocks with `file:` by the commands after them, and
-//! of the rest only the syntax is checked.
+//! TOML is read by the same parser that would read a user's file. YAML is for other programs:
+//! promtool checks the Prometheus samples, blocks with `file:` are used by the commands after them,
+//! and the rest get only a syntax check.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use weir_node::{access::Access, cli::ClusterDocument, config::Config};
 
 use crate::{LIMIT, blocks::Block, pages};
 
-/// Tokens that samples name, and that a reader adds with `weir client-token`.
+/// The tokens that samples refer to, which a reader adds with `weir client-token`.
 const TOKENS: [&str; 2] = ["ci", "android"];
 
 const PYYAML: &str = "PyYAML==6.0.5";
@@ -57,7 +57,7 @@ fn samples_in_yaml_can_be_read() {
     });
 }
 
-/// A Python that has PyYAML.
+/// Returns the path of a Python interpreter that has PyYAML.
 pub(crate) fn python_with_yaml(trial: &Trial) -> Result<PathBuf> {
     let programs = pypi::programs(trial, "pyyaml-6.0.5", &[PYYAML], |environment| {
         Ok(environment.install(&[PYYAML], |_| {})?)
@@ -67,7 +67,7 @@ pub(crate) fn python_with_yaml(trial: &Trial) -> Result<PathBuf> {
 
 /// Reads a sample as the kind of file that its tables and keys belong to.
 fn read_toml(text: &str, dir: &Path) -> Result<()> {
-    // For a key that is left out; this is Base64.
+    // Samples abbreviate keys with an ellipsis, which is replaced with valid Base64.
     let text = text.replace('…', "AQAB");
     let has = |start: &str| text.lines().any(|line| line.starts_with(start));
     if has("[[mutant]]") {

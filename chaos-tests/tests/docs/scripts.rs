@@ -102,7 +102,7 @@ const FOLLOW_LOG: &str = r#"#!/bin/sh
 sed -n '/^mkdir/,/^chmod/p' | sh -e
 "#;
 
-/// `check-container`: checks what the Docker page says about the container `cache` in prose.
+/// `check-container`: checks what the Docker page says in prose about the container `cache`.
 const CHECK_CONTAINER: &str = r#"#!/bin/sh -ex
 docker exec cache weir client-token initial >push.token
 test "$(docker logs cache 2>&1 | grep -c -F -f push.token)" = 0

@@ -32,13 +32,13 @@ fn source_files_that_pages_name_exist() {
     let exists = |name: &str| paths.iter().any(|path| Path::new(path).ends_with(name));
     // NAME stands for a file that the reader adds.
     let is_source = |text: &&str| text.ends_with(".rs") && !text.contains("NAME");
-    // Decisions are never rewritten.
+    // Decision records are never rewritten.
     let is_page = |path: &&String| {
         path.starts_with("docs/") && path.ends_with(".md") && !path.starts_with("docs/adr/")
     };
     for page in paths.iter().filter(is_page) {
         for name in read(page).split('`').filter(is_source) {
-            assert!(exists(name), "{page} names {name}, which is not there");
+            assert!(exists(name), "{page} names {name}, which does not exist");
         }
     }
 }

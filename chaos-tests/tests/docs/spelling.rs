@@ -1,4 +1,4 @@
-//! Command lines that are not run: every word has to be one that its program knows.
+//! Checks command lines that are not run: the program must accept every argument.
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +13,7 @@ use serde_json::Value;
 /// Programs whose command lines are checked.
 const NAMES: [&str; 4] = ["weir", "chaos", "cargo", "bash"];
 
-/// Options of cargo that name a part of the workspace. Their short forms are spelled out.
+/// The cargo options that name a part of the workspace, in their long forms.
 const PARTS: [&str; 6] = [
     "--package",
     "--bin",
@@ -26,7 +26,7 @@ const PARTS: [&str; 6] = [
 pub(crate) struct Programs {
     weir: PathBuf,
     root: PathBuf,
-    /// Names that the options of [`PARTS`] may have: `--bench store`.
+    /// The options of [`PARTS`] with each valid value, such as `--bench store`.
     parts: BTreeSet<String>,
 }
 
@@ -39,7 +39,7 @@ impl Programs {
         })
     }
 
-    /// Checks a line if it calls one of [`NAMES`]; whether it does.
+    /// Checks a line if it calls one of [`NAMES`]. Returns whether it does.
     pub(crate) fn check(&self, line: &str) -> Result<bool> {
         let Some((name, words)) = command(line) else {
             return Ok(false);
@@ -53,7 +53,7 @@ impl Programs {
         let program = match name {
             "cargo" => return self.check_cargo(words),
             "bash" => {
-                // Alone it is the name of a shell, as in `weir completions`.
+                // Without arguments, `bash` is only the name of a shell, as in `weir completions`.
                 let Some(script) = words.first() else {
                     return Ok(());
                 };
@@ -78,7 +78,7 @@ impl Programs {
         Ok(())
     }
 
-    /// Checks what cargo is to build, and the words for the program that it runs.
+    /// Checks the targets of a cargo command, and the arguments of the program that it runs.
     fn check_cargo(&self, words: &[String]) -> Result<()> {
         let mut halves = words.splitn(2, |word| word == "--");
         let [own, words] = [(); 2].map(|()| halves.next().unwrap_or_default());
@@ -100,8 +100,9 @@ impl Programs {
     }
 }
 
-/// The `weir` commands in the messages and the help of a source file: those in backticks, after a
-/// colon, and under "Examples". Each ends before its first value that the program fills in.
+/// Returns the `weir` commands in the messages and help texts of a source file: those in backticks,
+/// after a colon, and under "Examples". Each command is cut off before the first value that the
+/// program fills in.
 pub(crate) fn advice(source: &str) -> Vec<String> {
     let source = source
         .split("#[cfg(test)]\nmod ")
@@ -124,7 +125,7 @@ pub(crate) fn advice(source: &str) -> Vec<String> {
     rests.map(command).collect()
 }
 
-/// The program and its arguments, if a line calls one of [`NAMES`].
+/// Returns the program and its arguments, if a line calls one of [`NAMES`].
 fn command(line: &str) -> Option<(&str, Vec<String>)> {
     let line = line.split(" #").next().unwrap_or_default();
     let line = line.trim_start_matches("(umask 077; ");
@@ -134,7 +135,7 @@ fn command(line: &str) -> Option<(&str, Vec<String>)> {
     };
     let mut words = line.split_whitespace().skip_while(is_variable);
     let name = words.next()?.rsplit('/').next()?;
-    // A redirection or a pipe is the shell's business.
+    // The arguments end at a redirection or a pipe.
     let words = words.take_while(|word| ![">", "<", "|"].contains(word));
     let words = words.map(|word| word.replace(['\'', '"'], ""));
     NAMES.contains(&name).then(|| (name, words.collect()))
@@ -147,7 +148,7 @@ fn parts(root: &Path) -> Result<BTreeSet<String>> {
         .current_dir(root)
         .output()?;
     let metadata: Value =
-        serde_json::from_slice(&output.stdout).context("cargo metadata prints JSON")?;
+        serde_json::from_slice(&output.stdout).context("cargo metadata printed invalid JSON")?;
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut parts = BTreeSet::new();
@@ -159,7 +160,9 @@ fn parts(root: &Path) -> Result<BTreeSet<String>> {
         }
     }
     let manifest: toml::Table = fs::read_to_string(root.join("Cargo.toml"))?.parse()?;
-    let profiles = manifest["profile"].as_table().context("profiles")?;
+    let profiles = manifest["profile"]
+        .as_table()
+        .context("Cargo.toml has no profiles")?;
     parts.extend(profiles.keys().map(|name| format!("--profile {name}")));
     Ok(parts)
 }

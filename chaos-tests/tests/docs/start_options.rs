@@ -1,5 +1,5 @@
-//! Protects: the `docker run` commands of version 1.2 still create a cluster, but no unnoticed second
-//! one, and none of their options is silently ignored on a used volume.
+//! Protects: the `docker run` commands of version 1.2 still create a cluster, but never create a
+//! second one unnoticed. None of their options is silently ignored on a used volume.
 
 use anyhow::Result;
 use weir_chaos_tests::{Trial, harness::support::says};
@@ -36,7 +36,7 @@ fn an_empty_volume_creates_no_unnoticed_second_cluster() {
             check(runner, "restart-empty cache-1", &[in_use])?;
             check(runner, "! weir init --private", &[in_use])?;
 
-            // Now the name does not reveal the other node, but that node still calls this one.
+            // DNS no longer reveals the other node, but that node still connects to this one.
             runner.site.set_records("cache.example.com cache-1")?;
             let found = "ssh cache-1 'docker stop weir && docker start weir'
                 weir ready --quorum --certificate --wait 2m; await 'call cache-1 as their member'";

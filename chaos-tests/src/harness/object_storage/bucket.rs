@@ -34,7 +34,7 @@ impl Bucket {
         }
     }
 
-    /// A new, empty prefix in the same bucket.
+    /// Returns a new, empty prefix in the same bucket.
     #[must_use]
     pub fn with_new_prefix(&self) -> Bucket {
         Bucket {
@@ -54,7 +54,7 @@ impl Bucket {
         Ok(bucket)
     }
 
-    /// The same objects through a new proxy.
+    /// Starts a proxy, and returns it with a client that reaches the same objects through it.
     pub fn behind_proxy(&self) -> Result<(HttpProxy, Bucket)> {
         let proxy = HttpProxy::to(self.address)?;
         let address = proxy.address();
@@ -67,12 +67,12 @@ impl Bucket {
         ))
     }
 
-    /// The path of an object, for [`request`](Self::request).
+    /// Returns the path of an object, for [`request`](Self::request).
     pub fn path(&self, name: &str) -> String {
         format!("/{}/{name}", self.prefix)
     }
 
-    /// The `s3://` URL for an archive.
+    /// Returns the `s3://` URL for an archive.
     pub fn url(&self) -> String {
         format!("s3://{}/{}", self.name, self.prefix)
     }
@@ -81,12 +81,12 @@ impl Bucket {
         format!("http://{}", self.address)
     }
 
-    /// A file in AWS's format with the keys that the server accepts.
+    /// Returns the path of an AWS credentials file with the keys that the server accepts.
     pub fn credentials_file(&self) -> PathBuf {
         self.dir.join("credentials")
     }
 
-    /// The bucket flags that follow [`url`](Self::url) in a command of `weir`.
+    /// Returns the bucket flags that follow [`url`](Self::url) in a `weir` command.
     pub fn args(&self) -> Vec<String> {
         self.args_with(&self.credentials_file())
     }
@@ -102,9 +102,9 @@ impl Bucket {
         ]
     }
 
-    /// Names and sizes of the objects whose names start with `start`, sorted by name.
+    /// Returns the names and sizes of the objects whose names start with `start`, sorted by name.
     pub fn list(&self, start: &str) -> Result<Vec<(String, u64)>> {
-        // Older versions of curl sign the query as it is written, so it is in canonical form.
+        // Older versions of curl sign the query as it is written, so it must be in canonical form.
         let start = start.replace('/', "%2F");
         let query = format!("?list-type=2&prefix={}%2F{start}", self.prefix);
         let xml = String::from_utf8(self.request(&query, &[])?)?;
@@ -154,7 +154,7 @@ impl Bucket {
     }
 }
 
-/// The text of the first XML element with this name.
+/// Returns the text of the first XML element with this name.
 fn element<'a>(xml: &'a str, name: &str) -> Result<&'a str> {
     let rest = xml.split_once(&format!("<{name}>"));
     let text = rest.and_then(|(_, rest)| rest.split('<').next());

@@ -1,4 +1,4 @@
-//! One server for the concurrent trials of a process, since each start takes 15 s.
+//! An S3 server that the concurrent trials of a process share, since starting one takes 15 s.
 
 use std::{
     sync::{Arc, Weak, mpsc},
@@ -12,12 +12,12 @@ use parking_lot::Mutex;
 use super::{Bucket, ObjectStorage};
 use crate::Trial;
 
-/// The trials that use the server have limits of their own.
+/// Effectively no timeout, because the trials that use the server have their own.
 const LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 static RUNNING: Mutex<Weak<SharedStorage>> = Mutex::new(Weak::new());
 
-/// A server in a trial of its own. It stops when its last user drops it.
+/// A server that runs in its own trial. It stops when its last user drops it.
 pub struct SharedStorage {
     bucket: Bucket,
     stop: mpsc::Sender<()>,
@@ -31,7 +31,8 @@ impl SharedStorage {
         limit: Duration,
         body: impl FnOnce(&Trial, &Bucket) -> Result<()> + Send + 'static,
     ) {
-        // Before the wait for a turn, so that the server runs until the last waiting test has ended.
+        // Take the reference before waiting for a trial slot, so that the server keeps running
+        // until the last queued test has ended.
         let storage = SharedStorage::get();
         Trial::run(name, limit, move |trial| {
             let storage = storage?;
@@ -66,7 +67,7 @@ impl SharedStorage {
         Ok(storage)
     }
 
-    /// Each user needs [a prefix of its own](Bucket::with_new_prefix).
+    /// Returns the bucket. Each user needs [its own prefix](Bucket::with_new_prefix).
     pub fn bucket(&self) -> &Bucket {
         &self.bucket
     }
@@ -74,7 +75,7 @@ impl SharedStorage {
 
 impl Drop for SharedStorage {
     fn drop(&mut self) {
-        // Both fail only if the trial has ended, and has reported why.
+        // Both calls fail only if the trial has already ended and reported the reason.
         let _ = self.stop.send(());
         let _ = self.trial.take().map(JoinHandle::join);
     }

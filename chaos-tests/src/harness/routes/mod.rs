@@ -5,8 +5,8 @@
 //!                      the addresses of all nodes, or a proxy with its sample from deploy/proxy
 //! ```
 //!
-//! Each machine has its own network, and the testbed's name server knows these names. A sample
-//! therefore runs as it is, apart from the directory of its files.
+//! Each machine has its own network, and the testbed's name server resolves these names. A sample
+//! therefore runs unchanged, apart from the directory of its files.
 
 mod proxy;
 
@@ -32,10 +32,10 @@ use crate::{
     },
 };
 
-/// A bound for a hang.
+/// Only a route that hangs reaches this timeout.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Room for a few hundred builds. The image is a sparse file.
+/// Enough space for a few hundred builds. The image is a sparse file.
 const VOLUME_BYTES: u64 = 4 << 30;
 
 /// A way for clients to reach a cluster through one address.
@@ -54,7 +54,7 @@ pub enum Route {
 }
 
 impl Route {
-    /// The proxy, or the program that installs it.
+    /// Returns the path of the proxy, or of the program that installs it.
     pub fn required_program(self) -> Result<Option<PathBuf>, Missing> {
         Ok(Some(match self {
             Route::Dns => return Ok(None),
@@ -82,7 +82,7 @@ impl fmt::Display for Route {
     }
 }
 
-/// Differences from the guide's cluster and the plain sample.
+/// Deviations from the guide's cluster and from the unmodified proxy sample.
 #[derive(Clone, Debug, Default)]
 pub struct Setup {
     /// Configuration of every node, as `section.key=value`.
@@ -98,15 +98,15 @@ pub struct Setup {
 /// A machine of the testbed that is not a node.
 #[derive(Clone)]
 pub struct Host {
-    /// The number of its namespace, for the rules of the network.
+    /// The number of the machine's namespace, which network rules refer to.
     pub number: usize,
     pub namespace: Arc<Namespace>,
 }
 
-/// Three nodes behind a route. While it exists, the thread that started it is on a client machine,
-/// which has no other network: install tools before.
+/// Three nodes behind a route. While this value exists, the thread that started it is on a client
+/// machine with no other network access, so install tools first.
 pub struct RoutedCluster {
-    // Dropped in this order.
+    // The fields are dropped in this order.
     _inside: MachineGuard,
     proxy: Option<(Host, Process)>,
     pub fleet: Fleet,
@@ -185,12 +185,12 @@ impl RoutedCluster {
         add_host(&mut self.fleet)
     }
 
-    /// Makes the name server follow the members. A proxy keeps its list of nodes.
+    /// Updates the DNS records to match the current members. A proxy's list of nodes is unchanged.
     pub fn publish_names(&self) -> Result<()> {
         publish_names(&self.fleet, self.proxy())
     }
 
-    /// Makes the name lead to this node first.
+    /// Makes the cluster's name resolve to this node's address first.
     pub fn prefer(&self, node: usize) -> Result<()> {
         let (testbed, mut members) = (self.fleet.testbed()?, self.fleet.members());
         members.rotate_left(node);
@@ -203,13 +203,14 @@ impl RoutedCluster {
         Ok(())
     }
 
-    /// The machine of the proxy, on routes that have one.
+    /// Returns the proxy's machine, if the route has one.
     #[must_use]
     pub fn proxy(&self) -> Option<&Host> {
         self.proxy.as_ref().map(|(host, _)| host)
     }
 
-    /// Puts this link between a client machine and the proxy, or else each of the present nodes.
+    /// Puts `link` between a client machine and the proxy. Without a proxy, puts it between the
+    /// client machine and each existing node.
     pub fn shape(&self, host: &Host, link: Link) -> Result<()> {
         let nodes = (0..self.fleet.nodes().len()).map(|node| self.fleet.namespace_number(node));
         let servers = match self.proxy() {

@@ -1,4 +1,4 @@
-//! Runs a proxy on its sample from `deploy/proxy`.
+//! Runs a proxy with its sample configuration from `deploy/proxy`.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-/// The line of the TCP sample that enables the PROXY protocol, once it is no longer a comment.
+/// The line of the TCP sample that enables the PROXY protocol when it is uncommented.
 const SEND_PROXY: &str = "default-server send-proxy";
 
 /// An installed proxy, and its sample.
@@ -33,7 +33,7 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    /// `None` for a route without a proxy.
+    /// Installs the route's proxy. Returns `None` for a route without one.
     pub(super) fn install(trial: &Trial, route: Route) -> Result<Option<Proxy>> {
         let Some(program) = route.required_program()? else {
             return Ok(None);
@@ -60,7 +60,7 @@ impl Proxy {
         }))
     }
 
-    /// The setting that the sample's comments give for the nodes.
+    /// Returns the node setting that the sample's comments recommend.
     pub(super) fn trusted_proxies(&self, address: Ipv4Addr) -> Result<String> {
         let after = self.sample.split("[\"ADDRESS_OF_THIS_MACHINE ").nth(1);
         let mechanism = after.and_then(|after| after.split('"').next());

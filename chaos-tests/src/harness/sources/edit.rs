@@ -1,4 +1,4 @@
-//! Edits of source files, as tables have them.
+//! Find-and-replace edits of source files, as they are written in TOML tables.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -7,20 +7,20 @@ use serde::Deserialize;
 
 use super::Files;
 
-/// A change of one place in a source file.
+/// A change to one place in a source file.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Edit {
-    /// From the root of the repository.
+    /// The path, relative to the root of the repository.
     pub file: String,
-    /// A short text that occurs once in the file.
+    /// A short text that occurs exactly once in the file.
     pub find: String,
-    /// Replacement text. Blanks around it do not count.
+    /// The replacement text. Leading and trailing whitespace is ignored.
     pub replace: String,
 }
 
 impl Edit {
-    /// The place of `find` in the text of the file; the error says why it is not one.
+    /// Returns the range of `find` in the file's text. Fails unless it occurs exactly once.
     pub fn place(&self, text: &str) -> std::result::Result<Range<usize>, String> {
         let Self { file, find, .. } = self;
         let mut places = text.match_indices(find);
@@ -32,8 +32,8 @@ impl Edit {
     }
 }
 
-/// A source text with all these edits. Each is looked for in the text as it was, so that
-/// none finds what another has put in.
+/// Returns `text` with all edits applied. Each edit is located in the original text, so it never
+/// matches what another edit inserted.
 pub fn apply<'a>(
     text: &str,
     edits: impl Iterator<Item = &'a Edit>,

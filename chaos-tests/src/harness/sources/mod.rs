@@ -1,4 +1,4 @@
-//! Files of a checkout, without what is built in it, and copies of them with changes.
+//! Reads the source files of a checkout, without build output, and writes modified copies.
 
 pub mod edit;
 
@@ -6,27 +6,27 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::{Context, Result};
 
-/// Files by their paths from the root of the checkout.
+/// File contents, by path relative to the root of the checkout.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
-/// Folders that hold no sources, wherever they are.
+/// Directories that contain no sources. They are skipped at any depth.
 const LEFT_OUT: &[&str] = &[".git", "target"];
 
-/// Marks a folder of things that can be made again. Cargo puts it into its target
-/// directory, which may have any name.
+/// The file that marks a cache directory. Cargo puts it into its target directory, which may have
+/// any name.
 const CACHE_TAG: &str = "CACHEDIR.TAG";
 
 /// Reads the files of the checkout at `root`.
 ///
-/// Git, which knows what it tracks, is not asked: it refuses where the checkout belongs
-/// to another user, as in many containers.
+/// This does not use Git, which rejects a checkout that belongs to another user, as is common in
+/// containers.
 pub fn read(root: &Path) -> Result<Files> {
     let mut files = Files::new();
     read_folder(root, "", &mut files)?;
     Ok(files)
 }
 
-/// Makes `copy` a folder with these files. Those that are right already are left alone, so
+/// Makes the directory `copy` contain exactly these files. Unchanged files are not rewritten, so
 /// that cargo compiles only what has changed.
 pub fn write(copy: &Path, files: Files) -> Result<()> {
     fs::create_dir_all(copy)?;
@@ -39,7 +39,7 @@ pub fn write(copy: &Path, files: Files) -> Result<()> {
             continue;
         }
         let path = copy.join(path);
-        fs::create_dir_all(path.parent().context("a file is in a folder")?)?;
+        fs::create_dir_all(path.parent().context("the file has no parent directory")?)?;
         fs::write(path, wanted)?;
     }
     Ok(())

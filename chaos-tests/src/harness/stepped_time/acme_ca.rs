@@ -105,7 +105,7 @@ impl AcmeCa {
         let _ = until("a renewal", RENEWAL_TIMEOUT, renewed);
     }
 
-    /// Returns the number of certificates that it has issued.
+    /// Returns the number of certificates that the CA has issued.
     #[must_use]
     pub fn issued(&self) -> usize {
         self.state.lock().orders.iter().flatten().count()

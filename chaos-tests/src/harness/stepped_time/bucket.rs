@@ -1,5 +1,5 @@
-//! An S3 bucket in memory, with the requests that an archive sends. It checks no signatures, takes
-//! its `Date` from the stepped time, and counts its traffic.
+//! An in-memory S3 bucket that supports the requests that an archive sends. It checks no
+//! signatures, takes its `Date` header from the stepped time, and counts its traffic.
 
 use std::{collections::BTreeMap, mem, ops::Deref, sync::Arc};
 
@@ -21,7 +21,7 @@ pub struct MemoryBucket {
     _server: Server,
 }
 
-/// A number of requests, and the size of their bodies and those of their responses.
+/// A number of requests, and the total size of their request and response bodies.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Traffic {
     pub requests: u64,

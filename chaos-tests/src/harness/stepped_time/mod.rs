@@ -4,8 +4,8 @@
 //! is therefore uptime for a running node, and downtime for a stopped one. Like a pause of all
 //! machines, it also ends calls in flight, and often causes an election.
 //!
-//! Real S3 servers and CAs reject clients from the future, so this module has a small one of each
-//! that follows the steps.
+//! Real S3 servers and CAs reject clients whose clocks are far ahead, so this module provides a
+//! small S3 server and a small CA that use the stepped time.
 
 mod acme_ca;
 mod bucket;

@@ -1,5 +1,5 @@
-//! The interface of the program under test, as lines of text. It works with every released
-//! version: what one does not support is left out.
+//! Describes the interface of the program under test as lines of text. This works with every
+//! released version, and omits the features that a version does not support.
 //!
 //! ```text
 //! command node drain              key store.capacity           metric weir_members gauge
@@ -28,8 +28,8 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
 const URI: &str = "urn:surface";
 
-/// Commands that print JSON about a running node, with their arguments, in an order in which each
-/// has something to show.
+/// Commands that print JSON about a running node, with their arguments. They are ordered so that
+/// each has something to show.
 const REPORTS: &[(&str, &[&str])] = &[
     ("status", &[]),
     ("node list", &[]),
@@ -54,7 +54,7 @@ const REPORTS: &[(&str, &[&str])] = &[
     ("ref rm", &[URI]),
 ];
 
-/// Commands that work, and that no help lists.
+/// Commands that work but are not listed in any help text.
 const UNLISTED: &[&str] = &[
     "ready",
     "get",
@@ -131,7 +131,7 @@ pub(super) fn collect(trial: &Trial) -> Result<Lines> {
     })?;
     report("plan drain", &["n2", "--node", &admin])?;
     fleet.kill(second);
-    fleet.wait_status(0, "a weaker promise", |status| {
+    fleet.wait_status(0, "a degraded guarantee", |status| {
         row(status, "n2")["state"] == "down" && status["promises"][0].is_object()
     })?;
     report("status", &["--node", &admin])?;
@@ -143,14 +143,14 @@ pub(super) fn collect(trial: &Trial) -> Result<Lines> {
     Ok(lines)
 }
 
-/// `true` for a command or a flag that is accepted although the help does not show it.
+/// Returns `true` for a command or a flag that is accepted although the help does not show it.
 pub(super) fn is_hidden(trial: &Trial, line: &str) -> Result<bool> {
     let Some(("command" | "flag", words)) = line.split_once(' ') else {
         return Ok(false);
     };
     let words: Vec<_> = words.split(' ').chain(["--help"]).collect();
     let (help, error) = run(trial, &words)?;
-    // After an unknown subcommand that may be an argument, the help is that of its parent.
+    // If an unknown subcommand can be parsed as an argument, `weir` prints the parent's help.
     let is_flag = line.starts_with("flag");
     let is_listed = help
         .lines()
@@ -158,7 +158,8 @@ pub(super) fn is_hidden(trial: &Trial, line: &str) -> Result<bool> {
     Ok(error.contains("a value is required") || error.is_empty() && (is_flag || is_listed))
 }
 
-/// Metrics that a node exports only at times. A unit test keeps their documentation true.
+/// Returns the metrics that a node exports only under some conditions. They are read from the
+/// documentation, which a unit test keeps accurate.
 pub(super) fn conditional_metrics() -> Result<Lines> {
     let page = fs::read_to_string(program::workspace().join("docs/metrics.md"))?;
     let rows = page.lines().filter(|row| row.contains("; absent "));
@@ -169,7 +170,7 @@ pub(super) fn conditional_metrics() -> Result<Lines> {
     Ok(rows.filter_map(metric).collect())
 }
 
-/// Standard output and standard error of a command, whatever its exit status.
+/// Returns the standard output and standard error of a command, whatever its exit status.
 fn run(trial: &Trial, words: &[&str]) -> Result<(String, String)> {
     let mut command = Command::new(program::weir(trial)?);
     let output = command.args(words).current_dir(trial.dir()).output()?;
@@ -193,7 +194,7 @@ fn commands(trial: &Trial, path: &[&str], lines: &mut Lines) -> Result<()> {
         let text = row.trim_start();
         match (section, row.len() - text.len()) {
             (_, 0) => section = text,
-            // At the top, commands are in groups.
+            // The top-level help lists the commands under several group headings.
             (_, 2) if section == "Commands:" || (path.is_empty() && !text.starts_with('-')) => {
                 let name = text.split(' ').next().unwrap_or_default();
                 if name != "help" {
@@ -214,7 +215,7 @@ fn commands(trial: &Trial, path: &[&str], lines: &mut Lines) -> Result<()> {
     Ok(())
 }
 
-/// The names that the error about an unknown key offers in its place, aliases included.
+/// Returns the names that the error for an unknown key suggests instead, including aliases.
 fn expected_keys(trial: &Trial, key: &str) -> Result<Vec<String>> {
     let set = format!("{key}=1");
     let error = run(
@@ -231,7 +232,7 @@ fn expected_keys(trial: &Trial, key: &str) -> Result<Vec<String>> {
         .collect())
 }
 
-/// A node with one of everything that reports show, as far as its version has it.
+/// Starts a node and stores one of each item that the reports show, if its version supports it.
 fn filled_node(trial: &Trial) -> Result<Fleet> {
     let options = Options {
         nodes: 0,
@@ -242,7 +243,7 @@ fn filled_node(trial: &Trial) -> Result<Fleet> {
     fleet.init(0)?;
     fleet.start_all(&[0])?;
     let client = BlockingClient::of(fleet.node(0))?;
-    let blob = until("the node to take uploads", COMMAND_LIMIT, || {
+    let blob = until("the node to accept uploads", COMMAND_LIMIT, || {
         Ok(client.upload(Bytes::from_static(b"surface")).ok())
     })?;
     client.push(URI, blob)?;
@@ -259,7 +260,7 @@ fn filled_node(trial: &Trial) -> Result<Fleet> {
     Ok(fleet)
 }
 
-/// Makes a node whose configuration has only keys that every version knows.
+/// Creates a node whose configuration has only keys that every version supports.
 fn make_node(fleet: &mut Fleet) -> Result<usize> {
     let node = fleet.make()?;
     let file = fleet.node(node).config();

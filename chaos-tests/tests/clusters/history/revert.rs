@@ -1,5 +1,5 @@
-//! Protects: a revert undoes exactly what one writer changed since a time, keeps its artifacts from
-//! coming back, and can be repeated from any intermediate state.
+//! Protects: a revert undoes exactly what one writer changed since a given time, blocks the
+//! reverted artifacts from being pushed again, and can be repeated from any intermediate state.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -99,7 +99,7 @@ fn pins_return_to_their_state_before_the_leak_also_after_an_interruption() {
             site.push("bad", &format!("urn:{name}"), "x")?;
             site.run_as("bad", &format!("ref pin urn:{name} --name {name}"))?;
         }
-        // This is what a revert leaves if it stops between two of its commands.
+        // A revert leaves this state if it stops between two of its commands.
         site.run("ref unpin --name interrupted")?;
 
         let revert = format!("revert --by token:bad --since {since} --yes");

@@ -1,7 +1,7 @@
 //! What Helm renders, without a cluster.
 //!
-//! Protects: the plain manifest is the chart's output, wrong values are rejected by name, and each
-//! value reaches the object or the node setting that it is for.
+//! Protects: the plain manifest is the chart's output, invalid values are rejected with an error
+//! that names them, and each value reaches the object or node setting that it configures.
 
 use std::{env, fs};
 
@@ -129,7 +129,7 @@ fn wrong_values_and_arguments_are_rejected_by_name() {
     });
 }
 
-/// From the packaged chart, in which the link to the alert rules must have become a file.
+/// Uses the packaged chart, in which the symbolic link to the alert rules must have become a file.
 #[test]
 fn values_reach_their_objects_and_the_node() {
     Trial::run("chart-values", LIMIT, |trial| {
@@ -236,7 +236,7 @@ fn capacity_follows_the_volume_and_the_memory_request_follows_the_limit() {
     });
 }
 
-/// The configuration that a node reads from the variables of its ConfigMap and its pod.
+/// Returns the configuration that a node reads from the variables of its ConfigMap and its pod.
 fn node_settings(shared: &Value, pod: &Value) -> Result<Value> {
     let shared = shared.as_object().context("the ConfigMap is empty")?.iter();
     let own = list(&pod["containers"][0]["env"]).iter();

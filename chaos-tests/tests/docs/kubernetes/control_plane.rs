@@ -22,7 +22,7 @@ const PACKAGES: [&str; 4] = [
 
 const START_LIMIT: Duration = Duration::from_secs(600);
 
-/// Dropping it kills the servers.
+/// The running servers. Dropping this value kills them.
 pub(super) struct ControlPlane {
     _servers: [Process; 3],
 }

@@ -18,7 +18,8 @@ use crate::LIMIT;
 
 const STEP_LIMIT: Duration = Duration::from_secs(120);
 
-/// The options with which the manual moves an installation to Helm 4. Helm 3 takes only the first.
+/// The options with which the manual moves an installation to Helm 4. Helm 3 accepts only the first
+/// option.
 pub(super) const ADOPT: &str = "--take-ownership --server-side=false";
 
 #[test]
@@ -144,7 +145,7 @@ fn install_with_all_values(tools: &Tools) -> Result<()> {
     Ok(())
 }
 
-/// The namespace admits only pods that meet the strictest Pod Security Standard.
+/// Creates a namespace that admits only pods that meet the strictest Pod Security Standard.
 fn create_namespace(tools: &Tools, namespace: &str) -> Result<()> {
     let labels = json!({"pod-security.kubernetes.io/enforce": "restricted"});
     let metadata = json!({"name": namespace, "labels": labels});
@@ -156,7 +157,7 @@ fn create_namespace(tools: &Tools, namespace: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the UIDs of the pods.
+/// Waits until a namespace has `count` pods, and returns their UIDs.
 fn await_pods(tools: &Tools, namespace: &str, count: usize) -> Result<Vec<Value>> {
     until(format!("{count} pods in {namespace}"), STEP_LIMIT, || {
         let pods = tools.get(&format!("pods -n {namespace}"))?;
@@ -166,7 +167,7 @@ fn await_pods(tools: &Tools, namespace: &str, count: usize) -> Result<Vec<Value>
     })
 }
 
-/// The UID and cluster IP of each object that a migration must keep.
+/// Returns the UID and cluster IP of each object that a migration must preserve.
 fn identities(tools: &Tools, namespace: &str) -> Result<BTreeMap<String, (Value, Value)>> {
     let objects = tools.get(&format!("services,statefulsets,pods,pvc -n {namespace}"))?;
     let identities = list(&objects["items"]).iter().map(|it| {

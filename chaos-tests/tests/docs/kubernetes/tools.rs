@@ -28,7 +28,7 @@ pub(super) const HELM_4: &str = "4.2.0";
 
 pub(super) struct Tools {
     pub(super) trial: Trial,
-    /// Searched before the `PATH`.
+    /// Directories that are searched before the `PATH`.
     pub(super) directories: Vec<PathBuf>,
 }
 
@@ -49,12 +49,12 @@ impl Tools {
         Ok(())
     }
 
-    /// The only kubeconfig that the programs see. It exists once there is a control plane.
+    /// Returns the only kubeconfig that the programs see. It exists once there is a control plane.
     pub(super) fn kubeconfig(&self) -> PathBuf {
         self.trial.dir().join("kubeconfig")
     }
 
-    /// A command in the root of the repository. The words of `line` contain no spaces.
+    /// Returns a command that runs in the root of the repository. `line` is split at whitespace.
     pub(super) fn command(&self, line: &str) -> Result<Command> {
         let inherited = env::var_os("PATH").unwrap_or_default();
         let directories = self.directories.iter().cloned();
@@ -80,7 +80,7 @@ impl Tools {
         process::run(&self.trial, line, self.command(line)?, &log, LIMIT)
     }
 
-    /// Returns only the standard output.
+    /// Returns only the standard output of a command that must succeed.
     pub(super) fn output(&self, line: &str) -> Result<String> {
         let output = self.command(line)?.output()?;
         let complaint = String::from_utf8_lossy(&output.stderr);
@@ -109,7 +109,7 @@ impl Tools {
         Ok(pods.map(str::to_owned).collect())
     }
 
-    /// The result of `kubectl get`.
+    /// Returns the JSON output of `kubectl get`.
     pub(super) fn get(&self, what: &str) -> Result<Value> {
         let text = self.output(&format!("kubectl get {what} --output json"))?;
         Ok(serde_json::from_str(&text)?)

@@ -1,4 +1,5 @@
-//! What must hold after each step of the team. The expected permissions are read from the guide.
+//! The checks that run after each step of the team. The expected permissions are read from the
+//! guide.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -23,8 +24,9 @@ use crate::{
 /// A file of the private project.
 pub(super) const SECRET: &str = "The secret of the firmware";
 
-/// These have no column in the table, so that of the instance above them applies. They are another
-/// author's instance, those that a job would get from the other project's commands, and a release.
+/// Instances without a column in the table, to which the column of their parent applies. They are
+/// another author's instance, the instances that a job would get from the other project's commands,
+/// and a release instance.
 const NESTED_INSTANCES: [&str; 4] = [
     "os/mr/21/2002",
     "os/mr/22/1001",
@@ -41,7 +43,8 @@ const STORED_TOKENS: [(&str, &str); 4] = [
     ("no.token", OTHERS),
 ];
 
-/// A full check has a thousand requests. While the rules stay the same, it is spread over this many steps.
+/// A full check sends a thousand requests. While the rules stay the same, it is spread over this
+/// many steps.
 const STRIDE: usize = 5;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -60,7 +63,7 @@ pub(super) struct Ref {
     pins: Vec<IgnoredAny>,
 }
 
-/// An HTTP request, and the statuses that are right for it.
+/// An HTTP request, and the response statuses that are correct for it.
 struct Probe {
     caller: String,
     token: Option<String>,
@@ -95,7 +98,7 @@ impl<'a> Checks<'a> {
             "None" => Ok(May::None),
             "Pull" => Ok(May::Pull),
             "Push" => Ok(May::Push),
-            other => bail!("the table says {other:?}"),
+            other => bail!("the table has the unknown permission {other:?}"),
         };
         let mut rows = HashMap::new();
         for cells in lines.skip(1) {
@@ -105,7 +108,7 @@ impl<'a> Checks<'a> {
         let played = JOBS.iter().map(|it| it.row).chain(PEOPLE.map(|it| it.1));
         ensure!(
             played.collect::<HashSet<_>>() == rows.keys().map(|it| &**it).collect(),
-            "the table has other rows than the test: {rows:?}"
+            "the table's rows differ from the test's: {rows:?}"
         );
         Ok(Self {
             runner,
@@ -116,9 +119,9 @@ impl<'a> Checks<'a> {
         })
     }
 
-    /// Has every caller write and read in every instance. The jobs of the private project try to
-    /// upload its secret everywhere, and everybody tries to download it by its digest.
-    /// Unless the rules are new, each caller tries only some instances, and others the next time.
+    /// Makes every caller write and read in every instance. The jobs of the private project try to
+    /// upload its secret everywhere, and everybody tries to download it by its digest. Unless the
+    /// rules are new, each caller tries only some instances, and different ones on the next call.
     pub(super) fn permissions(&mut self, are_rules_new: bool) -> Result<()> {
         self.round += 1;
         let stride = if are_rules_new { 1 } else { STRIDE };
@@ -250,7 +253,7 @@ impl<'a> Checks<'a> {
     }
 }
 
-/// Returns the path, the body and the right statuses of each request that tests a permission.
+/// Returns the path, the body and the correct statuses of each request that tests a permission.
 fn requests(
     instance: &str,
     may: May,

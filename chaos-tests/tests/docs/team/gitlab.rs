@@ -1,6 +1,6 @@
 //! The jobs and people of the team, with the claims and variables that GitLab gives them.
 //!
-//! Each is a machine of the trial. The profile of a job moves it to the shared runner.
+//! Each job and person is a machine of the trial. A job's `.profile` switches to the shared runner.
 
 use std::{fs, path::Path};
 
@@ -88,7 +88,8 @@ pub(super) const JOBS: [Job; 15] = [
     job("fork-merge-request", OTHERS, FORK, MERGE_REQUEST, Ref::MergeRequest(OS)),
 ];
 
-/// The name of each person, their row in the table, and their role and the group that they have it in.
+/// The name of each person, their row in the table, their role, and the group in which they have
+/// that role.
 pub(super) const PEOPLE: [(&str, &str, &str, &str); 5] = [
     ("dana", DEVELOPERS, "developer", "acme"),
     ("mia", DEVELOPERS, "maintainer", "acme"),
@@ -146,7 +147,7 @@ impl<'a> GitLab<'a> {
         Ok(Self { runner, issuer })
     }
 
-    /// Puts the mock in the place of every issuer that a page names.
+    /// Replaces every issuer that a page names with the mock.
     pub(super) fn translate(&self, text: &str) -> String {
         let github_keys = "https://token.actions.githubusercontent.com/.well-known/jwks";
         text.replace("https://gitlab.example.com", self.issuer.url())
@@ -154,8 +155,8 @@ impl<'a> GitLab<'a> {
             .replace("APPLICATION_ID", "weir-login")
     }
 
-    /// Everybody without a token tries to sign in. Those whom the cache rejects stay anonymous.
-    /// Afterwards the guide's developer is logged in at GitLab.
+    /// Makes everybody without a token try to sign in. People whom the cache rejects stay
+    /// anonymous. Afterwards the guide's developer is logged in at GitLab.
     pub(super) fn sign_in(&self) -> Result<()> {
         for (name, _, role, group) in PEOPLE {
             if !self.runner.home(name)?.join(TOKEN).exists() {
@@ -184,7 +185,7 @@ impl<'a> GitLab<'a> {
 }
 
 impl Job {
-    /// Returns the project whose files for CI the job has.
+    /// Returns the project whose CI files the job uses.
     pub(super) fn repository(&self) -> &'static str {
         match self.project {
             FIRMWARE => "firmware",

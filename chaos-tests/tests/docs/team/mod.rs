@@ -1,5 +1,5 @@
 //! Protects: one team can follow all guides in order on one cluster. After each block, everybody
-//! has the permissions in the table of "Set up a team", the private project is private, and the
+//! has the permissions in the table of "Set up a team", the private project stays private, and the
 //! instances of the projects hold no build of a merge request.
 //!
 //! BuildStream and Bazel are real, and all jobs share one runner. A mock stands in for GitLab.
@@ -60,7 +60,7 @@ struct Team<'a> {
     rules: String,
 }
 
-/// Follows the [`PAGES`] on a cluster that has the deployment guide and Prometheus behind it.
+/// Follows the [`PAGES`] on a cluster that was set up with the deployment guide and Prometheus.
 /// `bazel` is the directory of that program.
 pub(crate) fn follow_guides(runner: &Runner<Deployment>, bazel: &Path) -> Result<()> {
     let mut team = Team {
@@ -109,8 +109,8 @@ impl Team<'_> {
         self.checks.refs()
     }
 
-    /// Adds an example to the rules, with the commands that the page has for that. It must take
-    /// nothing from anybody.
+    /// Adds an example to the rules, with the page's commands for editing them. The example must
+    /// not take a permission away from anybody.
     fn add_recipe(&self, recipe: &Block) -> Result<()> {
         self.runner.trial.step(&recipe.place);
         let mut blocks = read_page(ACCESS)?.blocks.into_iter();
@@ -166,7 +166,8 @@ impl Team<'_> {
         Ok(())
     }
 
-    /// Checks that the public project gets what only the default instance of the upstream has.
+    /// Checks that the public project pulls an artifact that only the upstream's default instance
+    /// has.
     fn mirror(&mut self, block: &Block) -> Result<()> {
         self.runner.trial.step(&block.place);
         self.runner.run(WORKSTATION, &block.text)?;
@@ -242,7 +243,8 @@ impl Team<'_> {
     }
 }
 
-/// Bazel is slow to start, so only the jobs that depend on each other's results run it.
+/// Removes the Bazel commands from a script. Bazel is slow to start, so only the jobs that depend
+/// on each other's results run it.
 fn without_bazel(script: &str) -> String {
     Vec::from_iter(script.lines().filter(|it| !it.starts_with("bazel "))).join("\n")
 }
@@ -261,7 +263,7 @@ mod long {
         read_page,
     };
 
-    /// The first year has the same steps. This test reaches them sooner.
+    /// The first-year tests run the same steps, but this test reaches them sooner.
     #[test]
     fn a_team_follows_all_guides_on_a_new_cluster() {
         Trial::run("docs-team", LIMIT, |trial| {

@@ -12,11 +12,11 @@ use weir_chaos_tests::{
 
 use crate::{LIMIT, root};
 
-/// The program under test, and the last release.
+/// The images of the program under test and of the last release.
 pub(super) const CURRENT: &str = "localhost/weir:current";
 pub(super) const LAST: &str = "localhost/weir:last";
 
-/// This image holds the pods' namespaces, and is the one for `kubectl debug`.
+/// The pod sandbox image, which `kubectl debug` also uses.
 pub(super) const BUSYBOX: &str = "localhost/busybox:static";
 
 /// Writes the image `$1` from the directories `system` and `own`, with the configuration `$2`.
@@ -28,7 +28,7 @@ const PACK: &str = r#"
     echo "[{\"Config\": \"config.json\", \"RepoTags\": [\"$1\"], \"Layers\": [\"layer.tar\"]}]" >manifest.json
     tar --create --file "../$digest.tar" manifest.json config.json layer.tar"#;
 
-/// Builds what the Dockerfile describes, from a program that is built already.
+/// Builds the image that the Dockerfile describes, from a program that is already built.
 pub(super) fn build_weir(trial: &Trial, tag: &str, program: &Path) -> Result<()> {
     require("strip", "binutils")?;
     let dockerfile = fs::read_to_string(root().join("deploy/docker/Dockerfile"))?;
@@ -58,7 +58,8 @@ pub(super) fn build_busybox(trial: &Trial) -> Result<()> {
     build(trial, BUSYBOX, &program, collect, &config)
 }
 
-/// The script `collect` creates the directories for [`PACK`], and gets `program` as `$0`.
+/// Builds an image. The script `collect` creates the directories for [`PACK`], and gets `program`
+/// as `$0`.
 fn build(trial: &Trial, tag: &str, program: &Path, collect: &str, config: &Value) -> Result<()> {
     trial.step(format!("building {tag}"));
     let architecture = match std::env::consts::ARCH {

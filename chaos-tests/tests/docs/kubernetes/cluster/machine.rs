@@ -36,7 +36,7 @@ const VOLUMES: [(&str, usize); 2] = [("2Gi", 40), ("500Gi", 4)];
 const CGROUPS: &str = "/sys/fs/cgroup";
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Dropping it kills all containers.
+/// The running machine. Dropping it kills all containers.
 pub(super) struct Machine {
     servers: [Process; 4],
     _groups: ControlGroups,
@@ -57,10 +57,11 @@ impl Machine {
         tools.install("kubernetes-node-1.34.3", &PACKAGES)
     }
 
-    /// Starts the machine with the images in the trial's directory, and waits until it takes pods.
+    /// Starts the machine with the images in the trial's directory, and waits until it is ready.
     pub(super) fn start(tools: &Tools) -> Result<Self> {
         tools.trial.step("starting the machine");
-        // The default route leads nowhere. Packets for a Service need one before they are redirected.
+        // The default route leads nowhere, but packets for a Service need a route before they are
+        // redirected.
         for words in [
             "link add eth0 type veth peer name eth1",
             &format!("address add {ADDRESS}/24 dev eth0"),
@@ -101,8 +102,8 @@ impl Machine {
     }
 }
 
-/// The servers neither raise their own priorities nor resize the kernel's connection table, which
-/// the whole computer shares.
+/// Writes the servers' configuration files. The servers neither raise their own priorities nor
+/// resize the kernel's connection table, which the whole computer shares.
 fn write_configuration(dir: &Path) -> Result<()> {
     let path = |name: &str| dir.join(name).display().to_string();
     let (kubeconfig, cni) = (path("kubeconfig"), path("cni"));
@@ -212,7 +213,7 @@ impl ControlGroups {
             hierarchies: Vec::new(),
         };
         if Path::new(CGROUPS).join("cgroup.controllers").exists() {
-            // A group that has processes, such as the test's own, passes no controllers on.
+            // A group that contains processes, such as the test's own, cannot delegate controllers.
             let controllers = fs::read_to_string(format!("{CGROUPS}/cgroup.subtree_control"))?;
             if !controllers.contains("memory") {
                 return Err(
@@ -224,7 +225,8 @@ impl ControlGroups {
         }
         for line in fs::read_to_string("/proc/self/cgroup")?.lines() {
             let fields = line.split_once(':').and_then(|it| it.1.split_once(':'));
-            let (controllers, own) = fields.with_context(|| format!("a control group: {line}"))?;
+            let (controllers, own) =
+                fields.with_context(|| format!("invalid control group line: {line}"))?;
             let root = Path::new(CGROUPS).join(controllers.trim_start_matches("name="));
             if controllers.is_empty() || !root.exists() {
                 continue;
@@ -273,7 +275,7 @@ impl ControlGroups {
 impl Drop for ControlGroups {
     fn drop(&mut self) {
         for group in &self.directories {
-            // A group is busy until its last process has exited. One that remains does no harm.
+            // A group is busy until its last process has exited. A leftover group does no harm.
             let _ = eventually("the control groups to be empty", CLEANUP_TIMEOUT, || {
                 let mut find = Command::new("find");
                 find.arg(group).args(["-depth", "-type", "d", "-delete"]);

@@ -1,6 +1,6 @@
 //! Protects: the commands of the Kubernetes pages work. After each section the cluster becomes
-//! healthy, serves clients with the credentials that the page has saved, and takes back a pod that
-//! loses its volume. A private cache never comes back open.
+//! healthy, serves clients with the credentials that the page has saved, and readmits a pod that
+//! loses its volume. A private cache never becomes public after a recovery.
 //!
 //! The `before:` and `after:` notes may call the scripts in `bin`.
 
@@ -49,7 +49,8 @@ fn the_last_release_is_installed_upgraded_and_resized() {
         )?;
         operator.check_service()?;
 
-        trial.step("without the record of the cluster, the value `private` keeps a new one closed");
+        trial
+            .step("without the record of the cluster, the value `private` keeps a new one private");
         operator.run("lose-volume weir-a-0 weir-b-0 weir-c-0")?;
         cluster.await_healthy()?;
         operator.run("kubectl exec weir-a-0 -- weir client-config --print-ca > ca.pem")?;
@@ -66,7 +67,7 @@ fn a_private_cache_is_maintained_and_recovered() {
         blocks.retain(|it| INSTALLATION.contains(&&*it.section));
         operator.follow(&blocks)?;
 
-        trial.step("closing the cache with its rules alone, of which the chart knows nothing");
+        trial.step("making the cache private with access rules only, which the chart cannot see");
         operator.run(
             r#"kubectl exec weir-a-0 -- weir access | sed 's/may = "pull"/may = "nothing"/' > rules.toml
             kubectl exec -i weir-a-0 -- weir access set - < rules.toml"#,
@@ -87,7 +88,7 @@ struct Operator<'a> {
 }
 
 impl<'a> Operator<'a> {
-    /// The pages install `image`.
+    /// Returns an operator whose pages install `image`.
     fn new(cluster: &'a Cluster, image: &'static str) -> Result<Self> {
         let tools = &cluster.tools;
         let site = Workstation {
@@ -174,8 +175,8 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    /// Deletes a volume, another one each time. Its pod must return as a new node of the same
-    /// cluster.
+    /// Deletes the volume of a different pod on each call. The pod must return as a new node of the
+    /// same cluster.
     fn check_rejoin(&mut self) -> Result<()> {
         let before = self.cluster.await_healthy()?;
         let pod = ["weir-a-0", "weir-b-0", "weir-c-0"][self.checked % 3];
@@ -197,14 +198,14 @@ impl<'a> Operator<'a> {
         self.check_service()
     }
 
-    /// The option of curl for the CA that the pages have saved.
+    /// Returns the curl option that trusts the CA that the pages have saved.
     fn trust(&self) -> Result<String> {
         let home = self.runner.home(WORKSTATION)?;
         Ok(format!("--cacert {}/ca.pem", home.display()))
     }
 }
 
-/// A checkout with kubectl and Helm, which know only this cluster.
+/// A checkout with kubectl and Helm, which are configured only for this cluster.
 struct Workstation {
     image: &'static str,
     kubeconfig: PathBuf,

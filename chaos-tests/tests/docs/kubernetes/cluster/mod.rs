@@ -1,4 +1,4 @@
-//! Tests in a complete Kubernetes cluster of one machine, whose network has no route to any other.
+//! Tests in a complete Kubernetes cluster of one machine, on an isolated network.
 
 mod images;
 mod machine;
@@ -25,7 +25,8 @@ use super::{
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(5_400);
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// While it lives, the calling thread and the programs that it starts are in the cluster's network.
+/// A running cluster. While it exists, the calling thread and the programs that the thread starts
+/// are in the cluster's network.
 struct Cluster {
     tools: Tools,
     _machine: Machine,
@@ -64,8 +65,8 @@ impl Cluster {
         self.tools.output(&line)
     }
 
-    /// Waits until the pods that the StatefulSets ask for are ready, and are exactly the nodes of a
-    /// healthy cluster in which any node may stop. Returns the status.
+    /// Waits until all pods of the StatefulSets are ready, and are exactly the nodes of a healthy
+    /// cluster in which any node may stop. Returns the status.
     fn await_healthy(&self) -> Result<Value> {
         eventually("a healthy cluster", STEP_TIMEOUT, || {
             let objects = self.tools.get("statefulsets,pods")?;
@@ -84,7 +85,7 @@ impl Cluster {
         })
     }
 
-    /// The address of `pod/NAME` or `service/NAME`.
+    /// Returns the address of `pod/NAME` or `service/NAME`.
     fn address(&self, object: &str) -> Result<String> {
         let object = self.tools.get(object)?;
         let address = object["status"]["podIP"].as_str();
@@ -105,7 +106,7 @@ impl Cluster {
     }
 }
 
-/// `true` if the pod is ready, and has not been deleted.
+/// Returns `true` if the pod is ready and has not been deleted.
 fn is_serving(pod: &Value) -> bool {
     let mut conditions = list(&pod["status"]["conditions"]).iter();
     conditions.any(|it| it["type"] == "Ready" && it["status"] == "True")

@@ -1,7 +1,7 @@
-//! `deploy/kubernetes/upgrade` with the plain manifest, and when something is wrong.
+//! `deploy/kubernetes/upgrade` with the plain manifest, and with failures.
 //!
-//! Protects: an upgrade stops one node at a time and only when that is safe, stops at a pod that
-//! does not come back, can be repeated and undone, and keeps data, credentials and names.
+//! Protects: an upgrade stops one node at a time and only when that is safe, halts at a pod that
+//! does not come back, can be repeated and undone, and preserves data, credentials and names.
 
 use std::{collections::BTreeMap, fs};
 
@@ -179,7 +179,7 @@ fn upgrade_stops_at_an_unsafe_or_broken_pod_and_resumes() {
     });
 }
 
-/// Returns a manifest with the zone and the image of this cluster, and with requests that fit.
+/// Returns a manifest with this cluster's zone and image, and resource requests that fit it.
 fn adapt(manifest: &str) -> Result<String> {
     let mut text = fs::read_to_string(root().join(manifest))?;
     for (default, own) in [
@@ -217,7 +217,7 @@ fn for_one_machine(mut values: Value) -> Value {
     values
 }
 
-/// Fails if the watch has seen a serving pod being deleted while another one did not serve.
+/// Fails if the watch has seen a serving pod being deleted while another pod was not serving.
 fn check_stops(mut watch: Process) -> Result<()> {
     watch.still_runs()?;
     watch.kill();
@@ -317,7 +317,7 @@ impl Cluster {
         self.tools.rejects(&format!("{line} --timeout 10"), &reason)
     }
 
-    /// The UIDs of the pods, in the order of their names.
+    /// Returns the UIDs of the pods, in the order of their names.
     fn uids(&self) -> Result<Vec<Value>> {
         let pods = self.tools.get("pods")?;
         let pods = list(&pods["items"]).iter();
