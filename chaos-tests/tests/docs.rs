@@ -76,7 +76,7 @@ use self::{
     spelling::Programs,
 };
 
-const LIMIT: Duration = Duration::from_secs(1_200);
+const TIMEOUT: Duration = Duration::from_secs(1_200);
 
 /// Pages that run first, in this order, with their default machine. They start `weir dev` and
 /// create the cluster. All other pages follow in alphabetical order, on [`FIRST_NODE`].
@@ -98,9 +98,9 @@ const EXAMPLE: &str = "deploy/example";
 #[test]
 fn commands_in_the_documents_work() {
     let has_bst = builds::available()
-        .inspect_err(|why| skip(&format!("the blocks for the laptop need bst: {why:#}")))
+        .inspect_err(|reason| skip(&format!("the blocks for the laptop need bst: {reason:#}")))
         .is_ok();
-    Trial::run("docs", LIMIT, move |trial| {
+    Trial::run("docs", TIMEOUT, move |trial| {
         let bst = has_bst.then(|| BuildStream::install(trial, Release::Two));
         let runner = Runner::new(trial, Machines::new(trial)?, bst.transpose()?.as_ref())?;
         copy_from_checkout(EXAMPLE, &runner.home(LAPTOP)?)?;
@@ -127,7 +127,7 @@ fn commands_in_the_documents_work() {
 #[test]
 fn docker_page_commands_work() {
     const MACHINE: &str = "docker-host";
-    Trial::run("docs-docker", LIMIT, |trial| {
+    Trial::run("docs-docker", TIMEOUT, |trial| {
         let docker = Docker::start(trial)?;
         let bst = BuildStream::install(trial, Release::Two)?;
         let (dir, engine) = (trial.dir().into(), docker.host());
@@ -165,14 +165,14 @@ fn copy_from_checkout(directory: &str, home: &Path) -> Result<()> {
 }
 
 #[test]
-fn commands_that_are_not_run_are_spelled_as_the_programs_take_them() {
-    Trial::run("docs-spelling", LIMIT, |trial| {
+fn commands_that_are_not_run_have_valid_arguments() {
+    Trial::run("docs-spelling", TIMEOUT, |trial| {
         let programs = Programs::new(program::weir(trial)?, &root())?;
         let mut checked = 0;
         for (path, page) in pages()? {
             let spans = page.spans.iter().map(|span| (&*path, &**span));
-            let excused = page.blocks.iter().filter(|block| block.is_excused());
-            let lines = excused.flat_map(|b| b.text.lines().map(|line| (&*b.place, line)));
+            let skipped = page.blocks.iter().filter(|block| block.is_skipped());
+            let lines = skipped.flat_map(|b| b.text.lines().map(|line| (&*b.place, line)));
             for (place, line) in spans.chain(lines) {
                 checked += usize::from(programs.check(line).with_context(|| place.to_owned())?);
             }
@@ -183,8 +183,8 @@ fn commands_that_are_not_run_are_spelled_as_the_programs_take_them() {
 }
 
 #[test]
-fn commands_that_weir_prints_are_spelled_as_it_takes_them() {
-    Trial::run("docs-advice", LIMIT, |trial| {
+fn commands_that_weir_prints_have_valid_arguments() {
+    Trial::run("docs-advice", TIMEOUT, |trial| {
         let programs = Programs::new(program::weir(trial)?, &root())?;
         let mut commands = BTreeSet::new();
         let mut paths = ["node", "cluster"].map(|it| root().join(it)).to_vec();

@@ -19,11 +19,11 @@ use weir_chaos_tests::{
 };
 
 /// Only a test that hangs reaches this timeout.
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 #[test]
 fn client_tokens_are_created_listed_rotated_and_revoked_by_commands() {
-    Trial::run("rights-tokens", LIMIT, |trial| {
+    Trial::run("rights-tokens", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let run = |line: &str| ask(&fleet, 0, &Vec::from_iter(line.split(' ')));
         let json = |line: &str| {
@@ -35,11 +35,11 @@ fn client_tokens_are_created_listed_rotated_and_revoked_by_commands() {
             let created = json(&format!("access token create {options}"))?;
             anyhow::Ok(created["token"].as_str().context("no token")?.to_owned())
         };
-        let refused = |line: &str, why: &str| match run(line) {
-            Err(error) if error.to_string().contains(why) => Ok(()),
+        let rejects = |line: &str, reason: &str| match run(line) {
+            Err(error) if error.to_string().contains(reason) => Ok(()),
             other => bail!("{line}: {other:?}"),
         };
-        refused("access token create ci --may push", "--others pull")?;
+        rejects("access token create ci --may push", "--others pull")?;
         let first = create("ci --may push --others pull")?;
         ensure!(put_and_get(&fleet, &first)? == [200, 200]);
         let laptops = create("laptops --may store")?;
@@ -53,7 +53,7 @@ fn client_tokens_are_created_listed_rotated_and_revoked_by_commands() {
 
         let second = create("ci --replace")?;
         ensure!(put_and_get(&fleet, &first)? == [401, 401]);
-        refused("token revoke ci", "weir client-token revoke")?;
+        rejects("token revoke ci", "weir client-token revoke")?;
         ensure!(put_and_get(&fleet, &second)? == [200, 200]);
         run("access token revoke ci")?;
         ensure!(put_and_get(&fleet, &second)? == [401, 401]);
@@ -63,8 +63,8 @@ fn client_tokens_are_created_listed_rotated_and_revoked_by_commands() {
 }
 
 #[test]
-fn a_stale_copy_of_the_rules_is_refused_however_it_was_edited() {
-    Trial::run("rights-revision", LIMIT, |trial| {
+fn a_stale_copy_of_the_rules_is_rejected_however_it_was_edited() {
+    Trial::run("rights-revision", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let file = trial.dir().join("rules.toml");
         let set = |command: &str, text: &str| {
@@ -92,17 +92,20 @@ fn a_stale_copy_of_the_rules_is_refused_however_it_was_edited() {
             "access",
             &format!("[[token]]\nname = 'own'\nsha256 = '{:064}'", 1),
         )?;
-        let said = set("access", &pulls.repeat(2))?;
-        ensure!(said.contains("does not have them: own"), "{said}");
-        ensure!(said.contains("until you revoke them: colleague"), "{said}");
-        ensure!(said.contains("rule 2 never applies"), "{said}");
+        let output = set("access", &pulls.repeat(2))?;
+        ensure!(output.contains("does not have them: own"), "{output}");
+        ensure!(
+            output.contains("until you revoke them: colleague"),
+            "{output}"
+        );
+        ensure!(output.contains("rule 2 never applies"), "{output}");
         Ok(())
     });
 }
 
 #[test]
 fn a_second_port_for_clients_may_allow_more() {
-    Trial::run("rights-ports", LIMIT, |trial| {
+    Trial::run("rights-ports", TIMEOUT, |trial| {
         let [address] = ports::free()?;
         let mut options = one_node(false);
         let extra = format!("listen.client_extra=[\"{address}\"]");
@@ -116,10 +119,10 @@ fn a_second_port_for_clients_may_allow_more() {
         set_rules(&fleet, &rules)?;
         let public = BlockingClient::of(fleet.node(0))?;
         let inside = BlockingClient::at(&format!("http://{address}"))?;
-        let refusal = public
+        let error = public
             .upload(sample(1, 100))
             .expect_err("this port allows only pulls");
-        ensure!(refusal.code == Code::PermissionDenied, "{refusal}");
+        ensure!(error.code == Code::PermissionDenied, "{error}");
         let digest = inside.upload(sample(1, 100))?;
         inside.push("urn:test:inside", digest)?;
         ensure!(public.fetch("urn:test:inside")? == digest);

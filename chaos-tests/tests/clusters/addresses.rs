@@ -10,12 +10,12 @@ use weir_chaos_tests::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(400);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(400);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn an_address_that_leads_to_another_node_is_refused_and_a_wrong_one_can_be_corrected() {
-    Trial::run("addresses-joining", LIMIT, |trial| {
+fn the_address_of_another_node_is_rejected_and_a_wrong_address_can_be_corrected() {
+    Trial::run("addresses-joining", TIMEOUT, |trial| {
         let options = Options {
             nodes: 1,
             ..Options::plain()
@@ -26,7 +26,7 @@ fn an_address_that_leads_to_another_node_is_refused_and_a_wrong_one_can_be_corre
         words.extend(["--node".into(), fleet.node(0).admin.clone()]);
         let wrong = format!("advertise.peer={}", fleet.node(0).peer());
         words.extend(["--set".into(), wrong]);
-        fleet.weir_refused(new, &words, "leads to another node", STEP_LIMIT)?;
+        fleet.weir_refused(new, &words, "leads to another node", STEP_TIMEOUT)?;
 
         // The node joins with one address and starts on another, so the cluster has a wrong one.
         fleet.join(new)?;

@@ -38,8 +38,8 @@ use weir_proto::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `api.chunk_above_bytes` in most of these tests, and a size above it that fits into a batch.
 const THRESHOLD: usize = 2 << 20;
@@ -118,12 +118,12 @@ async fn read_in_every_way(node: &Connection, digest: Digest, data: &Bytes) -> R
 
 #[test]
 fn a_chunked_blob_is_written_and_read_through_every_protocol() {
-    Trial::run("chunked-protocols", LIMIT, |trial| {
+    Trial::run("chunked-protocols", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, low_threshold(""))?;
         let blobs = [1, 2, 3].map(large);
         let [streamed, compressed, put] = &blobs;
         single_threaded()?.block_on(async {
-            let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
+            let node = Connection::at(0, &fleet.node(0).client, STEP_TIMEOUT)?;
             let upload = upload_name(streamed.0, 1);
             node.write(&upload, streamed.1.clone(), 0).await?;
             write_zstd(&node, compressed.0, &compressed.1).await?;
@@ -170,7 +170,7 @@ mod slow {
     fn another_node_resumes_an_upload_whose_gateway_was_killed() {
         const SIZE: usize = 20 << 20;
         const SENT: usize = 18 << 20;
-        Trial::run("chunked-resume", LIMIT, |trial| {
+        Trial::run("chunked-resume", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
             let data = sample(1, SIZE);
             let digest = Digest::of(&data);
@@ -179,7 +179,7 @@ mod slow {
             let runtime = Runtime::new()?;
             let (gateway, other) = {
                 let _inside = runtime.enter();
-                let connect = |node: usize| Connection::at(0, &fleet.node(node).client, LIMIT);
+                let connect = |node: usize| Connection::at(0, &fleet.node(node).client, TIMEOUT);
                 (connect(0)?, connect(1)?)
             };
             let messages = (0..SENT)
@@ -189,14 +189,14 @@ mod slow {
                 tokio_stream::iter(Vec::from_iter(messages)).chain(tokio_stream::pending());
             let mut client = ByteStreamClient::new(gateway.channel);
             runtime.spawn(async move { client.write(messages).await });
-            let reported = until("progress that another node sees", STEP_LIMIT, || {
+            let reported = until("progress that another node sees", STEP_TIMEOUT, || {
                 // The query returns NOT_FOUND until the first progress is durable.
                 let status = runtime.block_on(other.query_write(&upload)).ok();
                 Ok(status.filter(|(committed, _)| *committed > 0))
             })?;
 
             fleet.kill(0);
-            let (committed, complete) = eventually("the progress", STEP_LIMIT, || {
+            let (committed, complete) = eventually("the progress", STEP_TIMEOUT, || {
                 Ok(runtime.block_on(other.query_write(&upload))?)
             })?;
             trial.step(format!("resuming at {committed}"));
@@ -210,14 +210,14 @@ mod slow {
 
     #[test]
     fn chunks_of_an_isolated_instance_are_invisible_to_others() {
-        Trial::run("chunked-isolated", LIMIT, |trial| {
+        Trial::run("chunked-isolated", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, low_threshold(""))?;
             let rules = "[[instance]]\nname = 'secret'\ncas = 'isolated'\n";
             let rules = write_file(trial, "access.toml", rules)?;
             ask(&fleet, 0, &["access", "set", &rules])?;
             let (digest, data) = large(1);
             single_threaded()?.block_on(async {
-                let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
+                let node = Connection::at(0, &fleet.node(0).client, STEP_TIMEOUT)?;
                 let path = format!("/secret/cas/{}", digest.hex());
                 let (status, _) = http(&node, Request::put(&path), data.clone()).await?;
                 ensure!(status.is_success(), "PUT: {status}");
@@ -235,7 +235,7 @@ mod slow {
 
             fleet.start_all(&[0])?;
             single_threaded()?.block_on(async {
-                let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
+                let node = Connection::at(0, &fleet.node(0).client, STEP_TIMEOUT)?;
                 let missing = node.find_missing(&stored).await?;
                 ensure!(
                     missing.len() == stored.len(),
@@ -248,7 +248,7 @@ mod slow {
 
     #[test]
     fn chunked_blobs_are_exported_whole_and_chunked_again_by_an_import() {
-        Trial::run("chunked-export", LIMIT, |trial| {
+        Trial::run("chunked-export", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, low_threshold("here"))?;
             let (digest, data) = large(1);
             let client = BlockingClient::of(fleet.node(0))?;
@@ -257,15 +257,19 @@ mod slow {
             let exported = ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
             says(&exported, "1 refs,")?;
 
-            let mut far = Fleet::on_loopback(trial, low_threshold("elsewhere"))?;
-            let imported = far.weir(0, &["import", &archive, &far.node(0).client], STEP_LIMIT)?;
+            let mut destination = Fleet::on_loopback(trial, low_threshold("elsewhere"))?;
+            let imported = destination.weir(
+                0,
+                &["import", &archive, &destination.node(0).client],
+                STEP_TIMEOUT,
+            )?;
             says(&imported, "1 of 1 refs are set")?;
-            let client = BlockingClient::of(far.node(0))?;
+            let client = BlockingClient::of(destination.node(0))?;
             ensure!(client.fetch("urn:image")? == digest);
             client.download(digest)?;
             drop(client);
-            far.stop(0)?;
-            far.ensure_chunked(&[0], &[digest])
+            destination.stop(0)?;
+            destination.ensure_chunked(&[0], &[digest])
         });
     }
 }

@@ -36,8 +36,8 @@ use weir_chaos_tests::{
 use weir_proto::bytestream::{WriteRequest, byte_stream_client::ByteStreamClient};
 
 /// Only a trial or a command that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(300);
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time after which Docker, Kubernetes and others kill a stopping process.
 const GRACE: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ fn no_nodes() -> Options {
 }
 
 /// Returns the options for three nodes that are owners from the first epoch on.
-fn three(settings: &[&str]) -> Options {
+fn three_nodes(settings: &[&str]) -> Options {
     let mut cluster = vec!["initial_nodes=3".to_owned()];
     cluster.extend(settings.iter().copied().map(String::from));
     Options {
@@ -73,20 +73,20 @@ impl<'a> Operator<'a> {
     }
 
     /// Runs a command with the node's admin address, and returns what it printed.
-    fn runs(&self, words: &[&str]) -> Result<String> {
+    fn run(&self, words: &[&str]) -> Result<String> {
         self.fleet
-            .weir(self.at, &self.with_node(words), COMMAND_LIMIT)
+            .weir(self.at, &self.with_node(words), COMMAND_TIMEOUT)
     }
 
-    fn refuses(&self, words: &[&str], why: &str) -> Result<()> {
+    fn rejects(&self, words: &[&str], reason: &str) -> Result<()> {
         let words = self.with_node(words);
         self.fleet
-            .weir_refused(self.at, &words, why, COMMAND_LIMIT)
+            .weir_refused(self.at, &words, reason, COMMAND_TIMEOUT)
             .with_context(|| words.join(" "))
     }
 
     fn document(&self, words: &[&str]) -> Result<Value> {
-        let printed = self.runs(&[words, &["--json"]].concat())?;
+        let printed = self.run(&[words, &["--json"]].concat())?;
         serde_json::from_str(&printed).context(printed)
     }
 
@@ -96,24 +96,24 @@ impl<'a> Operator<'a> {
 }
 
 #[test]
-fn a_token_that_cannot_be_read_leaves_a_node_in_its_cluster() {
-    Trial::run("join-unread", LIMIT, |trial| {
+fn a_join_with_an_unreadable_token_keeps_the_node_in_its_cluster() {
+    Trial::run("join-unread", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, no_nodes())?;
         let node = fleet.make()?;
         fleet.init(node)?;
         let identity = fleet.node(node).data().join("node.json");
         let no_file = ["--secret", "/nowhere", "--peer", "127.0.0.1:1"];
-        for (more, why) in [
+        for (more, reason) in [
             (&["nonsense"][..], "this is not a join token"),
             (&no_file[..], "cannot read /nowhere"),
         ] {
             let mut words = fleet.with_config("join", node);
             words.push("--keep-blobs".into());
             words.extend(more.iter().copied().map(String::from));
-            fleet.weir_refused(node, &words, why, COMMAND_LIMIT)?;
+            fleet.weir_refused(node, &words, reason, COMMAND_TIMEOUT)?;
             ensure!(
                 identity.exists(),
-                "the node left its cluster despite the error: {why}"
+                "the node left its cluster despite the error: {reason}"
             );
         }
         Ok(())
@@ -121,32 +121,32 @@ fn a_token_that_cannot_be_read_leaves_a_node_in_its_cluster() {
 }
 
 #[test]
-fn check_config_reports_every_fault_and_prints_every_default() {
-    Trial::run("check-config", LIMIT, |trial| {
+fn check_config_reports_every_error_and_prints_every_default() {
+    Trial::run("check-config", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, no_nodes())?;
         let node = fleet.make()?;
         let file = fleet.node(node).config();
         let check = fleet.with_config("check-config", node);
-        let printed = fleet.weir(node, &check, COMMAND_LIMIT)?;
+        let printed = fleet.weir(node, &check, COMMAND_TIMEOUT)?;
         for section in ["[node]", "[listen]", "[store]", "[raft]", "[api]", "[log]"] {
             says(&printed, section)?;
         }
-        let faulty = "[node]\nname = 1\n[raft]\nheartbeat_ms = 5\n[stor]\n";
-        fs::write(&file, faulty)?;
-        for fault in [
+        let invalid = "[node]\nname = 1\n[raft]\nheartbeat_ms = 5\n[stor]\n";
+        fs::write(&file, invalid)?;
+        for error in [
             "weir.toml:2: node.name",
             "weir.toml:5: stor",
             "raft.heartbeat_ms",
         ] {
-            fleet.weir_refused(node, &check, fault, COMMAND_LIMIT)?;
+            fleet.weir_refused(node, &check, error, COMMAND_TIMEOUT)?;
         }
         Ok(())
     });
 }
 
 #[test]
-fn a_folder_whose_name_is_no_text_is_refused() {
-    Trial::run("dev-folder", LIMIT, |trial| {
+fn a_directory_name_that_is_not_utf8_is_rejected() {
+    Trial::run("dev-folder", TIMEOUT, |trial| {
         let output = Command::new(program::weir(trial)?)
             .args(["dev", "--nodes", "1", "--base-port", "0", "--dir"])
             .arg(trial.dir().join(OsStr::from_bytes(b"caf\xe9")))
@@ -160,8 +160,8 @@ fn a_folder_whose_name_is_no_text_is_refused() {
 #[test]
 fn a_drained_node_leaves_and_nothing_is_lost() {
     const BLOBS: u64 = 200;
-    Trial::run("operator-drains", LIMIT, |trial| {
-        let settings = three(&["replicas=2", "write_quorum=2"]);
+    Trial::run("operator-drains", TIMEOUT, |trial| {
+        let settings = three_nodes(&["replicas=2", "write_quorum=2"]);
         let mut fleet = Fleet::on_loopback(trial, settings)?;
         let client = BlockingClient::of(fleet.node(0))?;
         let blobs = (0..BLOBS).map(|seed| sample(seed, 1_000 + (seed as usize * 379) % 20_000));
@@ -169,26 +169,26 @@ fn a_drained_node_leaves_and_nothing_is_lost() {
         let blobs = blobs?;
 
         // The node that the command queries restarts while the command waits for the drain.
-        let asked = fleet.node(2).admin.clone();
+        let queried = fleet.node(2).admin.clone();
         let drain = ["node", "drain", "n2", "--wait", "--timeout", "5m"];
-        let draining = fleet.begin_weir(2, &[&drain[..], &["--node", &asked]].concat())?;
+        let draining = fleet.begin_weir(2, &[&drain[..], &["--node", &queried]].concat())?;
         let is_draining = |status: &Value| row(status, "n2")["status"] == "draining";
         fleet.wait_status(0, "n2 draining", is_draining)?;
         fleet.stop(2)?;
         fleet.start_node(2)?;
-        let (status, said) = draining.end(LIMIT)?;
-        ensure!(status.success(), "{status}: {said}");
-        says(&said, "is confirmed elsewhere")?;
+        let (status, output) = draining.end(TIMEOUT)?;
+        ensure!(status.success(), "{status}: {output}");
+        says(&output, "is confirmed elsewhere")?;
 
         let is_settled = |status: &Value| row(status, "n2")["repair"]["settled"] == true;
         let status = fleet.wait_status(0, "n2 settled", is_settled)?;
         ensure!(row(&status, "n2")["repair"]["surplus_blobs"] == 0);
         ensure!(row(&status, "n2")["epochs"] == json!([]), "{status}");
         let operator = Operator::of(&fleet);
-        let removed = operator.runs(&["node", "remove", "n2"])?;
+        let removed = operator.run(&["node", "remove", "n2"])?;
         says(&removed, "n2 was removed")?;
-        operator.refuses(&["node", "remove", "n2"], "no member is named")?;
-        until("the removed node to exit", COMMAND_LIMIT, || {
+        operator.rejects(&["node", "remove", "n2"], "no member is named")?;
+        until("the removed node to exit", COMMAND_TIMEOUT, || {
             Ok(fleet.has_ended(1)?.then_some(()))
         })?;
 
@@ -201,7 +201,7 @@ fn a_drained_node_leaves_and_nothing_is_lost() {
 }
 
 /// Creates and starts a cluster of one node, without waiting for it to be ready.
-fn founded(trial: &Trial) -> Result<Fleet> {
+fn start_new_cluster(trial: &Trial) -> Result<Fleet> {
     let mut fleet = Fleet::on_loopback(trial, no_nodes())?;
     let node = fleet.make()?;
     fleet.init(node)?;
@@ -211,9 +211,9 @@ fn founded(trial: &Trial) -> Result<Fleet> {
 
 /// A client that never finishes its upload cannot delay a shutdown beyond [`GRACE`].
 #[test]
-fn a_node_with_uploads_under_way_stops_in_time() {
-    Trial::run("stop-in-time", LIMIT, |trial| {
-        let mut fleet = founded(trial)?;
+fn a_node_with_uploads_in_flight_stops_in_time() {
+    Trial::run("stop-in-time", TIMEOUT, |trial| {
+        let mut fleet = start_new_cluster(trial)?;
         fleet.wait_serving(0)?;
         // The runtime's threads continue the upload while this thread waits.
         let runtime = Runtime::new()?;
@@ -224,7 +224,7 @@ fn a_node_with_uploads_under_way_stops_in_time() {
             ..Default::default()
         };
         let begun = runtime.block_on(async {
-            let channel = connection::channel(&fleet.node(0).client, COMMAND_LIMIT)?;
+            let channel = connection::channel(&fleet.node(0).client, COMMAND_TIMEOUT)?;
             let mut client = ByteStreamClient::new(channel);
             let (messages, queue) = tokio::sync::mpsc::channel(1);
             let upload =
@@ -247,8 +247,8 @@ mod slow {
     use super::*;
 
     #[test]
-    fn a_wrong_start_is_refused_with_what_to_do() {
-        Trial::run("start-wrong", LIMIT, |trial| {
+    fn an_invalid_start_fails_with_advice() {
+        Trial::run("start-wrong", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, no_nodes())?;
             let node = fleet.make()?;
             let with = |command: &str, more: &[&str]| {
@@ -258,7 +258,7 @@ mod slow {
             };
             let (serve, init) = (with("serve", &[]), with("init", &[]));
             let nowhere = ["serve", "--config", "/nowhere/weir.toml"].map(String::from);
-            for (words, why) in [
+            for (words, reason) in [
                 (nowhere.to_vec(), "name the file with --config"),
                 (serve.clone(), "run `weir init --secure`"),
                 (with("serve", &["--set", "node.weight=0"]), "from 1 to 64"),
@@ -278,13 +278,13 @@ mod slow {
                 ),
                 (serve.clone(), "run `weir init --secure`"),
             ] {
-                fleet.weir_refused(node, &words, why, COMMAND_LIMIT)?;
+                fleet.weir_refused(node, &words, reason, COMMAND_TIMEOUT)?;
             }
             fleet.init(node)?;
-            let refused = |fleet: &Fleet, words: &[String], why| {
-                fleet.weir_refused(node, words, why, COMMAND_LIMIT)
+            let rejects = |fleet: &Fleet, words: &[String], reason| {
+                fleet.weir_refused(node, words, reason, COMMAND_TIMEOUT)
             };
-            refused(&fleet, &init, "start it with `weir serve`")?;
+            rejects(&fleet, &init, "start it with `weir serve`")?;
             fleet.start_node(node)?;
             let is_active = |status: &Value| row(status, "n1")["state"] == "active";
             let status = fleet.wait_status(node, "n1 active", is_active)?;
@@ -294,34 +294,34 @@ mod slow {
             );
             let (client, admin) = (&fleet.node(node).client, &fleet.node(node).admin);
             let ask = |node: &str| ["status", "--node", node].map(String::from);
-            refused(&fleet, &ask(client), "not the admin address")?;
+            rejects(&fleet, &ask(client), "not the admin address")?;
             let bare = ask(admin.trim_start_matches("http://"));
-            fleet.weir(node, &bare, COMMAND_LIMIT)?;
-            refused(&fleet, &serve, "in use by another process")?;
+            fleet.weir(node, &bare, COMMAND_TIMEOUT)?;
+            rejects(&fleet, &serve, "in use by another process")?;
             let data = fleet.node(node).data();
             let fsck = ["fsck".to_owned(), data.display().to_string()];
-            refused(&fleet, &fsck, "in use by another process")?;
+            rejects(&fleet, &fsck, "in use by another process")?;
             fleet.stop(node)?;
 
             let check = |more: &[&str]| {
                 let words = [&[&*fsck[0], &*fsck[1]], more].concat();
-                fleet.weir(node, &words, COMMAND_LIMIT)
+                fleet.weir(node, &words, COMMAND_TIMEOUT)
             };
             says(&check(&[])?, "0 damaged")?;
             let listed: Value = serde_json::from_str(&check(&["--list", "--json"])?)?;
             ensure!(listed["damaged"] == 0 && listed["blobs"] == json!([]));
             // The content of this file does not match the digest in its name.
-            let folder = data.join("blobs/files/ab");
-            fs::create_dir_all(&folder)?;
+            let directory = data.join("blobs/files/ab");
+            fs::create_dir_all(&directory)?;
             fs::write(
-                folder.join(format!("{}-2097152", "ab".repeat(32))),
+                directory.join(format!("{}-2097152", "ab".repeat(32))),
                 "no blob",
             )?;
             let damaged = check(&[]).expect_err("a blob is damaged");
             says(&damaged.to_string(), "exit status: 3")?;
             check(&["--repair"])?;
             check(&[])?;
-            let nothing = fleet.weir(node, &["fsck", "/nowhere"], COMMAND_LIMIT);
+            let nothing = fleet.weir(node, &["fsck", "/nowhere"], COMMAND_TIMEOUT);
             says(
                 &nothing.expect_err("no store").to_string(),
                 "exit status: 1",
@@ -330,18 +330,18 @@ mod slow {
             let identity = data.join("node.json");
             let text = fs::read_to_string(&identity)?;
             fs::write(&identity, text.replace("\"format\": 2", "\"format\": 3"))?;
-            refused(&fleet, &serve, "start it with the weir that wrote it")
+            rejects(&fleet, &serve, "start it with the weir that wrote it")
         });
     }
 
     #[test]
-    fn operators_look_before_they_change_and_are_told_what_a_change_does() {
-        Trial::run("operator-looks", LIMIT, |trial| {
-            let mut fleet = Fleet::on_loopback(trial, three(&[]))?;
+    fn commands_report_the_cluster_state_and_preview_changes() {
+        Trial::run("operator-looks", TIMEOUT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, three_nodes(&[]))?;
             let operator = Operator::of(&fleet);
             let listed = operator.document(&["node", "list"])?;
             ensure!(listed[2]["name"] == "n3" && listed[2]["slots"] == 16_384);
-            says(&operator.runs(&["node", "list"])?, "REPAIR")?;
+            says(&operator.run(&["node", "list"])?, "REPAIR")?;
 
             let plan = operator.document(&["plan", "join", "--zone", "d"])?;
             let (moved, ideal) = (plan["moved"].as_u64(), plan["ideal"].as_u64());
@@ -349,27 +349,27 @@ mod slow {
                 moved.is_some() && moved.map(|moved| moved * 10) <= ideal.map(|ideal| ideal * 12)
             );
             ensure!(plan["copies_after"] == 3, "{plan}");
-            let plan = operator.runs(&["plan", "drain", "n2"])?;
+            let plan = operator.run(&["plan", "drain", "n2"])?;
             says(&plan, "copies of each blob: 3 now, 2 then")?;
-            says(&operator.runs(&["plan"])?, "nothing moves")?;
-            operator.refuses(&["plan", "drain", "zonk"], "there are n1, n2, n3")?;
+            says(&operator.run(&["plan"])?, "nothing moves")?;
+            operator.rejects(&["plan", "drain", "zonk"], "there are n1, n2, n3")?;
             let too_many = ["plan", "settings", "replicas=99"];
-            operator.refuses(&too_many, "expected a number from 1 to 9")?;
+            operator.rejects(&too_many, "expected a number from 1 to 9")?;
 
             let change = ["settings", "set", "lease=1h", "repair.rate=20MiB"];
-            says(&operator.runs(&change)?, "lease: 3h -> 1h")?;
+            says(&operator.run(&change)?, "lease: 3h -> 1h")?;
             let settings = operator.document(&["settings"])?;
             ensure!(settings["repair.rate"] == "20MiB", "{settings}");
             says(
-                &operator.runs(&["settings"])?,
+                &operator.run(&["settings"])?,
                 "repair.rate             20MiB",
             )?;
-            operator.refuses(&["settings", "set", "zonk=1"], "expected one of")?;
+            operator.rejects(&["settings", "set", "zonk=1"], "expected one of")?;
 
             let scrub = operator.document(&["scrub", "n1"])?;
             ensure!(scrub[0]["name"] == "n1" && scrub.as_array().map(Vec::len) == Some(1));
             // A note on standard error comes first, and the fleet keeps both streams in one log.
-            let begun = operator.runs(&["scrub", "--now", "--json"])?;
+            let begun = operator.run(&["scrub", "--now", "--json"])?;
             let document = &begun[begun.find('[').context("no document")?..];
             ensure!(serde_json::from_str::<Value>(document)?[2]["name"] == "n3");
 
@@ -403,39 +403,44 @@ mod slow {
     }
 
     #[test]
-    fn members_leave_only_by_the_way_that_loses_nothing() {
-        Trial::run("operator-removes", LIMIT, |trial| {
-            let mut fleet = Fleet::on_loopback(trial, three(&[]))?;
-            let double = fleet.make()?;
+    fn a_member_is_removed_only_if_no_data_is_lost() {
+        Trial::run("operator-removes", TIMEOUT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, three_nodes(&[]))?;
+            let duplicate = fleet.make()?;
             let operator = Operator::of(&fleet);
             let drain_first = "drain it first: weir node drain n2 --wait";
-            operator.refuses(&["node", "remove", "n2"], drain_first)?;
+            operator.rejects(&["node", "remove", "n2"], drain_first)?;
             let alive = "n2 is running; drain it";
-            operator.refuses(&["node", "remove", "--dead", "n2"], alive)?;
-            operator.refuses(&["node", "drain", "zonk"], "there are n1, n2, n3")?;
+            operator.rejects(&["node", "remove", "--dead", "n2"], alive)?;
+            operator.rejects(&["node", "drain", "zonk"], "there are n1, n2, n3")?;
 
             // A join is rejected if a running node has the name, or if the other nodes cannot
             // connect to the new node. A rejected join leaves nothing behind.
-            for (setting, why) in [
+            for (setting, reason) in [
                 (
                     "node.name=n2",
                     "the name \"n2\" is taken by a node that is running",
                 ),
                 ("advertise.peer=127.0.0.1:1", "\"127.0.0.1:1\""),
             ] {
-                let join = fleet.with_config("join", double);
+                let join = fleet.with_config("join", duplicate);
                 let mut join: Vec<&str> = join.iter().map(String::as_str).collect();
                 join.extend(["--set", setting]);
-                operator.refuses(&join, why)?;
-                let serve = fleet.with_config("serve", double);
-                fleet.weir_refused(double, &serve, "run `weir init --secure`", COMMAND_LIMIT)?;
+                operator.rejects(&join, reason)?;
+                let serve = fleet.with_config("serve", duplicate);
+                fleet.weir_refused(
+                    duplicate,
+                    &serve,
+                    "run `weir init --secure`",
+                    COMMAND_TIMEOUT,
+                )?;
             }
 
             // Once n2 is dead, a new node with an empty data directory can take its place.
             let before = row(&fleet.status(0)?, "n2")["id"].clone();
             fleet.stop(1)?;
             let operator = Operator::of(&fleet);
-            operator.refuses(&["node", "remove", "n2"], "does not respond")?;
+            operator.rejects(&["node", "remove", "n2"], "does not respond")?;
             fleet.replace(1)?;
             let after = fleet.wait_status(0, "another n2", |status| {
                 let row = row(status, "n2");
@@ -446,14 +451,14 @@ mod slow {
 
             // A dead node can be removed if the other nodes have all of its data.
             fleet.stop(1)?;
-            let said = fleet.wait_status(0, "the guarantees that n2 degrades", |status| {
+            let degraded = fleet.wait_status(0, "the guarantees that n2 degrades", |status| {
                 let promises = status["promises"].as_array().cloned().unwrap_or_default();
                 let down = |entry: &Value| entry["until"] == "n2 responds or is removed";
                 promises.iter().any(down)
             })?;
-            ensure!(row(&said, "n2")["state"] == "down", "{said}");
+            ensure!(row(&degraded, "n2")["state"] == "down", "{degraded}");
             let operator = Operator::of(&fleet);
-            let removed = operator.runs(&["node", "remove", "--dead", "n2"])?;
+            let removed = operator.run(&["node", "remove", "--dead", "n2"])?;
             says(&removed, "n2 was removed")?;
             let status = fleet.wait_status(0, "no n2", |status| row(status, "n2").is_null())?;
             ensure!(status["nodes"].as_array().map(Vec::len) == Some(2));
@@ -466,9 +471,9 @@ mod slow {
     }
 
     #[test]
-    fn the_first_upload_waits_until_the_node_can_take_it() {
-        Trial::run("first-upload", LIMIT, |trial| {
-            let mut fleet = founded(trial)?;
+    fn the_first_upload_waits_until_the_node_is_ready() {
+        Trial::run("first-upload", TIMEOUT, |trial| {
+            let mut fleet = start_new_cluster(trial)?;
             let client = BlockingClient::of(fleet.node(0))?;
             let address = fleet.node(0).client.trim_start_matches("http://");
             // Poll more often than other waits do, to upload as soon as the port opens.

@@ -11,7 +11,7 @@ use anyhow::ensure;
 use weir_chaos_tests::{Trial, harness::program};
 
 /// Only a test that hangs reaches this timeout.
-const LIMIT: std::time::Duration = std::time::Duration::from_secs(300);
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// If this environment variable is set, the test records the interface of the program under test in
 /// the list of that name.
@@ -22,23 +22,23 @@ mod slow {
 
     #[test]
     fn nothing_that_was_released_has_disappeared() {
-        Trial::run("compatibility", LIMIT, |trial| {
-            let folder = program::workspace().join("chaos-tests/released");
+        Trial::run("compatibility", TIMEOUT, |trial| {
+            let directory = program::workspace().join("chaos-tests/released");
             let mut present = surface::collect(trial)?;
             if let Ok(name) = env::var(RECORD_VARIABLE) {
-                let file = folder.join(format!("{name}.txt"));
+                let file = directory.join(format!("{name}.txt"));
                 ensure!(!file.exists(), "{} is recorded already", file.display());
                 let lines: Vec<_> = present.into_iter().collect();
                 return Ok(fs::write(file, lines.join("\n") + "\n")?);
             }
             let version = env!("CARGO_PKG_VERSION");
             ensure!(
-                folder.join(format!("{version}.txt")).exists(),
+                directory.join(format!("{version}.txt")).exists(),
                 "this version has no list: run this test with {RECORD_VARIABLE}={version}, and commit it"
             );
             present.extend(surface::conditional_metrics()?);
             let mut missing = Vec::new();
-            for entry in fs::read_dir(&folder)? {
+            for entry in fs::read_dir(&directory)? {
                 let entry = entry?;
                 for line in fs::read_to_string(entry.path())?.lines() {
                     if !present.contains(line) && !surface::is_hidden(trial, line)? {

@@ -10,11 +10,11 @@ use weir_chaos_tests::{
     workloads::load::Load,
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The timeout for `weir dev` to report a dead node, and for a load's pushes to be acknowledged.
 /// Only a test that hangs reaches it.
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 mod slow {
     use super::*;
@@ -22,7 +22,7 @@ mod slow {
     /// When `weir dev` receives SIGTERM, its nodes exit too.
     #[test]
     fn sigterm_leaves_no_process_behind() {
-        Trial::run("dev-stop", LIMIT, |trial| {
+        Trial::run("dev-stop", TIMEOUT, |trial| {
             let mut cluster = DevCluster::start(trial)?;
             let nodes: Vec<u32> = cluster.nodes().iter().map(|node| node.pid).collect();
             ensure!(
@@ -41,14 +41,14 @@ mod slow {
     /// A node that dies is reported by name, and the other nodes keep serving.
     #[test]
     fn a_node_that_dies_is_reported() {
-        Trial::run("dev-death", LIMIT, |trial| {
+        Trial::run("dev-death", TIMEOUT, |trial| {
             let mut cluster = DevCluster::start(trial)?;
             let name = cluster.nodes()[1].name.clone();
             cluster.kill(1)?;
             let dev = cluster.dev()?;
             until(
                 format!("weir dev to report that {name} died"),
-                STEP_LIMIT,
+                STEP_TIMEOUT,
                 || {
                     dev.still_runs()?;
                     let report = format!("{name} exited by signal 9");
@@ -57,7 +57,7 @@ mod slow {
             )?;
             let urls = cluster.urls();
             let load = Load::push_each_once(urls[..1].to_vec(), 5001)?;
-            load.reach_pushes(5, STEP_LIMIT)?;
+            load.reach_pushes(5, STEP_TIMEOUT)?;
             promises::check(&load.finish()?, &urls[2])
         });
     }

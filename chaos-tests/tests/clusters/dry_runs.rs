@@ -12,11 +12,11 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[test]
 fn unpinning_and_revoking_change_nothing_in_a_dry_run() {
-    Trial::run("dry-runs", LIMIT, |trial| {
+    Trial::run("dry-runs", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(fleet.node(0))?;
         client.push("urn:release", client.upload(sample(1, 99))?)?;
@@ -56,8 +56,9 @@ fn unpinning_and_revoking_change_nothing_in_a_dry_run() {
 
         let certs = trial.dir().join("clients");
         let dir = certs.display().to_string();
-        let in_certs =
-            |words: &[&str]| fleet.weir(0, &[&["certs"], words, &["--dir", &dir]].concat(), LIMIT);
+        let in_certs = |words: &[&str]| {
+            fleet.weir(0, &[&["certs"], words, &["--dir", &dir]].concat(), TIMEOUT)
+        };
         in_certs(&["client", "laptop"])?;
         let list = fs::read(certs.join("crl.pem"))?;
         in_certs(&["revoke", "laptop", "--dry-run"])?;

@@ -30,8 +30,8 @@ use weir_chaos_tests::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(200);
-const STEP_LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(200);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn one_node(trial: &Trial) -> Result<Fleet> {
     let options = Options {
@@ -53,7 +53,7 @@ fn restart_after(fleet: &mut Fleet, prepare: &str) -> Result<Process> {
         shell.args(["--set", setting]);
     }
     let mut node = Process::spawn(trial, "node", shell, &trial.dir().join("node.log"))?;
-    until("the node to be ready", STEP_LIMIT, || {
+    until("the node to be ready", STEP_TIMEOUT, || {
         node.still_runs()?;
         Ok(matches!(fleet.get(0, "/readyz"), Ok((200, _))).then_some(()))
     })?;
@@ -65,7 +65,7 @@ mod slow {
 
     #[test]
     fn a_node_serves_and_stops_while_its_standard_error_is_full() {
-        Trial::run("blocked-log", LIMIT, |trial| {
+        Trial::run("blocked-log", TIMEOUT, |trial| {
             let mut fleet = one_node(trial)?;
             let fifo = trial.dir().join("stderr");
             mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR)?;
@@ -76,14 +76,14 @@ mod slow {
             let client = BlockingClient::of(fleet.node(0))?;
             client.read(client.upload(sample(1, 1_000))?)?;
             node.signal(Signal::TERM)?;
-            ensure!(node.wait(STEP_LIMIT)?.success());
+            ensure!(node.wait(STEP_TIMEOUT)?.success());
             Ok(())
         });
     }
 
     #[test]
     fn idle_clients_leave_open_files_for_the_admin_port_and_for_uploads() {
-        Trial::run("few-open-files", LIMIT, |trial| {
+        Trial::run("few-open-files", TIMEOUT, |trial| {
             let mut fleet = one_node(trial)?;
             let node = restart_after(&mut fleet, "ulimit -n 256")?;
             let client = BlockingClient::of(fleet.node(0))?;
@@ -91,12 +91,12 @@ mod slow {
             let address = fleet.node(0).client.trim_start_matches("http://");
             let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(address)).collect();
             ensure!(idle.iter().all(Result::is_ok));
-            until("connections to be rejected", STEP_LIMIT, || {
+            until("connections to be rejected", STEP_TIMEOUT, || {
                 let (_, metrics) = fleet.get(0, "/metrics")?;
                 let counts =
                     |line: &str| line.contains("refused_connections_total{port=\"client\"}");
-                let refused = metrics.lines().find(|line| counts(line));
-                Ok((!refused.context("no such metric")?.ends_with(" 0")).then_some(()))
+                let rejected = metrics.lines().find(|line| counts(line));
+                Ok((!rejected.context("no such metric")?.ends_with(" 0")).then_some(()))
             })?;
             client.upload(sample(2, 2 << 20))?;
             let log = node.output();
@@ -108,18 +108,18 @@ mod slow {
 
     #[test]
     fn fsck_reports_a_missing_segment_and_a_damaged_raft_journal() {
-        Trial::run("fsck-missing", LIMIT, |trial| {
+        Trial::run("fsck-missing", TIMEOUT, |trial| {
             let mut fleet = one_node(trial)?;
             let client = BlockingClient::of(fleet.node(0))?;
             client.push("urn:kept", client.upload(sample(1, 1_000))?)?;
             drop(client);
             fleet.stop(0)?;
             let data = fleet.node(0).data();
-            let fsck = |options: &[&str], code: i32, says: &str| -> Result<()> {
+            let fsck = |options: &[&str], code: i32, expected: &str| -> Result<()> {
                 let data = data.display().to_string();
                 let words = [&["fsck", &data], options].concat();
-                let (status, text) = fleet.begin_weir(0, &words)?.end(STEP_LIMIT)?;
-                let is_right = status.code() == Some(code) && text.contains(says);
+                let (status, text) = fleet.begin_weir(0, &words)?.end(STEP_TIMEOUT)?;
+                let is_right = status.code() == Some(code) && text.contains(expected);
                 ensure!(is_right, "{words:?}: {status}: {text}");
                 Ok(())
             };

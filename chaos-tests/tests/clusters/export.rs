@@ -31,13 +31,13 @@ use weir_proto::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(120);
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(120);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `weir import`, and returns its JSON report.
 fn import(fleet: &Fleet, archive: &str) -> Result<Value> {
     let words = ["import", archive, &fleet.node(0).client, "--json"];
-    let printed = fleet.weir(0, &words, COMMAND_LIMIT)?;
+    let printed = fleet.weir(0, &words, COMMAND_TIMEOUT)?;
     let start = printed
         .find("{\n")
         .or(printed.find("{\""))
@@ -46,7 +46,7 @@ fn import(fleet: &Fleet, archive: &str) -> Result<Value> {
     Ok(documents.next().context("no JSON")??)
 }
 
-fn elsewhere() -> Options {
+fn destination_options() -> Options {
     Options {
         folder: "elsewhere",
         ..one_node(false)
@@ -91,8 +91,8 @@ mod slow {
     use super::*;
 
     #[test]
-    fn an_export_that_was_cut_off_can_be_used_and_continued() {
-        Trial::run("export-cut-off", LIMIT, |trial| {
+    fn an_interrupted_export_can_be_imported_and_resumed() {
+        Trial::run("export-cut-off", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
             let client = BlockingClient::of(fleet.node(0))?;
             client.push("urn:a", client.upload(sample(1, 100))?)?;
@@ -105,20 +105,24 @@ mod slow {
                 let list = dir.join("refs.jsonl");
                 ensure!(list.exists(), "no refs are listed");
                 fs::write(&list, fs::read_to_string(&list)? + "{\"kind")?;
-                let said = import(&fleet, &archive)?;
-                ensure!(said["refs"] == 1 && said["refs_set"] == 1, "{said}");
+                let output = import(&fleet, &archive)?;
+                ensure!(output["refs"] == 1 && output["refs_set"] == 1, "{output}");
             }
             Ok(())
         });
     }
 
     #[test]
-    fn blobs_of_an_isolated_instance_are_imported_there_alone() {
-        Trial::run("export-isolated", LIMIT, |trial| {
-            let far = Fleet::on_loopback(trial, elsewhere())?;
+    fn blobs_of_an_isolated_instance_are_imported_only_into_that_instance() {
+        Trial::run("export-isolated", TIMEOUT, |trial| {
+            let destination = Fleet::on_loopback(trial, destination_options())?;
             let rules = trial.dir().join("access.toml");
             fs::write(&rules, "[[instance]]\nname = 'secret'\ncas = 'isolated'\n")?;
-            ask(&far, 0, &["access", "set", &rules.display().to_string()])?;
+            ask(
+                &destination,
+                0,
+                &["access", "set", &rules.display().to_string()],
+            )?;
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
             push(&fleet, "", DigestFunction::Sha256, 100)?;
             push(&fleet, "secret", DigestFunction::Sha256, 200)?;
@@ -129,15 +133,15 @@ mod slow {
             let (blobs, away) = (format!("{archive}/cas"), trial.dir().join("away"));
             fs::rename(&blobs, &away)?;
             ensure!(
-                import(&far, &archive).is_err(),
+                import(&destination, &archive).is_err(),
                 "the import succeeded without blobs"
             );
             fs::rename(away, blobs)?;
 
-            let said = import(&far, &archive)?;
-            ensure!(said["refs"] == 2 && said["refs_set"] == 2, "{said}");
-            ensure!(said["pins_dropped"] == 1, "{said}");
-            let shared = BlockingClient::of(far.node(0))?;
+            let output = import(&destination, &archive)?;
+            ensure!(output["refs"] == 2 && output["refs_set"] == 2, "{output}");
+            ensure!(output["pins_dropped"] == 1, "{output}");
+            let shared = BlockingClient::of(destination.node(0))?;
             shared.read(Digest::of(&sample(1, 100)))?;
             ensure!(shared.read(Digest::of(&sample(1, 200))).is_err());
             Ok(())
@@ -146,7 +150,7 @@ mod slow {
 
     #[test]
     fn refs_of_both_digest_functions_are_copied() {
-        Trial::run("export-functions", LIMIT, |trial| {
+        Trial::run("export-functions", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
             // Small blobs are imported in batches, and large ones as streams.
             for (function, len) in DigestFunction::ALL.into_iter().zip([100, 200]) {
@@ -155,16 +159,16 @@ mod slow {
             }
             let archive = trial.dir().join("archive").display().to_string();
             ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
-            let far = Fleet::on_loopback(trial, elsewhere())?;
-            let said = import(&far, &archive)?;
-            ensure!(said["refs"] == 4 && said["refs_set"] == 4, "{said}");
+            let destination = Fleet::on_loopback(trial, destination_options())?;
+            let output = import(&destination, &archive)?;
+            ensure!(output["refs"] == 4 && output["refs_set"] == 4, "{output}");
             Ok(())
         });
     }
 
     #[test]
     fn a_repeated_export_replaces_a_damaged_file() {
-        Trial::run("export-damaged", LIMIT, |trial| {
+        Trial::run("export-damaged", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
             push(&fleet, "", DigestFunction::Sha256, 100)?;
             let archive = trial.dir().join("archive").display().to_string();
@@ -184,7 +188,7 @@ mod slow {
 
     #[test]
     fn an_artifact_that_was_pushed_without_a_file_is_neither_exported_nor_pinned() {
-        Trial::run("export-incomplete", LIMIT, |trial| {
+        Trial::run("export-incomplete", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
             let client = BlockingClient::of(fleet.node(0))?;
             let file = sample(1, 100);
@@ -211,10 +215,10 @@ mod slow {
 
             client.upload(file.clone())?;
             ask(&fleet, 0, &export)?;
-            let far = Fleet::on_loopback(trial, elsewhere())?;
-            let said = import(&far, &archive)?;
-            ensure!(said["partial_refs"] == 1, "{said}");
-            let reader = BlockingClient::of(far.node(0))?;
+            let destination = Fleet::on_loopback(trial, destination_options())?;
+            let output = import(&destination, &archive)?;
+            ensure!(output["partial_refs"] == 1, "{output}");
+            let reader = BlockingClient::of(destination.node(0))?;
             ensure!(reader.fetch(&uri)? == artifact && reader.read(Digest::of(&file))? == file);
             Ok(())
         });

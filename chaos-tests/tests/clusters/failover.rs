@@ -18,14 +18,14 @@ use weir_chaos_tests::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ALL: [usize; 3] = [0, 1, 2];
 
 #[test]
 fn acknowledged_pushes_survive_the_kill_of_the_leader_and_of_all_nodes() {
-    Trial::run("failover", LIMIT, |trial| {
+    Trial::run("failover", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let leader = fleet.wait_leader()?;
         push(&fleet, leader, 0..5)?;
@@ -55,7 +55,7 @@ fn content(number: u64) -> (String, Bytes) {
 fn push(fleet: &Fleet, node: usize, numbers: Range<u64>) -> Result<()> {
     let client = BlockingClient::of(fleet.node(node))?;
     numbers.map(content).try_for_each(|(uri, blob)| {
-        eventually(format!("a push of {uri}"), STEP_LIMIT, || {
+        eventually(format!("a push of {uri}"), STEP_TIMEOUT, || {
             Ok(client.push(&uri, client.upload(blob.clone())?)?)
         })
     })
@@ -64,7 +64,7 @@ fn push(fleet: &Fleet, node: usize, numbers: Range<u64>) -> Result<()> {
 fn pull(fleet: &Fleet, node: usize, numbers: Range<u64>) -> Result<()> {
     let client = BlockingClient::of(fleet.node(node))?;
     for (uri, blob) in numbers.map(content) {
-        let pulled = eventually(format!("a pull of {uri}"), STEP_LIMIT, || {
+        let pulled = eventually(format!("a pull of {uri}"), STEP_TIMEOUT, || {
             client.read(client.fetch(&uri)?)
         })?;
         ensure!(pulled == blob, "{uri} has the wrong content");

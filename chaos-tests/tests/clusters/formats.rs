@@ -29,8 +29,8 @@ use weir_cluster::state::ClusterVersion;
 use weir_proto::reapi::{ActionResult, ExecutedActionMetadata};
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(300);
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// If this environment variable is set, the test writes a missing archive. The value is 1 for this
 /// version's archive, or the name of a commit whose program is given as `WEIR_PROGRAM`.
@@ -64,7 +64,7 @@ fn archive(trial: &Trial) -> Result<PathBuf> {
     let [stopped, killed] = LIVES;
     fill(&fleet, stopped)?;
     let data = fleet.node(0).data();
-    until("a snapshot of refs", COMMAND_LIMIT, || {
+    until("a snapshot of refs", COMMAND_TIMEOUT, || {
         Ok(fs::read_dir(data.join("raft/snapshots"))?.next())
     })??;
     if env::var_os(WRITE_VARIABLE).is_some() {
@@ -101,10 +101,10 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
     let node = fleet.make()?;
     let data = fleet.node(node).data();
     unpack(fleet.trial(), archive, &data)?;
-    fleet.weir(node, &["fsck", &data.to_string_lossy()], COMMAND_LIMIT)?;
+    fleet.weir(node, &["fsck", &data.to_string_lossy()], COMMAND_TIMEOUT)?;
     fleet.start_node(node)?;
     let client = BlockingClient::of(fleet.node(node))?;
-    until("the node to accept pushes", COMMAND_LIMIT, || {
+    until("the node to accept pushes", COMMAND_TIMEOUT, || {
         let blob = client.upload(content("new", 100));
         Ok(blob.and_then(|blob| client.push("urn:new", blob)).ok())
     })?;
@@ -131,8 +131,8 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
         (&["ref", "show", "urn:formats:stopped:0"], "a release"),
         (&["ref", "show", "urn:formats:killed:0"], "a release"),
     ] {
-        let said = ask(fleet, node, words)?;
-        ensure!(said.contains(expected), "weir {words:?}: {said}");
+        let output = ask(fleet, node, words)?;
+        ensure!(output.contains(expected), "weir {words:?}: {output}");
     }
     // The node would wait for this client's connection before it stops.
     drop(client);
@@ -145,7 +145,7 @@ mod slow {
 
     #[test]
     fn data_directories_of_all_versions_are_opened() {
-        Trial::run("formats", LIMIT, |trial| {
+        Trial::run("formats", TIMEOUT, |trial| {
             let folder = program::workspace().join("chaos-tests/data-directories");
             let own = folder.join(format!("{}.tar.gz", env!("CARGO_PKG_VERSION")));
             let fresh = archive(trial)?;

@@ -26,8 +26,8 @@ use weir_chaos_tests::{
 use weir_proto::asset::push_client::PushClient;
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One node on which everyone may push, with the tokens `bad`, `worse` and `good`.
 struct Site {
@@ -66,7 +66,7 @@ impl Site {
         let header = format!("Bearer {}", secret(token)).parse()?;
         request.metadata_mut().insert("authorization", header);
         single_threaded()?.block_on(async {
-            let channel = channel(&self.fleet.node(0).client, STEP_LIMIT)?;
+            let channel = channel(&self.fleet.node(0).client, STEP_TIMEOUT)?;
             PushClient::new(channel).push_blob(request).await?;
             Ok(())
         })
@@ -75,7 +75,7 @@ impl Site {
     /// Fails unless a ref has this content, or is absent for `None`.
     fn expect(&self, uri: &str, content: Option<&str>) -> Result<()> {
         let found = match self.client.fetch(uri) {
-            Err(refusal) if refusal.is_absence() => None,
+            Err(error) if error.is_absence() => None,
             digest => Some(self.client.read(digest?)?),
         };
         ensure!(
@@ -96,7 +96,7 @@ impl Site {
             self.fleet.node(0).client,
             secret(token)
         );
-        self.fleet.weir(0, &words(&line), STEP_LIMIT)
+        self.fleet.weir(0, &words(&line), STEP_TIMEOUT)
     }
 
     fn json(&self, line: &str) -> Result<Vec<Value>> {
@@ -111,15 +111,15 @@ impl Site {
             anyhow::Ok(newest["at"].as_str().context("no time")?.to_owned())
         };
         let before = now()?;
-        until("the next second", STEP_LIMIT, || {
+        until("the next second", STEP_TIMEOUT, || {
             Ok(Some(now()?).filter(|it| *it > before))
         })
     }
 }
 
 #[test]
-fn changes_by_handlers_streams_and_spawned_tasks_name_their_caller_and_no_secret() {
-    Trial::run("history-authors", LIMIT, |trial| {
+fn changes_by_handlers_streams_and_spawned_tasks_record_their_caller_and_no_secret() {
+    Trial::run("history-authors", TIMEOUT, |trial| {
         let site = Site::start(trial)?;
         site.push("good", "urn:a", "one")?;
         site.push("good", "urn:b", "one")?;
@@ -159,7 +159,7 @@ fn changes_by_handlers_streams_and_spawned_tasks_name_their_caller_and_no_secret
 
 #[test]
 fn a_replaced_value_is_downloaded_by_the_id_of_its_entry() {
-    Trial::run("history-get", LIMIT, |trial| {
+    Trial::run("history-get", TIMEOUT, |trial| {
         let site = Site::start(trial)?;
         for content in ["one", "two", "three"] {
             site.push("good", "urn:a", content)?;
@@ -183,7 +183,7 @@ fn a_replaced_value_is_downloaded_by_the_id_of_its_entry() {
 
 #[test]
 fn commands_select_identities_as_access_rules_do_and_say_if_nothing_matches() {
-    Trial::run("history-identities", LIMIT, |trial| {
+    Trial::run("history-identities", TIMEOUT, |trial| {
         let site = Site::start(trial)?;
         site.push("good", "urn:a", "one")?;
         site.run_as("good", "ref pin urn:a --name 1.0")?;

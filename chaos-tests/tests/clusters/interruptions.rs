@@ -39,8 +39,8 @@ use weir_proto::bytestream::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
@@ -88,11 +88,11 @@ async fn upload_in_attempts(nodes: &[Connection], data: &Bytes, step: usize) -> 
 
 #[test]
 fn a_resumed_upload_advances_through_any_node() {
-    Trial::run("resume-anywhere", LIMIT, |trial| {
+    Trial::run("resume-anywhere", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, Options::plain())?;
         let runtime = Runtime::new()?;
         let _inside = runtime.enter();
-        let connect = |node| Connection::at(0, &fleet.node(node).client, LIMIT);
+        let connect = |node| Connection::at(0, &fleet.node(node).client, TIMEOUT);
         let nodes = [connect(0)?, connect(1)?, connect(2)?];
         // The first blob is smaller than any chunk, the second is stored whole, and the third is
         // chunked. Only the first two need one extra attempt.
@@ -116,7 +116,7 @@ fn a_resumed_upload_advances_through_any_node() {
 
 #[test]
 fn a_stopping_node_fails_its_checks_keeps_serving_and_finishes_its_calls() {
-    Trial::run("shutdown", LIMIT, |trial| {
+    Trial::run("shutdown", TIMEOUT, |trial| {
         let mut options = one_node(false);
         let settings = ["shutdown.delay_seconds=600", "shutdown.grace_seconds=600"];
         options.settings.extend(settings.map(String::from));
@@ -130,7 +130,7 @@ fn a_stopping_node_fails_its_checks_keeps_serving_and_finishes_its_calls() {
         let runtime = Runtime::new()?;
         let channel = {
             let _inside = runtime.enter();
-            Connection::at(0, &url, LIMIT)?.channel
+            Connection::at(0, &url, TIMEOUT)?.channel
         };
         let checks = || -> Result<[StatusCode; 2]> {
             let check = |path| -> Result<StatusCode> {
@@ -140,7 +140,7 @@ fn a_stopping_node_fails_its_checks_keeps_serving_and_finishes_its_calls() {
             Ok([check("/readyz")?, check("/readyz/quorum")?])
         };
         let wait_for = |status| {
-            until(format!("checks with {status}"), STEP_LIMIT, || {
+            until(format!("checks with {status}"), STEP_TIMEOUT, || {
                 Ok((checks()? == [status; 2]).then_some(()))
             })
         };
@@ -178,7 +178,7 @@ fn a_stopping_node_fails_its_checks_keeps_serving_and_finishes_its_calls() {
         sender.blocking_send(parts.remove(0))?;
         drop(sender);
         runtime.block_on(upload)??;
-        until("the exit", STEP_LIMIT, || {
+        until("the exit", STEP_TIMEOUT, || {
             Ok(fleet.has_ended(0)?.then_some(()))
         })?;
 

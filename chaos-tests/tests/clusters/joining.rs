@@ -16,8 +16,8 @@ use weir_chaos_tests::{
 };
 
 /// Only a trial or a command that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(300);
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn nodes(nodes: usize) -> Options {
     Options {
@@ -27,10 +27,15 @@ fn nodes(nodes: usize) -> Options {
 }
 
 /// Fails unless `weir join` rejects a node, and the cluster has no record of that node.
-fn refuses(fleet: &Fleet, number: usize, arguments: &[&str], why: &str) -> Result<()> {
+fn ensure_join_is_rejected(
+    fleet: &Fleet,
+    number: usize,
+    arguments: &[&str],
+    reason: &str,
+) -> Result<()> {
     let mut words = fleet.with_config("join", number);
     words.extend(arguments.iter().copied().map(String::from));
-    fleet.weir_refused(number, &words, why, COMMAND_LIMIT)?;
+    fleet.weir_refused(number, &words, reason, COMMAND_TIMEOUT)?;
     ensure!(!fleet.node(number).data().join("node.json").exists());
     let status = fleet.status(0)?;
     let known = status["nodes"].as_array().map(Vec::len);
@@ -39,7 +44,7 @@ fn refuses(fleet: &Fleet, number: usize, arguments: &[&str], why: &str) -> Resul
 }
 
 /// Fails unless only the owner has access to the entries of a data directory.
-fn is_private(dir: &Path) -> Result<()> {
+fn ensure_private(dir: &Path) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let mode = entry.metadata()?.permissions().mode();
@@ -50,22 +55,22 @@ fn is_private(dir: &Path) -> Result<()> {
 
 #[test]
 fn a_join_token_admits_one_node() {
-    Trial::run("join-token", LIMIT, |trial| {
+    Trial::run("join-token", TIMEOUT, |trial| {
         let mut options = nodes(1);
         options.settings.push("log.filter=debug".into());
         let mut fleet = Fleet::on_loopback(trial, options)?;
         let (second, third) = (fleet.make()?, fleet.make()?);
         let admin = fleet.node(0).admin.clone();
         let create = ["token", "create", "--node", &admin];
-        let token = fleet.weir(0, &create, COMMAND_LIMIT)?;
+        let token = fleet.weir(0, &create, COMMAND_TIMEOUT)?;
         let token = token.trim();
         fleet.join_with(second, &[token])?;
         fleet.start_node(second)?;
-        refuses(&fleet, third, &[token], "was used already")?;
-        refuses(&fleet, third, &["secret"], "this is not a join token")?;
+        ensure_join_is_rejected(&fleet, third, &[token], "was used already")?;
+        ensure_join_is_rejected(&fleet, third, &["secret"], "this is not a join token")?;
         let address = token.split_once('@').context("no address")?.1;
         let forged = format!("{}@{address}", "x".repeat(32));
-        refuses(&fleet, third, &[&forged], "not known here")?;
+        ensure_join_is_rejected(&fleet, third, &[&forged], "not known here")?;
         let secret = token.split_once('@').context("no secret")?.0;
         fleet.check_logs(secret)
     });
@@ -75,8 +80,8 @@ mod slow {
     use super::*;
 
     #[test]
-    fn machines_that_start_by_themselves_join_by_a_secret() {
-        Trial::run("join-secret", LIMIT, |trial| {
+    fn unattended_machines_join_with_a_secret() {
+        Trial::run("join-secret", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, nodes(0))?;
             for _ in 0..3 {
                 fleet.make()?;
@@ -92,16 +97,16 @@ mod slow {
             fleet.join_with(1, &by_secret)?;
             fleet.start_node(1)?;
             fleet.wait_members()?;
-            refuses(&fleet, 2, &by_secret, "was used already")?;
-            is_private(&fleet.node(0).data())?;
-            is_private(&fleet.node(1).data())
+            ensure_join_is_rejected(&fleet, 2, &by_secret, "was used already")?;
+            ensure_private(&fleet.node(0).data())?;
+            ensure_private(&fleet.node(1).data())
         });
     }
 
     /// The first node proposes the token of its secret at every start.
     #[test]
     fn a_revoked_secret_admits_nobody_after_a_restart() {
-        Trial::run("join-revoked", LIMIT, |trial| {
+        Trial::run("join-revoked", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, nodes(0))?;
             let (first, second) = (fleet.make()?, fleet.make()?);
             let secret = trial.dir().join("secret");
@@ -111,21 +116,29 @@ mod slow {
             fleet.start_node(first)?;
             fleet.wait_members()?;
             let admin = fleet.node(first).admin.clone();
-            fleet.weir(first, &["token", "revoke", "--node", &admin], COMMAND_LIMIT)?;
+            fleet.weir(
+                first,
+                &["token", "revoke", "--node", &admin],
+                COMMAND_TIMEOUT,
+            )?;
             fleet.kill(first);
             fleet.start_node(first)?;
             fleet.wait_members()?;
             let founder = fleet.node(first).peer().to_owned();
             let by_secret = ["--secret", &secret, "--peer", &founder];
-            refuses(&fleet, second, &by_secret, "was revoked")?;
-            let token = fleet.weir(first, &["token", "create", "--node", &admin], COMMAND_LIMIT)?;
+            ensure_join_is_rejected(&fleet, second, &by_secret, "was revoked")?;
+            let token = fleet.weir(
+                first,
+                &["token", "create", "--node", &admin],
+                COMMAND_TIMEOUT,
+            )?;
             fleet.join_with(second, &[token.trim()]).map(drop)
         });
     }
 
     #[test]
-    fn tls_between_nodes_comes_and_goes_without_a_stop() {
-        Trial::run("peer-tls", LIMIT, |trial| {
+    fn tls_between_nodes_is_enabled_and_disabled_without_downtime() {
+        Trial::run("peer-tls", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, nodes(3))?;
             let configs = [0, 1, 2].map(|number| fleet.node(number).config());
             let plain: Vec<String> = configs

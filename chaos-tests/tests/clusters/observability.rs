@@ -18,10 +18,10 @@ use weir_chaos_tests::{
 };
 
 /// Only a test that hangs reaches this timeout.
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A node's metrics page must have fewer lines than this.
-const PAGE_LINES: usize = 1_000;
+const MAX_PAGE_LINES: usize = 1_000;
 
 const RULES: &str = "deploy/observability/alerts.yaml";
 const RULE_TESTS: &str = "deploy/observability/alerts.test.yaml";
@@ -61,8 +61,8 @@ mod slow {
     use super::*;
 
     #[test]
-    fn metrics_count_failed_blobs_and_the_bytes_that_moved() {
-        Trial::run("observability-truth", LIMIT, |trial| {
+    fn metrics_count_failed_blobs_and_transferred_bytes() {
+        Trial::run("observability-truth", TIMEOUT, |trial| {
             let mut options = one_node(false);
             options.settings = ["store.capacity=16MiB", "store.segment_bytes=1MiB"]
                 .map(String::from)
@@ -93,8 +93,8 @@ mod slow {
     }
 
     #[test]
-    fn nodes_export_what_alerts_and_panels_ask_for_on_a_short_page() {
-        Trial::run("observability-metrics", LIMIT, |trial| {
+    fn nodes_export_the_metrics_that_alerts_and_panels_query_on_a_short_page() {
+        Trial::run("observability-metrics", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
             fleet.wait_settled()?;
             let client = BlockingClient::of(fleet.node(0))?;
@@ -103,7 +103,7 @@ mod slow {
             client.push("urn:observed", blob)?;
             client.fetch("urn:observed")?;
 
-            let asked = [read(RULES)?, read(DASHBOARD)?].concat();
+            let queries = [read(RULES)?, read(DASHBOARD)?].concat();
             let documented = read(METRICS_PAGE)?;
             let conditional: BTreeSet<&str> = documented
                 .lines()
@@ -115,10 +115,10 @@ mod slow {
                 let (code, page) = fleet.get(number, "/metrics")?;
                 ensure!(code == 200, "{code}: {page}");
                 let lines = page.lines().count();
-                ensure!(lines < PAGE_LINES, "{lines} lines: {page}");
+                ensure!(lines < MAX_PAGE_LINES, "{lines} lines: {page}");
                 let values = page.lines().filter(|line| !line.starts_with('#'));
                 let exported: BTreeSet<&str> = values.flat_map(metrics).collect();
-                for name in metrics(&asked) {
+                for name in metrics(&queries) {
                     ensure!(
                         exported.contains(name) || conditional.contains(name),
                         "{name} is not exported, and {METRICS_PAGE} does not say when it is absent"

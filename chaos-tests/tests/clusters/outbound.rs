@@ -25,8 +25,8 @@ use weir_chaos_tests::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The header for the credentials `me:s3cret`.
 const AUTHORIZATION: &str = "Proxy-Authorization: Basic bWU6czNjcmV0\r\n";
@@ -94,7 +94,7 @@ fn outside_cluster(trial: &Trial) -> Result<(Fleet, TunnelProxy)> {
 
 #[test]
 fn a_node_reaches_upstreams_origins_and_buckets_through_its_proxy() {
-    Trial::run("outbound-node", LIMIT, |trial| {
+    Trial::run("outbound-node", TIMEOUT, |trial| {
         let (outside, proxy) = outside_cluster(trial)?;
         let credentials = write_file(trial, "credentials", "me:s3cret\r\n")?;
         let mut options = one_node(false);
@@ -116,7 +116,9 @@ fn a_node_reaches_upstreams_origins_and_buckets_through_its_proxy() {
             &["settings", "set", "downloads.allow=http://origin.test"],
         )?;
         let url = format!("http://origin.test/cas/{}", far.upload(file.clone())?.hex());
-        let downloaded = eventually("the download", STEP_LIMIT, || near.read(near.fetch(&url)?))?;
+        let downloaded = eventually("the download", STEP_TIMEOUT, || {
+            near.read(near.fetch(&url)?)
+        })?;
         ensure!(downloaded == file && proxy.has_seen("origin.test:80"));
 
         let artifact = sample(2, 100_000);
@@ -126,7 +128,7 @@ fn a_node_reaches_upstreams_origins_and_buckets_through_its_proxy() {
             0,
             &["upstream", "add", "far", "http://upstream.test:1"],
         )?;
-        let mirrored = eventually("the hit", STEP_LIMIT, || {
+        let mirrored = eventually("the hit", STEP_TIMEOUT, || {
             near.read(near.fetch("urn:outside")?)
         })?;
         ensure!(mirrored == artifact && proxy.has_seen("upstream.test:1"));
@@ -150,7 +152,7 @@ fn a_node_reaches_upstreams_origins_and_buckets_through_its_proxy() {
 
 #[test]
 fn a_command_uses_the_proxy_of_the_environment_except_on_loopback() {
-    Trial::run("outbound-command", LIMIT, |trial| {
+    Trial::run("outbound-command", TIMEOUT, |trial| {
         let (outside, proxy) = outside_cluster(trial)?;
         let doctor = |url: &str, choice: &str, password: &str| -> Result<(bool, String)> {
             let mut command = Command::new(program::weir(trial)?);
@@ -164,7 +166,7 @@ fn a_command_uses_the_proxy_of_the_environment_except_on_loopback() {
             );
             let log = trial.dir().join(format!("doctor-{choice}-{password}.log"));
             let mut process = Process::spawn(trial, "doctor", command, &log)?;
-            Ok((process.wait(STEP_LIMIT)?.success(), process.output()))
+            Ok((process.wait(STEP_TIMEOUT)?.success(), process.output()))
         };
         let (is_ok, output) = doctor("http://cache.test:1", "environment", "s3cret")?;
         ensure!(is_ok && proxy.has_seen("cache.test:1"), "{output}");

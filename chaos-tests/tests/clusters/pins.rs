@@ -20,8 +20,8 @@ use weir_chaos_tests::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn with_refs(trial: &Trial, uris: &[&str]) -> Result<Fleet> {
     let fleet = Fleet::on_loopback(trial, one_node(false))?;
@@ -36,14 +36,14 @@ mod slow {
 
     #[test]
     fn verify_reports_the_fewest_copies_and_zones() {
-        Trial::run("pins-verify", LIMIT, |trial| {
+        Trial::run("pins-verify", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
             let release =
                 SyntheticArtifact::new("urn:release", [sample(1, 99), sample(2, 2 << 20)]);
             release.push(&BlockingClient::of(fleet.node(0))?)?;
             ask(&fleet, 0, &["ref", "pin", &release.uri, "--name", "1.0"])?;
             let wait_for = |fleet: &Fleet, copies: u64| {
-                until(format!("{copies} copies"), STEP_LIMIT, || {
+                until(format!("{copies} copies"), STEP_TIMEOUT, || {
                     let verify = ["ref", "verify", "--pin", "1.0", "--read", "--stale"];
                     let found = documents(fleet, &verify)?.remove(0);
                     ensure!(
@@ -67,7 +67,7 @@ mod slow {
 
     #[test]
     fn ci_pins_through_the_client_port_with_a_token_or_a_certificate() {
-        Trial::run("pins-of-ci", LIMIT, |trial| {
+        Trial::run("pins-of-ci", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(true))?;
             fleet.certs(&["client", "ci"])?;
             let uri = fleet.change_state(0)?;
@@ -93,12 +93,12 @@ mod slow {
             let unpin = [&["ref", "unpin", "--name", "4.2"][..], &node].concat();
             let by_token = ["--token-file", &token];
             let by_certificate = ["--cert", &cert, "--key", &key];
-            fleet.weir_refused(0, &pin, "may not push", STEP_LIMIT)?;
-            fleet.weir(0, &[&pin[..], &by_token].concat(), STEP_LIMIT)?;
+            fleet.weir_refused(0, &pin, "may not push", STEP_TIMEOUT)?;
+            fleet.weir(0, &[&pin[..], &by_token].concat(), STEP_TIMEOUT)?;
             let foreign = [&unpin[..], &by_certificate].concat();
-            fleet.weir_refused(0, &foreign, "no pin \"4.2\" that you may", STEP_LIMIT)?;
-            fleet.weir(0, &[&pin[..], &by_certificate].concat(), STEP_LIMIT)?;
-            fleet.weir(0, &[&unpin[..], &by_token].concat(), STEP_LIMIT)?;
+            fleet.weir_refused(0, &foreign, "no pin \"4.2\" that you may", STEP_TIMEOUT)?;
+            fleet.weir(0, &[&pin[..], &by_certificate].concat(), STEP_TIMEOUT)?;
+            fleet.weir(0, &[&unpin[..], &by_token].concat(), STEP_TIMEOUT)?;
             let pins = documents(&fleet, &["ref", "pins", "--pin", "4.2"])?;
             let owners: Vec<_> = pins.iter().map(|pin| &pin["owner"]).collect();
             ensure!(owners == [&json!("certificate:ci")], "{pins:?}");
@@ -108,7 +108,7 @@ mod slow {
 
     #[test]
     fn a_client_pins_distinct_bytes_up_to_the_limit_of_its_rule() {
-        Trial::run("pins-quota", LIMIT, |trial| {
+        Trial::run("pins-quota", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
             let client = BlockingClient::of(fleet.node(0))?;
             for (uri, seed) in [("urn:a", 1), ("urn:same-as-a", 1), ("urn:b", 2)] {
@@ -142,53 +142,53 @@ mod slow {
                     &token,
                 ]
             };
-            fleet.weir(0, &as_ci("pin", "urn:a", "1.0"), STEP_LIMIT)?;
-            fleet.weir(0, &as_ci("pin", "urn:same-as-a", "1.0"), STEP_LIMIT)?;
+            fleet.weir(0, &as_ci("pin", "urn:a", "1.0"), STEP_TIMEOUT)?;
+            fleet.weir(0, &as_ci("pin", "urn:same-as-a", "1.0"), STEP_TIMEOUT)?;
             fleet.weir_refused(
                 0,
                 &as_ci("pin", "urn:b", "2.0"),
                 "(pinned_bytes)",
-                STEP_LIMIT,
+                STEP_TIMEOUT,
             )?;
             ask(
                 &fleet,
                 0,
                 &["ref", "pin", "urn:b", "--name", "of-operators"],
             )?;
-            fleet.weir(0, &as_ci("unpin", "*", "1.0"), STEP_LIMIT)?;
+            fleet.weir(0, &as_ci("unpin", "*", "1.0"), STEP_TIMEOUT)?;
             fleet
-                .weir(0, &as_ci("pin", "urn:b", "2.0"), STEP_LIMIT)
+                .weir(0, &as_ci("pin", "urn:b", "2.0"), STEP_TIMEOUT)
                 .map(drop)
         });
     }
 
     #[test]
-    fn a_pin_without_a_name_shortens_none() {
-        Trial::run("pins-unnamed", LIMIT, |trial| {
+    fn an_unnamed_pin_does_not_shorten_an_existing_pin() {
+        Trial::run("pins-unnamed", TIMEOUT, |trial| {
             let fleet = with_refs(trial, &["urn:base"])?;
             let end =
                 || anyhow::Ok(documents(&fleet, &["ref", "list"])?[0]["pin"]["until"].clone());
             ask(&fleet, 0, &["ref", "pin", "*", "--note", "4.2"])?;
             let shorter = ["ref", "pin", "*", "--until", "2999-01-01"];
-            let said = ask(&fleet, 0, &shorter)?;
+            let output = ask(&fleet, 0, &shorter)?;
             ensure!(end()?.is_null(), "the pin was shortened");
-            says(&said, "0 refs are pinned until")?;
-            says(&said, "1 ref stays pinned forever: 4.2")?;
-            let said = ask(&fleet, 0, &[&shorter[..], &["--force"]].concat())?;
-            says(&said, "1 ref is pinned until 2999-01-01T00:00:00Z")?;
+            says(&output, "0 refs are pinned until")?;
+            says(&output, "1 ref stays pinned forever: 4.2")?;
+            let output = ask(&fleet, 0, &[&shorter[..], &["--force"]].concat())?;
+            says(&output, "1 ref is pinned until 2999-01-01T00:00:00Z")?;
             ensure!(end()? == "2999-01-01T00:00:00Z");
             Ok(())
         });
     }
 
     #[test]
-    fn a_command_that_keeps_or_removes_nothing_says_so() {
-        Trial::run("pins-nothing", LIMIT, |trial| {
+    fn a_command_that_pins_or_removes_nothing_reports_it() {
+        Trial::run("pins-nothing", TIMEOUT, |trial| {
             let artifact = "urn:fdc:buildstream.build:2020:artifact:p/base/";
             let key = "3710ab12".repeat(8);
             let fleet = with_refs(trial, &[&format!("{artifact}{key}"), "urn:other"])?;
             let archive = trial.dir().join("archive").display().to_string();
-            for (words, why) in [
+            for (words, reason) in [
                 (
                     &["ref", "pin", "--element", "bsae.bst"][..],
                     "no ref matches",
@@ -198,7 +198,7 @@ mod slow {
                 (&["ref", "unpin", "urn:none"], "no ref matches"),
                 (&["ref", "unpin", "--name", "4.2"], "there is no pin"),
             ] {
-                refused(&fleet, 0, words, why)?;
+                refused(&fleet, 0, words, reason)?;
                 ask(&fleet, 0, &[words, &["--allow-empty"]].concat())?;
             }
             let past = ["ref", "pin", "*", "--until", "2021-01-01"];
@@ -234,13 +234,13 @@ mod slow {
 
     #[test]
     fn a_backup_keeps_every_pin() {
-        Trial::run("pins-backup", LIMIT, |trial| {
+        Trial::run("pins-backup", TIMEOUT, |trial| {
             let mut fleet = with_refs(trial, &["urn:base", "urn:app"])?;
             ask(&fleet, 0, &["ref", "pin", "urn:app", "--note", "audit"])?;
             ask(&fleet, 0, &["ref", "pin", "*", "--name", "4.2"])?;
             let of_client = ["ref", "pin", "urn:base", "--name", "4.3", "--until", "30d"];
             let of_client = [&of_client[..], &["--node", &fleet.node(0).client]].concat();
-            fleet.weir(0, &of_client, STEP_LIMIT)?;
+            fleet.weir(0, &of_client, STEP_TIMEOUT)?;
             let pins = documents(&fleet, &["ref", "pins"])?;
             let rows = pins
                 .iter()
@@ -262,9 +262,9 @@ mod slow {
             fleet.stop(0)?;
             let mut init = fleet.with_config("init", 0);
             init.extend(["--keep-blobs", "--restore", &file].map(String::from));
-            says(&fleet.weir(0, &init, STEP_LIMIT)?, "(2 pinned)")?;
+            says(&fleet.weir(0, &init, STEP_TIMEOUT)?, "(2 pinned)")?;
             fleet.start_node(0)?;
-            until("the pins of the backup", STEP_LIMIT, || {
+            until("the pins of the backup", STEP_TIMEOUT, || {
                 Ok(documents(&fleet, &["ref", "pins"])
                     .ok()
                     .filter(|now| *now == pins))

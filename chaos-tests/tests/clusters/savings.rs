@@ -23,8 +23,8 @@ use weir_chaos_tests::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(300);
-const CALL_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const IMAGE_BYTES: u64 = 3 << 20;
 const IMAGES: u64 = 3;
@@ -43,7 +43,7 @@ fn upload(url: &str, data: Bytes) -> Result<Digest> {
     let digest = Digest::of(&data);
     let name = format!("uploads/u/blobs/{}/{}", digest.hex(), data.len());
     single_threaded()?.block_on(async {
-        let node = Connection::at(0, url, CALL_LIMIT)?;
+        let node = Connection::at(0, url, CALL_TIMEOUT)?;
         node.write(&name, data, 0).await?;
         Ok(digest)
     })
@@ -58,7 +58,7 @@ mod slow {
 
     #[test]
     fn both_savings_appear_in_status_metrics_and_plan() {
-        Trial::run("savings", LIMIT, |trial| {
+        Trial::run("savings", TIMEOUT, |trial| {
             let mut options = Options::plain();
             let threshold = "api.chunk_above_bytes=1048576";
             options.settings.push(threshold.into());

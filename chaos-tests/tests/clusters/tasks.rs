@@ -15,11 +15,11 @@ use weir_chaos_tests::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn wait_for_task(fleet: &Fleet, name: &str, holds: impl Fn(&Value) -> bool) -> Result<Value> {
-    until(name, STEP_LIMIT, || {
+    until(name, STEP_TIMEOUT, || {
         let status = fleet.status(0)?;
         let mut tasks = status["tasks"].as_array().into_iter().flatten();
         Ok(tasks
@@ -33,7 +33,7 @@ mod slow {
 
     #[test]
     fn status_lists_tasks_with_their_last_run_and_error() {
-        Trial::run("tasks", LIMIT, |trial| {
+        Trial::run("tasks", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(true))?;
             let file = fleet.certificate("localhost.pem");
             let pem = fs::read(&file)?;

@@ -25,30 +25,31 @@ use weir_chaos_tests::{
 };
 
 /// Only a test that hangs reaches these timeouts.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn commands_that_cannot_connect_say_what_to_do() {
-    Trial::run("tls-commands", LIMIT, |trial| {
+    Trial::run("tls-commands", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(true))?;
-        let refused = |words: &[&str], why: &str| fleet.weir_refused(0, words, why, STEP_LIMIT);
+        let rejects =
+            |words: &[&str], reason: &str| fleet.weir_refused(0, words, reason, STEP_TIMEOUT);
         let client = fleet.node(0).client.as_str();
         let plain = client.replace("https://", "http://");
-        refused(&["whoami", plain.as_str()], "use https://")?;
+        rejects(&["whoami", plain.as_str()], "use https://")?;
 
         let dir = trial.dir().join("other").display().to_string();
         let words = ["certs", "client", "ci", "--dir", dir.as_str()];
-        fleet.weir(0, &words, STEP_LIMIT)?;
+        fleet.weir(0, &words, STEP_TIMEOUT)?;
         let other = format!("{dir}/ca.pem");
         let with_key = fleet.node(0).data().join("ca.pem").display().to_string();
         let admin = fleet.node(0).admin.replace("http://", "https://");
-        for (ca, why) in [
+        for (ca, reason) in [
             (other.as_str(), "name the ca with --ca"),
             (with_key.as_str(), "holds a private key"),
         ] {
-            refused(&["whoami", client, "--ca", ca], why)?;
-            refused(&["status", "--node", admin.as_str(), "--ca", ca], why)?;
+            rejects(&["whoami", client, "--ca", ca], reason)?;
+            rejects(&["status", "--node", admin.as_str(), "--ca", ca], reason)?;
         }
         let words = [
             "client-config",
@@ -56,11 +57,11 @@ fn commands_that_cannot_connect_say_what_to_do() {
             "--node",
             &fleet.node(0).admin,
         ];
-        refused(&words, "set tls.names")?;
+        rejects(&words, "set tls.names")?;
 
         let ca = fleet.certificate("ca.pem").display().to_string();
         let words = ["whoami", client, "--ca", ca.as_str()];
-        fleet.weir(0, &words, STEP_LIMIT).map(drop)
+        fleet.weir(0, &words, STEP_TIMEOUT).map(drop)
     });
 }
 
@@ -68,8 +69,8 @@ mod slow {
     use super::*;
 
     #[test]
-    fn a_client_certificate_has_its_lifetime_and_names_no_ca_for_the_server() {
-        Trial::run("tls-certs", LIMIT, |trial| {
+    fn certs_client_applies_the_requested_lifetime_and_suggests_no_server_ca() {
+        Trial::run("tls-certs", TIMEOUT, |trial| {
             let certs = |words: &str| {
                 let mut command =
                     std::process::Command::new(weir_chaos_tests::harness::program::weir(trial)?);
@@ -81,10 +82,10 @@ mod slow {
                 ensure!(output.status.success(), "{output:?}");
                 Ok(String::from_utf8(output.stdout)?)
             };
-            let said = certs("client ci")?;
+            let output = certs("client ci")?;
             ensure!(
-                said.contains("client_crl = ") && !said.contains("server-cert:"),
-                "{said}"
+                output.contains("client_crl = ") && !output.contains("server-cert:"),
+                "{output}"
             );
             for (options, days) in [("--valid 2w", 14), ("--days 3", 3)] {
                 let now = || anyhow::Ok(std::time::UNIX_EPOCH.elapsed()?.as_secs());
@@ -100,14 +101,14 @@ mod slow {
 
     /// Renews the certificate as certbot and Kubernetes do, by switching a symbolic link.
     #[test]
-    fn a_new_certificate_breaks_no_upload() {
-        Trial::run("tls-renewal", LIMIT, |trial| {
+    fn a_certificate_renewal_does_not_interrupt_an_upload() {
+        Trial::run("tls-renewal", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, one_node(true))?;
             let url = fleet.node(0).client.clone();
             let new = trial.dir().join("new");
             let dir = new.display().to_string();
             let words = ["certs", "server", "localhost", "127.0.0.1", "--dir", &dir];
-            fleet.weir(0, &words, STEP_LIMIT)?;
+            fleet.weir(0, &words, STEP_TIMEOUT)?;
 
             let data = sample(1, 2 << 20);
             let name = upload_name(Digest::of(&data), 1);
@@ -132,7 +133,7 @@ mod slow {
                         sleep(Duration::from_millis(50)).await;
                     }
                 };
-                timeout(STEP_LIMIT, renewed).await?;
+                timeout(STEP_TIMEOUT, renewed).await?;
                 ensure!(!upload.is_finished(), "the upload ended early");
                 messages.send(second).await?;
                 drop(messages);

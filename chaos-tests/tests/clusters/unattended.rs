@@ -31,7 +31,7 @@ fn serve(trial: &Trial, fleet: &Fleet, number: usize, options: &[&str]) -> Resul
 }
 
 /// Waits until `weir ready`, `weir status` and the log all give this reason.
-fn waits(fleet: &Fleet, number: usize, node: &Process, reason: &str) -> Result<()> {
+fn wait_for_reason(fleet: &Fleet, number: usize, node: &Process, reason: &str) -> Result<()> {
     eventually(reason, STEP_TIMEOUT, || {
         refused(fleet, number, &["ready"], reason)
     })?;
@@ -53,7 +53,7 @@ fn a_node_waits_for_its_volume_and_creates_nothing_beneath_it() {
             fs::rename(&data, &volume)?;
             fs::create_dir(&data)?;
             let node = serve(trial, &fleet, 0, options)?;
-            waits(&fleet, 0, &node, "waiting for the volume")?;
+            wait_for_reason(&fleet, 0, &node, "waiting for the volume")?;
             // This fails unless the directory is still empty.
             fs::rename(&volume, &data)?;
             ask(&fleet, 0, &READY)?;
@@ -69,7 +69,7 @@ fn a_node_waits_for_an_address_that_the_machine_does_not_have() {
         fleet.stop(0)?;
         // This address is reserved for documentation, and nothing connects to it.
         let node = serve(trial, &fleet, 0, &["--set", "listen.peer=203.0.113.1:8981"])?;
-        waits(&fleet, 0, &node, "waiting for the address 203.0.113.1")
+        wait_for_reason(&fleet, 0, &node, "waiting for the address 203.0.113.1")
     });
 }
 
@@ -94,7 +94,7 @@ fn a_corrected_zone_is_reported_with_the_command_that_applies_it() {
 }
 
 #[test]
-fn nobody_waits_for_a_node_that_the_cluster_can_never_spare() {
+fn safe_to_stop_fails_at_once_if_waiting_cannot_help() {
     Trial::run("unattended-safe", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let check = ["ready", "--safe-to-stop", "--wait", "1d"];
@@ -124,7 +124,7 @@ mod slow {
                 "node.name=n3",
             ];
             let node = serve(trial, &fleet, new, &options)?;
-            waits(&fleet, new, &node, "is taken by a node that is running")?;
+            wait_for_reason(&fleet, new, &node, "is taken by a node that is running")?;
             fleet.stop(2)?;
             eventually("the join", STEP_TIMEOUT, || ask(&fleet, new, &READY))?;
             let log = node.output();
@@ -160,9 +160,9 @@ mod slow {
                 &address,
             ];
             let mut node = serve(trial, &fleet, new, &options)?;
-            waits(&fleet, new, &node, "this join token is not known here")?;
+            wait_for_reason(&fleet, new, &node, "this join token is not known here")?;
             fs::copy(right, &secret)?;
-            waits(&fleet, new, &node, "leads to another node")?;
+            wait_for_reason(&fleet, new, &node, "leads to another node")?;
             let log = node.output();
             ensure!(!log.contains("advertise.peer"), "{log}");
             node.still_runs()
@@ -171,7 +171,7 @@ mod slow {
 
     /// The first node proposes the token of its secret at every start, which requires a leader.
     #[test]
-    fn a_restart_without_a_leader_does_not_read_like_a_disaster() {
+    fn a_restart_without_a_leader_logs_no_misleading_errors() {
         Trial::run("unattended-restart", TIMEOUT, |trial| {
             let options = Options {
                 nodes: 0,

@@ -15,7 +15,7 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const UPLOAD_BYTES: usize = 12 << 20;
 
 /// Uploads from a client whose first ping takes a second. Returns the largest number of bytes that
@@ -58,7 +58,7 @@ fn widest_window(trial: &Trial, settings: &[&str]) -> Result<usize> {
 
 #[test]
 fn a_distant_client_gets_a_wide_window() {
-    Trial::run("windows-adaptive", LIMIT, |trial| {
+    Trial::run("windows-adaptive", TIMEOUT, |trial| {
         let widest = widest_window(trial, &[])?;
         ensure!(widest >= 1 << 20, "{widest} bytes");
         Ok(())
@@ -67,7 +67,7 @@ fn a_distant_client_gets_a_wide_window() {
 
 #[test]
 fn a_configured_window_does_not_grow() {
-    Trial::run("windows-fixed", LIMIT, |trial| {
+    Trial::run("windows-fixed", TIMEOUT, |trial| {
         let widest = widest_window(trial, &["api.upload_window_bytes=131072"])?;
         ensure!(widest <= 131_072, "{widest} bytes");
         Ok(())

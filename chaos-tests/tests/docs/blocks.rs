@@ -111,7 +111,7 @@ impl Block {
     }
 
     /// Returns `true` if the comment above the block gives a reason not to run it.
-    pub(crate) fn is_excused(&self) -> bool {
+    pub(crate) fn is_skipped(&self) -> bool {
         self.notes("not run").next().is_some()
     }
 }
@@ -150,7 +150,7 @@ fn blocks_are_found_with_their_notes() {
     assert_eq!(first.notes("on").collect::<Vec<_>>(), ["a b"]);
     assert_eq!(first.notes("shows").collect::<Vec<_>>(), ["x: y"]);
     assert!(
-        !second.is_excused(),
+        !second.is_skipped(),
         "the comment is above the list, not the block"
     );
     assert_eq!(second.text, "three\n");

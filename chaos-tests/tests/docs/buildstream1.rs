@@ -18,7 +18,7 @@ mod long {
 
     use super::PAGE;
     use crate::{
-        LIMIT,
+        TIMEOUT,
         deployment::{Deployment, WORKSTATION, with_machines},
         first_year::{GUIDE, follow},
         read_page,
@@ -27,7 +27,7 @@ mod long {
 
     #[test]
     fn buildstream_1_moves_to_the_cache_of_the_guide() {
-        Trial::run("docs-bst1", LIMIT, |trial| {
+        Trial::run("docs-bst1", TIMEOUT, |trial| {
             let old = BuildStream::install(trial, Release::OneFour)?;
             let new = BuildStream::install(trial, Release::One)?;
             with_machines(trial, None, None, |runner| move_in(runner, [&old, &new]))

@@ -26,7 +26,7 @@ use weir_chaos_tests::{
 };
 
 use crate::{
-    LIMIT,
+    TIMEOUT,
     blocks::Block,
     deployment::{Deployment, WORKSTATION, with_machines},
     describes_deployment, pages, read_page,
@@ -81,14 +81,14 @@ fn a_pull_takes_eight_commands_a_further_machine_three_and_a_lost_volume_two() -
 
 #[test]
 fn every_step_of_the_guide_can_be_repeated() {
-    Trial::run("docs-guide", LIMIT, |trial| {
+    Trial::run("docs-guide", TIMEOUT, |trial| {
         with_machines(trial, None, None, guide)
     });
 }
 
 #[test]
 fn every_step_of_the_guide_can_be_repeated_in_docker() {
-    Trial::run("docs-guide-docker", LIMIT, |trial| {
+    Trial::run("docs-guide-docker", TIMEOUT, |trial| {
         with_machines(trial, Some(&Docker::start(trial)?), None, guide)
     });
 }
@@ -149,11 +149,13 @@ fn year(trial: &Trial, engine: Option<&Docker>) -> Result<()> {
         .into_iter()
         .filter(|(path, _)| describes_deployment(path) && !is_left_to_team(path));
     let mut blocks: Vec<_> = pages.flat_map(|(_, page)| page.blocks).collect();
-    blocks.retain(|block| !block.is_excused());
-    blocks.sort_by_key(stop);
+    blocks.retain(|block| !block.is_skipped());
+    blocks.sort_by_key(itinerary_position);
     for (index, name) in ITINERARY.iter().enumerate() {
         ensure!(
-            blocks.iter().any(|it| stop(it) == Some(index)),
+            blocks
+                .iter()
+                .any(|it| itinerary_position(it) == Some(index)),
             "{name} has no block"
         );
     }
@@ -161,8 +163,9 @@ fn year(trial: &Trial, engine: Option<&Docker>) -> Result<()> {
         runner.site.set_records("cache.example.com cache-1")?;
         trial.step("deploying the last release");
         runner.run(WORKSTATION, "deploy-last-release")?;
-        let last_stop = blocks.partition_point(|it| stop(it) < Some(ITINERARY.len() - 1));
-        let (earlier, later) = blocks.split_at(last_stop);
+        let last_entry =
+            blocks.partition_point(|it| itinerary_position(it) < Some(ITINERARY.len() - 1));
+        let (earlier, later) = blocks.split_at(last_entry);
         follow_and_check(runner, earlier)?;
         if let Some(bazel) = &bazel {
             team::follow_guides(runner, bazel)?;
@@ -191,7 +194,7 @@ fn follow_and_check(runner: &Runner<Deployment>, blocks: &[Block]) -> Result<()>
 }
 
 /// Returns the position of a block in the [`ITINERARY`].
-fn stop(block: &Block) -> Option<usize> {
+fn itinerary_position(block: &Block) -> Option<usize> {
     let page = block.place.rsplit(['/', ':']).nth(1)?;
     let names = [&format!("{page}#{}", block.section), page, "*"];
     names

@@ -12,7 +12,7 @@ pub(crate) const LAPTOP: &str = "laptop";
 
 /// The first port in the pages. Each node has three ports.
 const FIRST_PORT: u16 = 8980;
-const PORTS_OF_A_NODE: u16 = 3;
+const PORTS_PER_NODE: u16 = 3;
 
 const DEV_NODES: u16 = 3;
 
@@ -27,7 +27,7 @@ impl Machines {
         let nodes = DEV_NODES + u16::from(MAX_MACHINES);
         Ok(Machines {
             dir: trial.dir().into(),
-            first_port: ports::free_range(nodes * PORTS_OF_A_NODE)?,
+            first_port: ports::free_range(nodes * PORTS_PER_NODE)?,
         })
     }
 
@@ -38,7 +38,7 @@ impl Machines {
             LAPTOP => 1,
             _ => DEV_NODES + u16::from(number(machine)?) - 1,
         };
-        Ok(self.first_port + nodes_before * PORTS_OF_A_NODE)
+        Ok(self.first_port + nodes_before * PORTS_PER_NODE)
     }
 }
 
@@ -54,7 +54,7 @@ impl Site for Machines {
         }
         if machine == LAPTOP {
             let ports = (FIRST_PORT..).zip(self.first_port..);
-            let ports = ports.take((DEV_NODES * PORTS_OF_A_NODE).into());
+            let ports = ports.take((DEV_NODES * PORTS_PER_NODE).into());
             names.extend(ports.map(|(port, own)| (port.to_string(), own.to_string())));
         }
         Ok(replace(text, &names))

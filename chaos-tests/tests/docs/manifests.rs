@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 use weir_chaos_tests::Trial;
 use weir_node::config::Config;
 
-use crate::{LIMIT, root, samples::python_with_yaml};
+use crate::{TIMEOUT, root, samples::python_with_yaml};
 
 const TO_JSON: &str =
     "import json, sys, yaml; print(json.dumps(list(yaml.safe_load_all(open(sys.argv[1])))))";
 
 #[test]
 fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
-    Trial::run("docs-manifests", LIMIT, |trial| {
+    Trial::run("docs-manifests", TIMEOUT, |trial| {
         let objects = read_yaml(trial, &root().join("deploy/kubernetes/three-zones.yaml"))?;
         let of_kind = |kind: &'static str| objects.iter().filter(move |it| it["kind"] == kind);
 
@@ -60,8 +60,8 @@ fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
 pub(crate) fn read_yaml(trial: &Trial, file: &Path) -> Result<Vec<Value>> {
     let mut convert = Command::new(python_with_yaml(trial)?);
     let output = convert.args(["-c", TO_JSON]).arg(file).output()?;
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{}: {complaint}", file.display());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{}: {stderr}", file.display());
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 

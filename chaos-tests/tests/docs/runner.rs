@@ -96,7 +96,7 @@ impl<S: Site> Runner<S> {
 
     /// Runs a block, or writes it to its file, on the machines that it names or else on `default`.
     pub(crate) fn run_block(&self, default: &str, block: &Block) -> Result<()> {
-        if block.is_excused() {
+        if block.is_skipped() {
             return Ok(());
         }
         let machines = block.notes("on").next().unwrap_or(default);

@@ -18,7 +18,7 @@ use weir_chaos_tests::{
 use weir_cluster::retention::rules::Rules;
 use weir_node::{access::Access, cli::ClusterDocument, config::Config};
 
-use crate::{LIMIT, blocks::Block, pages};
+use crate::{TIMEOUT, blocks::Block, pages};
 
 /// The tokens that samples refer to, which a reader adds with `weir client-token`.
 const TOKENS: [&str; 2] = ["ci", "android"];
@@ -27,7 +27,7 @@ const PYYAML: &str = "PyYAML==6.0.5";
 const READ_YAML: &str = "import sys, yaml; assert type(yaml.safe_load(open(sys.argv[1]))) is dict";
 
 #[test]
-fn samples_in_toml_are_taken_by_their_parsers() -> Result<()> {
+fn toml_samples_are_accepted_by_their_parsers() -> Result<()> {
     let dir = tempfile::tempdir()?;
     for block in blocks_in("toml")? {
         read_toml(&block.text, dir.path()).with_context(|| block.place.clone())?;
@@ -40,7 +40,7 @@ fn samples_in_toml_are_taken_by_their_parsers() -> Result<()> {
 
 #[test]
 fn samples_in_yaml_can_be_read() {
-    Trial::run("docs-yaml", LIMIT, |trial| {
+    Trial::run("docs-yaml", TIMEOUT, |trial| {
         let python = python_with_yaml(trial)?;
         let (file, log) = (trial.dir().join("sample.yaml"), trial.dir().join("log"));
         for block in blocks_in("yaml")? {
@@ -51,7 +51,7 @@ fn samples_in_yaml_can_be_read() {
             };
             let mut command = Command::new(program);
             command.args(words).arg(&file);
-            process::run(trial, &block.place, command, &log, LIMIT)?;
+            process::run(trial, &block.place, command, &log, TIMEOUT)?;
         }
         Ok(())
     });

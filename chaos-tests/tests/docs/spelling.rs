@@ -65,16 +65,12 @@ impl Programs {
         };
         // With `--help` last, the program parses all arguments and runs nothing.
         let output = Command::new(program).args(words).arg("--help").output()?;
-        let complaint = String::from_utf8_lossy(&output.stderr);
+        let message = String::from_utf8_lossy(&output.stderr);
         // Prose may end a command with an option and omit its value.
         let omits_value = words
             .last()
-            .is_some_and(|last| complaint.contains(&format!("a value is required for '{last} ")));
-        ensure!(
-            output.status.success() || omits_value,
-            "{}",
-            complaint.trim()
-        );
+            .is_some_and(|last| message.contains(&format!("a value is required for '{last} ")));
+        ensure!(output.status.success() || omits_value, "{}", message.trim());
         Ok(())
     }
 
@@ -168,7 +164,7 @@ fn parts(root: &Path) -> Result<BTreeSet<String>> {
 }
 
 #[test]
-fn commands_are_told_from_other_words() {
+fn commands_are_distinguished_from_other_text() {
     let check = |line, expected: Option<(&str, &[&str])>| {
         let expected = expected.map(|(name, words)| (name, words.iter().map(ToString::to_string)));
         let expected = expected.map(|(name, words)| (name, words.collect()));
@@ -182,10 +178,10 @@ fn commands_are_told_from_other_words() {
 }
 
 #[test]
-fn words_that_no_program_knows_are_found() {
+fn unknown_arguments_are_reported() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let programs = Programs::new("no-such-program".into(), &root).unwrap();
-    for (line, complaint) in [
+    for (line, message) in [
         ("cargo test -p weir-happiness", "--package weir-happiness"),
         ("cargo bench --bench happiness", "--bench happiness"),
         ("cargo build --profile happiness", "--profile happiness"),
@@ -194,7 +190,7 @@ fn words_that_no_program_knows_are_found() {
         ("chaos run --happiness", "--happiness"),
     ] {
         let error = format!("{:#}", programs.check(line).unwrap_err());
-        assert!(error.contains(complaint), "{line}: {error}");
+        assert!(error.contains(message), "{line}: {error}");
     }
     assert!(
         programs

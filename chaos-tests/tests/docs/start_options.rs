@@ -5,7 +5,7 @@ use anyhow::Result;
 use weir_chaos_tests::{Trial, harness::support::says};
 
 use crate::{
-    LIMIT,
+    TIMEOUT,
     deployment::{Deployment, WORKSTATION, with_machines},
     runner::Runner,
 };
@@ -21,7 +21,7 @@ fn check(runner: &Runner<Deployment>, script: &str, expected: &[&str]) -> Result
 
 #[test]
 fn an_empty_volume_creates_no_unnoticed_second_cluster() {
-    Trial::run("docs-second-cluster", LIMIT, |trial| {
+    Trial::run("docs-second-cluster", TIMEOUT, |trial| {
         with_machines(trial, None, None, |runner| {
             runner
                 .site
@@ -47,7 +47,7 @@ fn an_empty_volume_creates_no_unnoticed_second_cluster() {
 
 #[test]
 fn options_for_a_new_cluster_are_enforced_or_reported_on_a_used_volume() {
-    Trial::run("docs-start-options", LIMIT, |trial| {
+    Trial::run("docs-start-options", TIMEOUT, |trial| {
         with_machines(trial, None, None, |runner| {
             runner.site.set_records("cache.example.com cache-1")?;
             let open =
@@ -82,7 +82,7 @@ fn options_for_a_new_cluster_are_enforced_or_reported_on_a_used_volume() {
 
 #[test]
 fn a_cluster_that_was_created_private_can_be_opened_by_its_rules() {
-    Trial::run("docs-opened", LIMIT, |trial| {
+    Trial::run("docs-opened", TIMEOUT, |trial| {
         with_machines(trial, None, None, |runner| {
             let open = r#"format-volume cache-1; run-container 1 --env=WEIR_PRIVATE=true weir
                 weir ready --quorum --wait 2m; check-closed

@@ -13,7 +13,7 @@ use super::{Bucket, ObjectStorage};
 use crate::Trial;
 
 /// Effectively no timeout, because the trials that use the server have their own.
-const LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
+const TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 static RUNNING: Mutex<Weak<SharedStorage>> = Mutex::new(Weak::new());
 
@@ -28,13 +28,13 @@ impl SharedStorage {
     /// Like [`Trial::run`], with an empty prefix on the shared server.
     pub fn run_trial(
         name: &'static str,
-        limit: Duration,
+        timeout: Duration,
         body: impl FnOnce(&Trial, &Bucket) -> Result<()> + Send + 'static,
     ) {
         // Take the reference before waiting for a trial slot, so that the server keeps running
         // until the last queued test has ended.
         let storage = SharedStorage::get();
-        Trial::run(name, limit, move |trial| {
+        Trial::run(name, timeout, move |trial| {
             let storage = storage?;
             body(trial, &storage.bucket.with_new_prefix())
         });
@@ -53,7 +53,7 @@ impl SharedStorage {
             Ok(stopped.recv()?)
         };
         let trial =
-            thread::spawn(|| Trial::attempt("s3", LIMIT, serve).map_err(|(error, _)| error));
+            thread::spawn(|| Trial::attempt("s3", TIMEOUT, serve).map_err(|(error, _)| error));
         let Ok(bucket) = bucket.recv() else {
             let error = trial.join().ok().and_then(Result::err);
             return Err(error.unwrap_or_else(|| anyhow!("the S3 server did not start")));

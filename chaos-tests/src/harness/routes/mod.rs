@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Only a route that hangs reaches this timeout.
-const LIMIT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Enough space for a few hundred builds. The image is a sparse file.
 const VOLUME_BYTES: u64 = 4 << 30;
@@ -174,7 +174,7 @@ impl RoutedCluster {
             fleet,
         };
         let options: &[&str] = if setup.has_wrong_ca { &[] } else { &["--fail"] };
-        eventually("the route to respond", LIMIT, || {
+        eventually("the route to respond", TIMEOUT, || {
             cluster.curl("/ui/login", options)
         })?;
         Ok(cluster)

@@ -64,7 +64,7 @@ pub fn apply_all<'a>(files: &mut Files, edits: impl Iterator<Item = &'a Edit>) -
         let bytes = files.get_mut(file);
         let bytes = bytes.with_context(|| format!("there is no file {file}"))?;
         let text = apply(std::str::from_utf8(bytes)?, edits.into_iter());
-        *bytes = text.map_err(|why| anyhow!(why))?.into_bytes();
+        *bytes = text.map_err(|reason| anyhow!(reason))?.into_bytes();
     }
     Ok(())
 }
@@ -85,13 +85,13 @@ mod tests {
     fn edits_do_not_see_each_other() {
         let edits = [edit("c", "\na + c\n"), edit("a", "c + a")];
         assert_eq!(apply("a, b, c", edits.iter()).unwrap(), "c + a, b, a + c");
-        for (edits, says) in [
+        for (edits, expected) in [
             ([edit("d", ""), edit("a", "")], "occurs 0 times in a.rs"),
             ([edit(",", ""), edit("a", "")], "occurs 2 times in a.rs"),
             ([edit("b, c", ""), edit("a, b", "")], "overlaps"),
         ] {
-            let why = apply("a, b, c", edits.iter()).unwrap_err();
-            assert!(why.contains(says), "{why}");
+            let reason = apply("a, b, c", edits.iter()).unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
         }
     }
 }

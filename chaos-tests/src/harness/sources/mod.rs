@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 pub type Files = BTreeMap<String, Vec<u8>>;
 
 /// Directories that contain no sources. They are skipped at any depth.
-const LEFT_OUT: &[&str] = &[".git", "target"];
+const SKIPPED_DIRECTORIES: &[&str] = &[".git", "target"];
 
 /// The file that marks a cache directory. Cargo puts it into its target directory, which may have
 /// any name.
@@ -22,7 +22,7 @@ const CACHE_TAG: &str = "CACHEDIR.TAG";
 /// containers.
 pub fn read(root: &Path) -> Result<Files> {
     let mut files = Files::new();
-    read_folder(root, "", &mut files)?;
+    read_directory(root, "", &mut files)?;
     Ok(files)
 }
 
@@ -30,12 +30,12 @@ pub fn read(root: &Path) -> Result<Files> {
 /// that cargo compiles only what has changed.
 pub fn write(copy: &Path, files: Files) -> Result<()> {
     fs::create_dir_all(copy)?;
-    let there = read(copy)?;
-    for path in there.keys().filter(|path| !files.contains_key(*path)) {
+    let existing = read(copy)?;
+    for path in existing.keys().filter(|path| !files.contains_key(*path)) {
         fs::remove_file(copy.join(path))?;
     }
     for (path, wanted) in files {
-        if there.get(&path) == Some(&wanted) {
+        if existing.get(&path) == Some(&wanted) {
             continue;
         }
         let path = copy.join(path);
@@ -45,20 +45,21 @@ pub fn write(copy: &Path, files: Files) -> Result<()> {
     Ok(())
 }
 
-fn read_folder(folder: &Path, prefix: &str, files: &mut Files) -> Result<()> {
-    if folder.join(CACHE_TAG).exists() {
+fn read_directory(directory: &Path, prefix: &str, files: &mut Files) -> Result<()> {
+    if directory.join(CACHE_TAG).exists() {
         return Ok(());
     }
-    let entries = fs::read_dir(folder).with_context(|| format!("reading {}", folder.display()))?;
+    let entries =
+        fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))?;
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let (path, key) = (entry.path(), format!("{prefix}{name}"));
-        if LEFT_OUT.contains(&name.as_str()) {
+        if SKIPPED_DIRECTORIES.contains(&name.as_str()) {
             continue;
         }
         if entry.file_type()?.is_dir() {
-            read_folder(&path, &format!("{key}/"), files)?;
+            read_directory(&path, &format!("{key}/"), files)?;
         } else if path.is_file() {
             files.insert(key, fs::read(path)?);
         }
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_built_is_no_source() {
+    fn build_output_is_not_read_as_source() {
         let dir = tempfile::tempdir().unwrap();
         for file in [
             "Cargo.toml",

@@ -24,7 +24,7 @@ use weir_chaos_tests::{
 };
 use weir_proto::reapi::ActionResult;
 
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 const URI: &str = "urn:surface";
 
@@ -243,7 +243,7 @@ fn filled_node(trial: &Trial) -> Result<Fleet> {
     fleet.init(0)?;
     fleet.start_all(&[0])?;
     let client = BlockingClient::of(fleet.node(0))?;
-    let blob = until("the node to accept uploads", COMMAND_LIMIT, || {
+    let blob = until("the node to accept uploads", COMMAND_TIMEOUT, || {
         Ok(client.upload(Bytes::from_static(b"surface")).ok())
     })?;
     client.push(URI, blob)?;
@@ -251,7 +251,7 @@ fn filled_node(trial: &Trial) -> Result<Fleet> {
         client.store_result(blob, ActionResult::default())?;
         client.put_value("space/key", Bytes::from_static(b"value"))?;
         fleet.set_retention("[[rule]]\nname = \"releases\"\nkeep_last = 3\n")?;
-        until("a retention pass", COMMAND_LIMIT, || {
+        until("a retention pass", COMMAND_TIMEOUT, || {
             Ok(ask(&fleet, 0, &["retention", "usage"])?
                 .contains("releases")
                 .then_some(()))

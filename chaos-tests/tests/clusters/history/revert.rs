@@ -8,7 +8,7 @@ use weir_chaos_tests::{
     harness::support::{put_and_get, refused, says},
 };
 
-use super::{LIMIT, Site, secret, words};
+use super::{Site, TIMEOUT, secret, words};
 
 const REVERT: &str = "revert --by token:bad --since 1h --yes";
 
@@ -17,8 +17,8 @@ fn summary(site: &Site, line: &str) -> Result<Value> {
 }
 
 #[test]
-fn only_the_current_changes_of_the_writer_are_undone_and_they_stay_away_until_lifted() {
-    Trial::run("revert-refs", LIMIT, |trial| {
+fn only_the_current_changes_of_the_writer_are_undone_and_blocked_until_lifted() {
+    Trial::run("revert-refs", TIMEOUT, |trial| {
         let site = Site::start(trial)?;
         // Each push is TOKEN:CONTENT.
         let cases = [
@@ -77,7 +77,7 @@ fn only_the_current_changes_of_the_writer_are_undone_and_they_stay_away_until_li
 
 #[test]
 fn pins_return_to_their_state_before_the_leak_also_after_an_interruption() {
-    Trial::run("revert-pins", LIMIT, |trial| {
+    Trial::run("revert-pins", TIMEOUT, |trial| {
         let site = Site::start(trial)?;
         let names = ["older", "shortened", "unpinned", "replaced", "interrupted"];
         for name in names {
@@ -117,7 +117,7 @@ fn pins_return_to_their_state_before_the_leak_also_after_an_interruption() {
 
 #[test]
 fn a_ref_that_somebody_else_pinned_is_skipped_and_an_incomplete_one_is_not_restored() {
-    Trial::run("revert-skips", LIMIT, |trial| {
+    Trial::run("revert-skips", TIMEOUT, |trial| {
         let site = Site::start(trial)?;
         for (uri, content) in [("urn:pinned", "a"), ("urn:lost", "purged")] {
             site.push("good", uri, content)?;
@@ -141,7 +141,7 @@ fn a_ref_that_somebody_else_pinned_is_skipped_and_an_incomplete_one_is_not_resto
 
 #[test]
 fn reverting_one_writer_never_restores_the_reverted_value_of_another() {
-    Trial::run("revert-two", LIMIT, |trial| {
+    Trial::run("revert-two", TIMEOUT, |trial| {
         let site = Site::start(trial)?;
         for (uri, tokens) in [("urn:a", "good bad worse"), ("urn:b", "good worse bad")] {
             tokens

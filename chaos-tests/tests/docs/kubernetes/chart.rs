@@ -14,7 +14,7 @@ use super::{
     ALL_VALUES, CHART, INSTALLATION_PAGE, MAINTENANCE, MANIFEST, UPGRADE,
     tools::{HELM_4, Tools, list, name, text},
 };
-use crate::{LIMIT, manifests::read_yaml, pages, root};
+use crate::{TIMEOUT, manifests::read_yaml, pages, root};
 
 const HEADER: &str = "\
 # A cluster in three zones, for Kubernetes 1.30 or later: docs/operations/kubernetes.md.
@@ -26,7 +26,7 @@ const HEADER: &str = "\
 
 #[test]
 fn manifest_is_rendered_from_the_chart() {
-    Trial::run("chart-manifest", LIMIT, |trial| {
+    Trial::run("chart-manifest", TIMEOUT, |trial| {
         let tools = Tools::with_helm(trial, HELM_4)?;
         let rendered = tools.output(&format!("helm template weir {CHART} --namespace default"))?;
         let lines = rendered.lines();
@@ -53,7 +53,7 @@ fn manifest_is_rendered_from_the_chart() {
 
 #[test]
 fn chart_passes_lint_with_the_documented_values() {
-    Trial::run("chart-lint", LIMIT, |trial| {
+    Trial::run("chart-lint", TIMEOUT, |trial| {
         let tools = Tools::with_helm(trial, HELM_4)?;
         let mut files = vec![ALL_VALUES.to_owned()];
         let pages = pages()?.into_iter();
@@ -75,7 +75,7 @@ fn chart_passes_lint_with_the_documented_values() {
 
 #[test]
 fn wrong_values_and_arguments_are_rejected_by_name() {
-    Trial::run("chart-rejections", LIMIT, |trial| {
+    Trial::run("chart-rejections", TIMEOUT, |trial| {
         let tools = Tools::with_helm(trial, HELM_4)?;
         for (values, reason) in [
             ("replicas: 3", "'replicas' not allowed"),
@@ -132,7 +132,7 @@ fn wrong_values_and_arguments_are_rejected_by_name() {
 /// Uses the packaged chart, in which the symbolic link to the alert rules must have become a file.
 #[test]
 fn values_reach_their_objects_and_the_node() {
-    Trial::run("chart-values", LIMIT, |trial| {
+    Trial::run("chart-values", TIMEOUT, |trial| {
         let tools = Tools::with_helm(trial, HELM_4)?;
         let dir = trial.dir().display();
         tools.run(&format!(
@@ -209,7 +209,7 @@ fn values_reach_their_objects_and_the_node() {
 
 #[test]
 fn capacity_follows_the_volume_and_the_memory_request_follows_the_limit() {
-    Trial::run("chart-sizes", LIMIT, |trial| {
+    Trial::run("chart-sizes", TIMEOUT, |trial| {
         let tools = Tools::with_helm(trial, HELM_4)?;
         let gib = |count: u64| json!(count << 30);
         for (values, capacity, memory) in [

@@ -20,7 +20,7 @@ const PACKAGES: [&str; 4] = [
     "jq",
 ];
 
-const START_LIMIT: Duration = Duration::from_secs(600);
+const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The running servers. Dropping this value kills them.
 pub(super) struct ControlPlane {
@@ -75,7 +75,7 @@ impl ControlPlane {
         });
         fs::write(tools.kubeconfig(), kubeconfig.to_string())?;
         tools.run(&format!("chmod 600 {dir}/kubeconfig"))?;
-        until("the API server", START_LIMIT, || {
+        until("the API server", START_TIMEOUT, || {
             api_server.still_runs()?;
             Ok(tools.output("kubectl get --raw /readyz").ok())
         })?;
@@ -85,7 +85,7 @@ impl ControlPlane {
              --controllers {controllers} --flex-volume-plugin-dir {dir}/flex"
         );
         let controllers = tools.spawn("kube-controller-manager", &arguments)?;
-        eventually("the controllers", START_LIMIT, || {
+        eventually("the controllers", START_TIMEOUT, || {
             tools.get("serviceaccount default")
         })?;
         Ok(Self {

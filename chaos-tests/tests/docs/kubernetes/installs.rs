@@ -14,9 +14,9 @@ use super::{
     control_plane::ControlPlane,
     tools::{HELM_3, HELM_4, Tools, list, name, text},
 };
-use crate::LIMIT;
+use crate::TIMEOUT;
 
-const STEP_LIMIT: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The options with which the manual moves an installation to Helm 4. Helm 3 accepts only the first
 /// option.
@@ -24,7 +24,7 @@ pub(super) const ADOPT: &str = "--take-ownership --server-side=false";
 
 #[test]
 fn api_server_accepts_installations_and_migrations() {
-    Trial::run("kubernetes-installs", LIMIT, |trial| {
+    Trial::run("kubernetes-installs", TIMEOUT, |trial| {
         let mut tools = Tools::with_helm(trial, HELM_4)?;
         ControlPlane::install(&mut tools)?;
         let controllers = "statefulset,garbagecollector,serviceaccount";
@@ -159,7 +159,7 @@ fn create_namespace(tools: &Tools, namespace: &str) -> Result<()> {
 
 /// Waits until a namespace has `count` pods, and returns their UIDs.
 fn await_pods(tools: &Tools, namespace: &str, count: usize) -> Result<Vec<Value>> {
-    until(format!("{count} pods in {namespace}"), STEP_LIMIT, || {
+    until(format!("{count} pods in {namespace}"), STEP_TIMEOUT, || {
         let pods = tools.get(&format!("pods -n {namespace}"))?;
         let pods = list(&pods["items"]).iter();
         let uids: Vec<_> = pods.map(|pod| pod["metadata"]["uid"].clone()).collect();

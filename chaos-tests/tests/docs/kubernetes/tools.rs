@@ -20,7 +20,7 @@ use weir_chaos_tests::{
 };
 
 use super::UPGRADE;
-use crate::{LIMIT, root};
+use crate::{TIMEOUT, root};
 
 /// Helm 3 applies on the client, and Helm 4 on the server.
 pub(super) const HELM_3: &str = "3.19.0";
@@ -77,25 +77,25 @@ impl Tools {
     /// Returns the standard output and standard error of a command that must succeed.
     pub(super) fn run(&self, line: &str) -> Result<String> {
         let log = self.new_file("txt");
-        process::run(&self.trial, line, self.command(line)?, &log, LIMIT)
+        process::run(&self.trial, line, self.command(line)?, &log, TIMEOUT)
     }
 
     /// Returns only the standard output of a command that must succeed.
     pub(super) fn output(&self, line: &str) -> Result<String> {
         let output = self.command(line)?.output()?;
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{line}: {complaint}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{line}: {stderr}");
         Ok(String::from_utf8(output.stdout)?)
     }
 
     /// Checks that a command fails, and that its output contains `reason`.
     pub(super) fn rejects(&self, line: &str, reason: &str) -> Result<()> {
         let output = self.command(line)?.output()?;
-        let said = [output.stdout, output.stderr].concat();
-        let said = String::from_utf8_lossy(&said);
-        if output.status.success() || !said.contains(reason) {
+        let printed = [output.stdout, output.stderr].concat();
+        let printed = String::from_utf8_lossy(&printed);
+        if output.status.success() || !printed.contains(reason) {
             bail!(
-                "{line} should fail with {reason:?}; {}: {said}",
+                "{line} should fail with {reason:?}; {}: {printed}",
                 output.status
             );
         }
@@ -104,8 +104,10 @@ impl Tools {
 
     /// Runs the upgrade script, and returns the pods that it replaced.
     pub(super) fn upgrade(&self, arguments: &str) -> Result<Vec<String>> {
-        let said = self.run(&format!("{UPGRADE} --timeout 600 {arguments}"))?;
-        let pods = said.lines().filter_map(|it| it.strip_prefix("replacing "));
+        let printed = self.run(&format!("{UPGRADE} --timeout 600 {arguments}"))?;
+        let pods = printed
+            .lines()
+            .filter_map(|it| it.strip_prefix("replacing "));
         Ok(pods.map(str::to_owned).collect())
     }
 

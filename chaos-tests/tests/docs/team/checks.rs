@@ -105,9 +105,9 @@ impl<'a> Checks<'a> {
             let cells_of_row = cells[1..].iter().map(may).collect::<Result<_>>()?;
             rows.insert(cells[0].to_owned(), cells_of_row);
         }
-        let played = JOBS.iter().map(|it| it.row).chain(PEOPLE.map(|it| it.1));
+        let tested = JOBS.iter().map(|it| it.row).chain(PEOPLE.map(|it| it.1));
         ensure!(
-            played.collect::<HashSet<_>>() == rows.keys().map(|it| &**it).collect(),
+            tested.collect::<HashSet<_>>() == rows.keys().map(|it| &**it).collect(),
             "the table's rows differ from the test's: {rows:?}"
         );
         Ok(Self {
@@ -150,8 +150,8 @@ impl<'a> Checks<'a> {
         }
         // The writes are complete before the reads look for them.
         let (writes, reads): (Vec<_>, _) = probes.into_iter().partition(|it| it.body.is_some());
-        let faults = [self.send(&writes)?, self.send(&reads)?].concat();
-        ensure!(faults.is_empty(), "{}", faults.join("\n"));
+        let failures = [self.send(&writes)?, self.send(&reads)?].concat();
+        ensure!(failures.is_empty(), "{}", failures.join("\n"));
         Ok(())
     }
 
@@ -160,20 +160,20 @@ impl<'a> Checks<'a> {
     pub(super) fn refs(&mut self) -> Result<()> {
         let mut refs = self.list_refs()?;
         // If one step has put an artifact into both kinds of instance, the merge request built it.
-        refs.sort_by_key(|it| !is_of_merge_requests(&it.instance));
+        refs.sort_by_key(|it| !is_merge_request_instance(&it.instance));
         for it in refs {
             ensure!(
                 !it.uri.contains(":firmware/") || is_within(&it.instance, "firmware"),
                 "a private artifact is published: {it:?}"
             );
             ensure!(
-                it.pins.is_empty() || !is_of_merge_requests(&it.instance),
+                it.pins.is_empty() || !is_merge_request_instance(&it.instance),
                 "a merge request's build is pinned: {it:?}"
             );
             let origin = self.origins.entry(it.digest.clone());
             let origin = origin.or_insert_with(|| it.instance.clone());
             ensure!(
-                is_of_merge_requests(&it.instance) || !is_of_merge_requests(origin),
+                is_merge_request_instance(&it.instance) || !is_merge_request_instance(origin),
                 "this was built in {origin}: {it:?}"
             );
         }
@@ -239,7 +239,7 @@ impl<'a> Checks<'a> {
         let command = "curl --no-progress-meter --parallel --parallel-max 16 --config requests";
         let output = self.runner.run("prober", command)?;
         let statuses: HashMap<_, _> = output.lines().filter_map(|it| it.split_once(' ')).collect();
-        let faults = probes.iter().enumerate().filter_map(|(number, probe)| {
+        let failures = probes.iter().enumerate().filter_map(|(number, probe)| {
             let status = statuses.get(&*number.to_string()).unwrap_or(&"nothing");
             let method = probe.body.map_or("GET", |_| "PUT");
             (!probe.statuses.contains(status)).then(|| {
@@ -249,7 +249,7 @@ impl<'a> Checks<'a> {
                 )
             })
         });
-        Ok(faults.collect())
+        Ok(failures.collect())
     }
 }
 
@@ -298,6 +298,6 @@ fn is_within(instance: &str, parent: &str) -> bool {
     format!("{instance}/").starts_with(&format!("{parent}/"))
 }
 
-fn is_of_merge_requests(instance: &str) -> bool {
+fn is_merge_request_instance(instance: &str) -> bool {
     instance.contains("/mr/")
 }

@@ -75,7 +75,7 @@ pub(crate) fn follow_guides(runner: &Runner<Deployment>, bazel: &Path) -> Result
             block.text = team.gitlab.translate(&block.text);
             let is_recipe =
                 page == ACCESS && block.language == "toml" && block.notes("file").next().is_none();
-            let is_command = block.is_shell && !block.is_excused();
+            let is_command = block.is_shell && !block.is_skipped();
             match &*block.section {
                 _ if is_recipe => team.add_recipe(&block),
                 "Build" => team.build(&block),
@@ -257,7 +257,7 @@ mod long {
     };
 
     use crate::{
-        LIMIT,
+        TIMEOUT,
         deployment::with_machines,
         first_year::{GUIDE, follow},
         read_page,
@@ -266,7 +266,7 @@ mod long {
     /// The first-year tests run the same steps, but this test reaches them sooner.
     #[test]
     fn a_team_follows_all_guides_on_a_new_cluster() {
-        Trial::run("docs-team", LIMIT, |trial| {
+        Trial::run("docs-team", TIMEOUT, |trial| {
             require("prometheus", "prometheus")?;
             let bazel = bazel::install(trial, Version::Nine)?;
             with_machines(trial, None, None, |runner| {

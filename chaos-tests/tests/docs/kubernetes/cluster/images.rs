@@ -10,7 +10,7 @@ use weir_chaos_tests::{
     harness::{process, tools::require},
 };
 
-use crate::{LIMIT, root};
+use crate::{TIMEOUT, root};
 
 /// The images of the program under test and of the last release.
 pub(super) const CURRENT: &str = "localhost/weir:current";
@@ -75,6 +75,6 @@ fn build(trial: &Trial, tag: &str, program: &Path, collect: &str, config: &Value
     shell.args(["-ec", &format!("umask 022; {collect}{PACK}")]);
     shell.arg(program).args([tag, &image.to_string()]);
     shell.current_dir(&files).env("REPOSITORY", root());
-    process::run(trial, tag, shell, &trial.dir().join("images.log"), LIMIT)?;
+    process::run(trial, tag, shell, &trial.dir().join("images.log"), TIMEOUT)?;
     Ok(fs::remove_dir_all(files)?)
 }

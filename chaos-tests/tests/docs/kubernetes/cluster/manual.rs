@@ -122,7 +122,7 @@ impl<'a> Operator<'a> {
                     self.values.clear();
                 }
             }
-            let last = section.iter().rfind(|it| it.is_shell && !it.is_excused());
+            let last = section.iter().rfind(|it| it.is_shell && !it.is_skipped());
             if let Some(last) = last {
                 let checked = self.check_service().and_then(|()| self.check_rejoin());
                 checked.with_context(|| format!("after {}", last.place))?;
