@@ -1,7 +1,7 @@
 //! Benchmark of disaster recovery: the time from the loss of two of three nodes until real
 //! BuildStream has pulled a release from the survivor.
 //!
-//! `WEIR_REFS` says how many other refs the cluster has: a million if it is not set.
+//! `WEIR_REFS` sets the number of other refs in the cluster. The default is a million.
 
 #![allow(
     clippy::print_stdout,
@@ -17,7 +17,6 @@ use weir_chaos_tests::{
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
-/// A bound for a hang.
 const LIMIT: Duration = Duration::from_secs(7_200);
 
 fn main() {
@@ -27,7 +26,7 @@ fn main() {
             refs,
             ..Options::plain()
         };
-        // The refs are put into the first snapshot, which this brings about soon.
+        // The refs are added to the first snapshot, so make that snapshot happen early.
         options.settings.push("raft.snapshot_entries=500".into());
         let mut fleet = Fleet::on_loopback(trial, options)?;
         let bst = BuildStream::install(trial, Release::Two)?;

@@ -1,7 +1,7 @@
-//! Benchmark of many real nodes on one machine: processor time of calls, and a join, a loss, a
-//! restart and a drain, after each of which all blobs are read.
+//! Benchmark of many real nodes on one machine. It measures the CPU time of calls, and pushes
+//! during a join, a loss, a restart and a drain. All blobs are read after each change.
 //!
-//! `WEIR_NODES` says how many nodes: 15 if it is not set.
+//! `WEIR_NODES` sets the number of nodes. The default is 15.
 
 #![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
 
@@ -25,7 +25,7 @@ use weir_chaos_tests::{
 
 use self::common::pushes::{cores, measure, print_head};
 
-/// Calls of each kind, and so the number of blobs and refs.
+/// Number of calls of each kind, which is also the number of blobs and refs.
 const CALLS: usize = 2_000;
 const BLOB_BYTES: usize = 64 << 10;
 const IDLE: Duration = Duration::from_secs(10);
@@ -75,7 +75,7 @@ fn main() {
     });
 }
 
-/// Prints the processor time of all nodes for each kind of call; returns the uploaded blobs.
+/// Prints the CPU time of all nodes for each kind of call, and returns the uploaded blobs.
 fn measure_calls(fleet: &Fleet, client: &BlockingClient) -> Result<Vec<Digest>> {
     let (idle, _) = cores(fleet, || {
         thread::sleep(IDLE);

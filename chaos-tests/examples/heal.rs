@@ -1,5 +1,5 @@
-//! Benchmark of healing and growing: duration, bytes moved against the least that had
-//! to move, and latency of clients meanwhile.
+//! Benchmark of repair after the loss or the addition of a node. It reports the duration, the bytes
+//! moved compared with the minimum, and the latency of clients during the repair.
 //!
 //! ```text
 //! cargo run --release -p weir-chaos-tests --example heal -- loss 3 1024 10000
@@ -7,9 +7,9 @@
 //!                                                  what, nodes, MiB, blobs
 //! ```
 //!
-//! `loss` kills a node without warning and erases its volume; of three nodes an
-//! empty one takes its place, of more the others go on without it. `join` adds
-//! a node. All processes share one machine: its disk and cores are the limit.
+//! `loss` kills a node and erases its volume. In a cluster of three nodes an empty node replaces
+//! it, and a larger cluster continues without it. `join` adds a node. All processes share one
+//! machine, whose disk and cores limit the results.
 
 use std::{
     env,
@@ -44,13 +44,12 @@ use weir_chaos_tests::{
 
 const LIMIT: Duration = Duration::from_secs(3600);
 
-/// Longest call.
 const CALL_LIMIT: Duration = Duration::from_secs(30);
 
-/// Measuring time of the load alone, for comparison.
+/// How long the load is measured without a repair, for comparison.
 const BEFORE: Duration = Duration::from_secs(15);
 
-/// Pause of the foreground between two calls: a light load.
+/// Pause between the calls of a foreground client, which keeps the load light.
 const REST: Duration = Duration::from_millis(20);
 
 /// Concurrent uploads while the cluster is filled.
@@ -80,7 +79,7 @@ fn main() {
 struct BusyCluster {
     trial: Trial,
     fleet: Fleet,
-    /// The nodes that the foreground asks.
+    /// The nodes that the foreground load sends requests to.
     asked: Nodes,
     load: Load,
     bytes: u64,
@@ -100,7 +99,10 @@ impl BusyCluster {
             let mut uploads = JoinSet::new();
             for (turn, first) in (0..blobs).step_by(per_batch).enumerate() {
                 if uploads.len() >= FILLERS {
-                    uploads.join_next().await.context("an upload runs")???;
+                    uploads
+                        .join_next()
+                        .await
+                        .context("no upload is running")???;
                 }
                 let node = nodes[turn % nodes.len()].clone();
                 let seeds = first as u64..blobs.min(first + per_batch) as u64;
@@ -113,7 +115,7 @@ impl BusyCluster {
         })?;
         let rate = (mib as f64) / began.elapsed().as_secs_f64();
         trial.step(format!(
-            "filled at {rate:.0} MiB/s, durable twice before an answer"
+            "filled at {rate:.0} MiB/s, with two durable copies before each response"
         ));
         fleet.wait_settled()?;
         let foreground = Foreground {
@@ -124,7 +126,7 @@ impl BusyCluster {
         let asked = Nodes::new(urls);
         let options = load::Options {
             clients: 2,
-            // They rest by themselves.
+            // Effectively unlimited, because the clients pause between calls themselves.
             per_second: 10_000.0,
             call_limit: CALL_LIMIT,
             ..load::Options::new(asked.clone(), 77)
@@ -167,14 +169,14 @@ impl BusyCluster {
         let began = Instant::now();
         self.fleet.add("d")?;
         self.fleet.wait_settled()?;
-        // Its share of all copies; three of each blob, or as many as nodes were.
+        // The new node's share of all copies. Each blob has three, or one per old node if fewer.
         let members = self.fleet.members().len();
         let copies = 3.min(members - 1) as u64;
         let ideal = self.bytes * copies / members as u64;
         self.tell("the new node has its share", began, fetched, ideal, "")
     }
 
-    /// Bytes that all nodes but one have fetched since their start.
+    /// Returns the bytes that all nodes except `without` have fetched since they started.
     fn fetched(&self, status: &Value, without: &str) -> u64 {
         let rows = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
         rows.iter()
@@ -186,12 +188,12 @@ impl BusyCluster {
     fn tell(self, what: &str, began: Instant, before: u64, ideal: u64, lost: &str) -> Result<()> {
         let seconds = began.elapsed().as_secs_f64();
         let status = self.fleet.status(0)?;
-        // A node that took the place of another began to count anew.
+        // A replacement node starts counting from zero.
         let moved = self.fetched(&status, "").saturating_sub(before);
         ensure!(moved > 0, "{lost} nothing was moved: {status}");
         let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
         self.trial.step(format!(
-            "{what} after {seconds:.1} s: {:.0} MiB moved, {:.0} MiB is the least ({:.2} times), {:.0} MiB/s",
+            "{what} after {seconds:.1} s: {:.0} MiB moved, {:.0} MiB is the minimum ({:.2} times), {:.0} MiB/s",
             mib(moved),
             mib(ideal),
             moved as f64 / ideal as f64,
@@ -248,7 +250,7 @@ struct Foreground {
 #[derive(Default)]
 struct Seen {
     failed: AtomicU64,
-    // A blocking mutex: held to push and to take.
+    // A blocking mutex is enough, because it is held only to push or take values.
     calls: Mutex<[Vec<Duration>; 2]>,
 }
 
@@ -293,7 +295,7 @@ impl Client for ForegroundClient {
             seen,
         } = &self.foreground;
         self.turn += 1;
-        // Of no blob that was there before.
+        // A seed that no existing blob has.
         let fresh = 1 << 40 | self.turn;
         let seed = self.rng.random_range(0..*blobs) as u64;
         let wanted = Digest::of(&random::bytes(seed, *blob_bytes));
@@ -309,7 +311,7 @@ impl Client for ForegroundClient {
     }
 }
 
-/// Uploads the blobs of these seeds, `len` bytes each.
+/// Uploads one blob of `len` bytes for each seed.
 async fn upload(node: &Connection, seeds: std::ops::Range<u64>, len: usize) -> Result<(), Refusal> {
     let blobs = seeds.map(|seed| {
         let data = Bytes::from(random::bytes(seed, len));

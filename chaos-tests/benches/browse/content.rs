@@ -1,4 +1,4 @@
-//! Artifacts as BuildStream would push them, in numbers that it would take weeks to build.
+//! Generates BuildStream artifacts in numbers that would take weeks to build.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(super) const IMAGE_MIB: usize = 256;
 const URIS_PER_PUSH: usize = 64;
 const BLOBS_PER_BATCH: usize = 200;
 
-/// Files in a directory of the large artifact, and directories in each above.
+/// Files per leaf directory of the large artifact, and leaf directories per parent directory.
 const FAN_OUT: [usize; 2] = [20, 50];
 
 pub(super) fn key(number: usize) -> String {
@@ -64,7 +64,9 @@ fn success(key: &str, files: Digest, log: Digest) -> ArtifactMessage {
 fn dependencies(artifact: usize) -> Vec<Dependency> {
     let dependency = |number| {
         let name = element(number);
-        let (project, element) = name.split_once('/').expect("it starts with its project");
+        let (project, element) = name
+            .split_once('/')
+            .expect("the name starts with its project");
         Dependency {
             project: project.into(),
             element: element.into(),
@@ -95,7 +97,7 @@ fn push(
     requests::push_with_references(&uris, artifact, &[log], &[files])
 }
 
-/// Gives every element the same small artifacts, so that one push sets many refs.
+/// Pushes the same small artifacts for every element, so that one push sets many refs.
 pub(super) async fn push_many(node: &Connection, elements: usize) -> Result<()> {
     let (mut builder, mut pushes) = (ArtifactBuilder::default(), Vec::new());
     let elements = Vec::from_iter((0..elements).map(element));

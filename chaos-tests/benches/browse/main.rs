@@ -1,5 +1,6 @@
-//! Cost of looking inside the cache: the time of each page in a cluster with many refs and a large
-//! artifact, what viewers cost pushes, the memory of downloads, and the recording of builds.
+//! Benchmark of the web pages: the load time of each page in a cluster with many refs and a large
+//! artifact, the effect of viewers on pushes, the memory of downloads, and the cost of recording
+//! builds.
 //!
 //! docs/performance.md has the command and the results.
 
@@ -16,21 +17,21 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum};
 use weir_chaos_tests::Trial;
 
-/// A last resort: each step has its own timeout.
+/// Overall timeout. Each step also has its own.
 const TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
 
-/// Measure the web pages. WEIR_PROGRAM selects the weir, and data is stored under TMPDIR
+/// Measure the web pages. WEIR_PROGRAM selects the weir binary, and data is stored under TMPDIR
 #[derive(Parser)]
 struct Arguments {
     /// Parts to measure; both by default
     parts: Vec<Part>,
-    /// Elements, each with 1,000 artifacts
+    /// Number of elements, each with 1,000 artifacts
     #[arg(long, default_value_t = 1_000)]
     elements: usize,
-    /// Files of the large artifact
+    /// Number of files in the large artifact
     #[arg(long, default_value_t = 100_000)]
     files: usize,
-    /// Cargo passes it.
+    /// Passed by Cargo, and ignored.
     #[arg(long, hide = true)]
     bench: bool,
 }

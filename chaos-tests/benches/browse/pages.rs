@@ -30,7 +30,7 @@ use crate::common::table::{Table, median, number};
 
 const REPEATS: usize = 9;
 
-/// Pushes are counted in pairs of such rounds, without and with a viewer.
+/// Length of a round. Pushes are counted in pairs of rounds, one without and one with a viewer.
 const ROUND: Duration = Duration::from_secs(2);
 const PAIRS: usize = 9;
 
@@ -153,7 +153,7 @@ fn click(url: &str, pages: &[(&str, String)], has_ended: &AtomicBool) -> Result<
     Ok(())
 }
 
-/// The median ratio of push rates with and without a viewer.
+/// Returns the median ratio of the push rates with and without a viewer.
 fn push_ratio(fleet: &Fleet, viewer: impl Fn(&AtomicBool) -> Result<()> + Sync) -> Result<f64> {
     let pair = |_| {
         let (alone, has_ended) = (push_rate(fleet)?, AtomicBool::new(false));
@@ -161,7 +161,7 @@ fn push_ratio(fleet: &Fleet, viewer: impl Fn(&AtomicBool) -> Result<()> + Sync) 
             let viewing = scope.spawn(|| viewer(&has_ended));
             let watched = push_rate(fleet);
             has_ended.store(true, Relaxed);
-            viewing.join().expect("it does not panic")?;
+            viewing.join().expect("the viewer panicked")?;
             Ok(watched? / alone)
         })
     };
@@ -173,7 +173,7 @@ fn push_rates(fleet: &Fleet) -> Result<f64> {
     median(rates.collect::<Result<Vec<_>>>()?).context("no rounds")
 }
 
-/// Pushes per second through the viewer's node, as fast as 16 clients can.
+/// Returns the pushes per second that 16 concurrent clients achieve through the viewer's node.
 fn push_rate(fleet: &Fleet) -> Result<f64> {
     let blob: Digest = BlockingClient::of(fleet.node(1))?.upload("pushed".into())?;
     single_threaded()?.block_on(async {
@@ -189,7 +189,7 @@ fn push_rate(fleet: &Fleet) -> Result<f64> {
     })
 }
 
-/// On a node that has just started, so that its peak memory is that of the downloads.
+/// Measures downloads on a restarted node, so that earlier work does not count as its peak memory.
 fn measure_downloads(fleet: &mut Fleet) -> Result<()> {
     fleet.stop(2)?;
     fleet.start_all(&[2])?;

@@ -1,4 +1,4 @@
-//! The cost of the log of builds, in the cheapest requests that Bazel sends.
+//! The cost of recording builds, measured on the cheapest requests that Bazel sends.
 
 use std::time::{Duration, Instant};
 
@@ -27,13 +27,14 @@ use weir_proto::reapi::{
 use super::content::CALL_LIMIT;
 use crate::common::table::{Table, median, number};
 
-/// Many short rounds, in turns, so that the noise of the machine hits both nodes alike. They also
-/// swap roles at each restart: two processes of one program differ by a few percent.
+/// Length of a round. Many short rounds alternate between the two nodes, so that noise affects both
+/// equally. The nodes also swap roles at each restart, because two processes of the same program
+/// differ by a few percent.
 const ROUND: Duration = Duration::from_millis(250);
 const PAIRS_PER_START: usize = 10;
 const STARTS: usize = 10;
 
-/// As many as a build keeps the names of, so that every one is kept.
+/// The maximum number of action names that a build record stores, so that every name is stored.
 const ACTIONS_PER_BUILD: u64 = 2_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +83,7 @@ pub(super) fn measure(trial: &Trial) -> Result<()> {
     Ok(())
 }
 
-/// Requests per second, and the node's CPU time for each in microseconds.
+/// Returns the requests per second, and the node's CPU time per request in microseconds.
 fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
     let pids = Vec::from_iter(fleet.node(0).pid());
     let (cpu, first) = (processor_seconds(&pids)?, *sent);

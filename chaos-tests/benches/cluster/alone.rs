@@ -38,10 +38,10 @@ use crate::common::{
 /// Pause between two small reads.
 const PACE: Duration = Duration::from_millis(1);
 
-/// How long a server is watched while nothing else happens.
+/// How long an idle server is observed.
 const IDLE: Duration = Duration::from_millis(1_500);
 
-/// The flood: concurrent uploads, their size, and the connections that they share.
+/// The upload flood: the number of concurrent uploads, their size, and the connections they share.
 const UPLOADS: usize = 1_000;
 const UPLOAD_BYTES: usize = 4 * MIB;
 const CONNECTIONS: usize = 100;
@@ -83,7 +83,7 @@ const FIGURES: [(&str, Measure); 13] = [
     }),
 ];
 
-/// The name of the row that compares three nodes with one on this line, if there is such a row.
+/// Returns the name of the row that compares three nodes with one on this line, if there is one.
 pub(super) fn replication_row(line: Line) -> Option<String> {
     match line.work {
         _ if line.is_far => None,
@@ -125,7 +125,8 @@ fn tls_cost(weir: Weir<'_>) -> Result<f64> {
     Ok(cpu(true)? / cpu(false)?)
 }
 
-/// The client is near its node in both cases.
+/// Returns the upload rate with nodes 25 ms apart, divided by the rate without that delay. The
+/// client is near its node in both cases.
 fn apart(weir: Weir<'_>) -> Result<f64> {
     let line = Line::near(Work::Write(LARGE_FAR), 1);
     let near = load::run(line, &weir.start(3)?)?;
@@ -137,7 +138,7 @@ fn apart(weir: Weir<'_>) -> Result<f64> {
     Ok(apart.value / near.value)
 }
 
-/// The 99th percentile of small reads, while a client on another thread uploads these blobs.
+/// Returns the 99th percentile latency of small reads while another thread uploads these blobs.
 fn p99(weir: Weir<'_>, nodes: usize, uploads: &[Blob]) -> Result<f64> {
     let server = weir.start(nodes)?;
     let (address, small) = (server.address.clone(), &OUTPUTS.blobs()[0]);
@@ -188,7 +189,7 @@ fn peak_memory(weir: Weir<'_>, is_far: bool) -> Result<f64> {
     Ok(memory(&server)?.1)
 }
 
-/// Resident memory of the largest node in MiB: now, and at its peak.
+/// Returns the current and the peak resident memory of the largest node, in MiB.
 fn memory(server: &Server) -> Result<(f64, f64)> {
     let (mut now, mut peak) = (0, 0);
     for pid in &server.pids {
@@ -199,7 +200,7 @@ fn memory(server: &Server) -> Result<(f64, f64)> {
     Ok((now as f64 / MIB as f64, peak as f64 / MIB as f64))
 }
 
-/// The default of `api.memory_bytes`, which depends on the machine.
+/// Returns the default of `api.memory_bytes` in MiB, which depends on the machine.
 fn budget(weir: Weir<'_>) -> Result<f64> {
     let directory = Directory::new(weir.trial, "config")?;
     let (config, log) = (directory.0.join("weir.toml"), directory.0.join("weir.log"));
@@ -213,10 +214,13 @@ fn budget(weir: Weir<'_>) -> Result<f64> {
     let printed = process::run(weir.trial, "weir check-config", command, &log, timeout)?;
     let mut lines = printed.lines();
     let bytes = lines.find_map(|line| line.strip_prefix("memory_bytes = "));
-    Ok(bytes.context("it printed no budget")?.parse::<f64>()? / MIB as f64)
+    Ok(bytes
+        .context("weir check-config printed no memory_bytes")?
+        .parse::<f64>()?
+        / MIB as f64)
 }
 
-/// Appends a set to a new file, with one sync per `group` blobs.
+/// Appends a set to a new file, with one sync per `group` blobs, and returns the rate in MiB/s.
 fn disk(weir: Weir<'_>, set: Set, group: usize) -> Result<f64> {
     let (directory, blobs) = (Directory::new(weir.trial, "disk")?, set.blobs());
     let mut file = File::create(directory.0.join("file"))?;

@@ -1,8 +1,9 @@
 //! Comparison with another build of `weir`: which lines have become slower by more than noise.
 //!
-//! The two take turns line by line, on new nodes in each round. A line counts as changed if every run of one
-//! is below every run of the other, which chance does once in 252 times for each direction
-//! (Mann-Whitney, five runs each), and if the medians differ by more than [`TOLERANCE`].
+//! The two builds alternate line by line, on new nodes in each round. A line counts as changed if
+//! every run of one build is below every run of the other, and the medians differ by more than
+//! [`TOLERANCE`]. The first condition holds by chance once in 252 times for each direction
+//! (Mann-Whitney, five runs each).
 //!
 //! Real data is compressed in the background, which would slow down the other build. So for those
 //! lines only one build runs at a time, and it finishes compressing before each read.

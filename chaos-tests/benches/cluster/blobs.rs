@@ -86,7 +86,7 @@ impl Set {
     }
 }
 
-/// Provides the data of all real sets, by reading the same share of each file below a directory.
+/// Initializes the data of all real sets from the same fraction of each file below a directory.
 pub(super) fn sample_files(directory: &Path) -> Result<()> {
     let files = files(directory)?;
     let sizes = files.iter().map(|file| Ok(fs::metadata(file)?.len()));
@@ -103,7 +103,7 @@ pub(super) fn sample_files(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A digest whose blob is never uploaded.
+/// Returns a digest whose blob is never uploaded.
 pub(super) fn absent(name: &str, number: usize) -> Digest {
     Digest::of(format!("{name} {number}").as_bytes())
 }

@@ -1,4 +1,4 @@
-//! Times of a real BuildStream that pushes a directory to a server, and pulls it.
+//! Times a real BuildStream as it pushes a directory to a server and pulls it.
 
 use std::path::Path;
 
@@ -47,7 +47,10 @@ fn remotes(server: &Server) -> Result<Remotes> {
             own: None,
         }),
     };
-    let refs = server.refs.as_ref().context("it does not store refs")?;
+    let refs = server
+        .refs
+        .as_ref()
+        .context("the server does not store refs")?;
     let artifacts = if refs.socket == server.address.socket {
         vec![remote(refs, Part::All)]
     } else {

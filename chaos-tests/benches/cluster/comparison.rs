@@ -1,4 +1,4 @@
-//! The table of Weir beside its peers. Deployments take turns, and only one runs at a time.
+//! The table that compares Weir with its peers. The deployments run one at a time, in rotation.
 
 use std::collections::HashMap;
 
@@ -44,7 +44,8 @@ impl Deployment {
         }
     }
 
-    /// `None` for a peer whose program was not given. bazel-remote compresses only for real files.
+    /// Starts the deployment, or returns `None` for a peer whose program was not given.
+    /// bazel-remote uses compression only for real files.
     pub(super) fn start(self, bench: &Bench<'_>, has_real_files: bool) -> Option<Result<Server>> {
         let (arguments, peer) = (bench.arguments, || Peer::like(bench.weir));
         Some(match self {
@@ -83,7 +84,7 @@ impl Comparison {
             return comparison;
         }
         for round in 0..bench.arguments.rounds.get() {
-            // Each round starts with another deployment.
+            // Each round starts with a different deployment.
             let turns = deployments.iter().cycle().skip(round);
             for &deployment in turns.take(deployments.len()) {
                 let turn = format!("round {}, {}", round + 1, deployment.heading());
@@ -123,7 +124,7 @@ impl Comparison {
         })
     }
 
-    /// Leaves out the rows and columns that have no figure.
+    /// Returns the table, without the rows and columns that have no figure.
     pub(super) fn table(&self, lines: &[Line]) -> Table {
         let unit = |line: &Line| line.mebibytes().map_or("requests/s", |_| "MiB/s");
         let rates = lines.iter().map(|line| (line.to_string(), unit(line)));
@@ -155,7 +156,7 @@ impl Comparison {
         table
     }
 
-    /// Weir's speed divided by that of the fastest peer.
+    /// Returns Weir's speed divided by that of the fastest peer.
     fn lead(&self, weir: Deployment, peers: &[Deployment], name: &str) -> Option<f64> {
         let speed = |deployment: &Deployment| {
             let value = self.median(*deployment, name)?.value;

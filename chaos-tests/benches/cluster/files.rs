@@ -1,4 +1,4 @@
-//! What real files cost a deployment, from their upload until its background work has ended.
+//! The cost of storing real files in a deployment, from their upload until background work ends.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -32,7 +32,8 @@ use crate::common::{
 const CONCURRENCY: usize = 4;
 const READERS: usize = 10;
 
-/// Weir's background work may begin this late. The peers have none.
+/// How long a server must be quiet to count as idle. Weir's background work may start this late;
+/// the peers have none.
 const WEIR_QUIET: Duration = Duration::from_secs(35);
 const PEER_QUIET: Duration = Duration::from_secs(3);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -47,7 +48,8 @@ const ROWS: [&str; 7] = [
     "CPU of ten such clients at once, s/GiB each",
 ];
 
-/// The requests for the distinct files of a directory: large ones alone, small ones in batches.
+/// The requests for the distinct files of a directory. Large files are streamed, and small ones are
+/// batched.
 struct Files {
     uploads: Vec<Request>,
     downloads: Vec<Request>,
@@ -106,7 +108,7 @@ impl Files {
             }
         }
         let bytes = blobs.iter().map(|blob| blob.data.len()).sum();
-        ensure!(bytes > 0, "it has no files");
+        ensure!(bytes > 0, "the directory has no non-empty files");
         let (large, small): (Vec<_>, Vec<_>) =
             blobs.into_iter().partition(|it| it.data.len() > MIB);
         let mut filled = 0;
@@ -128,7 +130,7 @@ impl Files {
     }
 }
 
-/// One figure for each of [`ROWS`].
+/// Returns one figure for each of [`ROWS`].
 fn measure(server: &Server, files: &Files, quiet: Duration) -> Result<[f64; ROWS.len()]> {
     let (pids, size) = (&server.pids, files.bytes as f64);
     let send = |requests: &[Request], clients| {
@@ -166,7 +168,7 @@ fn measure(server: &Server, files: &Files, quiet: Duration) -> Result<[f64; ROWS
     ])
 }
 
-/// Waits until the processes have used little more than their idle rate for so long.
+/// Waits until the processes have used little more CPU than `idle_rate` for a period of `quiet`.
 fn wait_until_idle(pids: &[u32], idle_rate: f64, quiet: Duration) -> Result<()> {
     let (started, seconds) = (Instant::now(), quiet.as_secs() as usize);
     let allowed = (idle_rate + 0.01 * pids.len() as f64) * seconds as f64;
@@ -180,13 +182,17 @@ fn wait_until_idle(pids: &[u32], idle_rate: f64, quiet: Duration) -> Result<()> 
         {
             return Ok(());
         }
-        ensure!(started.elapsed() < IDLE_TIMEOUT, "the servers stay busy");
+        ensure!(
+            started.elapsed() < IDLE_TIMEOUT,
+            "the servers did not become idle"
+        );
         samples.push(now);
         thread::sleep(Duration::from_secs(1));
     }
 }
 
-/// Bytes that the processes have written to files, without those deleted before they reached a disk.
+/// Returns the bytes that the processes have written to files, except data that was deleted before
+/// it reached a disk.
 fn written_bytes(pids: &[u32]) -> Result<u64> {
     let written = |pid: &u32| {
         let text = fs::read_to_string(format!("/proc/{pid}/io"))?;
@@ -197,7 +203,7 @@ fn written_bytes(pids: &[u32]) -> Result<u64> {
     pids.iter().map(written).sum()
 }
 
-/// Bytes sent on the open connections that have one of the processes at each end.
+/// Returns the bytes sent on the open connections that have one of the processes at each end.
 fn bytes_between(pids: &[u32]) -> Result<u64> {
     let listed = Command::new("ss")
         .args(["-tinpHO", "state", "established"])

@@ -30,14 +30,14 @@ const MIXED_BATCH: usize = 20;
 const MIXED_REQUESTS: usize = 10_000;
 const FILES_PER_RESULT: usize = 2;
 
-/// Action results or refs that a line writes at most, and that a line reads.
+/// The maximum number of action results or refs that a line writes, and the number that it reads.
 const KEYS_WRITTEN: usize = 60_000;
 const KEYS_READ: usize = 1_000;
 
 /// Time during which a line starts requests, unless it uploads a whole set.
 const DURATION: Duration = Duration::from_millis(1_500);
 
-/// A write comes before the read of the same set, which would otherwise store the set first.
+/// Each write precedes the read of the same set, because the read would otherwise store the set.
 pub(super) const LINES: [Line; 20] = [
     Line::near(Write(LARGE), 1),
     Line::near(Read(LARGE), 1),
@@ -80,7 +80,7 @@ pub(super) enum Work {
     Read(Set),
     BatchUpdate,
     BatchRead,
-    /// Of so many digests.
+    /// A lookup of this many digests.
     FindMissing(usize),
     UpdateResult,
     GetResult,
@@ -93,13 +93,13 @@ pub(super) enum Work {
 pub(super) struct Line {
     pub(super) work: Work,
     pub(super) concurrency: usize,
-    /// The client is 25 ms away.
+    /// Whether the client is 25 ms away.
     pub(super) is_far: bool,
 }
 
 /// Everything that one run of a line sends.
 pub(super) struct Plan {
-    /// Blobs that the server must have first.
+    /// Blobs that must be stored before the run.
     pub(super) stored: Vec<Rc<[Blob]>>,
     /// Requests before the timed section.
     pub(super) setup: Vec<Request>,
@@ -127,7 +127,7 @@ impl Line {
         matches!(self.work, Push | Fetch)
     }
 
-    /// MiB per request, for a line that is reported in MiB/s.
+    /// Returns the MiB per request, if the line is reported in MiB/s.
     pub(super) fn mebibytes(self) -> Option<usize> {
         match self.work {
             Write(set) | Read(set) if set.size >= MIB => Some(set.size / MIB),
@@ -135,7 +135,8 @@ impl Line {
         }
     }
 
-    /// Each large transfer has its own connection; other requests share two.
+    /// Returns the number of connections. Each large transfer has its own; other requests share
+    /// two.
     pub(super) fn connections(self) -> usize {
         match self.mebibytes() {
             Some(2..) => self.concurrency,
@@ -233,7 +234,7 @@ fn batch_reads(batch: usize) -> Vec<Request> {
     scatter(BATCHED.blobs().chunks(batch).map(Request::batch_read))
 }
 
-/// Requests in which every tenth digest is missing.
+/// Returns lookups in which every tenth digest is missing.
 fn lookups(per_request: usize) -> Vec<Request> {
     let blobs = BATCHED.blobs();
     let is_missing = |number: &usize| number.is_multiple_of(10);
@@ -265,7 +266,8 @@ fn uri(name: &str, key: usize) -> String {
     format!("urn:bench:{name}:{key}")
 }
 
-/// Of 20 requests, 12 are lookups, 4 batch reads, 2 batch updates, 1 a read and 1 a write.
+/// Returns a mix in which every 20 requests are 12 lookups, 4 batch reads, 2 batch updates, 1 read
+/// and 1 write.
 fn mixed() -> Vec<Request> {
     let (reads, writes) = (MIXED_READS.blobs(), MIXED_WRITES.blobs());
     let updates = MIXED_UPDATES.blobs();

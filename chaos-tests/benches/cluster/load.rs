@@ -37,7 +37,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Figure {
     /// A rate, or seconds for BuildStream.
     pub(super) value: f64,
-    /// CPU time of all server processes: s/GiB beside MiB/s, µs per request beside requests/s.
+    /// CPU time of all server processes: in s/GiB if `value` is in MiB/s, and in µs per request if
+    /// it is in requests/s.
     pub(super) cpu: f64,
 }
 
@@ -45,7 +46,10 @@ pub(super) struct Figure {
 pub(super) fn run(line: Line, server: &Server) -> Result<Figure> {
     let plan = line.plan();
     let address = match line.uses_refs() {
-        true => server.refs.as_ref().context("it does not store refs")?,
+        true => server
+            .refs
+            .as_ref()
+            .context("the server does not store refs")?,
         false => &server.address,
     };
     let proxy = line.is_far.then(|| Proxy::to(address.socket)).transpose()?;
@@ -91,7 +95,8 @@ pub(super) struct Stopwatch<'a> {
 }
 
 impl<'a> Stopwatch<'a> {
-    /// First flushes the page cache, so that nobody pays for what an earlier line left unwritten.
+    /// Flushes the page cache and starts timing. The flush keeps the writes of an earlier line out
+    /// of the measurement.
     pub(super) fn start(server: &'a Server) -> Result<Self> {
         rustix::fs::sync();
         Ok(Self {
@@ -101,8 +106,8 @@ impl<'a> Stopwatch<'a> {
         })
     }
 
-    /// Elapsed and CPU seconds. The latter include work after the last response, such as writing
-    /// the third replica.
+    /// Returns the elapsed seconds and the CPU seconds. The CPU time includes work after the last
+    /// response, such as writing the third replica.
     pub(super) fn stop(self) -> Result<(f64, f64)> {
         let seconds = self.started.elapsed().as_secs_f64();
         Ok((seconds, cpu_once_idle(self.server)? - self.cpu))
@@ -127,7 +132,7 @@ pub(super) fn block_on<T>(client: impl Future<Output = Result<T>>) -> Result<T> 
     single_threaded()?.block_on(async { timeout(TIMEOUT, client).await? })
 }
 
-/// Uploads those blobs that the server does not have.
+/// Uploads the blobs that are missing on the server.
 async fn store(address: &Address, blobs: &[Blob]) -> Result<()> {
     let clients = connect(address, 1).await?;
     let mut uploads = Vec::new();

@@ -1,4 +1,4 @@
-//! Speed of real Weir nodes beside other cache servers on this machine, with TLS on every hop.
+//! Compares the speed of Weir and other cache servers on this machine, with TLS on every hop.
 //!
 //! docs/performance.md has the method, the commands and the tables.
 
@@ -34,16 +34,16 @@ use self::{
     servers::Weir,
 };
 
-/// A last resort: each line has its own timeout.
+/// Overall timeout. Each line also has its own.
 const TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
 /// Measure Weir, and the peers whose programs are given. Their data is stored under TMPDIR. Use
 /// absolute paths: cargo runs benchmarks in the package's directory
 #[derive(Parser)]
 struct Arguments {
-    /// Tables to make; all by default
+    /// Tables to produce; all by default
     tables: Vec<Topic>,
-    /// Measure only the lines whose name contains this text, in any case; repeatable
+    /// Measure only the lines whose name contains this text, ignoring case; repeatable
     #[arg(long, value_name = "WORD")]
     only: Vec<String>,
     /// Compare only these deployments; repeatable
@@ -55,7 +55,7 @@ struct Arguments {
     /// Use no TLS on any hop
     #[arg(long)]
     plaintext: bool,
-    /// The weir to measure. Default: WEIR_PROGRAM, or a build of these sources
+    /// The weir binary to measure. Default: WEIR_PROGRAM, or a build of these sources
     #[arg(long, value_name = "PROGRAM")]
     weir: Option<PathBuf>,
     /// Buildbarn's bb_storage
@@ -70,8 +70,8 @@ struct Arguments {
     /// buildbox-casd, which is measured only without TLS
     #[arg(long, value_name = "PROGRAM", requires = "plaintext")]
     casd: Option<PathBuf>,
-    /// Real files, for BuildStream to push and pull, for the table `files`, and for more lines of
-    /// --baseline
+    /// Directory of real files, used by BuildStream's push and pull, the table `files`, and
+    /// additional lines of --baseline
     #[arg(long, value_name = "DIR")]
     tree: Option<PathBuf>,
     /// Put the tables into docs/performance.md, and redraw its chart
@@ -80,17 +80,17 @@ struct Arguments {
     /// Compare with this other build of weir instead, and fail if a line has become slower
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["tables", "write", "rounds"])]
     baseline: Option<PathBuf>,
-    /// Number of nodes in that comparison
+    /// Number of nodes for --baseline
     #[arg(long, default_value_t = 1, requires = "baseline")]
     nodes: usize,
-    /// Cargo passes it.
+    /// Passed by Cargo, and ignored.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Topic {
-    /// Weir beside its peers
+    /// Weir compared with its peers
     #[value(alias = "throughput")]
     Peers,
     /// Weir alone
@@ -178,7 +178,7 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Prints a table, writes it if asked to, and returns the number of its rows.
+    /// Prints a table, saves it if `--write` is set, and returns the number of its rows.
     fn publish(&self, topic: Topic, table: &Table) -> usize {
         if !table.rows.is_empty() {
             println!("\n{table}");
@@ -194,7 +194,7 @@ impl Bench<'_> {
         table.rows.len()
     }
 
-    /// `true` if `--only` selects the line of this name.
+    /// Returns whether `--only` selects the line with this name.
     fn selects(&self, name: &str) -> bool {
         let (only, name) = (&self.arguments.only, name.to_lowercase());
         only.is_empty() || only.iter().any(|word| name.contains(&word.to_lowercase()))

@@ -1,7 +1,7 @@
-//! Other cache servers, started from ready programs.
+//! Other cache servers, started from prebuilt binaries.
 //!
-//! They listen only on loopback. Their diagnostics ports, tracing and metrics export are off unless
-//! configured, and they get an empty environment, which therefore cannot turn any of these on.
+//! They listen only on loopback. Their diagnostics ports, tracing and metrics export are off by
+//! default, and they run with an empty environment so that no variable can enable them.
 
 use std::{
     fs,
@@ -29,7 +29,7 @@ use crate::common::{MIB, client::Address, launcher::Directory};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Far more than one round writes, so that nothing is evicted. The files are sparse.
+/// Capacity of a peer: far more than one round writes, so nothing is evicted. The files are sparse.
 const CAPACITY_GIB: u64 = 20;
 
 /// A deployment that is being started.
@@ -39,13 +39,13 @@ pub(super) struct Peer<'a> {
     tls: Option<(PathBuf, PathBuf)>,
     logs: Vec<PathBuf>,
     processes: Vec<Process>,
-    /// Ends the processes even if the benchmark is killed.
+    /// The namespace that ends the processes even if the benchmark is killed.
     parent: Arc<Namespace>,
     directory: Directory,
 }
 
 impl<'a> Peer<'a> {
-    /// With the same transport as `weir`, whose program issues the certificate.
+    /// Prepares a peer that uses TLS if `weir` does. Weir's binary issues the certificate.
     pub(super) fn like(weir: Weir<'a>) -> Result<Self> {
         let directory = Directory::new(weir.trial, "peer")?;
         let certs = directory.0.join("certs");
@@ -67,7 +67,7 @@ impl<'a> Peer<'a> {
         })
     }
 
-    /// It is faster without compression, which is on by default.
+    /// Starts bazel-remote. It compresses by default, but is faster without compression.
     pub(super) fn bazel_remote(mut self, program: &Path, compresses: bool) -> Result<Server> {
         let [grpc, http] = ports::free()?;
         let mut arguments = vec![
@@ -89,7 +89,7 @@ impl<'a> Peer<'a> {
         self.started(grpc, None)
     }
 
-    /// Plaintext only.
+    /// Starts buildbox-casd, without TLS.
     pub(super) fn casd(mut self, program: &Path) -> Result<Server> {
         let [socket] = ports::free()?;
         let arguments = [
@@ -101,7 +101,8 @@ impl<'a> Peer<'a> {
         self.started(socket, Some(socket))
     }
 
-    /// One storage daemon, or a frontend that mirrors to two; and the asset service, if given.
+    /// Starts one storage daemon, or a frontend that mirrors to two. Also starts the asset service
+    /// if `asset` is given.
     pub(super) fn buildbarn(
         mut self,
         storage: &Path,
@@ -124,7 +125,7 @@ impl<'a> Peer<'a> {
         } else {
             self.disks("only")?
         };
-        // Like Weir, it returns an action result only if the outputs exist.
+        // Like Weir, this backend returns an action result only if the outputs exist.
         let results = json!({"completenessChecking": {
             "backend": results,
             "maximumTotalTreeSizeBytes": 16 * MIB,
@@ -135,7 +136,7 @@ impl<'a> Peer<'a> {
             let config = json!({
                 "contentAddressableStorage": self.remote(socket)?,
                 "assetCache": {"blobAccess": self.disk("refs", 1, 1)?},
-                // It never downloads: a ref that nobody pushed is NOT_FOUND.
+                // The service never downloads, so a ref that was not pushed is NOT_FOUND.
                 "fetcher": {"error": {"code": 5, "message": "unknown ref"}},
                 "allowUpdatesForInstances": [""],
                 "fetchAuthorizer": allow(),
@@ -163,7 +164,7 @@ impl<'a> Peer<'a> {
         Ok(socket)
     }
 
-    /// A Buildbarn backend in another process.
+    /// Returns the configuration of a Buildbarn backend in another process.
     fn remote(&self, socket: SocketAddr) -> Result<Value> {
         let mut client = json!({"address": socket});
         if let Some((ca, _)) = &self.tls {
@@ -172,14 +173,14 @@ impl<'a> Peer<'a> {
         Ok(json!({"grpc": {"client": client}}))
     }
 
-    /// Buildbarn backends for blobs and for action results.
+    /// Returns the configuration of the Buildbarn backends for blobs and for action results.
     fn disks(&self, name: &str) -> Result<(Value, Value)> {
         let blobs = self.disk(&format!("{name}-blobs"), CAPACITY_GIB, 3)?;
         Ok((blobs, self.disk(&format!("{name}-results"), 1, 1)?))
     }
 
-    /// A persistent Buildbarn backend with the recommended settings. The validation cache saves it
-    /// from hashing a blob at every read.
+    /// Returns the configuration of a persistent Buildbarn backend with the recommended settings.
+    /// The validation cache avoids hashing a blob on every read.
     fn disk(&self, name: &str, gibibytes: u64, new_blocks: u32) -> Result<Value> {
         let path = |file| self.directory.0.join(name).join(file);
         fs::create_dir_all(path("state"))?;

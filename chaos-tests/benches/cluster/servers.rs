@@ -1,5 +1,5 @@
-//! Running deployments, and how Weir's are started. Each starts empty, and its files are deleted
-//! when it is dropped.
+//! Running deployments, and the code that starts Weir's. Each deployment starts empty, and its
+//! files are deleted when it is dropped.
 
 use std::{
     any::Any,
@@ -18,10 +18,10 @@ use crate::common::{
     proxy::Proxy,
 };
 
-/// Lines of each log that an error shows.
+/// Number of lines from the end of each log that an error includes.
 const LOG_LINES: usize = 5;
 
-/// A server, or a cluster behind one of its nodes.
+/// A single server, or a cluster that is accessed through one of its nodes.
 pub(super) struct Server {
     pub(super) address: Address,
     /// The Remote Asset service, if the server has one that accepts pushes.
@@ -81,14 +81,14 @@ impl Server {
     }
 }
 
-/// How to start Weir. Everything else is its default configuration.
+/// The options for starting Weir. All other settings have their defaults.
 #[derive(Clone, Copy)]
 pub(super) struct Weir<'a> {
     pub(super) trial: &'a Trial,
     pub(super) program: &'a Path,
-    /// On every hop, or on none.
+    /// Whether every hop uses TLS. Otherwise none does.
     pub(super) tls: bool,
-    /// Must differ between deployments that run at the same time.
+    /// The directory name, which must differ between deployments that run at the same time.
     pub(super) directory: &'static str,
     pub(super) settings: &'static [&'static str],
 }

@@ -1,4 +1,4 @@
-//! Results of this build of `weir` beside those of another build.
+//! Results of this build of `weir` and of a baseline build, for comparison.
 
 use super::table::Figures;
 

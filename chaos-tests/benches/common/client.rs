@@ -1,6 +1,6 @@
 //! A minimal gRPC client on `h2`.
 //!
-//! It shares the cores with the servers, so whatever it spends hides differences between them.
+//! The client shares the cores with the servers, so its CPU time hides differences between them.
 //! Unlike tonic, it neither encodes while it is timed nor copies streamed data.
 
 use std::{
@@ -32,7 +32,7 @@ use tokio_rustls::{
 
 use super::requests::{Expected, Request, same};
 
-/// Wide enough not to limit a download from 25 ms away.
+/// Flow-control windows that are large enough not to limit a download from 25 ms away.
 const STREAM_WINDOW: u32 = 32 << 20;
 const CONNECTION_WINDOW: u32 = 64 << 20;
 
@@ -45,7 +45,7 @@ pub(crate) struct Address {
     pub(crate) socket: SocketAddr,
     /// The CA of the server's certificate, if it uses TLS.
     pub(crate) ca: Option<PathBuf>,
-    /// The local address to connect from. A node tells anonymous callers apart by it.
+    /// The local address to connect from, by which a node distinguishes anonymous callers.
     pub(crate) source: Option<IpAddr>,
     /// Maximum number of bytes of a response that arrive before the client reads them. A small
     /// window lets a client stall a download.
@@ -138,7 +138,7 @@ impl Client {
             .enable_push(false)
             .handshake(io)
             .await?;
-        // A failure of the connection reaches its requests.
+        // If the connection fails, its requests report the error.
         tokio::spawn(connection);
         let origin = address.url().parse()?;
         Ok(Self { sender, origin })

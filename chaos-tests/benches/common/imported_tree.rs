@@ -1,4 +1,4 @@
-//! A directory as one artifact of a real BuildStream, which pushes it and pulls it into an empty
+//! A directory that a real BuildStream imports as one artifact, pushes, and pulls into an empty
 //! cache.
 
 use std::{fs, path::Path, process::Command, time::Duration};
@@ -21,7 +21,7 @@ pub(crate) struct ImportedTree {
 }
 
 impl ImportedTree {
-    /// `project` must be unique within the trial.
+    /// Builds the artifact from `tree`. The name `project` must be unique within the trial.
     pub(crate) fn new(trial: &Trial, project: &str, tree: &Path) -> Result<Self> {
         let bst = BuildStream::install(trial, Release::Two)?;
         let machine = |role| {
@@ -49,7 +49,7 @@ impl ImportedTree {
         })
     }
 
-    /// Size of its distinct blobs.
+    /// Returns the total size of the artifact's distinct blobs.
     pub(crate) fn bytes(&self) -> Result<u64> {
         self.builder.cached_bytes()
     }
@@ -61,21 +61,21 @@ impl ImportedTree {
         queues.insist("Push", 1, 0)
     }
 
-    /// Pulls it, and calls `stop_clock` before it checks and deletes the download.
+    /// Pulls the artifact, and calls `stop_clock` before checking and deleting the download.
     pub(crate) fn pull<T>(&self, remotes: &Remotes, stop_clock: impl FnOnce() -> T) -> Result<T> {
         self.puller.point_at(remotes)?;
         let words = ["artifact", "pull", &self.name];
         let pulled = self.puller.bst(&self.project, &words);
         let measured = stop_clock();
         let downloaded = self.puller.cached_bytes();
-        // Also after a failure, so that the next pull starts empty.
+        // The cache is emptied even after a failure, so that the next pull starts from nothing.
         let emptied = self.puller.forget();
         pulled.and(emptied)?;
         let (downloaded, built) = (downloaded?, self.bytes()?);
         // The builder also has a few directory messages that are not part of the artifact.
         ensure!(
             downloaded >= built / 10 * 9,
-            "it downloaded {downloaded} of {built} bytes"
+            "BuildStream downloaded {downloaded} of {built} bytes"
         );
         Ok(measured)
     }

@@ -28,7 +28,7 @@ use super::KIB;
 /// Tokio rounds each deadline up to a whole millisecond, which makes this 12.5 ms on average.
 const ONE_WAY: Duration = Duration::from_millis(12);
 
-/// Stops when it is dropped.
+/// A running proxy, which stops when it is dropped.
 pub(crate) struct Proxy {
     pub(crate) socket: SocketAddr,
     forwarded: Arc<AtomicUsize>,
@@ -56,7 +56,7 @@ impl Proxy {
         })
     }
 
-    /// Bytes so far, in both directions.
+    /// Returns the bytes forwarded so far, in both directions.
     pub(crate) fn forwarded(&self) -> usize {
         self.forwarded.load(Relaxed)
     }
@@ -76,7 +76,7 @@ async fn delay(
     forwarded: &AtomicUsize,
 ) -> io::Result<()> {
     to.as_ref().set_nodelay(true)?;
-    // Bounded by the flow control of HTTP/2.
+    // HTTP/2 flow control bounds the length of this queue.
     let (queue, mut queued) = mpsc::unbounded_channel();
     let receive = async move {
         let mut buffer = BytesMut::new();

@@ -1,4 +1,4 @@
-//! Latency of pushes at a steady pace, as lines of a table, and processor time of nodes.
+//! Measures the latency of pushes at a steady rate, and the CPU usage of nodes.
 
 use std::{
     sync::{
@@ -15,13 +15,13 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
-/// Between two pushes that are measured.
+/// Interval between measured pushes.
 pub(crate) const PACE: Duration = Duration::from_millis(10);
 
 /// Retention rules that keep every ref.
 pub(crate) const KEEP_ALL: &str = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
 
-/// Prints the head of the table that [`measure`] adds lines to.
+/// Prints the header of the table that [`measure`] adds rows to.
 pub(crate) fn print_head() {
     println!(
         "{:<34} {:>9} {:>9} {:>9} {:>7} {:>7} {:>7}",
@@ -29,8 +29,7 @@ pub(crate) fn print_head() {
     );
 }
 
-/// Pushes with a client for as long as something else happens, prints how long pushes
-/// took, and returns the client.
+/// Pushes repeatedly while `action` runs, prints the latency of the pushes, and returns the client.
 pub(crate) fn measure(
     client: BlockingClient,
     digest: Digest,
@@ -53,7 +52,7 @@ pub(crate) fn measure(
     let began = Instant::now();
     let (happened, lasted) = (happens(), began.elapsed());
     has_ended.store(true, Ordering::Relaxed);
-    let (client, mut took, failed) = pushing.join().expect("it does not panic");
+    let (client, mut took, failed) = pushing.join().expect("the pushing thread panicked");
     happened?;
     took.sort();
     let at = |share: f64| took[((took.len() - 1) as f64 * share) as usize].as_secs_f64() * 1e3;
@@ -68,7 +67,7 @@ pub(crate) fn measure(
     Ok(client)
 }
 
-/// Cores that all nodes together use while something happens, and how long that takes.
+/// Runs `action`, and returns the average number of cores that all nodes used, and its duration.
 pub(crate) fn cores(
     fleet: &Fleet,
     happens: impl FnOnce() -> Result<()>,

@@ -1,4 +1,4 @@
-//! gRPC requests, encoded in advance, each with the response that it must get.
+//! gRPC requests that are encoded in advance, each with its expected response.
 
 use anyhow::{Result, ensure};
 use bytes::{Buf, BufMut, Bytes, buf::Chain};
@@ -209,7 +209,7 @@ fn succeeded(status: &Option<Status>) -> Result<()> {
     Ok(())
 }
 
-/// The gRPC prefix of an uncompressed message.
+/// Returns the gRPC prefix of an uncompressed message.
 fn prefix(length: usize) -> Vec<u8> {
     let mut prefix = vec![0];
     prefix.put_u32(length as u32);

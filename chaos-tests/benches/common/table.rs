@@ -68,7 +68,7 @@ impl Figures {
     }
 }
 
-/// Returns the 99th percentile of at least one time, in milliseconds.
+/// Returns the 99th percentile of `times` in milliseconds. `times` must not be empty.
 pub(crate) fn p99_ms(mut times: Vec<Duration>) -> f64 {
     times.sort();
     times[times.len() * 99 / 100].as_secs_f64() * 1e3

@@ -1,4 +1,4 @@
-//! Requests and rate of archiving, and a pull from the bucket beside a local pull.
+//! The request count and rate of archiving, and a pull from the bucket compared with a local pull.
 
 use std::time::Instant;
 

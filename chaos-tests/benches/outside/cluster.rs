@@ -16,7 +16,7 @@ use crate::common::{imported_tree::ImportedTree, launcher::Cluster, table::Figur
 /// Timeout of a copy or a round of archiving.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Of the measured cluster; there is one at a time.
+/// Directory of the measured cluster. Only one runs at a time.
 const DIRECTORY: &str = "measured";
 
 /// The configuration of one round.
@@ -24,7 +24,7 @@ const DIRECTORY: &str = "measured";
 pub(super) struct Setup<'a> {
     pub(super) trial: &'a Trial,
     pub(super) nodes: usize,
-    /// `api.memory_bytes`, unless it has its default.
+    /// The value of `api.memory_bytes` in MiB, or `None` for the default.
     pub(super) memory_mib: Option<u64>,
 }
 
@@ -102,7 +102,7 @@ pub(super) fn push_and_settle(tree: &ImportedTree, cluster: &mut Cluster) -> Res
     cluster.settle()
 }
 
-/// Seconds that BuildStream takes to pull an artifact into an empty cache, its own start included.
+/// Returns the seconds that BuildStream takes to start and pull an artifact into an empty cache.
 pub(super) fn pull_seconds(tree: &ImportedTree, url: &str) -> Result<f64> {
     let start = Instant::now();
     tree.pull(&Remotes::artifacts(url), || start.elapsed().as_secs_f64())

@@ -1,5 +1,5 @@
-//! Cost of reaching beyond one cluster: pulls through a mirror, archiving to a bucket, and pulls
-//! from it, with real BuildStream and SeaweedFS on loopback.
+//! Benchmark of pulls through a mirror, archiving to a bucket, and pulls from the bucket, with real
+//! BuildStream and SeaweedFS on loopback.
 //!
 //! Every round starts new nodes, and each measurement waits until background work has ended.
 //! docs/performance.md has the command and the results.
@@ -29,12 +29,13 @@ use self::{
     files::Contents,
 };
 
-/// A last resort: each step has its own timeout.
+/// Overall timeout. Each step also has its own.
 const TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
 
 const MIB: f64 = (1 << 20) as f64;
 
-/// Measure mirrors and the archive. WEIR_PROGRAM selects the weir, and data is stored under TMPDIR
+/// Measure mirrors and the archive. WEIR_PROGRAM selects the weir binary, and data is stored under
+/// TMPDIR
 #[derive(Parser)]
 struct Arguments {
     /// Parts to measure; both by default
@@ -42,10 +43,10 @@ struct Arguments {
     /// Use this directory as the artifact, instead of generated files. Give an absolute path
     #[arg(long, value_name = "DIR")]
     tree: Option<PathBuf>,
-    /// Size of the generated files
+    /// Total size of the generated files, in MiB
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..))]
     mib: u16,
-    /// Nodes of the mirror and of the archiving cluster
+    /// Number of nodes in the mirror and in the archiving cluster
     #[arg(long, default_value = "1")]
     nodes: NonZeroUsize,
     /// Report the medians of this many rounds
@@ -54,16 +55,16 @@ struct Arguments {
     /// Also measure one round with this api.memory_bytes; 0 for none
     #[arg(long, value_name = "MIB", default_value_t = 64)]
     small_memory: u64,
-    /// Cargo passes it.
+    /// Passed by Cargo, and ignored.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// Pulls through a mirror beside direct pulls
+    /// Pulls through a mirror, compared with direct pulls
     Mirror,
-    /// Archiving, and pulls from the bucket beside local pulls
+    /// Archiving, and pulls from the bucket compared with local pulls
     Archive,
 }
 

@@ -1,4 +1,4 @@
-//! A first pull through an empty mirror, beside a direct pull from its upstream.
+//! A first pull through an empty mirror, compared with a direct pull from its upstream.
 
 use anyhow::{Context, Result};
 use weir_chaos_tests::{
@@ -56,7 +56,7 @@ impl<'a> Upstream<'a> {
             Ok(mirror.fleet.refs(0)?.pop())
         })?;
         let first_requests = blob_requests(&mirror.fleet)?;
-        // Not timed, so compression may still be running.
+        // This pull is not timed, so it need not wait for compression to finish.
         pull_seconds(self.tree, mirror.url())?;
         let second_requests = blob_requests(&mirror.fleet)? - first_requests;
 
@@ -76,7 +76,7 @@ impl<'a> Upstream<'a> {
     }
 }
 
-/// Blob requests that all nodes have sent to the upstream.
+/// Returns the number of blob requests that all nodes have sent to the upstream.
 fn blob_requests(fleet: &Fleet) -> Result<f64> {
     let of_node = |node| {
         let (_, rows) = report(fleet, node, &["upstream", "list"])?;

@@ -19,26 +19,25 @@ use anyhow::Result;
 use clap::{Parser, ValueEnum};
 use weir_chaos_tests::{Trial, harness::fleet::Fleet};
 
-/// Log entries between snapshots: more than are pushed before the line that measures a snapshot.
+/// Log entries between snapshots. It exceeds the number of pushes before a snapshot is measured.
 const SNAPSHOT_ENTRIES: usize = 15_000;
 
-/// Ends a benchmark that hangs.
 const TIMEOUT: Duration = Duration::from_secs(20_000);
 
-/// Measure a cluster with many refs or many releases. WEIR_PROGRAM selects the weir
+/// Measure a cluster with many refs or many releases. WEIR_PROGRAM selects the weir binary
 #[derive(Parser)]
 struct Arguments {
     /// What to measure
     #[arg(default_value = "pushes")]
     part: Part,
-    /// Refs that the cluster begins with, for `pushes` and `revert`. Ten million take 30 GB of disk
+    /// Initial number of refs, for `pushes` and `revert`. Ten million take 30 GB of disk
     #[arg(long, env = "WEIR_REFS", default_value = "1000000")]
     refs: NonZeroUsize,
     #[command(flatten)]
     releases: releases::ReleasesArgs,
     #[command(flatten)]
     revert: revert::RevertArgs,
-    /// Cargo passes it.
+    /// Passed by Cargo, and ignored.
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -62,7 +61,7 @@ fn main() {
     });
 }
 
-/// Peak resident memory of the node that has had most.
+/// Returns the highest peak resident memory of any node, in MiB.
 fn memory_mib(fleet: &Fleet) -> Result<u64> {
     let mut nodes = fleet.healthy().into_iter();
     nodes.try_fold(0, |most, node| {

@@ -1,8 +1,7 @@
-//! Benchmark of pushes and starts in a cluster with many refs: three nodes and then a
-//! fourth, each a process of its own, all on this machine.
+//! Benchmark of pushes and starts in a cluster with many refs. Three nodes, and later a fourth, run
+//! as separate processes on this machine.
 //!
-//! Prints one table. Pushes come at a steady pace, so that figures tell of delays
-//! and not of what the machine can do.
+//! Pushes are sent at a steady rate, so the table shows delays, not the capacity of the machine.
 
 use std::{
     fs, thread,
@@ -28,10 +27,10 @@ use weir_chaos_tests::{
 use super::{SNAPSHOT_ENTRIES, memory_mib, timed};
 use crate::common::pushes::{KEEP_ALL, cores, measure, print_head};
 
-/// Measured time of each line that has no end of its own.
+/// Duration of each measurement that does not end with an event.
 const MEASURED: Duration = Duration::from_secs(20);
 
-/// Time limit for a node to join with all refs.
+/// Timeout for a node to join and receive all refs.
 const JOIN_LIMIT: Duration = Duration::from_secs(3_600);
 
 pub(super) fn run(trial: &Trial, refs: usize) -> Result<()> {
@@ -54,7 +53,7 @@ pub(super) fn run(trial: &Trial, refs: usize) -> Result<()> {
     Ok(())
 }
 
-/// Prints how long the first node takes to serve again, however it has ended.
+/// Prints how long the first node takes to serve again after a stop, a kill and a power cut.
 fn measure_starts(fleet: &mut Fleet) -> Result<()> {
     let start = |fleet: &mut Fleet, after: &str| {
         let (refs, blob) = timed(|| {
@@ -69,7 +68,7 @@ fn measure_starts(fleet: &mut Fleet) -> Result<()> {
     fleet.kill(0);
     start(fleet, "a kill")?;
     fleet.kill(0);
-    // The marker of the applied state ends in the id of the machine's boot.
+    // The marker of the applied state ends in the boot ID, so changing it simulates a reboot.
     for entry in fs::read_dir(fleet.node(0).data().join("state"))? {
         let marker = entry?.path();
         if marker.is_file() {
@@ -79,7 +78,7 @@ fn measure_starts(fleet: &mut Fleet) -> Result<()> {
     start(fleet, "a power cut")
 }
 
-/// Prints the latency of pushes through the second node while refs are moved.
+/// Prints the latency of pushes through the second node during background work on the refs.
 fn measure_pushes(fleet: &mut Fleet) -> Result<()> {
     print_head();
     let digest = Digest::of(&PREPARED_BLOB);
@@ -91,7 +90,7 @@ fn measure_pushes(fleet: &mut Fleet) -> Result<()> {
     let (quiet, _) = cores(fleet, wait)?;
     let pusher = measure(pusher, digest, "quiet", wait)?;
     fleet.set_retention(KEEP_ALL)?;
-    // Without pushes, whose cost varies by more than that of a pass.
+    // This is measured without pushes, because their cost varies by more than a pass costs.
     let (busy, _) = cores(fleet, wait)?;
     let pusher = measure(pusher, digest, "during a retention pass", wait)?;
     fleet.set_retention("# no rules")?;
@@ -105,7 +104,7 @@ fn measure_pushes(fleet: &mut Fleet) -> Result<()> {
     })?;
     push_until_snapshot(fleet)?;
     measure(pusher, digest, "while snapshots are written", || {
-        // With very many refs the next one is due before one has ended.
+        // With very many refs, the next snapshot is due before the previous one has finished.
         let end = Instant::now() + 3 * MEASURED;
         until("the snapshots", JOIN_LIMIT, || {
             Ok((!is_writing_refs(fleet) || Instant::now() > end).then_some(()))
@@ -118,7 +117,7 @@ fn measure_pushes(fleet: &mut Fleet) -> Result<()> {
     Ok(())
 }
 
-/// Makes a node that joins, and waits until it has caught up.
+/// Adds a node, and waits until it has caught up.
 fn join(fleet: &mut Fleet) -> Result<usize> {
     let node = fleet.make()?;
     fleet.join(node)?;
@@ -127,9 +126,9 @@ fn join(fleet: &mut Fleet) -> Result<usize> {
     Ok(node)
 }
 
-/// Waits until a node is a member that has caught up, and knows it.
+/// Waits until a node has caught up and reports itself as an active member.
 fn wait_for(fleet: &mut Fleet, node: usize) -> Result<()> {
-    // First, since asking for the status starts a process each time.
+    // Wait for the refs first, because each status query starts a process.
     fleet.wait_prepared_refs(node)?;
     let name = fleet.node(node).name.clone();
     until(format!("{name} to be active"), JOIN_LIMIT, || {
@@ -141,7 +140,7 @@ fn wait_for(fleet: &mut Fleet, node: usize) -> Result<()> {
     })
 }
 
-/// Starts a node; how long it takes until it serves a blob.
+/// Starts a node, and returns the time until it serves a blob.
 fn until_served(fleet: &mut Fleet, node: usize) -> Result<Duration> {
     let digest = Digest::of(&PREPARED_BLOB);
     let began = Instant::now();
@@ -168,7 +167,7 @@ fn push_until_snapshot(fleet: &Fleet) -> Result<()> {
     })
 }
 
-/// `true` while any node writes a snapshot, or a table of its refs.
+/// Returns whether any node is writing a snapshot or a table of its refs.
 fn is_writing_refs(fleet: &Fleet) -> bool {
     let list = |dir| {
         fs::read_dir(dir)

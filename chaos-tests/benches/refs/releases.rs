@@ -24,7 +24,7 @@ use crate::common::table::median;
 /// The time of a single pin is noisy, so each figure is the median of this many consecutive pins.
 const WINDOW: usize = 21;
 
-/// The number of lines that show the progress.
+/// Number of progress lines to print.
 const LINES: usize = 10;
 
 #[derive(Args)]
@@ -35,7 +35,7 @@ pub(super) struct ReleasesArgs {
     /// Artifacts that all releases share
     #[arg(long, default_value_t = 1_000)]
     artifacts: usize,
-    /// Further artifacts that each release has for itself
+    /// Additional artifacts that are unique to each release
     #[arg(long, default_value_t = 1)]
     own_artifacts: usize,
     /// The node's memory limit, for `releases`
@@ -100,7 +100,8 @@ fn push(client: &BlockingClient, name: String) -> Result<String> {
     Ok(element.strong_key + "\n")
 }
 
-/// Pins a release, and returns the time. The fleet's own commands would each leave a log file.
+/// Pins a release, and returns the elapsed time. It runs the command directly, because
+/// `Fleet::weir` would leave a log file for each pin.
 fn pin(fleet: &Fleet, number: usize, keys: &str) -> Result<Duration> {
     let mut command = Command::new(program::weir(fleet.trial())?);
     command

@@ -29,7 +29,7 @@ pub(super) struct RevertArgs {
     /// Refs that the bad writer replaces, for `revert`
     #[arg(long, default_value = "10000")]
     bad_refs: NonZeroUsize,
-    /// Nodes of the cluster, for `revert`
+    /// Number of nodes, for `revert`
     #[arg(long, default_value = "3")]
     nodes: NonZeroUsize,
 }

@@ -1,4 +1,4 @@
-//! A control group with a memory limit, below the one of this process.
+//! A cgroup with a memory limit, created as a child of this process's cgroup.
 
 use std::{
     fs, io,
@@ -6,7 +6,7 @@ use std::{
     process,
 };
 
-/// Removed when it is dropped, which takes that its processes have ended.
+/// A cgroup that is removed when it is dropped. Its processes must have exited by then.
 pub(super) struct Cgroup {
     parent: PathBuf,
     own: PathBuf,
@@ -33,7 +33,7 @@ impl Cgroup {
         Ok(group)
     }
 
-    /// The processes that `start` creates are in the group.
+    /// Calls `start` so that the processes it creates are in the cgroup.
     pub(super) fn starting<T>(&self, start: impl FnOnce() -> T) -> io::Result<T> {
         enter(&self.own)?;
         let started = start();

@@ -1,4 +1,4 @@
-//! The same calls on each protocol.
+//! A client that makes the same calls over each protocol.
 
 use std::{future::pending, sync::LazyLock, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::common::{
     requests::Request,
 };
 
-/// What a slow upload announces, and what it sends each second.
+/// The declared size of a slow upload, and the bytes that it sends per second.
 const SLOW_BYTES: usize = 64 * MIB;
 const SLOW_RATE: usize = 16 * KIB;
 
@@ -59,7 +59,8 @@ impl Client {
         })
     }
 
-    /// A client for another call at the same time: on the same connection, if that can carry it.
+    /// Returns a client for a concurrent call. It shares the connection if the protocol allows
+    /// that.
     pub(super) fn another(&self, address: &Address) -> impl Future<Output = Result<Self>> + use<> {
         let (address, shared) = match self {
             Self::Grpc(grpc) => (address.clone(), Ok(grpc.clone())),
@@ -73,7 +74,7 @@ impl Client {
         }
     }
 
-    /// The cheapest call that finds a small blob.
+    /// Looks up a small blob with the cheapest call that the protocol has.
     pub(super) async fn look_up(&mut self, digest: Digest) -> Result<()> {
         let Self::Grpc(grpc) = self else {
             return self.download(digest).await;
@@ -103,7 +104,7 @@ impl Client {
         Ok(())
     }
 
-    /// Uploads slowly until it is dropped; calls `begun` once the first bytes are sent.
+    /// Uploads slowly until the future is dropped. Calls `begun` once the first bytes are sent.
     pub(super) async fn trickle(self, begun: impl FnOnce()) -> Result<()> {
         let digest = Digest {
             size: SLOW_BYTES as u64,
@@ -139,7 +140,7 @@ impl Client {
         bail!("a slow upload has reached its end")
     }
 
-    /// Begins a download, calls `begun` at the head of its response, and reads no more.
+    /// Starts a download, calls `begun` when the response headers arrive, and reads nothing more.
     pub(super) async fn stall(self, digest: Digest, begun: impl FnOnce()) -> Result<()> {
         match self {
             Self::Http(protocol, mut http) => {
@@ -166,7 +167,7 @@ impl Client {
     }
 }
 
-/// Uploads so many new blobs in one call.
+/// Uploads `blobs` new blobs in one call.
 pub(super) async fn upload_batch(grpc: &Grpc, blobs: usize, length: usize) -> Result<()> {
     let blobs = Vec::from_iter((0..blobs).map(|_| Blob::unique(length)));
     grpc.call(&Request::batch_update(&blobs)).await

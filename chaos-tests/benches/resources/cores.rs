@@ -1,6 +1,6 @@
-//! Half of the cores for the node and half for its clients, as if they were on two machines.
+//! Assigns half of the cores to the node and half to its clients, as if they ran on two machines.
 //!
-//! On shared cores, the kernel's scheduler would decide how long a modest client waits, not the node.
+//! On shared cores, a modest client's latency would depend on the kernel's scheduler, not the node.
 
 use anyhow::{Result, ensure};
 use rustix::{
@@ -9,7 +9,7 @@ use rustix::{
 };
 use tokio::runtime::{Builder, Runtime};
 
-/// The calling thread has all cores again when this is dropped.
+/// A split of the cores. Dropping it gives the calling thread all cores again.
 pub(super) struct Cores {
     all: CpuSet,
     node: CpuSet,
@@ -29,7 +29,7 @@ impl Cores {
         Ok(Self { all, node, clients })
     }
 
-    /// The processes that `start` creates run on the cores of the node.
+    /// Calls `start` so that the processes it creates run on the node's cores.
     pub(super) fn starting<T>(&self, start: impl FnOnce() -> Result<T>) -> Result<T> {
         sched_setaffinity(None, &self.node)?;
         let started = start();
@@ -37,9 +37,13 @@ impl Cores {
         started
     }
 
-    /// A runtime for other clients, which yield their cores to the calling thread.
+    /// Returns a runtime for background clients, whose threads have a lower priority than the
+    /// caller.
     pub(super) fn background(&self) -> Result<Runtime> {
-        let lower = || setpriority_process(Some(gettid()), 19).expect("anybody may yield");
+        let lower = || {
+            setpriority_process(Some(gettid()), 19)
+                .expect("lowering a priority needs no privileges")
+        };
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(self.clients.count() as usize);
         Ok(builder.enable_all().on_thread_start(lower).build()?)
@@ -48,6 +52,6 @@ impl Cores {
 
 impl Drop for Cores {
     fn drop(&mut self) {
-        sched_setaffinity(None, &self.all).expect("it had them before");
+        sched_setaffinity(None, &self.all).expect("the thread had these cores before");
     }
 }

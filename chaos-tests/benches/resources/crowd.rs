@@ -1,4 +1,4 @@
-//! Clients in the background of a measurement. They end when their crowd is dropped.
+//! Background clients of a measurement. They stop when their `Crowd` is dropped.
 
 use std::{ops::Range, time::Duration};
 
@@ -16,10 +16,10 @@ use super::{
     node::Node,
 };
 
-/// Slow uploads of each caller, and as many stalled downloads.
+/// Number of slow uploads, and also of stalled downloads, per caller.
 pub(super) const TRANSFERS: usize = 50;
 
-/// Of a call that is measured, and of the start of a transfer.
+/// Timeout of a measured call, and of the start of a transfer.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -41,7 +41,7 @@ impl Crowd {
         callers: Range<usize>,
         blob: Digest,
     ) -> Result<()> {
-        // Spreads the uploads over the second in which each sends once.
+        // Each upload sends once per second, so stagger their starts to spread the load.
         let (mut pace, mut beginning) = (interval(Duration::from_millis(2)), Vec::new());
         for address in callers.map(|number| node.caller(number)) {
             let first = match Client::connect(&address, protocol).await {
@@ -64,12 +64,12 @@ impl Crowd {
                 beginning.push(has_begun);
             }
         }
-        // If one fails instead, its task says why.
+        // If a transfer fails to start, its task reports the reason.
         timeout(CALL_TIMEOUT, join_all(beginning)).await?;
         Ok(())
     }
 
-    /// The clients that are still at work.
+    /// Returns the number of clients that are still running.
     pub(super) fn active(&mut self) -> usize {
         while let Some(ended) = self.tasks.try_join_next() {
             self.failures
@@ -78,7 +78,7 @@ impl Crowd {
         self.tasks.len()
     }
 
-    /// Ends all clients; fails if one has failed.
+    /// Stops all clients, and fails if any of them has failed.
     pub(super) async fn end(mut self) -> Result<()> {
         self.active();
         self.tasks.shutdown().await;

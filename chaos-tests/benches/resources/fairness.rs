@@ -1,4 +1,4 @@
-//! A modest caller beside slow ones, and beside a greedy one.
+//! The effect of slow callers, and of a greedy caller, on a modest caller.
 
 use std::time::{Duration, Instant};
 
@@ -22,13 +22,13 @@ use crate::common::{
     table::{Table, number, p99_ms},
 };
 
-/// Between two calls whose latency is measured.
+/// Pause between calls whose latency is measured.
 const PACE: Duration = Duration::from_millis(2);
 
-/// In which 1,000 downloads fill their sockets.
+/// Time for 1,000 stalled downloads to fill their socket buffers.
 const STALL_TIME: Duration = Duration::from_secs(3);
 
-/// What a caller does again and again.
+/// The call that a caller repeats.
 #[derive(Clone, Copy)]
 enum Work {
     Lookup(Digest),
@@ -37,7 +37,7 @@ enum Work {
 }
 
 impl Work {
-    /// Returns the time of the call.
+    /// Makes the call once, and returns its duration.
     async fn once(self, client: &mut Client) -> Result<Duration> {
         let mut start = Instant::now();
         let call = async {
@@ -82,7 +82,7 @@ pub(super) fn beside_slow(trial: &Trial, time: Duration) -> Result<Table> {
         let idle = measure();
         let (mut crowd, callers) = (Crowd::default(), 1..1 + 1_000 / TRANSFERS);
         runtime.block_on(crowd.add_slow(&node, protocol, callers, large))?;
-        // Not measured: until their sockets are full, the downloads are fast and take the whole core.
+        // Until their socket buffers are full, the downloads are fast and use the whole core.
         std::thread::sleep(STALL_TIME);
         let beside = measure();
         runtime.block_on(crowd.end())?;
@@ -96,7 +96,7 @@ pub(super) fn beside_slow(trial: &Trial, time: Duration) -> Result<Table> {
     Ok(Table { columns, rows })
 }
 
-/// In milliseconds. Fails if a call does.
+/// Returns the 99th percentile latency in milliseconds. Fails if any call fails.
 async fn p99(address: &Address, protocol: Protocol, work: Work, time: Duration) -> Result<f64> {
     let (mut client, end) = (
         Client::connect(address, protocol).await?,
@@ -129,7 +129,7 @@ pub(super) fn beside_greedy(trial: &Trial, time: Duration) -> Result<Table> {
     ] {
         let alone = own.block_on(rate(&modest, work, time))?;
         let crowd = runtime.block_on(flood(&greedy, work))?;
-        // Not measured: the greedy caller fills the node.
+        // Warm up while the greedy caller saturates the node.
         own.block_on(rate(&modest, work, time / 4))?;
         let beside = own.block_on(rate(&modest, work, time))?;
         runtime.block_on(crowd.end())?;
@@ -146,7 +146,7 @@ pub(super) fn beside_greedy(trial: &Trial, time: Duration) -> Result<Table> {
     Ok(Table { columns, rows })
 }
 
-/// Calls per second of a caller with four in flight.
+/// Returns the calls per second of a caller that has four calls in flight.
 async fn rate(address: &Address, work: Work, time: Duration) -> Result<f64> {
     let (first, start) = (
         Client::connect(address, Protocol::Grpc).await?,
@@ -164,7 +164,7 @@ async fn rate(address: &Address, work: Work, time: Duration) -> Result<f64> {
     Ok(calls / start.elapsed().as_secs_f64())
 }
 
-/// A caller with 1,000 calls in flight, on ten connections.
+/// Starts a caller that has 1,000 calls in flight on ten connections.
 async fn flood(address: &Address, work: Work) -> Result<Crowd> {
     let mut crowd = Crowd::default();
     for _ in 0..10 {

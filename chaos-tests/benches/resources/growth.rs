@@ -1,4 +1,4 @@
-//! Time per request and memory at two sizes, of which one is ten times the other.
+//! Time per request and memory at two scales, one ten times the other.
 
 use std::time::{Duration, Instant};
 
@@ -19,13 +19,13 @@ use crate::common::{
     table::{Table, median, number},
 };
 
-/// Requests whose median time is reported.
+/// Number of requests whose median time is reported.
 const SAMPLES: usize = 1_000;
 
-/// Time in which idle connections give their buffers back, and the allocator returns them.
+/// Time for idle connections to free their buffers, and for the allocator to release the memory.
 const SETTLING: Duration = Duration::from_secs(5);
 
-/// Microseconds per request, and bytes of memory above those of the new node.
+/// Microseconds per request, and the growth of the node's memory in bytes.
 type Figures = (f64, f64);
 
 pub(super) fn measure(trial: &Trial, runtime: &Runtime) -> Result<Table> {
@@ -60,7 +60,7 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime) -> Result<Table> {
     })
 }
 
-/// Each has made an upload and a download that fill its buffers.
+/// Measures idle connections, each after an upload and a download that fill its buffers.
 async fn connections(node: &Node, protocol: Protocol, count: usize) -> Result<Vec<Figures>> {
     let small = stored(&node.caller(0), protocol, KIB).await?;
     let mut client = Client::connect(&node.caller(0), protocol).await?;
@@ -100,7 +100,7 @@ async fn blobs(node: &Node, count: usize) -> Result<Vec<Figures>> {
     Ok(figures)
 }
 
-/// The request is a read of the key.
+/// Measures overwrites of one key. The timed request is a read of that key.
 async fn overwrites(node: &Node, count: usize) -> Result<Vec<Figures>> {
     const KEY: &str = "/kv/bench/overwritten";
     let mut http = Http::connect(&node.caller(0)).await?;

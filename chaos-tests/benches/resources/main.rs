@@ -1,4 +1,4 @@
-//! What slow and greedy clients cost the others, and the memory that they take on a node.
+//! The effect of slow and greedy clients on other clients and on the memory of a node.
 //!
 //! docs/performance.md has the command and the results.
 
@@ -23,10 +23,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use weir_chaos_tests::Trial;
 
-/// A last resort: each call has its own timeout.
+/// Overall timeout. Each call also has its own.
 const TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Measure one node beside slow and greedy clients. WEIR_PROGRAM selects the weir
+/// Measure one node under slow and greedy clients. WEIR_PROGRAM selects the weir binary
 #[derive(Parser)]
 struct Arguments {
     /// Parts to measure; all by default
@@ -34,18 +34,18 @@ struct Arguments {
     /// Duration of each measurement
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Cargo passes it.
+    /// Passed by Cargo, and ignored.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// Small calls beside slow uploads and stalled downloads
+    /// Small calls during slow uploads and stalled downloads
     Slow,
-    /// A caller with few calls beside one with many
+    /// A caller with few concurrent calls competing with one that has many
     Greedy,
-    /// Peak memory under a limit, with all of these, a mirror and an archive
+    /// Peak memory under a limit, with slow and greedy clients, a mirror and an archive
     Peak,
     /// Ten times the connections, blobs and overwrites
     Growth,

@@ -11,13 +11,13 @@ use weir_chaos_tests::{
 use super::cgroup::Cgroup;
 use crate::common::{KIB, client::Address, launcher::Cluster};
 
-/// Of the measured node; there is one at a time.
+/// Directory of the measured node. Only one runs at a time.
 const DIRECTORY: &str = "measured";
 
 /// Maximum number of bytes of a response that arrive before a client reads them.
 const WINDOW: u32 = 256 * KIB as u32;
 
-/// Its files are deleted when it is dropped.
+/// A running node, whose files are deleted when it is dropped.
 pub(super) struct Node {
     pub(super) cluster: Cluster,
     pub(super) cgroup: Option<Cgroup>,
@@ -29,7 +29,8 @@ impl Node {
         Self::new(Cluster::start(trial, options())?, None)
     }
 
-    /// In a control group with this memory limit, or else with the limit as a setting.
+    /// Starts a node in a cgroup with this memory limit. If no cgroup can be created, it passes the
+    /// limit as a setting.
     pub(super) fn within(trial: &Trial, limit: usize) -> Result<Self> {
         let node = if let Ok(cgroup) = Cgroup::create(limit) {
             let cluster = cgroup.starting(|| Cluster::start(trial, options()))??;
@@ -60,7 +61,8 @@ impl Node {
         })
     }
 
-    /// Each number is another caller, with an address of its own.
+    /// Returns the node's address for the caller with this number. Each caller has its own source
+    /// IP.
     pub(super) fn caller(&self, number: usize) -> Address {
         let first = Ipv4Addr::new(127, 0, 1, 1).to_bits();
         let mut address = self.address.clone();
@@ -68,7 +70,7 @@ impl Node {
         address
     }
 
-    /// Resident bytes of heap and stacks.
+    /// Returns the resident bytes of the heap and stacks.
     pub(super) fn memory(&self) -> Result<f64> {
         Ok(self.cluster.fleet.usage(0)?.anonymous_bytes as f64)
     }

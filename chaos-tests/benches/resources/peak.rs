@@ -1,6 +1,6 @@
 //! Peak memory of a node with a memory limit, under all kinds of clients at once.
 //!
-//! A small node cannot serve them all, so the table says how many it took.
+//! A small node cannot serve all of them, so the table also shows how many it accepted.
 
 use std::{
     sync::{
@@ -40,11 +40,11 @@ use crate::common::{
     table::{Table, number},
 };
 
-/// The artifacts of the upstream.
+/// The number and size of the upstream's artifacts.
 const ARTIFACTS: usize = 16;
 const ARTIFACT_BYTES: usize = 24 * MIB;
 
-/// Callers with slow transfers, on each protocol.
+/// Number of callers with slow transfers, per protocol.
 const SLOW_CALLERS: usize = 7;
 
 /// Calls in flight of the greedy callers: batches, uploads, chunked uploads and downloads.
@@ -148,7 +148,7 @@ fn uri(number: usize) -> String {
     format!("urn:artifact:{number}")
 }
 
-/// Pulls an artifact that only the upstream has. Like a build, it tries again after a rejection.
+/// Pulls an artifact that only the upstream has. Like a build, it retries after a rejection.
 async fn mirror(grpc: Grpc, number: usize, digest: Digest, bytes: Arc<AtomicUsize>) -> Result<()> {
     let request = Request::fetch(uri(number));
     let pull = async || {

@@ -16,7 +16,7 @@ impl Http {
         Ok(Self(BufStream::new(address.connect_tls("http/1.1").await?)))
     }
 
-    /// Sends the head of a request that announces `length` bytes, and the first of them.
+    /// Sends the headers of a request with a body of `length` bytes, followed by `first`.
     pub(super) async fn begin(
         &mut self,
         method: &str,
@@ -36,7 +36,7 @@ impl Http {
         Ok(self.0.flush().await?)
     }
 
-    /// Reads the head of a successful response; returns the length of its body.
+    /// Reads the headers of a successful response, and returns the length of its body.
     pub(super) async fn head(&mut self) -> Result<usize> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
@@ -52,7 +52,7 @@ impl Http {
         Ok(length.map_or(Ok(0), str::parse)?)
     }
 
-    /// Returns the length of the response's body.
+    /// Sends a request, reads the whole response, and returns the length of its body.
     pub(super) async fn exchange(
         &mut self,
         method: &str,

@@ -1,4 +1,5 @@
-//! The disk space and the traffic that compression and chunking save, beside another build of `weir`.
+//! The disk space and traffic that compression and chunking save, compared with another build of
+//! `weir`.
 //!
 //! Every measurement starts new nodes with the default configuration, and only one side runs at a
 //! time. To compare the request rates of two builds, run the `cluster` benchmark with `--baseline`.
@@ -18,10 +19,10 @@ use weir_chaos_tests::Trial;
 
 use self::{server::Sides, sizes::Report};
 
-/// A bound for a hang; all topics together take some minutes.
+/// Overall timeout. All topics together take a few minutes.
 const LIMIT: Duration = Duration::from_secs(3_600);
 
-/// Measure compression and deduplication. Nodes keep their data in the directory that TMPDIR names
+/// Measure compression and deduplication. Data is stored under TMPDIR
 #[derive(Parser)]
 struct Arguments {
     /// Topics to measure; all of them by default
@@ -36,7 +37,7 @@ struct Arguments {
     #[arg(long, num_args = 2, value_names = ["FIRST", "SECOND"], required_if_eq("topics", "images"))]
     images: Vec<PathBuf>,
 
-    /// Cargo passes it.
+    /// Passed by Cargo, and ignored.
     #[arg(long, hide = true)]
     bench: bool,
 }

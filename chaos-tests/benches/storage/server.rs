@@ -19,7 +19,7 @@ use crate::common::{
     requests::Request,
 };
 
-/// The two programs.
+/// The binaries of the baseline and of this build.
 pub(super) struct Sides {
     trial: Trial,
     programs: [PathBuf; 2],
@@ -75,7 +75,7 @@ impl Server {
         }
     }
 
-    /// Bytes that the blobs of one node take on disk by its own account, on average.
+    /// Returns the mean size of a node's blobs on disk, as the nodes report it.
     pub(super) fn stored_bytes(&self) -> Result<f64> {
         let nodes = self.cluster.fleet.members();
         let stored = |node: &usize| {
@@ -86,14 +86,15 @@ impl Server {
         Ok(nodes.iter().map(stored).sum::<Result<f64>>()? / nodes.len() as f64)
     }
 
-    /// The same as the file system counts it, with the unused rest of the open segment (64 MiB).
+    /// Returns the mean size of a node's blobs as the file system counts it. That includes the
+    /// unused part of the open segment (64 MiB).
     pub(super) fn allocated_bytes(&self) -> f64 {
         let nodes = self.cluster.fleet.nodes();
         let stores = nodes.iter().map(|node| node.data().join("blobs"));
         stores.map(|store| disk_bytes(&store)).sum::<u64>() as f64 / nodes.len() as f64
     }
 
-    /// Bytes that all nodes have sent to each other. The baseline does not count them.
+    /// Returns the bytes that the nodes have sent to each other. The baseline does not count them.
     pub(super) fn peer_bytes(&self) -> Result<Option<f64>> {
         if self.side == Side::Baseline {
             return Ok(None);

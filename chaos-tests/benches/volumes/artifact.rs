@@ -142,7 +142,7 @@ fn split<'a>(blobs: impl Iterator<Item = &'a Blob>) -> (Vec<Vec<Blob>>, Vec<Blob
     (batches, streams)
 }
 
-/// Calls `work` for each item, on `jobs` threads that have a client each.
+/// Calls `work` for each item, on `jobs` threads that each have their own client.
 pub(super) fn in_parallel<T>(
     url: &str,
     jobs: usize,

@@ -72,7 +72,7 @@ impl Cluster {
         self.volumes[node].mount()
     }
 
-    /// Kills a node, and joins it again with an empty volume. It is not started.
+    /// Kills a node, and joins it again with an empty volume, without starting it.
     pub(super) fn replace_volume(&mut self, node: usize) -> Result<()> {
         self.fleet.kill(node);
         let volume = &mut self.volumes[node];
@@ -88,8 +88,9 @@ impl Cluster {
         Ok(self.fleet.metric(node, "weir_store_bytes", "blobs")? as u64)
     }
 
-    /// Runs `work` with nothing in the page cache, and adds a row for the busiest device. `work`
-    /// returns the number of bytes whose sequential transfer it is compared with, if any.
+    /// Runs `work` with an empty page cache, and adds a row for the busiest device. If `work`
+    /// returns a number of bytes, the row compares the device time with a sequential transfer of
+    /// that size.
     pub(super) fn measure(
         &mut self,
         name: &str,

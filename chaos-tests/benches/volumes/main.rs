@@ -45,7 +45,7 @@ struct Arguments {
     /// numbered piece of at most 4 KiB of the files
     #[arg(long, default_value_t = 500_000)]
     blobs: usize,
-    /// Cargo passes it.
+    /// Passed by Cargo, and ignored.
     #[arg(long, hide = true)]
     bench: bool,
 }

@@ -1,6 +1,6 @@
 //! Nodes whose addresses change.
 //!
-//! Protects: they find each other through any one known address or seed.
+//! Protects: the nodes find each other again through any one known address or seed.
 
 use std::time::Duration;
 
@@ -11,7 +11,6 @@ use weir_chaos_tests::{
     workloads::pinned_release::PinnedRelease,
 };
 
-/// A bound for a hang.
 const LIMIT: Duration = Duration::from_secs(400);
 
 const ALL: [usize; 3] = [0, 1, 2];
@@ -28,27 +27,27 @@ fn nodes_find_each_other_through_one_known_address_or_one_seed() {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let release = PinnedRelease::push(&fleet)?;
 
-        trial.step("two move, and the third keeps running");
+        trial.step("two nodes move, and the third keeps running");
         fleet.stop_all(&[0, 1])?;
         [0, 1]
             .into_iter()
             .try_for_each(|node| fleet.move_node(node))?;
         restart(&mut fleet)?;
 
-        trial.step("two move, and the third restarts");
+        trial.step("two nodes move, and the third restarts");
         fleet.kill_all(&ALL)?;
         [1, 2]
             .into_iter()
             .try_for_each(|node| fleet.move_node(node))?;
         restart(&mut fleet)?;
 
-        trial.step("all move, each to the address of another");
+        trial.step("each node moves to the address of another");
         fleet.kill_all(&ALL)?;
         fleet.exchange_ports(0, 1)?;
         fleet.exchange_ports(1, 2)?;
         restart(&mut fleet)?;
 
-        trial.step("all move, and have one seed");
+        trial.step("all nodes move, and have one seed");
         fleet.kill_all(&ALL)?;
         ALL.into_iter().try_for_each(|node| fleet.move_node(node))?;
         fleet.configure(format!("node.seeds=[{:?}]", fleet.node(2).peer()));

@@ -1,4 +1,4 @@
-//! Protects: a cluster of ten years is as safe and as cheap as a new one.
+//! Protects: a cluster that has run for ten years is as safe and as cheap to run as a new one.
 
 use weir_chaos_tests::{
     Trial,

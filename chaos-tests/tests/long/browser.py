@@ -141,7 +141,7 @@ def space():
     click("Space")
     reload_until(page, row("os"))
     click("Element")
-    # All its files are also in the image.
+    # All files of os/src are also in the image.
     expect(row("os/src").get_by_role("cell").nth(1)).to_contain_text("MiB")
     expect(row("os/src").get_by_role("cell").nth(2)).not_to_contain_text("MiB")
     look(page, "space")
@@ -201,7 +201,7 @@ def restricted():
     expect(page.get_by_role("row")).to_have_count(2)
     page.goto(f"{url}/ui/element?instance=&name=os/image")
     shows("token:contractor may not pull")
-    # The cookie is no credential for the cache itself.
+    # The cookie is not a credential for the cache itself.
     assert page.request.get(f"{url}/partner/cas/{'0' * 64}").status == 401
     press("Log out")
     expect(page.get_by_role("heading", name="Log in")).to_be_visible()

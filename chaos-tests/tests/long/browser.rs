@@ -1,9 +1,9 @@
 //! The web pages of the client port in a real browser, on a cluster that real BuildStream and Bazel
 //! have filled.
 //!
-//! Protects: a developer finds artifacts, logs, files, the cause of a rebuild and the misses of a
-//! build; hostile names stay text; and a token shows only its instance. Screenshots are left in
-//! `target/browser`.
+//! Protects: a developer can find artifacts, logs, files, the cause of a rebuild and the misses of
+//! a build; malicious names are rendered as text; and a token shows only its own instance.
+//! Screenshots are saved in `target/browser`.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -61,7 +61,7 @@ fn a_developer_clicks_through_artifacts_builds_and_space() {
         fleet.set_retention("[[rule]]\nname = 'newest'\nproject = 'os'\nkeep_last = 1\n")?;
         run_bazel(&fleet, &bazel, 0)?;
         run_bazel(&fleet, &bazel, 1)?;
-        // The next build misses an artifact that was there.
+        // Remove an artifact, so that the next build misses it.
         ask(&fleet, 0, &["ref", "rm", "--element", "broken.bst"])?;
         history.builder.forget()?;
         ensure!(
@@ -82,13 +82,13 @@ fn a_developer_clicks_through_artifacts_builds_and_space() {
              [[rule]]\nwho = 'anyone'\ninstance = 'unused'\nmay = 'pull'\n"
         );
         set_rules(&fleet, &rules)?;
-        // Without a token, its lookups are denied.
+        // This build has no token, so its lookups are denied.
         ensure!(history.build_in(&fleet, "partner", "intruder").is_err());
         chromium.run("browser", &[url, "restricted", TOKEN])
     });
 }
 
-/// Builds on a machine that has never built, through one node.
+/// Runs a Bazel build on a clean machine, through one node.
 fn run_bazel(fleet: &Fleet, bazel: &Path, node: usize) -> Result<()> {
     let trial = fleet.trial();
     let (workspace, home) = (

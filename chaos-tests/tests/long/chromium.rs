@@ -8,7 +8,6 @@ use weir_chaos_tests::{
     harness::{process::run, program, pypi, tools},
 };
 
-/// A bound for a hang.
 const SCRIPT_LIMIT: Duration = Duration::from_secs(400);
 
 const PLAYWRIGHT: &[&str] = &["playwright==1.66.1"];
@@ -32,7 +31,7 @@ impl Chromium {
         })
     }
 
-    /// Runs `NAME.py`, which leaves its screenshots in `target/NAME`.
+    /// Runs `NAME.py`, which saves its screenshots in `target/NAME`.
     pub(crate) fn run(&self, name: &str, arguments: &[&str]) -> Result<()> {
         let mut script = Command::new(&self.python);
         script

@@ -1,7 +1,7 @@
 //! The dashboard in a real browser.
 //!
-//! Protects: one node shows what clients did through all of them, and says which node is in
-//! trouble. Screenshots are left in `target/dashboard`.
+//! Protects: one node shows the activity of clients on all nodes, and shows which node is
+//! unhealthy. Screenshots are saved in `target/dashboard`.
 
 use std::time::Duration;
 
@@ -18,7 +18,6 @@ use weir_proto::reapi::ActionResult;
 
 use crate::chromium::Chromium;
 
-/// A bound for a hang.
 const LIMIT: Duration = Duration::from_secs(900);
 
 const ARTIFACT: &str = "urn:fdc:buildstream.build:2020:artifact:os/base-gcc/0123";

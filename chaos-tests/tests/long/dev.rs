@@ -11,7 +11,7 @@ use weir_chaos_tests::{
 
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// `weir dev` on a directory that it used before is the same cluster again.
+/// `weir dev` resumes the same cluster when it is started on a directory that it used before.
 #[test]
 fn a_restart_on_the_same_directory_brings_artifacts_back() {
     Trial::run("dev-restart", LIMIT, |trial| {

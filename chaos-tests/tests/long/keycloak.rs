@@ -1,7 +1,7 @@
 //! The manual's example of signing in, with a real Keycloak from Maven Central.
 //!
-//! Protects: the example works after the manual's steps, also for somebody with 400 groups, and an
-//! operator can revoke an account that they have created by its unverified address.
+//! Protects: the example works if the manual's steps are followed, even for a user with 400 groups,
+//! and an operator can revoke an account that they created by its unverified email address.
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
@@ -138,7 +138,7 @@ impl<'a> Keycloak<'a> {
         self.call("POST", "realms", &realm).map(drop)
     }
 
-    /// Takes the manual's steps. The mapper gets the defaults that Keycloak's console would show.
+    /// Follows the manual's steps. The mapper gets the defaults that Keycloak's console would show.
     fn add_scope(&self) -> Result<()> {
         let server: Value = serde_json::from_str(&self.call("GET", "serverinfo", &Value::Null)?)?;
         let kinds = server["protocolMapperTypes"]["openid-connect"].as_array();

@@ -7,10 +7,10 @@ use weir_chaos_tests::{
     workloads::busy_cluster::{BUILD_LIMIT, BusyCluster},
 };
 
-/// A trial, with an unoptimised program on a busy machine. Bounds a hang.
+/// Timeout of a trial, with a margin for an unoptimised binary on a busy machine.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// One volume after another is lost, each without warning.
+/// Two volumes are lost without warning, one after the other.
 #[test]
 fn volumes_are_lost_and_the_cluster_heals() {
     Trial::run("life-loss", LIMIT, |trial| {

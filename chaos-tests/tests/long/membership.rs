@@ -10,11 +10,11 @@ use weir_chaos_tests::{
     workloads::busy_cluster::{BUILD_LIMIT, BusyCluster},
 };
 
-/// A trial, with an unoptimised program on a busy machine. Bounds a hang.
+/// Timeout of a trial, with a margin for an unoptimised binary on a busy machine.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// Three nodes become five and three again; one of these is replaced, and in
-/// the end all of them are killed at once.
+/// The cluster grows from three nodes to five and shrinks to three. Then one node is replaced, and
+/// finally all are killed at once.
 #[test]
 fn nodes_join_drain_are_replaced_and_all_are_killed() {
     Trial::run("life-members", LIMIT, |trial| {
@@ -46,7 +46,7 @@ fn nodes_join_drain_are_replaced_and_all_are_killed() {
         cluster.fleet.wait_settled()?;
         ensure!(
             id(&cluster.fleet, replaced)? != before,
-            "the old id came back"
+            "the replacement node has the old ID"
         );
         cluster.gate.open(&cluster.client(replaced));
 
@@ -65,7 +65,7 @@ fn nodes_join_drain_are_replaced_and_all_are_killed() {
     });
 }
 
-/// The id of a node, as its data directory has it.
+/// Returns the ID that is stored in a node's data directory.
 fn id(fleet: &Fleet, number: usize) -> Result<String> {
     let file = fleet.node(number).data().join("node.json");
     let text = std::fs::read(&file).with_context(|| file.display().to_string())?;

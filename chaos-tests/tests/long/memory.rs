@@ -10,7 +10,7 @@ use weir_chaos_tests::{
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Libraries have held tens of MiB for statistics that nobody reads.
+/// Guards against libraries that allocate tens of MiB for unused statistics.
 #[test]
 fn an_idle_node_holds_little_memory() {
     Trial::run("fleet-idle", LIMIT, |trial| {
@@ -22,7 +22,7 @@ fn an_idle_node_holds_little_memory() {
         fleet.wait_leader()?;
         let usage = fleet.usage(0)?;
         trial.step(format!("{usage:?}"));
-        // Each thread takes some, and there is one for each core.
+        // Each thread needs some memory, and there is one thread per core.
         let limit = (20 << 20) + usage.threads * (256 << 10);
         ensure!(usage.anonymous_bytes < limit, "{usage:?}");
         Ok(())

@@ -1,8 +1,7 @@
-//! Fault injection: every fault can be ordered by its name, happens, and is healed, so
-//! that all members serve again. Here are those that no scenario of `chaos smoke`
-//! and no drill orders.
+//! Fault injection: every fault can be injected by name and healed, after which all members serve
+//! again. These tests cover the faults that no `chaos smoke` scenario and no drill injects.
 //!
-//! What must hold of the data meanwhile is said by the scenarios.
+//! The scenarios check the guarantees about data during faults.
 
 use std::time::Duration;
 
@@ -51,8 +50,8 @@ fn faults_happen_and_heal_on_loopback() {
     });
 }
 
-/// One fleet suffers all of them. Their names may be narrowed by
-/// `WEIR_FAULTS`, with commas between them.
+/// Injects all these faults into one fleet. `WEIR_FAULTS` selects others, as a comma-separated
+/// list.
 #[test]
 fn faults_of_no_other_test_happen_and_heal() {
     if let Err(why) = rig::available() {
@@ -60,11 +59,11 @@ fn faults_of_no_other_test_happen_and_heal() {
     }
     let clocks = clock::available();
     if let Err(why) = &clocks {
-        skip(&format!("clocks are left alone: {why}"));
+        skip(&format!("clock faults are skipped: {why}"));
     }
     let disks = faultdisk::available();
     if let Err(why) = &disks {
-        skip(&format!("disks do not fail: {why}"));
+        skip(&format!("disk faults are skipped: {why}"));
     }
     Trial::run("nemesis-testbed", LIMIT, move |trial| {
         let wanted = std::env::var("WEIR_FAULTS").unwrap_or_default();
@@ -93,11 +92,11 @@ fn faults_of_no_other_test_happen_and_heal() {
 }
 
 fn is_ordered_elsewhere(fault: &str) -> bool {
-    // Errors of a disk are met only by a node with work.
+    // Disk errors affect only a node that is under load.
     fault.ends_with("-errors")
         || DRILLS.iter().any(|drill| drill.fault == fault)
         || SMOKE.iter().any(|name| {
-            let scenario = scenario::find(name).expect("it is one of them");
+            let scenario = scenario::find(name).expect("every smoke scenario exists");
             scenario.plan.faults().contains(&fault)
         })
 }

@@ -1,7 +1,7 @@
 //! BuildStream in GitHub Actions, against a mock issuer.
 //!
-//! Protects: a build that outlives its token still pushes. It takes more than a minute, since
-//! BuildStream reads the file of the token at most once a minute.
+//! Protects: a build that outlives its token still pushes. The test takes more than a minute,
+//! because BuildStream reads the token file at most once a minute.
 
 use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
 
@@ -16,7 +16,6 @@ use weir_chaos_tests::{
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
-/// Bounds a hang.
 const LIMIT: Duration = Duration::from_secs(600);
 
 #[test]
@@ -29,7 +28,8 @@ fn buildstream_pushes_after_its_first_token_has_expired() {
             ..Options::plain()
         };
         let fleet = Fleet::on_loopback(trial, options)?;
-        // Subjects hold the names of environments, with spaces and any letters.
+        // A subject can include an environment name, which may contain spaces and non-ASCII
+        // letters.
         let issuer = Issuer::start(trial, "ci", "repo:acme/os:environment:Größere Builds")?;
         let rules = trial.dir().join("access.toml");
         let text = format!(

@@ -1,4 +1,4 @@
-"""What the browser tests share. Their first arguments are Chromium and a screenshot directory."""
+"""Browser test helpers. A script's first arguments are Chromium and a screenshot directory."""
 
 import sys
 import time
@@ -13,7 +13,7 @@ expect.set_options(timeout=PATIENCE_SECONDS * 1000)
 
 @contextmanager
 def new_page(*origins):
-    """A page that must run no script, and load nothing from other origins."""
+    """Yields a page, and fails if it opens a dialog or loads anything from other origins."""
     with sync_playwright() as playwright:
         page = playwright.chromium.launch(executable_path=chromium).new_page()
         page.set_default_timeout(PATIENCE_SECONDS * 1000)
@@ -26,7 +26,7 @@ def new_page(*origins):
 
 
 def reload_until(page, locator):
-    """Counts, and the figures of other nodes, come with a delay of some seconds."""
+    """Reloads until the locator matches. Counts and other nodes' figures lag by seconds."""
     end = time.monotonic() + PATIENCE_SECONDS
     while not locator.count():
         assert time.monotonic() < end, f"no {locator} in {page.inner_text('main')}"
@@ -35,7 +35,7 @@ def reload_until(page, locator):
 
 
 def look(page, name):
-    """The page fits a phone and a desktop, and has other colours in the dark."""
+    """Takes screenshots, and checks that the page fits a phone and a desktop and has dark mode."""
     assert not page.locator("script, img").count(), name
     backgrounds = set()
     for scheme, width in [("dark", 375), ("light", 1200)]:

@@ -1,6 +1,6 @@
 //! Named pins in a full node, with BuildStream 2.
 //!
-//! Protects: a release stays complete whatever happens to the pins of later ones.
+//! Protects: a release stays complete whatever happens to the pins of later releases.
 
 use std::time::Duration;
 
@@ -18,7 +18,6 @@ use weir_chaos_tests::{
 
 use crate::retention::{CAPACITY, fill};
 
-/// Bounds for a hang.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -59,12 +58,12 @@ fn a_release_is_pulled_whole_after_the_pins_of_later_ones_are_gone() {
         release(3, "4.4", "30d")?;
         let unpinned = ask(&fleet, 0, &["ref", "unpin", "--name", "4.4"])?;
         says(&unpinned, "1 ref is still pinned as 4.2")?;
-        until("the end of the pin of 4.3", STEP_LIMIT, || {
+        until("the pin of 4.3 to expire", STEP_LIMIT, || {
             let pinned = documents(&fleet, &["ref", "list", "--pinned"])?;
             Ok((pinned.len() == 3).then_some(()))
         })?;
 
-        // A mark outlasts the pass during which it was set.
+        // A mark outlasts the pass during which it was set, so two passes are needed.
         for _ in 0..2 {
             fleet.start_retention_pass("# no rules\n")?;
             until("a retention pass", STEP_LIMIT, || {

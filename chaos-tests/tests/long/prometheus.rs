@@ -11,7 +11,6 @@ use weir_chaos_tests::{
     harness::{process, program, tools::require},
 };
 
-/// A bound for a hang.
 const LIMIT: Duration = Duration::from_secs(300);
 
 const CONFIGURATION: &str = "deploy/observability/prometheus.yaml";
@@ -26,7 +25,7 @@ fn alerts_fire_as_their_tests_say() {
     });
 }
 
-/// promtool reads the queries as those of recording rules.
+/// The queries are wrapped in recording rules, so that promtool can check them.
 #[test]
 fn every_panel_has_a_description_a_unit_and_valid_queries() {
     Trial::run("observability-panels", LIMIT, |trial| {

@@ -1,7 +1,8 @@
 //! Purges of blobs, with real BuildStream 2.
 //!
-//! Protects: a purged file is in no data directory, also of a node that was down; neither repair nor
-//! a later build brings it back, and that build succeeds; a pinned release stays whole.
+//! Protects: a purged file is erased from every data directory, including that of a node that was
+//! down; neither repair nor a later build restores it, and that build succeeds; a pinned release
+//! stays complete.
 
 use std::{
     fs,
@@ -29,10 +30,11 @@ use weir_chaos_tests::{
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// In each secret, and nowhere else. The rest of a secret is random, so nodes store it uncompressed.
+/// Text that occurs only in the secrets. The rest of a secret is random, so nodes store it
+/// uncompressed.
 const MARKER: &str = "MADE-UP-SECRET";
 
-/// The files below a directory that contain the marker.
+/// Returns the files below a directory that contain the marker.
 fn files_with_marker(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -43,7 +45,7 @@ fn files_with_marker(directory: &Path) -> Result<Vec<PathBuf>> {
         }
         match fs::read(&path) {
             Ok(bytes) if String::from_utf8_lossy(&bytes).contains(MARKER) => found.push(path),
-            // A running node replaces files.
+            // A running node may have removed the file since it was listed.
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
@@ -144,7 +146,7 @@ fn a_leaked_secret_is_erased_from_every_disk() {
         let reader = Machine::new(trial, &bst, "reader", &remotes[1])?;
         ensure!(!reader.try_pull(&project, "app.bst", Deps::None)?);
 
-        trial.step("the release is whole");
+        trial.step("the release is complete");
         paths.iter().try_for_each(fs::remove_file)?;
         reader.pull(&project, "app.bst", Deps::All)?;
         tree::same(&released, &reader.checkout(&project, "app.bst")?)?;

@@ -1,8 +1,8 @@
 //! Retention in a full cluster, with real BuildStream 2.
 //!
-//! Protects: what a pin or a rule keeps is there whole, however much was built since; what
-//! nobody keeps is built again, and no build fails for it; what a kept ref no longer needs makes
-//! room in a full node.
+//! Protects: an artifact that a pin or a rule retains stays complete, however much is built later;
+//! other artifacts are evicted and rebuilt without failing a build; a full node frees the blobs
+//! that a retained ref no longer points to.
 
 use std::{fs, time::Duration};
 
@@ -23,18 +23,18 @@ use weir_chaos_tests::{
     },
 };
 
-/// Ten fillings of three volumes, each after a lease.
+/// Timeout of a trial: enough to fill three volumes ten times, waiting for a lease each time.
 const LIMIT: Duration = Duration::from_secs(900);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Of each node. An artifact with its build tree takes some 10 MiB.
+/// Capacity of each node. An artifact with its build tree takes about 10 MiB.
 pub(crate) const CAPACITY: u64 = 96 << 20;
 const BLOB: usize = 1 << 20;
 
 /// Number of times that other builds fill the cluster, unless `WEIR_FILLINGS` is set.
 const FILLINGS: u64 = 3;
 
-/// Uploads other things until they would have filled a node.
+/// Uploads enough unrelated blobs to fill a node.
 pub(crate) fn fill(url: &str, round: u64) -> Result<()> {
     displace(url, round, CAPACITY >> 20)
 }
@@ -67,7 +67,7 @@ fn a_full_node_lets_go_of_earlier_pushes_of_a_kept_ref() {
         }
         trial.step(format!("full after {pushes} pushes"));
         let room = || Ok(client.upload(blob(pushes)).ok());
-        until("room for an upload", 3 * STEP_LIMIT, room)?;
+        until("free space for an upload", 3 * STEP_LIMIT, room)?;
         ensure!(client.read(client.fetch("urn:nightly")?)? == blob(pushes - 1));
         Ok(())
     });
@@ -109,7 +109,7 @@ fn a_pinned_release_outlives_all_that_is_built_after_it() {
         builder
             .build(&project, "app.bst")?
             .insist_none_failed("Push")?;
-        // A pass looks at all refs. Only one of the pinned ones is an app.
+        // A retention pass scans all refs. Only one of the pinned refs is an app.
         let rules = trial.dir().join("retention.toml");
         fs::write(
             &rules,
@@ -135,7 +135,7 @@ fn a_pinned_release_outlives_all_that_is_built_after_it() {
         reader.pull(&project, "app.bst", Deps::All)?;
         tree::same(&released, &reader.checkout(&project, "app.bst")?)?;
 
-        // A copy for another site, which has nothing yet.
+        // Export the release, and import it into an empty cluster.
         let archive = trial.dir().join("archive").display().to_string();
         let said = weir(&["ref", "export", &archive, "--pinned"])?;
         ensure!(said.contains("3 refs,"), "{said}");
@@ -155,7 +155,7 @@ fn a_pinned_release_outlives_all_that_is_built_after_it() {
         far.pull(&project, "app.bst", Deps::All)?;
         tree::same(&released, &far.checkout(&project, "app.bst")?)?;
 
-        // What nobody has kept is built again.
+        // The artifact that was not retained is rebuilt.
         project.change_to(2)?;
         let other = Machine::new(trial, &bst, "other", &Remotes::artifacts(&two))?;
         ensure!(

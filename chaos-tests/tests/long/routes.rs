@@ -1,5 +1,5 @@
-//! Build tools, full caches and slow links behind each documented route, and what the samples in
-//! `deploy/proxy` promise beyond `ci::routes`.
+//! Build tools, full caches and slow links behind each documented route, and the guarantees of the
+//! samples in `deploy/proxy` that `ci::routes` does not cover.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -24,11 +24,11 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang, including the installations.
+/// Timeout of a trial, including the installations.
 const LIMIT: Duration = Duration::from_secs(1_800);
 const STEP_LIMIT: Duration = Duration::from_secs(90);
 
-/// Bits a second, and a size that takes over a minute at that rate.
+/// A rate in bits per second, and a size that takes over a minute at that rate.
 const SLOW_RATE: u64 = 256_000;
 const SLOW_BYTES: usize = 2_200_000;
 
@@ -65,7 +65,7 @@ fn build_tools_share_results(trial: &Trial, route: Route) -> Result<()> {
     tools.try_for_each(|tool| check_route(&cluster, tool))
 }
 
-/// A node rejects such uploads at their first message.
+/// A full node rejects an upload at its first message.
 fn a_full_cache_fails_no_build(trial: &Trial, route: Route) -> Result<()> {
     let bst = Tool::buildstream(trial)?;
     let settings = ["store.segment_bytes=1MiB", "store.capacity=16MiB"];
@@ -84,17 +84,18 @@ fn a_full_cache_fails_no_build(trial: &Trial, route: Route) -> Result<()> {
                 return Ok(());
             }
         }
-        anyhow::bail!("the cache does not fill")
+        anyhow::bail!("the cache never became full")
     })?;
     let host = cluster.add_host()?;
     let mut transfers = Transfers::new(&cluster, &host, &bst, 8 << 20)?;
     // BuildStream reports a push either way.
     transfers.build()?;
-    let miss = transfers.pull().err().context("the cache had room")?;
+    let miss = transfers.pull().err().context("the cache was not full")?;
     says(&miss.to_string(), "the build did not pull")
 }
 
-/// The client does not retry. Its pause is longer than the timeouts that find a silent node.
+/// The client does not retry. It pauses for longer than the timeouts that detect an unresponsive
+/// node.
 fn slow_transfers_are_not_cut(trial: &Trial, route: Route) -> Result<()> {
     let mut cluster = RoutedCluster::start(trial, route, &Setup::default())?;
     let host = cluster.add_host()?;
@@ -122,7 +123,7 @@ fn reads_continue_without_a_quorum(trial: &Trial, route: Route) -> Result<()> {
         ensure!(cluster.fleet.get(2, "/readyz/quorum")?.0 == 503);
         Ok(())
     })?;
-    // In a row for longer than the health checks take, and each on a new connection.
+    // Reads must succeed for longer than the health checks take, each on a new connection.
     eventually("reads from the last node", STEP_LIMIT, || {
         runtime.block_on(async {
             for _ in 0..10 {
@@ -153,12 +154,13 @@ fn keepalives_cut_no_slow_bazel(trial: &Trial, route: Route) -> Result<()> {
     check_keepalives(trial, route, &Tool::bazel(trial, Version::Nine)?)
 }
 
-/// Pings wait behind the data in a deep queue. Retries would hide a cut, so this counts connections.
+/// Fails if the tool reconnects on a slow link, where pings wait behind data in a deep queue. It
+/// counts connections, because retries would hide a disconnect.
 fn check_keepalives(trial: &Trial, route: Route, tool: &Tool) -> Result<()> {
     let mut cluster = RoutedCluster::start(trial, route, &Setup::default())?;
     let host = cluster.add_host()?;
     let mut transfers = Transfers::new(&cluster, &host, tool, SLOW_BYTES)?;
-    // The advice of docs/operations/load-balancers.md for such links.
+    // docs/operations/load-balancers.md recommends this flag for slow links.
     transfers.bazel_push_flags = "--grpc_keepalive_timeout=60s";
     let mut connections = |link: &str| {
         let before = connections_from(&host)?;
@@ -184,7 +186,7 @@ fn slow_link(queue: Duration) -> Link {
     }
 }
 
-/// The number of TCP connections that a machine has made to others so far.
+/// Returns the number of TCP connections that a host has made to other hosts so far.
 fn connections_from(host: &Host) -> Result<i64> {
     let _inside = host.namespace.enter()?;
     let counters = fs::read_to_string("/proc/thread-self/net/snmp")?;
@@ -195,7 +197,7 @@ fn connections_from(host: &Host) -> Result<i64> {
         let (_, value) = pairs.find(|(name, _)| *name == wanted).context(wanted)?;
         anyhow::Ok(value.parse::<i64>()?)
     };
-    // A connection on loopback is also a passive one.
+    // A loopback connection also counts as a passive open, so it cancels out.
     Ok(counter("ActiveOpens")? - counter("PassiveOpens")? - counter("AttemptFails")?)
 }
 

@@ -1,4 +1,4 @@
-//! Sample files in `deploy/` for what runs around a node: the certbot hook and the systemd unit.
+//! The sample certbot hook and systemd unit in `deploy/`.
 
 use std::{fs, os::unix::fs::PermissionsExt, process::Command, time::Duration};
 
@@ -8,11 +8,10 @@ use weir_chaos_tests::{
     harness::{process, program, tools::require},
 };
 
-/// A bound for a hang.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// The greatest exposure that `systemd-analyze security` may find, of 10.
+/// The maximum exposure score, out of 10, that `systemd-analyze security` may report.
 const EXPOSURE: f32 = 2.0;
 
 fn read(file: &str) -> Result<String> {
@@ -20,7 +19,8 @@ fn read(file: &str) -> Result<String> {
     fs::read_to_string(&path).with_context(|| path.display().to_string())
 }
 
-/// It copies certificate and key into one file, for one user alone, each time.
+/// On every renewal, the hook copies the certificate and key into one file that only its owner can
+/// read.
 #[test]
 fn the_hook_of_certbot_gives_weir_its_certificate() {
     Trial::run("samples-certbot", LIMIT, |trial| {

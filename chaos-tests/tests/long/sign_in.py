@@ -30,7 +30,7 @@ def is_signed_in(page):
 
 
 def start_login():
-    """Starts `weir login` at another node than the browser's, and returns it with its link."""
+    """Starts `weir login` on a node other than the browser's. Returns the process and link."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     login = subprocess.Popen([weir, "login", other_node], env={"HOME": home}, text=True, **pipes)
     return login, next(line.strip() for line in login.stdout if provider in line)

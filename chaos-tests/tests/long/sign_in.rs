@@ -1,7 +1,7 @@
 //! Signing in with Chromium at a certified OpenID provider, npm's `oidc-provider`.
 //!
 //! Protects: the flow works in a browser and in a terminal, and a response with the wrong state,
-//! nonce, audience or return address gives no token. Screenshots are left in `target/sign_in`.
+//! nonce, audience or return address yields no token. Screenshots are saved in `target/sign_in`.
 
 use std::{net::TcpStream, process::Command, time::Duration};
 
@@ -22,8 +22,8 @@ use crate::chromium::Chromium;
 
 const TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Any account exists, and is in the group of its own name. The account `other-audience` gets an ID
-/// token that the provider has signed for another client.
+/// The provider's script. It accepts any account, and puts it in a group of the same name. The
+/// account `other-audience` gets an ID token that the provider has signed for another client.
 const PROVIDER: &str = r#"
 const [issuer, callback] = process.argv.slice(1);
 const { default: Provider } = await import("oidc-provider");
@@ -59,7 +59,7 @@ fn a_person_signs_in_with_a_browser_and_from_a_terminal() {
         let programs = from_npm(trial, "oidc-provider-9.16.1", &["oidc-provider@9.16.1"])?;
         let fleet = Fleet::on_loopback(trial, Options::plain())?;
         let [address] = ports::free()?;
-        // Another host name makes the return from the provider a request across sites.
+        // With a different host name, the redirect from the provider is a cross-site request.
         let (issuer, url) = (
             format!("http://{address}"),
             fleet.node(0).client.replace("127.0.0.1", "localhost"),

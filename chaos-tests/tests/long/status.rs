@@ -1,6 +1,6 @@
-//! What `weir status` says, compared with what nodes hold and can do.
+//! The output of `weir status`, compared with the actual state of the nodes.
 //!
-//! Protects: a script can wait on `under_replicated`, and a node that is called safe to stop
+//! Protects: a script can wait on `under_replicated`, and a node that is reported as safe to stop
 //! can be stopped.
 
 use std::{fs, time::Duration};
@@ -17,7 +17,6 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
-/// A bound for a hang.
 const LIMIT: Duration = Duration::from_secs(300);
 
 #[test]
@@ -34,7 +33,7 @@ fn under_replicated_is_zero_only_when_the_copies_of_a_removed_node_are_restored(
         let client = BlockingClient::of(fleet.node(0))?;
         let blobs = (0..BLOBS).map(|seed| client.upload(sample(seed, 1_100_000)));
         let blobs: Vec<Digest> = blobs.collect::<Result<_, _>>()?;
-        // Slow enough for the status to be seen while copies are missing.
+        // Slow down repair, so that the status is observed while copies are missing.
         fleet.set("repair.rate=1MiB")?;
         fleet.kill(4);
         fleet.wait_other_leader(4)?;
@@ -88,7 +87,7 @@ fn the_large_node_is_not_safe_to_stop_when_the_small_ones_have_evicted() {
         let mut blobs = Vec::new();
         for seed in 0..80 {
             let upload = || Ok(client.upload(sample(seed, BLOB_BYTES)).ok());
-            blobs.push(until("room for an upload", LIMIT, upload)?);
+            blobs.push(until("free space for an upload", LIMIT, upload)?);
         }
         let status = fleet.wait_status(1, "evictions on both small nodes", |status| {
             let evicted = |name| row(status, name)["usage"]["evicted_blobs"].as_u64() > Some(0);
@@ -104,7 +103,7 @@ fn the_large_node_is_not_safe_to_stop_when_the_small_ones_have_evicted() {
         );
 
         fleet.scrub(1)?;
-        fleet.wait_status(1, "declined blobs, and none lacking", |status| {
+        fleet.wait_status(1, "declined blobs, and none missing", |status| {
             let repair = &row(status, "n2")["repair"];
             repair["declined_blobs"].as_u64() > Some(0) && repair["lacking_blobs"] == 0
         })?;

@@ -1,5 +1,5 @@
-//! Rolling upgrades under real builds, and back: from the last release of weir to this version, and
-//! from this one to the next.
+//! Rolling upgrades and rollbacks under real builds: from the last release of Weir to this version,
+//! and from this version to the next.
 
 use std::{path::Path, time::Duration};
 
@@ -20,22 +20,21 @@ use weir_chaos_tests::{
     },
 };
 
-/// A trial builds a program, and starts nine nodes one after the other.
+/// Timeout of a trial, which builds a binary and starts nine nodes one after the other.
 const LIMIT: Duration = Duration::from_secs(2_400);
 
-/// Limit of one command.
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Limit until copies have been compared after the start of a node.
+/// Timeout for the nodes to compare their copies after one of them has started.
 const SAFE_LIMIT: Duration = Duration::from_secs(120);
 
 const NODES: [usize; 3] = [0, 1, 2];
 
-/// Upgrades a node as an operator does: waits until `weir status` calls it safe to stop, and starts
-/// it again with another program.
+/// Upgrades a node as an operator does: waits until `weir status` reports it as safe to stop, and
+/// restarts it with another binary.
 fn change(cluster: &mut BusyCluster, number: usize, weir: Option<&Path>) -> Result<()> {
     let name = cluster.fleet.node(number).name.clone();
-    until(format!("{name} is safe to stop"), SAFE_LIMIT, || {
+    until(format!("{name} to be safe to stop"), SAFE_LIMIT, || {
         let status = cluster.fleet.status(number)?;
         let safe = status["safe_to_stop"].as_array().context("no list")?;
         Ok(safe.iter().any(|one| *one == *name).then_some(()))
@@ -57,15 +56,15 @@ fn weir(cluster: &BusyCluster, words: &[&str]) -> Result<String> {
         .weir(0, &[words, &["--node", &admin]].concat(), COMMAND_LIMIT)
 }
 
-/// The same, and insists that it is refused for this reason.
+/// Runs a command like [`weir`], and fails unless it is rejected for this reason.
 fn refused(cluster: &BusyCluster, words: &[&str], why: &str) -> Result<()> {
     let admin = cluster.fleet.node(0).admin.clone();
     let words = [words, &["--node", &admin]].concat();
     cluster.fleet.weir_refused(0, &words, why, COMMAND_LIMIT)
 }
 
-/// Node by node to the next version and back, forth again, and for good. A new format is used
-/// from the last step on, and not sooner.
+/// Upgrades node by node, rolls back, upgrades again, and finalizes. A new format may be used only
+/// after the last step.
 #[test]
 fn a_cluster_is_upgraded_and_goes_back_while_builds_go_on() {
     Trial::run("upgrade", LIMIT, |trial| {
@@ -82,13 +81,13 @@ fn a_cluster_is_upgraded_and_goes_back_while_builds_go_on() {
         refused(&cluster, &greet, "needs cluster version")?;
         cluster.builds.more(1, BUILD_LIMIT)?;
 
-        trial.step("back again");
+        trial.step("roll back");
         for number in NODES {
             change(&mut cluster, number, None)?;
         }
         cluster.builds.more(1, BUILD_LIMIT)?;
 
-        trial.step("for good");
+        trial.step("upgrade again");
         for number in NODES {
             change(&mut cluster, number, Some(&next))?;
         }
@@ -103,7 +102,8 @@ fn a_cluster_is_upgraded_and_goes_back_while_builds_go_on() {
     });
 }
 
-/// The same from the real program of the last release. What it built and pinned is pulled at the end.
+/// Upgrades, rolls back and upgrades again from the real binary of the last release. The artifacts
+/// that were built and pinned on that release are pulled at the end.
 #[test]
 fn the_last_release_is_upgraded_and_comes_back_while_builds_go_on() {
     Trial::run("upgrade-release", LIMIT, |trial| {
@@ -123,9 +123,9 @@ fn the_last_release_is_upgraded_and_comes_back_while_builds_go_on() {
         let released = version(&cluster)?;
 
         for (step, program) in [
-            ("forward", Some(&*present)),
-            ("back again", None),
-            ("for good", Some(&*present)),
+            ("upgrade", Some(&*present)),
+            ("roll back", None),
+            ("upgrade again", Some(&*present)),
         ] {
             trial.step(step);
             for number in NODES {
@@ -142,7 +142,7 @@ fn the_last_release_is_upgraded_and_comes_back_while_builds_go_on() {
         let pinned = weir(&cluster, &["ref", "show", "--pinned"])?;
         ensure!(pinned.contains("a release"), "{pinned}");
 
-        // Unless this version adds nothing that needs a cluster version.
+        // The old binary is rejected only if this version raises the cluster version.
         if version(&cluster)? != released {
             shut_out_older_program(&mut cluster, &present)?;
         }
@@ -218,7 +218,7 @@ fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_i
     });
 }
 
-/// Checks that the program with which the fleet began is refused, and goes on with `newer`.
+/// Checks that the fleet's original binary fails to start, and restarts the node with `newer`.
 fn shut_out_older_program(cluster: &mut BusyCluster, newer: &Path) -> Result<()> {
     let client = cluster.client(1);
     cluster.gate.close(&client, BUILD_LIMIT)?;

@@ -1,7 +1,7 @@
-//! Bazel 9 with the action cache of a cluster, by gRPC and by HTTP.
+//! Bazel 9 with the action cache of a cluster, over gRPC and HTTP.
 //!
-//! Protects: a machine that has never built gets every result that another one has stored, through
-//! any node; the Builds page counts as Bazel does; and a killed node fails no build.
+//! Protects: a clean machine gets every result that another machine has stored, through any node;
+//! the counts on the Builds page match Bazel's; and killing a node does not fail a build.
 
 use std::{
     fs,
@@ -27,7 +27,7 @@ use weir_chaos_tests::{
 const LIMIT: Duration = Duration::from_secs(900);
 const BUILD_LIMIT: Duration = Duration::from_secs(240);
 
-/// Small files that are made by rules, and objects that are compiled.
+/// The numbers of small generated files and of compiled objects.
 const FILES: usize = 200;
 const OBJECTS: usize = 40;
 
@@ -70,7 +70,7 @@ fn write_project(dir: &Path) -> Result<()> {
 }
 
 impl Builder<'_> {
-    /// Begins to build everything with a cache.
+    /// Starts a build of all targets with this remote cache.
     fn begin(&self, cache: &str) -> Result<Process> {
         let home = self.trial.dir().join(self.name);
         fs::create_dir_all(&home)?;

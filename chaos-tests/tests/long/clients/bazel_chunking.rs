@@ -1,7 +1,7 @@
 //! Bazel 8.7 with `--experimental_remote_cache_chunking`.
 //!
-//! Protects: after a small change to a large output, Bazel uploads and downloads only a small share
-//! of it and gets the right bytes; and it cuts where the server does.
+//! Protects: after a small change to a large output, Bazel uploads and downloads only a small
+//! fraction of it and gets the correct bytes; and Bazel's chunk boundaries match the server's.
 
 use std::{
     fs,
@@ -36,14 +36,14 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang, including the installation.
+/// Timeout of a trial, including the installation.
 const LIMIT: Duration = Duration::from_secs(1_800);
 const BUILD_LIMIT: Duration = Duration::from_secs(240);
 
-/// Size of the output: above the size from which the server cuts a plain upload.
+/// Size of the output, which is large enough for the server to chunk a plain upload.
 const OUTPUT_BYTES: usize = 48 << 20;
 
-/// Limit of the traffic after a small change: a few chunks of at most 1 MiB.
+/// Maximum traffic after a small change: a few chunks of at most 1 MiB.
 const SMALL_SHARE: usize = OUTPUT_BYTES / 10;
 
 const BUILD: &str = r#"
@@ -57,7 +57,7 @@ struct Relay {
 }
 
 impl Relay {
-    /// Its threads end with the test program.
+    /// Starts a relay, whose threads run until the test process exits.
     fn start(node_url: &str) -> Result<Relay> {
         let node = node_url.trim_start_matches("http://").to_owned();
         let listener = TcpListener::bind("127.0.0.1:0")?;
@@ -93,12 +93,13 @@ struct Machine<'a> {
     bazel: PathBuf,
     name: &'static str,
     relay: Relay,
-    /// `true` if it has a disk cache, uploads nothing, and must get every result from the cluster.
+    /// Whether the machine has a disk cache, uploads nothing, and must get every result from the
+    /// cluster.
     is_reader: bool,
 }
 
 impl Machine<'_> {
-    /// Builds the output of an input and checks it. Returns the bytes to and from the cluster.
+    /// Builds the output for `input` and checks it. Returns the bytes exchanged with the cluster.
     fn build(&self, step: &str, input: &[u8]) -> Result<usize> {
         let home = self.trial.dir().join(self.name);
         let project = home.join("project");
@@ -138,13 +139,13 @@ fn output_of(input: &[u8]) -> Vec<u8> {
     [input, b"end\n"].concat()
 }
 
-/// The input with a few bytes inserted, which shifts all later ones.
+/// Returns the input with a few bytes inserted, which shifts all later bytes.
 fn changed(input: &[u8]) -> Vec<u8> {
     let (head, tail) = input.split_at(input.len() / 3);
     [head, b"a small change", tail].concat()
 }
 
-/// Uploads a blob in one stream, so that the server cuts it.
+/// Uploads a blob in one stream, so that the server chunks it.
 fn upload_whole(url: &str, data: Vec<u8>) -> Result<()> {
     single_threaded()?.block_on(async {
         let node = Connection::at(0, url, BUILD_LIMIT)?;
@@ -174,17 +175,20 @@ fn bazel_transfers_only_the_chunks_that_changed() {
         let second = changed(&first);
         for machine in [&writer, &reader] {
             let bytes = machine.build("first", &first)?;
-            ensure!(bytes >= OUTPUT_BYTES, "{bytes} bytes cannot be the output");
+            ensure!(bytes >= OUTPUT_BYTES, "only {bytes} bytes were transferred");
             let bytes = machine.build("changed", &second)?;
             ensure!(bytes < SMALL_SHARE, "a small change moved {bytes} bytes");
         }
 
-        // Bazel finds the server's chunks of a similar blob only if it cuts at the same points.
+        // Bazel finds the server's chunks of a similar blob only if their boundaries match.
         let other = random::bytes(2, OUTPUT_BYTES);
         upload_whole(&urls[2], output_of(&other))?;
         let similar = changed(&other);
         let bytes = writer.build("similar", &similar)?;
-        ensure!(bytes < SMALL_SHARE, "cut points differ: {bytes} bytes");
+        ensure!(
+            bytes < SMALL_SHARE,
+            "chunk boundaries differ: {bytes} bytes"
+        );
         reader.build("similar", &similar).map(drop)
     });
 }

@@ -1,7 +1,7 @@
 //! Bazel 9 with `--experimental_remote_downloader`.
 //!
 //! Protects: the cluster downloads a file once, and a clean machine gets it through another node
-//! after the origin is gone; the rule's header reaches the origin and no log.
+//! after the origin is gone; the rule's header reaches the origin and is never logged.
 
 use std::{
     fs,
@@ -24,7 +24,7 @@ use weir_chaos_tests::{
     workloads::bazel::{self, Version},
 };
 
-/// A bound for a hang, including the installation.
+/// Timeout of a trial, including the installation.
 const LIMIT: Duration = Duration::from_secs(1_800);
 const BUILD_LIMIT: Duration = Duration::from_secs(240);
 
@@ -51,7 +51,7 @@ fn start_origin() -> Result<(String, JoinHandle<io::Result<String>>)> {
     Ok((url, origin))
 }
 
-/// Builds on a machine that has never built, and checks the output.
+/// Builds on a clean machine, and checks the output.
 fn build(trial: &Trial, bazel: &Path, name: &str, origin: &str, node: &str) -> Result<()> {
     let home = trial.dir().join(name);
     let project = home.join("project");

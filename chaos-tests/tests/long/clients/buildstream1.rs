@@ -16,13 +16,13 @@ use weir_chaos_tests::{
     },
 };
 
-/// A trial starts a cluster and runs `bst` some six times.
+/// Timeout of a trial, which starts a cluster and runs `bst` about six times.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// The last release may have to be built first.
+/// Extra time for building the last release, if it is not built yet.
 const RELEASE_BUILD_LIMIT: Duration = Duration::from_secs(1_800);
 
-/// Also protects browsing and pinning by name: the URN differs from that of BuildStream 2.
+/// Also covers browsing and pinning by name, because the URN differs from that of BuildStream 2.
 #[test]
 fn artifacts_pushed_to_one_node_are_pulled_from_another() {
     Trial::run("bst1", LIMIT, |trial| {
@@ -62,7 +62,7 @@ fn artifacts_pushed_to_one_node_are_pulled_from_another() {
     });
 }
 
-/// The last release does the import, so its refs have to give hits as they are stored.
+/// The last release runs the import, so the refs that it stores must produce hits unchanged.
 #[test]
 fn an_imported_artifact_server_gives_hits_to_all_versions() {
     Trial::run("bst1-import", LIMIT + RELEASE_BUILD_LIMIT, |trial| {
@@ -85,7 +85,8 @@ fn an_imported_artifact_server_gives_hits_to_all_versions() {
         let mut fleet = Fleet::on_loopback(trial, options)?;
         let url = fleet.node(0).client.clone();
         fleet.weir(0, &["import", &artifacts.to_string_lossy(), &url], LIMIT)?;
-        // The old server could be added as an upstream, and must not keep the node from starting.
+        // That release accepts the old server as an upstream, which must not prevent the upgraded
+        // node from starting.
         let add = ["upstream", "add", "stored", &server.url, "--no-check"];
         ask(&fleet, 0, &add)?;
         fleet.stop(0)?;

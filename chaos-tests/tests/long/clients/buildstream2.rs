@@ -12,14 +12,12 @@ use weir_chaos_tests::{
     },
 };
 
-/// A trial starts a cluster and runs `bst` some ten times.
+/// Timeout of a trial, which starts a cluster and runs `bst` about ten times.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// One command of `weir`, or one call.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Zones a, b, a: without the only node of zone b, what was pushed is pulled, and
-/// builds go on pushing.
+/// The nodes are in zones a, b and a. Pulls and pushes continue after the node in zone b is killed.
 #[test]
 fn two_zones_serve_builds_without_the_smaller_one() {
     Trial::run("bst2-two-zones", LIMIT, |trial| {
@@ -74,8 +72,8 @@ fn index_and_storage_may_be_different_nodes() {
     });
 }
 
-/// One cluster keeps the refs, another the blobs. The first refuses that with the
-/// setting that it needs, and takes it from then on.
+/// One cluster stores the refs, and another the blobs. The first rejects such refs with an error
+/// that names the required setting, and accepts them once it is set.
 #[test]
 fn index_and_storage_may_be_different_clusters() {
     Trial::run("bst2-two-clusters", LIMIT, |trial| {
@@ -97,7 +95,7 @@ fn index_and_storage_may_be_different_clusters() {
         let builder = Machine::new(trial, &bst, "builder", &Remotes::none())?;
         builder.paste(&servers)?;
         let refused = match builder.build(&project, "app.bst") {
-            Ok(_) => bail!("an index took a ref without its blob unasked"),
+            Ok(_) => bail!("the index accepted a ref without its blob by default"),
             Err(error) => format!("{error:#}"),
         };
         let setting = "refs.index_only";

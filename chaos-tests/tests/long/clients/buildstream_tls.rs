@@ -1,4 +1,4 @@
-//! BuildStream 2 with TLS, with certificates of `weir certs`.
+//! BuildStream 2 over TLS, with certificates from `weir certs`.
 
 use std::{fs, time::Duration};
 
@@ -16,7 +16,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang: a trial runs `bst` some four times.
+/// Timeout of a trial, which runs `bst` about four times.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
@@ -38,7 +38,8 @@ fn buildstream_pushes_and_pulls_by_tls() {
         reader.pull(&project, "app.bst", Deps::All)?;
         tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
 
-        // Without the CA it has to refuse the node, which says what is wrong.
+        // Without the CA, BuildStream must reject the node's certificate, and the node logs the
+        // cause.
         let remote = Remotes::artifacts(&fleet.node(0).client);
         let stranger = Machine::new(trial, &bst, "stranger", &remote)?;
         ensure!(stranger.pull(&project, "app.bst", Deps::All).is_err());
@@ -48,7 +49,7 @@ fn buildstream_pushes_and_pulls_by_tls() {
 
 fn says(fleet: &Fleet, what: &str) -> Result<()> {
     let log = fleet.node(0).log();
-    until(format!("the log to say {what:?}"), STEP_LIMIT, || {
+    until(format!("the log to contain {what:?}"), STEP_LIMIT, || {
         Ok(fs::read_to_string(&log)?.contains(what).then_some(()))
     })
 }

@@ -1,7 +1,7 @@
 //! ccache and sccache against a cluster of three real nodes.
 //!
-//! Protects: what was compiled through one node is a hit through the others; no compilation fails
-//! because a node is killed, before or while it runs.
+//! Protects: a file that was compiled through one node is a hit through the others; killing a node
+//! before or during a compilation does not fail it.
 
 use std::{
     fs,
@@ -24,26 +24,26 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang: a trial compiles four times for some seconds.
+/// Timeout of a trial, which compiles the project four times for a few seconds each.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Source files of the project.
+/// Number of source files in the project.
 const FILES: usize = 100;
 
-/// A compiler cache that is installed here.
+/// An installed compiler cache.
 enum Tool {
     Ccache(PathBuf),
     Sccache(PathBuf),
 }
 
-/// A machine with no cache but that of the cluster.
+/// A machine whose only cache is the cluster.
 struct Machine<'a> {
     trial: &'a Trial,
     tool: &'a Tool,
     dir: PathBuf,
     variables: Vec<(&'static str, String)>,
-    /// The server of sccache.
+    /// The sccache server process.
     _server: Option<Process>,
 }
 
@@ -56,7 +56,7 @@ impl Tool {
 }
 
 impl<'a> Machine<'a> {
-    /// A machine that asks one node alone.
+    /// Creates a machine that sends all requests to one node.
     fn new(trial: &'a Trial, tool: &'a Tool, name: &str, node: &str) -> Result<Self> {
         let dir = trial.dir().join(name);
         fs::create_dir(&dir)?;
@@ -95,7 +95,8 @@ impl<'a> Machine<'a> {
         Ok(machine)
     }
 
-    /// Compiles the project, and does something when a third of it is done. Returns the objects.
+    /// Compiles the project, and calls `meanwhile` when a third of it is done. Returns the
+    /// directory of the objects.
     fn compile(&self, sources: &Path, version: u32, meanwhile: impl FnOnce()) -> Result<PathBuf> {
         let objects = self.dir.join("objects");
         fs::create_dir(&objects)?;
@@ -107,7 +108,7 @@ impl<'a> Machine<'a> {
         let mut make = Command::new("sh");
         make.args(["-c", &line]).current_dir(sources);
         make.envs(self.variables.clone());
-        // sccache wants nothing to do with it.
+        // sccache does not support this variable.
         make.env_remove("CARGO_INCREMENTAL");
         let log = self.dir.join("make.log");
         let mut make = Process::spawn(self.trial, "make", make, &log)?;
@@ -121,15 +122,18 @@ impl<'a> Machine<'a> {
         Ok(objects)
     }
 
-    /// Number of files that the cluster spared it to compile, when all others are stored.
+    /// Returns the number of cache hits, once the results of all other files have been written.
     fn hits(&self) -> Result<usize> {
         match self.tool {
             Tool::Ccache(_) => {
                 let printed = self.ask(&["--print-stats"])?;
                 let line = |line: &str| line.strip_prefix("remote_storage_hit\t")?.parse().ok();
-                printed.lines().find_map(line).context("ccache counts hits")
+                printed
+                    .lines()
+                    .find_map(line)
+                    .context("ccache printed no hit count")
             }
-            Tool::Sccache(_) => until("sccache to store all", STEP_LIMIT, || {
+            Tool::Sccache(_) => until("sccache to store all results", STEP_LIMIT, || {
                 let printed = self.ask(&["--show-stats", "--stats-format", "json"])?;
                 let printed: serde_json::Value = serde_json::from_str(&printed)?;
                 let stats = &printed["stats"];
@@ -185,7 +189,7 @@ fn check(trial: &Trial, tool: &Tool, space: &str) -> Result<()> {
     ensure!(third.hits()? == 0);
     let fourth = machine("fourth-at-a-node-that-was-away", 0)?;
     fourth.compile(&sources, 2, || {})?;
-    // What was on its way when the node died may be missing.
+    // Uploads that were in flight when the node was killed may be missing.
     let hits = fourth.hits()?;
     trial.step(format!(
         "{hits} of {FILES} files were stored during the kill"

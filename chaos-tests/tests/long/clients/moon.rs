@@ -1,7 +1,7 @@
-//! moon with the action cache of a cluster, by gRPC with zstd and by HTTP.
+//! moon with the action cache of a cluster, over gRPC with zstd and over HTTP.
 //!
-//! Protects: what a task made on one machine is found by all others, through any node; a killed
-//! node fails no task.
+//! Protects: the output of a task on one machine is a hit on all others, through any node; killing
+//! a node does not fail a task.
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
@@ -16,20 +16,19 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
 const WORKSPACE: &str = "projects: ['app']\nremote:\n  host: 'grpc://overridden:1'\n  cache:\n    \
                          compression: 'zstd'\n    verifyIntegrity: true\n";
 
-/// Its output is another one each time that it runs.
+/// A task whose output differs on every run.
 const TASKS: &str = "tasks:\n  make:\n    command: 'sh make.sh'\n    inputs: ['make.sh']\n    \
                      outputs: ['out']\n";
 const MAKE: &str = "mkdir -p out && cat /proc/sys/kernel/random/uuid > out/id && \
                     head -c 5000000 /dev/urandom > out/large && echo made\n";
 
-/// A workspace in a git repository, which moon wants.
+/// A workspace in a Git repository, as moon requires.
 struct Workspace<'a> {
     trial: &'a Trial,
     moon: PathBuf,
@@ -38,7 +37,7 @@ struct Workspace<'a> {
 
 /// Output of the task.
 struct Made {
-    /// `true` if moon has it from the cluster.
+    /// Whether moon got the output from the cluster.
     is_found: bool,
     id: String,
     large: Vec<u8>,
@@ -46,10 +45,10 @@ struct Made {
 
 impl Made {
     fn is_found_as(&self, made: &Made) -> Result<()> {
-        ensure!(self.is_found, "it was made again");
+        ensure!(self.is_found, "the task ran again");
         ensure!(
             self.id == made.id && self.large == made.large,
-            "other bytes"
+            "the cached output differs"
         );
         Ok(())
     }
@@ -83,7 +82,7 @@ impl Workspace<'_> {
         Ok(())
     }
 
-    /// Runs the task as a machine does that has never run it.
+    /// Runs the task with an empty local cache.
     fn make(&self, node: &str, api: &str) -> Result<Made> {
         let output = self.dir.join("app/out");
         for folder in [&self.dir.join(".moon/cache"), &output] {
@@ -97,7 +96,7 @@ impl Workspace<'_> {
         let mut moon = Command::new(&self.moon);
         moon.args(["run", "app:make", "--log", "debug"])
             .current_dir(&self.dir)
-            // Else moon behaves as in CI: it compares with the main branch.
+            // With this variable set, moon would compare with the main branch.
             .env_remove("CI")
             .env("HOME", self.trial.dir().join("home"))
             .env("MOON_TELEMETRY", "false")
@@ -131,7 +130,7 @@ fn every_machine_gets_what_the_tasks_of_others_made() {
         let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
 
         let made = workspace.make(&one, "grpc")?;
-        ensure!(!made.is_found, "it was in an empty cache");
+        ensure!(!made.is_found, "an empty cache returned a hit");
         fleet.kill(0);
         workspace.make(&two, "grpc")?.is_found_as(&made)?;
         workspace.make(&three, "http")?.is_found_as(&made)?;
@@ -139,7 +138,7 @@ fn every_machine_gets_what_the_tasks_of_others_made() {
         let changed = format!("{MAKE}: changed\n");
         fs::write(workspace.dir.join("app/make.sh"), changed)?;
         let changed = workspace.make(&two, "http")?;
-        ensure!(!changed.is_found, "the change changed nothing");
+        ensure!(!changed.is_found, "the changed task was a hit");
         workspace.make(&three, "grpc")?.is_found_as(&changed)
     });
 }

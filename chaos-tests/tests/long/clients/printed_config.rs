@@ -14,7 +14,7 @@ use weir_chaos_tests::{
     },
 };
 
-/// A bound for a hang, including the installation.
+/// Timeout of a trial, including the installation.
 const LIMIT: Duration = Duration::from_secs(1_800);
 
 #[test]

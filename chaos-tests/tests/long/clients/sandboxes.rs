@@ -1,7 +1,7 @@
 //! Sandboxes of BuildStream 2 in which compilers use the action cache of a cluster, as `recc` does.
 //!
-//! Protects: what was compiled in the sandbox of one machine is found in that of another, through
-//! another node; the configuration for it is the one that `weir client-config` prints.
+//! Protects: with the configuration that `weir client-config` prints, a result from the sandbox of
+//! one machine is a hit in the sandbox of another, through a different node.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -18,11 +18,11 @@ use weir_chaos_tests::{
     workloads::buildstream::{BuildStream, Machine, Project, Release, Remotes, SourceKind},
 };
 
-/// A bound for a hang: `bst` runs four times.
+/// Timeout of a trial, which runs `bst` four times.
 const LIMIT: Duration = Duration::from_secs(300);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
-/// Has the output of a command that prints something else each time that it runs.
+/// An element that stores the output of a command whose output differs on every run.
 const ELEMENT: &str = "kind: manual
 build-depends:
 - base.bst
@@ -38,9 +38,11 @@ config:
   - chaos cached unix:/tmp/cache.sock /input '%{install-root}/out' cat /proc/sys/kernel/random/uuid
 ";
 
-/// Puts a program with its libraries into a folder that is the root of a sandbox.
+/// Copies a program and its libraries into the root directory of a sandbox.
 fn stage(trial: &Trial, program: &Path, root: &Path) -> Result<()> {
-    let name = program.file_name().context("a program has a name")?;
+    let name = program
+        .file_name()
+        .context("the program has no file name")?;
     fs::copy(program, root.join("bin").join(name))?;
     let mut ldd = Command::new(require("ldd", "libc-bin")?);
     ldd.arg(program);
@@ -50,19 +52,19 @@ fn stage(trial: &Trial, program: &Path, root: &Path) -> Result<()> {
         .filter(|word| word.starts_with('/'))
     {
         let to = root.join(&library[1..]);
-        fs::create_dir_all(to.parent().context("a library is in a folder")?)?;
+        fs::create_dir_all(to.parent().context("the library has no directory")?)?;
         fs::copy(library, to)?;
     }
     Ok(())
 }
 
-/// Output of `weir client-config`, with the lines for sandboxes switched on.
+/// Returns the sandbox section that `weir client-config` prints, uncommented.
 fn config(fleet: &Fleet, node: usize) -> Result<String> {
     let admin = &fleet.node(node).admin;
     let printed = fleet.weir(node, &["client-config", "--node", admin], STEP_LIMIT)?;
     let (_, lines) = printed
         .split_once("# remote-execution:\n")
-        .context("it has lines for sandboxes")?;
+        .context("the output has no section for sandboxes")?;
     let lines = lines.lines().map(|line| line.trim_start_matches("# "));
     let lines: Vec<_> = lines.collect();
     Ok(format!("remote-execution:\n{}\n", lines.join("\n")))

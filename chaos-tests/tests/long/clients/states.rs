@@ -1,5 +1,5 @@
-//! Protects: the rows of the manual's tables of clients that `ci::client_states` leaves out are
-//! true.
+//! Protects: the manual's client tables are correct, in the rows that `ci::client_states` does not
+//! cover.
 
 use weir_chaos_tests::workloads::{
     bazel::Version,

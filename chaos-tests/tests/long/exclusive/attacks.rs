@@ -1,7 +1,7 @@
-//! Attacks on the port for clients.
+//! Attacks on the client port.
 //!
-//! Protects: whoever sends frames without end, or half of something, keeps nobody else from
-//! the cache, and takes little of its memory.
+//! Protects: a client that sends a flood of frames or an incomplete request does not block other
+//! clients, and uses little of the node's memory.
 
 use std::{
     fs,
@@ -22,23 +22,22 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-/// A bound for a hang.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Length of a flood, on [`CONNECTIONS`] at once.
+/// Duration of a flood, which uses [`CONNECTIONS`] concurrent connections.
 const FLOOD_TIME: Duration = Duration::from_secs(2);
 const CONNECTIONS: usize = 4;
 
 /// Pause between two reads of the client that is measured.
 const PACE: Duration = Duration::from_millis(1);
 
-/// A node closes what does not become a request after 10 s, or after 30 s if it has begun.
+/// A node closes a connection without a request after 10 s, or after 30 s if a request has begun.
 const IDLE_LIMIT: Duration = Duration::from_secs(45);
 
-/// Memory that a node may have more of after a flood.
+/// Maximum growth of a node's memory during a flood.
 const GROWTH_MIB: u64 = 96;
 
-/// Longest wait of other clients for an answer during a flood, on a busy machine.
+/// Maximum latency of other clients during a flood, with a margin for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -46,7 +45,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The beginning of a ClientHello of 512 bytes (RFC 8446, sections 4.1.2 and 5.1).
 const CLIENT_HELLO: &[u8] = &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
 
-/// Types of frames, and flags (RFC 9113, section 6).
+/// Frame types and flags (RFC 9113, section 6).
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PRIORITY: u8 = 2;
@@ -68,7 +67,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&head.concat(), payload].concat()
 }
 
-/// Fields of an upload whose body is still to come (RFC 7541).
+/// Returns the HPACK-encoded headers of an upload (RFC 7541).
 fn fields() -> Vec<u8> {
     let path = b"/google.bytestream.ByteStream/Write";
     let kind = b"application/grpc";
@@ -91,11 +90,11 @@ fn open(stream: u32) -> Vec<u8> {
     frame(HEADERS, END_HEADERS, stream, &fields())
 }
 
-/// A flood: what comes first, and what is repeated for each number from 0 on.
+/// A flood: its name, its initial bytes, and a function that returns each repetition by number.
 type Flood = (&'static str, Vec<u8>, fn(u32) -> Vec<u8>);
 
 fn floods() -> Vec<Flood> {
-    /// Streams of clients have odd numbers.
+    /// Returns a client stream ID, which must be odd.
     fn stream(number: u32) -> u32 {
         2 * number + 1
     }
@@ -110,7 +109,7 @@ fn floods() -> Vec<Flood> {
         ("PRIORITY", Vec::new(), |number| {
             frame(PRIORITY, NO_FLAGS, stream(number), &[0, 0, 0, 0, 1])
         }),
-        ("streams without end", Vec::new(), |number| {
+        ("unclosed streams", Vec::new(), |number| {
             open(stream(number))
         }),
         // CVE-2023-44487.
@@ -136,7 +135,7 @@ fn floods() -> Vec<Flood> {
     ]
 }
 
-/// Sends a flood, and reads no answer. It may end early: the node closes the connection.
+/// Sends a flood without reading responses. It ends early if the node closes the connection.
 fn send((name, first, next): &Flood, address: SocketAddr) -> Result<()> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_write_timeout(Some(FLOOD_TIME))?;
@@ -167,14 +166,14 @@ fn address_of(node: &Node) -> Result<SocketAddr> {
     Ok(address.parse()?)
 }
 
-/// Sends the beginning of something, and waits until the node gives up.
+/// Sends an incomplete request or handshake, and waits until the node closes the connection.
 fn stall(beginning: &[u8], address: SocketAddr) -> Result<()> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(IDLE_LIMIT))?;
     stream.write_all(beginning)?;
     match stream.read_to_end(&mut Vec::new()) {
         Err(error) if error.kind() != ErrorKind::ConnectionReset => {
-            Err(error).context("it is still open")
+            Err(error).context("the connection is still open")
         }
         _ => Ok(()),
     }
@@ -206,7 +205,7 @@ fn floods_and_half_requests_keep_nobody_else_out() {
         ];
         let stalled =
             beginnings.map(|(address, bytes)| thread::spawn(move || stall(bytes, address)));
-        // The 99th percentile and the longest of reads at a steady pace, for the time of a flood.
+        // Returns the p99 and the maximum latency of steady reads over the duration of a flood.
         let latency = || {
             let (began, mut took) = (Instant::now(), Vec::new());
             while took.is_empty() || began.elapsed() < FLOOD_TIME {
@@ -225,7 +224,7 @@ fn floods_and_half_requests_keep_nobody_else_out() {
                 let senders = [(); CONNECTIONS].map(|()| scope.spawn(|| send(&flood, address)));
                 let waited = latency()?;
                 for sender in senders {
-                    sender.join().expect("it does not panic")?;
+                    sender.join().expect("a client thread panicked")?;
                 }
                 anyhow::Ok(waited)
             });
@@ -237,17 +236,17 @@ fn floods_and_half_requests_keep_nobody_else_out() {
             ));
             ensure!(
                 slowest < PATIENCE,
-                "others waited {slowest:?} during {name}"
+                "another client waited {slowest:?} during {name}"
             );
             ensure!(grown < GROWTH_MIB, "{name} took {grown} MiB");
         }
         for ((_, bytes), stalled) in beginnings.iter().zip(stalled) {
-            let ended = stalled.join().expect("it does not panic");
+            let ended = stalled.join().expect("a client thread panicked");
             ended.with_context(|| format!("{:?}", String::from_utf8_lossy(bytes)))?;
         }
         client.read(digest)?;
 
-        // Whoever has set a client up wrongly finds the reason in the log.
+        // The log explains the failure of a misconfigured client.
         TcpStream::connect(address)?.write_all(CLIENT_HELLO)?;
         until("a line about TLS on a plain port", IDLE_LIMIT, || {
             let log = fs::read_to_string(node.log())?;

@@ -1,7 +1,7 @@
 //! `weir cluster-ca rotate` and `weir cluster-ca switch` under load.
 //!
-//! Protects: no request fails while the cluster CA is replaced, and clients move to the new CA when
-//! they want.
+//! Protects: no request fails while the cluster CA is replaced, and clients can move to the new CA
+//! on their own schedule.
 
 use std::{
     fs,
@@ -26,7 +26,6 @@ use weir_chaos_tests::{
     },
 };
 
-/// Bounds for a hang.
 const LIMIT: Duration = Duration::from_secs(600);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 

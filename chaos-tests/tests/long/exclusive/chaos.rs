@@ -9,18 +9,18 @@ use weir_chaos_tests::{
     },
 };
 
-/// One more scenario runs with a fresh seed.
+/// Runs the smoke scenarios, and one more with a new random seed.
 #[test]
 fn guarantees_hold_in_all_smoke_scenarios() {
     if let Err(reason) = clock::available() {
-        skip(&format!("clocks are left alone: {reason}"));
+        skip(&format!("clock faults are skipped: {reason}"));
     }
     let options = ["--at-once", "3", "--fetches-times", "40"];
     assert_smoke_passes(&options, SMOKE.len() + 1);
 }
 
-/// In one case of each partial failure no build fails, nodes agree afterwards, and a node that is
-/// called safe to stop is.
+/// Runs one case of each partial failure. No build may fail, the nodes must agree afterwards, and a
+/// node that is reported as safe to stop must be safe to stop.
 #[test]
 fn builds_survive_partial_failures_and_nodes_agree_afterwards() {
     let short = DRILLS.iter().filter_map(|drill| drill.short_case(1));

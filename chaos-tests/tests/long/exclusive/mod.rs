@@ -1,5 +1,5 @@
-//! Tests that need a quiet machine. Each runs alone, and they share this module so that they run in
-//! a row: the other tests have to drain only once.
+//! Tests that need a quiet machine. Each runs alone. They share this module so that they run
+//! consecutively, and the other tests have to drain only once.
 
 mod attacks;
 mod ca_rotation;

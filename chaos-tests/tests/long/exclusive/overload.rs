@@ -13,10 +13,10 @@ use weir_chaos_tests::{
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
-/// A trial starts a cluster and runs `bst` some ten times.
+/// Timeout of a trial, which starts a cluster and runs `bst` about ten times.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// BuildStream does not retry, so a single refused call in a busy hour would end a build.
+/// BuildStream does not retry, so a single rejected call under overload would fail a build.
 #[test]
 fn a_busy_hour_ends_no_build() {
     Trial::run_exclusive("bst2-busy", LIMIT, |trial| {
@@ -36,11 +36,11 @@ fn a_busy_hour_ends_no_build() {
             let built = builder.checkout(&project, "app.bst")?;
             tree::same(&built, &reader.checkout(&project, "app.bst")?)
         });
-        // Limited, so that a build that hangs fills no disk.
+        // The rounds are limited, so that a hanging build cannot fill the disk.
         for seed in (0..12).take_while(|_| !building.is_finished()) {
             trial.step("a thousand uploads at once");
             single_threaded()?.block_on(nemesis::upload_at_once(seed, urls.clone()))?;
         }
-        building.join().expect("it does not panic")
+        building.join().expect("the build thread panicked")
     });
 }

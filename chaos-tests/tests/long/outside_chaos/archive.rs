@@ -28,16 +28,16 @@ use super::{
     schedule::{Deck, Schedule, TIMEOUT, heal},
 };
 
-/// Makes packs of 4 MiB, so that a round writes several.
+/// A memory budget that limits packs to 4 MiB, so that a round writes several.
 const MEMORY: &str = "api.memory_bytes=16777216";
 
 /// Size of a file of the first release. The nodes store it as chunks, and it spans packs.
 const IMAGE_BYTES: usize = 17 << 20;
 
-/// One release in so many stays pinned, so packs are partly garbage and must be rewritten.
+/// One in this many releases stays pinned, so packs are partly garbage and must be rewritten.
 const PERMANENT_EVERY: u64 = 6;
 
-/// Other releases that stay pinned in each step.
+/// Number of other releases that stay pinned in each step.
 const KEPT: usize = 2;
 
 /// Time to wait for a stage. Not every round has something to delete.
@@ -50,7 +50,7 @@ enum Fault {
     FreezeBucket,
 }
 
-/// Only the leader writes to the bucket, so it comes twice.
+/// Only the leader writes to the bucket, so `kill-leader` is listed twice.
 const FAULTS: &[Fault] = &[
     Fault::Node("kill-leader"),
     Fault::Node("kill-leader"),
@@ -233,7 +233,7 @@ impl Scenario {
         }
     }
 
-    /// Runs `weir archive sync` again and again. Under faults it may fail.
+    /// Runs `weir archive sync` repeatedly until `is_done`. The command may fail during a fault.
     fn sync_until(&mut self, is_done: impl Fn() -> bool) -> Result<()> {
         until("the end of a step", TIMEOUT, || {
             if is_done() {
@@ -248,7 +248,7 @@ impl Scenario {
         })
     }
 
-    /// Fails if `weir archive verify` finds anything, or a pinned ref is no longer archived.
+    /// Fails if `weir archive verify` finds a problem, or a pinned ref is no longer archived.
     fn verify(&mut self) -> Result<()> {
         self.observe()?;
         let (status, report) = eventually("a report on the archive", TIMEOUT, || {
@@ -284,7 +284,7 @@ impl Scenario {
         })
     }
 
-    /// Waits until a pack is really gone: a fault may have stopped every trapped deletion.
+    /// Waits until a pack has been deleted. Faults may have interrupted every trapped deletion.
     fn wait_pack_deleted(&self) -> Result<()> {
         until("the deletion of a pack", TIMEOUT, || {
             let deleted = self.packs.difference(&self.stored_packs()?).count();
@@ -332,7 +332,7 @@ impl Scenario {
         Ok(packs.map(|(name, _)| name).collect())
     }
 
-    /// Runs an idempotent command until it succeeds: an election may follow a fault late.
+    /// Retries an idempotent command until it succeeds, because a fault can cause a late election.
     fn command(&self, words: &[&str]) -> Result<()> {
         let what = format!("weir {}", words.join(" "));
         eventually(what, TIMEOUT, || ask(&self.fleet, 0, words)).map(drop)

@@ -23,7 +23,7 @@ const URI_PREFIX: &str = "urn:fdc:buildstream.build:2020:artifact:chaos/element/
 
 const KIB: usize = 1 << 10;
 
-/// An artifact of about 1.5 MiB. Its contents follow from the seed and its number.
+/// An artifact of about 1.5 MiB, whose contents are determined by the seed and its number.
 pub(super) struct Artifact {
     pub(super) uri: String,
     /// The digest of the Artifact message, which the ref points to.
@@ -38,14 +38,15 @@ impl Artifact {
         Self::with_image(seed, number, 0)
     }
 
-    /// An artifact with one more file, of this size.
+    /// Returns an artifact with an additional file of `image_bytes`.
     pub(super) fn with_image(seed: u64, number: u64, image_bytes: usize) -> Self {
         let rng = |stream: u64| SmallRng::seed_from_u64(seed.rotate_left(32) ^ stream);
         let (mut own, mut common) = (rng(2 * number + 1), rng(u64::MAX));
         let mut builder = ArtifactBuilder::default();
 
         let mut files = Vec::from_iter((0..12).map(|_| file(&mut own, 1..40 * KIB)));
-        // Some are over 1 MiB, where blobs leave segments and the archive cuts them.
+        // Some of these exceed 1 MiB, so nodes store them outside segments and the archive splits
+        // them.
         files.push(file(&mut own, 100 * KIB..1_500 * KIB));
         if image_bytes > 0 {
             files.push(random::compressible(own.random(), image_bytes));
@@ -76,7 +77,7 @@ impl Artifact {
         }
     }
 
-    /// The number of the artifact with this URI.
+    /// Returns the number of the artifact with this URI.
     pub(super) fn number(uri: &str) -> Option<u64> {
         uri.strip_prefix(URI_PREFIX)?.parse().ok()
     }
@@ -92,20 +93,22 @@ impl Artifact {
         })
     }
 
-    /// The blobs that the cluster itself does not have: FindMissing asks no upstream or bucket.
+    /// Returns the blobs that are missing in the cluster. FindMissing queries no upstream or
+    /// bucket.
     pub(super) fn missing_blobs(&self, node: &Node) -> Answer<Vec<Digest>> {
         let digests = Vec::from_iter(self.digests());
         call(&node.client, async |it| it.find_missing(&digests).await)
     }
 
-    /// Fetches the ref, and reads no blob. Another digest than that of this artifact is DATA_LOSS.
+    /// Fetches the ref without reading any blob. Fails with DATA_LOSS if it has the wrong digest.
     pub(super) fn fetch(&self, url: &str) -> Answer<()> {
         call(url, async |it| {
             verify::ref_target(it, &self.uri, self.digest).await
         })
     }
 
-    /// Fetches the ref and reads every blob, the small ones in a batch. Wrong bytes are DATA_LOSS.
+    /// Fetches the ref and reads every blob, the small ones in a batch. Fails with DATA_LOSS if any
+    /// bytes are wrong.
     pub(super) fn pull(&self, url: &str) -> Answer<()> {
         self.fetch(url)?;
         let is_small = |digest: &Digest| digest.size <= verify::SMALL_BYTES;
@@ -133,7 +136,7 @@ fn directory(builder: &mut ArtifactBuilder, files: impl IntoIterator<Item = Vec<
     Entry::Directory(builder.directory(&entries))
 }
 
-/// Contents of a file; half of them compress.
+/// Returns the contents of a random file, which is compressible half of the time.
 fn file(rng: &mut SmallRng, sizes: std::ops::Range<usize>) -> Vec<u8> {
     let (seed, size) = (rng.random(), rng.random_range(sizes));
     match rng.random() {

@@ -154,7 +154,8 @@ impl<'a> Scenario<'a> {
         Ok(numbers.collect())
     }
 
-    /// Fails if a newly published ref is incomplete. It reads no blob, since that would repair it.
+    /// Fails if a newly published ref is incomplete. It reads no blobs, because a read would repair
+    /// the ref.
     fn check_published(&mut self) -> Result<()> {
         let listed = self.listed()?;
         for number in listed.difference(&self.published) {
@@ -180,7 +181,7 @@ impl<'a> Scenario<'a> {
             eventually(format!("the copy of artifact {number}"), TIMEOUT, || {
                 if !self.listed()?.contains(number) {
                     artifact.fetch(&self.mirror.node(0).client)?;
-                    bail!("it is not published");
+                    bail!("the ref is not published");
                 }
                 Ok(())
             })?;
@@ -205,7 +206,7 @@ impl<'a> Scenario<'a> {
         self.mirror.wait_members()
     }
 
-    /// The artifacts that any running node of the mirror lists.
+    /// Returns the artifacts that any running node of the mirror lists.
     fn listed(&self) -> Result<BTreeSet<u64>> {
         let mut listed = BTreeSet::new();
         for node in self.mirror.healthy() {

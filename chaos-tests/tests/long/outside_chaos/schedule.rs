@@ -20,7 +20,8 @@ const DEFAULT_MINUTES: f64 = 0.5;
 /// Time beyond the length of a run for its setup, its remaining faults and its final checks.
 const EXTRA_TIME: Duration = Duration::from_secs(900);
 
-/// A run fails if a card has had no hit after this many passes through its deck.
+/// A run fails if a choice has not hit work in progress after this many passes through its
+/// [`Deck`].
 const MAX_PASSES: usize = 4;
 
 /// Timeout of anything that a scenario waits for.
@@ -55,12 +56,13 @@ impl Schedule {
         })
     }
 
-    /// `true` until the length of the run has passed since the first call.
+    /// Returns `true` until the length of the run has passed since the first call.
     pub(super) fn has_time(&mut self) -> bool {
         self.first_fault.get_or_insert_with(Instant::now).elapsed() < self.length
     }
 
-    /// Draws the duration of a fault. Some end before an election or a timeout, and some after it.
+    /// Returns a random fault duration. Some faults end before an election or a timeout, and some
+    /// after.
     pub(super) fn fault_duration(&mut self) -> Duration {
         Duration::from_millis(self.rng.random_range(500..5_000))
     }
@@ -73,7 +75,7 @@ impl Schedule {
     }
 }
 
-/// Ends a fault, and waits until the cluster is whole again.
+/// Ends a fault, and waits until the cluster has recovered.
 pub(super) fn heal(mut fault: Box<dyn Fault>, fleet: &mut Fleet) -> Result<()> {
     fault.heal(fleet)?;
     fault.check_recovery(fleet)?;
@@ -81,7 +83,7 @@ pub(super) fn heal(mut fault: Box<dyn Fault>, fleet: &mut Fleet) -> Result<()> {
     fleet.wait_members()
 }
 
-/// Choices in a random order in which each comes once before any comes again.
+/// Yields choices in random order, each once before any is repeated.
 pub(super) struct Deck<T: 'static> {
     cards: &'static [T],
     undrawn: Vec<T>,
@@ -113,7 +115,7 @@ impl<T: Copy + PartialEq + Debug> Deck<T> {
         self.without_hit.retain(|other| *other != card);
     }
 
-    /// `true` if every choice has had a hit. Fails if one has had enough attempts.
+    /// Returns whether every choice has had a hit. Fails if one has had none after [`MAX_PASSES`].
     pub(super) fn is_covered(&self) -> Result<bool> {
         let is_covered = self.without_hit.is_empty();
         ensure!(

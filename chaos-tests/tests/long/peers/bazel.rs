@@ -1,4 +1,4 @@
-//! One Bazel server that builds and downloads again and again, with different caches.
+//! One Bazel server that is reused for builds and downloads with different caches.
 
 use std::{
     cell::Cell,
@@ -33,7 +33,7 @@ files = repository_rule(_files, environ = ["FILES"])
 /// Files by name.
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
-/// The server is shut down when this is dropped.
+/// A Bazel server, which is shut down when this is dropped.
 pub(super) struct Bazel<'a> {
     trial: &'a Trial,
     program: PathBuf,
@@ -59,7 +59,7 @@ impl<'a> Bazel<'a> {
         })
     }
 
-    /// Makes it trust a CA, before its first command.
+    /// Makes Bazel trust a CA. Call this before the first command.
     pub(super) fn trust(&self, ca: &Path) -> Result<()> {
         let store = self.home.join("trusted.p12");
         let mut import = Command::new(self.program.with_file_name("../../lib/jvm/bin/keytool"));
@@ -98,7 +98,7 @@ impl<'a> Bazel<'a> {
         Ok(process.output())
     }
 
-    /// Begins to build everything anew.
+    /// Starts a clean build of all targets.
     pub(super) fn begin_build(&self, flags: &[String]) -> Result<Process> {
         Self::end(self.begin(&["clean"], &[])?)?;
         self.begin(
@@ -107,8 +107,8 @@ impl<'a> Bazel<'a> {
         )
     }
 
-    /// The outputs of a build, and the number of actions in each way that they ran, such as
-    /// `remote cache hit`.
+    /// Waits for a build. Returns its outputs, and the number of actions per execution strategy,
+    /// such as `remote cache hit`.
     pub(super) fn end_build(&self, build: Process) -> Result<(Files, BTreeMap<String, usize>)> {
         let said = Self::end(build)?;
         // INFO: 241 processes: 240 remote cache hit, 1 internal.
@@ -129,7 +129,7 @@ impl<'a> Bazel<'a> {
         ))
     }
 
-    /// Calls `download` with each set of arguments, and returns what Bazel took for successes.
+    /// Calls `download` with each set of arguments, and returns the files that Bazel accepted.
     pub(super) fn download(&self, arguments: &Value, flags: &[String]) -> Result<Files> {
         let files = format!("--repo_env=FILES={arguments}");
         Self::end(self.begin(
@@ -145,7 +145,7 @@ impl<'a> Bazel<'a> {
 
 impl Drop for Bazel<'_> {
     fn drop(&mut self) {
-        // Otherwise it ends when it has been idle.
+        // If the shutdown fails, the server exits after its idle timeout.
         let _ = self.begin(&["shutdown"], &[]).and_then(Self::end);
     }
 }

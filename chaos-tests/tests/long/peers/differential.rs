@@ -1,7 +1,7 @@
 //! Each case runs twice, directly and through Weir.
 //!
 //! Protects: through Weir, a client gets the same bytes and at least the same hits as it would get
-//! directly; what Weir cannot serve is a failure for that client.
+//! directly; a request that Weir cannot serve fails visibly for that client.
 
 use std::{
     any::Any,
@@ -36,10 +36,11 @@ use super::{
     servers::{self, LARGE_MESSAGES, Peers, SMALL_MESSAGES},
 };
 
-/// A bound for a hang, including the installation.
+/// Timeout of a trial, including the installation.
 const LIMIT: Duration = Duration::from_secs(2_400);
 
-/// The pairs that work directly. bazel-remote stores no refs, and buildbox-casd downloads nothing.
+/// The cases that each server supports directly. bazel-remote stores no refs, and buildbox-casd
+/// downloads nothing.
 const TABLE: [(Server, &[Case]); 4] = [
     (Weir, &[Actions, Downloads, Artifacts]),
     (BuildboxCasd, &[Actions, Artifacts]),
@@ -47,7 +48,7 @@ const TABLE: [(Server, &[Case]); 4] = [
     (Buildbarn, &[Actions, Downloads, Artifacts]),
 ];
 
-/// Its outputs are random, so only a hit has the same bytes. Together they exceed a batch.
+/// A build with random outputs, so only a hit has the same bytes. Together they exceed a batch.
 const BUILD: &str = r#"
 [genrule(
     name = "make%d" % i,
@@ -75,7 +76,7 @@ enum Case {
     Artifacts,
 }
 
-/// A server, and a Weir without downloads that has it as its upstream.
+/// A server, and a Weir node that uses it as its upstream and has downloads disabled.
 struct Pair<'a> {
     direct: Urls,
     through: Urls,
@@ -148,7 +149,7 @@ fn bazel_rows(name: &'static str, version: Version) {
             let should_fail = FAILING.contains(&name.as_str());
             ensure!(
                 alone.contains_key(name) != should_fail,
-                "Bazel alone is wrong about {name}"
+                "unexpected result for {name} without a cache"
             );
         }
         let downloader = rig.weir("downloader", true)?;
@@ -157,7 +158,7 @@ fn bazel_rows(name: &'static str, version: Version) {
         drop(downloader);
 
         for server in rig.servers_with(&[Actions, Downloads]) {
-            // They share no version of the API, so the pair does not work directly.
+            // These two have no API version in common, so they do not work together directly.
             if (version, server) == (Version::Seven, BuildboxCasd) {
                 continue;
             }
@@ -173,7 +174,7 @@ fn bazel_rows(name: &'static str, version: Version) {
     });
 }
 
-/// Fails if a file is wrong, or if one of the `required` is missing.
+/// Fails if a file is wrong, or if a `required` file is missing.
 fn compare_files<'a>(
     right: &Files,
     got: &Files,
@@ -214,7 +215,8 @@ impl Urls {
         )]
     }
 
-    /// Without a local fallback, which would hide a miss.
+    /// Returns the flags for the remote downloader, without a local fallback, which would hide a
+    /// miss.
     fn downloader(&self) -> Vec<String> {
         let url = self.assets.replacen("http", "grpc", 1);
         let flags = [
@@ -261,7 +263,7 @@ impl<'a> Rig<'a> {
         })
     }
 
-    /// The servers that have one of these cases, and can be started.
+    /// Returns the available servers that support any of these cases.
     fn servers_with(&self, cases: &[Case]) -> Vec<Server> {
         let mut servers = TABLE.map(|(server, _)| server).to_vec();
         servers.retain(|server| cases.iter().any(|case| server.has(*case)));
@@ -357,7 +359,8 @@ impl<'a> Rig<'a> {
         compare_files(&direct, &through, direct.keys())
     }
 
-    /// What Bazel gets alone is right: some pairs give wrong files directly.
+    /// Compares downloads with those of Bazel alone, because some servers return wrong files
+    /// directly.
     fn compare_downloads(
         &self,
         bazel: &Bazel<'_>,
@@ -371,7 +374,7 @@ impl<'a> Rig<'a> {
                 &urls.downloader(),
             )
         };
-        // First, while the upstream has no file yet.
+        // Download through Weir first, while the upstream has no files yet.
         let through = download(&pair.through, "through")?;
         let mut direct = download(&pair.direct, "direct")?;
         direct.retain(|name, file| alone.get(name) == Some(file));

@@ -1,5 +1,5 @@
-//! Two web servers with the habits of real origins, and the downloads that meet them. They have TLS,
-//! since Bazel insists on it for a file without a checksum.
+//! Two web servers that imitate the quirks of real origins, and downloads that exercise them. The
+//! servers use TLS, because Bazel requires it for a file without a checksum.
 
 use std::{
     collections::HashSet,
@@ -25,16 +25,16 @@ use tokio_rustls::rustls::{
 
 const OCTETS: &str = "application/octet-stream";
 
-/// Longer than the lookup timeout of an upstream.
+/// Delay of a slow response, which exceeds the lookup timeout of an upstream.
 const SLOW: Duration = Duration::from_secs(4);
 
 /// Downloads that Weir does not pass to an upstream, since their headers are not forwarded.
 pub(super) const WITH_HEADERS: [&str; 3] = ["accept", "accept_after_redirect", "range"];
 
-/// Downloads that fail however they are made.
+/// Downloads that fail on every route.
 pub(super) const FAILING: [&str; 3] = ["gone", "private", "wrong"];
 
-/// The servers run until the process ends.
+/// The two servers, which run until the process exits.
 pub(super) struct Origins {
     pub(super) urls: [String; 2],
 }
@@ -72,7 +72,7 @@ impl Origins {
         Ok(Self { urls })
     }
 
-    /// The arguments of each download. Every run has URLs of its own.
+    /// Returns the arguments of each download. Every run has its own URLs.
     pub(super) fn downloads(&self, run: &str) -> Value {
         let url = |name: &str| format!("{}/{run}/{name}", self.urls[0]);
         let sha256 =
@@ -117,7 +117,7 @@ impl State {
         Ok(stream.flush()?)
     }
 
-    /// The status with further headers, and the body.
+    /// Returns the status line with any extra headers, and the body.
     fn respond(&self, request: &str) -> (String, Vec<u8>) {
         let path = request.split(' ').nth(1).unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
@@ -153,6 +153,8 @@ fn file(name: &str) -> Vec<u8> {
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-    encoder.write_all(bytes).expect("memory takes all");
-    encoder.finish().expect("memory takes all")
+    encoder
+        .write_all(bytes)
+        .expect("writing to a Vec cannot fail");
+    encoder.finish().expect("writing to a Vec cannot fail")
 }

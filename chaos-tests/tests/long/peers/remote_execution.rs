@@ -29,11 +29,11 @@ use super::{
     servers::{self, LARGE_MESSAGES, Peers, allow, listening, remote},
 };
 
-/// A bound for a hang, including the installation.
+/// Timeout of a trial, including the installation.
 const LIMIT: Duration = Duration::from_secs(1_800);
 
-/// Four chains, in which each action appends a line to the output of the one before. Each notes in
-/// `PROGRESS` that it has run.
+/// Four chains of actions, each of which appends a line to the output of the previous one. Each
+/// action records in `PROGRESS` that it has run.
 const BUILD: &str = r#"
 [genrule(
     name = "make%d" % i,
@@ -65,7 +65,7 @@ fn a_remote_build_survives_killed_nodes() {
         ];
 
         let mut build = bazel.begin_build(&flags)?;
-        // Each node in turn, so that every connection is lost at some time.
+        // Kill each node in turn, so that every connection is lost at some point.
         for node in 0..3 {
             until("actions to run", COMMAND_LIMIT, || {
                 build.still_runs()?;

@@ -1,7 +1,7 @@
-//! Cache servers of other projects, started from ready programs.
+//! Cache servers of other projects, started from prebuilt binaries.
 //!
-//! They listen only on loopback, and get an environment in which nothing turns on tracing or an
-//! export of metrics.
+//! They listen only on loopback, and run in a cleared environment so that no variable can enable
+//! tracing or metrics export.
 
 use std::{
     env, fs,
@@ -20,8 +20,8 @@ use weir_chaos_tests::{
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// Buildbarn does not announce its limit of messages. Bazel gets along with one below gRPC's
-/// default, and BuildStream does not.
+/// Buildbarn does not announce its message size limit. Bazel works with a limit below gRPC's
+/// default, but BuildStream does not.
 pub(super) const SMALL_MESSAGES: u64 = 2 << 20;
 pub(super) const LARGE_MESSAGES: u64 = 16 << 20;
 
@@ -69,7 +69,7 @@ impl<'a> Peers<'a> {
         Ok(grpc)
     }
 
-    /// bb-storage and bb-remote-asset, in memory.
+    /// Starts bb-storage and bb-remote-asset with in-memory backends.
     pub(super) fn buildbarn(&mut self, message_bytes: u64) -> Result<[SocketAddr; 2]> {
         let (storage, [assets]) = (
             self.storage(in_memory(), in_memory(), message_bytes)?,
@@ -89,7 +89,7 @@ impl<'a> Peers<'a> {
         Ok([storage, assets])
     }
 
-    /// bb-storage with these backends.
+    /// Starts bb-storage with these backends.
     pub(super) fn storage(
         &mut self,
         blobs: Value,
@@ -112,7 +112,7 @@ impl<'a> Peers<'a> {
         Ok(socket)
     }
 
-    /// Starts a program of Buildbarn.
+    /// Starts a Buildbarn program with this configuration.
     pub(super) fn configured(
         &mut self,
         name: &str,
@@ -158,7 +158,7 @@ pub(super) fn listening(socket: SocketAddr) -> Value {
     json!([{"listenAddresses": [socket], "authenticationPolicy": allow()}])
 }
 
-/// A backend in another process.
+/// Returns the configuration of a backend in another process.
 pub(super) fn remote(socket: SocketAddr) -> Value {
     json!({"grpc": {"client": {"address": socket}}})
 }

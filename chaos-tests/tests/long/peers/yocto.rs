@@ -1,4 +1,4 @@
-//! Protects: Yocto's rows of the tables of clients in the manual are true.
+//! Protects: Yocto's rows in the manual's client tables are correct.
 
 use weir_chaos_tests::workloads::printed_config::{Tool, check_states};
 
