@@ -110,7 +110,7 @@ mod long {
             // A build that may not push fails with code 7, PERMISSION_DENIED.
             project.change()?;
             let Err(refused) = guest.build(&project, "app.bst") else {
-                bail!("a guest has pushed");
+                bail!("a guest was allowed to push");
             };
             let refused = format!("{refused:#}");
             let mut lines = refused.lines();
@@ -150,7 +150,7 @@ mod long {
             let _casd = Process::spawn(trial, "casd", casd, &log)?;
             let client = BlockingClient::at(&format!("http://{address}"))?;
             let data = sample(1, 1_000);
-            let begun = until("casd to answer", STEP_LIMIT, || {
+            let begun = until("casd to respond", STEP_LIMIT, || {
                 match client.upload(data.clone()) {
                     Err(refusal) if refusal.code == Code::Unavailable => Ok(None),
                     answer => Ok(Some(answer)),

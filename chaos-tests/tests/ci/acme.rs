@@ -109,11 +109,14 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
         wait_shared(&pebble, &[0, 1], Some(&first))?;
         eventually("new keys", STEP_LIMIT, || {
             let new = saved_keys(&fleet, 1)?;
-            ensure!(new.iter().all(|key| !keys.contains(key)), "one is the same");
+            ensure!(
+                new.iter().all(|key| !keys.contains(key)),
+                "a key was not replaced"
+            );
             Ok(())
         })?;
         // The CA accepts the requests of one node, and rejects those of the other as duplicates.
-        eventually("the end of the old keys", STEP_LIMIT, || {
+        eventually("the old keys to be revoked", STEP_LIMIT, || {
             for node in fleet.nodes() {
                 let log = fs::read_to_string(node.log())?;
                 let successes =
@@ -239,8 +242,8 @@ fn wait_shared(pebble: &Pebble, nodes: &[usize], earlier: Option<&[u8]>) -> Resu
         let of = |node: &usize| Client::connect(pebble, *node)?.certificate();
         let mut all = nodes.iter().map(of).collect::<Result<Vec<_>>>()?;
         all.dedup();
-        ensure!(all.len() == 1, "they differ");
-        ensure!(Some(&*all[0]) != earlier, "it is not renewed");
+        ensure!(all.len() == 1, "the nodes present different certificates");
+        ensure!(Some(&*all[0]) != earlier, "the certificate was not renewed");
         Ok(all.remove(0))
     })
 }

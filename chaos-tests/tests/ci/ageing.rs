@@ -124,10 +124,10 @@ fn a_grace_period_must_also_end_by_the_clock_of_the_bucket() {
         fleet.skip_time(365 * DAY)?;
         ensure!(
             packs_after_sync()? == 1,
-            "a wrong clock has ended the grace period"
+            "a wrong clock ended the grace period"
         );
         bucket_time.skip(8 * DAY)?;
-        ensure!(packs_after_sync()? == 0, "the grace period does not end");
+        ensure!(packs_after_sync()? == 0, "the grace period did not end");
         Ok(())
     });
 }

@@ -178,7 +178,7 @@ fn a_failing_bucket_or_a_concurrent_change_leaves_all_parts_alone() {
             &apply(&fleet, &document, &["--dry-run"])?,
             "archive: would change",
         )?;
-        ensure!(bucket.list("")?.is_empty(), "a dry run has written");
+        ensure!(bucket.list("")?.is_empty(), "a dry run wrote to the bucket");
         proxy.intercept(|it| {
             (it.method == "PUT").then(|| Response {
                 status: 403,

@@ -42,7 +42,9 @@ const REFS: u64 = 300;
 fn ids(fleet: &Fleet) -> Result<BTreeSet<String>> {
     let words = ["status", "--json", "--node", &fleet.node(0).admin];
     let status: Value = serde_json::from_str(&fleet.weir(0, &words, COMMAND_LIMIT)?)?;
-    let nodes = status["nodes"].as_array().context("a status has nodes")?;
+    let nodes = status["nodes"]
+        .as_array()
+        .context("the status has no nodes")?;
     let ids = nodes.iter().filter_map(|node| node["id"].as_str());
     Ok(ids.map(str::to_owned).collect())
 }
@@ -117,7 +119,7 @@ fn a_backup_without_a_quorum_begins_a_cluster_that_is_never_open() {
         ensure!(damaged.is_err_and(|error| format!("{error:#}").contains("its end is missing")));
         ensure!(
             !fleet.node(2).data().join("left").exists(),
-            "the node has left"
+            "a failed restore moved the node's state aside"
         );
         let mailed = "{ printf '\\357\\273\\277'; sed 's/$/\\r/' running.json; }";
         says(&shell(trial, &format!("{mailed} | {init}"))?, "(3 pinned)")?;
@@ -135,7 +137,7 @@ fn a_backup_without_a_quorum_begins_a_cluster_that_is_never_open() {
         let denied = [Code::PermissionDenied, Code::Unauthenticated];
         ensure!(
             first.is_err_and(|it| denied.contains(&it.code)),
-            "it was open"
+            "the restored cluster accepted an anonymous upload"
         );
         fleet.wait_status(2, "an epoch", |status| status["epoch"] != 0)?;
         says(&ask(&fleet, 2, &["blob", "purges"])?, &purged[..64])?;
@@ -271,7 +273,7 @@ mod long {
             let absent = BlockingClient::of(fleet.node(1))?.fetch("urn:backup:0");
             ensure!(
                 absent.is_err_and(|error| error.is_absence()),
-                "a ref is there"
+                "a ref exists before the restore"
             );
 
             // A damaged file changes nothing.

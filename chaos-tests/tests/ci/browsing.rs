@@ -67,7 +67,10 @@ fn the_connect_page_offers_the_ca_that_verifies_the_node() {
         let downloaded = eventually("the CA", STEP_LIMIT, || {
             curl(trial, &["--insecure", &format!("{url}/ui/ca.pem")])
         })?;
-        ensure!(!downloaded.contains("PRIVATE KEY"), "it has the CA's key");
+        ensure!(
+            !downloaded.contains("PRIVATE KEY"),
+            "the download contains the CA's private key"
+        );
         let ca = write_file(trial, "ca.pem", &downloaded)?;
         let page = format!("{url}/ui/connect?tool=bazel");
         ensure!(curl(trial, &[&page]).is_err(), "trusted without the CA");

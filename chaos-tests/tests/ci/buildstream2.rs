@@ -97,7 +97,7 @@ fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
         let clients = [one?, two?];
         let skipped = Digest::of(b"never uploaded");
         let code = clients[0].push("urn:a", skipped).map_err(|it| it.code);
-        ensure!(code == Err(Code::NotFound), "with room: {code:?}");
+        ensure!(code == Err(Code::NotFound), "with free space: {code:?}");
         // Each node has space for one whole blob, and both together for the chunks of three.
         let code = single_threaded()?.block_on(async {
             let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
@@ -189,7 +189,7 @@ mod long {
             let changed = builder.checkout(&project, "app.bst")?;
             assert!(
                 tree::same(&built, &changed).is_err(),
-                "the change changed nothing"
+                "the change did not affect the artifact"
             );
             check("reader-at-three-one-is-dead", &three, &changed)?;
 

@@ -197,7 +197,7 @@ mod long {
                 status["ca_rotation"].is_null()
             })?;
 
-            trial.step("a new cluster begins with the file of an unfinished rotation");
+            trial.step("a new cluster starts with the CA file of an unfinished rotation");
             let founder = fleet.make()?;
             let mut init = fleet.with_config("init", founder);
             init.extend(["--ca".into(), ca_file(&fleet, 0).display().to_string()]);

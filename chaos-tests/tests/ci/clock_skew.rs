@@ -61,17 +61,21 @@ fn a_purge_by_time_depends_on_no_clock_of_a_writer_or_of_the_operator() {
         }
         let names = ["first", "second", "third"];
         let action = |name: &str| Digest::of(name.as_bytes());
-        eventually("all nodes to date writes alike", STEP_LIMIT, || {
-            for (node, name) in names.iter().enumerate() {
-                let client = BlockingClient::of(fleet.node(node))?;
-                client.store_result(action(name), ActionResult::default())?;
-                client.put_value(name, sample(1, 100))?;
-            }
-            let window = ["ac", "show", "--since", "1h", "--until", "0s"];
-            let listed = documents(&fleet, &window)?;
-            ensure!(listed.len() == 2 * names.len(), "{listed:?}");
-            Ok(())
-        })?;
+        eventually(
+            "all nodes to timestamp writes with cluster time",
+            STEP_LIMIT,
+            || {
+                for (node, name) in names.iter().enumerate() {
+                    let client = BlockingClient::of(fleet.node(node))?;
+                    client.store_result(action(name), ActionResult::default())?;
+                    client.put_value(name, sample(1, 100))?;
+                }
+                let window = ["ac", "show", "--since", "1h", "--until", "0s"];
+                let listed = documents(&fleet, &window)?;
+                ensure!(listed.len() == 2 * names.len(), "{listed:?}");
+                Ok(())
+            },
+        )?;
 
         let client = BlockingClient::of(fleet.node(0))?;
         let served = || -> anyhow::Result<usize> {
@@ -83,7 +87,7 @@ fn a_purge_by_time_depends_on_no_clock_of_a_writer_or_of_the_operator() {
             Ok(count)
         };
         ask(&fleet, 0, &["ac", "purge", "--until", "1h", "--yes"])?;
-        ensure!(served()? == 6, "a purge of old writes has taken new ones");
+        ensure!(served()? == 6, "a purge of old writes removed new ones");
         ask(&fleet, 0, &["ac", "purge", "--since", "1h", "--yes"])?;
         ensure!(served()? == 0, "a purge has missed recent writes");
 

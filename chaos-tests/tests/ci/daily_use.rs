@@ -110,7 +110,7 @@ fn changes_and_explanations_are_reported_as_json() {
         let blob =
             "import/cas/objects/ca/978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb";
         let blob = trial.dir().join(blob);
-        fs::create_dir_all(blob.parent().context("it has a directory")?)?;
+        fs::create_dir_all(blob.parent().context("the path has no parent directory")?)?;
         fs::write(blob, "a")?;
         for (command, field, expected) in [
             ("settings set lease=6 hours".into(), "message", "-> 6h"),

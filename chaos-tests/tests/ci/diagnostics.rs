@@ -50,7 +50,7 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
             ensure!(client.fetch("urn:never").is_err());
             Ok(tail.is_finished().then_some(()))
         })?;
-        let (_, shown) = tail.join().expect("it does not panic")?;
+        let (_, shown) = tail.join().expect("the thread panicked")?;
         let shown: Value = serde_json::from_str(&shown).context(shown)?;
         ensure!(
             shown["node"] == "n3" && shown["method"] == "Fetch/FetchBlob",

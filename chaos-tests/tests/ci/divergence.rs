@@ -153,12 +153,15 @@ mod long {
             fleet.start_all(&[2])?;
             wait_found(&fleet, 2, "urn:after")?;
             let late = BlockingClient::of(fleet.node(2))?;
-            ensure!(late.fetch("urn:between:0").is_err(), "it kept its own refs");
+            ensure!(
+                late.fetch("urn:between:0").is_err(),
+                "the node kept its own refs"
+            );
             let upload = late.upload(sample(1, 100));
-            ensure!(upload.is_err(), "it kept its own access rules");
+            ensure!(upload.is_err(), "the node kept its own access rules");
             wait_log(&fleet, 2, "differs from the leader")?;
             let aside = fleet.node(2).data().join("left/diverged/raft/log");
-            ensure!(aside.is_dir(), "its log was not kept");
+            ensure!(aside.is_dir(), "the diverged log was not preserved");
             // The node votes again, also after a restart.
             wait_log(&fleet, 2, "may vote again")?;
             fleet.kill(0);

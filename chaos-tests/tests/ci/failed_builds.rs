@@ -60,7 +60,10 @@ fn a_late_failure_does_not_replace_a_success() {
         site.machine("developer")?
             .build(project, APP)?
             .insist("Build", 0, 1)?;
-        ensure!(site.failed_refs()? == 0, "the failure has moved a key");
+        ensure!(
+            site.failed_refs()? == 0,
+            "the failure replaced the success under a key"
+        );
         Ok(())
     });
 }
@@ -216,7 +219,7 @@ impl Site {
     /// Fails unless the build fails and prints the log of the faulty machine.
     fn build_fails(&self, machine: &Machine, mode: &str) -> Result<()> {
         let built = machine.bst(&self.project, &[mode, "build", APP]);
-        ensure!(built.is_err(), "the build has succeeded");
+        ensure!(built.is_err(), "the build succeeded unexpectedly");
         says(&machine.last_output()?, FAILURE_LOG)
     }
 

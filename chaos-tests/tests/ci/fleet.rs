@@ -42,7 +42,10 @@ fn clocks_step_under_a_running_node() {
         fleet.step_clock(0, 400 * day)?;
         fleet.stop(0)?;
         let after = year(fleet)?;
-        ensure!(after > before, "a log of {before} ends in {after}");
+        ensure!(
+            after > before,
+            "the log's year went from {before} to {after}"
+        );
         fleet.start_node(0)?;
         fleet.wait_serving(0)
     });

@@ -76,7 +76,10 @@ fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
         ensure!(fs::read_to_string(&log)?.contains("the blobs are copied and verified"));
         check(&fleet, node)?;
         release.pin_and_pull(&fleet, node)?;
-        ensure!(!data.join("migration").exists(), "the old files are left");
+        ensure!(
+            !data.join("migration").exists(),
+            "the old files were not removed"
+        );
         fleet.stop(node)?;
         fleet.weir(node, &fsck, COMMAND_LIMIT).map(drop)
     });
@@ -214,7 +217,7 @@ fn fill(fleet: &Fleet, life: &str) -> Result<()> {
 /// Fails unless a node has everything in the archives and accepts a push.
 fn check(fleet: &Fleet, node: usize) -> Result<()> {
     let client = BlockingClient::of(fleet.node(node))?;
-    until("the node to take pushes", COMMAND_LIMIT, || {
+    until("the node to accept pushes", COMMAND_LIMIT, || {
         let blob = client.upload(content("new", 100));
         Ok(blob.and_then(|blob| client.push("urn:new", blob)).ok())
     })?;

@@ -164,11 +164,15 @@ mod long {
             // A node of the second cluster now responds at the address of the first cluster's n3.
             two.start_all(&[2])?;
             let ours_later = push(trial, &one, &[0, 1], 6009)?;
-            until("a stranger not to pass for n3", STEP_LIMIT, || {
-                let status = one.status(0);
-                let is_down = status.is_ok_and(|status| row(&status, "n3")["state"] == "down");
-                Ok(is_down.then_some(()))
-            })?;
+            until(
+                "n3 to be down although another node has its address",
+                STEP_LIMIT,
+                || {
+                    let status = one.status(0);
+                    let is_down = status.is_ok_and(|status| row(&status, "n3")["state"] == "down");
+                    Ok(is_down.then_some(()))
+                },
+            )?;
             two.wait_settled()?;
             promises::check_absent(&ours_later, &two.node(2).client)?;
             one.start_all(&[2])?;

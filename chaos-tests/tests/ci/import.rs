@@ -44,7 +44,7 @@ fn object(dir: &Path, digest: Digest) -> PathBuf {
 }
 
 fn write(file: &Path, data: &[u8]) -> Result<()> {
-    fs::create_dir_all(file.parent().context("a file is in a folder")?)?;
+    fs::create_dir_all(file.parent().context("the path has no parent directory")?)?;
     Ok(fs::write(file, data)?)
 }
 

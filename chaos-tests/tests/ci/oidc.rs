@@ -52,14 +52,14 @@ fn follow_recipe(trial: &Trial, fleet: &Fleet, recipe: &Recipe, subject: &str) -
         .filter_map(|rest| rest.split("```").next());
     let entry = format!("[[jwt]]\nname = \"{}\"", recipe.service);
     let rules = blocks.find(|block| block.contains(&entry));
-    let rules = rules.context("the guide has no such recipe")?;
+    let rules = rules.context("the manual has no such recipe")?;
     // Rules for people are omitted, because setting them would contact the real provider.
     let parts = rules.split("\n\n");
     let for_jobs = parts.filter(|it| !it.contains("[login]") && !it.contains("person:"));
     let rules = Vec::from_iter(for_jobs).join("\n\n");
     let rules = rules.replace(recipe.space, "kv/test");
     let entry = &rules.parse::<toml::Table>()?["jwt"][0];
-    let value = |key: &str| entry[key].as_str().context("the recipe lacks a key");
+    let value = |key: &str| entry[key].as_str().context("the recipe is missing a key");
     let issuer = Issuer::start(trial, value("issuer")?, subject)?;
     set_rules(
         fleet,

@@ -60,7 +60,7 @@ fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
             Ok(is_pending(&fleet)?.then_some(()))
         })?;
         fleet.start_node(2)?;
-        until("its end", STEP_LIMIT, || {
+        until("the purge to finish", STEP_LIMIT, || {
             Ok((!is_pending(&fleet)?).then_some(()))
         })
     });

@@ -130,7 +130,7 @@ fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejo
         // Nodes 0 and 1 together are a majority of the old cluster.
         fleet.start_node(0)?;
         says(&fleet.start_refused(1)?, "weir join --keep-blobs")?;
-        until("the other to stop", STEP_LIMIT, || {
+        until("the other old member to stop", STEP_LIMIT, || {
             Ok(fleet.has_ended(0)?.then_some(()))
         })?;
         fleet.kill(0);
@@ -170,7 +170,7 @@ fn a_single_node_recovers_from_damaged_and_from_deleted_raft_files() {
             let at = bytes
                 .windows(tenth.len())
                 .position(|it| it == tenth.as_bytes());
-            bytes[at.context("the journal lacks the push")?] ^= 1;
+            bytes[at.context("the push is missing from the journal")?] ^= 1;
             Ok(fs::write(segment, bytes)?)
         };
         let remove = |name| Ok::<_, anyhow::Error>(fs::remove_dir_all(data.join(name))?);
@@ -237,10 +237,7 @@ mod long {
             // A failed fetch would withdraw its ref if the blob were on no node.
             let client = BlockingClient::of(fleet.node(newer))?;
             let misses = (0..40).filter(|number| client.fetch(&uri(*number)).is_err());
-            ensure!(
-                misses.count() > 0,
-                "the other survivor has nothing of its own"
-            );
+            ensure!(misses.count() > 0, "no blob is only on the other survivor");
             rejoin(&mut fleet, older, newer)?;
             wait_served(&fleet, newer, 0..40)?;
             push(&fleet, older, 40..41)?;
@@ -277,7 +274,10 @@ mod long {
                 // is permanent.
                 let began = Instant::now();
                 while !data.join(stage).exists() && !data.join("left").exists() {
-                    ensure!(began.elapsed() < STEP_LIMIT, "it never reached {stage}");
+                    ensure!(
+                        began.elapsed() < STEP_LIMIT,
+                        "the recovery never reached {stage}"
+                    );
                     thread::yield_now();
                 }
                 drop(running);

@@ -52,7 +52,7 @@ fn a_replaced_value_is_evicted_last_and_a_restored_one_never() {
         displace(url, 2, 20)?;
         rebuilt
             .read(&client)
-            .context("newer garbage has outlived the old value")?;
+            .context("the old value was evicted before newer garbage")?;
 
         ask(
             &fleet,
@@ -62,7 +62,7 @@ fn a_replaced_value_is_evicted_last_and_a_restored_one_never() {
         displace(url, 3, 120)?;
         ensure!(
             rebuilt.missing_files(&client)? == 1,
-            "the old value still holds its space"
+            "the old value was not evicted"
         );
         poisoned.pull(&client)
     });

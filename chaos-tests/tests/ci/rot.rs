@@ -88,7 +88,7 @@ fn bring_back(fleet: &mut Fleet) -> Result<()> {
 }
 
 fn is_back(fleet: &Fleet) -> Result<()> {
-    let status = fleet.wait_status(0, "itself back", |status| {
+    let status = fleet.wait_status(0, "itself as active", |status| {
         row(status, "n1")["state"] == "active" && !status["leader"].is_null()
     });
     status.map(drop)
@@ -115,7 +115,7 @@ fn rotten_copies_are_never_sent_and_come_back_from_other_replicas() {
         fleet.stop(0)?;
         for blob in &blobs {
             let found = place(fleet.node(0), blob)?;
-            let (file, at) = found.context("the node has the blob")?;
+            let (file, at) = found.context("the node does not have the blob")?;
             flip(&file, at + blob.len() / 2)?;
         }
         bring_back(&mut fleet)?;
@@ -124,14 +124,14 @@ fn rotten_copies_are_never_sent_and_come_back_from_other_replicas() {
         let admin = fleet.node(0).admin.clone();
         let scrub = ["scrub", "--now", "--wait", "--node", &admin];
         fleet.weir(0, &scrub, LIMIT)?;
-        fleet.wait_status(0, "what rotted found and fetched again", |status| {
+        fleet.wait_status(0, "the damaged copies found and repaired", |status| {
             let row = row(status, "n1");
             row["scrub"]["damaged"].as_u64().unwrap_or(0) >= 2
                 && row["repair"]["settled"] == true
                 && row["repair"]["lacking_blobs"] == 0
         })?;
         for blob in &blobs {
-            until("a whole copy on n1", STEP_LIMIT, || {
+            until("an intact copy on n1", STEP_LIMIT, || {
                 place(fleet.node(0), blob)
             })?;
         }
@@ -168,7 +168,7 @@ fn find(fleet: &Fleet, nodes: &[usize], refs: &[(String, Digest)]) -> Result<()>
                     Err(_) => Ok(None),
                 }
             })?;
-            ensure!(found == *digest, "{uri} is another blob");
+            ensure!(found == *digest, "{uri} points to another blob");
         }
     }
     Ok(())
@@ -230,7 +230,10 @@ fn a_damaged_journal_or_vote_stops_the_node_and_says_how_to_go_on() {
             ] {
                 ensure!(said.contains(part), "{part:?} is not in: {said}");
             }
-            ensure!(fs::read(&segment)? == before, "it was changed");
+            ensure!(
+                fs::read(&segment)? == before,
+                "the node changed the damaged segment"
+            );
             flip(&segment, at)?;
         }
         // With the damage undone, the node starts again.
@@ -313,7 +316,7 @@ mod long {
                 flip(&file, at)?;
                 fs::write(rows(&fleet)?, b"no rows")?;
                 fleet.start_node(0)?;
-                until("the node to be back, or to end", STEP_LIMIT, || {
+                until("the node to rejoin or exit", STEP_LIMIT, || {
                     let is_up = |status: Value| row(&status, "n1")["state"] == "active";
                     let leads = |status: Value| !status["leader"].is_null();
                     let is_back =

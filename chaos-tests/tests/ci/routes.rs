@@ -119,7 +119,10 @@ fn values_round_trip(cluster: &RoutedCluster) -> Result<()> {
         expect("200", &["--upload-file", &sent, "--header", &token])?;
         expect("200", &["--head"])?;
         expect("200", &[])?;
-        ensure!(fs::read(&received)? == value, "{version}: another value");
+        ensure!(
+            fs::read(&received)? == value,
+            "{version}: the value differs"
+        );
     }
     Ok(())
 }

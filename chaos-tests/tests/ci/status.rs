@@ -31,10 +31,15 @@ fn a_broken_link_between_two_nodes_shows_on_the_third() {
         );
         let cuts = rig::testbed::both(one, other).map(|pair| (pair, Link::CUT));
         let layer = fleet.testbed()?.switch().lay("link", cuts);
-        fleet.wait_status(third, "that only the two ends may stop", |status| {
-            let said = format!("{} cannot reach {}", names[0], names[1]);
-            status["safe_to_stop"] == json!(names) && status["weaker"].to_string().contains(&said)
-        })?;
+        fleet.wait_status(
+            third,
+            "that only the two ends of the link are safe to stop",
+            |status| {
+                let said = format!("{} cannot reach {}", names[0], names[1]);
+                status["safe_to_stop"] == json!(names)
+                    && status["weaker"].to_string().contains(&said)
+            },
+        )?;
         fleet.testbed()?.switch().lift(layer);
         fleet.wait_status(third, "that any node may stop", |status| {
             status["safe_to_stop"] == json!(["n1", "n2", "n3"]) && status["weaker"] == json!([])

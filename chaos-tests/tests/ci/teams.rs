@@ -160,7 +160,7 @@ fn sign_in(
     let path = alter(
         callback
             .strip_prefix(&fleet.node(0).client)
-            .context("a foreign address")?,
+            .context("the callback has another address")?,
     );
     let ended = Visitor::of(fleet, fleet.nodes().len() - 1)?
         .with_cookie(&attempt)

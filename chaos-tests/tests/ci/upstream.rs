@@ -113,7 +113,7 @@ fn a_mirror_of_weir_fetches_compressed_bytes_and_only_the_chunks_that_it_lacks()
         ] {
             ensure!(
                 (45..70).contains(&mirror_blob(new)?),
-                "it is not compressed"
+                "the transfer is not compressed"
             );
         }
         packages[17] = random::compressible(52, 501_001);
@@ -158,7 +158,7 @@ fn artifacts_that_were_pulled_or_pinned_from_buildbox_casd_outlive_it() {
         let project = uri
             .rsplit([':', '/'])
             .nth(2)
-            .context("an artifact has a project")?;
+            .context("the URI has no project")?;
         says(
             &ask(&pinned, 0, &[&pin[..], &["--project", project]].concat())?,
             "3 artifacts were copied",
@@ -211,7 +211,7 @@ fn a_mirror_reads_separate_index_and_storage_servers_with_tls_and_its_own_token(
         let reader = puller(&mirror, 0, &bst, "reader")?;
         add(&["--no-check"])?;
         let is_pulled = reader.try_pull(&project, IMAGE, Deps::None)?;
-        ensure!(!is_pulled, "the upstream needs no token");
+        ensure!(!is_pulled, "the upstream served a pull without a token");
 
         add(&["--replace", "--upstream-token-file", &token])?;
         reader.pull(&project, IMAGE, Deps::None)?;
@@ -289,7 +289,7 @@ fn upstreams_are_restored_from_a_backup() {
         trial.step("into a running cluster");
         ask(&mirror, 0, &["upstream", "remove", NAME])?;
         let fetched = BlockingClient::of(mirror.node(0))?.fetch(&artifact.uri);
-        ensure!(fetched.is_err(), "a removed upstream is still asked");
+        ensure!(fetched.is_err(), "a removed upstream is still queried");
         ask(&mirror, 0, &["restore", &file])?;
         ensure!(list(&mirror)? == before, "{} was {before}", list(&mirror)?);
 

@@ -53,7 +53,7 @@ fn upload_until_refused(client: &BlockingClient, seed: u64, len: usize) -> Resul
             Err(refusal) if refusal.code == Code::ResourceExhausted => return Ok(stored),
             Err(refusal) => return Err(refusal.into()),
         }
-        ensure!(stored.len() < 100, "a full volume takes everything");
+        ensure!(stored.len() < 100, "a full volume accepted 100 uploads");
     }
 }
 
@@ -70,11 +70,11 @@ pub(crate) fn in_the_end<T, E: std::fmt::Display>(
             Ok(None)
         }
     });
-    done.map_err(|error| anyhow::anyhow!("{error}; at last: {last}"))
+    done.map_err(|error| anyhow::anyhow!("{error}; last error: {last}"))
 }
 
 fn uploads_again(client: &BlockingClient, seed: u64, len: usize) -> Result<Digest> {
-    in_the_end("uploads to work again by themselves", || {
+    in_the_end("uploads to work again without a restart", || {
         client.upload(sample(seed, len))
     })
 }
@@ -267,11 +267,15 @@ fn a_volume_that_turns_read_only_is_fenced_and_its_node_is_a_gateway() {
         stored.extend(store(fleet, 0, 3)?);
         // The Raft journal of n1 was on the same volume, so n1 rejects pushes immediately. The
         // other nodes still accept them.
-        until("a push to be refused in clear words", STEP_LIMIT, || {
-            let push = client.push("urn:test:refused", stored[2]);
-            let says = |error: String| error.contains("raft on this node has stopped");
-            Ok(push.is_err_and(|error| says(error.message)).then_some(()))
-        })?;
+        until(
+            "a push to be rejected with a clear reason",
+            STEP_LIMIT,
+            || {
+                let push = client.push("urn:test:refused", stored[2]);
+                let says = |error: String| error.contains("raft on this node has stopped");
+                Ok(push.is_err_and(|error| says(error.message)).then_some(()))
+            },
+        )?;
         for number in 1..3 {
             let client = BlockingClient::of(fleet.node(number))?;
             in_the_end("a push through another node", || {
@@ -311,7 +315,7 @@ fn a_volume_that_vanishes_is_noticed_and_nothing_is_written_in_its_place() {
         } else {
             let status = fleet.wait_status(0, "its own volume out of use", is_fenced)?;
             let why = row(&status, "n1")["why"].as_str().unwrap_or_default();
-            ensure!(why.len() > 10, "{why:?} says nothing");
+            ensure!(why.len() > 10, "the reason {why:?} is too short");
         }
         for number in 1..3 {
             BlockingClient::of(fleet.node(number))?.read_all(&stored)?;

@@ -54,7 +54,10 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
         says(&status(&fleet)?["error"].to_string(), "--take-over")?;
         // The options of the archive can be changed without a take-over.
         set_archive(&fleet, &bucket, &[])?;
-        ensure!(sync(&fleet).is_err(), "it was taken over without the flag");
+        ensure!(
+            sync(&fleet).is_err(),
+            "the archive was taken over without the flag"
+        );
         ensure!(!is_archived(&fleet, &next)?, "a ref is archived");
         let now = bucket.list("")?;
         ensure!(
@@ -62,7 +65,7 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
             "the bucket had {objects:?}, and has {now:?}"
         );
 
-        trial.step("it takes the archive over");
+        trial.step("the restored cluster takes the archive over");
         set_archive(&fleet, &bucket, &["--take-over"])?;
         wait_archived(&fleet, &next)?;
         sync(&fleet)?;

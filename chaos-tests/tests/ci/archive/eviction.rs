@@ -67,7 +67,10 @@ fn archived_closures_leave_full_volumes_and_come_back() {
         let image = archive_two_similar_releases(&fleet, &bucket)?;
 
         evict(&fleet, &[&fetched, &unreachable, &dormant, &image])?;
-        ensure!(!is_archived(&fleet, &nightly)?, "its rule does not archive");
+        ensure!(
+            !is_archived(&fleet, &nightly)?,
+            "a nightly was archived although its rule does not archive"
+        );
         ensure!(
             nightly.missing_files(&one)? == 0,
             "a retained ref was evicted"
@@ -86,7 +89,10 @@ fn archived_closures_leave_full_volumes_and_come_back() {
         survive_an_outage(&fleet, &mut bucket, &unreachable, &nightly)?;
 
         trial.step("removing the archive brings back what only the bucket has");
-        ensure!(dormant.missing_files(&one)? > 0, "it is back already");
+        ensure!(
+            dormant.missing_files(&one)? > 0,
+            "the release is already back on disk"
+        );
         ask(&fleet, 0, &["archive", "remove"])?;
         bucket.kill();
         dormant.pull(&two)?;
@@ -175,7 +181,7 @@ fn survive_an_outage(
     let is_miss = fetched
         .as_ref()
         .is_err_and(|it| it.is_absence() || it.is_unconfirmed_miss());
-    ensure!(is_miss, "an unreachable closure is no miss: {fetched:?}");
+    ensure!(is_miss, "an unreachable closure is not a miss: {fetched:?}");
     wait_status(fleet, "a waiting ref and the error", |status| {
         status["waiting_refs"] == 1 && status["waiting_since"] != 0 && status["error"].is_string()
     })?;
@@ -184,7 +190,7 @@ fn survive_an_outage(
     })?;
     ensure!(
         !is_archived(fleet, &late)?,
-        "it is archived without a bucket"
+        "a ref was archived while the bucket was down"
     );
 
     fleet.trial().step("the bucket is back");

@@ -70,7 +70,10 @@ fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
     // This artifact needs the pack with the secret, so the purge has to rewrite that pack.
     let innocent = SyntheticArtifact::new("urn:innocent", [shared.clone()]);
     archive(fleet, &innocent)?;
-    ensure!(pack_with(bucket, &secret)?.is_some(), "the search is blind");
+    ensure!(
+        pack_with(bucket, &secret)?.is_some(),
+        "the search misses data that is known to be present"
+    );
 
     let (hash, admin) = (Digest::of(&secret).hex(), &fleet.node(0).admin);
     let purge = [
@@ -92,7 +95,7 @@ fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
     ensure!(pack.is_none(), "the purged blob is in {pack:?}");
     ensure!(
         pack_with(bucket, &shared)?.is_some(),
-        "its neighbour is gone"
+        "another blob of the same pack is gone"
     );
     ensure!(is_archived(fleet, &innocent)?, "another ref was released");
     ensure_intact(fleet)
@@ -109,11 +112,17 @@ fn collect_an_unpinned_release(fleet: &Fleet, bucket: &ObjectStorage) -> Result<
     // The first sync retires the pack, and the second could delete it.
     sync(fleet)?;
     sync(fleet)?;
-    ensure!(!is_archived(fleet, &old)?, "it was not released");
+    ensure!(
+        !is_archived(fleet, &old)?,
+        "the unpinned ref is still archived"
+    );
     let progress = status(fleet)?;
     ensure!(progress["retired_packs"].as_u64() > Some(0), "{progress}");
     let pack = pack_with(bucket, &old.files[0])?;
-    ensure!(pack.is_some(), "it was deleted within the grace period");
+    ensure!(
+        pack.is_some(),
+        "the pack was deleted within the grace period"
+    );
 
     set_archive(fleet, bucket, &["--grace", "1s"])?;
     until("the pack to be deleted", STEP_LIMIT, || {
@@ -145,7 +154,7 @@ fn heal_damaged_packs(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
     sync(fleet)?;
     ensure!(
         pack_with(bucket, &deleted.files[0])?.is_some(),
-        "it is still missing"
+        "the deleted pack is still missing"
     );
     ensure_intact(fleet)?;
 
@@ -162,7 +171,7 @@ fn heal_damaged_packs(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
     sync(fleet)?;
     ensure!(
         pack_with(bucket, &flipped.files[0])?.is_some(),
-        "it is still damaged"
+        "the pack is still damaged"
     );
     ensure_intact(fleet)
 }
@@ -178,16 +187,16 @@ fn search_for_the_secret_key(fleet: &mut Fleet, bucket: &ObjectStorage) -> Resul
     let directory = fleet.trial().dir().join(DIRECTORY);
     ensure!(
         is_on_disk(&directory, bucket.url().as_bytes())?,
-        "the search is blind"
+        "the search misses data that is known to be present"
     );
     ensure!(
         !is_on_disk(&directory, secret)?,
-        "it is in a log or a data file"
+        "the secret key is in a log or a data file"
     );
     for (name, _) in bucket.list("")? {
         let object = bucket.read(&name)?;
         let object = zstd::decode_all(&*object).unwrap_or(object);
-        ensure!(!contains(&object, secret), "it is in {name}");
+        ensure!(!contains(&object, secret), "the secret key is in {name}");
     }
     Ok(())
 }

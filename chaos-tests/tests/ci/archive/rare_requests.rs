@@ -50,7 +50,10 @@ fn archive_set_names_the_request_that_fails_and_leaves_nothing_behind() {
 
         proxy.intercept(|_| None);
         set_archive(&fleet, &proxied, &[])?;
-        ensure!(bucket.list("probes/")?.is_empty(), "test objects stay");
+        ensure!(
+            bucket.list("probes/")?.is_empty(),
+            "probe objects were left behind"
+        );
         Ok(())
     });
 }

@@ -83,7 +83,7 @@ fn record(trial: &Trial, bucket: &ObjectStorage, file: &Path) -> Result<()> {
     let objects = trial.dir().join("objects");
     for (name, _) in bucket.list("")? {
         let path = objects.join(&name);
-        fs::create_dir_all(path.parent().context("a file is in a directory")?)?;
+        fs::create_dir_all(path.parent().context("the path has no parent directory")?)?;
         fs::write(path, bucket.read(&name)?)?;
     }
     pack(trial, &objects, file)

@@ -135,7 +135,10 @@ fn a_new_cluster_keeps_or_names_the_purges_of_a_backup_and_cannot_know_later_one
         client.read(client.upload(sample(3, 100))?)?;
         // The purged blob must not be served, whether or not the upload is acknowledged.
         let _ = client.upload(secret.clone());
-        ensure!(client.read(Digest::of(&secret)).is_err(), "it is back");
+        ensure!(
+            client.read(Digest::of(&secret)).is_err(),
+            "the purged blob is served again"
+        );
         Ok(())
     });
 }

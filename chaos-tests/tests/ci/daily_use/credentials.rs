@@ -45,7 +45,7 @@ fn a_command_that_is_told_to_use_tls_sends_nothing_else() {
             });
             let ran = weir(trial, &line.replace("HOST", &address.to_string()))?;
             std::io::Write::write_all(&mut TcpStream::connect(address)?, &[0])?;
-            let first_bytes = first_bytes.join().expect("the listener does not panic");
+            let first_bytes = first_bytes.join().expect("the listener thread panicked");
             ensure!(first_bytes == [TLS_HANDSHAKE], "{line}: {first_bytes:?}");
             ran.ends(1, "does not speak TLS")?;
             ensure!(!format!("{ran:?}").contains("secret"), "{ran:?}");

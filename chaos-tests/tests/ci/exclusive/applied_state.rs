@@ -38,7 +38,7 @@ fn rows_that_a_full_volume_ended_are_back_without_a_restart() {
         let long = "x".repeat(4000);
         // sled's write races with the filling of the volume, so the test may need several rounds.
         for round in 0.. {
-            ensure!(round < 20, "sled's writes find room on a full volume");
+            ensure!(round < 20, "no write of sled failed on the full volume");
             for what in ["short", &long] {
                 let uri = format!("urn:test:{round}:{what}");
                 client.push(&uri, digest)?;
@@ -54,7 +54,7 @@ fn rows_that_a_full_volume_ended_are_back_without_a_restart() {
                 break;
             }
         }
-        in_the_end("pushes to work again by themselves", || {
+        in_the_end("pushes to work again without a restart", || {
             client.push("urn:test:again", digest)
         })?;
         pushed.push("urn:test:again".to_owned());

@@ -141,12 +141,12 @@ fn write_and_cut(
         .stderr(Stdio::null());
     // The volume is mounted only in this namespace.
     let mut child = namespace.run(move || command.spawn())??;
-    let lines = BufReader::new(child.stdout.take().context("it has an output")?).lines();
+    let lines = BufReader::new(child.stdout.take().context("the child has no stdout")?).lines();
     let mut acknowledged = Vec::new();
     for line in lines.map_while(io::Result::ok) {
         // The test runner prints its own output, which can precede ours on the same line.
         if let Some((_, numbers)) = line.split_once("stored ") {
-            let (writer, count) = numbers.split_once(' ').context("two numbers")?;
+            let (writer, count) = numbers.split_once(' ').context("expected two numbers")?;
             acknowledged.push(Digest::of(&blob(round, writer.parse()?, count.parse()?)));
         }
         if acknowledged.len() == enough {

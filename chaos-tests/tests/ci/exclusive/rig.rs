@@ -83,7 +83,7 @@ fn datagrams(
         let number = u32::from_le_bytes(number.try_into()?);
         arrived.push((number, start.elapsed().saturating_sub(sent)));
     }
-    sending.join().expect("it does not panic")?;
+    sending.join().expect("the sending thread panicked")?;
     Ok(arrived)
 }
 
@@ -107,7 +107,7 @@ fn transfer(testbed: &Testbed, from: usize, to: usize, bytes: usize) -> Result<D
         ensure!(count > 0, "the stream ended after {received} bytes");
         received += count;
     }
-    sending.join().expect("it does not panic")?;
+    sending.join().expect("the sending thread panicked")?;
     Ok(start.elapsed())
 }
 
@@ -117,7 +117,7 @@ fn the_switch_delays_each_direction_by_its_own_rule() {
         let plain = datagrams(testbed, 1, 2, 50, MS)?;
         ensure!(
             plain.len() == 50,
-            "a wire without rules lost some: {plain:?}"
+            "a link without rules lost packets: {plain:?}"
         );
         let slow = Link {
             delay: 50 * MS,
@@ -128,7 +128,7 @@ fn the_switch_delays_each_direction_by_its_own_rule() {
         for (_, took) in datagrams(testbed, 1, 2, 50, MS)? {
             ensure!(
                 took >= 50 * MS,
-                "a packet took {took:?} where 50 ms are due"
+                "a packet took {took:?}, expected at least 50 ms"
             );
         }
         let back = datagrams(testbed, 2, 1, 50, MS)?;
@@ -140,7 +140,7 @@ fn the_switch_delays_each_direction_by_its_own_rule() {
         let after = datagrams(testbed, 1, 2, 50, MS)?;
         ensure!(
             after.iter().any(|(_, took)| *took < 50 * MS),
-            "it is not lifted"
+            "the delay was not lifted"
         );
         Ok(())
     });
@@ -183,7 +183,7 @@ fn the_switch_reorders_but_loses_nothing_by_it() {
         let arrived = datagrams(testbed, 1, 2, 500, Duration::from_micros(300))?;
         ensure!(arrived.len() == 500, "{} of 500 arrived", arrived.len());
         let backwards = arrived.windows(2).filter(|two| two[0].0 > two[1].0).count();
-        ensure!(backwards >= 20, "only {backwards} came after a later one");
+        ensure!(backwards >= 20, "only {backwards} packets were reordered");
         Ok(())
     });
 }
@@ -193,7 +193,11 @@ fn a_cut_of_one_direction_leaves_the_other() {
     in_a_testbed("rig-one-way", |_, testbed| {
         let layer = testbed.switch().lay("one way", [((1, 2), Link::CUT)]);
         let there = datagrams(testbed, 1, 2, 100, MS)?;
-        ensure!(there.is_empty(), "{} passed a cut wire", there.len());
+        ensure!(
+            there.is_empty(),
+            "{} packets passed a cut link",
+            there.len()
+        );
         let back = datagrams(testbed, 2, 1, 100, MS)?;
         ensure!(back.len() == 100, "{} of 100 came back", back.len());
         // Clients are in namespace 0, which the cut does not affect.
@@ -267,7 +271,7 @@ fn a_volume_loses_what_was_not_synced_and_fills_and_rots() {
         let seen = volume.outside();
         ensure!(
             fs::read_dir(volume.path())?.next().is_none(),
-            "the mount is seen outside of the testbed"
+            "the mount is visible outside the testbed"
         );
         for round in 0..3 {
             let (kept, lost) = (format!("kept{round}"), format!("lost{round}"));
@@ -276,7 +280,10 @@ fn a_volume_loses_what_was_not_synced_and_fills_and_rots() {
             fs::File::open(&seen)?.sync_all()?;
             fs::write(seen.join(&lost), "in memory only")?;
             volume.cut()?;
-            ensure!(fs::write(seen.join("late"), "x").is_err(), "it runs on");
+            ensure!(
+                fs::write(seen.join("late"), "x").is_err(),
+                "a write succeeded after the power cut"
+            );
             volume.unmount()?;
             volume.mount()?;
             ensure!(fs::read(seen.join(&kept))? == b"safe", "a cut lost {kept}");
@@ -302,7 +309,7 @@ fn a_volume_loses_what_was_not_synced_and_fills_and_rots() {
         volume.mount()?;
         fs::write(seen.join("large"), vec![1; 40 << 20])?;
 
-        trial.step("rotten");
+        trial.step("bit rot");
         volume.flip(Path::new("more"), 1000, 2)?;
         let bytes = fs::read(seen.join("more"))?;
         ensure!(bytes[999..1003] == [1, 254, 254, 1]);
@@ -319,14 +326,14 @@ fn a_volume_loses_what_was_not_synced_and_fills_and_rots() {
         volume.mount()?;
         fs::write(seen.join("more"), "x")?;
 
-        trial.step("gone under an open file");
+        trial.step("the volume vanishes while a file is open");
         let open = fs::File::open(seen.join("more"))?;
         volume.vanish()?;
         ensure!(!seen.join("more").exists());
         drop(open);
         volume.unmount()?;
 
-        trial.step("as it was before");
+        trial.step("restore from a copy");
         volume.restore_from(&testbed.dir().join("old"))?;
         volume.mount()?;
         ensure!(seen.join("kept2").exists() && !seen.join("large").exists());
@@ -381,7 +388,10 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
             trial.step(format!("{keep:?}: {told:?}"));
             cut_bytes += told.cut_bytes;
             kept_bytes += told.kept_bytes;
-            ensure!(fs::write(seen.join("late"), "x").is_err(), "it runs on");
+            ensure!(
+                fs::write(seen.join("late"), "x").is_err(),
+                "a write succeeded after the power cut"
+            );
             drop(over);
             volume.unmount()?;
             volume.mount()?;
@@ -401,7 +411,7 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
         trial.step("unreadable in one place");
         let (bad, good) = (Path::new("kept0"), seen.join("kept1"));
         let places = volume.extents(bad, false)?;
-        ensure!(!places.is_empty(), "the file is nowhere on the disk");
+        ensure!(!places.is_empty(), "the file has no extents");
         let failures: Vec<Failure> = places
             .into_iter()
             .map(|range| Failure {
@@ -419,7 +429,7 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
         volume.lift()?;
         ensure!(fs::read(seen.join(bad))? == [0; 100_000]);
 
-        trial.step("rotten below the file system");
+        trial.step("bit rot below the file system");
         volume.flip_on_disk(Path::new("kept1"), 70_000)?;
         let found = fs::read(&good)?;
         let odd: Vec<usize> = (0..found.len()).filter(|at| found[*at] != 1).collect();
@@ -440,7 +450,7 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
         let over = fs::File::options().write(true).open(seen.join("over"))?;
         volume.fail(&[Failure::everywhere(Access::Sync, Some(1))])?;
         std::os::unix::fs::FileExt::write_all_at(&over, &[2; 8192], 0)?;
-        ensure!(over.sync_data().is_err(), "a failed flush is not told");
+        ensure!(over.sync_data().is_err(), "a failed flush was not reported");
         ensure!(!volume.is_well());
         // The kernel may report success for the next sync, although the disk has lost the data.
         let again = over.sync_data();
@@ -501,7 +511,9 @@ fn a_testbed_leaves_nothing_behind() {
 /// Reports the test as partly skipped if no fault disk is available.
 fn report_missing_fault_disk() {
     if let Err(reason) = faultdisk::available() {
-        skip(&format!("no disk that can fail is cleaned up: {reason}"));
+        skip(&format!(
+            "the cleanup of a fault disk is not tested: {reason}"
+        ));
     }
 }
 
@@ -566,7 +578,11 @@ fn a_testbed_whose_process_is_killed_leaves_nothing_behind() {
             Ok(left.next().is_none().then_some(()))
         })?;
         // The child was killed before it could remove its trial's directory.
-        fs::remove_dir_all(testbed.parent().context("a testbed is in a directory")?)?;
+        fs::remove_dir_all(
+            testbed
+                .parent()
+                .context("the testbed has no parent directory")?,
+        )?;
         Ok(())
     });
 }

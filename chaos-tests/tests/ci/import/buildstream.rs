@@ -59,7 +59,7 @@ fn buildstream_pulls_what_was_imported_from_casd_and_from_a_local_cache() {
         builder.point_at(&Remotes::everything(&casd.url))?;
         builder.push(&project, ELEMENT, Deps::All)?;
         builder.source_push(&project, ELEMENT)?;
-        let port = casd.url.rsplit(':').next().context("a URL has a port")?;
+        let port = casd.url.rsplit(':').next().context("the URL has no port")?;
         let source = format!("casd-{port}");
         drop(casd);
         import_and_pull("from-casd", source)
