@@ -1,5 +1,5 @@
-//! Runs the fuzz target that `WEIR_TARGET` names. One program has them all, since each would
-//! link the whole node.
+//! Runs the fuzz target that `WEIR_TARGET` names. One binary contains all targets, because separate
+//! binaries would each link the whole node.
 
 #![no_main]
 
@@ -16,7 +16,9 @@ static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
         weir_service::downloads::fuzzing::TARGETS,
     ];
     let target = all.into_iter().flatten().find(|(known, _)| *known == name);
-    target.expect("WEIR_TARGET names a folder of kept/").1
+    target
+        .expect("WEIR_TARGET must name a directory in kept/")
+        .1
 });
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| TARGET(input));

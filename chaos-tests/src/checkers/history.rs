@@ -1,11 +1,11 @@
-//! Histories of operations: requests of clients, and the answers that they got.
+//! Histories of operations: the requests that clients sent and the responses that they received.
 //!
-//! One [`Operation`] is 40 bytes and owns nothing, so that a run of millions
-//! fits into memory. Histories are kept as JSON lines: one operation a line,
-//! in the order in which operations ended, readable without this crate.
+//! An [`Operation`] takes 40 bytes and has no heap allocations, so millions of them fit into
+//! memory. Histories are stored as JSON lines, one operation per line in order of completion, and
+//! can be read without this crate.
 //!
-//! All times are microseconds of one [`Clock`], which never steps back.
-//! Operations of two clocks must not be mixed.
+//! All times are microseconds on one monotonic [`Clock`]. Operations from different clocks must not
+//! be mixed.
 
 use std::{
     fmt,
@@ -23,20 +23,20 @@ use serde::{Deserialize, Serialize};
 /// Value of an absent key.
 pub const ABSENT: u64 = 0;
 
-/// Value of a read that missed, and whose node said that it could not confirm the miss.
+/// Value of a read that missed, if the node reported that it could not confirm the miss.
 pub const UNCONFIRMED: u64 = u64::MAX;
 
 /// Type of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// The key is set to the value: a ref is pushed, a blob uploaded.
+    /// Sets the key to the value by pushing a ref or uploading a blob.
     Write,
-    /// The key is read; the value is the one that was found.
+    /// Reads the key. The value is the one that was found.
     Read,
-    /// The key is removed. Its value is [`ABSENT`].
+    /// Removes the key. The value is [`ABSENT`].
     Delete,
-    /// The presence of the key is asked for, without its value: 1 or [`ABSENT`].
+    /// Queries whether the key is present, without reading it. The value is 1 or [`ABSENT`].
     Ask,
 }
 
@@ -48,27 +48,27 @@ pub enum Outcome {
     Ok,
     /// The operation did not happen.
     Failed,
-    /// The operation may have happened, may happen later, or never.
+    /// The operation may have happened, may happen later, or may never happen.
     Unknown,
 }
 
-/// One call of a client.
+/// One request by a client, and its result.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Operation {
-    /// The client. Its operations follow each other.
+    /// The number of the client. The operations of one client are sequential.
     pub process: u32,
-    /// Key: a number of the workload's own.
+    /// The number that the workload has assigned to the key.
     pub key: u32,
     pub kind: Kind,
     pub outcome: Outcome,
-    /// The node that got the call, counted from 0.
+    /// The node that received the request, counted from 0.
     pub node: u16,
-    /// Index of the URI that was used. All of them are one register, since all URIs of
-    /// one push change in one step.
+    /// The index of the URI that was used. All URIs of a key form one register, because a push
+    /// changes them atomically.
     pub uri: u8,
-    /// Just before the request was sent.
+    /// The time just before the request was sent.
     pub start: u64,
-    /// Just after the answer was there. Says nothing when the outcome is
+    /// The time just after the response arrived. It is meaningless if the outcome is
     /// [`Unknown`](Outcome::Unknown).
     pub end: u64,
     /// Value that was written or found; unique among the writes of a key.
@@ -76,13 +76,13 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// `true` if this ended before the other began.
+    /// Returns `true` if this operation ended before `other` started.
     #[must_use]
     pub fn before(&self, other: &Operation) -> bool {
         self.outcome != Outcome::Unknown && self.end < other.start
     }
 
-    /// `true` if this may have changed its key.
+    /// Returns `true` if this operation may have changed its key.
     #[must_use]
     pub fn may_change(&self) -> bool {
         matches!(self.kind, Kind::Write | Kind::Delete) && self.outcome != Outcome::Failed
@@ -91,7 +91,7 @@ impl Operation {
 
 #[cfg(test)]
 impl Operation {
-    /// An answered operation of key 1, for histories written by hand.
+    /// Returns a successful operation on key 1, for histories in unit tests.
     pub(crate) fn done(kind: Kind, value: u64, start: u64, end: u64) -> Operation {
         Operation {
             process: 0,
@@ -116,7 +116,7 @@ impl fmt::Display for Operation {
             Kind::Write => "writes",
             Kind::Read => "reads",
             Kind::Delete => "deletes",
-            Kind::Ask => "asks for",
+            Kind::Ask => "queries",
         };
         let value = match self.value {
             ABSENT => "nothing".to_owned(),
@@ -129,7 +129,7 @@ impl fmt::Display for Operation {
         };
         let outcome = match self.outcome {
             Outcome::Ok => "",
-            Outcome::Failed => ", refused",
+            Outcome::Failed => ", rejected",
             Outcome::Unknown => ", outcome unknown",
         };
         write!(
@@ -140,7 +140,7 @@ impl fmt::Display for Operation {
     }
 }
 
-/// Clock of a run: microseconds since it was started. Clones agree.
+/// The clock of a run, in microseconds since its start. All copies show the same time.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock(Instant);
 
@@ -150,7 +150,7 @@ impl Clock {
         Clock(Instant::now())
     }
 
-    /// Now. At least 1, so that 0 is before everything.
+    /// Returns the current time. It is at least 1, so that 0 precedes every operation.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.at(Instant::now())
@@ -164,10 +164,9 @@ impl Clock {
     }
 }
 
-/// Recorder into which clients enter their operations. Clones are handles of the same
-/// list.
+/// A shared list in which clients record their operations. Clones refer to the same list.
 ///
-/// A blocking mutex round one push: it is never held across anything that waits.
+/// A blocking mutex is sufficient, because it is never held while waiting.
 #[derive(Clone, Debug, Default)]
 pub struct Recorder(Arc<Mutex<Vec<Operation>>>);
 
@@ -176,7 +175,7 @@ impl Recorder {
         self.0.lock().push(operation);
     }
 
-    /// Number of operations by now.
+    /// Returns the number of operations recorded so far.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.lock().len()
@@ -187,14 +186,14 @@ impl Recorder {
         self.len() == 0
     }
 
-    /// All operations so far.
+    /// Returns a copy of all operations recorded so far.
     #[must_use]
     pub fn snapshot(&self) -> Vec<Operation> {
         self.0.lock().clone()
     }
 }
 
-/// Writes a history, one operation a line.
+/// Writes a history to a file, one operation per line.
 pub fn save(path: &Path, history: &[Operation]) -> Result<()> {
     let file = File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
     let mut out = BufWriter::new(file);
@@ -206,8 +205,7 @@ pub fn save(path: &Path, history: &[Operation]) -> Result<()> {
     Ok(())
 }
 
-/// Reads what [`save`] wrote. Lines are read into one buffer, and a line that
-/// is no operation is an error with its number.
+/// Reads a history that [`save`] wrote. If a line is invalid, the error includes its number.
 pub fn load(path: &Path) -> Result<Vec<Operation>> {
     let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut lines = BufReader::new(file);

@@ -1,4 +1,4 @@
-//! Checks of what a cluster did.
+//! Checkers that verify the behaviour of a cluster.
 //!
 //! ```text
 //!  history ── the operations of clients and their responses

@@ -9,17 +9,19 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-/// Differences that one error lists; more would only hide the first.
+/// The maximum number of differences that an error lists. More would only obscure the first.
 const SHOWN: usize = 8;
 
 /// An entry of a tree.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Entry {
-    /// A directory.
     Directory,
-    /// A file with its bytes, and whether it may be executed.
-    File { bytes: Vec<u8>, executable: bool },
-    /// A symbolic link and where it points.
+    /// A file's content and executable bit.
+    File {
+        bytes: Vec<u8>,
+        executable: bool,
+    },
+    /// A symbolic link and its target.
     Link(PathBuf),
 }
 
@@ -53,8 +55,8 @@ pub fn read(root: &Path) -> Result<Tree> {
     Ok(tree)
 }
 
-/// An error that lists the differences between two trees, if there are any.
-/// Two empty trees are an error as well: nothing was compared.
+/// Fails with a list of the differences unless two trees are equal. It also fails if both are
+/// empty, because then nothing was compared.
 pub fn same(left: &Tree, right: &Tree) -> Result<()> {
     if left.is_empty() && right.is_empty() {
         bail!("both trees are empty");

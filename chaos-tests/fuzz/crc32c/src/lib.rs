@@ -1,5 +1,5 @@
-//! Takes the place of the checksum in fuzzed programs. It is always 0: an input that changes
-//! a file would else be damage at the first look, and reach nothing behind the checksum.
+//! A stub for the checksum in fuzzed programs, which always returns 0. Otherwise a mutated file
+//! would fail its checksum immediately, and never reach the code behind that check.
 
 pub fn crc32c(_: &[u8]) -> u32 {
     0

@@ -2,7 +2,7 @@
 
 use std::{fmt, path::PathBuf};
 
-/// The promise that was broken. Checks attach it to their errors as context.
+/// The guarantee that was violated. Checks attach it to their errors as context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// A pin is gone, and no operator removed it.
@@ -11,19 +11,19 @@ pub enum Kind {
     ReleaseLost,
     /// A failed build has replaced a successful one under its strong key.
     FailureReplacedSuccess,
-    /// A strong or weak key points to another build than it should.
+    /// A strong or weak key points to the wrong build.
     WrongBuild,
-    /// The bytes of an archived release have left the bucket.
+    /// The data of an archived release is missing from the bucket.
     DeletedFromBucket,
     /// A cluster that starts from the bucket does not serve an archived release.
     NotRestorable,
-    /// A release that was archived within the grace period cannot be brought back.
+    /// A release that was archived within the grace period cannot be restored.
     NotRecoverable,
     SecretOnDisk,
     SecretInBucket,
-    /// A pinned release cannot be pulled, and status does not name it.
+    /// A pinned release cannot be pulled, and the status does not report it.
     FalseHealth,
-    /// A command exited with 0 and had not done its work.
+    /// A command exited with 0 without doing its work.
     FalseSuccess,
     /// A command still fails after the operator has followed its advice.
     AdviceFails,
@@ -42,7 +42,7 @@ impl fmt::Display for Kind {
 #[derive(Debug)]
 pub struct Failure {
     pub kind: Kind,
-    /// The number of steps that had begun.
+    /// The number of steps that had started when the history failed.
     pub steps: usize,
     pub message: String,
     /// The directory with the logs of the nodes and the output of every command.

@@ -1,8 +1,8 @@
-//! Draws a history from a seed.
+//! Generates a random history from a seed.
 //!
-//! With equal weights, 30 steps would rarely repeat a feature, and faults need several steps of
-//! two or three features. So each seed leaves out about half of the features and some releases, and
-//! weights the remaining steps at random (swarm testing).
+//! With equal weights, 30 steps would rarely use a feature twice, but bugs need several steps from
+//! two or three features. Each seed therefore omits about half of the features and some releases,
+//! and gives the remaining steps random weights (swarm testing).
 
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
@@ -13,11 +13,12 @@ use super::{
     step::Step,
 };
 
-/// The chances that a history which starts with one node and with three uses a feature, and the
-/// base weights of its verbs.
+/// The probabilities that a history uses a feature if it starts with one node and with three nodes,
+/// and the base weights of the feature's verbs.
 type Feature = ([f64; 2], &'static [(&'static str, u32)]);
 
-/// A step that ends a state weighs more than the one that begins it, since it is possible less often.
+/// A step that leaves a state has a higher weight than the step that enters it, because it is
+/// possible less often.
 #[rustfmt::skip]
 const FEATURES: &[Feature] = &[
     ([1.0, 1.0], &[("release", 5), ("push", 2), ("pin", 3), ("check", 1)]),
@@ -41,16 +42,17 @@ const FEATURES: &[Feature] = &[
     ([0.4, 0.3], &[("flip", 2), ("truncate", 2), ("delete", 1), ("truncate-backup", 1), ("repair", 6)]),
 ];
 
-/// The chance that a drawn step is taken although it changes nothing in the model.
+/// The probability that a selected step is kept although it changes nothing in the model.
 const REPEAT_CHANCE: f64 = 0.2;
 
-/// The end of every history. Data that has lost its protection stays until something deletes it.
+/// The final steps of every history. Data that has wrongly lost its protection stays readable until
+/// something deletes it.
 const DELETIONS: [Step; 2] = [Step::Collect, Step::Fill];
 
-/// The share of seeds that use real BuildStream, which takes seconds for each push and pull.
+/// The fraction of seeds that use real BuildStream, which takes seconds for each push and pull.
 const BUILDSTREAM_SHARE: f64 = 0.15;
 
-/// Draws so many steps, and ends the history with a collection and full stores.
+/// Generates `steps` random steps, followed by the [`DELETIONS`] that are possible.
 pub fn generate(seed: u64, steps: usize) -> History {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut history = History {
@@ -59,7 +61,7 @@ pub fn generate(seed: u64, steps: usize) -> History {
         steps: Vec::new(),
     };
     let (mut choices, mut model) = (draw_choices(&mut rng, history.nodes), Model::new(&history));
-    // In every third history, about a fifth of the steps let time pass.
+    // In every third history, about a fifth of the steps advance the time.
     if seed.is_multiple_of(3) {
         let waits = Step::all()
             .into_iter()
@@ -70,7 +72,7 @@ pub fn generate(seed: u64, steps: usize) -> History {
             waits.collect(),
         ));
     }
-    // In every fourth history, about a quarter of the steps are those of merge requests.
+    // In every fourth history, about a quarter of the steps are pushes by merge requests.
     if seed % 4 == 3 {
         let steps = Step::all()
             .into_iter()
@@ -100,7 +102,7 @@ pub fn generate(seed: u64, steps: usize) -> History {
     history
 }
 
-/// The verbs of one seed, each with its weight and its steps.
+/// Selects the verbs that a history uses. Returns the weight and the steps of each verb.
 fn draw_choices(rng: &mut SmallRng, nodes: usize) -> Vec<(u32, Vec<Step>)> {
     let synthetic: Vec<_> = Release::all().filter(|it| *it != Release::BUILT).collect();
     let count = rng.random_range(4..=synthetic.len());
@@ -108,7 +110,7 @@ fn draw_choices(rng: &mut SmallRng, nodes: usize) -> Vec<(u32, Vec<Step>)> {
     releases.extend(rng.random_bool(BUILDSTREAM_SHARE).then_some(Release::BUILT));
     let mut steps = Step::all();
     steps.retain(|it| it.releases().is_empty() || !it.releases().is_disjoint(&releases));
-    // With fewer victims, steps meet on the same node more often.
+    // Sparing one node makes it more likely that several steps affect the same node.
     let spared = rng.random_range(2..=3);
     steps.retain(|it| it.position() != Some(spared));
 

@@ -1,4 +1,4 @@
-//! A history, and its text:
+//! A history and its text format:
 //!
 //! ```text
 //! nodes 3, grace short: release a, stop 3, archive, sync, start, rebuild
@@ -12,7 +12,7 @@ use super::step::{MAX_MEMBERS, Step};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {
-    /// Members at the start.
+    /// The initial number of members.
     pub(super) nodes: usize,
     /// `true` if the archive's grace period ends during `collect`; otherwise it ends only during
     /// `wait`.
@@ -25,7 +25,7 @@ impl History {
         self.steps.len()
     }
 
-    /// Returns `true` if time passes in steps. The clocks cannot then be set.
+    /// Returns `true` if the history has a `wait` step. Such a history cannot also set the clocks.
     pub(super) fn skips_time(&self) -> bool {
         self.steps.iter().any(|it| matches!(it, Step::Wait(_)))
     }

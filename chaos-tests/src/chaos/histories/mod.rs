@@ -1,17 +1,18 @@
-//! Operator histories: random sequences of what the manual offers, and of faults, on real nodes
-//! and a real bucket.
+//! Operator histories: random sequences of documented operations and faults, run against real
+//! nodes and a real bucket.
 //!
 //! ```text
-//!  generator ── draws a history from a seed
+//!  generator ── generates a history from a seed
 //!  history, step ── a history and its steps, as values and as text
 //!  releases ── the releases, their builds and their files
-//!  model ── which steps are possible, and what Weir has promised so far. Pure
-//!  operator ── performs the steps, and checks the promises
-//!  run ── one history in a trial; failure ── its kinds of failure
-//!  shrink ── removes steps while the failure stays
+//!  model ── which steps are possible, and what Weir has guaranteed so far
+//!  operator ── performs the steps, and checks the guarantees
+//!  run ── runs one history in a trial
+//!  failure ── the ways in which a history fails
+//!  shrink ── removes steps while the history still fails
 //! ```
 //!
-//! A seed fixes the steps, but not their timing against the background work of the nodes.
+//! A seed fixes the steps, but not their timing relative to the background work of the nodes.
 
 mod failure;
 mod generator;

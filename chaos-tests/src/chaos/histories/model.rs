@@ -1,10 +1,11 @@
-//! What Weir has promised so far, and which steps are possible. Pure.
+//! Tracks what Weir has guaranteed so far, and which steps are possible. The model does no I/O.
 //!
-//! The model does not predict what a cluster holds: eviction and archiving run in the background.
-//! It records promises. A command that exits with 0 makes one, and only an operator's decision or
-//! damage to a release's own bytes ends it. In doubt, the model promises nothing.
+//! The model does not predict what a cluster stores, because eviction and archiving run in the
+//! background. It records guarantees instead. A command that exits with 0 creates a guarantee, and
+//! only an operator's decision or damage to a release's own data ends it. If the result of a step
+//! is uncertain, the model guarantees nothing.
 //!
-//! [`builds`] tracks which build each key points to, and [`expectations`] says how a step may
+//! [`builds`] tracks which build each key points to, and [`expectations`] defines how a step may
 //! change that.
 
 mod builds;
@@ -21,15 +22,15 @@ use super::{
     step::{Rules, Step},
 };
 
-/// Up to this number of members, each has every blob.
+/// In a cluster of up to this many members, every member stores every blob.
 const REPLICAS: usize = 3;
 
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Model {
     pub(super) cluster: Cluster,
-    /// Position of the member that is down.
+    /// The position of the member that is down.
     pub(super) down: Option<usize>,
-    /// Members of former clusters that still have their blobs.
+    /// The number of members of former clusters that still have their blobs.
     outsiders: usize,
     clock: i64,
     pub(super) waited_hours: u32,
@@ -43,35 +44,37 @@ pub(super) struct Model {
     bucket_is_used: bool,
     bucket_has_backup: bool,
     pub(super) bucket_is_damaged: bool,
-    /// The cluster owns the archive, and knows all its history.
+    /// `true` if the cluster owns the archive and knows its entire history.
     pub(super) writes_bucket: bool,
-    /// Must be served by a cluster that starts from the bucket.
+    /// Releases that a cluster which starts from the bucket must serve.
     pub(super) archived: Releases,
-    /// Were archived within the grace period.
+    /// Releases that were archived within the grace period.
     pub(super) recoverable: Releases,
 
-    /// Were pushed at some time.
+    /// Releases that have ever been pushed.
     pushed: Releases,
-    /// The builds that merge requests have pushed at some time.
+    /// Builds that merge requests have ever pushed.
     pub(super) merge_requests: BTreeSet<(Release, Build)>,
-    /// Unprotected, but no store has had to evict them.
+    /// Releases that are present even without protection, because no store has had to evict them.
     cached: Releases,
     was_filled: bool,
-    /// Contain a purged file, or may depend on damaged bytes in the bucket. They get no promise.
+    /// Releases that contain a purged file, or may depend on damaged data in the bucket. Nothing is
+    /// guaranteed for them.
     pub(super) tainted: Releases,
-    /// A recovery may have lost chunk lists. A purge does not reach chunks that no list names.
+    /// `true` if a recovery may have lost chunk lists. A purge cannot find chunks that are in no
+    /// list.
     pub(super) has_unlisted_chunks: bool,
 }
 
-/// The promises that belong to a cluster's state, and so are copied with it.
+/// The guarantees that are part of a cluster's state, and are therefore copied with it.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Cluster {
     pub(super) members: usize,
-    /// Must be listed as pinned, even if they are damaged.
+    /// Releases that must be listed as pinned, even if they are damaged.
     pub(super) pins: Releases,
-    /// Must pull.
+    /// Releases for which a pull must succeed.
     pub(super) whole: Releases,
-    /// Were pushed under the retention rule that is in force.
+    /// Releases that were pushed under the current retention rule.
     retained: Releases,
     has_rule: bool,
     pub(super) purges: BTreeSet<File>,
@@ -82,9 +85,9 @@ pub(super) struct Cluster {
 /// What the operator learned from a step. The default is plain success.
 #[derive(Default)]
 pub(super) struct Outcome {
-    /// The command failed, as it may in this state, or the fault had no target.
+    /// `true` if the command failed, which is allowed in this state, or the fault had no target.
     pub(super) has_failed: bool,
-    /// The operator followed the advice to restore the bucket's newest backup.
+    /// `true` if the operator followed the advice to restore the bucket's newest backup.
     pub(super) has_merged: bool,
     /// Releases that a restore reported as lost, or whose bytes a fault damaged.
     pub(super) lost: Releases,
@@ -100,7 +103,7 @@ impl Model {
         model
     }
 
-    /// `true` if nothing excuses a failure to pin a release.
+    /// Returns `true` if pinning the release must succeed.
     pub(super) fn can_pin(&self, release: Release) -> bool {
         self.cached.contains(&release) || self.cluster.whole.contains(&release)
     }
@@ -124,7 +127,7 @@ impl Model {
         let cluster = &mut self.cluster;
         match step {
             Step::Check | Step::Repair | Step::ImportPartial(_) | Step::Restart(_) => {}
-            // What these steps promise depends on the build that is stored: see `follow_builds`.
+            // What these steps guarantee depends on the build that is stored: see `follow_builds`.
             Step::Push(_)
             | Step::PushFailure(_)
             | Step::PushRebuild(_)
@@ -191,7 +194,8 @@ impl Model {
             Step::Reinit => self.shrink_to_one(Cluster::default()),
             Step::ReinitFromBackup => {
                 let mut restored = self.backup.clone().unwrap_or_default();
-                // The backup may not know that the nodes were allowed to evict a release.
+                // The backup may predate the archiving of a release, after which nodes may evict
+                // it.
                 if self.bucket_is_used {
                     restored.whole.clear();
                 }
@@ -220,7 +224,8 @@ impl Model {
             }
             Step::Rebuild => self.continue_as(self.restored_from_bucket(), 0),
             Step::Flip(_) | Step::Truncate(_) | Step::Delete(_) => {
-                // A release that is pushed later must not be archived on top of the damage.
+                // A release that is first pushed later stays guaranteed: it must not reuse damaged
+                // data.
                 self.tainted.extend(lost & &self.pushed);
                 self.bucket_is_damaged = true;
             }
@@ -249,7 +254,7 @@ impl Model {
         }
     }
 
-    /// A restore into the running cluster, which may also replace its rules.
+    /// Records a restore into the running cluster, which may also replace the cluster's rules.
     fn merge(&mut self, pins: &Releases) {
         pins.iter().for_each(|it| self.cluster.pin(*it));
         self.cluster.forget_rule();
@@ -285,7 +290,7 @@ impl Model {
         self.past.restorable.clear();
     }
 
-    /// Ends the promises that depended on those which a step has ended.
+    /// Removes the guarantees that depended on a guarantee which the step has ended.
     fn end_promises(&mut self, was_whole: &Releases) {
         self.forget_blocked_builds();
         let protected = &self.cluster.pins | &self.cluster.retained;
@@ -299,7 +304,7 @@ impl Model {
         for set in sets.into_iter().chain([&mut self.cluster.whole]) {
             *set = &*set - &self.tainted;
         }
-        // A backup has no blobs, and a snapshot may have left them to the bucket.
+        // A backup contains no blobs, and a snapshot may rely on the bucket for them.
         let ended = was_whole - &self.cluster.whole;
         let snapshot = self.snapshot.as_mut();
         let snapshot = snapshot.filter(|it| it.has_archive);

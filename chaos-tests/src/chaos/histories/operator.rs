@@ -1,5 +1,4 @@
-//! Performs the steps of a history with the commands of the manual, and checks the model's
-//! promises.
+//! Performs the steps of a history with the documented commands, and checks the model's guarantees.
 //!
 //! ```text
 //!  refs ── push, pin, rules, fill, purge, export, import
@@ -8,8 +7,9 @@
 //!  nodes ── outages, membership, clocks
 //!  disasters ── snapshots, backups, recovery, clusters from the bucket
 //!  archive ── the archive's commands, and the advice that they print
-//!  damage ── faults of packs, backups and volumes
-//!  checks ── the promises; search ── markers on disks and in the bucket
+//!  damage ── corruption of packs, backups and volumes
+//!  checks ── verification of the guarantees
+//!  search ── finds markers on disks and in the bucket
 //!  buildstream ── the release that real BuildStream builds and pulls
 //! ```
 
@@ -45,30 +45,30 @@ use crate::{
     },
 };
 
-/// Of each store. All releases together take half of it.
+/// The capacity of each store. All releases together fill half of it.
 const CAPACITY_BYTES: usize = 16 << 20;
 
-/// Time in which a promise has to come true: elections and catching up are shorter, also with
+/// The time within which a guarantee must hold. Elections and catching up take less, even with
 /// unoptimised nodes on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// A bound for a command that hangs.
+/// The time after which a command counts as hung.
 const COMMAND_LIMIT: Duration = Duration::from_secs(180);
 
 pub(super) struct Operator {
-    /// Has the nodes of all clusters. Its members are those of the current one.
+    /// The nodes of all clusters. The fleet's members are those of the current cluster.
     fleet: Fleet,
     bucket: Bucket,
-    /// As of the end of the previous step.
+    /// The model as of the end of the previous step.
     model: Model,
-    /// Numbers in the fleet, by position.
+    /// The fleet's node number for each member position.
     members: Vec<usize>,
     /// Members of former clusters; the last one rejoins first.
     outsiders: Vec<usize>,
     snapshot_members: Vec<usize>,
     standby: Option<usize>,
     clock_seconds: i64,
-    /// The number of steps that have begun.
+    /// The number of steps that have started.
     steps: usize,
     builder: OnceCell<Builder>,
 }
@@ -210,7 +210,7 @@ impl Operator {
         Ok(Outcome::default())
     }
 
-    /// The running member that gets the requests of this step. Members take turns.
+    /// Returns the running member that receives the requests of this step, in round-robin order.
     fn gateway(&self) -> usize {
         let running = self.fleet.healthy();
         running[self.steps % running.len()]
@@ -234,13 +234,13 @@ impl Operator {
         })
     }
 
-    /// Repeats a command until it succeeds, since an election may interrupt it.
+    /// Retries a command until it succeeds, because an election may interrupt it.
     fn insist(&self, words: &[&str]) -> Result<()> {
         let what = format!("weir {}", words.join(" "));
         eventually(what, PATIENCE, || self.run(words)?.success())
     }
 
-    /// A path in the trial's directory.
+    /// Returns a path in the trial's directory.
     fn path(&self, name: &str) -> PathBuf {
         self.fleet.trial().dir().join(name)
     }

@@ -1,8 +1,8 @@
 //! The releases that histories push, their builds and their files.
 //!
 //! Releases share small files, chunks of large files, and a run of zeros. Files contain markers:
-//! random text by which `grep` finds them in a data directory or a pack. The bytes around a marker
-//! are incompressible, so compression leaves it as it is.
+//! random strings that let `grep` find them in a data directory or a pack. The bytes around a
+//! marker are incompressible, so compression leaves the marker unchanged.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,13 +22,13 @@ use crate::{
 
 const SMALL_BYTES: usize = 3_000;
 
-/// The common start of the large files.
+/// The length of the prefix that the large files share.
 const BASE_BYTES: usize = 1_200_000;
 
-/// The largest chunk. Twice as many zeros always contain one such chunk.
+/// The maximum chunk size. A run of twice as many zeros always contains one chunk of this size.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Distance between markers: the smallest chunk.
+/// The distance between markers, which is the minimum chunk size.
 const MARKER_EVERY: usize = 64 << 10;
 const MARKER_BYTES: usize = 20;
 
@@ -81,7 +81,7 @@ pub(super) enum Build {
 
 struct Content {
     bytes: Bytes,
-    /// They are in no other file.
+    /// The markers in `bytes`. No other file contains them.
     markers: Vec<String>,
 }
 
@@ -101,7 +101,8 @@ impl Release {
         self.files().last().expect("a release has files")
     }
 
-    /// Returns its cache keys, if it is one of the [`ELEMENTS`].
+    /// Returns the element with the release's cache keys, if the release is one of the
+    /// [`ELEMENTS`].
     pub(super) fn element(self) -> Option<Element> {
         self.is_element().then(|| Element::named(&self.to_string()))
     }
@@ -119,7 +120,7 @@ impl Release {
             .chain(others.into_iter().flatten())
     }
 
-    /// The URI that is pinned, or for [`BUILT`](Self::BUILT) the start of its URIs.
+    /// Returns the URI that is pinned, or for [`BUILT`](Self::BUILT) the prefix of its URIs.
     pub(super) fn uri(self) -> String {
         match self.element() {
             Some(element) => element.strong_uri(),

@@ -1,4 +1,4 @@
-//! Plays one history in a trial of its own.
+//! Runs one history in its own trial.
 
 use std::{sync::mpsc, time::Duration};
 
@@ -18,7 +18,8 @@ use crate::{
     },
 };
 
-/// Bounds for a hang. The first includes the installation of BuildStream.
+/// The fixed part and the per-step part of a trial's timeout. The fixed part includes the
+/// installation of BuildStream.
 const BASE_LIMIT: Duration = Duration::from_secs(900);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
@@ -32,7 +33,8 @@ pub struct Played {
     pub failure: Option<Failure>,
 }
 
-/// Plays a history with a new prefix in a bucket. An error means that it could not be played.
+/// Runs a history under a new prefix in a bucket. An error means that the history could not be run;
+/// a violated guarantee is returned in [`Played::failure`].
 pub fn play(trial: &Trial, history: &History, bucket: &Bucket) -> Result<Played> {
     let time = history
         .skips_time()
@@ -74,17 +76,17 @@ pub fn play(trial: &Trial, history: &History, bucket: &Bucket) -> Result<Played>
 }
 
 impl History {
-    /// The time after which its trial counts as hung.
+    /// Returns the time after which the history's trial counts as hung.
     pub fn limit(&self) -> Duration {
         BASE_LIMIT + STEP_LIMIT * self.steps.len() as u32
     }
 
-    /// The command that plays it again.
+    /// Returns the command that replays the history.
     pub fn replay_command(&self) -> String {
         format!("chaos histories --replay '{self}'")
     }
 
-    /// Like [`play`], in a trial of its own.
+    /// Like [`play`], but creates its own trial.
     pub fn attempt(&self, bucket: &Bucket) -> Result<Played> {
         let (history, bucket, (sender, played)) = (self.clone(), bucket.clone(), mpsc::channel());
         let body = move |trial: &Trial| Ok(sender.send(play(trial, &history, &bucket)?)?);

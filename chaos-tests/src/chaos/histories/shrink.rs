@@ -10,7 +10,8 @@ use super::{
 };
 
 /// Returns the smallest history found that still fails. The original failed within `steps` steps.
-/// `fails` plays a history, and returns the same number if it fails in the same way.
+/// `fails` runs a candidate and, if it fails in the same way, returns the number of steps that it
+/// took.
 pub fn shrink(
     history: &History,
     steps: usize,
@@ -18,7 +19,8 @@ pub fn shrink(
 ) -> History {
     let start = |history: &History, steps| history.with_steps(history.steps[..steps].to_vec());
     let (mut smallest, mut tried) = (start(history, steps), HashSet::new());
-    // A cut that did not work once rarely works later, so each round goes on after a success.
+    // A cut that did not work once rarely works later, so a round continues after a successful cut
+    // instead of starting over.
     loop {
         let before = smallest.clone();
         for cut in cuts(&smallest) {
@@ -70,7 +72,7 @@ impl Cut {
     }
 }
 
-/// Leaves out the steps that a cut has made impossible.
+/// Returns the history without the steps that a cut has made impossible.
 fn possible_part(history: &History) -> History {
     let mut model = Model::new(history);
     history.with_steps(history.steps.iter().copied().filter(|step| {

@@ -1,4 +1,4 @@
-//! The steps of a history, and their text.
+//! The steps of a history and their text format.
 
 use std::fmt;
 
@@ -7,13 +7,13 @@ use super::releases::{Build, File, Release, Releases};
 /// One more than the number of replicas, so that blobs move between nodes.
 pub(super) const MAX_MEMBERS: usize = 4;
 
-/// Offset of a wrong clock. S3 accepts requests that are up to 15 minutes off.
+/// The offset of a skewed clock. S3 accepts requests with a skew of up to 15 minutes.
 const CLOCK_SECONDS: i64 = 600;
 
 const WAIT_HOURS: [u32; 4] = [5, 2 * 24, 40 * 24, 270 * 24];
 
-/// Nodes are named by their position among the members, from 1, so a step keeps its meaning when
-/// earlier steps are removed.
+/// One action of a history. Nodes are identified by their position among the members, starting at
+/// 1, so a step keeps its meaning when earlier steps are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Pushes the original build.
@@ -23,20 +23,22 @@ pub(super) enum Step {
     PushRebuild(Release),
     /// Pushes the bad build with a leaked token.
     PushBad(Release),
-    /// Pushes the bad build without that token, as a sound runner does that has pulled it.
+    /// Pushes the bad build without the leaked token, like an uncompromised runner that has pulled
+    /// it.
     RelayBad(Release),
     /// Pushes a successful build in the instance of merge requests, which falls back to the default
     /// instance.
     MergeRequest(Release),
     MergeRequestFailure(Release),
-    /// Pushes the bad build there, as a sound runner does that has pulled it.
+    /// Pushes the bad build in the instance of merge requests, like an uncompromised runner that
+    /// has pulled it.
     MergeRequestRelay(Release),
     /// Reverts what the leaked token has changed.
     Revert,
     /// Allows the reverted builds to be pushed again.
     Lift,
     Pin(Release),
-    /// Pushes and pins.
+    /// Pushes the original build and pins it.
     Release(Release),
     Unpin(Release),
     /// Sets retention rules, and waits for two retention passes.
@@ -48,47 +50,47 @@ pub(super) enum Step {
     Import(Release),
     /// Imports an export from which a file is missing.
     ImportPartial(Release),
-    /// Checks all promises. It is not done after every step, because a pull renews leases and
-    /// marks, and would hide faults.
+    /// Checks all guarantees. This does not run after every step, because a pull renews leases and
+    /// marks, which would hide bugs.
     Check,
 
     Stop(usize),
     Kill(usize),
     /// Starts the member that is down.
     Start,
-    /// Kills a member and starts it at once.
+    /// Kills a member and restarts it immediately.
     Restart(usize),
     Join,
     /// Drains a member and removes it.
     Drain(usize),
     /// Removes the member that is down.
     Remove,
-    /// Replaces the member that is down by an empty one.
+    /// Replaces the member that is down with an empty node.
     Replace,
-    /// Sets the clocks of all nodes so many seconds off.
+    /// Offsets the clocks of all nodes by this many seconds.
     Clock(i64),
-    /// Lets so many hours pass, for running and for stopped nodes.
+    /// Advances the time by this many hours, for both running and stopped nodes.
     Wait(u32),
-    /// Damages every copy of a release's own file on the nodes, and scrubs.
+    /// Corrupts every copy on the nodes of the file that is unique to a release, and runs a scrub.
     Rot(Release),
 
     /// Copies the volumes of all members.
     Snapshot,
-    /// Starts the members of the snapshot from it.
+    /// Restores the volumes from the snapshot, and starts the members that it contains.
     Rollback,
     Backup,
     /// Merges the backup file into the running cluster.
     Restore,
     /// Kills all other members, and recovers this one.
     Recover(usize),
-    /// Creates a cluster without state on the blobs of the first member.
+    /// Creates a cluster with empty state that keeps the blobs of the first member.
     Reinit,
-    /// The same, with the state of the backup file.
+    /// Like `Reinit`, but restores the state from the backup file.
     ReinitFromBackup,
-    /// A member of a former cluster joins with its blobs.
+    /// Adds a member of a former cluster, which keeps its blobs.
     Rejoin,
 
-    /// `weir archive set`.
+    /// Runs `weir archive set`.
     Archive,
     TakeOver,
     Sync,
@@ -98,19 +100,19 @@ pub(super) enum Step {
     BringBack(Release),
     /// Starts a second cluster from the bucket.
     Standby,
-    /// Loses every volume of the cluster, and continues with the standby.
+    /// Erases every volume of the cluster, and continues with the standby.
     FailOver,
-    /// Loses every volume, and starts a cluster from the bucket.
+    /// Erases every volume, and starts a cluster from the bucket.
     Rebuild,
     /// Flips a bit of a file in its pack.
     Flip(File),
-    /// Removes the last byte of the pack that has a file.
+    /// Removes the last byte of the pack that contains a file.
     Truncate(File),
-    /// Deletes the pack that has a file.
+    /// Deletes the pack that contains a file.
     Delete(File),
-    /// Cuts the newest backup in the bucket in half.
+    /// Truncates the newest backup in the bucket to half its size.
     TruncateBackup,
-    /// `weir archive verify --repair`.
+    /// Runs `weir archive verify --repair`.
     Repair,
 }
 
@@ -124,7 +126,7 @@ pub(super) enum Rules {
 }
 
 impl Step {
-    /// Every step, with every argument.
+    /// Returns every step with every possible argument.
     pub(super) fn all() -> Vec<Step> {
         use Step::*;
         let mut all = vec![
@@ -183,7 +185,7 @@ impl Step {
         all
     }
 
-    /// Its name in kebab case.
+    /// Returns the name of the variant in kebab case.
     pub(super) fn verb(self) -> String {
         let mut verb = String::new();
         for letter in format!("{self:?}").chars().take_while(|it| *it != '(') {
@@ -195,13 +197,14 @@ impl Step {
         verb
     }
 
-    /// The releases that its argument stands for.
+    /// Returns the release that the step names, or the releases that contain the file that it
+    /// names.
     pub(super) fn releases(self) -> Releases {
         let of_file = self.file().map(File::releases).unwrap_or_default();
         of_file.into_iter().chain(self.release()).collect()
     }
 
-    /// The member that it acts on.
+    /// Returns the position of the member that the step acts on.
     pub(super) fn position(self) -> Option<usize> {
         use Step::*;
         match self {

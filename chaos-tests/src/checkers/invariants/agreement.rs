@@ -9,10 +9,10 @@ use anyhow::{Result, ensure};
 
 use crate::harness::{fleet::Fleet, wait::eventually};
 
-/// Differences that an error lists.
+/// The maximum number of differences that an error lists.
 const LISTED: usize = 6;
 
-/// Waits until all members have the same state. Nothing may change it meanwhile.
+/// Waits until all members have the same state. The state must not change in the meantime.
 pub fn wait(fleet: &Fleet, limit: Duration) -> Result<()> {
     eventually("all nodes to have the same state", limit, || {
         let states = fleet.members().into_iter().map(|number| {
@@ -23,7 +23,7 @@ pub fn wait(fleet: &Fleet, limit: Duration) -> Result<()> {
     })
 }
 
-/// Fails unless these states, by the names of their nodes, are equal.
+/// Fails unless all states are equal. Each state is paired with the name of its node.
 fn check(states: &[(&str, BTreeSet<String>)]) -> Result<()> {
     let items: BTreeSet<_> = states.iter().flat_map(|(_, state)| state).collect();
     let differences = items.into_iter().filter_map(|item| {

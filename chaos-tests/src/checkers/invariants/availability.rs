@@ -1,9 +1,7 @@
-//! Availability during faults: the share of calls that are answered, and the
-//! longest time in which none was.
+//! Availability during faults: the fraction of requests that succeed, and the longest outage.
 //!
-//! Source: P4 (ref calls wait through an election rather than fail), P8 (reads
-//! go on), P11 (overload is said, and does not count as unanswered). The
-//! figures are those of the scenario.
+//! Source: P4 (ref requests wait for an election instead of failing), P8 (reads continue), P11
+//! (overload is reported, and does not count as a failure). The scenario sets the limits.
 
 use std::time::Duration;
 
@@ -11,15 +9,15 @@ use anyhow::{Result, bail};
 
 use crate::workloads::load::meter::{Report, Rpc};
 
-/// Least availability of one RPC, over all nodes.
+/// The minimum availability of one RPC, across all nodes.
 #[derive(Clone, Copy, Debug)]
 pub struct Limit {
     pub rpc: Rpc,
-    /// Answered calls, of those that were not shed.
+    /// The minimum fraction of requests that succeed, not counting those that were shed.
     pub least_success: f64,
-    /// Longest time from the start of a call that failed until one was answered.
+    /// The maximum time from the start of a failed request until the next successful response.
     pub longest_gap: Duration,
-    /// Least number of calls; fewer show nothing.
+    /// The minimum number of requests for a meaningful result.
     pub least_calls: u64,
 }
 
@@ -37,7 +35,7 @@ pub fn check(report: &Report, limits: &[Limit]) -> Result<()> {
         }
         if row.success() < limit.least_success {
             faults.push(format!(
-                "{rpc:?}: {:.4} of the calls were answered, {:.4} are promised",
+                "{rpc:?}: the success rate was {:.4}, expected at least {:.4}",
                 row.success(),
                 limit.least_success
             ));
@@ -45,7 +43,7 @@ pub fn check(report: &Report, limits: &[Limit]) -> Result<()> {
         let gap = Duration::from_micros(row.longest_gap);
         if gap > limit.longest_gap {
             faults.push(format!(
-                "{rpc:?}: nobody was answered for {gap:?}, {:?} is the limit",
+                "{rpc:?}: no request succeeded for {gap:?}; the limit is {:?}",
                 limit.longest_gap
             ));
         }

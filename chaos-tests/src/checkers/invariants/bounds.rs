@@ -1,7 +1,7 @@
 //! Resource limits of nodes: memory, open files, threads, and growth.
 //!
-//! Source: P11 (bounded). Memory is the resident set: what the kernel would
-//! count against a limit, less what it can drop.
+//! Source: P11 (bounded). Memory is measured as the resident set: what the kernel would count
+//! against a limit, minus what it can reclaim.
 
 use std::{
     collections::BTreeMap,
@@ -21,9 +21,10 @@ use parking_lot::{Mutex, MutexGuard};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sample {
     pub rss_bytes: u64,
-    /// The most that it was since the process began.
+    /// The peak of `rss_bytes` since the process started.
     pub rss_peak_bytes: u64,
-    /// The part of `rss_bytes` that no file backs: heap and stacks, not the program's code.
+    /// The part of `rss_bytes` that is not file-backed: heap and stacks, but not the program's
+    /// code.
     pub anonymous_bytes: u64,
     pub files: u64,
     pub threads: u64,
@@ -35,18 +36,18 @@ pub struct Limits {
     pub rss_bytes: u64,
     pub files: u64,
     pub threads: u64,
-    /// Growth of memory in an hour, as a share; of runs that are long enough
-    /// to say.
+    /// The maximum hourly growth of memory, as a fraction. It applies only to processes that ran
+    /// for long enough.
     pub growth_per_hour: f64,
 }
 
-/// Minimum lifetime of a process whose growth is judged.
+/// The minimum lifetime of a process whose growth is checked.
 const MIN_LIFETIME: Duration = Duration::from_secs(10 * 60);
 
-/// Samples of each process, by number.
+/// The samples of each process, by process ID.
 pub type Series = BTreeMap<u32, Vec<(Duration, Sample)>>;
 
-/// Resource usage of a process now; `None` if there is none of this number.
+/// Returns the current resource usage of a process, or `None` if the process does not exist.
 #[must_use]
 pub fn sample(pid: u32) -> Option<Sample> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -55,7 +56,7 @@ pub fn sample(pid: u32) -> Option<Sample> {
         line.split_whitespace().next()?.parse().ok()
     };
     Some(Sample {
-        // A process that has ended and is not reaped has no memory.
+        // A zombie process has no memory fields.
         rss_bytes: number("VmRSS:")? * 1024,
         rss_peak_bytes: number("VmHWM:")? * 1024,
         anonymous_bytes: number("RssAnon:")? * 1024,
@@ -72,7 +73,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Watches the processes that `pids` names, which may be others each time.
+    /// Starts sampling the processes that `pids` returns. The set may change between samples.
     pub fn start(period: Duration, pids: impl Fn() -> Vec<u32> + Send + 'static) -> Result<Watch> {
         let stop = Arc::new(AtomicBool::new(false));
         let series = Arc::new(Mutex::new(Series::new()));
@@ -99,13 +100,13 @@ impl Watch {
         })
     }
 
-    /// All samples.
+    /// Stops sampling and returns all samples.
     #[must_use]
     pub fn finish(mut self) -> Series {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             thread.thread().unpark();
-            // A panic leaves the samples before it.
+            // If the thread has panicked, the earlier samples are still valid.
             let _ = thread.join();
         }
         lock(&self.series).clone()
@@ -118,12 +119,12 @@ impl Drop for Watch {
     }
 }
 
-/// A panic elsewhere leaves the series whole: samples are only added.
+/// Locks the series. A panic elsewhere leaves it consistent, because samples are only appended.
 fn lock(series: &Mutex<Series>) -> MutexGuard<'_, Series> {
     series.lock()
 }
 
-/// The most memory that any of the processes had, in bytes.
+/// Returns the highest peak memory usage of any process, in bytes.
 #[must_use]
 pub fn rss_peak(series: &Series) -> u64 {
     let samples = series.values().flatten();
@@ -152,7 +153,7 @@ pub fn check(series: &Series, limits: Limits) -> Result<()> {
         }
         if let Some(growth) = growth_per_hour(samples).filter(|it| *it > limits.growth_per_hour) {
             faults.push(format!(
-                "process {pid} grew by {growth:.3} of its memory an hour"
+                "the memory of process {pid} grew by a fraction of {growth:.3} per hour"
             ));
         }
     }
@@ -192,7 +193,8 @@ mod tests {
         growth_per_hour: 0.02,
     };
 
-    /// Processes of 100 MB, each of which grows by a share that depends on the hour.
+    /// Returns samples of processes that start at 100 MB. `share` gives their growth after a number
+    /// of hours, as a fraction.
     fn grown(processes: u32, minutes: u32, share: fn(f64) -> f64) -> Series {
         let samples = (0..=minutes).map(|minute| {
             let sample = Sample {

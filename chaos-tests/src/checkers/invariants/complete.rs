@@ -1,8 +1,8 @@
-//! Completeness of visible refs: the blob of each, and for an artifact its log,
-//! its directories and their files, are there through every node.
+//! Completeness of visible refs: every node serves each ref's blob and, for an artifact, its log,
+//! its directories and their files.
 //!
-//! Source: P7 (complete or absent). A ref may be absent, or old: each read is returned
-//! as an operation, for the oracle that knows the whole history.
+//! Source: P7 (complete or absent). A ref may be absent or stale. Each read is therefore returned
+//! as an operation, which an oracle can check against the whole history.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,17 +20,16 @@ use crate::{
     },
 };
 
-/// Process number of reads that no client of a load made.
+/// The process number of reads by this checker, as opposed to reads by a load's clients.
 pub const NOBODY: u32 = u32::MAX;
 
-/// Refs that are read at the same time through one node.
+/// The number of refs that are read concurrently through one node.
 const READERS: usize = 8;
 
-/// Broken refs that an error lists.
+/// The maximum number of broken refs that an error lists.
 const LISTED: usize = 8;
 
-/// Reads each acknowledged ref by each of its URIs through each node, and all of its
-/// closure.
+/// Reads every acknowledged ref and its whole closure, by each of its URIs and through each node.
 pub fn check(
     urls: &[String],
     entries: &[Entry],
@@ -40,7 +39,7 @@ pub fn check(
     check_within(&Scope::default(), urls, entries, clock, patience)
 }
 
-/// As [`check`], with the credentials and the instance of a scope.
+/// Like [`check`], but uses the credentials and the instance of a scope.
 pub fn check_within(
     scope: &Scope,
     urls: &[String],
@@ -82,7 +81,11 @@ pub fn check_within(
     }
     if !broken.is_empty() {
         let listed: Vec<_> = broken.iter().take(LISTED).cloned().collect();
-        bail!("{} refs are not whole\n{}", broken.len(), listed.join("\n"));
+        bail!(
+            "{} refs are incomplete\n{}",
+            broken.len(),
+            listed.join("\n")
+        );
     }
     Ok(reads)
 }
@@ -99,15 +102,15 @@ async fn read(
         let found = node.fetch_blob(&asked).await?;
         Ok((start, node.clock.now(), found.1))
     });
-    // A miss may have waited: it is timed from before the first attempt, which
-    // only allows more.
+    // A miss may follow retries. It is timed from before the first attempt, which can only make the
+    // oracle more lenient.
     let before = node.clock.now();
     let (start, end, value) = match found.await {
         Ok((start, end, blob)) => {
             let walk = patiently(patience, || closure::walk(node, blob)).await;
             let walked = walk.map_err(|refusal| refusal.to_string())?;
             if walked.content.key != key {
-                return Err(format!("it names a blob of key {}", walked.content.key));
+                return Err(format!("it points to a blob of key {}", walked.content.key));
             }
             (start, end, walked.content.value)
         }

@@ -1,8 +1,7 @@
-//! Convergence after faults: the cluster becomes whole by itself, and its status says
-//! so.
+//! Convergence after faults: the cluster becomes healthy by itself, and its status reports that.
 //!
-//! Source: P2 (returns to R copies by itself), P9 (changes of membership end),
-//! P12 (whatever is weaker than configured is said; here, that nothing is).
+//! Source: P2 (the cluster returns to R copies by itself), P9 (membership changes complete), P12
+//! (every degraded guarantee is reported; here, there must be none).
 
 use std::time::{Duration, Instant};
 
@@ -12,18 +11,20 @@ use serde_json::Value;
 use super::{look_anew, status, texts, wait_until_said};
 use crate::harness::wait::until;
 
-/// The zones of nodes and the sizes of their volumes are no faults, and nothing heals them.
+/// Prefixes of warnings that result from the zones of nodes and the sizes of their volumes. These
+/// are not faults, and they do not heal.
 const LASTING: [&str; 2] = ["copies share zones", "older blobs have fewer"];
 
-/// Fails unless a status describes a whole cluster: a leader, every member up, with its
-/// volume in use, one epoch, no slot without its owners, nothing left to move, no
-/// promise weakened. It is for an operator's cluster, whose nodes may also share machines.
+/// Fails unless a status describes a healthy cluster: there is a leader, every member is up and
+/// uses its volume, there is one epoch, every slot has its owners, no data is left to move, and no
+/// guarantee is degraded. Use it for an operator's cluster, whose nodes may also share machines.
 pub fn settled(status: &Value) -> Result<()> {
     let lasting = [&LASTING[..], &["copies share "]].concat();
     settled_apart_from(&lasting, status, Duration::MAX)
 }
 
-/// As [`settled`] for a cluster of the harness, and every comparison of repair is at most so old.
+/// Like [`settled`], but for a cluster of the harness. It also fails if a node's last repair
+/// comparison is older than `age`.
 fn settled_within(status: &Value, age: Duration) -> Result<()> {
     settled_apart_from(&LASTING, status, age)
 }
@@ -40,7 +41,7 @@ fn settled_apart_from(lasting: &[&str], status: &Value, age: Duration) -> Result
     }
     for (name, what) in [
         ("under_replicated", "slots are under-replicated"),
-        ("older_epochs", "older epochs are alive"),
+        ("older_epochs", "older epochs are still active"),
     ] {
         match status[name].as_u64() {
             Some(0) => {}
@@ -55,7 +56,8 @@ fn settled_apart_from(lasting: &[&str], status: &Value, age: Duration) -> Result
     for node in nodes {
         let name = node["name"].as_str().unwrap_or("a node");
         let (state, volume) = (node["state"].as_str(), node["volume"].as_str());
-        // A member that has drained stays so until it is called back or removed.
+        // A drained member stays in the state `draining` until the drain is cancelled or the member
+        // is removed.
         let drained = state == Some("draining") && node["slots"].as_u64() == Some(0);
         if state != Some("active") && !drained {
             open.push(format!("{name} is {state:?}"));
@@ -69,7 +71,9 @@ fn settled_apart_from(lasting: &[&str], status: &Value, age: Duration) -> Result
         let name = node["name"].as_str().unwrap_or("a node");
         let look_age_ms = node["repair"]["look_age_ms"].as_u64().unwrap_or(0);
         if u128::from(look_age_ms) > age.as_millis() {
-            open.push(format!("{name} has not looked for {look_age_ms} ms"));
+            open.push(format!(
+                "{name} last compared its copies {look_age_ms} ms ago"
+            ));
         }
     }
     if !open.is_empty() {
@@ -78,8 +82,8 @@ fn settled_apart_from(lasting: &[&str], status: &Value, age: Duration) -> Result
     Ok(())
 }
 
-/// Unfinished work of a node's repair, by its own account. A node that gives none (it
-/// is of an older version) is believed.
+/// Describes the unfinished repair work that a node reports, if any. A node of an older version
+/// reports nothing, and is assumed to have finished.
 fn moving(node: &Value, epoch: &Value) -> Option<String> {
     let repair = &node["repair"];
     if repair.is_null() {
@@ -94,17 +98,16 @@ fn moving(node: &Value, epoch: &Value) -> Option<String> {
     (!done).then(|| format!("{name} is not repaired: {repair}"))
 }
 
-/// Waits until the status of every node describes a whole cluster.
+/// Waits until the status of every node describes a healthy cluster.
 pub fn wait(admins: &[String], limit: Duration) -> Result<()> {
     wait_until_said(admins, "to settle", limit, |status, _| settled(status))
 }
 
-/// Waits until the status of every node describes a whole cluster, as of comparisons
-/// that repair began after this call: older ones may not know of the last writes of
-/// clients.
+/// Waits until the status of every node describes a healthy cluster, based on repair comparisons
+/// that started after this call. Older comparisons may have missed the clients' last writes.
 pub fn wait_anew(admins: &[String], limit: Duration) -> Result<()> {
     let begun = order_look(admins, limit)?;
-    let what = "to settle, and to have looked since";
+    let what = "to settle after a new repair comparison";
     wait_until_said(admins, what, limit, |status, asked| {
         settled_within(status, asked.saturating_duration_since(begun))
     })
@@ -112,7 +115,7 @@ pub fn wait_anew(admins: &[String], limit: Duration) -> Result<()> {
 
 /// Waits until every node has finished another scrub.
 pub fn wait_verified(admins: &[String], limit: Duration) -> Result<()> {
-    let admin = admins.first().context("nobody can be asked")?;
+    let admin = admins.first().context("there is no admin port to query")?;
     let before = passes(&status(admin)?);
     order_look(admins, limit)?;
     wait_until_said(admins, "to have verified all copies", limit, |status, _| {
@@ -123,16 +126,16 @@ pub fn wait_verified(admins: &[String], limit: Duration) -> Result<()> {
     })
 }
 
-/// Has all nodes compare their copies now; returns the time of the order.
+/// Requests that all nodes compare their copies now. Returns the time of the request.
 fn order_look(admins: &[String], limit: Duration) -> Result<Instant> {
-    until("an order to look anew to be taken", limit, || {
+    until("a node to accept the scrub request", limit, || {
         let begun = Instant::now();
         let taken = admins.iter().any(|admin| look_anew(admin).is_ok());
         Ok(taken.then_some(begun))
     })
 }
 
-/// Number of finished scrubs of each node, in the order of their names.
+/// Returns the number of completed scrubs of each node, ordered by node name.
 fn passes(status: &Value) -> Vec<u64> {
     let nodes = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
     let passes = nodes.iter().map(|node| node["scrub"]["passes"].as_u64());
@@ -191,7 +194,7 @@ mod tests {
         let within = |ms| settled_within(&status, Duration::from_millis(ms));
         within(1500).unwrap();
         let error = within(1499).unwrap_err().to_string();
-        assert!(error.contains("n1 has not looked"), "{error}");
+        assert!(error.contains("n1 last compared"), "{error}");
         settled(&status).unwrap();
     }
 

@@ -1,8 +1,8 @@
-//! Durability of acknowledged blobs: each is read back from every node, whole and in
-//! parts.
+//! Durability of acknowledged blobs: every blob is read back from every node, in full and in
+//! ranges.
 //!
-//! Source: P1 (OK means durable), P2 (no loss of R-1 owners, a volume or a
-//! zone loses any), P5 (only true bytes, ranges too).
+//! Source: P1 (OK means durable), P2 (no blob is lost with R-1 owners, a volume or a zone), P5
+//! (only verified bytes are served, including in ranges).
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,35 +23,35 @@ use crate::{
     },
 };
 
-/// Groups that are read at the same time from one node.
+/// The number of groups that are read concurrently from one node.
 const GROUPS: usize = 4;
 
-/// Most blobs of a group.
+/// The maximum number of blobs in a group.
 const GROUP_BLOBS: usize = 256;
 
-/// Parts of each blob that are read besides the whole.
+/// The number of ranges of a blob that are read in addition to the full blob.
 const PARTS: usize = 2;
 
-/// Losses that an error lists.
+/// The maximum number of lost blobs that an error lists.
 const LISTED: usize = 8;
 
-/// Extent of the reads.
+/// How thoroughly the blobs are read.
 #[derive(Clone, Copy, Debug)]
 pub struct Depth {
-    /// Seed for the choice of parts.
+    /// The seed for choosing ranges.
     pub seed: u64,
-    /// Parts are read of one blob in so many; 1 for all.
+    /// Ranges are read from one in this many blobs; 1 means from every blob.
     pub parts_every: usize,
-    /// Time for retries of each call while the answer is "not now".
+    /// How long each request is retried while it fails with a transient error.
     pub patience: Duration,
 }
 
-/// Insists that each node has each blob. Gives the number of reads.
+/// Fails unless every node serves every blob. Returns the number of reads.
 pub fn check(urls: &[String], blobs: &[Digest], depth: Depth) -> Result<usize> {
     check_within(&Scope::default(), urls, blobs, depth)
 }
 
-/// As [`check`], with the credentials and the instance of a scope.
+/// Like [`check`], but uses the credentials and the instance of a scope.
 pub fn check_within(
     scope: &Scope,
     urls: &[String],
@@ -66,7 +66,7 @@ pub fn check_within(
         if !lost.is_empty() {
             let listed: Vec<_> = lost.iter().take(LISTED).cloned().collect();
             bail!(
-                "{} of {} acknowledged blobs are not read back from {url}\n{}",
+                "{} of {} acknowledged blobs could not be read back from {url}\n{}",
                 lost.len(),
                 blobs.len(),
                 listed.join("\n")
@@ -103,7 +103,8 @@ async fn check_node(
     }
 }
 
-/// Small blobs as many as fit into one message; large ones alone.
+/// Splits blobs into groups. Small blobs are batched up to the size of one message, and each large
+/// blob forms its own group.
 fn groups(blobs: &[Digest]) -> Vec<Vec<Digest>> {
     let mut groups = Vec::new();
     let mut group = Vec::new();
@@ -128,7 +129,7 @@ fn groups(blobs: &[Digest]) -> Vec<Vec<Digest>> {
 
 async fn check_group(node: &Connection, group: &[Digest], depth: Depth) -> (usize, Vec<String>) {
     let (mut reads, mut lost) = (0, Vec::new());
-    // One message for all; what it does not give is asked for alone.
+    // The group is read in one batch. Blobs that the batch does not return are read individually.
     let batch = match group {
         [name] if name.size > SMALL_BYTES => Vec::new(),
         group => node.batch_read(group).await.unwrap_or_default(),

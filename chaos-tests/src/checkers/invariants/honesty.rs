@@ -1,8 +1,8 @@
-//! Honesty of the status: it names whatever is broken at the moment.
+//! Honesty of the status: it reports everything that is currently broken.
 //!
-//! Source: P12 (whenever a promise is weaker than configured, health, metrics and `weir
-//! status` say which). [`convergence`](super::convergence) checks that nothing is named
-//! when all is well.
+//! Source: P12 (whenever a guarantee is degraded, the health check, the metrics and `weir status`
+//! report which one). [`convergence`](super::convergence) checks that a healthy cluster reports
+//! nothing.
 
 use std::time::Duration;
 
@@ -11,20 +11,20 @@ use serde_json::Value;
 
 use super::{texts, wait_until_said};
 
-/// Things that were broken on purpose.
+/// The faults that a test has injected.
 #[derive(Clone, Debug, Default)]
 pub struct Broken {
-    /// Names of nodes that do not run, or cannot be reached.
+    /// Names of nodes that are stopped or unreachable.
     pub down: Vec<String>,
-    /// Names of nodes whose volume is out of use.
+    /// Names of nodes whose volume is fenced.
     pub fenced: Vec<String>,
-    /// Names of nodes that refuse uploads, as their volume has no room.
+    /// Names of nodes that reject uploads because their volume has no free space.
     pub full: Vec<String>,
-    /// `true` if a majority is gone.
+    /// `true` if a majority of the nodes is unavailable.
     pub no_quorum: bool,
 }
 
-/// Fails unless a status names all that is broken.
+/// Fails unless a status reports every fault in `broken`.
 pub fn named(status: &Value, broken: &Broken) -> Result<()> {
     let weaker = texts(status, "weaker");
     let says = |name: &str| weaker.iter().any(|text| text.contains(name));
@@ -37,21 +37,21 @@ pub fn named(status: &Value, broken: &Broken) -> Result<()> {
     let mut hidden = Vec::new();
     for name in &broken.down {
         if row(name).is_none_or(|node| node["state"].as_str() != Some("down")) {
-            hidden.push(format!("{name} is down, its row does not say so"));
+            hidden.push(format!("{name} is down, but its row does not say so"));
         }
         if !says(name) {
-            hidden.push(format!("{name} is down, no promise is said to be weaker"));
+            hidden.push(format!("{name} is down, but no warning names it"));
         }
     }
     for name in &broken.fenced {
         if row(name).is_none_or(|node| node["volume"].as_str() == Some("ok")) {
             hidden.push(format!(
-                "the volume of {name} is out of use, and is said to be ok"
+                "the volume of {name} is fenced, but is reported as ok"
             ));
         }
         if !says(name) {
             hidden.push(format!(
-                "no promise is said to be weaker by the volume of {name}"
+                "the volume of {name} is fenced, but no warning names it"
             ));
         }
     }
@@ -59,34 +59,36 @@ pub fn named(status: &Value, broken: &Broken) -> Result<()> {
         let volume = row(name).and_then(|node| node["volume"].as_str());
         if volume != Some("refusing") {
             hidden.push(format!(
-                "{name} refuses uploads, and is said to be {volume:?}"
+                "{name} rejects uploads, but its volume is reported as {volume:?}"
             ));
         }
         if !says(name) {
-            hidden.push(format!("{name} is full, no promise is said to be weaker"));
+            hidden.push(format!("{name} is full, but no warning names it"));
         }
     }
     if broken.no_quorum && status["leader"].as_str().is_some() {
-        hidden.push("a leader is named without a quorum".into());
+        hidden.push("there is no quorum, but a leader is reported".into());
     }
     if broken.no_quorum && weaker.is_empty() {
-        hidden.push("no promise is said to be weaker without a quorum".into());
+        hidden.push("there is no quorum, but the status has no warning".into());
     }
-    // Nodes that say since when also say until what.
+    // If a node lists degraded guarantees in `promises`, each entry must say what will end it.
     let promises = status["promises"].as_array().map_or(&[][..], Vec::as_slice);
     for weakness in promises {
         if weakness["until"].as_str().is_none_or(str::is_empty) {
-            hidden.push(format!("it is not said what ends this: {weakness}"));
+            hidden.push(format!(
+                "the status does not say what ends this warning: {weakness}"
+            ));
         }
     }
     if !hidden.is_empty() {
-        bail!("{}; it says: {weaker:?}", hidden.join("; "));
+        bail!("{}; the warnings are: {weaker:?}", hidden.join("; "));
     }
     Ok(())
 }
 
-/// Fails unless the metrics of a node say the same: a promise is weaker, and as many
-/// members are down.
+/// Fails unless the metrics of a node report a degraded guarantee, and at least as many members
+/// down as `broken` lists.
 pub fn measured(metrics: &str, broken: &Broken) -> Result<()> {
     let sum = |series: &str| -> f64 {
         let values = metrics.lines().filter_map(|line| {
@@ -97,19 +99,19 @@ pub fn measured(metrics: &str, broken: &Broken) -> Result<()> {
         values.sum()
     };
     if sum("weir_promise_weaker{") < 1.0 {
-        bail!("no promise is weaker by the metrics");
+        bail!("the metrics report no degraded guarantee");
     }
     let down = sum("weir_members{state=\"down\"}");
     if down < broken.down.len() as f64 {
         let names = &broken.down;
-        bail!("{names:?} are down, {down} members by the metrics");
+        bail!("{names:?} are down, but the metrics report {down} members as down");
     }
     Ok(())
 }
 
-/// Waits until each of the nodes that still answer names all that is broken.
+/// Waits until each node in `admins` reports every fault in `broken`.
 pub fn wait(admins: &[String], broken: &Broken, limit: Duration) -> Result<()> {
-    let what = "to name what is broken";
+    let what = "to report the injected faults";
     wait_until_said(admins, what, limit, |status, _| named(status, broken))
 }
 

@@ -1,21 +1,21 @@
-//! Levels of a long run: open files, threads and disk space must stop growing.
+//! Resource usage in a long run: open files, threads and disk usage must stop growing.
 //!
-//! Source: P11 (bounded). A run is cut into quarters. The first is for warming up and filling the
-//! stores, and the last is compared with the second. Growth of memory is judged by
-//! [`super::bounds`]. Latency is only reported, as it depends on what else the machine does.
+//! Source: P11 (bounded). A run is divided into quarters. The first is for warming up and filling
+//! the stores, and the last is compared with the second. [`super::bounds`] checks the growth of
+//! memory. Latency is only reported, because it depends on the other load on the machine.
 
 use std::{fmt, fs, os::unix::fs::MetadataExt, path::Path};
 
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
-/// Least number of samples in a quarter.
+/// The minimum number of samples in a quarter.
 const LEAST_SAMPLES: usize = 3;
 
-/// Most that the last quarter may have, as a multiple of the second.
+/// The maximum usage in the last quarter, as a multiple of the usage in the second.
 const MOST_GROWTH: f64 = 1.25;
 
-/// Resource usage: of each resource the most that a node has.
+/// The highest usage of each resource among all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
     pub rss_bytes: u64,
@@ -28,11 +28,12 @@ pub struct Usage {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Level {
     pub usage: Usage,
-    /// Microseconds of an operation that was answered.
+    /// The latency of successful operations, in microseconds.
     pub latency: u64,
 }
 
-/// Space that the files below a path take on disk. Those that vanish meanwhile take none.
+/// Returns the disk usage of the files below a path. Files that disappear during the scan count as
+/// 0.
 #[must_use]
 pub fn disk_bytes(path: &Path) -> u64 {
     let own = fs::symlink_metadata(path).map_or(0, |it| it.blocks() * 512);
@@ -40,8 +41,8 @@ pub fn disk_bytes(path: &Path) -> u64 {
     own + below.map(|entry| disk_bytes(&entry.path())).sum::<u64>()
 }
 
-/// The levels of the four quarters; none of a run that is too short. Samples are in the order of
-/// their times, operations are given by their start and end.
+/// Returns the medians of the four quarters, or an empty list if the run is too short. `samples`
+/// must be sorted by time, and `operations` holds start and end times.
 #[must_use]
 pub fn by_quarter(samples: &[(u64, Usage)], operations: &[(u64, u64)]) -> Vec<Level> {
     let len = samples.len() / 4;
@@ -68,7 +69,7 @@ pub fn by_quarter(samples: &[(u64, Usage)], operations: &[(u64, u64)]) -> Vec<Le
         .collect()
 }
 
-/// Fails if the last quarter needs much more of something than the second.
+/// Fails if the last quarter uses much more of a resource than the second.
 pub fn check(levels: &[Level]) -> Result<()> {
     let [_, Level { usage: early, .. }, _, Level { usage: late, .. }] = levels else {
         return Ok(());

@@ -1,7 +1,7 @@
-//! Errors in logs: no panic, and no error that the faults do not explain.
+//! Errors in logs: there must be no panic, and no error that the injected faults do not explain.
 //!
-//! Source: P10 and P12. ERROR means that a human must look (a rule of the
-//! code): one that nothing explains is a bug in the code or in its logging.
+//! Source: P10 and P12. By Weir's convention, ERROR means that a human must look. An unexplained
+//! error is therefore a bug in the code or in its logging.
 
 use std::{
     fs,
@@ -12,18 +12,18 @@ use anyhow::{Result, bail, ensure};
 
 use crate::harness::process::PANIC;
 
-/// Lines that an error lists.
+/// The maximum number of lines that an error lists.
 const LISTED: usize = 8;
 
-/// Depth below a folder down to which logs are looked for.
+/// The maximum directory depth that is searched for logs.
 const DEPTH: usize = 5;
 
-/// Lines of a log that nothing explains: panics always, errors unless they
-/// have one of the `explained` texts.
+/// Returns the unexplained lines of a log: all panics, and the errors that contain none of the
+/// `explained` texts.
 #[must_use]
 pub fn faults<'a>(log: &'a str, explained: &[&str]) -> Vec<&'a str> {
     let is_error = |line: &str| {
-        // As text, the level is the second word; or as JSON.
+        // In a text log, the level is the second word. In a JSON log, it is a field.
         line.split_whitespace().nth(1) == Some("ERROR") || line.contains("\"level\":\"ERROR\"")
     };
     let is_panic = |line: &str| line.contains(PANIC);
@@ -35,7 +35,8 @@ pub fn faults<'a>(log: &'a str, explained: &[&str]) -> Vec<&'a str> {
         .collect()
 }
 
-/// Fails if a `*.log` below a folder has an unexplained error. Gives their number.
+/// Fails if a `*.log` file below a directory has an unexplained error. Returns the number of log
+/// files.
 pub fn check(dir: &Path, explained: &[&str]) -> Result<usize> {
     let logs = below(dir, DEPTH);
     let mut found = Vec::new();
@@ -52,7 +53,7 @@ pub fn check(dir: &Path, explained: &[&str]) -> Result<usize> {
     if !found.is_empty() {
         let listed: Vec<_> = found.iter().take(LISTED).cloned().collect();
         bail!(
-            "{} lines of logs must not be there\n{}",
+            "{} lines in the logs are panics or unexplained errors\n{}",
             found.len(),
             listed.join("\n")
         );
@@ -60,8 +61,8 @@ pub fn check(dir: &Path, explained: &[&str]) -> Result<usize> {
     Ok(logs.len())
 }
 
-/// Fails unless each of these texts is in one of the `*.log` below a folder: then the
-/// run did what it is about.
+/// Fails unless each text appears in a `*.log` file below a directory. This shows that the run
+/// exercised what it is meant to test.
 pub fn shown(dir: &Path, texts: &[&str]) -> Result<()> {
     let mut left: Vec<&str> = texts.to_vec();
     for log in below(dir, DEPTH) {
@@ -69,12 +70,15 @@ pub fn shown(dir: &Path, texts: &[&str]) -> Result<()> {
         let text = String::from_utf8_lossy(&bytes);
         left.retain(|wanted| !text.contains(wanted));
     }
-    ensure!(left.is_empty(), "no log says {left:?}: it did not happen");
+    ensure!(
+        left.is_empty(),
+        "no log contains {left:?}, so the expected event did not happen"
+    );
     Ok(())
 }
 
-/// `true` if some `*.log` below a folder has this text. What cannot be read says
-/// nothing.
+/// Returns `true` if any `*.log` file below a directory contains the text. Unreadable files are
+/// skipped.
 #[must_use]
 pub fn any_says(dir: &Path, text: &str) -> bool {
     below(dir, DEPTH).iter().any(|log| {

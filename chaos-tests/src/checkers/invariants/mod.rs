@@ -1,23 +1,23 @@
-//! Invariants: promises that are checked on a cluster after the faults, and some while
-//! they last. One promise a file; each says where it is promised.
+//! Invariants: guarantees that are checked on a cluster after the faults, and in some cases during
+//! them. Each file checks one invariant and names the promises that it comes from.
 //!
 //! ```text
 //!  durable        P1, P2, P3   acknowledged blobs are read back from every node
-//!  complete       P7           the closure of a visible ref is there
-//!  promises       P1, P6, P7   both, of one load through one node
-//!  replicas       P2           as many copies as wanted, on their owners
-//!  availability   P4, P8       longest outage, and share of answered calls
+//!  complete       P7           the closure of a visible ref is present
+//!  promises       P1, P6, P7   both of the above, for one load through one node
+//!  replicas       P2           every blob is on exactly its owners
+//!  availability   P4, P8       longest outage, and success rate of requests
 //!  pace           P1, P3       throughput while one node is slow
 //!  bounds         P11          memory, files and threads of the nodes
 //!  levels         P11          files, threads and disk space stop growing in a long run
-//!  convergence    P2, P9       the cluster is whole again, and says so
+//!  convergence    P2, P9       the cluster is healthy again, and reports that
 //!  agreement      P4, P9       all nodes have applied the same state
-//!  honesty        P12          the status named whatever was broken
-//!  logs           P10, P12     no panic, no error that nothing explains
+//!  honesty        P12          the status reports every injected fault
+//!  logs           P10, P12     no panics and no unexplained errors
 //! ```
 //!
-//! Checks that ask nodes have a time limit of their own, ask again while the
-//! answer is "not now", and say what they waited for.
+//! Checks that query nodes have their own timeout, retry transient errors, and report what they
+//! were waiting for.
 
 pub mod agreement;
 pub mod availability;
@@ -53,29 +53,28 @@ use crate::{
     },
 };
 
-/// Longest single call of a check.
+/// The timeout of a single request.
 const CALL_LIMIT: Duration = Duration::from_secs(20);
 
 /// Pause between two retries.
 const REST: Duration = Duration::from_millis(100);
 
-/// Pause between two requests for a status, which ask every node.
+/// Pause between two status requests, each of which queries every node.
 const STATUS_REST: Duration = Duration::from_millis(200);
 
-/// Timeout of an admin port.
+/// The timeout of a request to an admin port.
 const STATUS_LIMIT: Duration = Duration::from_secs(10);
 
-/// A connection to the node at a URL, made on the runtime that this is called
-/// on.
+/// Returns a connection to the node at a URL. The connection is bound to the current runtime.
 fn node(scope: &Scope, number: usize, url: &str, clock: Clock) -> Result<Connection> {
     let node = Connection::within(scope, number as u16, url, CALL_LIMIT);
-    let mut node = node.with_context(|| format!("no URL: {url}"))?;
+    let mut node = node.with_context(|| format!("invalid URL: {url}"))?;
     node.clock = clock;
     Ok(node)
 }
 
-/// Calls again while the outcome is unknown, up to a limit. Calls of checks
-/// change nothing, so that this is safe.
+/// Retries a request while its outcome is unknown, until `limit` has passed. This is safe because
+/// checks only read.
 async fn patiently<T, F: Future<Output = Answer<T>>>(
     limit: Duration,
     mut call: impl FnMut() -> F,
@@ -92,8 +91,7 @@ async fn patiently<T, F: Future<Output = Answer<T>>>(
     }
 }
 
-/// Status document of the cluster from the node behind an admin port, as `weir status
-/// --json` prints it.
+/// Returns the cluster's status from the node at an admin port, as `weir status --json` prints it.
 pub fn status(admin: &str) -> Result<Value> {
     let url = admin.to_owned();
     let ask = async move {
@@ -106,8 +104,8 @@ pub fn status(admin: &str) -> Result<Value> {
         .map_err(|error| anyhow!("status of {admin}: {error:#}"))
 }
 
-/// Has every node of the cluster behind an admin port scrub its volume, and compare its
-/// copies with those of the others now.
+/// Requests through an admin port that every node scrubs its volume and compares its copies with
+/// those of the other nodes now.
 fn look_anew(admin: &str) -> Result<()> {
     let url = admin.to_owned();
     let order = async move {
@@ -118,11 +116,11 @@ fn look_anew(admin: &str) -> Result<()> {
     };
     single_threaded()?
         .block_on(order)
-        .map_err(|error| anyhow!("an order to {admin}: {error:#}"))
+        .map_err(|error| anyhow!("scrub request to {admin}: {error:#}"))
 }
 
-/// Waits until the status of each of these nodes passes a check, which also gets the
-/// time of the request; the error has the last complaint of the check.
+/// Waits until the status of each node passes `check`, which also receives the time of the request.
+/// On a timeout, the error includes the last failure of `check`.
 fn wait_until_said(
     admins: &[String],
     what: &str,
@@ -150,8 +148,8 @@ fn wait_until_said(
     Ok(())
 }
 
-/// The blobs among these that the node at a URL calls present: from then on they are
-/// readable though one node is lost.
+/// Returns those of `names` that the node at a URL reports as present. From then on, they must be
+/// readable even if one node is lost.
 pub fn present(url: &str, names: &[Digest]) -> Result<Vec<Digest>> {
     single_threaded()?.block_on(async {
         let node = node(&Scope::default(), 0, url, Clock::start())?;
@@ -162,7 +160,7 @@ pub fn present(url: &str, names: &[Digest]) -> Result<Vec<Digest>> {
     })
 }
 
-/// The texts of an array of the status.
+/// Returns the strings in an array field of the status.
 fn texts<'a>(status: &'a Value, name: &str) -> Vec<&'a str> {
     let array = status[name].as_array().map_or(&[][..], Vec::as_slice);
     array.iter().filter_map(Value::as_str).collect()

@@ -1,18 +1,18 @@
 //! Throughput of a cluster while one of its nodes is slow.
 //!
-//! Source: P1 and P3 (a quorum is enough for an answer, so that the slowest is
-//! not waited for). The figure is that of the scenario.
+//! Source: P1 and P3 (a response needs only a quorum, so it does not wait for the slowest node).
+//! The scenario sets the limit.
 
 use std::ops::Range;
 
 use anyhow::{Result, ensure};
 
-/// Least number of answers without the faults; fewer are no measure.
+/// The minimum number of responses outside the faults for a meaningful baseline.
 const LEAST_ANSWERS: usize = 30;
 
-/// Insists that while the faults lasted at least a share of the answers came
-/// in a second that came before and after. All times are of the histories, in
-/// microseconds; `ends` are those of the calls that succeeded.
+/// Fails unless the throughput during `faults` is at least the fraction `least` of the throughput
+/// in the rest of `work`. `ends` holds the end times of successful requests. All times are
+/// microseconds on the history's clock.
 pub fn check(ends: &[u64], work: &Range<u64>, faults: &Range<u64>, least: f64) -> Result<()> {
     let is_during = |end: &&u64| faults.contains(end);
     let during = ends.iter().filter(is_during).count();
@@ -20,7 +20,7 @@ pub fn check(ends: &[u64], work: &Range<u64>, faults: &Range<u64>, least: f64) -
     let calm = ends.iter().filter(is_calm).count();
     ensure!(
         calm >= LEAST_ANSWERS,
-        "{calm} answers without the faults and {during} with them show nothing"
+        "too few responses to compare: {calm} without the faults and {during} during them"
     );
     let long = |range: &Range<u64>| range.end.saturating_sub(range.start) as f64 / 1e6;
     let per_second = |count: usize, seconds: f64| count as f64 / seconds.max(1e-6);
@@ -28,8 +28,8 @@ pub fn check(ends: &[u64], work: &Range<u64>, faults: &Range<u64>, least: f64) -
     let during = per_second(during, long(faults));
     ensure!(
         during >= calm * least,
-        "{during:.1} answers a second while the faults lasted and {calm:.1} without them: \
-         {least:.2} of that are promised"
+        "{during:.1} responses per second during the faults and {calm:.1} without them; \
+         expected a ratio of at least {least:.2}"
     );
     Ok(())
 }
@@ -42,7 +42,7 @@ mod tests {
     fn fewer_answers_than_the_share_are_noticed() {
         let work = 0..10_000_000;
         let faults = 4_000_000..8_000_000;
-        // Ten in a second, and so many while the faults last.
+        // Ten responses per second, and `during` responses in total while the faults last.
         let ends = |during: u64| -> Vec<u64> {
             let calm = (0..100_u64).map(|at| at * 100_000 + 1);
             let mut ends: Vec<u64> = calm.filter(|end| !faults.contains(end)).collect();

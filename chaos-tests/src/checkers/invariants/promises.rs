@@ -1,4 +1,4 @@
-//! Promises of one load, checked through one node: its acknowledged blobs and refs.
+//! Checks the acknowledged blobs and refs of one load through one node.
 //!
 //! Source: P1 (OK means durable), P6 (present is readable), P7 (complete or absent).
 
@@ -13,14 +13,14 @@ use crate::{
     workloads::load::{LoadResult, ledger},
 };
 
-/// Time for retries while the answer is "not now": nodes may still recover and elect.
+/// How long transient errors are retried. Nodes may still be recovering or electing a leader.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Parts are read of about so many blobs besides the whole.
+/// The approximate number of blobs that are also read in ranges.
 const IN_PARTS: usize = 64;
 
-/// Insists that the node at a URL reads every acknowledged blob, calls it present, and
-/// finds every ref by each of its URIs, with all that it needs.
+/// Fails unless the node at a URL serves every acknowledged blob, reports it as present, and finds
+/// every ref by each of its URIs with its whole closure.
 pub fn check(done: &LoadResult, url: &str) -> Result<()> {
     done.insist()?;
     let urls = [url.to_owned()];
@@ -32,17 +32,21 @@ pub fn check(done: &LoadResult, url: &str) -> Result<()> {
         patience: PATIENCE,
     };
     durable::check(&urls, &blobs, depth)?;
-    until(format!("{url} to call all present"), PATIENCE, || {
-        let found = present(url, &blobs);
-        let are_all = found.is_ok_and(|found| found.len() == blobs.len());
-        Ok(are_all.then_some(()))
-    })?;
+    until(
+        format!("{url} to report all blobs as present"),
+        PATIENCE,
+        || {
+            let found = present(url, &blobs);
+            let are_all = found.is_ok_and(|found| found.len() == blobs.len());
+            Ok(are_all.then_some(()))
+        },
+    )?;
     let mut history = done.history.clone();
     history.extend(complete::check(&urls, &entries, done.clock, PATIENCE)?);
     available::check(&history).insist()
 }
 
-/// Insists that the node at a URL, of another cluster, knows none of it.
+/// Fails if the node at a URL, which belongs to another cluster, has any ref or blob of the load.
 pub fn check_absent(done: &LoadResult, url: &str) -> Result<()> {
     let entries = done.ledger.entries();
     let urls = [url.to_owned()];
@@ -54,7 +58,7 @@ pub fn check_absent(done: &LoadResult, url: &str) -> Result<()> {
     let (refs, blobs) = (refs.len(), blobs.len());
     ensure!(
         refs + blobs == 0,
-        "{url} knows {refs} refs and {blobs} blobs of another cluster"
+        "{url} has {refs} refs and {blobs} blobs of another cluster"
     );
     Ok(())
 }

@@ -1,13 +1,12 @@
-//! Placement of copies: each live blob has exactly as many as are wanted, on its
-//! owners, and no other node has one.
+//! Placement of copies: each live blob has a copy on each of its owners, and on no other node.
 //!
-//! Source: P2 (the cluster returns to R copies by itself), P9 (a drained node
-//! holds no sole copy). Where copies belong is worked out by
-//! [`oracle::placement`](crate::checkers::oracle::placement), which shares nothing with
-//! the cluster; zones are distinct there as far as there are zones.
+//! Source: P2 (the cluster returns to R copies by itself), P9 (a drained node holds no sole copy).
+//! The expected owners come from [`oracle::placement`](crate::checkers::oracle::placement), which
+//! shares no code with the cluster. It places copies in distinct zones as far as there are enough
+//! zones.
 //!
-//! `weir fsck --list` lists the blobs of each node, while the nodes are stopped. The
-//! cluster has settled before, so that a copy too many has no excuse.
+//! `weir fsck --list` lists the blobs of each node while the nodes are stopped. The cluster has
+//! settled before that, so a surplus copy is an error.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -15,18 +14,18 @@ use anyhow::{Result, bail};
 
 use crate::{checkers::oracle::placement::Owners, workloads::load::content::Digest};
 
-/// Faults that an error lists.
+/// The maximum number of misplaced blobs that an error lists.
 const LISTED: usize = 8;
 
-/// Compares what nodes hold, by node id, with where blobs belong. Gives the
-/// number of blobs, each with a copy on each owner and nowhere else.
+/// Fails unless each live blob is on exactly its owners. `held` lists the blobs by node ID. Returns
+/// the number of blobs that were checked.
 pub fn check(owners: &Owners, held: &BTreeMap<u64, Vec<Digest>>, live: &[Digest]) -> Result<usize> {
     let held: BTreeMap<u64, HashSet<Digest>> = held
         .iter()
         .map(|(node, names)| (*node, names.iter().copied().collect()))
         .collect();
     let mut faults = Vec::new();
-    // The empty blob is everywhere, and stored nowhere.
+    // The empty blob is always present, but is never stored.
     let stored: Vec<&Digest> = live.iter().filter(|name| name.size > 0).collect();
     for name in &stored {
         let wanted = owners.of_hash(&name.hash);
@@ -39,14 +38,14 @@ pub fn check(owners: &Owners, held: &BTreeMap<u64, Vec<Digest>>, live: &[Digest]
             .collect();
         if !lacking.is_empty() || !others.is_empty() {
             faults.push(format!(
-                "{name}: owners {wanted:x?}, lacking on {lacking:x?}, surplus on {others:x?}"
+                "{name}: owners {wanted:x?}, missing on {lacking:x?}, surplus on {others:x?}"
             ));
         }
     }
     if !faults.is_empty() {
         let listed: Vec<_> = faults.iter().take(LISTED).cloned().collect();
         bail!(
-            "{} of {} blobs are not where they belong\n{}",
+            "{} of {} blobs are misplaced\n{}",
             faults.len(),
             stored.len(),
             listed.join("\n")
@@ -94,7 +93,7 @@ mod tests {
             .retain(|name| *name != live[0]);
         let error = check(&owners, &fewer, &live).unwrap_err().to_string();
         assert!(
-            error.contains(&format!("lacking on [{}]", wanted[0])),
+            error.contains(&format!("missing on [{}]", wanted[0])),
             "{error}"
         );
         assert!(error.starts_with("1 of 50"), "{error}");

@@ -1,30 +1,31 @@
-//! Judge of refs for `refs.reads = "available"` (promise P4): a hit may be as old as
-//! the node that answers is behind, a miss is confirmed by a majority.
+//! Checks refs under `refs.reads = "available"` (promise P4): a hit may be stale if the responding
+//! node lags behind, but a majority confirms a miss.
 //!
-//! - A hit names a value whose push began before the answer, and did not fail.
-//! - A miss is linearizable: the key was absent at one moment between the
-//!   question and the answer. A hit, however old, is proof that its push had
-//!   taken effect when it was answered, and a miss may not be later.
+//! - A hit returns a value whose push started before the response and did not fail.
+//! - A miss is linearizable: the key was absent at some moment between the request and the
+//!   response. Even a stale hit proves that its push had taken effect by the time of that response,
+//!   so a later miss is a violation.
 //!
-//! Unconfirmed misses during faults do not get here: see [`degraded`](super::degraded).
+//! Unconfirmed misses during faults are removed before this check: see
+//! [`degraded`](super::degraded).
 //!
-//! Not promised: that answers of one node, or to one client, never go back. A
-//! node that is started again may be further behind than before.
+//! Monotonic reads are not guaranteed, either per node or per client. A restarted node may lag
+//! further behind than before.
 
 use std::collections::HashMap;
 
 use super::{Verdict, frontier, linear, per_key};
 use crate::checkers::history::{ABSENT, Kind, Operation, Outcome};
 
-/// Judges a history of refs that were read in mode `available`.
+/// Checks a history of refs that were read in mode `available`.
 #[must_use]
 pub fn check(history: &[Operation]) -> Verdict {
     let mut verdict = Verdict::default();
     per_key(history, |key, operations| {
         verdict.keys += 1;
         verdict.operations += operations.len();
-        // The first hit of each value. It stands for all: a push that began
-        // before the first answer began before the later ones.
+        // Only the first hit of each value matters: a push that started before the first response
+        // also started before the later ones.
         let mut hits: HashMap<u64, Operation> = HashMap::new();
         for read in operations.iter().filter(|op| is_hit(op)) {
             let first = hits.entry(read.value).or_insert(*read);
@@ -32,7 +33,7 @@ pub fn check(history: &[Operation]) -> Verdict {
                 *first = *read;
             }
         }
-        // A push that was seen had happened by then.
+        // A push whose value was read had taken effect by the end of that read.
         let effects = operations.iter().filter(|op| !is_hit(op)).map(|op| {
             let Some(hit) = hits.get(&op.value).filter(|_| op.may_change()) else {
                 return *op;
@@ -48,8 +49,7 @@ pub fn check(history: &[Operation]) -> Verdict {
             }
         });
         let effects: Vec<Operation> = effects.collect();
-        // The hits with nothing but their own push decide whether they were
-        // possible at all.
+        // Each hit is checked against its own push alone, to decide whether it was possible at all.
         let hit_alone = hits.values().find_map(|hit| {
             let mut pair: Vec<Operation> = operations
                 .iter()
@@ -116,13 +116,13 @@ mod tests {
         check(&[write(1, 10, 19), miss(0, 9)], true);
         check(&[write(1, 10, 19), miss(15, 29)], true);
         check(&[write(1, 10, 19), miss(20, 29)], false);
-        // An outcome that nobody knew is known once somebody saw it.
+        // A write with an unknown outcome has taken effect once its value has been read.
         check(&[write(1, 0, 9).unknown(), miss(20, 29)], true);
         check(
             &[write(1, 0, 9).unknown(), hit(1, 10, 15), miss(20, 29)],
             false,
         );
-        // Seen while the push was still running.
+        // The value is read while the push is still running.
         check(&[write(1, 0, 99), hit(1, 10, 15), miss(20, 29)], false);
         check(&[write(1, 0, 99), hit(1, 10, 25), miss(20, 29)], true);
     }

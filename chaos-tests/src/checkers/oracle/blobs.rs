@@ -1,25 +1,23 @@
-//! Judge of blobs (promises P1, P6 and P12): a blob that was acknowledged, or called
-//! present, is found from then on.
+//! Checks blobs (promises P1, P6 and P12): a blob that was acknowledged or reported as present must
+//! be found from then on.
 //!
-//! An answer of FindMissingBlobs that a blob is missing is no claim that it is gone:
-//! while an owner is down or blobs move, it means "upload it again". Only an
-//! undisturbed cluster has no reason for that.
+//! If FindMissingBlobs reports a blob as missing, the blob is not necessarily lost. While an owner
+//! is down or blobs are moving, the response means "upload it again". Only in an undisturbed
+//! cluster is it a violation.
 //!
-//! A blob is a key that is written once, with one value, so that uploads of
-//! the same bytes by many clients are all the same. Between an upload of
-//! unknown outcome and its repetition a blob may come and go: some owners have
-//! it, and no more is promised. After an acknowledgement it may not, for as
-//! long as its lease lasts.
+//! A blob is modelled as a key with a single value, so uploads of the same bytes by different
+//! clients are equivalent. Between an upload with an unknown outcome and its retry, a blob may
+//! appear and disappear, because only some owners may have it. After an acknowledgement, it must
+//! stay present for as long as its lease lasts.
 
 use super::{Verdict, Violation, is_leased, per_key};
 use crate::checkers::history::{ABSENT, Kind, Operation, Outcome};
 
-const LOST: &str = "a blob is said to be absent after it was acknowledged or called present";
-const INVENTED: &str = "a blob was found that nobody had begun to upload";
+const LOST: &str = "a blob is said to be absent after it was acknowledged or reported as present";
+const INVENTED: &str = "a blob was found before any upload of it had started";
 
-/// Judges a history of blobs. `undisturbed` says that all nodes were up and
-/// nothing moved; `lease` for how many microseconds a promise holds, if not for
-/// the whole history.
+/// Checks a history of blobs. `undisturbed` means that all nodes were up and no data moved. `lease`
+/// is how long a guarantee holds, in microseconds; `None` means for the whole history.
 #[must_use]
 pub fn check(history: &[Operation], undisturbed: bool, lease: Option<u64>) -> Verdict {
     let mut verdict = Verdict::default();
@@ -48,8 +46,8 @@ fn lost(operations: &[Operation], undisturbed: bool, lease: Option<u64>) -> Opti
     })
 }
 
-/// `true` if an answer promises that the blob is there from now on. Reading it does
-/// not: it may be the only copy.
+/// Returns `true` if a response guarantees that the blob is present from now on. A successful read
+/// does not, because it may have found the only copy.
 fn promises(op: &Operation) -> bool {
     op.kind == Kind::Write || op.kind == Kind::Ask && op.value != ABSENT
 }
@@ -103,12 +101,12 @@ mod tests {
             &[write(1, 0, 9).unknown(), ask(1, 10, 19), miss(20, 29)],
             Some(LOST),
         );
-        // Unknown, so it may come and go.
+        // The outcome is unknown, so the blob may appear and disappear.
         check(
             &[write(1, 0, 9).unknown(), hit(1, 10, 19), miss(20, 29)],
             None,
         );
-        // UNAVAILABLE is no absence.
+        // UNAVAILABLE does not mean that the blob is absent.
         check(&[write(1, 0, 9), miss(10, 19).unknown()], None);
     }
 

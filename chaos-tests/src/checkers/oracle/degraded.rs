@@ -1,12 +1,12 @@
-//! Responses that are allowed only because a cluster is degraded. They are taken out of a
-//! history before it is judged; all others are judged as in a healthy cluster.
+//! Responses that are allowed only because a cluster is degraded. They are removed from a history
+//! before it is checked; all other responses are checked as in a healthy cluster.
 
 use std::{collections::HashMap, ops::Range};
 
 use crate::checkers::history::{ABSENT, Kind, Operation, Outcome, UNCONFIRMED};
 
-/// Drops the unconfirmed misses that overlap a time of faults, and turns the others into plain
-/// misses: a healthy cluster has no excuse for a false one.
+/// Removes the unconfirmed misses that overlap a fault, and turns the others into plain misses,
+/// because a healthy cluster must not return a false miss.
 pub fn excuse_misses(history: &mut Vec<Operation>, faults: &[Range<u64>]) {
     history.retain_mut(|op| {
         if op.kind != Kind::Read || op.value != UNCONFIRMED {
@@ -18,8 +18,8 @@ pub fn excuse_misses(history: &mut Vec<Operation>, faults: &[Range<u64>]) {
     });
 }
 
-/// Drops the reads that found an update which had begun and was never acknowledged. Reads need no
-/// write quorum, so such an update may be seen and then be gone again.
+/// Removes the reads that found an update which had started but was never acknowledged. Reads need
+/// no write quorum, so such an update may be visible and then disappear.
 pub fn excuse_unacknowledged(history: &mut Vec<Operation>) {
     let is_unacknowledged =
         |op: &&Operation| op.kind == Kind::Write && op.outcome == Outcome::Unknown;

@@ -1,38 +1,39 @@
-//! Answers around power cuts that are no evidence.
+//! Identifies responses near power cuts that prove nothing.
 //!
-//! A sync that is under way while a machine loses power may be reported as done and be
-//! lost. One such report does no harm: an acknowledged blob has more copies. Several
-//! machines may lose power so close together that one call rests on more than one of
-//! them. Then answers of these instants do not count: a write has an unknown outcome,
-//! and a read is no evidence. Answers before the first order count in full.
+//! A sync that is in progress when a machine loses power may be reported as complete and still be
+//! lost. One such sync is harmless, because an acknowledged blob has other copies. But several
+//! machines may lose power so close together that one request depends on more than one of them.
+//! Responses from those moments do not count: a write gets an unknown outcome, and a read is
+//! ignored. Responses from before the first power cut was requested count in full.
 
 use serde::{Deserialize, Serialize};
 
 use crate::checkers::history::{Kind, Operation, Outcome};
 
-/// Longest call, in microseconds: power cuts that are further apart do not meet in one.
+/// The maximum duration of a request, in microseconds. Power cuts that are further apart cannot
+/// affect the same request.
 const CALL_LIMIT: u64 = 10_000_000;
 
-/// Longest time, in microseconds, from when a node gave an answer until its
-/// client wrote it down: both may wait for a processor.
+/// The maximum time, in microseconds, between a node sending a response and the client recording
+/// it. Both may have to wait for a CPU.
 const UNDER_WAY: u64 = 1_000_000;
 
 /// A power cut of one machine. Times are microseconds of the run's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cut {
     pub node: usize,
-    /// Time of the order.
+    /// The time at which the power cut was requested.
     pub from: u64,
-    /// Time at which its process was gone.
+    /// The time at which the node's process had exited.
     pub to: u64,
 }
 
-/// The spans in which answers are in doubt.
+/// The time spans in which responses are unreliable.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Doubt(Vec<(u64, u64)>);
 
 impl Doubt {
-    /// The doubtful spans of these power cuts.
+    /// Returns the spans in which these power cuts make responses unreliable.
     #[must_use]
     pub fn of(cuts: &[Cut]) -> Doubt {
         let in_doubt = |cut: &&Cut| {
@@ -47,13 +48,14 @@ impl Doubt {
         Doubt(cuts.map(span).collect())
     }
 
-    /// `true` if an answer of this time is in doubt.
+    /// Returns `true` if a response at this time is unreliable.
     #[must_use]
     pub fn covers(&self, at: u64) -> bool {
         self.0.iter().any(|(from, to)| (*from..=*to).contains(&at))
     }
 
-    /// A history without the doubtful answers.
+    /// Returns the history without the unreliable reads, and with the unreliable writes marked as
+    /// unknown.
     #[must_use]
     pub fn leave(&self, history: &[Operation]) -> Vec<Operation> {
         let evidence = |operation: &Operation| {
@@ -111,9 +113,9 @@ mod tests {
         assert_eq!(outcomes, expected);
     }
 
-    /// A call may have had its first copy on the one and its second on the
-    /// other: what the second one answers is in doubt, what the first did is
-    /// not, for then the second still had its copy.
+    /// A request may have stored one copy on each machine. Responses during the second power cut
+    /// are unreliable. Those during the first are not, because the second machine still had its
+    /// copy then.
     #[test]
     fn the_second_of_two_close_together_is_in_doubt() {
         let close = Doubt::of(&[cut(1, 100, 110), cut(2, 5_000_000, 5_000_010)]);

@@ -1,32 +1,32 @@
-//! Linearizability of a register by search, for histories in which a read
-//! does not tell which write it saw: those with deletes.
+//! Checks the linearizability of a register by search. This is needed for histories with deletes,
+//! in which a read does not identify the write that it saw.
 //!
-//! Wing and Gong's search, in Lowe's just-in-time form: time goes on event by
-//! event, with the set of all states that the register may be in by now. A
-//! state is its value and which of the open operations have taken effect. An
-//! operation that ends must have taken effect in each state that lives on, so
-//! writes are put in order no earlier than an end asks for it. Reads change
-//! nothing and take effect as soon as they can, which loses no possibility.
+//! The algorithm is Wing and Gong's search, in Lowe's just-in-time form. It processes events in
+//! time order, and maintains the set of all states that the register may be in. A state consists of
+//! the register's value and the open operations that have taken effect. When an operation ends, it
+//! must have taken effect in every state that is retained, so writes are ordered only when an end
+//! requires it. Reads change nothing and take effect as early as they can, which excludes no valid
+//! order.
 //!
-//! Memory is bounded by the number of states at one moment, and by the number
-//! of open operations; beyond that the answer is "undecided".
+//! The numbers of simultaneous states and of open operations are limited, to bound memory. If a
+//! limit is exceeded, the result is "undecided".
 
 use std::collections::HashSet;
 
 use super::Violation;
 use crate::checkers::history::{ABSENT, Kind, Operation};
 
-/// Most states at one moment: some 3 MiB.
+/// The maximum number of simultaneous states, which take about 3 MiB.
 const STATES: usize = 1 << 16;
 
-/// Most operations that are open at one moment. Those of unknown outcome are
-/// open for ever.
+/// The maximum number of simultaneously open operations. An operation with an unknown outcome stays
+/// open forever.
 const OPEN: usize = 128;
 
-/// Operations that an explanation lists.
+/// The maximum number of operations that an explanation lists.
 const LISTED: usize = 6;
 
-const RULE: &str = "no order of the operations explains this answer";
+const RULE: &str = "no order of the operations explains this response";
 
 /// Result of the search.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,19 +39,19 @@ pub(super) enum Outcome {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct State {
     value: u64,
-    /// Open operations that have taken effect, a bit each.
+    /// A bit mask of the open operations that have taken effect.
     done: u128,
 }
 
 struct Search<'a> {
     operations: &'a [Operation],
-    /// The operation of each bit.
+    /// The index of the operation that each bit of `State::done` stands for.
     open: [Option<usize>; OPEN],
     states: HashSet<State>,
 }
 
-/// Searches the operations of one key; those of unknown outcome have an end
-/// that never comes.
+/// Searches for a valid order of the operations of one key. Operations with an unknown outcome must
+/// end at `u64::MAX`.
 pub(super) fn search(operations: &[Operation]) -> Outcome {
     let mut search = Search {
         operations,
@@ -79,8 +79,8 @@ pub(super) fn search(operations: &[Operation]) -> Outcome {
     Outcome::Possible
 }
 
-/// Starts and ends in order; at the same moment starts come first, since equal
-/// times are concurrent.
+/// Returns all starts and ends in time order. At equal times starts come first, because such
+/// operations are concurrent.
 fn events(operations: &[Operation]) -> Vec<(u64, bool, usize)> {
     let mut events = Vec::with_capacity(2 * operations.len());
     for (index, operation) in operations.iter().enumerate() {
@@ -94,7 +94,7 @@ fn events(operations: &[Operation]) -> Vec<(u64, bool, usize)> {
 }
 
 impl Search<'_> {
-    /// False when too many operations are open.
+    /// Opens an operation. Returns `false` if too many operations are open.
     fn begin(&mut self, index: usize) -> bool {
         let Some(bit) = self.open.iter().position(Option::is_none) else {
             return false;
@@ -107,8 +107,7 @@ impl Search<'_> {
         true
     }
 
-    /// The states after the end of an operation; `None` when there are too
-    /// many.
+    /// Returns the possible states after an operation ends, or `None` if there are too many.
     fn end(&mut self, index: usize) -> Option<HashSet<State>> {
         let bit = self.open.iter().position(|open| *open == Some(index))?;
         let mut next = HashSet::new();
@@ -145,7 +144,7 @@ impl Search<'_> {
         Some(next)
     }
 
-    /// Open reads that find this value have taken effect.
+    /// Marks the open reads that found the state's value as having taken effect.
     fn settle(&self, mut state: State) -> State {
         for (bit, open) in self.open.iter().enumerate() {
             let Some(operation) = open.map(|index| self.operations[index]) else {
@@ -158,8 +157,8 @@ impl Search<'_> {
         state
     }
 
-    /// The operation at whose end no state was left, with those that were
-    /// there when it ran, the last first.
+    /// Returns a violation for the operation at whose end no state remained. It lists the
+    /// operations that had started by then, latest first.
     fn explain(&self, index: usize) -> Violation {
         let impossible = self.operations[index];
         let mut because: Vec<Operation> = self

@@ -1,30 +1,29 @@
-//! Linearizability of registers: is there one order of all operations of a
-//! key, in which each lies between its start and its end, and each read finds
-//! what was written last?
+//! Checks the linearizability of registers. The operations of a key must have a total order in
+//! which each takes effect between its start and its end, and each read returns the last value
+//! written.
 //!
-//! Keys are judged one by one: linearizability is local. All URIs of one push
-//! are one key, so that a push that changed them one after the other shows as
-//! a register that went back.
+//! Keys are checked separately, because linearizability is a local property. All URIs of one push
+//! form one key, so a push that changed them non-atomically appears as a register that returned to
+//! an old value.
 //!
 //! - A write that failed did not happen.
-//! - A write of unknown outcome may take effect at any time from its start on,
-//!   or never. One whose value nobody read is left out: without
-//!   compare-and-set, nothing can tell that it happened.
-//! - Reads that were not answered say nothing.
-//! - Times that are equal are concurrent.
+//! - A write with an unknown outcome may take effect at any time after its start, or never. It is
+//!   ignored if no read returned its value, because without compare-and-set nothing else can
+//!   observe it.
+//! - Reads without a response are ignored.
+//! - Operations that end and start at the same time are concurrent.
 //!
-//! Values are unique among the writes of a key, so that it is known which
-//! write each read saw. That makes judging a matter of sorting
-//! (`zones`), where a search over orders, as porcupine does
-//! it, is exponential in the number of clients. Deletes are not unique: keys
-//! that have some are searched (`frontier`), within bounds.
+//! Values are unique among the writes of a key, so each read identifies the write that it saw. The
+//! check then only needs sorting (`zones`), whereas a search over orders, as in porcupine, is
+//! exponential in the number of clients. Deletes are not unique, so keys with deletes are checked
+//! by a bounded search (`frontier`).
 
 use std::collections::HashSet;
 
 use super::{Verdict, frontier, per_key, zones};
 use crate::checkers::history::{ABSENT, Kind, Operation, Outcome};
 
-/// Judges a history of registers that start absent.
+/// Checks a history of registers that are initially absent.
 #[must_use]
 pub fn check(history: &[Operation]) -> Verdict {
     let mut verdict = Verdict::default();
@@ -40,7 +39,7 @@ pub fn check(history: &[Operation]) -> Verdict {
     verdict
 }
 
-/// Judges the operations of one key, sorted by start.
+/// Checks the operations of one key, which must be sorted by start time.
 pub(super) fn judge(operations: &[Operation]) -> frontier::Outcome {
     let telling = telling(operations);
     if is_mapped(&telling) {
@@ -53,8 +52,8 @@ pub(super) fn judge(operations: &[Operation]) -> frontier::Outcome {
     }
 }
 
-/// The operations that say something, unknown ones with an end that never
-/// comes.
+/// Returns the operations that constrain the order. Those with an unknown outcome get the end time
+/// `u64::MAX`.
 fn telling(operations: &[Operation]) -> Vec<Operation> {
     let reads = || {
         operations
@@ -80,7 +79,7 @@ fn telling(operations: &[Operation]) -> Vec<Operation> {
         .collect()
 }
 
-/// `true` if the value of each read tells which write it saw.
+/// Returns `true` if the value of each read identifies the write that it saw.
 fn is_mapped(operations: &[Operation]) -> bool {
     let mut values = HashSet::new();
     operations

@@ -13,7 +13,7 @@ use crate::checkers::oracle::simulated::{
 fn judge_all(history: &[Operation], good: bool, what: &str) {
     let verdict = check(history);
     assert_eq!(verdict.insist().is_ok(), good, "{what}: {verdict:?}");
-    // The search comes to the same, whatever sorting says.
+    // The search must reach the same verdict, even if `check` has used sorting.
     let mut sorted = telling(history);
     sorted.sort_by_key(|op| op.start);
     let searched = frontier::search(&sorted);
@@ -22,13 +22,13 @@ fn judge_all(history: &[Operation], good: bool, what: &str) {
         good,
         "{what}: {searched:?}"
     );
-    assert_eq!(is_possible(history), good, "{what}: by hand");
+    assert_eq!(is_possible(history), good, "{what}: brute force");
 }
 
 mod slow {
     use super::*;
 
-    /// Each is a way in which a cluster has gone wrong before.
+    /// Each case is a known way in which a cluster can fail.
     #[test]
     fn bad_histories_are_refused() {
         let two_writes = [write(1, 0, 9), write(2, 10, 19)];
@@ -36,7 +36,7 @@ mod slow {
         for (what, history) in [
             ("a stale read", with(&[hit(1, 20, 29)])),
             ("a lost write", with(&[hit(2, 20, 29), hit(1, 30, 39)])),
-            ("a value from nowhere", with(&[hit(3, 20, 29)])),
+            ("a value that was never written", with(&[hit(3, 20, 29)])),
             (
                 "a read from the future",
                 vec![hit(1, 0, 9), write(1, 10, 19)],
@@ -83,7 +83,7 @@ mod slow {
                 vec![hit(1, 0, 9), write(1, 10, 19).unknown()],
             ),
             (
-                "a refused write that is seen",
+                "a rejected write that is seen",
                 vec![write(1, 0, 9).failed(), hit(1, 10, 19)],
             ),
             (
@@ -177,7 +177,6 @@ mod slow {
         }
     }
 
-    /// Answers of a correct register are never refused.
     #[test]
     fn a_right_register_is_never_refused() {
         for seed in 0..300 {
@@ -198,8 +197,8 @@ mod slow {
         }
     }
 
-    /// On histories that are small enough to try every order, there is neither a
-    /// false alarm nor a miss, by sorting and by searching.
+    /// On histories that are small enough to try every order, neither sorting nor searching gives a
+    /// false positive or a false negative.
     #[test]
     fn verdicts_are_those_of_trying_every_order() {
         let (mut good, mut bad) = (0, 0);
@@ -223,7 +222,7 @@ mod slow {
         assert!(good > 500 && bad > 500, "{good} good, {bad} bad");
     }
 
-    /// The operations that an explanation names contradict each other by themselves.
+    /// The operations that an explanation lists are contradictory without the rest of the history.
     #[test]
     fn an_explanation_stands_alone() {
         let mut explained = 0;
@@ -256,7 +255,7 @@ mod slow {
 mod long {
     use super::*;
 
-    /// Large histories are judged whole; the time is printed, not asserted.
+    /// A large history is checked completely. The duration is printed but not asserted.
     #[test]
     fn many_operations_are_judged() {
         let shape = Shape {

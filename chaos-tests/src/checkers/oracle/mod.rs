@@ -1,17 +1,17 @@
-//! Oracles: judges of the answers that clients got. They know nothing of how a cluster
+//! Oracles, which check the responses that clients received. They are independent of how a cluster
 //! works.
 //!
 //! ```text
-//!  history    ──► linear     linearizable refs: one register a key
-//!             ──► available  the weaker promise of `refs.reads = "available"`
+//!  history    ──► linear     linearizable refs: one register per key
+//!             ──► available  the weaker guarantee of `refs.reads = "available"`
 //!             ──► blobs      acknowledged and present blobs are found
 //!  faults     ──► degraded   responses that only a degraded cluster may give
-//!  power cuts ──► doubt      answers that are no evidence
+//!  power cuts ──► doubt      responses that a power cut makes unreliable
 //!  members    ──► placement  the owners of each slot
 //! ```
 //!
-//! Each is a pure function, and is itself tested on histories that it must
-//! refuse: a judge that finds nothing has shown nothing.
+//! Each oracle is a pure function. Its tests include histories that it must reject, which shows
+//! that it can detect violations.
 
 pub mod available;
 pub mod blobs;
@@ -30,19 +30,19 @@ use anyhow::{Result, bail};
 
 use crate::checkers::history::Operation;
 
-/// Violations that a verdict lists; it counts all of them.
+/// The maximum number of violations that an error lists. The count includes all of them.
 const LISTED: usize = 8;
 
-/// Why a history is impossible.
+/// The reason why a history is impossible.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// The key that it is about.
+    /// The affected key.
     pub key: u32,
-    /// The rule that is broken.
+    /// The rule that is violated.
     pub rule: &'static str,
-    /// The operation that cannot have been answered like this.
+    /// The operation whose response is impossible.
     pub impossible: Operation,
-    /// The operations that make it impossible; as few as are needed.
+    /// A minimal set of operations that make the response impossible.
     pub because: Vec<Operation>,
 }
 
@@ -60,22 +60,22 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Result of a judge.
+/// The result of an oracle.
 #[derive(Clone, Debug, Default)]
 pub struct Verdict {
-    /// Operations that were judged.
+    /// The number of operations that were checked.
     pub operations: usize,
-    /// Keys that were judged.
+    /// The number of keys that were checked.
     pub keys: usize,
-    /// At most one for each key, ascending.
+    /// At most one violation per key, in ascending key order.
     pub violations: Vec<Violation>,
-    /// Keys whose history is too tangled to judge within bounds. They are
-    /// neither good nor bad, and a run that has any has not passed.
+    /// Keys whose history is too complex to check within the limits of the search. A run with any
+    /// such key does not pass.
     pub undecided: Vec<u32>,
 }
 
 impl Verdict {
-    /// An error that explains the first violations, if there are any.
+    /// Fails if there are violations or undecided keys. The error explains the first violations.
     pub fn insist(&self) -> Result<()> {
         if let Some(count) = Some(self.violations.len()).filter(|count| *count > 0) {
             let listed: Vec<_> = self
@@ -87,20 +87,20 @@ impl Verdict {
             bail!("{count} keys have a violation\n{}", listed.join("\n"));
         }
         if !self.undecided.is_empty() {
-            bail!("keys {:?} could not be judged", self.undecided);
+            bail!("keys {:?} are too complex to check", self.undecided);
         }
         Ok(())
     }
 }
 
-/// `true` if what `promise` granted still holds at the end of `op`. A lease lasts so
-/// many microseconds, and begins at the latest when the call did that granted it, on
-/// the clock of whoever grants it; without a lease a promise holds for good.
+/// Returns `true` if the guarantee that `promise` gave still holds at the end of `op`. A lease
+/// lasts `lease` microseconds on the granting node's clock, and is counted from the start of the
+/// request that granted it. Without a lease, the guarantee never expires.
 pub(crate) fn is_leased(promise: &Operation, op: &Operation, lease: Option<u64>) -> bool {
     promise.before(op) && lease.is_none_or(|lease| op.end <= promise.start.saturating_add(lease))
 }
 
-/// Calls `judge` with the operations of each key, ascending by key.
+/// Calls `judge` with the operations of each key, in ascending key order.
 fn per_key(history: &[Operation], mut judge: impl FnMut(u32, &mut [Operation])) {
     let mut sorted = history.to_vec();
     sorted.sort_unstable_by_key(|operation| (operation.key, operation.start, operation.end));

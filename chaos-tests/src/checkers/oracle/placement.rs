@@ -1,21 +1,19 @@
-//! Owners of blobs, worked out independently of the cluster's own code.
+//! Computes the owners of blobs independently of the cluster's code.
 //!
-//! Written from what the placement promises and from how its ring is defined,
-//! not from its code, so that one mistake is not made twice:
+//! This module follows the specification of the placement and its ring, not their implementation,
+//! so that it does not repeat the same mistakes:
 //!
-//! - a node of weight `w` (at least 1, at most 64) has 256 `w` points on the
-//!   ring; each is the first eight bytes, big-endian, of
-//!   SHA-256(`ring/v1/` id in 16 hex digits `/` number);
-//! - a slot is the first 14 bits of a hash, and the walk for it begins at its
-//!   lowest hash; nodes are met in the order of their first point from there;
-//! - each of the min(R, 7, nodes) copies goes to the first node met that is in
-//!   a zone without a copy, if there is such a node; else on a host without
-//!   one, if there is; else anywhere. Among these, nodes below their cap come
-//!   first, and only if there are none the first at its cap;
-//! - slots are given out in order, and the cap is 103 % of the fair share,
-//!   rounded up: all copies are shared among zones by weight, where a zone
-//!   takes at most one copy of a slot (or, with fewer zones than copies, at
-//!   least one), and then among the nodes of each zone by weight.
+//! - A node of weight `w` (from 1 to 64) has 256 `w` points on the ring. Each point is the first
+//!   eight bytes, big-endian, of SHA-256(`ring/v1/` id in 16 hex digits `/` number).
+//! - A slot is the first 14 bits of a hash. Its walk around the ring starts at its lowest hash, and
+//!   visits nodes in the order of their first point from there.
+//! - Each of the min(R, 7, nodes) copies goes to the first visited node in a zone without a copy;
+//!   failing that, on a host without a copy; failing that, anywhere. Among these candidates, a node
+//!   at its cap is chosen only if none is below its cap.
+//! - Slots are assigned in order. The cap is 103 % of the fair share, rounded up. For the fair
+//!   share, all copies are divided among the zones by weight, and then among the nodes of each zone
+//!   by weight. A zone takes at most one copy of a slot, or at least one if there are fewer zones
+//!   than copies.
 
 use std::{
     cmp::Ordering,
@@ -24,14 +22,14 @@ use std::{
 
 use sha2::{Digest as _, Sha256};
 
-/// Slices of the hash space.
+/// The number of slots into which the hash space is divided.
 pub const SLOTS: usize = 16_384;
 
-/// One node that takes part.
+/// The location and weight of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Place {
     pub zone: String,
-    /// Empty: a host of its own.
+    /// The node's host. An empty name means that the node shares its host with no other node.
     pub host: String,
     pub weight: u32,
 }
@@ -43,7 +41,7 @@ pub struct Owners {
 }
 
 impl Owners {
-    /// Works out the owners under `replicas` copies.
+    /// Computes the owners of all slots for `replicas` copies.
     #[must_use]
     pub fn of(replicas: u32, nodes: &BTreeMap<u64, Place>) -> Owners {
         let copies = (replicas.clamp(1, 7) as usize).min(nodes.len());
@@ -65,13 +63,13 @@ impl Owners {
         Owners { slots }
     }
 
-    /// The owners of a blob.
+    /// Returns the owners of a blob.
     #[must_use]
     pub fn of_hash(&self, hash: &[u8; 32]) -> &[u64] {
         self.of_slot(usize::from(u16::from_be_bytes([hash[0], hash[1]])) >> 2)
     }
 
-    /// Number of slots of each owner.
+    /// Returns the number of slots that each node owns.
     #[must_use]
     pub fn counts(&self) -> BTreeMap<u64, u64> {
         let mut counts = BTreeMap::new();
@@ -81,14 +79,14 @@ impl Owners {
         counts
     }
 
-    /// The owners of a slot.
+    /// Returns the owners of a slot.
     #[must_use]
     pub fn of_slot(&self, slot: usize) -> &[u64] {
         &self.slots[slot]
     }
 }
 
-/// Points and whose they are; of two at one place the lower id stands.
+/// Returns the points of the ring with their node IDs. If two points collide, the lower ID wins.
 fn ring(nodes: &BTreeMap<u64, Place>) -> BTreeMap<u64, u64> {
     let mut ring = BTreeMap::new();
     for (id, place) in nodes {
@@ -103,7 +101,7 @@ fn ring(nodes: &BTreeMap<u64, Place>) -> BTreeMap<u64, u64> {
     ring
 }
 
-/// Nodes from a place on, each once, round the whole ring.
+/// Returns each node once, in the order in which a walk around the ring from `from` visits them.
 fn walk(ring: &BTreeMap<u64, u64>, nodes: usize, from: u64) -> Vec<u64> {
     let mut met = Vec::with_capacity(nodes);
     let mut points = ring.range(from..).chain(ring.range(..from));
@@ -147,7 +145,7 @@ fn choose(
     owners
 }
 
-/// Greatest number of slots that each node is given while others have room.
+/// Returns the maximum number of slots that each node is assigned while others are below their cap.
 fn caps(copies: usize, nodes: &BTreeMap<u64, Place>) -> BTreeMap<u64, u64> {
     let slots = SLOTS as u64;
     let mut zones: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
@@ -186,8 +184,8 @@ fn caps(copies: usize, nodes: &BTreeMap<u64, Place>) -> BTreeMap<u64, u64> {
     caps
 }
 
-/// Something to be filled to the common level: `width` for each step of it,
-/// never above `size`.
+/// A container in the water-filling algorithm. It takes `width` units for each step of the common
+/// level, up to `size` units in total.
 #[derive(Clone, Copy)]
 struct Glass {
     width: u64,
@@ -196,15 +194,15 @@ struct Glass {
 }
 
 impl Glass {
-    /// Compares the levels above which these glasses take their next unit.
+    /// Compares the levels at which two containers take their next unit.
     fn next_level(&self, other: &Glass) -> Ordering {
         (u128::from(self.filled) * u128::from(other.width))
             .cmp(&(u128::from(other.filled) * u128::from(self.width)))
     }
 }
 
-/// Fills glasses unit by unit until they hold `total`, those of the lowest
-/// level first; glasses of one level rise together, even past the total.
+/// Fills the containers unit by unit, lowest level first, until they hold `total`. Containers at
+/// the same level are filled together, even if that exceeds `total`.
 fn pour(total: u64, mut glasses: Vec<Glass>) -> Vec<u64> {
     while glasses.iter().map(|glass| glass.filled).sum::<u64>() < total {
         let lowest = glasses
@@ -269,7 +267,7 @@ mod tests {
                 zone: format!("z{zone}"),
                 host: match rng.random_range(0..hosts) {
                     0 => String::new(),
-                    // Some hosts stand in two zones, which labels allow.
+                    // Some hosts span two zones, which the labels allow.
                     host => format!("h{host}-{}", zone / 2),
                 },
                 weight: rng.random_range(1..=largest) as u32,

@@ -1,11 +1,11 @@
-//! Histories for tests: written by hand, or made by a register that is right
-//! by construction, with clients that lose track of it.
+//! Histories for the oracles' tests. They are either spelled out, or generated from a register that
+//! is correct by construction and whose clients do not always learn the outcome.
 
 use rand::{Rng, rngs::SmallRng};
 
 use crate::checkers::history::{ABSENT, Kind, Operation, Outcome};
 
-/// Moves hand-written times past 0, which is before everything.
+/// An offset for the times in tests, because time 0 precedes every operation.
 const FIRST: u64 = 1;
 
 fn operation(kind: Kind, value: u64, start: u64, end: u64) -> Operation {
@@ -52,17 +52,17 @@ impl Operation {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
     pub(super) keys: usize,
-    /// Clients of each key.
+    /// The number of clients per key.
     pub(super) clients: usize,
-    /// Operations of each client.
+    /// The number of operations per client.
     pub(super) rounds: usize,
-    /// Percentage of writes whose outcome is unknown, and as many that fail.
+    /// The percentage of writes with an unknown outcome, and also of writes that fail.
     pub(super) unknown: usize,
     /// Percentage of deletes.
     pub(super) deletes: usize,
 }
 
-/// The history of registers that are right.
+/// Returns a random history of correct registers.
 pub(super) fn simulate(shape: Shape, rng: &mut SmallRng) -> Vec<Operation> {
     let mut history = Vec::new();
     for key in 0..shape.keys {
@@ -72,7 +72,7 @@ pub(super) fn simulate(shape: Shape, rng: &mut SmallRng) -> Vec<Operation> {
 }
 
 fn simulate_key(key: u32, shape: Shape, rng: &mut SmallRng) -> Vec<Operation> {
-    // With the moment at which each takes effect, if ever.
+    // Each operation is paired with the time at which it takes effect, if it ever does.
     let mut planned: Vec<(Option<u64>, Operation)> = Vec::new();
     let mut value = 0;
     for client in 0..shape.clients {
@@ -97,7 +97,7 @@ fn simulate_key(key: u32, shape: Shape, rng: &mut SmallRng) -> Vec<Operation> {
             }
             if kind != Kind::Read && rng.random_range(0..100) < shape.unknown {
                 op.outcome = Outcome::Unknown;
-                // Soon, long after the client gave up, or never.
+                // The write takes effect soon, long after the client gave up, or never.
                 at = match rng.random_range(0..3) {
                     0 => None,
                     1 => Some(effect),
@@ -141,7 +141,8 @@ pub(super) fn corrupt(history: &mut [Operation], rng: &mut SmallRng) {
     }
 }
 
-/// Tries every order: right without doubt, and only for a few operations.
+/// Returns `true` if a history is linearizable, by trying every order. This is obviously correct,
+/// but feasible only for a few operations.
 pub(super) fn is_possible(history: &[Operation]) -> bool {
     let counted: Vec<Operation> = history
         .iter()

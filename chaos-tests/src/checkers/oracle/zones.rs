@@ -1,17 +1,16 @@
-//! Linearizability of a register whose reads tell which write they saw, by
-//! sorting (Gibbons and Korach, "Testing shared memories", 1997).
+//! Checks by sorting the linearizability of a register whose reads identify the write that they saw
+//! (Gibbons and Korach, "Testing shared memories", 1997).
 //!
-//! A write and the reads of its value follow each other with no other write
-//! between them: they are a cluster. Of a cluster only two moments matter, the
-//! first end `f` and the last start `s` of its operations. Cluster A must come
-//! before B if some operation of A ends before some operation of B starts:
-//! `f(A) < s(B)`. A history is possible if and only if no read ends before its
-//! write starts, and no two clusters must each come before the other.
+//! A write and the reads of its value form a cluster: no other write can be ordered between them.
+//! Only two times of a cluster matter, the first end `f` and the last start `s` of its operations.
+//! Cluster A must precede B if some operation of A ends before some operation of B starts: `f(A) <
+//! s(B)`. A history is possible if and only if no read ends before its write starts, and no two
+//! clusters must each precede the other.
 //!
 //! ```text
-//!   f < s  forward: the value is in force from f to s; no two may overlap
-//!   s ≤ f  backward: one moment between s and f will do; there is one,
-//!          unless a forward zone covers all of it
+//!   f < s  forward: the register has the value from f to s; no two such zones may overlap
+//!   s ≤ f  backward: the register needs the value at only one moment between s and f, which
+//!          is possible unless a forward zone covers the whole interval
 //! ```
 
 use std::collections::HashMap;
@@ -21,7 +20,7 @@ use crate::checkers::history::{ABSENT, Kind, Operation, Outcome};
 
 const NOWHERE: &str = "a read found a value that nobody wrote";
 const FUTURE: &str = "a read found a value before its write began";
-const MISS: &str = "a read found nothing after the key was seen set";
+const MISS: &str = "a read found nothing after the key was known to be set";
 const BACK: &str = "a value was seen again after it had been replaced";
 
 /// A write, and the first end and last start among it and its reads.
@@ -67,10 +66,10 @@ impl Cluster {
     }
 }
 
-/// The first contradiction in the operations of one key, if there is one.
+/// Returns the first contradiction in the operations of one key, if there is one.
 ///
-/// Writes have unique values, none of them [`ABSENT`]; the end of one whose
-/// outcome is unknown is never.
+/// Writes must have unique values other than [`ABSENT`]. A write with an unknown outcome must end
+/// at `u64::MAX`.
 pub(super) fn violation(operations: &[Operation]) -> Option<Violation> {
     let mut clusters = HashMap::with_capacity(operations.len() / 2 + 1);
     clusters.insert(ABSENT, Cluster::of(beginning(operations.first()?.key)));
@@ -94,8 +93,8 @@ pub(super) fn violation(operations: &[Operation]) -> Option<Violation> {
             return Some(explain(&pair[0], &pair[1]));
         }
     }
-    // They do not overlap, so the last that begins before a backward zone is
-    // the only one that may cover it.
+    // Forward zones do not overlap, so only the last one that starts before a backward zone can
+    // cover it.
     backward.iter().find_map(|inner| {
         let later = forward.partition_point(|outer| outer.f() < inner.s());
         let outer = forward.get(later.checked_sub(1)?)?;
@@ -103,7 +102,7 @@ pub(super) fn violation(operations: &[Operation]) -> Option<Violation> {
     })
 }
 
-/// Before everything, the key was absent.
+/// Returns a delete at time 0, which represents the key's initial absence.
 fn beginning(key: u32) -> Operation {
     Operation {
         process: u32::MAX,
@@ -126,7 +125,7 @@ fn explain(one: &Cluster, other: &Cluster) -> Violation {
         other.last_start,
     ];
     let reads = ends.iter().filter(|op| op.kind == Kind::Read);
-    // Writes alone contradict nobody, so there is one.
+    // Writes alone cannot contradict each other, so at least one of the operations is a read.
     let impossible = *reads.max_by_key(|op| op.start).unwrap_or(&other.last_start);
     let mut because: Vec<Operation> = Vec::new();
     for op in ends.iter().chain([&one.write, &other.write]) {

@@ -1,8 +1,8 @@
 //! Tracks the build that each key points to.
 //!
-//! The operator lists the refs after every step. Once the listing has met the model's
-//! [expectations](super::expectations), the model adopts it. So a step with several correct results
-//! does not weaken the checks of later steps.
+//! The operator lists the refs after every step. If the listing meets the model's
+//! [expectations](super::expectations), the model adopts it. A step with several correct results
+//! therefore does not weaken the checks of later steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ pub(in crate::chaos::histories) enum Key {
 #[derive(Clone, Default, PartialEq)]
 pub(in crate::chaos::histories) struct Listing {
     pub(in crate::chaos::histories) builds: BTreeMap<(Release, Key), Build>,
-    /// The pinned releases. A restore can bring back pins that the model does not promise.
+    /// The pinned releases. A restore can bring back pins that the model does not guarantee.
     pub(in crate::chaos::histories) pinned: Releases,
 }
 
@@ -72,7 +72,7 @@ impl Cluster {
         self.held(release, Key::Strong).unwrap_or(Build::Original)
     }
 
-    /// Returns the pinned releases that have the bad build, which a revert must leave alone.
+    /// Returns the pinned releases that have the bad build. A revert must not change them.
     pub(in crate::chaos::histories) fn pinned_bad_builds(&self) -> Releases {
         Release::all()
             .filter(|it| self.is_pinned(*it) && self.build(*it) == Build::Bad)
@@ -114,12 +114,13 @@ impl ClusterBuilds {
 }
 
 impl Model {
-    /// Returns the build that the bucket must have of an archived release.
+    /// Returns the build of an archived release that the bucket must contain.
     pub(in crate::chaos::histories) fn archived_build(&self, release: Release) -> Build {
         self.past.archived[&release]
     }
 
-    /// Ends the promises about the builds that a step has replaced, and makes those about new ones.
+    /// Ends the guarantees for the builds that a step has replaced, and adds them for the new
+    /// builds.
     pub(super) fn follow_builds(&mut self, step: Step, outcome: &Outcome, listing: &Listing) {
         for (release, key) in Key::all() {
             let new = listing.get(release, key);
@@ -156,7 +157,7 @@ impl Model {
         }
     }
 
-    /// Takes a listing as the state of the current cluster, which the step may have exchanged.
+    /// Adopts a listing as the state of the current cluster, which the step may have replaced.
     pub(super) fn adopt(&mut self, listing: Listing) {
         let builds = &mut self.cluster.builds;
         builds
@@ -169,8 +170,8 @@ impl Model {
             .extend(pinned.map(|it| (it, self.cluster.build(it))));
     }
 
-    /// Ends the bucket's promises about bad builds that a revert may have blocked, because no
-    /// restore brings those back. A build that the cluster has pinned keeps its promises.
+    /// Ends the bucket's guarantees for bad builds that a revert may have blocked, because a
+    /// restore does not bring those back. A build that the cluster has pinned keeps its guarantees.
     pub(super) fn forget_blocked_builds(&mut self) {
         if !self.cluster.builds.may_have_blocks {
             return;
@@ -190,7 +191,7 @@ impl Model {
             let old = self.cluster.held(release, key);
             self.cluster.builds.poisoned.insert((release, key), old);
         }
-        // A ref that vanishes keeps its promises, so that the checks report the loss.
+        // A ref that disappears keeps its guarantees, so that the checks report the loss.
         let is_reverted = step == Step::Revert && self.cluster.build(release) == Build::Bad;
         if key == Key::Weak || (new.is_none() && !is_reverted) {
             return;

@@ -43,12 +43,12 @@ impl Model {
         Ok(())
     }
 
-    /// Returns `true` if the strong key must point to a build once that is pushed.
+    /// Returns `true` if the strong key must point to a build after that build is pushed.
     pub(in crate::chaos::histories) fn must_store(&self, release: Release, build: Build) -> bool {
         !self.tainted.contains(&release) && !self.may_keep_out(release, build)
     }
 
-    /// Returns `true` if a pin or a rule may keep a pushed build from the strong key.
+    /// Returns `true` if a pin or a rule may prevent a push from setting the strong key.
     pub(in crate::chaos::histories) fn may_keep_out(&self, release: Release, build: Build) -> bool {
         self.may_drop(release, build)
             || (self.cluster.is_pinned(release) && self.cluster.build(release) != build)
@@ -104,7 +104,7 @@ impl Model {
         }
         let mut allowed = match step {
             Step::Revert => return self.after_revert(release, key),
-            // An import may fail, and it has only the strong key.
+            // An import may fail, and it only sets the strong key.
             Step::Import(it) | Step::ImportPartial(it) if it == release && key == Key::Strong => {
                 [self.after_push(release, key, self.exports[&it]), vec![held]].concat()
             }
@@ -131,7 +131,7 @@ impl Model {
             }
             _ => vec![held],
         };
-        // Other checks report the loss of a ref that had to stay.
+        // Other checks report the loss of a ref that was guaranteed.
         allowed.push(None);
         allowed
     }
@@ -149,7 +149,7 @@ impl Model {
             && build == Build::Failed
             && is_success(self.cluster.held(release, key))
         {
-            // The failure gets the key only if the success has lost a blob.
+            // The failed build takes over the key only if the successful build has lost a blob.
             [unchanged, vec![Some(build)]].concat()
         } else if is_tainted || self.may_drop(release, build) {
             [vec![Some(build)], unchanged].concat()
@@ -192,7 +192,8 @@ impl Model {
                 vec![*previous]
             }
             Some(previous) => vec![*previous, None],
-            // A sound runner or a restore has set it, so the model does not know its first writer.
+            // An uncompromised runner or a restore has set the key, so the model does not know its
+            // first writer.
             None => [builds_of(&self.past.pushed, release), vec![None]].concat(),
         }
     }

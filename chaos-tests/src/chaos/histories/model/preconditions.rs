@@ -7,7 +7,7 @@ use crate::chaos::histories::{
 };
 
 impl Model {
-    /// `true` if the manual offers a step in this state, and the step has something to act on.
+    /// Returns `true` if the manual permits the step in this state, and the step has a target.
     pub(in crate::chaos::histories) fn allows(&self, step: Step) -> bool {
         let Cluster {
             members,
@@ -32,7 +32,8 @@ impl Model {
             Step::Pin(it) => self.pushed.contains(&it) && !pins.contains(&it) && !is_purged(it),
             Step::Unpin(it) => pins.contains(&it),
             Step::Purge(file) => !file.releases().is_disjoint(&self.pushed),
-            // The model knows one build of each export, and this one would have a second instance.
+            // The model tracks one build per export, but a merge request would add a second
+            // instance to this export.
             Step::Export(it) => {
                 whole.contains(&it) && self.merge_requests.iter().all(|(other, _)| *other != it)
             }

@@ -1,6 +1,6 @@
 use super::*;
 
-/// The releases that are pinned, that must pull, and that are archived after these steps.
+/// Returns the pinned, the pullable and the archived releases after these steps.
 fn promises(nodes: usize, steps: &str) -> [String; 3] {
     let history: History = format!("nodes {nodes}, grace long: {steps}")
         .parse()

@@ -1,4 +1,5 @@
-//! The commands of the archive. Where one is rejected, the operator does what its message advises.
+//! Steps that run archive commands. If a command is rejected, the operator follows the advice in
+//! its error message.
 
 use std::{thread, time::Duration};
 
@@ -10,16 +11,17 @@ use crate::{
     harness::wait::until,
 };
 
-/// The grace period counts whole seconds, so this is sure to end one of a second.
+/// The grace period is counted in whole seconds, so a period of one second has certainly ended
+/// after this time.
 const SHORT_GRACE_END: Duration = Duration::from_secs(2);
 
-/// Times that the operator follows the same advice.
+/// The maximum number of times that the operator follows the advice to restore.
 const MAX_MERGES: usize = 3;
 
 const DISCARD: &str = "--discard-later-history";
 
 impl Operator {
-    /// The URL and the options of the bucket.
+    /// Returns the command-line arguments for the bucket: its URL and its options.
     pub(super) fn bucket_words(&self) -> Vec<String> {
         [vec![self.bucket.url()], self.bucket.args()].concat()
     }
@@ -64,7 +66,7 @@ impl Operator {
                 return Ok((set.take().is_none() || !syncs).then_some(false));
             }
             last = response.text;
-            // A restore that finds only damaged backups has advice of its own.
+            // A restore that finds only damaged backups prints different advice.
             if last.contains("weir restore") && self.model.bucket_is_damaged {
                 let restore = self.run(&[&["restore"], &bucket[..]].concat())?;
                 if restore.text.contains("no intact backup") {
@@ -84,7 +86,8 @@ impl Operator {
             if advises_take_over {
                 set = Some(true);
             }
-            // Only where no intact backup can be merged. The model keeps all its promises.
+            // The operator discards history only if no intact backup can be merged. The model keeps
+            // all its guarantees.
             let advises_discard = !advises_restore && last.contains(DISCARD);
             if advises_discard && !set_words.contains(&DISCARD) {
                 set_words.push(DISCARD);
@@ -118,7 +121,8 @@ impl Operator {
         restore().context(Kind::NotRecoverable)
     }
 
-    /// It exits with 1 if it finds damage. The checks after the step show what it has done.
+    /// Repairs the archive. The exit code is ignored, because the command exits with 1 if it finds
+    /// damage. The checks after the step verify the result.
     pub(super) fn repair(&self) -> Result<()> {
         self.run(&["archive", "verify", "--repair"]).map(drop)
     }

@@ -37,8 +37,8 @@ impl Operator {
         self.push(release, Build::Bad, Some(LEAKED_TOKEN))
     }
 
-    /// Defines the leaked token, and optionally the instance of merge requests. Each step that needs
-    /// them does so again, because a disaster may have lost the access rules.
+    /// Defines the leaked token, and optionally the instance of merge requests. Every step that
+    /// needs them sets them again, because a disaster may have lost the access rules.
     pub(super) fn set_access_rules(&self, has_merge_requests: bool) -> Result<()> {
         let path = write_rules_with_token(self.fleet.trial(), LEAKED_TOKEN)?;
         if has_merge_requests {
@@ -87,7 +87,7 @@ impl Operator {
         self.insist(&["revert", "--by", LEAKED_IDENTITY, "--lift"])
     }
 
-    /// Lists the refs. Unlike a fetch, that renews no lease.
+    /// Lists the refs. Unlike a fetch, a listing does not renew leases.
     pub(super) fn listing(&self) -> Result<Listing> {
         let (rows, mut listing) = (self.rows()?, Listing::default());
         for (release, element) in Release::all().filter_map(|it| Some((it, it.element()?))) {
@@ -99,7 +99,7 @@ impl Operator {
                     continue;
                 };
                 let build = build_of(release, row)
-                    .with_context(|| format!("nobody has pushed {} as {uri}", row.digest))
+                    .with_context(|| format!("{} was never pushed as {uri}", row.digest))
                     .context(Kind::WrongBuild)?;
                 listing.builds.insert((release, key), build);
                 if key == Key::Strong && row.pin.is_some() {

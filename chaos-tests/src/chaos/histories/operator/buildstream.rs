@@ -18,7 +18,7 @@ pub(in crate::chaos) struct Builder {
     bst: BuildStream,
     project: Project,
     element: String,
-    /// It keeps its cache, so every push has the same bytes.
+    /// The build machine. It keeps its cache, so every push sends the same bytes.
     machine: Machine,
     pulls: Cell<usize>,
 }
@@ -60,7 +60,7 @@ impl Builder {
         queues.insist_none_failed("Push")
     }
 
-    /// Pulls into an empty cache, and compares the checkout.
+    /// Pulls the element into an empty cache, and verifies the checkout.
     pub(in crate::chaos) fn pull(&self, node: &Node) -> Result<()> {
         let name = format!("reader-{}", self.pulls.replace(self.pulls.get() + 1));
         let reader = Machine::new(

@@ -1,4 +1,4 @@
-//! Compares the cluster, its disks and the bucket with the promises of the model.
+//! Checks the cluster, its disks and the bucket against the guarantees of the model.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use weir_proto::cluster::RefRow;
@@ -19,8 +19,8 @@ use crate::{
 };
 
 impl Operator {
-    /// Checks everything, and then that the bucket alone has what was archived. Returns `true` if
-    /// BuildStream has pulled a release.
+    /// Runs all checks, and then verifies that the archived releases can be restored from the
+    /// bucket alone. Returns `true` if BuildStream has pulled a release.
     pub(in crate::chaos::histories) fn finish(&mut self) -> Result<bool> {
         self.check()?;
         self.check_merge_requests(Step::Check)?;
@@ -53,7 +53,7 @@ impl Operator {
         self.check_pins()
     }
 
-    /// A listing changes nothing, so this follows every step.
+    /// Fails if a pin is missing. A listing has no side effects, so this runs after every step.
     pub(super) fn check_pins(&self) -> Result<()> {
         self.ensure_pinned(&self.model.cluster.pins)
             .context(Kind::PinLost)
@@ -66,11 +66,11 @@ impl Operator {
         }
     }
 
-    /// The bucket has what it has to keep, and nothing that was purged.
+    /// Fails unless the bucket contains every release that it must retain, and no purged file.
     pub(super) fn check_bucket(&self) -> Result<()> {
         let model = &self.model;
         for release in &model.archived | &model.recoverable {
-            // A listing that spans the rewriting of a pack may show neither of the two.
+            // A listing that overlaps the rewrite of a pack may miss both the old and the new pack.
             let what = format!("the bytes of {release} in the bucket");
             eventually(what, PATIENCE / 8, || self.ensure_in_bucket(release))
                 .context(Kind::DeletedFromBucket)?;
@@ -82,7 +82,7 @@ impl Operator {
         Ok(())
     }
 
-    /// For a purge that has exited with 0.
+    /// Fails unless a file is already erased everywhere. Call it after a purge has exited with 0.
     pub(super) fn check_erased_at_once(&self, file: File) -> Result<()> {
         self.ensure_on_no_disk(file).context(Kind::SecretOnDisk)?;
         if !self.model.cluster.has_archive {
@@ -97,10 +97,11 @@ impl Operator {
         })
     }
 
-    /// `true` if there may be damage, which commands of the archive and purges may report.
+    /// Returns `true` if there may be damage, which archive commands and purges are allowed to
+    /// report.
     pub(super) fn has_doubtful_refs(&self) -> Result<bool> {
         let cluster = &self.model.cluster;
-        // A weak key is covered by a promise only if it has the same build as the strong key.
+        // A guarantee covers a weak key only if it has the same build as the strong key.
         let is_whole = |row: &RefRow| {
             cluster.whole.iter().any(|it| {
                 row.uri.starts_with(&it.uri()) || build_of(*it, row) == Some(cluster.build(*it))
@@ -124,8 +125,9 @@ impl Operator {
         }
     }
 
-    /// A pinned release without a promise either pulls, or is reported as damaged. A member that is
-    /// down may have the blob, so then the commands only have to fail.
+    /// Fails unless a pinned release without a guarantee either can be pulled or is reported as
+    /// damaged. If a member is down, it may have the missing blob, so the commands must fail but
+    /// need not name the release.
     fn check_health(&self, release: Release) -> Result<()> {
         eventually(format!("status to name {release}"), PATIENCE, || {
             let build = self.model.cluster.build(release);
@@ -157,7 +159,7 @@ impl Operator {
         Ok(rows)
     }
 
-    /// The releases that have a ref with this property.
+    /// Returns the releases that have a ref with this property.
     fn listed(&self, has_property: impl Fn(&RefRow) -> bool) -> Result<Releases> {
         let mut rows = self.rows()?;
         rows.retain(has_property);
@@ -198,7 +200,7 @@ fn none_found(file: File, found: &[Found]) -> Result<()> {
     found.first().map_or(Ok(()), |first| {
         let (count, all, path) = (found.len(), file.markers().len(), first.path.display());
         Err(anyhow!(
-            "{count} markers of the {all} of {file} remain, such as in {path}"
+            "{count} of the {all} markers of {file} remain, for example in {path}"
         ))
     })
 }

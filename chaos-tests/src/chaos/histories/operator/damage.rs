@@ -15,7 +15,7 @@ use crate::{
     workloads::load::content::Digest,
 };
 
-/// Distance of a damaged byte from the start of its file. The marker stays intact.
+/// The offset of the corrupted byte from the start of its file. The marker before it stays intact.
 const DAMAGE_OFFSET: u64 = 100;
 
 /// The layout of a pack's table (docs/formats.md). The header ends with the number of rows.
@@ -30,7 +30,8 @@ pub(super) enum Harm {
 }
 
 impl Operator {
-    /// Damages a pack that has a small file, and reports the releases that may need the bytes.
+    /// Damages a pack that contains a small file, and reports the releases that may need the
+    /// damaged data.
     pub(super) fn damage_pack(&self, file: File, harm: Harm) -> Result<Outcome> {
         let Some(found) = search(&self.download_packs()?, [file])?.pop() else {
             return Ok(Outcome::failed_if(true));
@@ -89,8 +90,8 @@ impl Operator {
     }
 }
 
-/// The releases that need the last entry of a pack; `None` for a chunk, a manifest or a blob of
-/// BuildStream, whose digests are unknown here.
+/// Returns the releases that need the last entry of a pack. Returns `None` if the entry is a chunk,
+/// a manifest or a blob from BuildStream, because their digests are not known here.
 fn needing_last_entry(pack: &[u8]) -> Result<Option<Releases>> {
     ensure!(pack.starts_with(MAGIC), "the pack has an unknown format");
     let rows = u32::from_be_bytes(pack[HEADER_BYTES - 4..HEADER_BYTES].try_into()?) as usize;

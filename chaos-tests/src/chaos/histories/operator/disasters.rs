@@ -22,7 +22,8 @@ pub(super) enum Prefer {
 }
 
 impl Operator {
-    /// The nodes are paused, so that the copies are of one instant.
+    /// Copies the volumes of all members. The nodes are paused, so that all copies are from the
+    /// same instant.
     pub(super) fn snapshot(&mut self) -> Result<()> {
         self.snapshot_members = self.members.clone();
         for node in &self.members {
@@ -141,7 +142,7 @@ impl Operator {
         self.adopt(node)
     }
 
-    /// Starts a cluster of one node that is not the current cluster.
+    /// Starts a separate single-node cluster from the bucket, and returns its node.
     pub(super) fn start_from_bucket(&mut self) -> Result<usize> {
         let (node, source) = (self.new_machine()?, self.bucket_words());
         let source = source.iter().map(String::as_str);
@@ -162,7 +163,7 @@ impl Operator {
         self.wait_quorum()
     }
 
-    /// Kills all members, and makes outsiders of all but one.
+    /// Kills all members, and moves all but `survivor` to the outsiders.
     fn leave_alone(&mut self, survivor: usize) -> Result<()> {
         self.settle()?;
         self.wait_quorum()?;
@@ -189,7 +190,7 @@ impl Operator {
     }
 }
 
-/// Replaces a directory by a copy of another, with the modes of its files.
+/// Replaces the directory `to` with a copy of `from`, preserving file modes.
 pub(super) fn copy(from: &Path, to: &Path) -> Result<()> {
     if to.exists() {
         fs::remove_dir_all(to)?;

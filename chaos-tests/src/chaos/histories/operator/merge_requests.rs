@@ -26,8 +26,8 @@ impl Operator {
         self.offer(&self.merge_request_client()?, release, build, None)
     }
 
-    /// Checks that no merge request's build is pinned, and after some steps what a merge request
-    /// pulls. A pull renews leases, and would hide faults if it followed every step.
+    /// Checks that no merge request's build is pinned. After some steps, it also checks what a
+    /// merge request pulls. A pull renews leases, so pulling after every step would hide bugs.
     pub(super) fn check_merge_requests(&self, step: Step) -> Result<()> {
         let releases: Releases = self.model.merge_requests.iter().map(|it| it.0).collect();
         if releases.is_empty() {

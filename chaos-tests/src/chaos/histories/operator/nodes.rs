@@ -1,7 +1,7 @@
-//! Outages, changes of membership, and clocks.
+//! Steps for outages, membership changes and clock skew.
 //!
-//! The operator takes a node down only when the cluster has settled, but does not wait for that
-//! after a start: the next step meets a node that is still catching up.
+//! The operator waits for the cluster to settle before it takes a node down, but not after it
+//! starts one. The next step therefore runs while that node is still catching up.
 
 use anyhow::{Context, Result};
 
@@ -62,7 +62,7 @@ impl Operator {
         (0..self.fleet.nodes().len()).try_for_each(|node| self.fleet.step_clock(node, seconds))
     }
 
-    /// A node that is no member yet, with the same clock as the others.
+    /// Creates a node that is not yet a member, with the same clock offset as the others.
     pub(super) fn new_machine(&mut self) -> Result<usize> {
         let node = self.fleet.make()?;
         if self.clock_seconds != 0 {
@@ -76,7 +76,8 @@ impl Operator {
         self.wait_quorum()
     }
 
-    /// Waits until every blob is on its owners. With a member down, it cannot be.
+    /// Waits until every blob is on its owners. Returns immediately if a member is down, because
+    /// the cluster cannot settle then.
     pub(super) fn settle(&mut self) -> Result<()> {
         match self.model.down {
             None => self.fleet.wait_settled(),

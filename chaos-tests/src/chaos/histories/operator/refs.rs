@@ -1,4 +1,4 @@
-//! Steps of clients and of the commands for refs and blobs.
+//! Steps that push as a client, or run the commands for refs and blobs.
 
 use std::fs;
 
@@ -87,7 +87,7 @@ impl Operator {
             Rules::Archive => format!("{rule}archive = true\n"),
             Rules::Immutable => format!("{rule}immutable = true\n"),
         };
-        // A mark outlasts the pass during which it was set.
+        // Two passes are needed, because a mark outlasts the pass during which it was set.
         for _ in 0..2 {
             self.fleet.start_retention_pass(&rules)?;
             if self.model.down.is_none() {
@@ -102,7 +102,7 @@ impl Operator {
 
     pub(super) fn fill(&self) -> Result<()> {
         let client = BlockingClient::of(self.fleet.node(self.gateway()))?;
-        // With four members, each gets three quarters of it.
+        // With four members, each one receives three quarters of the data.
         let bytes = CAPACITY_BYTES * (self.members.len().max(3) + 1) / 3;
         for number in 0..bytes / FILLER_BYTES {
             let blob = sample((self.steps * 1_000 + number) as u64, FILLER_BYTES);
@@ -130,7 +130,8 @@ impl Operator {
                 words.push("--include-pinned");
                 response = self.run(&words)?;
             }
-            // Exit code 1 may also mean that the purge is in force, and refs were not checked.
+            // Exit code 1 may also mean that the purge has taken effect, but the refs were not
+            // checked.
             if !(may_be_pending && (response.code == Some(3) || response.text.contains("purged;")))
             {
                 response.success()?;
@@ -161,7 +162,8 @@ impl Operator {
         Ok(Outcome::failed_if(!response.is_success()))
     }
 
-    /// It may succeed, if the cluster has the missing file.
+    /// Imports an export from which one file is missing. The import may succeed if the cluster
+    /// already has that file.
     pub(super) fn import_partial(&self, release: Release) -> Result<()> {
         let partial = self.path("partial");
         copy(&self.path(&format!("export-{release}")), &partial)?;

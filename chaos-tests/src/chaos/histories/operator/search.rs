@@ -1,4 +1,4 @@
-//! Finds the markers of files in data directories and in the bucket, without asking Weir.
+//! Finds the markers of files in data directories and in the bucket, without going through Weir.
 
 use std::{
     fs,
@@ -41,7 +41,8 @@ impl Operator {
     }
 }
 
-/// Searches a directory for the markers of some files. Unoptimised Rust would take seconds.
+/// Searches a directory for the markers of some files. It runs `grep`, because unoptimised Rust
+/// would take seconds.
 pub(super) fn search(dir: &Path, files: impl IntoIterator<Item = File>) -> Result<Vec<Found>> {
     let markers: Vec<_> = files.into_iter().flat_map(File::markers).cloned().collect();
     if markers.is_empty() {
