@@ -29,15 +29,15 @@ use weir_chaos_tests::{
 };
 
 /// Timeout that only a hang reaches. A trial runs `bst` about six times.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates the token `ci`, and returns the file that contains it.
 fn new_token(fleet: &Fleet) -> Result<PathBuf> {
     let create = ["access", "token", "ci", "--node", &fleet.node(0).admin];
     let token = fleet.node(0).dir.join("token");
     // The secret is on the last line, below the instructions.
-    let printed = fleet.weir(0, &create, STEP_LIMIT)?;
+    let printed = fleet.weir(0, &create, STEP_TIMEOUT)?;
     let (secret, file) = (
         printed.lines().last().unwrap_or_default(),
         token.to_string_lossy(),
@@ -45,7 +45,7 @@ fn new_token(fleet: &Fleet) -> Result<PathBuf> {
     fleet.weir(
         0,
         &["token", "--token", secret, "--write", &file],
-        STEP_LIMIT,
+        STEP_TIMEOUT,
     )?;
     Ok(token)
 }
@@ -56,7 +56,7 @@ const EVERYBODY_PULLS: &str = "[[rule]]\nwho = 'token:ci'\nmay = 'push'\n\
 /// A joining node replays the log, whose first entries leave the cluster open to anyone.
 #[test]
 fn a_joining_node_applies_no_earlier_rules() {
-    Trial::run("rights-join", LIMIT, |trial| {
+    Trial::run("rights-join", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let first = BlockingClient::of(fleet.node(0))?;
         let blob = first.upload(sample(1, 1_000))?;
@@ -65,13 +65,13 @@ fn a_joining_node_applies_no_earlier_rules() {
         }
         let mut words = vec!["client-token", "create", "ci", "--may", "push"];
         words.extend(["--others", "nothing", "--node", &fleet.node(0).admin]);
-        fleet.weir(0, &words, STEP_LIMIT)?;
+        fleet.weir(0, &words, STEP_TIMEOUT)?;
 
         let new = fleet.make()?;
         fleet.join(new)?;
         fleet.start_node(new)?;
         // The loop does not sleep, so that a request arrives before the node has the log.
-        let (deadline, url) = (Instant::now() + STEP_LIMIT, &fleet.node(new).client);
+        let (deadline, url) = (Instant::now() + STEP_TIMEOUT, &fleet.node(new).client);
         loop {
             match BlockingClient::at(url)?.download(blob) {
                 Ok(_) => bail!("a client without a token has read a blob"),
@@ -90,7 +90,7 @@ mod long {
 
     #[test]
     fn everybody_pulls_and_ci_pushes_with_a_token() {
-        Trial::run("rights-bst2", LIMIT, |trial| {
+        Trial::run("rights-bst2", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;
             let dir = trial.dir().join("project");
             let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2008)?;
@@ -109,14 +109,14 @@ mod long {
 
             // A build that may not push fails with code 7, PERMISSION_DENIED.
             project.change()?;
-            let Err(refused) = guest.build(&project, "app.bst") else {
+            let Err(error) = guest.build(&project, "app.bst") else {
                 bail!("a guest was allowed to push");
             };
-            let refused = format!("{refused:#}");
-            let mut lines = refused.lines();
+            let error = format!("{error:#}");
+            let mut lines = error.lines();
             let says =
                 lines.any(|line| line.contains("Failed to upload blob") && line.ends_with(": 7"));
-            ensure!(says, "{refused}");
+            ensure!(says, "{error}");
 
             // With this rule the push succeeds, but the cluster stores nothing.
             set_rules(&fleet, &format!("{EVERYBODY_PULLS}denied = 'skip'\n"))?;
@@ -130,7 +130,7 @@ mod long {
     /// `buildbox-casd` gets the token from `weir`, and uses it to forward the uploads of a client.
     #[test]
     fn casd_gets_its_token_from_weir() {
-        Trial::run("rights-casd", LIMIT, |trial| {
+        Trial::run("rights-casd", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;
             let fleet = Fleet::on_loopback(trial, one_node(true))?;
             let token = new_token(&fleet)?;
@@ -150,13 +150,13 @@ mod long {
             let _casd = Process::spawn(trial, "casd", casd, &log)?;
             let client = BlockingClient::at(&format!("http://{address}"))?;
             let data = sample(1, 1_000);
-            let begun = until("casd to respond", STEP_LIMIT, || {
+            let uploaded = until("casd to respond", STEP_TIMEOUT, || {
                 match client.upload(data.clone()) {
                     Err(refusal) if refusal.code == Code::Unavailable => Ok(None),
                     answer => Ok(Some(answer)),
                 }
             });
-            begun??;
+            uploaded??;
             let status = fleet.status(0)?;
             ensure!(status["nodes"][0]["blobs"] == 1, "{status}");
             Ok(())

@@ -29,14 +29,14 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 const DOMAIN: &str = "cache.example.test";
 
 #[test]
 fn nodes_renew_one_certificate_while_a_node_is_down() {
-    Trial::run("acme-renewal", LIMIT, |trial| {
+    Trial::run("acme-renewal", TIMEOUT, |trial| {
         let validity = Duration::from_secs(24);
         let pebble = Pebble::start(trial, validity)?;
         let (_network, began) = (pebble.enter()?, Instant::now());
@@ -44,13 +44,14 @@ fn nodes_renew_one_certificate_while_a_node_is_down() {
         let first = wait_shared(&pebble, &[0, 1, 2], None)?;
 
         // The CA reaches only one node, so in one of these renewals another node places the order.
-        let mut held = eventually("a connection", STEP_LIMIT, || Client::connect(&pebble, 1))?;
+        let mut connection =
+            eventually("a connection", STEP_TIMEOUT, || Client::connect(&pebble, 1))?;
         pebble.names.set_addresses(DOMAIN, vec![address(2)]);
         let second = wait_shared(&pebble, &[0, 1, 2], Some(&first))?;
-        held.request()?;
+        connection.request()?;
 
         fleet.kill(2);
-        eventually("the failure in the status", STEP_LIMIT, || {
+        eventually("the failure in the status", STEP_TIMEOUT, || {
             let status = ask(&fleet, 0, &["status"])?;
             says(
                 &status,
@@ -63,24 +64,28 @@ fn nodes_renew_one_certificate_while_a_node_is_down() {
         pebble.names.set_addresses(DOMAIN, rotated);
         wait_shared(&pebble, &[0, 1], Some(&second))?;
         ask(&fleet, 0, &["ready", "--certificate", "--wait", "60s"])?;
-        held.request()?;
+        connection.request()?;
 
         fleet.start_node(2)?;
         wait_shared(&pebble, &[0, 1, 2], Some(&second))?;
-        let due = 1 + began.elapsed().as_secs() / (validity.as_secs() / 2);
-        ensure!(pebble.issued() as u64 <= due, "{} issued", pebble.issued());
+        let max_issued = 1 + began.elapsed().as_secs() / (validity.as_secs() / 2);
+        ensure!(
+            pebble.issued() as u64 <= max_issued,
+            "{} issued",
+            pebble.issued()
+        );
         Ok(())
     });
 }
 
 #[test]
 fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
-    Trial::run("acme-keys", LIMIT, |trial| {
+    Trial::run("acme-keys", TIMEOUT, |trial| {
         let pebble = Pebble::start(trial, Duration::from_secs(90 * 86_400))?;
         let _network = pebble.enter()?;
         let mut fleet = start(trial, &pebble, 2)?;
         let first = wait_shared(&pebble, &[0, 1], None)?;
-        let keys = eventually("the saved keys", STEP_LIMIT, || saved_keys(&fleet, 1))?;
+        let keys = eventually("the saved keys", STEP_TIMEOUT, || saved_keys(&fleet, 1))?;
         check_no_leak(&fleet, &keys)?;
         let bazel = ask(
             &fleet,
@@ -103,11 +108,11 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
         }
         ensure!(pebble.issued() == 1, "{} issued", pebble.issued());
 
-        eventually("a rotation", STEP_LIMIT, || {
+        eventually("a rotation", STEP_TIMEOUT, || {
             ask(&fleet, 0, &["cluster-ca", "rotate"])
         })?;
         wait_shared(&pebble, &[0, 1], Some(&first))?;
-        eventually("new keys", STEP_LIMIT, || {
+        eventually("new keys", STEP_TIMEOUT, || {
             let new = saved_keys(&fleet, 1)?;
             ensure!(
                 new.iter().all(|key| !keys.contains(key)),
@@ -116,7 +121,7 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
             Ok(())
         })?;
         // The CA accepts the requests of one node, and rejects those of the other as duplicates.
-        eventually("the old keys to be revoked", STEP_LIMIT, || {
+        eventually("the old keys to be revoked", STEP_TIMEOUT, || {
             for node in fleet.nodes() {
                 let log = fs::read_to_string(node.log())?;
                 let successes =
@@ -131,7 +136,7 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
 
 #[test]
 fn clients_trust_every_node_while_the_domain_changes() {
-    Trial::run("acme-domain", LIMIT, |trial| {
+    Trial::run("acme-domain", TIMEOUT, |trial| {
         const NEW: &str = "new.example.test";
         let pebble = Pebble::start(trial, Duration::from_secs(90 * 86_400))?;
         let _network = pebble.enter()?;
@@ -152,7 +157,7 @@ fn clients_trust_every_node_while_the_domain_changes() {
                 connect(node)?;
                 ask(&fleet, node, &["ready", "--certificate", "--wait", "100s"])?;
                 (0..2).try_for_each(connect)?;
-                eventually("the rollout in the status", STEP_LIMIT, || {
+                eventually("the rollout in the status", STEP_TIMEOUT, || {
                     let status = ask(&fleet, node, &["status"])?;
                     ensure!(
                         status.contains("acme.domains differs") == (node == 0),
@@ -168,15 +173,15 @@ fn clients_trust_every_node_while_the_domain_changes() {
 }
 
 #[test]
-fn a_file_is_served_until_the_ca_has_issued() {
-    Trial::run("acme-file", LIMIT, |trial| {
+fn the_certificate_file_is_served_until_the_ca_issues_a_certificate() {
+    Trial::run("acme-file", TIMEOUT, |trial| {
         let pebble = Pebble::start(trial, Duration::from_secs(90 * 86_400))?;
         let _network = pebble.enter()?;
         let mut fleet = start(trial, &pebble, 1)?;
         let first = wait_shared(&pebble, &[0], None)?;
 
         // The node's first certificate becomes its file, so that clients need only one CA.
-        eventually("the saved keys", STEP_LIMIT, || saved_keys(&fleet, 0))?;
+        eventually("the saved keys", STEP_TIMEOUT, || saved_keys(&fleet, 0))?;
         fleet.stop(0)?;
         let (saved, file) = (
             fleet.node(0).data().join("acme.json"),
@@ -191,7 +196,7 @@ fn a_file_is_served_until_the_ca_has_issued() {
         fleet.configure(format!("tls.certificate={file:?}"));
         pebble.names.set_addresses(DOMAIN, vec![address(1)]);
         fleet.start_node(0)?;
-        eventually("the failure in the status", STEP_LIMIT, || {
+        eventually("the failure in the status", STEP_TIMEOUT, || {
             let status = ask(&fleet, 0, &["status"])?;
             says(&status, "must reach a client port")?;
             says(&status, "tls.certificate is served meanwhile")
@@ -238,7 +243,7 @@ fn start(trial: &Trial, pebble: &Pebble, nodes: usize) -> Result<Fleet> {
 
 /// Waits until these nodes present the same trusted certificate, and it differs from `earlier`.
 fn wait_shared(pebble: &Pebble, nodes: &[usize], earlier: Option<&[u8]>) -> Result<Vec<u8>> {
-    eventually("one certificate on all nodes", STEP_LIMIT, || {
+    eventually("one certificate on all nodes", STEP_TIMEOUT, || {
         let of = |node: &usize| Client::connect(pebble, *node)?.certificate();
         let mut all = nodes.iter().map(of).collect::<Result<Vec<_>>>()?;
         all.dedup();
@@ -312,7 +317,7 @@ impl Client {
         let config = config.with_root_certificates(roots).with_no_client_auth();
         let connection = ClientConnection::new(Arc::new(config), name.try_into()?)?;
         let socket = TcpStream::connect((address(node), 443))?;
-        socket.set_read_timeout(Some(STEP_LIMIT))?;
+        socket.set_read_timeout(Some(STEP_TIMEOUT))?;
         let mut client = Self(StreamOwned::new(connection, socket));
         client.request()?;
         Ok(client)

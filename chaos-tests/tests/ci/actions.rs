@@ -22,8 +22,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeout that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A machine with its own `buildbox-casd`, which connects to one node.
 struct Machine {
@@ -44,7 +44,7 @@ impl Machine {
             .arg(format!("--bind={address}"))
             .arg(dir.join("casd"));
         let mut casd = Process::spawn(trial, "casd", casd, &dir.join("casd.log"))?;
-        until("casd to listen", STEP_LIMIT, || {
+        until("casd to listen", STEP_TIMEOUT, || {
             casd.still_runs()?;
             Ok(std::net::TcpStream::connect(address).ok())
         })?;
@@ -69,22 +69,22 @@ impl Machine {
 }
 
 #[test]
-fn a_result_that_casd_stored_is_found_by_another_one() {
-    Trial::run("actions-casd", LIMIT, |trial| {
+fn a_result_stored_by_one_casd_is_found_by_another() {
+    Trial::run("actions-casd", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let nodes = [0, 1, 2].map(|node| fleet.node(node).client.clone());
 
         let first = Machine::new(trial, &bst, "first", &nodes[0])?;
-        let made = first.run("one", false)?;
+        let output = first.run("one", false)?;
         fleet.kill(0);
         let second = Machine::new(trial, &bst, "second", &nodes[1])?;
-        ensure!(second.run("one", true)? == made);
-        let made = second.run("two", false)?;
+        ensure!(second.run("one", true)? == output);
+        let output = second.run("two", false)?;
 
         fleet.start_all(&[0])?;
         fleet.kill(1);
-        ensure!(first.run("two", true)? == made);
+        ensure!(first.run("two", true)? == output);
         Ok(())
     });
 }

@@ -14,7 +14,7 @@ use weir_chaos_tests::{
 };
 
 #[test]
-fn a_short_life_loses_no_release_and_stays_close_to_lru() {
+fn a_simulated_year_loses_no_release_and_stays_close_to_lru() {
     Trial::run("short-life", HOUR, |trial| {
         live(
             trial,
@@ -57,16 +57,16 @@ fn a_restore_across_a_missing_increment_fails_and_suspends_collection() {
         let content = bucket.read(&increment)?;
         bucket.delete(&increment)?;
 
-        let place = [vec![bucket.url()], bucket.args()].concat();
-        let place = Vec::from_iter(place.iter().map(String::as_str));
-        let with_place = |words: &[&'static str]| [words, &place].concat();
+        let bucket_args = [vec![bucket.url()], bucket.args()].concat();
+        let bucket_args = Vec::from_iter(bucket_args.iter().map(String::as_str));
+        let with_bucket = |words: &[&'static str]| [words, &bucket_args].concat();
         let names_it = |error: Option<anyhow::Error>| {
             let text = format!("{:#}", error.context("the command succeeded")?);
             says(&text, &increment).and(says(&text, "--discard-later-history"))
         };
         let mut new = Fleet::on_loopback(trial, options)?;
         new.make()?;
-        names_it(new.init_with(0, &with_place(&["--restore"])).err())?;
+        names_it(new.init_with(0, &with_bucket(&["--restore"])).err())?;
         new.start_all(&[0])?;
         let client = BlockingClient::of(new.node(0))?;
         for build in [&first, &third] {
@@ -77,8 +77,8 @@ fn a_restore_across_a_missing_increment_fails_and_suspends_collection() {
             "another backup has the build"
         );
         let (take_over, restore) = (
-            with_place(&["archive", "set", "--take-over"]),
-            with_place(&["restore"]),
+            with_bucket(&["archive", "set", "--take-over"]),
+            with_bucket(&["restore"]),
         );
         names_it(ask(&new, 0, &restore).err())?;
         names_it(ask(&new, 0, &take_over).err())?;

@@ -160,7 +160,7 @@ fn an_old_document_restores_the_keys_of_an_issuer_only_if_that_is_confirmed() {
 }
 
 #[test]
-fn a_failing_bucket_or_a_concurrent_change_leaves_all_parts_alone() {
+fn nothing_is_applied_if_the_bucket_fails_or_a_change_is_concurrent() {
     SharedStorage::run_trial("apply-archive", TIMEOUT, |trial, bucket| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let (proxy, proxied) = bucket.behind_proxy()?;

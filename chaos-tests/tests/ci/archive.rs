@@ -27,8 +27,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(900);
-const STEP_LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(900);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs `weir archive set` for the bucket.
 fn set_archive(fleet: &Fleet, bucket: &Bucket, flags: &[&str]) -> Result<()> {
@@ -60,7 +60,7 @@ fn is_archived(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<bool> {
 fn wait_archived(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<()> {
     eventually(
         format!("{} to be archived", artifact.uri),
-        STEP_LIMIT,
+        STEP_TIMEOUT,
         || {
             ensure!(is_archived(fleet, artifact)?, "{}", status(fleet)?);
             Ok(())
@@ -74,7 +74,7 @@ fn status(fleet: &Fleet) -> Result<Value> {
 
 /// Waits until `weir archive status` satisfies a condition.
 fn wait_status(fleet: &Fleet, what: &str, is_met: impl Fn(&Value) -> bool) -> Result<()> {
-    eventually(what, STEP_LIMIT, || {
+    eventually(what, STEP_TIMEOUT, || {
         let status = status(fleet)?;
         ensure!(is_met(&status), "{status}");
         Ok(())

@@ -32,8 +32,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeout that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(300);
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 const NODES: usize = 3;
 const REFS: u64 = 300;
@@ -41,7 +41,7 @@ const REFS: u64 = 300;
 /// Returns the IDs of the nodes.
 fn ids(fleet: &Fleet) -> Result<BTreeSet<String>> {
     let words = ["status", "--json", "--node", &fleet.node(0).admin];
-    let status: Value = serde_json::from_str(&fleet.weir(0, &words, COMMAND_LIMIT)?)?;
+    let status: Value = serde_json::from_str(&fleet.weir(0, &words, COMMAND_TIMEOUT)?)?;
     let nodes = status["nodes"]
         .as_array()
         .context("the status has no nodes")?;
@@ -67,12 +67,12 @@ fn shell(trial: &Trial, line: &str) -> Result<String> {
     command.args(["-ec", line]).arg(program::weir(trial)?);
     command.current_dir(trial.dir());
     let log = trial.dir().join("shell.log");
-    run(trial, "sh", command, &log, COMMAND_LIMIT)
+    run(trial, "sh", command, &log, COMMAND_TIMEOUT)
 }
 
 #[test]
-fn a_backup_without_a_quorum_begins_a_cluster_that_is_never_open() {
-    Trial::run("backup-without-quorum", LIMIT, |trial| {
+fn a_backup_without_a_quorum_restores_a_cluster_that_enforces_access_rules_from_the_start() {
+    Trial::run("backup-without-quorum", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         fleet.set("refs.patience=1s")?;
         let release = PinnedRelease::push(&fleet)?;
@@ -83,13 +83,15 @@ fn a_backup_without_a_quorum_begins_a_cluster_that_is_never_open() {
         ask(&fleet, 2, &["access", "set", &rules.display().to_string()])?;
         fleet.wait_settled()?;
         fleet.kill_all(&[0, 1])?;
-        until("the status to name the next command", COMMAND_LIMIT, || {
-            Ok(says(&ask(&fleet, 2, &["status"])?, "weir recover").ok())
-        })?;
+        until(
+            "the status to name the next command",
+            COMMAND_TIMEOUT,
+            || Ok(says(&ask(&fleet, 2, &["status"])?, "weir recover").ok()),
+        )?;
 
         let admin = fleet.node(2).admin.clone();
         let list = ["ref", "list", "--node", &admin];
-        fleet.weir_refused(2, &list, "add --stale", COMMAND_LIMIT)?;
+        fleet.weir_refused(2, &list, "add --stale", COMMAND_TIMEOUT)?;
         says(
             &ask(&fleet, 2, &["ref", "list", "--pinned", "--stale"])?,
             "3 refs",
@@ -98,9 +100,9 @@ fn a_backup_without_a_quorum_begins_a_cluster_that_is_never_open() {
         let export = ["ref", "export", &archive, "--pinned", "--stale"];
         says(&ask(&fleet, 2, &export)?, "3 refs,")?;
         let strict = ["backup", "-", "--require-quorum", "--node", &admin];
-        fleet.weir_refused(2, &strict, "weir recover", COMMAND_LIMIT)?;
-        let said = shell(trial, &format!("$0 backup - --node {admin} > running.json"))?;
-        says(&said, "It may be missing changes after its newest push")?;
+        fleet.weir_refused(2, &strict, "weir recover", COMMAND_TIMEOUT)?;
+        let printed = shell(trial, &format!("$0 backup - --node {admin} > running.json"))?;
+        says(&printed, "It may be missing changes after its newest push")?;
 
         fleet.kill(2);
         let data = fleet.node(2).data().display().to_string();
@@ -125,14 +127,14 @@ fn a_backup_without_a_quorum_begins_a_cluster_that_is_never_open() {
         says(&shell(trial, &format!("{mailed} | {init}"))?, "(3 pinned)")?;
 
         fleet.start_node(2)?;
-        let first = until("the first response", COMMAND_LIMIT, || {
+        let first = until("the first response", COMMAND_TIMEOUT, || {
             let upload = BlockingClient::of(fleet.node(2)).map(|it| it.upload(sample(1, 100)));
-            let is_answered = |it: &Result<_, Refusal>| {
+            let is_response = |it: &Result<_, Refusal>| {
                 it.as_ref()
                     .err()
                     .is_none_or(|it| it.code != Code::Unavailable)
             };
-            Ok(upload.ok().filter(is_answered))
+            Ok(upload.ok().filter(is_response))
         })?;
         let denied = [Code::PermissionDenied, Code::Unauthenticated];
         ensure!(
@@ -146,8 +148,8 @@ fn a_backup_without_a_quorum_begins_a_cluster_that_is_never_open() {
 }
 
 #[test]
-fn a_restore_brings_pins_back_over_later_pushes_or_names_those_it_cannot() {
-    Trial::run("backup-pins", LIMIT, |trial| {
+fn restored_pins_replace_later_pushes_and_conflicts_are_reported() {
+    Trial::run("backup-pins", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(fleet.node(0))?;
         let (released, rebuilt) = (client.upload(sample(1, 99))?, client.upload(sample(2, 99))?);
@@ -164,7 +166,7 @@ fn a_restore_brings_pins_back_over_later_pushes_or_names_those_it_cannot() {
         ask(&fleet, 0, &["ref", "pin", "urn:repinned"])?;
         let restore = ["restore", &file, "--node", &fleet.node(0).admin];
         let lost = "urn:repinned: it is pinned with other content";
-        fleet.weir_refused(0, &restore, lost, COMMAND_LIMIT)?;
+        fleet.weir_refused(0, &restore, lost, COMMAND_TIMEOUT)?;
         says(&ask(&fleet, 0, &["ref", "list", "--pinned"])?, "3 refs")?;
         for (uri, digest) in uris.iter().zip([released, released, rebuilt]) {
             ensure!(client.fetch(uri)? == digest, "{uri} has other content");
@@ -184,7 +186,7 @@ mod long {
     /// The copy is a point-in-time state, like a snapshot of a volume or of a file system.
     #[test]
     fn a_cluster_of_one_node_starts_from_a_snapshot_of_its_volume() {
-        Trial::run("snapshot", LIMIT, |trial| {
+        Trial::run("snapshot", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
             let client = BlockingClient::of(fleet.node(0))?;
             let mut pushed = Vec::new();
@@ -204,14 +206,14 @@ mod long {
                 "cp",
                 copying,
                 &trial.dir().join("cp.log"),
-                COMMAND_LIMIT,
+                COMMAND_TIMEOUT,
             )?;
             fleet.kill(0);
 
             fleet.start_node(copy)?;
             let client = BlockingClient::of(fleet.node(copy))?;
             for (number, digest) in pushed.iter().enumerate() {
-                let found = until("a ref of the snapshot", COMMAND_LIMIT, || {
+                let found = until("a ref of the snapshot", COMMAND_TIMEOUT, || {
                     Ok(client.fetch(&format!("urn:snapshot:{number}")).ok())
                 })?;
                 ensure!(found == *digest, "urn:snapshot:{number} names {found}");
@@ -223,8 +225,8 @@ mod long {
     }
 
     #[test]
-    fn a_cluster_that_has_lost_its_state_comes_back_from_a_backup() {
-        Trial::run("backup", LIMIT, |trial| {
+    fn a_cluster_that_has_lost_its_state_is_restored_from_a_backup() {
+        Trial::run("backup", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
             fleet.set("lease=7h")?;
             let client = BlockingClient::of(fleet.node(0))?;
@@ -240,12 +242,12 @@ mod long {
             let admin = fleet.node(0).admin.clone();
             let weir = |fleet: &Fleet, words: &[&str]| {
                 let words = [words, &["--node", &admin]].concat();
-                fleet.weir(0, &words, COMMAND_LIMIT)
+                fleet.weir(0, &words, COMMAND_TIMEOUT)
             };
             weir(&fleet, &["access", "set", &rules])?;
             let file = trial.dir().join("backup.json").display().to_string();
-            let said = weir(&fleet, &["backup", &file])?;
-            ensure!(said.contains(&format!("{REFS} refs")), "{said}");
+            let printed = weir(&fleet, &["backup", &file])?;
+            ensure!(printed.contains(&format!("{REFS} refs")), "{printed}");
             let before = ids(&fleet)?;
 
             // Every node loses its journal and its state, and the nodes then form a new cluster.
@@ -281,12 +283,12 @@ mod long {
             let damaged = trial.dir().join("damaged.json").display().to_string();
             fs::write(&damaged, text.replacen("urn:backup:7", "urn:backup:8", 1))?;
             let words = ["restore", &damaged, "--node", &admin];
-            fleet.weir_refused(0, &words, "it is damaged", COMMAND_LIMIT)?;
+            fleet.weir_refused(0, &words, "it is damaged", COMMAND_TIMEOUT)?;
 
-            let said = weir(&fleet, &["restore", &file])?;
+            let printed = weir(&fleet, &["restore", &file])?;
             ensure!(
-                said.contains(&format!("{REFS} refs were restored")),
-                "{said}"
+                printed.contains(&format!("{REFS} refs were restored")),
+                "{printed}"
             );
             let again = weir(&fleet, &["restore", &file])?;
             ensure!(

@@ -19,12 +19,12 @@ use weir_chaos_tests::{
     workloads::project_history::{HOSTILE_FILE, ProjectHistory},
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn commands_look_into_artifacts_and_nodes_remember_builds() {
-    Trial::run("browsing", LIMIT, |trial| {
+fn commands_inspect_artifacts_and_builds_stay_listed_after_a_restart() {
+    Trial::run("browsing", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let history = ProjectHistory::build(&fleet)?;
         list_and_download(&fleet, &history)?;
@@ -36,7 +36,7 @@ fn commands_look_into_artifacts_and_nodes_remember_builds() {
             "[[rule]]\nwho = 'anyone'\ninstance = 'other'\nmay = 'pull'\n",
         )?;
         let words = ["ref", "files", "image.bst", "--node", &fleet.node(0).client];
-        let (status, printed) = fleet.begin_weir(0, &words)?.end(STEP_LIMIT)?;
+        let (status, printed) = fleet.begin_weir(0, &words)?.end(STEP_TIMEOUT)?;
         ensure!(!status.success(), "{printed}");
         says(&printed, "permission to pull")?;
         ensure!(put_and_get(&fleet, "wrong")? == [401; 2]);
@@ -54,7 +54,7 @@ fn commands_look_into_artifacts_and_nodes_remember_builds() {
 
 #[test]
 fn the_connect_page_offers_the_ca_that_verifies_the_node() {
-    Trial::run("browsing-ca", LIMIT, |trial| {
+    Trial::run("browsing-ca", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         ensure!(fleet.get(0, "/ui/ca.pem")?.0 == 404, "a CA without TLS");
         fleet.stop(0)?;
@@ -64,7 +64,7 @@ fn the_connect_page_offers_the_ca_that_verifies_the_node() {
         fleet.start_node(0)?;
 
         let url = fleet.node(0).client.replace("http://", "https://");
-        let downloaded = eventually("the CA", STEP_LIMIT, || {
+        let downloaded = eventually("the CA", STEP_TIMEOUT, || {
             curl(trial, &["--insecure", &format!("{url}/ui/ca.pem")])
         })?;
         ensure!(
@@ -83,7 +83,7 @@ fn the_connect_page_offers_the_ca_that_verifies_the_node() {
 
 #[test]
 fn without_browsing_only_the_admin_port_has_pages() {
-    Trial::run("browsing-off", LIMIT, |trial| {
+    Trial::run("browsing-off", TIMEOUT, |trial| {
         let mut options = one_node(false);
         options.settings.push("api.browsing=false".into());
         let fleet = Fleet::on_loopback(trial, options)?;
@@ -96,7 +96,7 @@ fn without_browsing_only_the_admin_port_has_pages() {
         let words = ["ref", "files", "app.bst"];
         refused(&fleet, 0, &words, "no artifact matches")?;
         let words = [&words[..], &["--node", client]].concat();
-        fleet.weir_refused(0, &words, "api.browsing = false", STEP_LIMIT)
+        fleet.weir_refused(0, &words, "api.browsing = false", STEP_TIMEOUT)
     });
 }
 
@@ -110,7 +110,7 @@ fn curl(trial: &Trial, arguments: &[&str]) -> Result<String> {
         "curl",
         curl,
         &trial.dir().join("curl.log"),
-        STEP_LIMIT,
+        STEP_TIMEOUT,
     )
 }
 
@@ -118,7 +118,7 @@ fn list_and_download(fleet: &Fleet, history: &ProjectHistory) -> Result<()> {
     let trial = fleet.trial();
     let on_client_port = |words: &[&str]| {
         let words = [&["ref"], words, &["--node", &fleet.node(2).client]].concat();
-        fleet.weir(2, &words, STEP_LIMIT)
+        fleet.weir(2, &words, STEP_TIMEOUT)
     };
     says(
         &on_client_port(&["files", "libs/zlib.bst"])?,
@@ -149,7 +149,7 @@ fn list_and_download(fleet: &Fleet, history: &ProjectHistory) -> Result<()> {
         "tar",
         tar,
         &trial.dir().join("untar.log"),
-        STEP_LIMIT,
+        STEP_TIMEOUT,
     )?;
     let built = history.builder.checkout(&history.project, "image.bst")?;
     tree::same(&built, &tree::read(&unpacked)?)?;
@@ -197,11 +197,11 @@ fn remember_builds(fleet: &mut Fleet) -> Result<()> {
     fleet.stop(2)?;
     says(&builds(fleet, 0)?, "no response from n3")?;
     fleet.start_all(&[2])?;
-    until("the builds of the restarted node", STEP_LIMIT, || {
+    until("the builds of the restarted node", STEP_TIMEOUT, || {
         Ok((builds(fleet, 1)?.matches("./build?").count() == before).then_some(()))
     })?;
     // The other nodes reconnect to the restarted node at different times.
-    eventually("the findings of the restarted node", STEP_LIMIT, || {
+    eventually("the findings of the restarted node", STEP_TIMEOUT, || {
         says(&fleet.get(0, "/ui/rebuilds")?.1, "os/stamp")
     })
 }

@@ -17,12 +17,12 @@ use weir_chaos_tests::{
     workloads::buildstream::{BuildStream, Machine, Project, Release, Remotes, SourceKind},
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn the_counts_are_those_of_buildstream_and_ccache() {
-    Trial::run("build-counts", LIMIT, |trial| {
+fn the_builds_page_matches_the_counts_of_buildstream_and_ccache() {
+    Trial::run("build-counts", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, Options::plain())?;
         let balancer = RoundRobin::start(&fleet)?;
         let mut expected = build_with_buildstream(trial, &balancer.url)?;
@@ -34,7 +34,7 @@ fn the_counts_are_those_of_buildstream_and_ccache() {
                 && matches!(status["last_hour"]["lookups"].as_u64(), Some(6..=9))
         })?;
         expected.insert(0, compile_with_ccache(trial, &balancer.url)?);
-        eventually("the clients' counts", STEP_LIMIT, || {
+        eventually("the clients' counts", STEP_TIMEOUT, || {
             let listed = listed_builds(&fleet)?;
             ensure!(listed == expected, "{listed:?}, not {expected:?}");
             Ok(())
@@ -77,7 +77,7 @@ fn compile_with_ccache(trial: &Trial, url: &str) -> Result<[u64; 3]> {
         "CCACHE_REMOTE_STORAGE",
         format!("{url}/kv/ccache|connect-timeout=10000"),
     );
-    let printed = run(trial, "ccache", shell, &dir.join("log"), STEP_LIMIT)?;
+    let printed = run(trial, "ccache", shell, &dir.join("log"), STEP_TIMEOUT)?;
     let count = |name: &str| -> Result<u64> {
         let start = format!("remote_storage_{name}\t");
         let line = printed.lines().find_map(|line| line.strip_prefix(&start));

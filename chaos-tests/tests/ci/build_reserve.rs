@@ -19,12 +19,12 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
-    Trial::run("build-reserve", LIMIT, |trial| {
+    Trial::run("build-reserve", TIMEOUT, |trial| {
         let options = Options {
             settings: ["store.capacity=20MiB", "store.segment_bytes=512KiB"]
                 .map(String::from)
@@ -83,7 +83,7 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
         // The node logs in order, so the warning for this push follows any for the two above.
         let last = Element::named("last").success([sample(20, 100)]);
         last.push(&client)?;
-        let warnings = eventually("a warning", STEP_LIMIT, || {
+        let warnings = eventually("a warning", STEP_TIMEOUT, || {
             let log = std::fs::read_to_string(fleet.node(0).log())?;
             let warnings: String = log
                 .lines()
@@ -99,7 +99,7 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
 
         trial.step("more space admits a few more pins, and not the whole selection");
         fleet.set("build_reserve=50%")?;
-        eventually("a pin", STEP_LIMIT, || {
+        eventually("a pin", STEP_TIMEOUT, || {
             ask(&fleet, 0, &["ref", "pin", &version(13).uri])
         })?;
         refused(&fleet, 0, &["ref", "pin", "*"], "build_reserve")?;
@@ -111,7 +111,7 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
 
         trial.step("a push at the limit is retained once there is space");
         fleet.set("build_reserve=60%")?;
-        eventually("the limit", STEP_LIMIT, || {
+        eventually("the limit", STEP_TIMEOUT, || {
             says(&ask(&fleet, 0, &["status"])?, "cached but not retained")
         })?;
         let late = Element::named("late").success([sample(21, 100_000)]);
@@ -121,11 +121,11 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
             anyhow::Ok(rows[0]["over_limit"] == true)
         };
         ensure!(is_flagged()?);
-        eventually("the status of a follower to name it", STEP_LIMIT, || {
+        eventually("the status of a follower to name it", STEP_TIMEOUT, || {
             says(&ask(&fleet, 2, &["status"])?, "pushed beyond the limit")
         })?;
         fleet.set("build_reserve=off")?;
-        eventually("the ref to be retained", STEP_LIMIT, || {
+        eventually("the ref to be retained", STEP_TIMEOUT, || {
             ensure!(!is_flagged()?);
             Ok(())
         })?;

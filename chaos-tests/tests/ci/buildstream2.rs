@@ -21,16 +21,16 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, which starts a cluster and runs `bst` about ten times.
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Timeout of one `weir` command or one request.
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A full cache that can evict nothing drops pushes. No build fails because of that, before or
 /// after a crash of the cache.
 #[test]
-fn a_full_cache_ends_no_build() {
-    Trial::run("bst2-full", LIMIT, |trial| {
+fn a_full_cache_does_not_fail_a_build() {
+    Trial::run("bst2-full", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let project = Project::for_trial(trial, SourceKind::Local, 2005)?;
         let setting = |key: &str, bytes: u64| format!("{key}={bytes}");
@@ -45,17 +45,17 @@ fn a_full_cache_ends_no_build() {
         };
         let mut fleet = Fleet::on_loopback(trial, options)?;
         let url = fleet.node(0).client.clone();
-        let taken = fill(&url, 2005)?;
-        trial.step(format!("full with {taken} blobs"));
+        let blobs = fill(&url, 2005)?;
+        trial.step(format!("full with {blobs} blobs"));
 
         let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(&url))?;
         builder
             .build(&project, "app.bst")?
             .insist_none_failed("Push")?;
-        let told = fleet.status(0)?;
-        let row = &told["nodes"][0];
+        let response = fleet.status(0)?;
+        let row = &response["nodes"][0];
         ensure!(row["volume"] == "refusing", "{row}");
-        let weaker = told["weaker"].to_string();
+        let weaker = response["weaker"].to_string();
         ensure!(weaker.contains("acknowledged but dropped"), "{weaker}");
 
         fleet.kill(0);
@@ -69,18 +69,18 @@ fn a_full_cache_ends_no_build() {
 /// A large blob is rejected halfway, although the small blob that BuildStream pushes next would
 /// fit. One of the pushes goes through a node that has rejected nothing.
 #[test]
-fn a_push_is_answered_after_a_large_blob_was_refused() {
+fn a_push_is_acknowledged_after_a_large_blob_was_rejected() {
     push_after_a_rejected_upload("nearly-full", false);
 }
 
 /// The chunks of a large blob are accepted one by one until a node is full.
 #[test]
-fn a_push_is_answered_after_chunks_have_filled_a_node() {
+fn a_push_is_acknowledged_after_chunks_have_filled_a_node() {
     push_after_a_rejected_upload("full-of-chunks", true);
 }
 
 fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
-    Trial::run(name, LIMIT, move |trial| {
+    Trial::run(name, TIMEOUT, move |trial| {
         let options = Options {
             nodes: 2,
             settings: vec![
@@ -100,7 +100,7 @@ fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
         ensure!(code == Err(Code::NotFound), "with free space: {code:?}");
         // Each node has space for one whole blob, and both together for the chunks of three.
         let code = single_threaded()?.block_on(async {
-            let node = Connection::at(0, &fleet.node(0).client, STEP_LIMIT)?;
+            let node = Connection::at(0, &fleet.node(0).client, STEP_TIMEOUT)?;
             for seed in 0..4 {
                 let data = Bytes::from(random::bytes(seed, 40 << 20));
                 let name = format!("uploads/u/blobs/{}/{}", Digest::of(&data).hex(), data.len());
@@ -113,10 +113,12 @@ fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
         ensure!(code == Some(Code::ResourceExhausted), "{code:?}");
         for client in &clients {
             // This client reports an OK response with `weir-not-kept` as a rejection.
-            let told = client.push("urn:a", skipped).map_err(|it| it.message);
+            let response = client.push("urn:a", skipped).map_err(|it| it.message);
             ensure!(
-                told.as_ref().is_err_and(|it| it.starts_with("not kept")),
-                "{told:?}"
+                response
+                    .as_ref()
+                    .is_err_and(|it| it.starts_with("not kept")),
+                "{response:?}"
             );
         }
         Ok(())
@@ -130,7 +132,7 @@ mod long {
     /// there when the upstream is gone and the local cache is empty.
     #[test]
     fn sources_come_from_the_cluster_when_upstream_is_gone() {
-        Trial::run("bst2-sources", LIMIT, |trial| {
+        Trial::run("bst2-sources", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;
             let project = Project::for_trial(trial, SourceKind::Archive, 2002)?;
             let fleet = Fleet::on_loopback(trial, Options::plain())?;
@@ -160,7 +162,7 @@ mod long {
     /// killed, while it is down and after its restart.
     #[test]
     fn artifacts_survive_a_node_that_is_killed() {
-        Trial::run("bst2-kill", LIMIT, |trial| {
+        Trial::run("bst2-kill", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;
             let project = Project::for_trial(trial, SourceKind::Local, 2001)?;
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;

@@ -29,8 +29,8 @@ use weir_chaos_tests::{
 use weir_proto::bytestream::{WriteRequest, byte_stream_client::ByteStreamClient};
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ROTATE: [&str; 2] = ["certs", "rotate"];
 
@@ -57,14 +57,15 @@ struct SlowUpload {
 
 impl SlowUpload {
     fn begin(url: &str, seed: u64) -> Result<Self> {
-        const PIECE: usize = 1 << 20;
+        const PIECE_BYTES: usize = 1 << 20;
         // The blob is too small to be chunked. Chunks would go to other nodes in short calls, not
         // in one stream.
         const PIECES: usize = 15;
-        let data = sample(seed, PIECES * PIECE);
+        let data = sample(seed, PIECES * PIECE_BYTES);
         let name = upload_name(Digest::of(&data), seed);
-        let piece =
-            |index: usize| requests::write(&name, &data, index * PIECE..(index + 1) * PIECE);
+        let piece = |index: usize| {
+            requests::write(&name, &data, index * PIECE_BYTES..(index + 1) * PIECE_BYTES)
+        };
         let runtime = tokio::runtime::Runtime::new()?;
         let (messages, queue) = mpsc::channel(1);
         let mut client = runtime.block_on(ByteStreamClient::connect(url.to_owned()))?;
@@ -94,7 +95,7 @@ impl SlowUpload {
 /// Waits until every member uses the new CA, and the rotation waits for old connections.
 fn wait_draining(fleet: &Fleet) -> Result<()> {
     fleet.wait_status(0, "phase use", |status| status["ca_rotation"] == "use")?;
-    until("all nodes to use the new CA", STEP_LIMIT, || {
+    until("all nodes to use the new CA", STEP_TIMEOUT, || {
         let ca = common_ca(fleet).ok();
         Ok(ca.filter(|ca| ca.contains("# previous")).map(drop))
     })
@@ -102,7 +103,7 @@ fn wait_draining(fleet: &Fleet) -> Result<()> {
 
 #[test]
 fn the_volume_of_a_removed_node_is_useless_after_a_rotation() {
-    Trial::run("ca-removed", LIMIT, |trial| {
+    Trial::run("ca-removed", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let old = common_ca(&fleet)?;
         let token = ask(&fleet, 0, &["token", "create"])?;
@@ -120,8 +121,8 @@ fn the_volume_of_a_removed_node_is_useless_after_a_rotation() {
         let rotation = fleet.begin_weir(0, &words)?;
         wait_draining(&fleet)?;
         upload.finish()?;
-        let (status, said) = rotation.end(STEP_LIMIT)?;
-        ensure!(status.success(), "{said}");
+        let (status, printed) = rotation.end(STEP_TIMEOUT)?;
+        ensure!(status.success(), "{printed}");
         let new = common_ca(&fleet)?;
         ensure!(new != old && new.matches("BEGIN").count() == 2);
         let key = new.split("PRIVATE KEY-----\n").nth(1);
@@ -135,7 +136,7 @@ fn the_volume_of_a_removed_node_is_useless_after_a_rotation() {
         let late = fleet.make()?;
         let mut join = fleet.with_config("join", late);
         join.push(token.trim().into());
-        fleet.weir_refused(late, &join, "was revoked", STEP_LIMIT)?;
+        fleet.weir_refused(late, &join, "was revoked", STEP_TIMEOUT)?;
         fleet.join(late)?;
         ensure!(common_ca(&fleet)? == new);
         fs::copy(ca_file(&fleet, 2), ca_file(&fleet, late))?;
@@ -164,7 +165,7 @@ mod long {
 
     #[test]
     fn an_interrupted_rotation_is_finished_by_the_next_command() {
-        Trial::run("ca-interrupted", LIMIT, |trial| {
+        Trial::run("ca-interrupted", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
             let digest = BlockingClient::of(fleet.node(0))?.upload(sample(1, 1_000))?;
             let words = [&ROTATE[..], &["--node", &fleet.node(0).admin]].concat();
@@ -175,12 +176,12 @@ mod long {
             trial.step("all nodes are killed");
             fleet.kill_all(&[0, 1, 2])?;
             drop(upload);
-            let (status, said) = rotation.end(STEP_LIMIT)?;
-            ensure!(!status.success() && said.contains("again"), "{said}");
+            let (status, printed) = rotation.end(STEP_TIMEOUT)?;
+            ensure!(!status.success() && printed.contains("again"), "{printed}");
             fleet.start_all(&[0, 1, 2])?;
             fleet.wait_status(1, "phase use", |status| status["ca_rotation"] == "use")?;
-            let said = ask(&fleet, 1, &["status"])?;
-            ensure!(said.contains("unfinished (phase use)"), "{said}");
+            let printed = ask(&fleet, 1, &["status"])?;
+            ensure!(printed.contains("unfinished (phase use)"), "{printed}");
 
             trial.step("a node joins, and another leaves with the new CA");
             let late = fleet.add("a")?;
@@ -188,8 +189,8 @@ mod long {
             fleet.kill(0);
             fleet.remove_dead(0)?;
             fleet.wait_members()?;
-            let said = ask(&fleet, 1, &ROTATE)?;
-            ensure!(said.contains("interrupted rotation"), "{said}");
+            let printed = ask(&fleet, 1, &ROTATE)?;
+            ensure!(printed.contains("interrupted rotation"), "{printed}");
             let (new, leaked) = (common_ca(&fleet)?, fs::read_to_string(ca_file(&fleet, 0))?);
             let serial = leaked.lines().nth(1).context("no certificate")?;
             ensure!(!new.contains(serial) && !new.contains('#'));
@@ -201,9 +202,9 @@ mod long {
             let founder = fleet.make()?;
             let mut init = fleet.with_config("init", founder);
             init.extend(["--ca".into(), ca_file(&fleet, 0).display().to_string()]);
-            fleet.weir(founder, &init, STEP_LIMIT)?;
-            let begun = fs::read_to_string(ca_file(&fleet, founder))?;
-            ensure!(begun.contains(serial) && !begun.contains("# previous"));
+            fleet.weir(founder, &init, STEP_TIMEOUT)?;
+            let founder_ca = fs::read_to_string(ca_file(&fleet, founder))?;
+            ensure!(founder_ca.contains(serial) && !founder_ca.contains("# previous"));
             BlockingClient::of(fleet.node(late))?.read_all(&[digest])
         });
     }

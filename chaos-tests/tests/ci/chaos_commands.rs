@@ -36,13 +36,13 @@ fn the_applied_state_of_a_node_shows_refs_pins_settings_and_access_rules() {
 }
 
 #[test]
-fn a_mistake_is_told_from_a_failed_run() {
-    let (passed, said) = chaos_program::run(&["run", "--scenario", "happiness"]);
-    assert!(!passed && said.contains("chaos list"), "{said}");
-    let (passed, said) = chaos_program::run(&["drill", "--only", "happiness"]);
-    assert!(!passed && said.contains("slow-dns"), "{said}");
-    let (passed, said) = chaos_program::run(&["list"]);
-    assert!(passed && said.contains("kill-leader"), "{said}");
-    let (passed, said) = chaos_program::run(&["replay", "/nowhere"]);
-    assert!(!passed && said.contains("cannot read"), "{said}");
+fn invalid_arguments_fail_with_a_helpful_message() {
+    let (passed, printed) = chaos_program::run(&["run", "--scenario", "happiness"]);
+    assert!(!passed && printed.contains("chaos list"), "{printed}");
+    let (passed, printed) = chaos_program::run(&["drill", "--only", "happiness"]);
+    assert!(!passed && printed.contains("slow-dns"), "{printed}");
+    let (passed, printed) = chaos_program::run(&["list"]);
+    assert!(passed && printed.contains("kill-leader"), "{printed}");
+    let (passed, printed) = chaos_program::run(&["replay", "/nowhere"]);
+    assert!(!passed && printed.contains("cannot read"), "{printed}");
 }

@@ -17,8 +17,8 @@ use weir_chaos_tests::{
 use weir_proto::reapi::ActionResult;
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(200);
-const STEP_LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(200);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn a_node_whose_clock_is_decades_off_talks_to_its_peers() {
@@ -27,7 +27,7 @@ fn a_node_whose_clock_is_decades_off_talks_to_its_peers() {
         clocks: true,
         ..Options::default()
     };
-    in_a_testbed("wrong-clock", LIMIT, options, |fleet| {
+    in_a_testbed("wrong-clock", TIMEOUT, options, |fleet| {
         let _network = fleet.enter()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() as i64;
         for (seed, offset) in [(1, 600 - now), (2, 100 * 365 * 86_400)] {
@@ -36,7 +36,7 @@ fn a_node_whose_clock_is_decades_off_talks_to_its_peers() {
             fleet.start_node(1)?;
             // An upload needs both nodes, so each has to call the other.
             for number in [0, 1] {
-                until("an upload to reach both nodes", STEP_LIMIT, || {
+                until("an upload to reach both nodes", STEP_TIMEOUT, || {
                     let client = BlockingClient::of(fleet.node(number)).ok();
                     let blob = sample(10 * seed + number as u64, 1_000);
                     Ok(client.and_then(|client| client.upload(blob).ok()))
@@ -49,7 +49,7 @@ fn a_node_whose_clock_is_decades_off_talks_to_its_peers() {
 
 #[test]
 fn a_purge_by_time_depends_on_no_clock_of_a_writer_or_of_the_operator() {
-    Trial::run("purge-wrong-clock", LIMIT, |trial| {
+    Trial::run("purge-wrong-clock", TIMEOUT, |trial| {
         let options = Options {
             clocks: true,
             ..Options::plain()
@@ -63,7 +63,7 @@ fn a_purge_by_time_depends_on_no_clock_of_a_writer_or_of_the_operator() {
         let action = |name: &str| Digest::of(name.as_bytes());
         eventually(
             "all nodes to timestamp writes with cluster time",
-            STEP_LIMIT,
+            STEP_TIMEOUT,
             || {
                 for (node, name) in names.iter().enumerate() {
                     let client = BlockingClient::of(fleet.node(node))?;

@@ -27,24 +27,24 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(300);
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The exit code and output of a command.
 #[derive(Debug)]
-struct Ran {
+struct CommandOutput {
     code: Option<i32>,
     out: String,
     err: String,
 }
 
-impl Ran {
+impl CommandOutput {
     fn json(&self) -> Result<Value> {
         serde_json::from_str(&self.out).with_context(|| format!("{self:?}"))
     }
 
     /// Fails unless the command exited with `code` and printed `text` to stdout or stderr.
-    fn ends(&self, code: i32, text: &str) -> Result<()> {
+    fn ensure_exit(&self, code: i32, text: &str) -> Result<()> {
         let says = self.out.contains(text) || self.err.contains(text);
         ensure!(
             self.code == Some(code) && says,
@@ -56,12 +56,12 @@ impl Ran {
 
 /// Runs `weir` with the words of a line, in the trial's directory. Leading `NAME=value` words are
 /// the only environment variables. A word cannot contain spaces.
-fn weir(trial: &Trial, line: &str) -> Result<Ran> {
+fn weir(trial: &Trial, line: &str) -> Result<CommandOutput> {
     run_line(trial, Command::new(program::weir(trial)?), line)
 }
 
 /// Like [`weir`], but runs any command.
-fn run_line(trial: &Trial, mut command: Command, line: &str) -> Result<Ran> {
+fn run_line(trial: &Trial, mut command: Command, line: &str) -> Result<CommandOutput> {
     command.env_clear().current_dir(trial.dir());
     let mut words = line.split_whitespace().peekable();
     while let Some(assignment) = words.next_if(|word| word.contains('=')) {
@@ -70,8 +70,8 @@ fn run_line(trial: &Trial, mut command: Command, line: &str) -> Result<Ran> {
     let [out, err] = ["out", "err"].map(|name| trial.dir().join(name));
     command.args(words).stdout(File::create(&out)?);
     let child = command.stderr(File::create(&err)?).spawn()?;
-    Ok(Ran {
-        code: wait_or_kill(child, COMMAND_LIMIT)?.code(),
+    Ok(CommandOutput {
+        code: wait_or_kill(child, COMMAND_TIMEOUT)?.code(),
         out: fs::read_to_string(out)?,
         err: fs::read_to_string(err)?,
     })
@@ -104,7 +104,7 @@ fn secured_node(trial: &Trial, settings: &[&str]) -> Result<Fleet> {
 
 #[test]
 fn changes_and_explanations_are_reported_as_json() {
-    Trial::run("json-reports", LIMIT, |trial| {
+    Trial::run("json-reports", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let (node, action) = (fleet.node(0), "ab".repeat(32));
         let blob =
@@ -121,9 +121,9 @@ fn changes_and_explanations_are_reported_as_json() {
             (format!("whoami {}", node.client), "identity", "anonymous"),
             (format!("import import {}", node.client), "uploaded", "1"),
         ] {
-            let ran = weir(trial, &format!("WEIR_NODE={} {command} --json", node.admin))?;
-            let value = ran.json()?[field].to_string();
-            ensure!(value.contains(expected), "{command}: {ran:?}");
+            let output = weir(trial, &format!("WEIR_NODE={} {command} --json", node.admin))?;
+            let value = output.json()?[field].to_string();
+            ensure!(value.contains(expected), "{command}: {output:?}");
         }
         Ok(())
     });

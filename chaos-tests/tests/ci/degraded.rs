@@ -18,8 +18,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a machine with the configuration that `weir client-config` prints on the first node.
 fn machine(fleet: &Fleet, bst: &BuildStream, name: &str) -> Result<Machine> {
@@ -31,7 +31,7 @@ fn machine(fleet: &Fleet, bst: &BuildStream, name: &str) -> Result<Machine> {
 /// The first node is the only voter and stays the leader, but every upload needs the other node.
 #[test]
 fn a_build_succeeds_without_a_write_quorum_of_volumes() {
-    Trial::run("degraded-no-volumes", LIMIT, |trial| {
+    Trial::run("degraded-no-volumes", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let project = Project::for_trial(trial, SourceKind::Local, 4202)?;
         let options = Options {
@@ -48,7 +48,7 @@ fn a_build_succeeds_without_a_write_quorum_of_volumes() {
 
 #[test]
 fn a_full_cache_fails_no_build_with_the_printed_configuration() {
-    Trial::run("degraded-full", LIMIT, |trial| {
+    Trial::run("degraded-full", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let project = Project::for_trial(trial, SourceKind::Archive, 4203)?;
         let options = Options {
@@ -75,7 +75,7 @@ mod long {
     /// as misses. A build that tries to push gets a warning, and succeeds.
     #[test]
     fn a_build_succeeds_through_the_last_node() {
-        Trial::run("degraded-last-node", LIMIT, |trial| {
+        Trial::run("degraded-last-node", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;
             let project = Project::for_trial(trial, SourceKind::Local, 4201)?;
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
@@ -110,7 +110,7 @@ mod long {
             ensure!(count.is_some_and(|count| count != "0"), "{count:?}");
 
             fleet.start_all(&[1, 2])?;
-            until("the quorum to be back", STEP_LIMIT, || {
+            until("the quorum to be back", STEP_TIMEOUT, || {
                 Ok((fleet.get(0, "/readyz/quorum")?.0 == 200).then_some(()))
             })
         });

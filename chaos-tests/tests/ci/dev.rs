@@ -12,22 +12,22 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Timeout for the pushes of a round.
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 mod long {
     use super::*;
 
     #[test]
     fn buildstream_pushes_and_pulls_with_the_configuration_in_the_banner() {
-        Trial::run("dev-banner", LIMIT, |trial| {
+        Trial::run("dev-banner", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;
             let project = Project::for_trial(trial, SourceKind::Local, 4000)?;
             let mut cluster = DevCluster::start(trial)?;
             let dev = cluster.dev()?;
-            let config = until("the banner", STEP_LIMIT, || {
+            let config = until("the banner", STEP_TIMEOUT, || {
                 let banner = dev.output();
                 let mut paragraphs = banner.split("\n\n").map(str::to_owned);
                 Ok(paragraphs.find(|it| it.starts_with("artifacts:")))
@@ -46,13 +46,13 @@ mod long {
     /// acknowledged push completely.
     #[test]
     fn a_crash_of_all_nodes_at_once_loses_nothing_acknowledged() {
-        Trial::run("dev-crash", LIMIT, |trial| {
+        Trial::run("dev-crash", TIMEOUT, |trial| {
             let mut cluster = DevCluster::start(trial)?;
             for round in 0..3 {
                 let seed = 4001 + round;
                 trial.step(format!("pushing through all nodes, seed {seed}"));
                 let load = Load::push_each_once(cluster.urls(), seed)?;
-                load.reach_pushes(40, STEP_LIMIT)?;
+                load.reach_pushes(40, STEP_TIMEOUT)?;
                 cluster.kill_all()?;
                 let done = load.finish()?;
 

@@ -17,33 +17,33 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(900);
-const STEP_LIMIT: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(900);
+const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Returns the arguments of a command, with the first node as its target.
-fn at_first<'a>(fleet: &'a Fleet, words: &[&'a str]) -> Vec<&'a str> {
+fn with_first_node<'a>(fleet: &'a Fleet, words: &[&'a str]) -> Vec<&'a str> {
     [words, &["--node", &fleet.node(0).admin]].concat()
 }
 
 fn weir(fleet: &Fleet, words: &[&str]) -> Result<String> {
-    fleet.weir(0, &at_first(fleet, words), STEP_LIMIT)
+    fleet.weir(0, &with_first_node(fleet, words), STEP_TIMEOUT)
 }
 
 #[test]
 fn commands_show_requests_and_health_and_report_without_secrets() {
-    Trial::run("looking", LIMIT, |trial| {
+    Trial::run("looking", TIMEOUT, |trial| {
         // This capacity makes the configuration file valid by itself.
         let mut options = Options::plain();
         options.volume.bytes = 100 << 30;
         let mut fleet = Fleet::on_loopback(trial, options)?;
-        let words = at_first(
+        let words = with_first_node(
             &fleet,
             &["tail", "--all", "--method", "Fetch", "-n", "1", "--json"],
         );
         let tail = fleet.begin_weir(0, &words)?;
-        let tail = thread::spawn(|| tail.end(STEP_LIMIT));
+        let tail = thread::spawn(|| tail.end(STEP_TIMEOUT));
         let client = BlockingClient::of(fleet.node(2))?;
-        until("a request to be shown", STEP_LIMIT, || {
+        until("a request to be shown", STEP_TIMEOUT, || {
             client.upload(sample(1, 10))?;
             // The probe comes before the fetch, and `weir tail` must hide it.
             ensure!(client.probe().is_err());
@@ -66,9 +66,10 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
         ensure!(fs::read_to_string(backup)?.contains(&hash));
         for (killed, code) in [(None, 0), (Some(2), 3), (Some(1), 4)] {
             fleet.kill_all(killed.as_slice())?;
-            until(format!("exit code {code}"), STEP_LIMIT, || {
-                let check = fleet.begin_weir(0, &at_first(&fleet, &["status", "--check"]))?;
-                Ok((check.end(STEP_LIMIT)?.0.code() == Some(code)).then_some(()))
+            until(format!("exit code {code}"), STEP_TIMEOUT, || {
+                let check =
+                    fleet.begin_weir(0, &with_first_node(&fleet, &["status", "--check"]))?;
+                Ok((check.end(STEP_TIMEOUT)?.0.code() == Some(code)).then_some(()))
             })?;
         }
 
@@ -101,12 +102,12 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
         ensure!(!report.contains(&hash));
 
         let pages = trial.dir().join("man");
-        fleet.weir(0, &["man", &pages.to_string_lossy()], STEP_LIMIT)?;
+        fleet.weir(0, &["man", &pages.to_string_lossy()], STEP_TIMEOUT)?;
         ensure!(fs::read_to_string(pages.join("weir-node-drain.1"))?.contains("cancel"));
         for shell in ["bash", "zsh", "fish"] {
             ensure!(
                 fleet
-                    .weir(0, &["completions", shell], STEP_LIMIT)?
+                    .weir(0, &["completions", shell], STEP_TIMEOUT)?
                     .contains("slower")
             );
         }

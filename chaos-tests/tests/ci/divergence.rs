@@ -18,10 +18,10 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn settled(trial: &Trial, options: Options) -> Result<Fleet> {
+fn start_settled(trial: &Trial, options: Options) -> Result<Fleet> {
     let mut fleet = Fleet::on_loopback(trial, options)?;
     fleet.wait_settled()?;
     Ok(fleet)
@@ -30,7 +30,7 @@ fn settled(trial: &Trial, options: Options) -> Result<Fleet> {
 /// Pushes a ref through a node, and waits for a leader if necessary.
 fn push(fleet: &Fleet, number: usize, uri: &str) -> Result<()> {
     let client = BlockingClient::of(fleet.node(number))?;
-    until(format!("a push of {uri}"), STEP_LIMIT, || {
+    until(format!("a push of {uri}"), STEP_TIMEOUT, || {
         let digest = client.upload(uri.to_owned().into());
         Ok(digest.and_then(|digest| client.push(uri, digest)).ok())
     })
@@ -38,13 +38,13 @@ fn push(fleet: &Fleet, number: usize, uri: &str) -> Result<()> {
 
 fn wait_found(fleet: &Fleet, number: usize, uri: &str) -> Result<()> {
     let client = BlockingClient::of(fleet.node(number))?;
-    until(format!("{uri} through node {number}"), STEP_LIMIT, || {
+    until(format!("{uri} through node {number}"), STEP_TIMEOUT, || {
         Ok(client.fetch(uri).ok().map(drop))
     })
 }
 
 fn wait_log(fleet: &Fleet, number: usize, text: &str) -> Result<()> {
-    until(format!("{text:?} in the log"), STEP_LIMIT, || {
+    until(format!("{text:?} in the log"), STEP_TIMEOUT, || {
         let log = fs::read_to_string(fleet.node(number).log())?;
         Ok(log.contains(text).then_some(()))
     })
@@ -65,12 +65,12 @@ fn restore(fleet: &Fleet, number: usize, from: &Path) -> Result<()> {
 
 #[test]
 fn a_single_node_without_its_raft_directory_says_what_to_do() {
-    Trial::run("divergence-single", LIMIT, |trial| {
+    Trial::run("divergence-single", TIMEOUT, |trial| {
         let options = Options {
             nodes: 1,
             ..Options::plain()
         };
-        let mut fleet = settled(trial, options)?;
+        let mut fleet = start_settled(trial, options)?;
         push(&fleet, 0, "urn:kept")?;
         fleet.stop(0)?;
         fs::remove_dir_all(fleet.node(0).data().join("raft"))?;
@@ -80,12 +80,12 @@ fn a_single_node_without_its_raft_directory_says_what_to_do() {
 
 #[test]
 fn the_original_of_a_cloned_volume_exits_and_says_why() {
-    Trial::run("divergence-clone", LIMIT, |trial| {
-        let mut fleet = settled(trial, Options::plain())?;
+    Trial::run("divergence-clone", TIMEOUT, |trial| {
+        let mut fleet = start_settled(trial, Options::plain())?;
         let original = (fleet.wait_leader()? + 1) % 3;
         let clone = fleet.make()?;
         // The leader rejects a copy that is missing an entry, such as one from a retention pass.
-        until("the clone to take over", STEP_LIMIT, || {
+        until("the clone to take over", STEP_TIMEOUT, || {
             if fleet.has_ended(clone)? {
                 let data = fleet.node(clone).data();
                 let _ = fs::remove_dir_all(&data);
@@ -100,16 +100,16 @@ fn the_original_of_a_cloned_volume_exits_and_says_why() {
 }
 
 #[test]
-fn a_node_whose_clock_is_a_year_ahead_ends_no_pin() {
-    if let Err(why) = clock::available() {
-        return skip(&why);
+fn a_node_whose_clock_is_a_year_ahead_does_not_expire_a_pin() {
+    if let Err(reason) = clock::available() {
+        return skip(&reason);
     }
-    Trial::run("divergence-clock", LIMIT, |trial| {
+    Trial::run("divergence-clock", TIMEOUT, |trial| {
         let options = Options {
             clocks: true,
             ..Options::plain()
         };
-        let fleet = settled(trial, options)?;
+        let fleet = start_settled(trial, options)?;
         let uri = "urn:release";
         push(&fleet, 0, uri)?;
         ask(&fleet, 0, &["ref", "pin", uri, "--until", "90d"])?;
@@ -130,8 +130,8 @@ mod long {
 
     #[test]
     fn a_node_restored_from_a_newer_snapshot_reloads_refs_and_access_rules_from_the_leader() {
-        Trial::run("divergence-snapshots", LIMIT, |trial| {
-            let mut fleet = settled(trial, Options::plain())?;
+        Trial::run("divergence-snapshots", TIMEOUT, |trial| {
+            let mut fleet = start_settled(trial, Options::plain())?;
             let saved = |number: usize| trial.dir().join(format!("snapshot-{number}"));
             push(&fleet, 0, "urn:before")?;
             for number in 0..2 {
@@ -167,7 +167,7 @@ mod long {
             fleet.kill(0);
             fleet.stop(2)?;
             fleet.start_all(&[2])?;
-            until("a change without the first node", STEP_LIMIT, || {
+            until("a change without the first node", STEP_TIMEOUT, || {
                 Ok(ask(&fleet, 2, &["settings", "set", "lease=7h"]).ok())
             })?;
             Ok(())
@@ -175,9 +175,9 @@ mod long {
     }
 
     #[test]
-    fn a_founder_without_its_raft_directory_neither_votes_nor_founds_until_it_has_caught_up() {
-        Trial::run("divergence-deleted", LIMIT, |trial| {
-            let mut fleet = settled(trial, Options::plain())?;
+    fn a_founder_without_its_raft_directory_neither_votes_nor_bootstraps_until_it_has_caught_up() {
+        Trial::run("divergence-deleted", TIMEOUT, |trial| {
+            let mut fleet = start_settled(trial, Options::plain())?;
             fleet.stop(2)?;
             push(&fleet, 0, "urn:acknowledged")?;
             fleet.stop_all(&[0, 1])?;
@@ -201,9 +201,9 @@ mod long {
     }
 
     #[test]
-    fn a_refused_copy_does_not_vote_at_its_next_start() {
-        Trial::run("divergence-refused", LIMIT, |trial| {
-            let mut fleet = settled(trial, Options::plain())?;
+    fn a_rejected_copy_does_not_vote_at_its_next_start() {
+        Trial::run("divergence-refused", TIMEOUT, |trial| {
+            let mut fleet = start_settled(trial, Options::plain())?;
             let leader = fleet.wait_leader()?;
             let (victim, behind) = ((leader + 1) % 3, (leader + 2) % 3);
             let saved = trial.dir().join("snapshot");

@@ -113,7 +113,7 @@ fn cache_and_heal(trial: &Trial, mode: &str) -> Result<()> {
 }
 
 #[test]
-fn a_pin_by_element_leaves_the_weak_key_moving() {
+fn a_pin_by_element_does_not_pin_the_weak_key() {
     Trial::run("bst2-weak-key", TIMEOUT, |trial| {
         let site = Site::start(trial)?;
         let (project, runner) = (&site.project, site.machine("runner")?);

@@ -12,10 +12,10 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn three() -> Options {
+fn three_nodes() -> Options {
     Options {
         nodes: 3,
         ..Options::default()
@@ -24,13 +24,13 @@ fn three() -> Options {
 
 /// A node keeps serving when its clock jumps by days, and its log shows the new time.
 #[test]
-fn clocks_step_under_a_running_node() {
+fn a_running_node_sees_a_clock_step() {
     let options = Options {
         nodes: 1,
         clocks: true,
         ..Options::default()
     };
-    in_a_testbed("fleet-clock", LIMIT, options, |fleet| {
+    in_a_testbed("fleet-clock", TIMEOUT, options, |fleet| {
         let day = 24 * 3600;
         // Every line of the node's log begins with the date according to its clock.
         let year = |fleet: &Fleet| -> Result<String> {
@@ -56,7 +56,7 @@ mod long {
 
     #[test]
     fn a_fleet_survives_kill_pause_cut_and_partition() {
-        in_a_testbed("fleet", LIMIT, three(), |fleet| {
+        in_a_testbed("fleet", TIMEOUT, three_nodes(), |fleet| {
             let usage = fleet.usage(0)?;
             ensure!(usage.rss_bytes > 1 << 20 && usage.files > 5, "{usage:?}");
             let leader = fleet.wait_leader()?;
@@ -77,7 +77,7 @@ mod long {
                 .testbed()?
                 .switch()
                 .lay("alone", cuts.map(|pair| (pair, Link::CUT)));
-            until("a leader on the other side", STEP_LIMIT, || {
+            until("a leader on the other side", STEP_TIMEOUT, || {
                 let other = (third + 1) % 3;
                 let status = fleet.status(other)?;
                 let leader = status["leader"].as_str().unwrap_or("none").to_owned();

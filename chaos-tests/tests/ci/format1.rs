@@ -27,8 +27,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(300);
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Environment variable with the path of a `weir` built from 7b22a1f. If it is set, that program
 /// writes any missing archives.
@@ -39,7 +39,7 @@ const ELEMENT: &str = "src.bst";
 
 #[test]
 fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
-    Trial::run("format-1-node", LIMIT, |trial| {
+    Trial::run("format-1-node", TIMEOUT, |trial| {
         let release = Artifact::new(trial)?;
         let archive = archive("single");
         if let Some(old) = writer(&archive) {
@@ -51,7 +51,7 @@ fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
         let data = fleet.node(node).data();
         unpack(trial, &archive, &data)?;
         let fsck = ["fsck", &data.to_string_lossy()].map(str::to_owned);
-        fleet.weir_refused(node, &fsck, "migrates it", COMMAND_LIMIT)?;
+        fleet.weir_refused(node, &fsck, "migrates it", COMMAND_TIMEOUT)?;
 
         let log = fleet.node(node).log();
         for phase in [
@@ -63,7 +63,7 @@ fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
         ] {
             let before = fs::read(&log).unwrap_or_default().len();
             fleet.start_node(node)?;
-            until(phase, COMMAND_LIMIT, || {
+            until(phase, COMMAND_TIMEOUT, || {
                 fleet.insist_running(node)?;
                 let logged = fs::read(&log)?;
                 let logged = String::from_utf8_lossy(&logged[before..]);
@@ -81,14 +81,14 @@ fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
             "the old files were not removed"
         );
         fleet.stop(node)?;
-        fleet.weir(node, &fsck, COMMAND_LIMIT).map(drop)
+        fleet.weir(node, &fsck, COMMAND_TIMEOUT).map(drop)
     });
 }
 
 /// This test needs a testbed, because the nodes must have the addresses stored in the archives.
 #[test]
 fn a_cluster_is_migrated_whose_nodes_stopped_at_different_positions() {
-    Trial::run("format-1-cluster", LIMIT, |trial| {
+    Trial::run("format-1-cluster", TIMEOUT, |trial| {
         let release = Artifact::new(trial)?;
         let archives = ["n1", "n2", "n3"].map(archive);
         if let Some(old) = writer(&archives[0]) {
@@ -194,11 +194,11 @@ impl Artifact {
     }
 
     fn pin_and_pull(&self, fleet: &Fleet, node: usize) -> Result<()> {
-        until("`weir finalize`", COMMAND_LIMIT, || {
+        until("`weir finalize`", COMMAND_TIMEOUT, || {
             Ok(ask(fleet, node, &["finalize"]).ok())
         })?;
-        let said = ask(fleet, node, &["ref", "pin", "--element", ELEMENT])?;
-        ensure!(said.contains("pinned"), "{said}");
+        let printed = ask(fleet, node, &["ref", "pin", "--element", ELEMENT])?;
+        ensure!(printed.contains("pinned"), "{printed}");
         let machine = self.machine(fleet, node, "puller")?;
         machine.pull(&self.project, ELEMENT, Deps::None)?;
         let expected = tree::read(&self.project.dir.join("files"))?;
@@ -217,7 +217,7 @@ fn fill(fleet: &Fleet, life: &str) -> Result<()> {
 /// Fails unless a node has everything in the archives and accepts a push.
 fn check(fleet: &Fleet, node: usize) -> Result<()> {
     let client = BlockingClient::of(fleet.node(node))?;
-    until("the node to accept pushes", COMMAND_LIMIT, || {
+    until("the node to accept pushes", COMMAND_TIMEOUT, || {
         let blob = client.upload(content("new", 100));
         Ok(blob.and_then(|blob| client.push("urn:new", blob)).ok())
     })?;
@@ -276,7 +276,7 @@ fn write_cluster(
         fleet.join(node)?;
         fleet.start_all(&[node])?;
     }
-    until("three voters", COMMAND_LIMIT, || {
+    until("three voters", COMMAND_TIMEOUT, || {
         Ok((fleet.voters()?.len() == 3).then_some(()))
     })?;
     fleet.wait_status(0, "the handoff to end", |status| {

@@ -30,7 +30,7 @@ fn check(history: &str) {
 /// Version 1.2.0 fails the seeds 1, 2 and 4: it pins a failed build, or lets one replace a success.
 /// Seed 3 has merge requests.
 #[test]
-fn generated_histories_keep_every_promise() {
+fn generated_histories_satisfy_every_guarantee() {
     std::thread::scope(|scope| {
         for seed in [1, 2, 3, 4] {
             let test = std::thread::Builder::new().name(format!("history of seed {seed}"));
@@ -53,7 +53,7 @@ fn merge_requests_hide_no_build_of_main_and_are_not_pinned() {
 }
 
 #[test]
-fn a_full_cache_with_a_node_down_evicts_and_takes_pushes() {
+fn a_full_cache_with_a_node_down_evicts_and_accepts_pushes() {
     check("nodes 3, grace long: release a, kill 2, fill, release e, fill, release b");
 }
 
@@ -111,7 +111,7 @@ fn a_corrected_clock_hides_no_backup_and_buildstream_pulls_from_it() {
 }
 
 #[test]
-fn a_release_that_was_unpinned_comes_back_within_the_grace_period() {
+fn an_unpinned_release_can_be_restored_within_the_grace_period() {
     check(
         "nodes 1, grace long: archive, release d, sync, unpin d, sync, release a, sync, release b, \
          sync, release c, sync, rebuild, bring-back d",
@@ -119,7 +119,7 @@ fn a_release_that_was_unpinned_comes_back_within_the_grace_period() {
 }
 
 #[test]
-fn a_truncated_pack_costs_only_the_release_at_its_end() {
+fn a_truncated_pack_loses_only_the_release_at_its_end() {
     let history = "nodes 1, grace short: release a, release b, release c, archive, sync, \
                    truncate a.txt, rebuild, check, take-over, repair, collect";
     assert_passes(history.parse().unwrap(), |played| {

@@ -15,10 +15,10 @@ use weir_chaos_tests::{
     workloads::load::{Load, LoadResult},
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Timeout for the pushes of a load to be acknowledged. Only a hang reaches it.
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of pushes in each round.
 const PUSHES: usize = 15;
@@ -37,12 +37,12 @@ fn push(trial: &Trial, fleet: &Fleet, through: &[usize], seed: u64) -> Result<Lo
         .iter()
         .map(|number| fleet.node(*number).client.clone());
     let load = Load::push_each_once(urls.collect(), seed)?;
-    load.reach_pushes(PUSHES, STEP_LIMIT)?;
+    load.reach_pushes(PUSHES, STEP_TIMEOUT)?;
     load.finish()
 }
 
 /// Fails unless each of these nodes serves everything that each load pushed.
-fn confirm(fleet: &Fleet, nodes: &[usize], loads: &[&LoadResult]) -> Result<()> {
+fn ensure_served(fleet: &Fleet, nodes: &[usize], loads: &[&LoadResult]) -> Result<()> {
     for number in nodes {
         for done in loads {
             promises::check(done, &fleet.node(*number).client)?;
@@ -56,8 +56,8 @@ mod long {
 
     /// A second `init` or `join` never changes an existing node.
     #[test]
-    fn a_directory_is_made_a_node_once() {
-        Trial::run("identity-twice", LIMIT, |trial| {
+    fn init_and_join_reject_the_directory_of_an_existing_node() {
+        Trial::run("identity-twice", TIMEOUT, |trial| {
             let mut fleet = three_nodes(trial)?;
             let done = push(trial, &fleet, &[0, 1, 2], 6001)?;
             let identity = fleet.node(1).data().join("node.json");
@@ -66,24 +66,24 @@ mod long {
             let serve = fleet.with_config("serve", 1);
             let mut join = fleet.with_config("join", 1);
             join.extend(["--node".into(), fleet.node(0).admin.clone()]);
-            let refused = |fleet: &Fleet, words: &[String], why| {
-                fleet.weir_refused(1, words, why, STEP_LIMIT)
+            let ensure_rejected = |fleet: &Fleet, words: &[String], reason| {
+                fleet.weir_refused(1, words, reason, STEP_TIMEOUT)
             };
-            refused(&fleet, &init, "already holds node")?;
-            refused(&fleet, &serve, "in use by another process")?;
+            ensure_rejected(&fleet, &init, "already holds node")?;
+            ensure_rejected(&fleet, &serve, "in use by another process")?;
             fleet.kill(1);
-            refused(&fleet, &init, "start it with `weir serve`")?;
-            refused(&fleet, &join, "already holds node")?;
+            ensure_rejected(&fleet, &init, "start it with `weir serve`")?;
+            ensure_rejected(&fleet, &join, "already holds node")?;
             ensure!(fs::read(&identity)? == before, "the identity was changed");
             fleet.start_all(&[1])?;
-            confirm(&fleet, &[0, 1, 2], &[&done])
+            ensure_served(&fleet, &[0, 1, 2], &[&done])
         });
     }
 
     /// A node that was removed while it was down reports the removal at its next start.
     #[test]
-    fn a_removed_node_does_not_come_back() {
-        Trial::run("identity-removed", LIMIT, |trial| {
+    fn a_removed_node_can_return_only_as_a_new_node() {
+        Trial::run("identity-removed", TIMEOUT, |trial| {
             let mut fleet = three_nodes(trial)?;
             let before = push(trial, &fleet, &[0, 1, 2], 6002)?;
             fleet.kill(2);
@@ -96,21 +96,21 @@ mod long {
             let status = fleet.status(0)?;
             ensure!(row(&status, "n3").is_null(), "n3 is back: {status}");
             fleet.wait_settled()?;
-            confirm(&fleet, &[0, 1], &[&before, &after])?;
+            ensure_served(&fleet, &[0, 1], &[&before, &after])?;
             // The same machine can join as a new node.
             fleet.erase(2)?;
             fleet.join(2)?;
             fleet.start_all(&[2])?;
             fleet.wait_settled()?;
-            confirm(&fleet, &[2], &[&before, &after])
+            ensure_served(&fleet, &[2], &[&before, &after])
         });
     }
 
     /// A voter that has forgotten its votes and log entries could elect a leader that is missing
     /// acknowledged refs.
     #[test]
-    fn a_rolled_back_voter_is_refused_and_does_no_harm() {
-        Trial::run("identity-rollback", LIMIT, |trial| {
+    fn a_rolled_back_voter_is_rejected_and_no_push_is_lost() {
+        Trial::run("identity-rollback", TIMEOUT, |trial| {
             let mut fleet = three_nodes(trial)?;
             let first = push(trial, &fleet, &[0, 1, 2], 6004)?;
             let victim = 0;
@@ -125,31 +125,31 @@ mod long {
             fs::rename(&data, &new)?;
             fs::rename(&old, &data)?;
 
-            let said = fleet.start_refused(victim)?;
-            says(&said, "is an older copy")?;
-            says(&said, "weir join")?;
+            let printed = fleet.start_refused(victim)?;
+            says(&printed, "is an older copy")?;
+            says(&printed, "weir join")?;
             // The copy is also rejected when only one other node runs, with which it could form a
             // majority.
             fleet.kill(1);
             says(&fleet.start_refused(victim)?, "is an older copy")?;
             fleet.start_all(&[1])?;
             let third = push(trial, &fleet, &[1, 2], 6006)?;
-            confirm(&fleet, &[1, 2], &[&first, &second, &third])?;
+            ensure_served(&fleet, &[1, 2], &[&first, &second, &third])?;
 
             // With its current data directory back, the node works again.
             fs::rename(&data, &old)?;
             fs::rename(&new, &data)?;
             fleet.start_all(&[victim])?;
             fleet.wait_settled()?;
-            confirm(&fleet, &[0, 1, 2], &[&first, &second, &third])
+            ensure_served(&fleet, &[0, 1, 2], &[&first, &second, &third])
         });
     }
 
     /// Two clusters have nodes with the same names, and one node of each takes the address of its
     /// counterpart.
     #[test]
-    fn clusters_that_meet_at_swapped_addresses_stay_apart() {
-        Trial::run("identity-swap", LIMIT, |trial| {
+    fn clusters_with_swapped_node_addresses_do_not_merge() {
+        Trial::run("identity-swap", TIMEOUT, |trial| {
             let mut one = three_nodes(trial)?;
             let other = Options {
                 folder: "other",
@@ -166,7 +166,7 @@ mod long {
             let ours_later = push(trial, &one, &[0, 1], 6009)?;
             until(
                 "n3 to be down although another node has its address",
-                STEP_LIMIT,
+                STEP_TIMEOUT,
                 || {
                     let status = one.status(0);
                     let is_down = status.is_ok_and(|status| row(&status, "n3")["state"] == "down");
@@ -178,8 +178,8 @@ mod long {
             one.start_all(&[2])?;
             one.wait_settled()?;
             let theirs_later = push(trial, &two, &[0, 1, 2], 6010)?;
-            confirm(&one, &[0, 1, 2], &[&ours, &ours_later])?;
-            confirm(&two, &[0, 1, 2], &[&theirs, &theirs_later])?;
+            ensure_served(&one, &[0, 1, 2], &[&ours, &ours_later])?;
+            ensure_served(&two, &[0, 1, 2], &[&theirs, &theirs_later])?;
             for index in 0..3 {
                 for done in [&ours, &ours_later] {
                     promises::check_absent(done, &two.node(index).client)?;

@@ -33,8 +33,8 @@ use weir_proto::buildstream::v2::{
 };
 
 /// Timeout that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(120);
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(120);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the path of a blob in the layout of buildbox-casd.
 fn object(dir: &Path, digest: Digest) -> PathBuf {
@@ -58,13 +58,13 @@ fn put(dir: &Path, data: &[u8]) -> Result<Digest> {
 fn import(fleet: &Fleet, dir: &Path, flags: &[&str]) -> Result<(Option<i32>, String)> {
     let words = ["import", &dir.display().to_string(), &fleet.node(0).client];
     let begun = fleet.begin_weir(0, &[&words, flags].concat())?;
-    let (status, printed) = begun.end(COMMAND_LIMIT)?;
+    let (status, printed) = begun.end(COMMAND_TIMEOUT)?;
     Ok((status.code(), printed))
 }
 
 #[test]
-fn everything_of_another_server_is_taken_over() {
-    Trial::run("import", LIMIT, |trial| {
+fn blobs_and_refs_of_other_cache_servers_are_imported() {
+    Trial::run("import", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let dir = trial.dir().join("other");
         let sizes = (1..600)
@@ -102,7 +102,7 @@ fn everything_of_another_server_is_taken_over() {
         let url = &fleet.node(0).client;
         let words = ["import", &dir.display().to_string(), url];
         let count = names.len() + 4;
-        let said = fleet.weir(0, &words, COMMAND_LIMIT)?;
+        let said = fleet.weir(0, &words, COMMAND_TIMEOUT)?;
         for expected in [
             format!("{count} blobs"),
             format!(" {} (", count - 3),
@@ -111,7 +111,7 @@ fn everything_of_another_server_is_taken_over() {
         ] {
             ensure!(said.contains(&expected), "no {expected:?} in {said}");
         }
-        let again = fleet.weir(0, &words, COMMAND_LIMIT)?;
+        let again = fleet.weir(0, &words, COMMAND_TIMEOUT)?;
         ensure!(again.contains(", 0 (0 B) uploaded"), "{again}");
 
         let client = BlockingClient::of(fleet.node(0))?;

@@ -22,8 +22,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 const NIGHTS: usize = 10;
 
@@ -62,7 +62,7 @@ mod long {
 
     #[test]
     fn ten_images_fit_where_two_would_and_survive_a_lost_volume_and_a_drain() {
-        Trial::run("nightly-images", LIMIT, |trial| {
+        Trial::run("nightly-images", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;
             let images = images();
             ensure!(3 * images[0].1.len() as u64 > CAPACITY_MIB << 20);
@@ -135,7 +135,7 @@ mod long {
             fleet.start_all(&[0])?;
 
             trial.step("other builds displace all but the release");
-            until("a retention pass", STEP_LIMIT, || {
+            until("a retention pass", STEP_TIMEOUT, || {
                 Ok((fleet.status(0)?["retention_pass_pending"] == false).then_some(()))
             })?;
             // Blobs that were read get a second chance, so the volumes have to fill twice. The

@@ -20,8 +20,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The page of the manual with the rules for a CI service, and the key-value space of its public
 /// project.
@@ -82,7 +82,7 @@ fn job(trial: &Trial, variables: &[(&str, String)], words: &[&str]) -> Result<Co
 
 #[test]
 fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
-    Trial::run("rights-gitlab", LIMIT, |trial| {
+    Trial::run("rights-gitlab", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let main = "project_path:infra/os:ref_type:branch:ref:main";
         let issuer = follow_recipe(trial, &fleet, &GITLAB, main)?;
@@ -95,14 +95,14 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
         let rotated = token()?;
         // The new key works immediately, unless the first request came before the node's first key
         // fetch.
-        until("the new key", STEP_LIMIT, || {
+        until("the new key", STEP_TIMEOUT, || {
             Ok((put_and_get(&fleet, &rotated)? == [200, 200]).then_some(()))
         })?;
         issuer.state.lock().is_down = true;
         fleet.stop(0)?;
         fleet.start_all(&[0])?;
         ensure!(put_and_get(&fleet, &rotated)? == [200, 200]);
-        until("the outage in the status", STEP_LIMIT, || {
+        until("the outage in the status", STEP_TIMEOUT, || {
             let status = ask(&fleet, 0, &["status"])?;
             Ok(status
                 .contains("last known keys: cannot fetch")
@@ -123,26 +123,29 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
         }
         issuer.state.lock().subject = "größe".into();
         let words = ["whoami", &fleet.node(0).client, "--token", &token()?];
-        let said = fleet.weir(0, &words, STEP_LIMIT)?;
-        ensure!(said.contains("token:gitlab:gr\\u00f6\\u00dfe"), "{said}");
+        let printed = fleet.weir(0, &words, STEP_TIMEOUT)?;
+        ensure!(
+            printed.contains("token:gitlab:gr\\u00f6\\u00dfe"),
+            "{printed}"
+        );
         issuer.state.lock().subject = main.into();
         issuer.state.lock().lifetimes = vec![-120];
         ensure!(put_and_get(&fleet, &token()?)? == [401, 200]);
 
         let (rules, file) = (ask(&fleet, 0, &["access"])?, trial.dir().join("typo.toml"));
         fs::write(&file, rules.replace("/keys", "/kyes"))?;
-        let said = ask(&fleet, 0, &["access", "set", &file.to_string_lossy()])?;
+        let printed = ask(&fleet, 0, &["access", "set", &file.to_string_lossy()])?;
         ensure!(
-            said.contains("warning: jwt \"gitlab\": cannot fetch keys from"),
-            "{said}"
+            printed.contains("warning: jwt \"gitlab\": cannot fetch keys from"),
+            "{printed}"
         );
         fleet.check_logs(&rotated)
     });
 }
 
 #[test]
-fn a_github_job_gets_tokens_for_as_long_as_it_runs() {
-    Trial::run("rights-github", LIMIT, |trial| {
+fn the_token_of_a_github_job_is_renewed_while_the_job_runs() {
+    Trial::run("rights-github", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let issuer = follow_recipe(
             trial,
@@ -157,15 +160,15 @@ fn a_github_job_gets_tokens_for_as_long_as_it_runs() {
         issuer.state.lock().claims = claims("push");
         let (variables, log) = (issuer.job_variables(), trial.dir().join("job.log"));
         let get = |variables: &[(&str, String)]| -> Result<Value> {
-            let said = process::run(
+            let printed = process::run(
                 trial,
                 "get",
                 job(trial, variables, &["get"])?,
                 &log,
-                STEP_LIMIT,
+                STEP_TIMEOUT,
             )?;
             Ok(serde_json::from_str(
-                said.lines().last().unwrap_or_default(),
+                printed.lines().last().unwrap_or_default(),
             )?)
         };
         let response = get(&variables)?;
@@ -192,7 +195,7 @@ fn a_github_job_gets_tokens_for_as_long_as_it_runs() {
         let words = ["token", "--write", "new/token", "--", "sh", "-c", build];
         let mut build = Process::spawn(trial, "job", job(trial, &variables, &words)?, &log)?;
         ensure!(
-            build.wait(STEP_LIMIT)?.code() == Some(7),
+            build.wait(STEP_TIMEOUT)?.code() == Some(7),
             "{}",
             build.tail()
         );
@@ -201,7 +204,7 @@ fn a_github_job_gets_tokens_for_as_long_as_it_runs() {
 
         let log = trial.dir().join("fork.log");
         let mut fork = Process::spawn(trial, "job", job(trial, &variables[2..], &words)?, &log)?;
-        ensure!(!fork.wait(STEP_LIMIT)?.success() && fork.output().contains("id-token: write"));
+        ensure!(!fork.wait(STEP_TIMEOUT)?.success() && fork.output().contains("id-token: write"));
         Ok(())
     });
 }

@@ -15,25 +15,25 @@ use weir_chaos_tests::{
 };
 
 /// Timeout that only a hang reaches. It includes the installation of the tool.
-const LIMIT: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_secs(900);
 
 #[test]
 fn buildstream_pulls_and_pushes() {
-    Trial::run("printed-bst", LIMIT, |trial| {
+    Trial::run("printed-bst", TIMEOUT, |trial| {
         check_reader_and_writer(trial, &Tool::buildstream(trial)?)
     });
 }
 
 #[test]
 fn ccache_pulls_and_pushes_in_plain_text() {
-    Trial::run("printed-ccache", LIMIT, |trial| {
+    Trial::run("printed-ccache", TIMEOUT, |trial| {
         check_reader_and_writer(trial, &Tool::ccache()?)
     });
 }
 
 #[test]
 fn ccache_compiles_without_a_cache_that_has_tls() {
-    Trial::run("printed-ccache-tls", LIMIT, |trial| {
+    Trial::run("printed-ccache-tls", TIMEOUT, |trial| {
         check_unsupported_tls(trial, &Tool::ccache()?)
     });
 }
@@ -43,7 +43,7 @@ mod long {
 
     #[test]
     fn bazel_9_pulls_and_pushes() {
-        Trial::run("printed-bazel-9", LIMIT, |trial| {
+        Trial::run("printed-bazel-9", TIMEOUT, |trial| {
             check_reader_and_writer(trial, &Tool::bazel(trial, Version::Nine)?)
         });
     }

@@ -15,36 +15,36 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
-    Trial::run("purge-restart", LIMIT, |trial| {
+    Trial::run("purge-restart", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let secret = sample(1, 500);
         let digest = BlockingClient::of(fleet.node(0))?.upload(secret.clone())?;
-        let said = ask(&fleet, 1, &["blob", "purge", &digest.hex(), "--yes"])?;
-        ensure!(said.matches(": erased").count() == 3, "{said}");
+        let printed = ask(&fleet, 1, &["blob", "purge", &digest.hex(), "--yes"])?;
+        ensure!(printed.matches(": erased").count() == 3, "{printed}");
 
         fleet.kill_all(&[0, 1, 2])?;
         fleet.start_node(0)?;
         let client = BlockingClient::of(fleet.node(0))?;
         // Any other upload fails without a write quorum.
-        until("an upload that is discarded", STEP_LIMIT, || {
+        until("an upload that is discarded", STEP_TIMEOUT, || {
             Ok(client.upload(secret.clone()).ok())
         })?;
         ensure!(client.read(digest).is_err());
-        let said = ask(&fleet, 0, &["blob", "purges"])?;
+        let printed = ask(&fleet, 0, &["blob", "purges"])?;
         ensure!(
-            said.contains(&digest.hex()) && said.contains("no majority"),
-            "{said}"
+            printed.contains(&digest.hex()) && printed.contains("no majority"),
+            "{printed}"
         );
 
         fleet.start_all(&[1, 2])?;
         fleet.wait_leader()?;
         ask(&fleet, 0, &["blob", "unpurge", &digest.to_string()])?;
-        until("an upload that is stored", STEP_LIMIT, || {
+        until("an upload that is stored", STEP_TIMEOUT, || {
             let stored = client.upload(secret.clone()).ok();
             Ok(stored.and_then(|digest| client.read(digest).ok()))
         })?;
@@ -56,11 +56,11 @@ fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
         fleet.wait_other_leader(2)?;
         let (blob, admin) = (digest.hex(), fleet.node(0).admin.clone());
         let _purge = fleet.begin_weir(0, &["blob", "purge", &blob, "--yes", "--node", &admin])?;
-        until("the pending purge in the status", STEP_LIMIT, || {
+        until("the pending purge in the status", STEP_TIMEOUT, || {
             Ok(is_pending(&fleet)?.then_some(()))
         })?;
         fleet.start_node(2)?;
-        until("the purge to finish", STEP_LIMIT, || {
+        until("the purge to finish", STEP_TIMEOUT, || {
             Ok((!is_pending(&fleet)?).then_some(()))
         })
     });

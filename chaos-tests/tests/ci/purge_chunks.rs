@@ -25,8 +25,8 @@ use weir_proto::reapi::{
     self, SplitBlobRequest, content_addressable_storage_client::ContentAddressableStorageClient,
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the options of a cluster that chunks every blob above 1 MiB.
 fn chunking_options() -> Options {
@@ -39,7 +39,7 @@ fn chunking_options() -> Options {
 
 fn upload(fleet: &Fleet, node: usize, blob: &Bytes) -> Result<()> {
     single_threaded()?.block_on(async {
-        let connection = Connection::at(0, &fleet.node(node).client, STEP_LIMIT)?;
+        let connection = Connection::at(0, &fleet.node(node).client, STEP_TIMEOUT)?;
         let name = upload_name(Digest::of(blob), 1);
         Ok(connection.write(&name, blob.clone(), 0).await?)
     })
@@ -47,7 +47,7 @@ fn upload(fleet: &Fleet, node: usize, blob: &Bytes) -> Result<()> {
 
 fn is_readable(fleet: &Fleet, node: usize, blob: &Bytes) -> Result<bool> {
     single_threaded()?.block_on(async {
-        let connection = Connection::at(0, &fleet.node(node).client, STEP_LIMIT)?;
+        let connection = Connection::at(0, &fleet.node(node).client, STEP_TIMEOUT)?;
         let read = connection.read(Digest::of(blob), 0, 0).await;
         Ok(read.is_ok_and(|read| read == blob[..]))
     })
@@ -65,7 +65,7 @@ fn chunks_of(fleet: &Fleet, blob: &Bytes) -> Result<Option<(u64, u64)>> {
 
 #[test]
 fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
-    Trial::run("purge-chunks", LIMIT, |trial| {
+    Trial::run("purge-chunks", TIMEOUT, |trial| {
         let mut options = chunking_options();
         options.settings.push("store.segment_bytes=1048576".into());
         let mut fleet = Fleet::on_loopback(trial, options)?;
@@ -81,7 +81,7 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
         upload(&fleet, 0, &release)?;
         upload(&fleet, 0, &leaky)?;
         for data in &data {
-            until("the secret on each disk", STEP_LIMIT, || {
+            until("the secret on each disk", STEP_TIMEOUT, || {
                 Ok(is_on_disk(data, &secret)?.then_some(()))
             })?;
         }
@@ -93,11 +93,11 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
         ensure!(erased > 0 && shared > 0, "{erased} erased, {shared} shared");
         let (hash, admin) = (Digest::of(&leaky).hex(), fleet.node(0).admin.clone());
         let purge = ["blob", "purge", &hash, "--yes", "--node", &admin];
-        let (status, said) = fleet.begin_weir(0, &purge)?.end(STEP_LIMIT)?;
-        ensure!(status.code() == Some(3), "{status}: {said}");
-        says(&said, &format!("{}: pending", fleet.node(2).name))?;
+        let (status, printed) = fleet.begin_weir(0, &purge)?.end(STEP_TIMEOUT)?;
+        ensure!(status.code() == Some(3), "{status}: {printed}");
+        says(&printed, &format!("{}: pending", fleet.node(2).name))?;
         says(
-            &said,
+            &printed,
             &format!("shared with {}", Digest::of(&release).hex()),
         )?;
         ensure!(!is_on_disk(&data[0], &secret)? && !is_on_disk(&data[1], &secret)?);
@@ -113,9 +113,9 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
         fleet.kill(1);
         fleet.start_all(&[1, 2])?;
         fleet.wait_leader()?;
-        until("the erasure on all nodes", STEP_LIMIT, || {
-            let said = ask(&fleet, 0, &["blob", "purges"])?;
-            Ok(said.contains("erased on all nodes").then_some(()))
+        until("the erasure on all nodes", STEP_TIMEOUT, || {
+            let printed = ask(&fleet, 0, &["blob", "purges"])?;
+            Ok(printed.contains("erased on all nodes").then_some(()))
         })?;
         fleet.wait_settled()?;
 
@@ -157,7 +157,7 @@ fn first_chunk(fleet: &Fleet, blob: &Bytes) -> Result<Bytes> {
 /// repair has already copied its chunks. In this test, an upload takes the place of repair.
 #[test]
 fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
-    Trial::run("purge-chunks-returned", LIMIT, |trial| {
+    Trial::run("purge-chunks-returned", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, chunking_options())?;
         let data = fleet.node(0).data_outside();
         let leaky = sample(4, 3 << 20);
@@ -169,7 +169,7 @@ fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
 
         for is_recovered in [false, true] {
             trial.step(format!("a node joins and fails; recovery: {is_recovered}"));
-            until("the chunk to be stored", STEP_LIMIT, || {
+            until("the chunk to be stored", STEP_TIMEOUT, || {
                 // Uploads of the chunk are discarded until every member has finished the last
                 // erasure.
                 upload(&fleet, 0, &chunk)?;
@@ -184,12 +184,12 @@ fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
                 fleet.stop_all(&[0, 1, 2])?;
                 let mut words = fleet.with_config("recover", 0);
                 words.push("--yes".into());
-                fleet.weir(0, &words, STEP_LIMIT)?;
+                fleet.weir(0, &words, STEP_TIMEOUT)?;
                 fleet.start_node(0)?;
             } else {
                 fleet.remove_dead(failed)?;
             }
-            until("the erasure", STEP_LIMIT, || {
+            until("the erasure", STEP_TIMEOUT, || {
                 Ok((!is_on_disk(&data, secret)?).then_some(()))
             })?;
         }
@@ -199,7 +199,7 @@ fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
 
 #[test]
 fn chunking_resumes_soon_after_the_node_that_runs_a_purge_dies() {
-    Trial::run("purge-abandoned", LIMIT, |trial| {
+    Trial::run("purge-abandoned", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, chunking_options())?;
         fleet.wait_settled()?;
         let mut seed = 0;
@@ -213,7 +213,7 @@ fn chunking_resumes_soon_after_the_node_that_runs_a_purge_dies() {
 
         // A search lasts for a second. If the kill comes too late, the purge is repeated.
         let mut round = 0;
-        until("a kill during the search", LIMIT, || {
+        until("a kill during the search", TIMEOUT, || {
             round += 1;
             let hash = Digest::of(&sample(round, 32)).hex();
             let admin = fleet.node(2).admin.clone();
@@ -224,7 +224,7 @@ fn chunking_resumes_soon_after_the_node_that_runs_a_purge_dies() {
             let before = searches(&fleet)?;
             let purge =
                 fleet.begin_weir(2, &["blob", "purge", &hash, "--yes", "--node", &admin])?;
-            until("the search", STEP_LIMIT, || {
+            until("the search", STEP_TIMEOUT, || {
                 Ok((searches(&fleet)? > before).then_some(()))
             })?;
             fleet.kill(2);
@@ -236,7 +236,7 @@ fn chunking_resumes_soon_after_the_node_that_runs_a_purge_dies() {
             fleet.start_node(2)?;
             fleet.wait_settled().map(|()| None)
         })?;
-        until("chunking to resume", STEP_LIMIT * 2, || {
+        until("chunking to resume", STEP_TIMEOUT * 2, || {
             // Each attempt stores a megabyte.
             thread::sleep(Duration::from_secs(2));
             Ok(is_chunking(&fleet)?.then_some(()))

@@ -23,23 +23,28 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(400);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(400);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const RULES: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"push\"\n";
 
-fn words(fleet: &Fleet, node: usize, options: &[&str]) -> Vec<String> {
+fn recover_args(fleet: &Fleet, node: usize, options: &[&str]) -> Vec<String> {
     let mut words = fleet.with_config("recover", node);
     words.extend(options.iter().copied().map(String::from));
     words
 }
 
 fn recover(fleet: &Fleet, node: usize, options: &[&str]) -> Result<String> {
-    fleet.weir(node, &words(fleet, node, options), STEP_LIMIT)
+    fleet.weir(node, &recover_args(fleet, node, options), STEP_TIMEOUT)
 }
 
-fn refused(fleet: &Fleet, node: usize, options: &[&str], why: &str) -> Result<()> {
-    fleet.weir_refused(node, &words(fleet, node, options), why, STEP_LIMIT)
+fn ensure_rejected(fleet: &Fleet, node: usize, options: &[&str], reason: &str) -> Result<()> {
+    fleet.weir_refused(
+        node,
+        &recover_args(fleet, node, options),
+        reason,
+        STEP_TIMEOUT,
+    )
 }
 
 fn rejoin(fleet: &mut Fleet, node: usize, through: usize) -> Result<()> {
@@ -56,7 +61,7 @@ fn uri(number: u64) -> String {
 fn push(fleet: &Fleet, node: usize, numbers: std::ops::Range<u64>) -> Result<()> {
     let client = BlockingClient::of(fleet.node(node))?;
     numbers.into_iter().try_for_each(|number| {
-        until("a push", STEP_LIMIT, || {
+        until("a push", STEP_TIMEOUT, || {
             let digest = client.upload(sample(number, 500));
             Ok(digest.and_then(|it| client.push(&uri(number), it)).ok())
         })
@@ -67,7 +72,7 @@ fn push(fleet: &Fleet, node: usize, numbers: std::ops::Range<u64>) -> Result<()>
 fn wait_served(fleet: &Fleet, node: usize, numbers: std::ops::Range<u64>) -> Result<()> {
     let client = BlockingClient::of(fleet.node(node))?;
     for number in numbers {
-        let found = until(uri(number), STEP_LIMIT, || {
+        let found = until(uri(number), STEP_TIMEOUT, || {
             Ok(client.fetch(&uri(number)).ok())
         })?;
         ensure!(client.read(found)? == sample(number, 500));
@@ -90,7 +95,7 @@ fn contents(dir: &Path) -> Result<BTreeMap<String, Digest>> {
 
 #[test]
 fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejoin() {
-    Trial::run("recovery-majority", LIMIT, |trial| {
+    Trial::run("recovery-majority", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let rules = trial.dir().join("rules.toml");
         fs::write(&rules, RULES)?;
@@ -98,9 +103,9 @@ fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejo
         fleet.set("lease=7h")?;
         let release = PinnedRelease::push(&fleet)?;
         fleet.wait_settled()?;
-        refused(&fleet, 2, &[], "in use by another process")?;
+        ensure_rejected(&fleet, 2, &[], "in use by another process")?;
         fleet.stop(2)?;
-        refused(&fleet, 2, &["--yes"], "needs no recovery")?;
+        ensure_rejected(&fleet, 2, &["--yes"], "needs no recovery")?;
         fleet.kill_all(&[0, 1])?;
 
         let data = fleet.node(2).data();
@@ -130,11 +135,11 @@ fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejo
         // Nodes 0 and 1 together are a majority of the old cluster.
         fleet.start_node(0)?;
         says(&fleet.start_refused(1)?, "weir join --keep-blobs")?;
-        until("the other old member to stop", STEP_LIMIT, || {
+        until("the other old member to stop", STEP_TIMEOUT, || {
             Ok(fleet.has_ended(0)?.then_some(()))
         })?;
         fleet.kill(0);
-        refused(&fleet, 0, &["--yes"], "has recovered the cluster already")?;
+        ensure_rejected(&fleet, 0, &["--yes"], "has recovered the cluster already")?;
         fleet.stop(2)?;
         says(&fleet.start_refused(0)?, "was recovered on another node")?;
         fleet.start_all(&[2])?;
@@ -153,7 +158,7 @@ fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejo
 
 #[test]
 fn a_single_node_recovers_from_damaged_and_from_deleted_raft_files() {
-    Trial::run("recovery-journal", LIMIT, |trial| {
+    Trial::run("recovery-journal", TIMEOUT, |trial| {
         let options = Options {
             nodes: 1,
             ..Options::plain()
@@ -180,10 +185,10 @@ fn a_single_node_recovers_from_damaged_and_from_deleted_raft_files() {
             (&damage, 20),
             (&|| remove("raft"), 20),
         ];
-        for (harm, kept) in cases {
+        for (apply_damage, kept) in cases {
             fs::remove_dir_all(&data)?;
             copy_dir(&intact, &data)?;
-            harm()?;
+            apply_damage()?;
             says(&fleet.start_refused(0)?, "weir recover")?;
             says(
                 &recover(&fleet, 0, &["--yes"])?,
@@ -203,7 +208,7 @@ mod long {
 
     #[test]
     fn the_smaller_zone_recovers_from_its_newest_node_and_loses_no_ref_while_the_other_is_away() {
-        Trial::run("recovery-zone", LIMIT, |trial| {
+        Trial::run("recovery-zone", TIMEOUT, |trial| {
             let options = Options {
                 nodes: 5,
                 zones: ["large", "small"].map(String::from).to_vec(),
@@ -214,19 +219,19 @@ mod long {
             fleet.wait_settled()?;
             push(&fleet, 0, 0..40)?;
             fleet.stop(older)?;
-            until("a pin", STEP_LIMIT, || {
+            until("a pin", STEP_TIMEOUT, || {
                 Ok(ask(&fleet, newer, &["ref", "pin", "*"]).ok())
             })?;
             fleet.kill_all(&large)?;
-            until("the leader to be forgotten", STEP_LIMIT, || {
+            until("the leader to be forgotten", STEP_TIMEOUT, || {
                 Ok(says(&ask(&fleet, newer, &["status"])?, "weir recover").ok())
             })?;
 
             says(&recover(&fleet, older, &[])?, "n4 has a newer state")?;
-            refused(&fleet, older, &["--yes"], "add --force-lose")?;
+            ensure_rejected(&fleet, older, &["--yes"], "add --force-lose")?;
             fleet.stop(newer)?;
-            refused(&fleet, newer, &["--yes"], "name it with --survivor")?;
-            refused(&fleet, newer, &["--survivor", "n9"], "no member is named")?;
+            ensure_rejected(&fleet, newer, &["--yes"], "name it with --survivor")?;
+            ensure_rejected(&fleet, newer, &["--survivor", "n9"], "no member is named")?;
             says(
                 &recover(&fleet, newer, &["--survivor", "n2", "--yes"])?,
                 "(40 pinned)",
@@ -250,7 +255,7 @@ mod long {
 
     #[test]
     fn the_second_of_two_nodes_recovers_wherever_the_command_is_killed() {
-        Trial::run("recovery-founder", LIMIT, |trial| {
+        Trial::run("recovery-founder", TIMEOUT, |trial| {
             let options = Options {
                 nodes: 2,
                 ..Options::plain()
@@ -269,13 +274,13 @@ mod long {
             ] {
                 fs::remove_dir_all(&data)?;
                 copy_dir(&intact, &data)?;
-                let running = fleet.begin_weir(1, &words(&fleet, 1, &["--yes"]))?;
+                let running = fleet.begin_weir(1, &recover_args(&fleet, 1, &["--yes"]))?;
                 // The loop does not sleep, because each stage lasts a few milliseconds. Only `left`
                 // is permanent.
                 let began = Instant::now();
                 while !data.join(stage).exists() && !data.join("left").exists() {
                     ensure!(
-                        began.elapsed() < STEP_LIMIT,
+                        began.elapsed() < STEP_TIMEOUT,
                         "the recovery never reached {stage}"
                     );
                     thread::yield_now();
@@ -283,7 +288,10 @@ mod long {
                 drop(running);
                 says(&recover(&fleet, 1, &["--yes"])?, "weir serve")?;
                 let backup = ["backup", "-", "--data", &data.display().to_string()];
-                says(&fleet.weir(1, &backup, STEP_LIMIT)?, "30 refs were written")?;
+                says(
+                    &fleet.weir(1, &backup, STEP_TIMEOUT)?,
+                    "30 refs were written",
+                )?;
             }
             fleet.start_all(&[1])?;
             wait_served(&fleet, 1, 0..30)?;

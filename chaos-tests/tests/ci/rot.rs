@@ -28,8 +28,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts of a trial and of a single step. Only a hang reaches them.
-const LIMIT: Duration = Duration::from_secs(400);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(400);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Offset of the first journal record, and kinds of records (`weir_cluster::journal`).
 const FIRST_RECORD: usize = 40;
@@ -38,7 +38,7 @@ const ENTRY: u8 = 1;
 const VOTE: u8 = 0x80;
 
 /// Starts three nodes that take snapshots early.
-fn three(trial: &Trial) -> Result<Fleet> {
+fn three_nodes(trial: &Trial) -> Result<Fleet> {
     let mut options = Options::plain();
     let settings = ["store.segment_bytes=1048576", "raft.snapshot_entries=20"];
     options.settings.extend(settings.map(String::from));
@@ -59,7 +59,7 @@ fn files_below(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Returns the file and the offset at which a node stores a blob.
-fn place(node: &Node, blob: &Bytes) -> Result<Option<(PathBuf, usize)>> {
+fn locate_blob(node: &Node, blob: &Bytes) -> Result<Option<(PathBuf, usize)>> {
     let head = &blob[..1_000];
     for file in files_below(&node.data().join("blobs"))? {
         // The file may have been removed since it was listed.
@@ -82,12 +82,12 @@ fn flip(file: &Path, at: usize) -> Result<()> {
 }
 
 /// Starts the first node, and waits until it is active and knows a leader.
-fn bring_back(fleet: &mut Fleet) -> Result<()> {
+fn restart_first_node(fleet: &mut Fleet) -> Result<()> {
     fleet.start_node(0)?;
-    is_back(fleet)
+    wait_first_node_active(fleet)
 }
 
-fn is_back(fleet: &Fleet) -> Result<()> {
+fn wait_first_node_active(fleet: &Fleet) -> Result<()> {
     let status = fleet.wait_status(0, "itself as active", |status| {
         row(status, "n1")["state"] == "active" && !status["leader"].is_null()
     });
@@ -96,9 +96,9 @@ fn is_back(fleet: &Fleet) -> Result<()> {
 
 /// A read repairs a damaged copy immediately. The scrub repairs the others.
 #[test]
-fn rotten_copies_are_never_sent_and_come_back_from_other_replicas() {
-    Trial::run("rot-blobs", LIMIT, |trial| {
-        let mut fleet = three(trial)?;
+fn damaged_copies_are_never_sent_and_are_repaired_from_other_replicas() {
+    Trial::run("rot-blobs", TIMEOUT, |trial| {
+        let mut fleet = three_nodes(trial)?;
         let client = BlockingClient::of(fleet.node(0))?;
         // The test reads the first small and the first large blob, and leaves the others to the
         // scrub.
@@ -108,22 +108,22 @@ fn rotten_copies_are_never_sent_and_come_back_from_other_replicas() {
         let names: Vec<Digest> = uploads.collect::<Result<_, _>>()?;
         for blob in &blobs {
             for node in fleet.nodes() {
-                until("all copies", STEP_LIMIT, || place(node, blob))?;
+                until("all copies", STEP_TIMEOUT, || locate_blob(node, blob))?;
             }
         }
 
         fleet.stop(0)?;
         for blob in &blobs {
-            let found = place(fleet.node(0), blob)?;
+            let found = locate_blob(fleet.node(0), blob)?;
             let (file, at) = found.context("the node does not have the blob")?;
             flip(&file, at + blob.len() / 2)?;
         }
-        bring_back(&mut fleet)?;
+        restart_first_node(&mut fleet)?;
         let client = BlockingClient::of(fleet.node(0))?;
         client.read_all(&names[..2])?;
         let admin = fleet.node(0).admin.clone();
         let scrub = ["scrub", "--now", "--wait", "--node", &admin];
-        fleet.weir(0, &scrub, LIMIT)?;
+        fleet.weir(0, &scrub, TIMEOUT)?;
         fleet.wait_status(0, "the damaged copies found and repaired", |status| {
             let row = row(status, "n1");
             row["scrub"]["damaged"].as_u64().unwrap_or(0) >= 2
@@ -131,8 +131,8 @@ fn rotten_copies_are_never_sent_and_come_back_from_other_replicas() {
                 && row["repair"]["lacking_blobs"] == 0
         })?;
         for blob in &blobs {
-            until("an intact copy on n1", STEP_LIMIT, || {
-                place(fleet.node(0), blob)
+            until("an intact copy on n1", STEP_TIMEOUT, || {
+                locate_blob(fleet.node(0), blob)
             })?;
         }
 
@@ -157,17 +157,19 @@ fn push_refs(fleet: &Fleet, from: u64, count: u64) -> Result<Vec<(String, Digest
 
 /// Fails unless these nodes serve every ref. Other errors are retried, but a response that the ref
 /// does not exist is a failure.
-fn find(fleet: &Fleet, nodes: &[usize], refs: &[(String, Digest)]) -> Result<()> {
+fn ensure_refs_served(fleet: &Fleet, nodes: &[usize], refs: &[(String, Digest)]) -> Result<()> {
     for number in nodes {
         let client = BlockingClient::of(fleet.node(*number))?;
         for (uri, digest) in refs {
-            let found = until(format!("{uri} to be found"), STEP_LIMIT, || {
-                match client.fetch(uri) {
+            let found = until(
+                format!("{uri} to be found"),
+                STEP_TIMEOUT,
+                || match client.fetch(uri) {
                     Ok(found) => Ok(Some(found)),
                     Err(refusal) if refusal.is_absence() => bail!("{uri} is gone: {refusal}"),
                     Err(_) => Ok(None),
-                }
-            })?;
+                },
+            )?;
             ensure!(found == *digest, "{uri} points to another blob");
         }
     }
@@ -175,17 +177,17 @@ fn find(fleet: &Fleet, nodes: &[usize], refs: &[(String, Digest)]) -> Result<()>
 }
 
 /// Returns the sorted files with this suffix in a directory of the first node.
-fn files(fleet: &Fleet, folder: &str, ending: &str) -> Result<Vec<PathBuf>> {
+fn files(fleet: &Fleet, folder: &str, suffix: &str) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(fleet.node(0).data().join(folder))?;
     let files = entries.map(|entry| Ok(entry?.path()));
     let mut files = files.collect::<Result<Vec<_>>>()?;
-    files.retain(|file| file.to_string_lossy().ends_with(ending));
+    files.retain(|file| file.to_string_lossy().ends_with(suffix));
     files.sort();
     Ok(files)
 }
 
 /// Returns the database file of the first node's applied state.
-fn rows(fleet: &Fleet) -> Result<PathBuf> {
+fn state_file(fleet: &Fleet) -> Result<PathBuf> {
     let state = fleet.node(0).data().join("state");
     let marker = fs::read_to_string(state.join("current"))?;
     let Some(name) = marker.split(' ').nth(1) else {
@@ -211,16 +213,16 @@ fn payload(fleet: &Fleet, kind: u8) -> Result<(PathBuf, usize)> {
 }
 
 #[test]
-fn a_damaged_journal_or_vote_stops_the_node_and_says_how_to_go_on() {
-    Trial::run("rot-journal", LIMIT, |trial| {
-        let mut fleet = three(trial)?;
+fn a_damaged_journal_or_vote_stops_the_node_with_recovery_instructions() {
+    Trial::run("rot-journal", TIMEOUT, |trial| {
+        let mut fleet = three_nodes(trial)?;
         let mut refs = push_refs(&fleet, 1, 6)?;
         fleet.stop(0)?;
         for kind in [ENTRY, VOTE] {
             let (segment, at) = payload(&fleet, kind)?;
             flip(&segment, at)?;
             let before = fs::read(&segment)?;
-            let said = fleet.start_refused(0)?;
+            let printed = fleet.start_refused(0)?;
             let name = segment.file_name().unwrap_or_default().to_string_lossy();
             for part in [
                 &*name,
@@ -228,7 +230,7 @@ fn a_damaged_journal_or_vote_stops_the_node_and_says_how_to_go_on() {
                 "weir node remove --dead n1",
                 "weir join",
             ] {
-                ensure!(said.contains(part), "{part:?} is not in: {said}");
+                ensure!(printed.contains(part), "{part:?} is not in: {printed}");
             }
             ensure!(
                 fs::read(&segment)? == before,
@@ -237,8 +239,8 @@ fn a_damaged_journal_or_vote_stops_the_node_and_says_how_to_go_on() {
             flip(&segment, at)?;
         }
         // With the damage undone, the node starts again.
-        bring_back(&mut fleet)?;
-        find(&fleet, &[0], &refs)?;
+        restart_first_node(&mut fleet)?;
+        ensure_refs_served(&fleet, &[0], &refs)?;
         fleet.stop(0)?;
 
         // The test now follows the advice in the error message.
@@ -247,9 +249,9 @@ fn a_damaged_journal_or_vote_stops_the_node_and_says_how_to_go_on() {
         fleet.start_refused(0)?;
         fleet.erase(0)?;
         fleet.join(0)?;
-        bring_back(&mut fleet)?;
+        restart_first_node(&mut fleet)?;
         refs.extend(push_refs(&fleet, 100, 2)?);
-        find(&fleet, &[0, 1, 2], &refs)
+        ensure_refs_served(&fleet, &[0, 1, 2], &refs)
     });
 }
 
@@ -260,9 +262,9 @@ mod long {
     use super::*;
 
     #[test]
-    fn damaged_applied_state_is_built_anew() {
-        Trial::run("rot-rows", LIMIT, |trial| {
-            let mut fleet = three(trial)?;
+    fn damaged_applied_state_is_rebuilt() {
+        Trial::run("rot-rows", TIMEOUT, |trial| {
+            let mut fleet = three_nodes(trial)?;
             // These pushes exceed the snapshot interval, so the rebuild needs both a snapshot and
             // the journal.
             let mut refs = push_refs(&fleet, 1, 30)?;
@@ -276,28 +278,28 @@ mod long {
             for (round, (how, damage)) in (1..).zip(damages) {
                 trial.step(format!("the applied state is {how}"));
                 fleet.stop(0)?;
-                let file = rows(&fleet)?;
+                let file = state_file(&fleet)?;
                 let mut bytes = fs::read(&file)?;
                 damage(&mut bytes);
                 fs::write(&file, bytes)?;
-                bring_back(&mut fleet)?;
-                find(&fleet, &[0], &refs)?;
+                restart_first_node(&mut fleet)?;
+                ensure_refs_served(&fleet, &[0], &refs)?;
                 fleet.insist_running(0)?;
                 refs.extend(push_refs(&fleet, 100 * round, 2)?);
             }
-            find(&fleet, &[0, 1, 2], &refs)
+            ensure_refs_served(&fleet, &[0, 1, 2], &refs)
         });
     }
 
     /// A node does not need its snapshot while its applied state is intact. If both are damaged, it
     /// gets the state from the other nodes, or exits with an explanation.
     #[test]
-    fn a_damaged_snapshot_costs_no_ref() {
-        Trial::run("rot-snapshot", LIMIT, |trial| {
-            let mut fleet = three(trial)?;
+    fn a_damaged_snapshot_loses_no_ref() {
+        Trial::run("rot-snapshot", TIMEOUT, |trial| {
+            let mut fleet = three_nodes(trial)?;
             let refs = push_refs(&fleet, 1, 45)?;
             let snapshot = |fleet: &Fleet| {
-                until("a snapshot", STEP_LIMIT, || {
+                until("a snapshot", STEP_TIMEOUT, || {
                     Ok(files(fleet, "raft/snapshots", ".snapshot")?.pop())
                 })
             };
@@ -306,17 +308,17 @@ mod long {
             let file = snapshot(&fleet)?;
             let middle = fs::metadata(&file)?.len() as usize / 2;
             flip(&file, middle)?;
-            bring_back(&mut fleet)?;
-            find(&fleet, &[0], &refs)?;
+            restart_first_node(&mut fleet)?;
+            ensure_refs_served(&fleet, &[0], &refs)?;
             fleet.stop(0)?;
 
             // The offsets are in the header and in the middle of the snapshot.
             for at in [24, middle] {
                 let file = snapshot(&fleet)?;
                 flip(&file, at)?;
-                fs::write(rows(&fleet)?, b"no rows")?;
+                fs::write(state_file(&fleet)?, b"no rows")?;
                 fleet.start_node(0)?;
-                until("the node to rejoin or exit", STEP_LIMIT, || {
+                until("the node to rejoin or exit", STEP_TIMEOUT, || {
                     let is_up = |status: Value| row(&status, "n1")["state"] == "active";
                     let leads = |status: Value| !status["leader"].is_null();
                     let is_back =
@@ -324,18 +326,18 @@ mod long {
                     Ok((fleet.has_ended(0)? || is_back).then_some(()))
                 })?;
                 if let Err(ended) = fleet.insist_running(0) {
-                    let said = ended.to_string();
-                    ensure!(!said.contains("exit status: 0"), "{said}");
+                    let printed = ended.to_string();
+                    ensure!(!printed.contains("exit status: 0"), "{printed}");
                     let name = file.file_name().unwrap_or_default().to_string_lossy();
                     for part in [&*name, "weir join"] {
-                        ensure!(said.contains(part), "{part:?} is not in: {said}");
+                        ensure!(printed.contains(part), "{part:?} is not in: {printed}");
                     }
                     break;
                 }
-                find(&fleet, &[0], &refs)?;
+                ensure_refs_served(&fleet, &[0], &refs)?;
                 fleet.stop(0)?;
             }
-            find(&fleet, &[1, 2], &refs)
+            ensure_refs_served(&fleet, &[1, 2], &refs)
         });
     }
 }

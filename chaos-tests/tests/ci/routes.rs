@@ -18,8 +18,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeout that only a hang reaches. It includes the installation of Traefik.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Size of a blob that exceeds the flow control windows along the route.
 const LARGE_BYTES: usize = 12 << 20;
@@ -50,7 +50,7 @@ fn traefik_behaves_like_a_direct_connection() {
 }
 
 fn check(route: Route) {
-    Trial::run("routes", LIMIT, move |trial| {
+    Trial::run("routes", TIMEOUT, move |trial| {
         let setup = Setup {
             trusts_proxy: true,
             ..Setup::default()
@@ -60,8 +60,11 @@ fn check(route: Route) {
         // One failure does not hide the others.
         let results = [
             ("guests", guests_see_only_their_builds(&mut cluster)),
-            ("small uploads", runtime.block_on(late_ends(&cluster))),
-            ("present blob", runtime.block_on(present_blob(&cluster))),
+            (
+                "small uploads",
+                runtime.block_on(uploads_with_delayed_end(&cluster)),
+            ),
+            ("present blob", runtime.block_on(repeated_upload(&cluster))),
             ("/kv", values_round_trip(&cluster)),
             ("rejections", quick_rejections_keep_their_status(&cluster)),
             ("doctor", doctor_passes(&cluster)),
@@ -78,7 +81,7 @@ fn check(route: Route) {
 }
 
 /// The end of a stream is a separate HTTP/2 frame, which may arrive after the node could respond.
-async fn late_ends(cluster: &RoutedCluster) -> Result<()> {
+async fn uploads_with_delayed_end(cluster: &RoutedCluster) -> Result<()> {
     let client = &RoutedClient::new(cluster)?;
     let uploads = stream::iter(0..200).map(|seed| async move {
         let pauses = Pauses {
@@ -91,7 +94,7 @@ async fn late_ends(cluster: &RoutedCluster) -> Result<()> {
 }
 
 /// If a node already has a blob, it can respond after the first message of the upload.
-async fn present_blob(cluster: &RoutedCluster) -> Result<()> {
+async fn repeated_upload(cluster: &RoutedCluster) -> Result<()> {
     let (client, data) = (RoutedClient::new(cluster)?, sample(1000, LARGE_BYTES));
     let digest = client.write(&data, Pauses::default()).await?;
     for _ in 0..3 {
@@ -159,7 +162,7 @@ fn doctor_passes(cluster: &RoutedCluster) -> Result<()> {
     doctor.args(["doctor", &cluster.url, "--push", "--ca"]);
     doctor.arg(&cluster.ca).env("WEIR_TOKEN", &cluster.token);
     let log = trial.dir().join("doctor.log");
-    let printed = process::run(trial, "weir doctor", doctor, &log, STEP_LIMIT)?;
+    let printed = process::run(trial, "weir doctor", doctor, &log, STEP_TIMEOUT)?;
     says(&printed, "works from here")
 }
 
@@ -186,7 +189,7 @@ fn guests_see_only_their_builds(cluster: &mut RoutedCluster) -> Result<()> {
     {
         let _inside = builder.namespace.enter()?;
         cluster.curl("/kv/ccache/key", &[])?;
-        eventually("the build to appear", STEP_LIMIT, || {
+        eventually("the build to appear", STEP_TIMEOUT, || {
             let page = cluster.curl("/ui/builds", &["--fail"])?;
             says(&page, BUILD_LINK).and(says(&page, &address.to_string()))
         })?;

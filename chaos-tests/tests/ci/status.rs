@@ -11,7 +11,7 @@ use weir_chaos_tests::{
 };
 
 /// Timeout that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[test]
 fn a_broken_link_between_two_nodes_shows_on_the_third() {
@@ -19,7 +19,7 @@ fn a_broken_link_between_two_nodes_shows_on_the_third() {
         nodes: 3,
         ..Options::default()
     };
-    in_a_testbed("status-broken-link", LIMIT, options, |fleet| {
+    in_a_testbed("status-broken-link", TIMEOUT, options, |fleet| {
         fleet.wait_settled()?;
         let third = fleet.wait_leader()?;
         let ends = [(third + 1) % 3, (third + 2) % 3];
@@ -35,9 +35,9 @@ fn a_broken_link_between_two_nodes_shows_on_the_third() {
             third,
             "that only the two ends of the link are safe to stop",
             |status| {
-                let said = format!("{} cannot reach {}", names[0], names[1]);
+                let printed = format!("{} cannot reach {}", names[0], names[1]);
                 status["safe_to_stop"] == json!(names)
-                    && status["weaker"].to_string().contains(&said)
+                    && status["weaker"].to_string().contains(&printed)
             },
         )?;
         fleet.testbed()?.switch().lift(layer);
@@ -54,7 +54,7 @@ fn a_firewall_that_rejects_only_new_connections_shows_in_the_status() {
         nodes: 2,
         ..Options::default()
     };
-    in_a_testbed("status-new-connections", LIMIT, options, |fleet| {
+    in_a_testbed("status-new-connections", TIMEOUT, options, |fleet| {
         let iptables = require("iptables", "iptables")?;
         fleet.wait_settled()?;
         let namespace = fleet.testbed()?.namespace(fleet.namespace_number(1)?);

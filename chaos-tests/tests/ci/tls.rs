@@ -13,7 +13,7 @@ use weir_chaos_tests::{
 };
 
 /// Timeout that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 #[test]
 fn uploads_from_other_machines_need_tls() {
@@ -21,7 +21,7 @@ fn uploads_from_other_machines_need_tls() {
     options.settings = Options::default().settings;
     let setting = "tls.allow_insecure_push=false";
     options.settings.push(setting.into());
-    in_a_testbed("tls-insecure", LIMIT, options, |fleet| {
+    in_a_testbed("tls-insecure", TIMEOUT, options, |fleet| {
         let _network = fleet.enter()?;
         let client = BlockingClient::of(fleet.node(0))?;
         let digest = sample(1, 1_000);

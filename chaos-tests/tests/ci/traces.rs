@@ -37,8 +37,8 @@ use weir_proto::{
     reapi::content_addressable_storage_client::ContentAddressableStorageClient,
 };
 
-const LIMIT: Duration = Duration::from_secs(120);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const CLIENT_SPAN: &str = "b7ad6b7169203331";
@@ -140,7 +140,7 @@ fn hex(id: &[u8]) -> String {
 
 #[test]
 fn one_trace_follows_a_push_to_its_owners_and_into_raft() {
-    Trial::run("traces", LIMIT, |trial| {
+    Trial::run("traces", TIMEOUT, |trial| {
         let runtime = Runtime::new()?;
         let collector = Collector::default();
         let url = runtime.block_on(collector.serve());
@@ -165,8 +165,8 @@ fn one_trace_follows_a_push_to_its_owners_and_into_raft() {
             .collect();
         ensure!(spans.iter().all(|(_, span)| hex(&span.trace_id) == TRACE));
         let on = |name: &str| -> BTreeSet<&str> {
-            let such = spans.iter().filter(|(_, span)| span.name == name);
-            such.map(|(node, _)| node.as_str()).collect()
+            let matching = spans.iter().filter(|(_, span)| span.name == name);
+            matching.map(|(node, _)| node.as_str()).collect()
         };
         ensure!(on("Push/PushBlob") == [&*gateway].into(), "{all:#?}");
         ensure!(on("write_copies") == [&*gateway].into(), "{all:#?}");
@@ -189,15 +189,15 @@ fn one_trace_follows_a_push_to_its_owners_and_into_raft() {
 }
 
 #[test]
-fn a_collector_that_is_gone_hurts_no_request() {
-    Trial::run("traces-lost", LIMIT, |trial| {
+fn an_unreachable_collector_does_not_fail_requests() {
+    Trial::run("traces-lost", TIMEOUT, |trial| {
         let runtime = Runtime::new()?;
         // The port is reserved, so that no concurrent test listens on it.
         let [unused] = ports::free()?;
         let url = format!("http://{unused}");
         let mut fleet = Fleet::on_loopback(trial, traced_nodes(1, &url, 1.0))?;
         runtime.block_on(push(fleet.node(0)))?;
-        until("a warning about the collector", STEP_LIMIT, || {
+        until("a warning about the collector", STEP_TIMEOUT, || {
             let log = std::fs::read_to_string(fleet.node(0).log()).context("no log")?;
             Ok(log.contains("the collector rejects traces").then_some(()))
         })?;

@@ -29,8 +29,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The name of the upstream in every test.
 const NAME: &str = "origin";
@@ -40,7 +40,7 @@ const IMAGE: &str = "image.bst";
 
 #[test]
 fn a_junction_that_was_built_through_a_mirror_outlives_the_upstream() {
-    Trial::run("upstream-junction", LIMIT, |trial| {
+    Trial::run("upstream-junction", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let mut origin = single_node(trial, "origin", false)?;
         let sdk = Sdk::publish(trial, &bst, &origin.node(0).client)?;
@@ -82,22 +82,25 @@ fn a_junction_that_was_built_through_a_mirror_outlives_the_upstream() {
 }
 
 #[test]
-fn a_mirror_of_weir_fetches_compressed_bytes_and_only_the_chunks_that_it_lacks() {
-    Trial::run("upstream-chunks", LIMIT, |trial| {
+fn a_mirror_of_weir_fetches_compressed_bytes_and_only_missing_chunks() {
+    Trial::run("upstream-chunks", TIMEOUT, |trial| {
         let origin = single_node(trial, "origin", false)?;
         let mirror = single_node(trial, "mirror", false)?;
         add_upstream(&mirror, &origin.node(0).client, &[])?;
-        let (far, near) = (
+        let (origin_client, mirror_client) = (
             BlockingClient::of(origin.node(0))?,
             BlockingClient::of(mirror.node(0))?,
         );
         // Returns the bytes fetched from the upstream, as a percentage of the blob's size.
         let mirror_blob = |bytes: Vec<u8>| {
             let (size, before) = (bytes.len() as u64, total(&mirror, "bytes")?);
-            let blob = far.write(bytes.into())?;
-            ensure!(Digest::of(&near.download(blob)?) == blob);
-            until("the blob to be stored", STEP_LIMIT, || {
-                Ok(near.find_missing(&[blob])?.is_empty().then_some(()))
+            let blob = origin_client.write(bytes.into())?;
+            ensure!(Digest::of(&mirror_client.download(blob)?) == blob);
+            until("the blob to be stored", STEP_TIMEOUT, || {
+                Ok(mirror_client
+                    .find_missing(&[blob])?
+                    .is_empty()
+                    .then_some(()))
             })?;
             let percent = (total(&mirror, "bytes")? - before) * 100 / size;
             trial.step(format!("{percent}% of {size} bytes were fetched"));
@@ -127,7 +130,7 @@ fn a_mirror_of_weir_fetches_compressed_bytes_and_only_the_chunks_that_it_lacks()
 
 #[test]
 fn artifacts_that_were_pulled_or_pinned_from_buildbox_casd_outlive_it() {
-    Trial::run("upstream-casd", LIMIT, |trial| {
+    Trial::run("upstream-casd", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let casd = Casd::start(trial, &bst)?;
         let sdk = Sdk::publish(trial, &bst, &casd.url)?;
@@ -178,7 +181,7 @@ fn artifacts_that_were_pulled_or_pinned_from_buildbox_casd_outlive_it() {
 #[test]
 fn a_mirror_reads_separate_index_and_storage_servers_with_tls_and_its_own_token() {
     const TOKEN: &str = "a-made-up-token-for-the-upstream";
-    Trial::run("upstream-tls", LIMIT, |trial| {
+    Trial::run("upstream-tls", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let project = image_project(trial, 4_802)?;
         let index = single_node(trial, "index", true)?;
@@ -226,8 +229,8 @@ fn a_mirror_reads_separate_index_and_storage_servers_with_tls_and_its_own_token(
 }
 
 #[test]
-fn a_frozen_upstream_is_a_miss_and_the_build_goes_on() {
-    Trial::run("upstream-frozen", LIMIT, |trial| {
+fn a_frozen_upstream_is_a_miss_and_the_build_succeeds() {
+    Trial::run("upstream-frozen", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let project = image_project(trial, 4_803)?;
         let mut origin = single_node(trial, "origin", false)?;
@@ -260,13 +263,13 @@ fn a_frozen_upstream_is_a_miss_and_the_build_goes_on() {
 
         origin.resume(0)?;
         // The mirror notices the recovery without any client request.
-        eventually("the upstream to be up", 2 * STEP_LIMIT, || {
+        eventually("the upstream to be up", 2 * STEP_TIMEOUT, || {
             says(
                 &mirror.get(0, "/metrics")?.1,
                 "weir_upstream_up{upstream=\"origin\"} 1",
             )
         })?;
-        eventually("the upstream to be used again", 2 * STEP_LIMIT, || {
+        eventually("the upstream to be used again", 2 * STEP_TIMEOUT, || {
             artifact.pull(&client)
         })
     });
@@ -274,7 +277,7 @@ fn a_frozen_upstream_is_a_miss_and_the_build_goes_on() {
 
 #[test]
 fn upstreams_are_restored_from_a_backup() {
-    Trial::run("upstream-backup", LIMIT, |trial| {
+    Trial::run("upstream-backup", TIMEOUT, |trial| {
         let origin = single_node(trial, "origin", false)?;
         let artifact = SyntheticArtifact::new("urn:upstream", [sample(1, 1_000)]);
         artifact.push(&BlockingClient::of(origin.node(0))?)?;
@@ -367,7 +370,7 @@ fn puller(mirror: &Fleet, node: usize, bst: &BuildStream, name: &str) -> Result<
 fn wait_mirrored(mirror: &Fleet, keys: &[String]) -> Result<()> {
     let identity = format!("upstream:{NAME}");
     keys.iter().try_for_each(|key| {
-        until(format!("{key} to be mirrored"), STEP_LIMIT, || {
+        until(format!("{key} to be mirrored"), STEP_TIMEOUT, || {
             let mut rows = mirror.refs(0)?.into_iter();
             Ok(rows
                 .find(|row| row.uri.contains(key) && row.pushed_by == identity)

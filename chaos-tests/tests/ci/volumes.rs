@@ -19,14 +19,14 @@ use weir_chaos_tests::{
 };
 
 /// Timeouts of a trial and of a single step. Only a hang reaches them.
-const LIMIT: Duration = Duration::from_secs(400);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(400);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of inodes of a volume. A node needs a few hundred.
 const INODES: u64 = 2048;
 
 /// Returns options for nodes with small segments on small volumes.
-pub(crate) fn nodes(nodes: usize) -> Options {
+pub(crate) fn small_volume_options(nodes: usize) -> Options {
     let settings = [
         "store.segment_bytes=1048576",
         "store.capacity=134217728",
@@ -45,7 +45,7 @@ pub(crate) fn nodes(nodes: usize) -> Options {
 
 /// Uploads blobs until one is rejected, and returns the accepted ones. The open segment still has
 /// free space when the volume has none.
-fn upload_until_refused(client: &BlockingClient, seed: u64, len: usize) -> Result<Vec<Digest>> {
+fn upload_until_rejected(client: &BlockingClient, seed: u64, len: usize) -> Result<Vec<Digest>> {
     let mut stored = Vec::new();
     loop {
         match client.upload(sample(seed + stored.len() as u64, len)) {
@@ -58,13 +58,13 @@ fn upload_until_refused(client: &BlockingClient, seed: u64, len: usize) -> Resul
 }
 
 /// Retries a call until it succeeds or the step times out.
-pub(crate) fn in_the_end<T, E: std::fmt::Display>(
+pub(crate) fn retry<T, E: std::fmt::Display>(
     what: &str,
     mut call: impl FnMut() -> Result<T, E>,
 ) -> Result<T> {
     let mut last = String::new();
-    let done = until(what, STEP_LIMIT, || match call() {
-        Ok(answer) => Ok(Some(answer)),
+    let done = until(what, STEP_TIMEOUT, || match call() {
+        Ok(response) => Ok(Some(response)),
         Err(error) => {
             last = error.to_string();
             Ok(None)
@@ -73,13 +73,13 @@ pub(crate) fn in_the_end<T, E: std::fmt::Display>(
     done.map_err(|error| anyhow::anyhow!("{error}; last error: {last}"))
 }
 
-fn uploads_again(client: &BlockingClient, seed: u64, len: usize) -> Result<Digest> {
-    in_the_end("uploads to work again without a restart", || {
+fn retry_upload(client: &BlockingClient, seed: u64, len: usize) -> Result<Digest> {
+    retry("uploads to work again without a restart", || {
         client.upload(sample(seed, len))
     })
 }
 
-fn is_absent(client: &BlockingClient, uri: &str) -> Result<()> {
+fn ensure_absent(client: &BlockingClient, uri: &str) -> Result<()> {
     match client.fetch(uri) {
         Err(refusal) if refusal.is_absence() => Ok(()),
         other => bail!("{uri}: {other:?}"),
@@ -87,39 +87,39 @@ fn is_absent(client: &BlockingClient, uri: &str) -> Result<()> {
 }
 
 #[test]
-fn a_full_volume_refuses_uploads_and_takes_them_again_when_there_is_room() {
-    in_a_testbed("volume-full", LIMIT, nodes(1), refuses_while_it_is_full);
+fn a_full_volume_rejects_uploads_until_it_has_space_again() {
+    in_a_testbed(
+        "volume-full",
+        TIMEOUT,
+        small_volume_options(1),
+        check_full_volume,
+    );
 }
 
 /// On file systems that cannot reserve space, such as NFS, the write itself fails on a full disk.
 #[test]
-fn a_volume_that_cannot_reserve_room_does_the_same() {
-    let mut options = nodes(1);
+fn a_full_volume_without_preallocation_rejects_uploads_until_it_has_space_again() {
+    let mut options = small_volume_options(1);
     options.volume.file_system = FileSystem::Ext4WithoutExtents;
-    in_a_testbed("volume-full-nfs", LIMIT, options, refuses_while_it_is_full);
+    in_a_testbed("volume-full-nfs", TIMEOUT, options, check_full_volume);
 }
 
 #[test]
 fn a_full_xfs_rejects_uploads_until_it_has_space_again() {
-    let mut options = nodes(1);
+    let mut options = small_volume_options(1);
     options.volume.file_system = FileSystem::Xfs;
-    in_a_testbed("volume-full-xfs", LIMIT, options, refuses_while_it_is_full);
+    in_a_testbed("volume-full-xfs", TIMEOUT, options, check_full_volume);
 }
 
 /// On btrfs, even overwriting and truncating a file need space.
 #[test]
 fn a_full_btrfs_rejects_uploads_until_it_has_space_again() {
-    let mut options = nodes(1);
+    let mut options = small_volume_options(1);
     options.volume.file_system = FileSystem::Btrfs;
-    in_a_testbed(
-        "volume-full-btrfs",
-        LIMIT,
-        options,
-        refuses_while_it_is_full,
-    );
+    in_a_testbed("volume-full-btrfs", TIMEOUT, options, check_full_volume);
 }
 
-fn refuses_while_it_is_full(fleet: &mut Fleet) -> Result<()> {
+fn check_full_volume(fleet: &mut Fleet) -> Result<()> {
     let _network = fleet.enter()?;
     let client = BlockingClient::of(fleet.node(0))?;
     let first = client.upload(sample(1, 5_000))?;
@@ -128,18 +128,18 @@ fn refuses_while_it_is_full(fleet: &mut Fleet) -> Result<()> {
     fleet.fill(0, Some(0))?;
     // Filling may take so long that the node closes idle connections.
     let client = BlockingClient::of(fleet.node(0))?;
-    let mut stored = upload_until_refused(&client, 100, 60_000)?;
+    let mut stored = upload_until_rejected(&client, 100, 60_000)?;
     stored.push(first);
     // A large upload is rejected too, and the stored data stays readable.
-    ensure!(upload_until_refused(&client, 300, 2 << 20)?.is_empty());
+    ensure!(upload_until_rejected(&client, 300, 2 << 20)?.is_empty());
     client.read_all(&stored)?;
     ensure!(client.fetch("urn:test:first")? == first);
-    is_absent(&client, "urn:test:unknown")?;
+    ensure_absent(&client, "urn:test:unknown")?;
     fleet.insist_running(0)?;
 
     fleet.relieve(0)?;
-    stored.push(uploads_again(&client, 500, 60_000)?);
-    stored.push(uploads_again(&client, 501, 2 << 20)?);
+    stored.push(retry_upload(&client, 500, 60_000)?);
+    stored.push(retry_upload(&client, 501, 2 << 20)?);
     client.push("urn:test:second", stored[0])?;
     client.read_all(&stored)?;
     fleet.wait_status(0, "its volume in use", |status| {
@@ -153,69 +153,74 @@ fn refuses_while_it_is_full(fleet: &mut Fleet) -> Result<()> {
 }
 
 #[test]
-fn a_volume_without_inodes_refuses_files_and_takes_them_again() {
-    in_a_testbed("volume-inodes", LIMIT, nodes(1), |fleet| {
+fn a_volume_without_free_inodes_rejects_uploads_until_it_has_inodes_again() {
+    in_a_testbed("volume-inodes", TIMEOUT, small_volume_options(1), |fleet| {
         let _network = fleet.enter()?;
         let client = BlockingClient::of(fleet.node(0))?;
         let first = client.upload(sample(1, 2 << 20))?;
 
         fleet.fill(0, None)?;
-        ensure!(upload_until_refused(&client, 100, 2 << 20)?.is_empty());
-        let mut stored = upload_until_refused(&client, 200, 60_000)?;
+        ensure!(upload_until_rejected(&client, 100, 2 << 20)?.is_empty());
+        let mut stored = upload_until_rejected(&client, 200, 60_000)?;
         stored.push(first);
         client.read_all(&stored)?;
         fleet.insist_running(0)?;
         ensure!(fleet.status(0)?.to_string().contains("no inodes"));
         fleet.kill(0);
         fleet.start_all(&[0])?;
-        in_the_end("a read after the restart", || client.read_all(&stored))?;
+        retry("a read after the restart", || client.read_all(&stored))?;
 
         fleet.relieve(0)?;
-        stored.push(uploads_again(&client, 500, 2 << 20)?);
-        stored.push(uploads_again(&client, 501, 60_000)?);
+        stored.push(retry_upload(&client, 500, 2 << 20)?);
+        stored.push(retry_upload(&client, 501, 60_000)?);
         client.read_all(&stored)
     });
 }
 
 /// A vote is a write to the Raft journal, which must succeed even on a full volume.
 #[test]
-fn a_node_with_a_full_volume_starts_votes_and_answers() {
-    in_a_testbed("volume-full-voter", LIMIT, nodes(3), |fleet| {
-        let _network = fleet.enter()?;
-        let client = BlockingClient::of(fleet.node(0))?;
-        let first = client.upload(sample(1, 5_000))?;
-        client.push("urn:test:first", first)?;
-        fleet.fill(0, Some(0))?;
+fn a_node_with_a_full_volume_starts_votes_and_serves_requests() {
+    in_a_testbed(
+        "volume-full-voter",
+        TIMEOUT,
+        small_volume_options(3),
+        |fleet| {
+            let _network = fleet.enter()?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            let first = client.upload(sample(1, 5_000))?;
+            client.push("urn:test:first", first)?;
+            fleet.fill(0, Some(0))?;
 
-        // The node restarts on the full volume, as a follower.
-        fleet.kill(0);
-        fleet.wait_other_leader(0)?;
-        fleet.start_node(0)?;
-        // The other nodes store the blobs for which the full node has no space.
-        let client = BlockingClient::of(fleet.node(0))?;
-        let stored = in_the_end("an upload through the full node", || {
-            client.upload(sample(2, 60_000))
-        })?;
-        // Once the leader is killed, an election needs the full node. That node may even win,
-        // because its reserve has space for the Raft log.
-        let leader = fleet.wait_other_leader(0)?;
-        fleet.kill(leader);
-        fleet.wait_other_leader(leader)?;
-        in_the_end("a push that needs the full node", || {
-            client.push("urn:test:second", stored)
-        })?;
-        ensure!(client.fetch("urn:test:first")? == first);
-        is_absent(&client, "urn:test:unknown")?;
-        client.read_all(&[first, stored])?;
-        fleet.insist_running(0)
-    });
+            // The node restarts on the full volume, as a follower.
+            fleet.kill(0);
+            fleet.wait_other_leader(0)?;
+            fleet.start_node(0)?;
+            // The other nodes store the blobs for which the full node has no space.
+            let client = BlockingClient::of(fleet.node(0))?;
+            let stored = retry("an upload through the full node", || {
+                client.upload(sample(2, 60_000))
+            })?;
+            // Once the leader is killed, an election needs the full node. That node may even win,
+            // because its reserve has space for the Raft log.
+            let leader = fleet.wait_other_leader(0)?;
+            fleet.kill(leader);
+            fleet.wait_other_leader(leader)?;
+            retry("a push that needs the full node", || {
+                client.push("urn:test:second", stored)
+            })?;
+            ensure!(client.fetch("urn:test:first")? == first);
+            ensure_absent(&client, "urn:test:unknown")?;
+            client.read_all(&[first, stored])?;
+            fleet.insist_running(0)
+        },
+    );
 }
 
 /// Uploads a small and a large blob through a node, and returns their digests.
 fn store(fleet: &Fleet, number: usize, seed: u64) -> Result<[Digest; 2]> {
     let client = BlockingClient::of(fleet.node(number))?;
     let upload = |len| {
-        in_the_end("an upload to be acknowledged", || {
+        retry("an upload to be acknowledged", || {
             client.upload(sample(seed, len))
         })
     };
@@ -233,7 +238,7 @@ fn is_fenced(status: &Value) -> bool {
 fn write_until_fenced(fleet: &Fleet, stored: &mut Vec<Digest>) -> Result<()> {
     let client = BlockingClient::of(fleet.node(1))?;
     let mut seed = 1_000;
-    until("the volume of n1 to be out of use", STEP_LIMIT, || {
+    until("the volume of n1 to be out of use", STEP_TIMEOUT, || {
         seed += 1;
         stored.extend(client.upload(sample(seed, 20_000)));
         Ok(is_fenced(&fleet.status(1)?).then_some(()))
@@ -241,14 +246,14 @@ fn write_until_fenced(fleet: &Fleet, stored: &mut Vec<Digest>) -> Result<()> {
 }
 
 fn three_with_inodes() -> Options {
-    let mut options = nodes(3);
+    let mut options = small_volume_options(3);
     options.volume.inodes = 4 * INODES;
     options
 }
 
 #[test]
 fn a_volume_that_turns_read_only_is_fenced_and_its_node_is_a_gateway() {
-    in_a_testbed("volume-read-only", LIMIT, three_with_inodes(), |fleet| {
+    in_a_testbed("volume-read-only", TIMEOUT, three_with_inodes(), |fleet| {
         let _network = fleet.enter()?;
         let mut stored = store(fleet, 0, 1)?.to_vec();
         let client = BlockingClient::of(fleet.node(0))?;
@@ -269,7 +274,7 @@ fn a_volume_that_turns_read_only_is_fenced_and_its_node_is_a_gateway() {
         // other nodes still accept them.
         until(
             "a push to be rejected with a clear reason",
-            STEP_LIMIT,
+            STEP_TIMEOUT,
             || {
                 let push = client.push("urn:test:refused", stored[2]);
                 let says = |error: String| error.contains("raft on this node has stopped");
@@ -278,11 +283,11 @@ fn a_volume_that_turns_read_only_is_fenced_and_its_node_is_a_gateway() {
         )?;
         for number in 1..3 {
             let client = BlockingClient::of(fleet.node(number))?;
-            in_the_end("a push through another node", || {
+            retry("a push through another node", || {
                 client.push("urn:test:after", stored[2])
             })?;
             for uri in ["urn:test:before", "urn:test:after"] {
-                in_the_end("a fetch", || client.fetch(uri))?;
+                retry("a fetch", || client.fetch(uri))?;
             }
         }
         for number in 0..3 {
@@ -294,7 +299,7 @@ fn a_volume_that_turns_read_only_is_fenced_and_its_node_is_a_gateway() {
 
 #[test]
 fn a_volume_that_vanishes_is_noticed_and_nothing_is_written_in_its_place() {
-    in_a_testbed("volume-vanishes", LIMIT, three_with_inodes(), |fleet| {
+    in_a_testbed("volume-vanishes", TIMEOUT, three_with_inodes(), |fleet| {
         let _network = fleet.enter()?;
         let mut stored = store(fleet, 0, 1)?.to_vec();
         // From outside the testbed, this path is the directory underneath the mount.
@@ -314,8 +319,8 @@ fn a_volume_that_vanishes_is_noticed_and_nothing_is_written_in_its_place() {
             ensure!(log.contains(&*mount.to_string_lossy()), "{log}");
         } else {
             let status = fleet.wait_status(0, "its own volume out of use", is_fenced)?;
-            let why = row(&status, "n1")["why"].as_str().unwrap_or_default();
-            ensure!(why.len() > 10, "the reason {why:?} is too short");
+            let reason = row(&status, "n1")["why"].as_str().unwrap_or_default();
+            ensure!(reason.len() > 10, "the reason {reason:?} is too short");
         }
         for number in 1..3 {
             BlockingClient::of(fleet.node(number))?.read_all(&stored)?;
@@ -324,8 +329,8 @@ fn a_volume_that_vanishes_is_noticed_and_nothing_is_written_in_its_place() {
         empty("once it was stopped")?;
 
         // The node does not create a new data directory at the empty mount point.
-        let said = fleet.start_refused(0)?;
-        ensure!(said.contains("holds no node"), "{said}");
+        let printed = fleet.start_refused(0)?;
+        ensure!(printed.contains("holds no node"), "{printed}");
         empty("once it was started again")
     });
 }

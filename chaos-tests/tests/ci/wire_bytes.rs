@@ -27,7 +27,7 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Starts a relay to a port of a node. Returns its URL, and its count of bytes in both directions.
 fn counting_relay(node: SocketAddr) -> Result<(String, Arc<AtomicUsize>)> {
@@ -72,8 +72,8 @@ fn forward(mut from: TcpStream, mut to: TcpStream, bytes: Arc<AtomicUsize>, dela
 }
 
 #[test]
-fn buildstream_pulls_fewer_bytes_from_a_port_with_gzip_and_from_far_away() {
-    Trial::run("bst2-gzip", LIMIT, |trial| {
+fn buildstream_pulls_fewer_bytes_from_a_gzip_port_and_over_a_high_latency_link() {
+    Trial::run("bst2-gzip", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let text = (0..60_000).map(|line| format!("line {line} of a long build log\n"));
         let images = [("log".to_owned(), text.collect::<String>().into_bytes())];
@@ -123,7 +123,7 @@ fn buildstream_pulls_fewer_bytes_from_a_port_with_gzip_and_from_far_away() {
 
 #[test]
 fn export_and_import_transfer_compressed_bytes() {
-    Trial::run("export-zstd", LIMIT, |trial| {
+    Trial::run("export-zstd", TIMEOUT, |trial| {
         let elsewhere = Options {
             folder: "elsewhere",
             ..one_node(false)
@@ -142,10 +142,10 @@ fn export_and_import_transfer_compressed_bytes() {
         from.weir(
             0,
             &["ref", "export", &dir, "urn:*", "--node", &admin],
-            LIMIT,
+            TIMEOUT,
         )?;
         let (url, imported) = relay(&to.node(0).client)?;
-        to.weir(0, &["import", &dir, &url], LIMIT)?;
+        to.weir(0, &["import", &dir, &url], TIMEOUT)?;
         for bytes in [exported, imported].map(|it| it.load(Ordering::SeqCst)) {
             ensure!((1..100_000).contains(&bytes), "{bytes} bytes");
         }
@@ -163,7 +163,7 @@ fn peer_bytes(fleet: &Fleet, node: usize, direction: &str, zone: &str) -> Result
 #[test]
 fn uploads_travel_compressed_and_the_metric_counts_them_by_zone() {
     const BLOB_BYTES: u64 = 8 << 20;
-    Trial::run("zone-bytes", LIMIT, |trial| {
+    Trial::run("zone-bytes", TIMEOUT, |trial| {
         let options = Options {
             // Nodes 0 and 2 share a zone.
             zones: vec!["a".into(), "b".into()],

@@ -22,15 +22,15 @@ use weir_chaos_tests::{
 };
 
 use super::{
-    LIMIT, STEP_LIMIT, cluster_with, push_and_pin, release, restore_one_node, s3_error, sync,
+    STEP_TIMEOUT, TIMEOUT, cluster_with, push_and_pin, release, restore_one_node, s3_error, sync,
 };
 
 /// Duration of the throttling. It outlasts the quick retries of a failed request.
 const THROTTLED: Duration = Duration::from_secs(2);
 
 #[test]
-fn an_unreadable_pack_costs_only_its_own_release() {
-    SharedStorage::run_trial("unreadable-pack", LIMIT, |trial, bucket| {
+fn an_unreadable_pack_affects_only_its_own_release() {
+    SharedStorage::run_trial("unreadable-pack", TIMEOUT, |trial, bucket| {
         let (proxy, proxied) = bucket.behind_proxy()?;
         let (old, new) = (release("urn:old", 1), release("urn:new", 2));
         let lost = cluster_with(trial, &proxied, &[&old])?;
@@ -47,17 +47,17 @@ fn an_unreadable_pack_costs_only_its_own_release() {
         });
         let fleet = restore_one_node(trial, &proxied)?;
         let client = BlockingClient::of(fleet.node(0))?;
-        eventually("the intact release", STEP_LIMIT, || new.pull(&client))?;
+        eventually("the intact release", STEP_TIMEOUT, || new.pull(&client))?;
         ensure!(old.pull(&client).is_err(), "the fault has no effect");
 
         proxy.intercept(|_| None);
-        eventually("the other release", STEP_LIMIT, || old.pull(&client))
+        eventually("the other release", STEP_TIMEOUT, || old.pull(&client))
     });
 }
 
 #[test]
-fn a_truncated_listing_is_not_taken_for_the_whole_bucket() {
-    SharedStorage::run_trial("truncated-listing", LIMIT, |trial, bucket| {
+fn a_truncated_listing_is_not_treated_as_complete() {
+    SharedStorage::run_trial("truncated-listing", TIMEOUT, |trial, bucket| {
         let (proxy, proxied) = bucket.behind_proxy()?;
         let releases = [1, 2, 3, 4].map(|seed| release(&format!("urn:v{seed}"), seed));
         drop(cluster_with(trial, &proxied, &releases.each_ref())?);
@@ -70,7 +70,7 @@ fn a_truncated_listing_is_not_taken_for_the_whole_bucket() {
         };
         let client = BlockingClient::of(fleet.node(0))?;
         for release in &releases {
-            eventually(&release.uri, STEP_LIMIT, || release.pull(&client))?;
+            eventually(&release.uri, STEP_TIMEOUT, || release.pull(&client))?;
         }
         Ok(())
     });
@@ -91,7 +91,7 @@ fn list_in_version_1(bucket: &Bucket, request: &Request) -> Option<Response> {
 
 #[test]
 fn a_throttled_bucket_slows_a_pull_and_does_not_fail_it() {
-    SharedStorage::run_trial("throttled-bucket", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("throttled-bucket", TIMEOUT, |trial, bucket| {
         let (proxy, proxied) = bucket.behind_proxy()?;
         let large = SyntheticArtifact::new("urn:large", [sample(1, 3_000_000)]);
         drop(cluster_with(trial, &proxied, &[&large])?);
@@ -107,7 +107,7 @@ fn a_throttled_bucket_slows_a_pull_and_does_not_fail_it() {
         });
         let fleet = restore_one_node(trial, &proxied)?;
         let client = BlockingClient::of(fleet.node(0))?;
-        eventually("a hit", STEP_LIMIT, || large.fetch(&client))?;
+        eventually("a hit", STEP_TIMEOUT, || large.fetch(&client))?;
         large.read(&client)?;
         ensure!(start.get().is_some(), "no request was throttled");
         Ok(())
@@ -122,7 +122,7 @@ fn range_bytes(request: &Request) -> Option<u64> {
 
 #[test]
 fn status_names_a_node_that_cannot_read_the_bucket() {
-    SharedStorage::run_trial("node-without-bucket", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("node-without-bucket", TIMEOUT, |trial, bucket| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let keys = |fleet: &Fleet, node| fleet.node(node).dir.join("bucket.ini");
         for node in 0..3 {
@@ -151,7 +151,7 @@ fn status_names_a_node_that_cannot_read_the_bucket() {
         fleet.stop(follower)?;
         fleet.start_all(&[follower])?;
         let (name, other) = (&fleet.node(follower).name, (follower + 1) % 3);
-        eventually("status to name the node", STEP_LIMIT, || {
+        eventually("status to name the node", STEP_TIMEOUT, || {
             let status = ask(&fleet, other, &["status"])?;
             let names_it = |line: &str| line.contains(name) && line.contains("bucket");
             ensure!(
@@ -162,7 +162,7 @@ fn status_names_a_node_that_cannot_read_the_bucket() {
         })?;
 
         fs::copy(bucket.credentials_file(), keys(&fleet, follower))?;
-        eventually("a healthy cluster", STEP_LIMIT, || {
+        eventually("a healthy cluster", STEP_TIMEOUT, || {
             ask(&fleet, other, &["status", "--check"])
         })?;
         Ok(())

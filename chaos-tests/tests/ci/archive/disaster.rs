@@ -16,13 +16,13 @@ use weir_chaos_tests::{
 };
 
 use super::{
-    LIMIT, ensure_intact, is_archived, push_and_pin, set_archive, status, sync, wait_archived,
+    TIMEOUT, ensure_intact, is_archived, push_and_pin, set_archive, status, sync, wait_archived,
     wait_status,
 };
 
 #[test]
 fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
-    Trial::run("archive-disaster", LIMIT, |trial| {
+    Trial::run("archive-disaster", TIMEOUT, |trial| {
         let mut bucket = ObjectStorage::spawn(trial)?;
         let mut lost = Fleet::on_loopback(trial, Options::plain())?;
         let release = PinnedRelease::push_from(&lost, SourceKind::Archive)?;
@@ -75,14 +75,14 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
 
 #[test]
 fn an_archive_without_a_backup_is_taken_over_as_the_errors_advise() {
-    SharedStorage::run_trial("archive-no-backup", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("archive-no-backup", TIMEOUT, |trial, bucket| {
         let release = archive_and_lose_the_cluster(trial, bucket)?;
         // This simulates a cluster that was lost between its first pack and its first backup.
         for (backup, _) in bucket.list("backups/")? {
             bucket.delete(&backup)?;
         }
 
-        let fleet = Fleet::on_loopback(trial, single("new"))?;
+        let fleet = Fleet::on_loopback(trial, single_node("new"))?;
         let mut flags = Vec::new();
         for advised in ["--take-over", "--discard-later-history"] {
             let error = set_archive(&fleet, bucket, &flags).err();
@@ -100,14 +100,14 @@ fn an_archive_without_a_backup_is_taken_over_as_the_errors_advise() {
 
 #[test]
 fn an_archive_with_only_damaged_backups_is_taken_over_as_the_errors_advise() {
-    SharedStorage::run_trial("archive-damaged-backups", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("archive-damaged-backups", TIMEOUT, |trial, bucket| {
         let release = archive_and_lose_the_cluster(trial, bucket)?;
         for (name, _) in bucket.list("backups/")? {
             let backup = bucket.read(&name)?;
             bucket.write(&name, &backup[..backup.len() / 2])?;
         }
 
-        let fleet = Fleet::on_loopback(trial, single("new"))?;
+        let fleet = Fleet::on_loopback(trial, single_node("new"))?;
         let error = set_archive(&fleet, bucket, &[]).err();
         let error = format!("{:#}", error.context("the archive was set")?);
         says(&error, "weir restore")?;
@@ -127,7 +127,7 @@ fn an_archive_with_only_damaged_backups_is_taken_over_as_the_errors_advise() {
     });
 }
 
-fn single(folder: &'static str) -> Options {
+fn single_node(folder: &'static str) -> Options {
     Options {
         nodes: 1,
         folder,
@@ -138,7 +138,7 @@ fn single(folder: &'static str) -> Options {
 /// Archives a release from a new cluster, kills that cluster, and returns the release.
 fn archive_and_lose_the_cluster(trial: &Trial, bucket: &Bucket) -> Result<SyntheticArtifact> {
     let release = SyntheticArtifact::new("urn:release:1", [sample(1, 10_000)]);
-    let mut lost = Fleet::on_loopback(trial, single("lost"))?;
+    let mut lost = Fleet::on_loopback(trial, single_node("lost"))?;
     push_and_pin(&lost, &release)?;
     set_archive(&lost, bucket, &[])?;
     wait_archived(&lost, &release)?;

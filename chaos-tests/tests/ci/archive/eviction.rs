@@ -18,7 +18,8 @@ use weir_chaos_tests::{
 };
 
 use super::{
-    LIMIT, STEP_LIMIT, ensure_intact, is_archived, set_archive, sync, wait_archived, wait_status,
+    STEP_TIMEOUT, TIMEOUT, ensure_intact, is_archived, set_archive, sync, wait_archived,
+    wait_status,
 };
 
 /// Capacity of each node.
@@ -32,8 +33,8 @@ const RULES: &str = "[[rule]]\nname = 'releases'\nuri = 'urn:release:*'\nkeep = 
                      [[rule]]\nname = 'nightlies'\nuri = 'urn:nightly:*'\nkeep = '9d'\n";
 
 #[test]
-fn archived_closures_leave_full_volumes_and_come_back() {
-    Trial::run("archive-eviction", LIMIT, |trial| {
+fn archived_closures_are_evicted_and_copied_back_on_demand() {
+    Trial::run("archive-eviction", TIMEOUT, |trial| {
         let mut bucket = ObjectStorage::spawn(trial)?;
         let options = Options {
             nodes: 2,
@@ -82,7 +83,7 @@ fn archived_closures_leave_full_volumes_and_come_back() {
 
         trial.step("a fetch alone brings a closure back");
         fetched.fetch(&two)?;
-        until("the closure to be copied back", STEP_LIMIT, || {
+        until("the closure to be copied back", STEP_TIMEOUT, || {
             Ok((fetched.missing_files(&one)? == 0).then_some(()))
         })?;
 
@@ -173,7 +174,7 @@ fn survive_an_outage(
     let client = BlockingClient::of(fleet.node(1))?;
     bucket.kill();
     let late = small("urn:release:late", 500);
-    eventually("space for a push", STEP_LIMIT, || late.push(&client))?;
+    eventually("space for a push", STEP_TIMEOUT, || late.push(&client))?;
     late.pull(&client)?;
     local.pull(&client)?;
     // A hit would make the build fail when it reads the files.
@@ -199,7 +200,9 @@ fn survive_an_outage(
     wait_status(fleet, "the error to be cleared", |status| {
         status["waiting_refs"] == 0 && status["error"].is_null()
     })?;
-    eventually("the evicted release", STEP_LIMIT, || evicted.pull(&client))?;
+    eventually("the evicted release", STEP_TIMEOUT, || {
+        evicted.pull(&client)
+    })?;
     sync(fleet)?;
     ensure_intact(fleet)
 }

@@ -12,7 +12,7 @@ use weir_chaos_tests::{
     workloads::load::content::Digest,
 };
 
-use super::{LIMIT, cluster_with, ensure_intact, release, set_archive, status, sync};
+use super::{TIMEOUT, cluster_with, ensure_intact, release, set_archive, status, sync};
 
 fn fingerprint(fleet: &Fleet) -> Result<String> {
     Ok(status(fleet)?["fingerprint"]
@@ -42,7 +42,7 @@ fn forge(bucket: &Bucket, name: &str) -> Result<()> {
 
 #[test]
 fn restores_check_backups_before_and_after_a_take_over() {
-    SharedStorage::run_trial("archive-fingerprints", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("archive-fingerprints", TIMEOUT, |trial, bucket| {
         let old = cluster_with(trial, bucket, &[&release("urn:real", 1)])?;
         let (url, args, first) = (bucket.url(), bucket.args(), fingerprint(&old)?);
         let args: Vec<_> = args.iter().map(String::as_str).collect();

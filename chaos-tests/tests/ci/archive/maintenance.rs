@@ -16,7 +16,7 @@ use weir_chaos_tests::{
 };
 
 use super::{
-    LIMIT, STEP_LIMIT, ensure_intact, is_archived, push_and_pin, release, set_archive, status,
+    STEP_TIMEOUT, TIMEOUT, ensure_intact, is_archived, push_and_pin, release, set_archive, status,
     sync, wait_archived, wait_status,
 };
 
@@ -25,7 +25,7 @@ const DIRECTORY: &str = "cluster";
 
 #[test]
 fn the_bucket_is_cleaned_and_repaired_and_its_key_stays_secret() {
-    Trial::run("archive-maintenance", LIMIT, |trial| {
+    Trial::run("archive-maintenance", TIMEOUT, |trial| {
         let mut bucket = ObjectStorage::spawn(trial)?;
         let mut options = Options {
             folder: DIRECTORY,
@@ -68,8 +68,8 @@ fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
     let leaky = SyntheticArtifact::new("urn:leaky", [shared.clone(), secret.clone()]);
     archive(fleet, &leaky)?;
     // This artifact needs the pack with the secret, so the purge has to rewrite that pack.
-    let innocent = SyntheticArtifact::new("urn:innocent", [shared.clone()]);
-    archive(fleet, &innocent)?;
+    let unaffected = SyntheticArtifact::new("urn:innocent", [shared.clone()]);
+    archive(fleet, &unaffected)?;
     ensure!(
         pack_with(bucket, &secret)?.is_some(),
         "the search misses data that is known to be present"
@@ -85,7 +85,7 @@ fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
         "--node",
         admin,
     ];
-    let (exit, printed) = fleet.begin_weir(0, &purge)?.end(STEP_LIMIT)?;
+    let (exit, printed) = fleet.begin_weir(0, &purge)?.end(STEP_TIMEOUT)?;
     // Exit code 3 means that the erasure is pending.
     ensure!(matches!(exit.code(), Some(0 | 3)), "{exit}: {printed}");
     wait_status(fleet, "the erasure in the bucket", |status| {
@@ -97,7 +97,7 @@ fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
         pack_with(bucket, &shared)?.is_some(),
         "another blob of the same pack is gone"
     );
-    ensure!(is_archived(fleet, &innocent)?, "another ref was released");
+    ensure!(is_archived(fleet, &unaffected)?, "another ref was released");
     ensure_intact(fleet)
 }
 
@@ -125,7 +125,7 @@ fn collect_an_unpinned_release(fleet: &Fleet, bucket: &ObjectStorage) -> Result<
     );
 
     set_archive(fleet, bucket, &["--grace", "1s"])?;
-    until("the pack to be deleted", STEP_LIMIT, || {
+    until("the pack to be deleted", STEP_TIMEOUT, || {
         sync(fleet)?;
         Ok(pack_with(bucket, &old.files[0])?.is_none().then_some(()))
     })?;

@@ -14,7 +14,7 @@ use weir_chaos_tests::{
 };
 
 use super::{
-    LIMIT, STEP_LIMIT, cluster_with, ensure_intact, release, restore_one_node, s3_error,
+    STEP_TIMEOUT, TIMEOUT, cluster_with, ensure_intact, release, restore_one_node, s3_error,
     set_archive, sync,
 };
 
@@ -22,7 +22,7 @@ type Matcher = fn(&Request) -> bool;
 
 #[test]
 fn archive_set_names_the_request_that_fails_and_leaves_nothing_behind() {
-    SharedStorage::run_trial("archive-probe", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("archive-probe", TIMEOUT, |trial, bucket| {
         let (proxy, proxied) = bucket.behind_proxy()?;
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let cases: [(&str, u16, Matcher); 8] = [
@@ -60,7 +60,7 @@ fn archive_set_names_the_request_that_fails_and_leaves_nothing_behind() {
 
 #[test]
 fn an_existing_archive_adapts_to_ceph_and_r2_and_can_be_taken_over() {
-    SharedStorage::run_trial("archive-dialects", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("archive-dialects", TIMEOUT, |trial, bucket| {
         let (proxy, proxied) = bucket.behind_proxy()?;
         let mut lost = cluster_with(trial, &proxied, &[&release("urn:v1", 1)])?;
         lost.stop(0)?;
@@ -72,7 +72,7 @@ fn an_existing_archive_adapts_to_ceph_and_r2_and_can_be_taken_over() {
         lost.start_all(&[0])?;
         lost.wait_leader()?;
         sync(&lost)?;
-        until("a part without a checksum", STEP_LIMIT, || {
+        until("a part without a checksum", STEP_TIMEOUT, || {
             let mut requests = proxy.take_requests().into_iter();
             Ok(requests.find(|it| is_part(it) && reject_like_ceph_and_r2(it).is_none()))
         })?;
@@ -96,7 +96,7 @@ fn an_existing_archive_adapts_to_ceph_and_r2_and_can_be_taken_over() {
 
 #[test]
 fn status_names_a_follower_that_starts_without_the_permission_to_write_backups() {
-    SharedStorage::run_trial("follower-cannot-write", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("follower-cannot-write", TIMEOUT, |trial, bucket| {
         let (proxy, proxied) = bucket.behind_proxy()?;
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         set_archive(&fleet, &proxied, &[])?;
@@ -110,7 +110,7 @@ fn status_names_a_follower_that_starts_without_the_permission_to_write_backups()
         });
         fleet.start_all(&[follower])?;
         let words = [&fleet.node(follower).name, "cannot write backups", "denied"];
-        eventually("status to name the node", STEP_LIMIT, || {
+        eventually("status to name the node", STEP_TIMEOUT, || {
             let status = ask(&fleet, leader, &["status"])?;
             let names_it = |line: &str| words.iter().all(|word| line.contains(word));
             ensure!(status.lines().any(names_it), "{status}");
@@ -118,7 +118,7 @@ fn status_names_a_follower_that_starts_without_the_permission_to_write_backups()
         })?;
 
         proxy.intercept(|_| None);
-        eventually("a healthy cluster", STEP_LIMIT, || {
+        eventually("a healthy cluster", STEP_TIMEOUT, || {
             ask(&fleet, leader, &["status", "--check"])
         })?;
         let left = bucket.list("backups/probe")?;

@@ -16,8 +16,8 @@ use weir_chaos_tests::{
 };
 
 use super::{
-    LIMIT, STEP_LIMIT, cluster_with, ensure_intact, push_and_pin, release, s3_error, set_archive,
-    status, sync, wait_archived,
+    STEP_TIMEOUT, TIMEOUT, cluster_with, ensure_intact, push_and_pin, release, s3_error,
+    set_archive, status, sync, wait_archived,
 };
 
 /// Time for the first three retries of a failed round.
@@ -26,7 +26,7 @@ const IDLE: Duration = Duration::from_secs(15);
 /// Amazon S3 requires a checksum in a bucket with a default retention period. SeaweedFS does not.
 #[test]
 fn every_upload_has_the_checksum_that_object_lock_requires() {
-    SharedStorage::run_trial("checksums", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("checksums", TIMEOUT, |trial, bucket| {
         let (proxy, proxied) = bucket.behind_proxy()?;
         proxy.intercept(|request| {
             let is_checksum =
@@ -40,7 +40,7 @@ fn every_upload_has_the_checksum_that_object_lock_requires() {
 
 #[test]
 fn a_bucket_that_denies_deletions_is_not_flooded_with_backups() {
-    SharedStorage::run_trial("denied-deletions", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("denied-deletions", TIMEOUT, |trial, bucket| {
         let (proxy, proxied) = bucket.behind_proxy()?;
         proxy.intercept(|it| (it.method == "DELETE").then(|| s3_error(403, "AccessDenied")));
         let (old, new) = (release("urn:old", 1), release("urn:new", 2));
@@ -48,7 +48,7 @@ fn a_bucket_that_denies_deletions_is_not_flooded_with_backups() {
         set_archive(&fleet, &proxied, &["--grace", "1s"])?;
         let (pack, _) = bucket.list("packs/")?.pop().context("no pack")?;
         ask(&fleet, 0, &["ref", "unpin", &old.uri])?;
-        until("a denied deletion of the pack", STEP_LIMIT, || {
+        until("a denied deletion of the pack", STEP_TIMEOUT, || {
             sync(&fleet)?;
             let mut requests = proxy.take_requests().into_iter();
             Ok(requests.find(|it| it.method == "DELETE" && it.target.ends_with(&pack)))
@@ -68,7 +68,7 @@ fn a_bucket_that_denies_deletions_is_not_flooded_with_backups() {
 
 #[test]
 fn a_purge_stays_pending_and_names_a_locked_pack_until_its_version_is_deleted() {
-    SharedStorage::run_trial("locked-pack", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("locked-pack", TIMEOUT, |trial, bucket| {
         let bucket = bucket.create_with_object_lock("locked")?;
         let leaky = release("urn:leaky", 1);
         let fleet = cluster_with(trial, &bucket, &[&leaky])?;
@@ -80,11 +80,11 @@ fn a_purge_stays_pending_and_names_a_locked_pack_until_its_version_is_deleted() 
         let purge = [&purge[..], &["--node", admin]].concat();
         // Each attempt is a new purge, so its timeout must grow until a slow bucket's round fits.
         let mut seconds = 5;
-        eventually("the purge to name the pack", STEP_LIMIT, || {
+        eventually("the purge to name the pack", STEP_TIMEOUT, || {
             let timeout = format!("--timeout={seconds}s");
             seconds *= 2;
             let words = [&purge[..], &[timeout.as_str()]].concat();
-            let (exit, printed) = fleet.begin_weir(0, &words)?.end(STEP_LIMIT)?;
+            let (exit, printed) = fleet.begin_weir(0, &words)?.end(STEP_TIMEOUT)?;
             assert_eq!(exit.code(), Some(3), "{printed}");
             says(&printed, &pack)
         })?;
@@ -96,8 +96,8 @@ fn a_purge_stays_pending_and_names_a_locked_pack_until_its_version_is_deleted() 
 
         set_legal_hold(&bucket, &pack, "OFF")?;
         sync(&fleet)?;
-        eventually("the end of the purge", STEP_LIMIT, || {
-            fleet.weir(0, &purge, STEP_LIMIT)
+        eventually("the end of the purge", STEP_TIMEOUT, || {
+            fleet.weir(0, &purge, STEP_TIMEOUT)
         })?;
         ensure!(!has_version(&bucket, &pack)?, "the pack is only hidden");
         Ok(())

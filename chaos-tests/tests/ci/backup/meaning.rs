@@ -15,7 +15,7 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
-use super::{LIMIT, release::BUCKET_LIMIT};
+use super::{TIMEOUT, release::BUCKET_TIMEOUT};
 
 /// Number of releases. It exceeds one batch of a restore, and what a ref could store inline.
 const RELEASES: usize = 450;
@@ -41,8 +41,8 @@ fn another_node() -> Options {
 }
 
 #[test]
-fn releases_blocks_and_history_come_back_from_a_file() {
-    Trial::run("backup-records", LIMIT, |trial| {
+fn releases_blocks_and_history_are_restored_from_a_file() {
+    Trial::run("backup-records", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(fleet.node(0))?;
         let [first, second, stopped] =
@@ -109,10 +109,10 @@ fn releases_blocks_and_history_come_back_from_a_file() {
 }
 
 #[test]
-fn a_release_that_a_failure_replaced_comes_back_from_backups_without_flags() {
-    SharedStorage::run_trial("release-after-failure", BUCKET_LIMIT, |trial, bucket| {
+fn a_release_that_a_failure_replaced_is_restored_from_old_format_backups() {
+    SharedStorage::run_trial("release-after-failure", BUCKET_TIMEOUT, |trial, bucket| {
         let (url, args, key) = (bucket.url(), bucket.args(), "a".repeat(64));
-        let place: Vec<_> = [&url]
+        let bucket_args: Vec<_> = [&url]
             .into_iter()
             .chain(&args)
             .map(String::as_str)
@@ -128,7 +128,7 @@ fn a_release_that_a_failure_replaced_comes_back_from_backups_without_flags() {
         let (success, failure) = (b"\x10\x01", b"\x1a\x06failed");
         let old = Fleet::on_loopback(trial, one_node(false))?;
         old.set_retention("[[rule]]\nname = 'r'\nkeep = 'forever'\narchive = true\n")?;
-        ask(&old, 0, &[&["archive", "set"], &place[..]].concat())?;
+        ask(&old, 0, &[&["archive", "set"], &bucket_args[..]].concat())?;
         let good = push(&old, success)?;
         ask(&old, 0, &["archive", "sync"])?;
         ask(&old, 0, &["ref", "rm", &uri])?;
@@ -156,7 +156,7 @@ fn a_release_that_a_failure_replaced_comes_back_from_backups_without_flags() {
         let new = Fleet::on_loopback(trial, another_node())?;
         let (client, restore) = (
             BlockingClient::of(new.node(0))?,
-            [&["restore"], &place[..]].concat(),
+            [&["restore"], &bucket_args[..]].concat(),
         );
         for name in [&uri, "1.0"] {
             ask(&new, 0, &["ref", "rm", &uri, "--allow-empty"])?;
@@ -172,7 +172,7 @@ fn a_release_that_a_failure_replaced_comes_back_from_backups_without_flags() {
         ask(
             &new,
             0,
-            &[&["archive", "set", "--take-over"], &place[..]].concat(),
+            &[&["archive", "set", "--take-over"], &bucket_args[..]].concat(),
         )
         .map(drop)
     });

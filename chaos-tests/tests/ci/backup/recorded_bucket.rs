@@ -26,8 +26,8 @@ use weir_chaos_tests::{
 use super::ask_with_bucket;
 
 /// Timeouts that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(900);
-const STEP_LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(900);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Environment variable with the name of a recording to write if it does not exist. Use the version
 /// of the program under test as the name. `WEIR_PROGRAM` can select that program.
@@ -38,7 +38,7 @@ const RESTORED: &str = "restored";
 
 #[test]
 fn buckets_of_earlier_releases_are_restored_and_continued() {
-    Trial::run("recorded-buckets", LIMIT, |trial| {
+    Trial::run("recorded-buckets", TIMEOUT, |trial| {
         let directory = program::workspace().join("chaos-tests/data-directories/buckets");
         let bucket = ObjectStorage::start(trial)?;
         let wanted = env::var(WRITE_VARIABLE).map(|name| directory.join(format!("{name}.tar.gz")));
@@ -110,7 +110,7 @@ fn check(trial: &Trial, bucket: &ObjectStorage, file: &Path) -> Result<()> {
     archive(&fleet, &next)?;
     let uri = &second.uri;
     ask(&fleet, 0, &["ref", "unpin", uri, "--name", uri])?;
-    until("a recorded pack to be collected", STEP_LIMIT, || {
+    until("a recorded pack to be collected", STEP_TIMEOUT, || {
         ask(&fleet, 0, &["archive", "sync"])?;
         let packs = bucket.list("packs/")?;
         let is_gone = recorded_packs.iter().any(|pack| !packs.contains(pack));

@@ -13,10 +13,10 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, synthetic_artifact::SyntheticArtifact},
 };
 
-use super::{LIMIT, ask_with_bucket};
+use super::{TIMEOUT, ask_with_bucket};
 
 /// Timeout that only a hang reaches. It includes the installation of the S3 server.
-pub(super) const BUCKET_LIMIT: Duration = Duration::from_secs(900);
+pub(super) const BUCKET_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Returns the URI of each ref, with the names of its pins.
 fn pins(fleet: &Fleet) -> Result<Vec<String>> {
@@ -28,8 +28,8 @@ fn pins(fleet: &Fleet) -> Result<Vec<String>> {
 }
 
 #[test]
-fn a_release_comes_back_from_a_file_with_its_pin_alone() {
-    Trial::run("release-from-file", LIMIT, |trial| {
+fn restoring_a_release_from_a_file_restores_only_its_refs_and_pin() {
+    Trial::run("release-from-file", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(fleet.node(0))?;
         for (seed, uri) in (1..).zip(["urn:both", "urn:second", "urn:unpinned"]) {
@@ -60,8 +60,8 @@ fn a_release_comes_back_from_a_file_with_its_pin_alone() {
 }
 
 #[test]
-fn a_release_comes_back_from_the_backups_in_a_bucket() {
-    Trial::run("release-from-bucket", BUCKET_LIMIT, |trial| {
+fn a_release_is_restored_from_the_backups_in_a_bucket() {
+    Trial::run("release-from-bucket", BUCKET_TIMEOUT, |trial| {
         let mut bucket = ObjectStorage::spawn(trial)?;
         let old = Fleet::on_loopback(trial, one_node(false))?;
         old.set_retention(

@@ -11,7 +11,7 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
-use super::{COMMAND_LIMIT, LIMIT};
+use super::{COMMAND_TIMEOUT, TIMEOUT};
 
 const CANNOT_KNOW: &str = "cannot know of purges and revocations";
 
@@ -35,7 +35,7 @@ fn add_first_rule(fleet: &Fleet, rule: &str) -> Result<()> {
 
 #[test]
 fn a_restore_names_the_revocations_that_it_undoes_and_the_tokens_that_it_revokes() {
-    Trial::run("backup-revocations", LIMIT, |trial| {
+    Trial::run("backup-revocations", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let leaked = create_token(&fleet, &["leaked", "--may", "push", "--others", "pull"])?;
         create_token(&fleet, &["rotated"])?;
@@ -77,8 +77,8 @@ fn a_restore_names_the_revocations_that_it_undoes_and_the_tokens_that_it_revokes
 }
 
 #[test]
-fn a_new_cluster_keeps_or_names_the_purges_of_a_backup_and_cannot_know_later_ones() {
-    Trial::run("backup-purges", LIMIT, |trial| {
+fn a_new_cluster_applies_or_lists_the_purges_of_a_backup_and_warns_about_later_ones() {
+    Trial::run("backup-purges", TIMEOUT, |trial| {
         let old = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(old.node(0))?;
         client.push("urn:nightly", client.upload(sample(1, 100))?)?;
@@ -116,7 +116,7 @@ fn a_new_cluster_keeps_or_names_the_purges_of_a_backup_and_cannot_know_later_one
             let node = founded.make()?;
             let mut words = founded.with_config("init", node);
             words.extend(flags.iter().copied().map(String::from));
-            founded.weir(node, &words, COMMAND_LIMIT)
+            founded.weir(node, &words, COMMAND_TIMEOUT)
         };
         let printed = init(&["--restore", &pinned])?;
         for expected in [
@@ -144,15 +144,15 @@ fn a_new_cluster_keeps_or_names_the_purges_of_a_backup_and_cannot_know_later_one
 }
 
 #[test]
-fn a_recovery_says_that_it_cannot_know_later_purges() {
-    Trial::run("recover-purges", LIMIT, |trial| {
+fn a_recovery_warns_that_later_purges_are_unknown() {
+    Trial::run("recover-purges", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         fleet.kill_all(&[0, 1, 2])?;
         let mut words = fleet.with_config("recover", 0);
-        says(&fleet.weir(0, &words, COMMAND_LIMIT)?, CANNOT_KNOW)?;
+        says(&fleet.weir(0, &words, COMMAND_TIMEOUT)?, CANNOT_KNOW)?;
         words.push("--json".into());
         says(
-            &fleet.weir(0, &words, COMMAND_LIMIT)?,
+            &fleet.weir(0, &words, COMMAND_TIMEOUT)?,
             "\"unknown_history\"",
         )
     });

@@ -20,7 +20,7 @@ use weir_chaos_tests::{
 use self::cluster::{HEALTHY, SecureCluster};
 
 /// Timeout that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 const CREDENTIALS: &str = "--ca ca.pem --token-file push.token";
 
@@ -45,7 +45,7 @@ fn the_examples_are_valid_targets_with_valid_commands() -> Result<()> {
 }
 
 fn missing_credentials_end_the_run_before_any_write(cluster: &mut SecureCluster) -> Result<()> {
-    let target = routed(cluster) + &fault("never", "touch injected", "true", 0);
+    let target = route_target(cluster) + &fault("never", "touch injected", "true", 0);
     let refs = cluster.weir("ref list --json")?;
     for (options, cause) in [
         ("--token-file push.token", "Name the CA with --ca"),
@@ -86,7 +86,7 @@ fn outages_and_lost_writes_are_reported_per_fault(cluster: &mut SecureCluster) -
     let own_instance = "$(grep -o 'rehearsal/[0-9a-f]*' results/events.jsonl)";
     let remove = format!("ref rm '*' --instance \"{own_instance}\" --json > removed.json");
     let target = [
-        routed(cluster),
+        route_target(cluster),
         fault("kill <one>", "kill -9 $(cat 1.pid)", "touch 1.start", 1),
         fault("lose refs", &cluster.weir_command(&remove), "true", 0),
         fault(
@@ -123,7 +123,7 @@ fn outages_and_lost_writes_are_reported_per_fault(cluster: &mut SecureCluster) -
     );
     let picture = fs::read_to_string(cluster.file("results/timeline.svg"))?;
     ensure!(picture.contains("kill &lt;one&gt;"), "{picture}");
-    none_is_served(cluster, &rehearsal)
+    ensure_refs_expired(cluster, &rehearsal)
 }
 
 fn an_interrupted_run_heals_and_cleans_up(cluster: &mut SecureCluster) -> Result<()> {
@@ -131,10 +131,10 @@ fn an_interrupted_run_heals_and_cleans_up(cluster: &mut SecureCluster) -> Result
         "kill -STOP $(cat 2.pid); touch frozen",
         "kill -CONT $(cat 2.pid); rm frozen",
     );
-    let target = routed(cluster) + &fault("freeze", inject, heal, 3600);
+    let target = route_target(cluster) + &fault("freeze", inject, heal, 3600);
     let mut run = Run::start(cluster, &target, CREDENTIALS)?;
     let frozen = cluster.file("frozen");
-    until("the fault", LIMIT, || {
+    until("the fault", TIMEOUT, || {
         run.0.still_runs()?;
         Ok(frozen.exists().then_some(()))
     })?;
@@ -144,12 +144,12 @@ fn an_interrupted_run_heals_and_cleans_up(cluster: &mut SecureCluster) -> Result
     let rehearsal = results(cluster)?;
     ensure!(rehearsal.interrupted);
     ensure!(rehearsal.faults[0].lost_writes.is_none(), "{rehearsal:?}");
-    none_is_served(cluster, &rehearsal)
+    ensure_refs_expired(cluster, &rehearsal)
 }
 
 fn a_failed_injection_is_healed_and_ends_the_run(cluster: &mut SecureCluster) -> Result<()> {
     let target = [
-        routed(cluster),
+        route_target(cluster),
         fault(
             "half",
             "touch half; echo no route to host; exit 9",
@@ -161,12 +161,12 @@ fn a_failed_injection_is_healed_and_ends_the_run(cluster: &mut SecureCluster) ->
     let output = Run::start(cluster, &target.concat(), CREDENTIALS)?.exits_with(cluster, 1)?;
     ensure!(output.contains("9): no route to host"), "{output}");
     ensure!(!cluster.file("half").exists() && !cluster.file("injected").exists());
-    none_is_served(cluster, &results(cluster)?)
+    ensure_refs_expired(cluster, &results(cluster)?)
 }
 
 fn writes_end_at_the_limit(cluster: &mut SecureCluster) -> Result<()> {
     let waiting = fault("wait", "true", "true", 1).repeat(100);
-    let target = format!("write_limit_mib = 1\n{}{waiting}", routed(cluster));
+    let target = format!("write_limit_mib = 1\n{}{waiting}", route_target(cluster));
     let output = Run::start(cluster, &target, CREDENTIALS)?.exits_with(cluster, 1)?;
     ensure!(output.contains("raise write_limit_mib"), "{output}");
     let written = results(cluster)?.written_bytes;
@@ -185,12 +185,12 @@ fn foreign_state(cluster: &SecureCluster) -> Result<String> {
     commands.into_iter().map(|it| cluster.weir(it)).collect()
 }
 
-fn none_is_served(cluster: &SecureCluster, rehearsal: &Rehearsal) -> Result<()> {
+fn ensure_refs_expired(cluster: &SecureCluster, rehearsal: &Rehearsal) -> Result<()> {
     let count = rehearsal.cleanup.expired_refs;
     ensure!(count >= rehearsal.acknowledged_writes, "{rehearsal:?}");
     let uris = Vec::from_iter((0..count + 6).map(|key| format!("urn:weir:rehearsal:{key}")));
     // A node may serve a ref until it has applied the push that expires it.
-    eventually("the refs to expire", LIMIT, || {
+    eventually("the refs to expire", TIMEOUT, || {
         for batch in uris.chunks(64) {
             ensure!(!cluster.serves(&rehearsal.instance, batch)?);
         }
@@ -199,7 +199,7 @@ fn none_is_served(cluster: &SecureCluster, rehearsal: &Rehearsal) -> Result<()> 
 }
 
 /// Returns the start of a target file for an operator who has only a push token and ssh.
-fn routed(cluster: &SecureCluster) -> String {
+fn route_target(cluster: &SecureCluster) -> String {
     let healthy = cluster.weir_command(HEALTHY);
     format!("route = {:?}\nhealthy = {healthy:?}\n", cluster.route)
 }
@@ -233,7 +233,7 @@ impl Run {
 
     /// Waits for the run to exit with `code`, and returns its output.
     fn exits_with(mut self, cluster: &mut SecureCluster, code: i32) -> Result<String> {
-        let status = until("chaos to exit", LIMIT, || {
+        let status = until("chaos to exit", TIMEOUT, || {
             cluster.start_requested_nodes()?;
             self.0.status()
         });
@@ -249,7 +249,7 @@ mod long {
 
     #[test]
     fn a_rehearsal_measures_a_secure_cluster_and_touches_nothing_else() {
-        Trial::run("rehearsal", 3 * LIMIT, |trial| {
+        Trial::run("rehearsal", 3 * TIMEOUT, |trial| {
             let mut cluster = SecureCluster::start(trial)?;
             for instance in FOREIGN_INSTANCES {
                 cluster.push(instance, FIRST_URI)?;

@@ -5,21 +5,21 @@ use std::fs;
 use anyhow::ensure;
 use weir_chaos_tests::Trial;
 
-use super::{LIMIT, weir};
+use super::{TIMEOUT, weir};
 
 /// A configuration without warnings. Lines that a test appends become part of its `[tls]` table.
 const CLEAN: &str = "node.data = 'data'\nadvertise.client = 'cache.example:8980'\n\
                      [tls]\nnames = ['cache.example']\n";
 
 #[test]
-fn what_would_stop_the_node_or_lock_clients_out_is_reported() {
-    Trial::run("check-config-findings", LIMIT, |trial| {
+fn check_config_reports_settings_that_would_stop_the_node_or_lock_clients_out() {
+    Trial::run("check-config-findings", TIMEOUT, |trial| {
         let write = |name: &str, text: &str| fs::write(trial.dir().join(name), text);
         write("weir.toml", CLEAN)?;
         let clean = weir(trial, "check-config --strict")?;
         ensure!(clean.code == Some(0) && clean.err.is_empty(), "{clean:?}");
 
-        weir(trial, "certs server other.example")?.ends(0, "other.example")?;
+        weir(trial, "certs server other.example")?.ensure_exit(0, "other.example")?;
         write("broken.toml", "[[rule]]\nwho = 'nobody'\nkeep = '6M'\n")?;
         for (line, code, text) in [
             ("--set tls.client_ca=missing.pem", 1, "missing.pem"),
@@ -39,30 +39,30 @@ fn what_would_stop_the_node_or_lock_clients_out_is_reported() {
                 "not valid for that name",
             ),
         ] {
-            weir(trial, &format!("check-config {line}"))?.ends(code, text)?;
+            weir(trial, &format!("check-config {line}"))?.ensure_exit(code, text)?;
             let strict = weir(trial, &format!("check-config {line} --strict --json"))?;
-            strict.ends(1, text)?;
+            strict.ensure_exit(1, text)?;
             let list = if code == 0 { "warnings" } else { "errors" };
             ensure!(strict.json()?[list][0].is_string(), "{strict:?}");
         }
         let misspelt = weir(trial, "WEIR_STORE_CAPACITY=5GiB check-config")?;
-        misspelt.ends(0, "did you mean WEIR_STORE__CAPACITY")?;
+        misspelt.ensure_exit(0, "did you mean WEIR_STORE__CAPACITY")?;
 
         write("weir.toml", &format!("{CLEAN}\"\\u001b[2J\" = 1\n"))?;
         let escaped = weir(trial, "check-config")?;
-        escaped.ends(1, "unknown field")?;
+        escaped.ensure_exit(1, "unknown field")?;
         ensure!(!escaped.err.contains('\x1b'), "{escaped:?}");
         Ok(())
     });
 }
 
 #[test]
-fn a_file_as_people_write_it_reads_like_a_clean_one_and_what_is_printed_reads_back() {
-    Trial::run("check-config-forms", LIMIT, |trial| {
+fn alternative_spellings_encodings_and_the_printed_config_parse_to_the_same_config() {
+    Trial::run("check-config-forms", TIMEOUT, |trial| {
         let printed = |bytes: &[u8]| {
             fs::write(trial.dir().join("weir.toml"), bytes)?;
-            let ran = weir(trial, "HOME=/nonexistent check-config")?;
-            ran.ends(0, "[store]").map(|()| ran.out)
+            let output = weir(trial, "HOME=/nonexistent check-config")?;
+            output.ensure_exit(0, "[store]").map(|()| output.out)
         };
         let clean = "node.data = '/nonexistent/weir'\nlisten.client = '0.0.0.0:9000'\n\
                      listen.admin = '127.0.0.1:9002'\nstore.capacity = 1649267441664\n\

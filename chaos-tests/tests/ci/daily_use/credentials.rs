@@ -16,14 +16,14 @@ use weir_chaos_tests::{
     },
 };
 
-use super::{COMMAND_LIMIT, LIMIT, secured_node, weir};
+use super::{COMMAND_TIMEOUT, TIMEOUT, secured_node, weir};
 
 const TLS_HANDSHAKE: u8 = 0x16;
 
 #[test]
-fn a_command_that_is_told_to_use_tls_sends_nothing_else() {
-    Trial::run("no-plain-text", LIMIT, |trial| {
-        weir(trial, "certs client ci")?.ends(0, "ci.crt")?;
+fn a_command_configured_for_tls_never_sends_plain_text() {
+    Trial::run("no-plain-text", TIMEOUT, |trial| {
+        weir(trial, "certs client ci")?.ensure_exit(0, "ci.crt")?;
         for line in [
             "status --node grpcs://HOST --token secret",
             "status --node HOST --ca certs/ca.pem --token secret",
@@ -43,20 +43,20 @@ fn a_command_that_is_told_to_use_tls_sends_nothing_else() {
                 let bytes = listener.incoming().flatten().filter_map(first);
                 bytes.take_while(|byte| *byte != 0).collect::<Vec<_>>()
             });
-            let ran = weir(trial, &line.replace("HOST", &address.to_string()))?;
+            let output = weir(trial, &line.replace("HOST", &address.to_string()))?;
             std::io::Write::write_all(&mut TcpStream::connect(address)?, &[0])?;
             let first_bytes = first_bytes.join().expect("the listener thread panicked");
             ensure!(first_bytes == [TLS_HANDSHAKE], "{line}: {first_bytes:?}");
-            ran.ends(1, "does not speak TLS")?;
-            ensure!(!format!("{ran:?}").contains("secret"), "{ran:?}");
+            output.ensure_exit(1, "does not speak TLS")?;
+            ensure!(!format!("{output:?}").contains("secret"), "{output:?}");
         }
-        weir(trial, "status --node htps://127.0.0.1:1")?.ends(1, "\"htps\" is unknown")
+        weir(trial, "status --node htps://127.0.0.1:1")?.ensure_exit(1, "\"htps\" is unknown")
     });
 }
 
 #[test]
 fn every_command_takes_the_same_credentials_in_every_form() {
-    Trial::run("credentials", LIMIT, |trial| {
+    Trial::run("credentials", TIMEOUT, |trial| {
         let fleet = secured_node(trial, &[])?;
         let host = |url: &str| url.rsplit('/').next().unwrap_or_default().to_owned();
         let (client, admin) = (host(&fleet.node(0).client), host(&fleet.node(0).admin));
@@ -85,8 +85,8 @@ fn every_command_takes_the_same_credentials_in_every_form() {
                 let line = format!("{variables} {command} --ca ca.pem {options}");
                 weir(trial, &line)
             };
-            run(format!("whoami {client}"))?.ends(0, &format!("{identity} may"))?;
-            run(format!("settings --node grpcs://{admin}"))?.ends(0, "replicas")?;
+            run(format!("whoami {client}"))?.ensure_exit(0, &format!("{identity} may"))?;
+            run(format!("settings --node grpcs://{admin}"))?.ensure_exit(0, "replicas")?;
         }
         for (command, cause) in [
             ("whoami CLIENT --token-file wrong", "rejects the token"),
@@ -96,7 +96,7 @@ fn every_command_takes_the_same_credentials_in_every_form() {
             ("status --node http://CLIENT", "use https://"),
         ] {
             let command = command.replace("CLIENT", &client).replace("ADMIN", &admin);
-            weir(trial, &format!("{command} --ca ca.pem"))?.ends(1, cause)?;
+            weir(trial, &format!("{command} --ca ca.pem"))?.ensure_exit(1, cause)?;
         }
         Ok(())
     });
@@ -106,10 +106,10 @@ fn every_command_takes_the_same_credentials_in_every_form() {
 fn a_token_for_a_remote_node_without_tls_comes_with_a_warning() {
     let mut options = one_node(false);
     options.nodes = 2;
-    in_a_testbed("plain-token", LIMIT, options, |fleet: &mut Fleet| {
+    in_a_testbed("plain-token", TIMEOUT, options, |fleet: &mut Fleet| {
         let remote = fleet.node(1).admin.replace("http://", "");
         let words = ["settings", "--node", &remote, "--token", "secret"];
-        let printed = fleet.weir(0, &words, COMMAND_LIMIT)?;
+        let printed = fleet.weir(0, &words, COMMAND_TIMEOUT)?;
         ensure!(printed.contains("without encryption"), "{printed}");
         ensure!(printed.contains("replicas"), "{printed}");
         Ok(())

@@ -9,11 +9,11 @@ use weir_chaos_tests::{
     },
 };
 
-use super::{LIMIT, Ran, secured_node, weir};
+use super::{CommandOutput, TIMEOUT, secured_node, weir};
 
 /// Returns each check as `name=result`. Omits the round trip, whose result depends on timing.
-fn results(ran: &Ran) -> Result<String> {
-    let document = ran.json()?;
+fn results(output: &CommandOutput) -> Result<String> {
+    let document = output.json()?;
     let checks = document["checks"].as_array().into_iter().flatten();
     let checks = checks.filter(|check| check["name"] != "round trip");
     let results = checks.map(|check| format!("{}={}", check["name"], check["result"]));
@@ -22,7 +22,7 @@ fn results(ran: &Ran) -> Result<String> {
 
 #[test]
 fn the_doctor_passes_a_reader_and_a_writer_and_names_each_mistake() {
-    Trial::run("doctor", LIMIT, |trial| {
+    Trial::run("doctor", TIMEOUT, |trial| {
         let mut fleet = secured_node(trial, &["api.compression=true"])?;
         let url = fleet.node(0).client.replace("https://", "grpcs://");
         let doctor = |words: &str| weir(trial, &format!("doctor {}", words.replace("URL", &url)));
@@ -34,13 +34,13 @@ fn the_doctor_passes_a_reader_and_a_writer_and_names_each_mistake() {
             ("--cert ci.crt --key ci.key --push", writer.to_owned()),
             ("", writer.replace("write=ok", "write=skipped")),
         ] {
-            let ran = doctor(&format!("URL --ca ca.pem --json {options}"))?;
-            ran.ends(0, "round trip")?;
-            ensure!(results(&ran)? == expected, "{ran:?}");
+            let output = doctor(&format!("URL --ca ca.pem --json {options}"))?;
+            output.ensure_exit(0, "round trip")?;
+            ensure!(results(&output)? == expected, "{output:?}");
         }
-        doctor("URL --ca ca.pem")?.ends(0, "works from here")?;
+        doctor("URL --ca ca.pem")?.ensure_exit(0, "works from here")?;
 
-        weir(trial, "certs client ci --dir other")?.ends(0, "ci.crt")?;
+        weir(trial, "certs client ci --dir other")?.ensure_exit(0, "ci.crt")?;
         let [closed] = ports::free()?;
         let (closed, plain) = (closed.to_string(), url.replace("grpcs://", "grpc://"));
         // This is another spelling of 127.0.0.1, which the certificate does not list.
@@ -69,32 +69,32 @@ fn the_doctor_passes_a_reader_and_a_writer_and_names_each_mistake() {
                 "--instance",
             ),
         ] {
-            let ran = doctor(&format!("{words} --json"))?;
-            ran.ends(1, advice)?;
-            let results = results(&ran)?;
+            let output = doctor(&format!("{words} --json"))?;
+            output.ensure_exit(1, advice)?;
+            let results = results(&output)?;
             let is_only_failure = results.matches("=failed").count() == 1;
             ensure!(
                 is_only_failure && results.contains(&format!("{check}=failed")),
-                "{ran:?}"
+                "{output:?}"
             );
         }
         fleet.kill(0);
-        doctor("URL --ca ca.pem")?.ends(1, "Failed: TCP")
+        doctor("URL --ca ca.pem")?.ensure_exit(1, "Failed: TCP")
     });
 }
 
 #[test]
-fn the_doctor_finds_a_cache_that_takes_no_uploads() {
-    Trial::run("doctor-minority", LIMIT, |trial| {
+fn the_doctor_detects_a_cache_that_rejects_uploads() {
+    Trial::run("doctor-minority", TIMEOUT, |trial| {
         let mut options = Options::plain();
         options.settings.push("api.compression=false".into());
         let mut fleet = Fleet::on_loopback(trial, options)?;
         fleet.kill_all(&[1, 2])?;
-        let ran = weir(trial, &format!("doctor {} --json", fleet.node(0).client))?;
-        ran.ends(1, "weir status")?;
-        let results = results(&ran)?;
-        ensure!(results.contains("write=failed"), "{ran:?}");
-        ensure!(results.contains("compression=skipped"), "{ran:?}");
+        let output = weir(trial, &format!("doctor {} --json", fleet.node(0).client))?;
+        output.ensure_exit(1, "weir status")?;
+        let results = results(&output)?;
+        ensure!(results.contains("write=failed"), "{output:?}");
+        ensure!(results.contains("compression=skipped"), "{output:?}");
         Ok(())
     });
 }

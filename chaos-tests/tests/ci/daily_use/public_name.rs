@@ -21,13 +21,13 @@ use weir_chaos_tests::{
     },
 };
 
-use super::{LIMIT, Ran, run_line, secured_node, weir};
+use super::{CommandOutput, TIMEOUT, run_line, secured_node, weir};
 
 const PUBLIC_ADMIN: &str = "listen.public_admin=true";
 
 #[test]
 fn the_client_port_serves_operators_only_with_the_setting_and_credentials() {
-    Trial::run("public-admin", LIMIT, |trial| {
+    Trial::run("public-admin", TIMEOUT, |trial| {
         let mut fleet = secured_node(trial, &[])?;
         let token = create_admin_token(trial, &fleet, "")?;
         let url = fleet.node(0).client.clone();
@@ -47,7 +47,7 @@ fn the_client_port_serves_operators_only_with_the_setting_and_credentials() {
             &*format!("--oauth2-bearer {token}"),
             &*format!("--cookie weir_token={token}"),
         );
-        run("status --token-file admin.token")?.ends(1, "listen.public_admin")?;
+        run("status --token-file admin.token")?.ensure_exit(1, "listen.public_admin")?;
         says(&get(bearer, "/metrics")?, "listen.public_admin")?;
 
         fleet.kill(0);
@@ -82,7 +82,7 @@ fn the_client_port_serves_operators_only_with_the_setting_and_credentials() {
                 "admin.token (WEIR_TOKEN_FILE)",
             ),
         ] {
-            run(line)?.ends(code, text)?;
+            run(line)?.ensure_exit(code, text)?;
         }
         let empty_blob = "cas/e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         let grpc_with_cookie =
@@ -125,7 +125,7 @@ fn the_client_port_serves_operators_only_with_the_setting_and_credentials() {
 
 #[test]
 fn commands_work_through_a_name_with_unusable_addresses() {
-    Trial::run("public-name", LIMIT, |trial| {
+    Trial::run("public-name", TIMEOUT, |trial| {
         let mut options = Options {
             tls: true,
             ..Options::plain()
@@ -150,7 +150,7 @@ fn commands_work_through_a_name_with_unusable_addresses() {
             name.forward(host, &node.client)?;
         }
         name.run(&[dead, silent, other, a], "backup saved.json")?
-            .ends(0, "saved.json")?;
+            .ensure_exit(0, "saved.json")?;
 
         let job = name.run(&[dead, a, b, c], "client-config prometheus")?;
         for (host, node) in [a, b, c].into_iter().zip(fleet.nodes()) {
@@ -158,7 +158,7 @@ fn commands_work_through_a_name_with_unusable_addresses() {
                 "cluster: \"localhost\", zone: {:?}, instance: {:?}",
                 node.zone, node.name
             );
-            job.ends(
+            job.ensure_exit(
                 0,
                 &format!(
                     "[\"127.0.0.{host}:{}\"]\n    labels: {{{labels}}}",
@@ -167,23 +167,23 @@ fn commands_work_through_a_name_with_unusable_addresses() {
             )?;
         }
         ensure!(job.out.matches("targets").count() == 3, "{job:?}");
-        job.ends(0, "/etc/prometheus/weir.token")?;
+        job.ensure_exit(0, "/etc/prometheus/weir.token")?;
 
         let doctor = format!("doctor {}", name.url());
         name.run(&[dead, a, b], &doctor)?
-            .ends(0, "warning  address      127.0.0.16")?;
+            .ensure_exit(0, "warning  address      127.0.0.16")?;
         name.run(&[other, a], &doctor)?
-            .ends(1, "different clusters")?;
+            .ensure_exit(1, "different clusters")?;
         fs::write(trial.dir().join("ca.pem"), ca(&fleet)?)?;
         name.run(&[other, a], &doctor)?
-            .ends(1, "Failed: address.")?;
+            .ensure_exit(1, "Failed: address.")?;
 
         let ready = |words: &str| name.run(&[a, b, c], &format!("ready --safe-to-stop {words}"));
-        ready("n4")?.ends(1, "no member is named")?;
-        ready("n3 --wait 40s")?.ends(0, "n3 is safe to stop")?;
+        ready("n4")?.ensure_exit(1, "no member is named")?;
+        ready("n3 --wait 40s")?.ensure_exit(0, "n3 is safe to stop")?;
         // The status lists n2 as safe until n3 has exited.
         fleet.terminate(2)?;
-        ready("n2")?.ends(1, "n2 is not safe to stop")
+        ready("n2")?.ensure_exit(1, "n2 is not safe to stop")
     });
 }
 
@@ -251,7 +251,7 @@ impl<'a> PublicName<'a> {
     }
 
     /// Runs `weir` with the admin token while the name has these addresses.
-    fn run(&self, hosts: &[u8], words: &str) -> Result<Ran> {
+    fn run(&self, hosts: &[u8], words: &str) -> Result<CommandOutput> {
         let lines = hosts
             .iter()
             .map(|host| format!("127.0.0.{host} localhost\n"));

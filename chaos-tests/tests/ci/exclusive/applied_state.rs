@@ -12,20 +12,20 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-use crate::volumes::{in_the_end, nodes};
+use crate::volumes::{retry, small_volume_options};
 
 /// Timeout that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Interval at which sled writes to disk.
-const SLED_FLUSHES: Duration = Duration::from_secs(1);
+const SLED_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// sled writes its latest data in the background, up to a second later. If the volume is full by
 /// then, sled loses that data. The node must recover without a restart.
 #[test]
-fn rows_that_a_full_volume_ended_are_back_without_a_restart() {
-    Trial::run_exclusive("volume-full-rows", LIMIT, |trial| {
-        let mut fleet = Fleet::in_testbed(trial, nodes(1))?;
+fn applied_state_lost_on_a_full_volume_is_rebuilt_without_a_restart() {
+    Trial::run_exclusive("volume-full-rows", TIMEOUT, |trial| {
+        let mut fleet = Fleet::in_testbed(trial, small_volume_options(1))?;
         let _network = fleet.enter()?;
         let client = BlockingClient::of(fleet.node(0))?;
         let digest = client.upload(sample(1, 5_000))?;
@@ -46,7 +46,7 @@ fn rows_that_a_full_volume_ended_are_back_without_a_restart() {
             }
             fleet.fill(0, Some(0))?;
             let began = Instant::now();
-            while !failed()? && began.elapsed() < 3 * SLED_FLUSHES {
+            while !failed()? && began.elapsed() < 3 * SLED_FLUSH_INTERVAL {
                 thread::sleep(Duration::from_millis(20));
             }
             fleet.relieve(0)?;
@@ -54,7 +54,7 @@ fn rows_that_a_full_volume_ended_are_back_without_a_restart() {
                 break;
             }
         }
-        in_the_end("pushes to work again without a restart", || {
+        retry("pushes to work again without a restart", || {
             client.push("urn:test:again", digest)
         })?;
         pushed.push("urn:test:again".to_owned());

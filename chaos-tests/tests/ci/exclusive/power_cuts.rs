@@ -31,10 +31,10 @@ use weir_cluster::{
 use weir_node::store::{Capacity, LocalStore, StoreConfig, fsck};
 
 /// Timeout that only a hang reaches. A cut takes at most a second.
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Name of the test that runs as the writing child process.
-const CHILD: &str = "exclusive::power_cuts::child_that_writes";
+const CHILD: &str = "exclusive::power_cuts::child_process_stores_blobs_until_killed";
 
 /// Directory of the store on its volume.
 const STORE: &str = "store";
@@ -47,11 +47,11 @@ const DEFAULT_CUTS: u64 = 60;
 const DEFAULT_SEED: u64 = 1;
 
 /// Maximum number of acknowledgements to read before a cut. The child is a few writes ahead.
-const ENOUGH_MAX: u64 = 60;
+const MAX_ACKS_BEFORE_CUT: u64 = 60;
 
 /// Number of cuts after which the test starts with an empty store. Until then no blob can be
 /// evicted, and the volume has enough free space.
-const CUTS_OF_A_STORE: u64 = 15;
+const CUTS_PER_STORE: u64 = 15;
 
 const WRITERS: u64 = 8;
 
@@ -79,7 +79,7 @@ fn blob(round: u64, writer: u64, count: u64) -> bytes::Bytes {
 }
 
 /// Returns the number in an environment variable, or `default` if the variable is not set.
-fn number<T: FromStr>(name: &str, default: T) -> T
+fn env_number<T: FromStr>(name: &str, default: T) -> T
 where
     T::Err: fmt::Debug,
 {
@@ -88,11 +88,11 @@ where
 
 /// Runs as a child process. Stores blobs until it is killed, and prints each acknowledged blob.
 #[test]
-fn child_that_writes() {
+fn child_process_stores_blobs_until_killed() {
     let Ok(dir) = std::env::var(CHILD_DIR) else {
         return;
     };
-    let round: u64 = number(CHILD_ROUND, 0);
+    let round: u64 = env_number(CHILD_ROUND, 0);
     let runtime = Runtime::new().unwrap();
     let store = open(Path::new(&dir)).unwrap();
     let (acknowledged, mut received) = mpsc::channel(1);
@@ -186,35 +186,38 @@ impl fmt::Display for Totals {
 }
 
 /// Fails unless all these blobs are present and intact. Returns their number.
-async fn insist_whole(store: &LocalStore, all: &[Digest]) -> Result<usize> {
+async fn ensure_intact(store: &LocalStore, all: &[Digest]) -> Result<usize> {
     let missing = store.find_missing(all, Lease::SHORT).await?;
     let (lost, of) = (missing.len(), all.len());
     ensure!(lost == 0, "lost {lost} of {of}");
-    for (digest, answer) in all.iter().zip(store.get_batch(all).await) {
-        ensure!(Digest::of(&answer?) == *digest, "wrong bytes for {digest}");
+    for (digest, response) in all.iter().zip(store.get_batch(all).await) {
+        ensure!(
+            Digest::of(&response?) == *digest,
+            "wrong bytes for {digest}"
+        );
     }
     Ok(of)
 }
 
 #[test]
 fn acknowledged_blobs_survive_the_shutdown_of_a_real_file_system() {
-    if let Err(why) = rig::available() {
-        return skip(&why);
+    if let Err(reason) = rig::available() {
+        return skip(&reason);
     }
-    Trial::run_exclusive("power-cuts", LIMIT, |trial| {
+    Trial::run_exclusive("power-cuts", TIMEOUT, |trial| {
         let namespace = Namespace::with_mounts()?;
         let spec = VolumeSpec::default();
         let mut volume = Volume::create(namespace.clone(), trial.dir(), "volume", spec)?;
-        let seed = number("WEIR_SEED", DEFAULT_SEED);
+        let seed = env_number("WEIR_SEED", DEFAULT_SEED);
         let mut totals = Totals::default();
         let mut all = Vec::new();
-        for round in 0..number("WEIR_CUTS", DEFAULT_CUTS) {
-            if round % CUTS_OF_A_STORE == 0 {
+        for round in 0..env_number("WEIR_CUTS", DEFAULT_CUTS) {
+            if round % CUTS_PER_STORE == 0 {
                 all.clear();
-                begin_anew(&volume)?;
+                reset_store(&volume)?;
             }
-            let drawn = Digest::of(&sample(seed << 32 | round, 16)).hash;
-            let enough = 1 + u64::from(drawn[0]) % ENOUGH_MAX;
+            let random_bytes = Digest::of(&sample(seed << 32 | round, 16)).hash;
+            let enough = 1 + u64::from(random_bytes[0]) % MAX_ACKS_BEFORE_CUT;
             let new = write_and_cut(&namespace, &volume, round, enough as usize)?;
             totals.cuts += 1;
             totals.acknowledged += new.len();
@@ -222,7 +225,7 @@ fn acknowledged_blobs_survive_the_shutdown_of_a_real_file_system() {
             volume.unmount()?;
             // Mounting replays the journal of the file system, as a reboot does.
             volume.mount()?;
-            let closes = drawn[1].is_multiple_of(2);
+            let closes = random_bytes[1].is_multiple_of(2);
             totals.read += check(&volume, &all, closes)
                 .with_context(|| format!("WEIR_SEED={seed}, cut {round}"))?;
         }
@@ -233,7 +236,7 @@ fn acknowledged_blobs_survive_the_shutdown_of_a_real_file_system() {
 
 /// Creates an empty store directory, as `weir init` does. The directory is synced, so that a cut
 /// affects only the store's own writes.
-fn begin_anew(volume: &Volume) -> Result<()> {
+fn reset_store(volume: &Volume) -> Result<()> {
     let dir = volume.outside().join(STORE);
     if dir.exists() {
         std::fs::remove_dir_all(&dir)?;
@@ -249,7 +252,7 @@ fn check(volume: &Volume, all: &[Digest], closes: bool) -> Result<usize> {
     let report = fsck::check(&RealDisk::new(&dir))?;
     ensure!(report.is_clean(), "{report}");
     let store = open(&dir)?;
-    let read = Runtime::new()?.block_on(insist_whole(&store, all))?;
+    let read = Runtime::new()?.block_on(ensure_intact(&store, all))?;
     if closes {
         store.close();
     }

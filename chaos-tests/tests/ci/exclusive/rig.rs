@@ -27,7 +27,7 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const PORT: u16 = 4000;
 const MS: Duration = Duration::from_millis(1);
 
@@ -36,7 +36,7 @@ fn in_a_testbed(
     name: &'static str,
     body: impl FnOnce(&Trial, &mut Testbed) -> Result<()> + Send + 'static,
 ) {
-    Trial::run_exclusive(name, LIMIT, move |trial| {
+    Trial::run_exclusive(name, TIMEOUT, move |trial| {
         let events = EventLog::new(trial, &trial.dir().join("events.jsonl"))?;
         let mut testbed = Testbed::new(trial, 42, events)?;
         testbed.add_namespace()?;
@@ -147,7 +147,7 @@ fn the_switch_delays_each_direction_by_its_own_rule() {
 }
 
 #[test]
-fn the_switch_loses_and_doubles_the_share_it_is_told() {
+fn the_switch_drops_and_duplicates_packets_at_the_configured_rates() {
     in_a_testbed("rig-loss", |_, testbed| {
         let link = Link {
             loss: 0.3,
@@ -173,7 +173,7 @@ fn the_switch_loses_and_doubles_the_share_it_is_told() {
 }
 
 #[test]
-fn the_switch_reorders_but_loses_nothing_by_it() {
+fn the_switch_reorders_packets_without_dropping_any() {
     in_a_testbed("rig-reorder", |_, testbed| {
         let link = Link {
             reorder: 0.25,
@@ -189,7 +189,7 @@ fn the_switch_reorders_but_loses_nothing_by_it() {
 }
 
 #[test]
-fn a_cut_of_one_direction_leaves_the_other() {
+fn a_one_way_cut_does_not_affect_the_other_direction() {
     in_a_testbed("rig-one-way", |_, testbed| {
         let layer = testbed.switch().lay("one way", [((1, 2), Link::CUT)]);
         let there = datagrams(testbed, 1, 2, 100, MS)?;
@@ -230,7 +230,7 @@ fn the_switch_caps_the_rate() {
 }
 
 #[test]
-fn swapped_addresses_lead_to_the_other_room() {
+fn swapped_addresses_reach_the_other_namespace() {
     in_a_testbed("rig-addresses", |_, testbed| {
         let (one, two) = (testbed.address(1), testbed.address(2));
         let serve = |namespace: &Arc<Namespace>, name: &'static [u8]| -> Result<()> {
@@ -246,9 +246,9 @@ fn swapped_addresses_lead_to_the_other_room() {
         serve(testbed.namespace(2), b"two")?;
         let ask = |testbed: &Testbed, address| -> Result<String> {
             let _inside = testbed.enter()?;
-            let mut said = String::new();
-            TcpStream::connect((address, PORT))?.read_to_string(&mut said)?;
-            Ok(said)
+            let mut printed = String::new();
+            TcpStream::connect((address, PORT))?.read_to_string(&mut printed)?;
+            Ok(printed)
         };
         ensure!(ask(testbed, one)? == "one" && ask(testbed, two)? == "two");
         testbed.swap_addresses(1, 2)?;
@@ -260,7 +260,7 @@ fn swapped_addresses_lead_to_the_other_room() {
 
 /// Applies every kind of volume fault to one volume.
 #[test]
-fn a_volume_loses_what_was_not_synced_and_fills_and_rots() {
+fn every_volume_fault_takes_effect() {
     in_a_testbed("rig-volume", |trial, testbed| {
         let spec = VolumeSpec {
             bytes: 32 << 20,
@@ -268,26 +268,26 @@ fn a_volume_loses_what_was_not_synced_and_fills_and_rots() {
             ..VolumeSpec::default()
         };
         let mut volume = testbed.volume("v", spec)?;
-        let seen = volume.outside();
+        let mount = volume.outside();
         ensure!(
             fs::read_dir(volume.path())?.next().is_none(),
             "the mount is visible outside the testbed"
         );
         for round in 0..3 {
             let (kept, lost) = (format!("kept{round}"), format!("lost{round}"));
-            fs::write(seen.join(&kept), "safe")?;
-            fs::File::open(seen.join(&kept))?.sync_all()?;
-            fs::File::open(&seen)?.sync_all()?;
-            fs::write(seen.join(&lost), "in memory only")?;
+            fs::write(mount.join(&kept), "safe")?;
+            fs::File::open(mount.join(&kept))?.sync_all()?;
+            fs::File::open(&mount)?.sync_all()?;
+            fs::write(mount.join(&lost), "in memory only")?;
             volume.cut()?;
             ensure!(
-                fs::write(seen.join("late"), "x").is_err(),
+                fs::write(mount.join("late"), "x").is_err(),
                 "a write succeeded after the power cut"
             );
             volume.unmount()?;
             volume.mount()?;
-            ensure!(fs::read(seen.join(&kept))? == b"safe", "a cut lost {kept}");
-            ensure!(!seen.join(&lost).exists(), "a cut kept {lost}");
+            ensure!(fs::read(mount.join(&kept))? == b"safe", "a cut lost {kept}");
+            ensure!(!mount.join(&lost).exists(), "a cut kept {lost}");
         }
         volume.unmount()?;
         volume.check()?;
@@ -296,27 +296,27 @@ fn a_volume_loses_what_was_not_synced_and_fills_and_rots() {
 
         trial.step("full");
         volume.fill(0)?;
-        let full = fs::write(seen.join("more"), vec![1; 1 << 20]).unwrap_err();
+        let full = fs::write(mount.join("more"), vec![1; 1 << 20]).unwrap_err();
         ensure!(full.kind() == io::ErrorKind::StorageFull, "{full}");
         volume.relieve()?;
-        fs::write(seen.join("more"), vec![1; 1 << 20])?;
+        fs::write(mount.join("more"), vec![1; 1 << 20])?;
         volume.fill_inodes()?;
-        let full = fs::write(seen.join("another"), "").unwrap_err();
+        let full = fs::write(mount.join("another"), "").unwrap_err();
         ensure!(full.kind() == io::ErrorKind::StorageFull, "{full}");
         volume.relieve()?;
         volume.unmount()?;
         volume.grow(64 << 20)?;
         volume.mount()?;
-        fs::write(seen.join("large"), vec![1; 40 << 20])?;
+        fs::write(mount.join("large"), vec![1; 40 << 20])?;
 
         trial.step("bit rot");
         volume.flip(Path::new("more"), 1000, 2)?;
-        let bytes = fs::read(seen.join("more"))?;
+        let bytes = fs::read(mount.join("more"))?;
         ensure!(bytes[999..1003] == [1, 254, 254, 1]);
 
         trial.step("read-only");
         volume.read_only()?;
-        let refused = fs::write(seen.join("more"), "x").unwrap_err();
+        let refused = fs::write(mount.join("more"), "x").unwrap_err();
         ensure!(
             refused.kind() == io::ErrorKind::ReadOnlyFilesystem,
             "{refused}"
@@ -324,19 +324,19 @@ fn a_volume_loses_what_was_not_synced_and_fills_and_rots() {
         volume.unmount()?;
         volume.mend()?;
         volume.mount()?;
-        fs::write(seen.join("more"), "x")?;
+        fs::write(mount.join("more"), "x")?;
 
         trial.step("the volume vanishes while a file is open");
-        let open = fs::File::open(seen.join("more"))?;
+        let open = fs::File::open(mount.join("more"))?;
         volume.vanish()?;
-        ensure!(!seen.join("more").exists());
+        ensure!(!mount.join("more").exists());
         drop(open);
         volume.unmount()?;
 
         trial.step("restore from a copy");
         volume.restore_from(&testbed.dir().join("old"))?;
         volume.mount()?;
-        ensure!(seen.join("kept2").exists() && !seen.join("large").exists());
+        ensure!(mount.join("kept2").exists() && !mount.join("large").exists());
         Ok(())
     });
 }
@@ -349,7 +349,7 @@ fn write_synced(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     fs::File::open(dir)?.sync_all()
 }
 
-fn failing() -> VolumeSpec {
+fn fault_disk_spec() -> VolumeSpec {
     VolumeSpec {
         bytes: 32 << 20,
         backing: Backing::FaultDisk,
@@ -359,7 +359,7 @@ fn failing() -> VolumeSpec {
 
 /// Applies every kind of disk fault below a mounted file system.
 #[test]
-fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
+fn a_faultdisk_preserves_synced_data_and_injects_the_requested_faults() {
     in_a_testbed("rig-faultdisk", |trial, testbed| {
         faultdisk::available().map_err(Missing)?;
         let spec = VolumeSpec {
@@ -369,19 +369,19 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
             ..VolumeSpec::default()
         };
         let mut volume = testbed.volume("v", spec)?;
-        let seen = volume.outside();
+        let mount = volume.outside();
         let keeps = [Keep::Nothing, Keep::Some, Keep::Torn];
         let (mut cut_bytes, mut kept_bytes) = (0, 0);
         for (round, keep) in (0..9).zip(keeps.into_iter().cycle()) {
             let (kept, lost) = (format!("kept{round}"), format!("lost{round}"));
-            write_synced(&seen, &kept, &[round; 100_000])?;
+            write_synced(&mount, &kept, &[round; 100_000])?;
             // The file already exists, so syncing it writes no metadata to the disk.
-            let over = fs::File::options().write(true).open(seen.join(&kept))?;
-            fs::write(seen.join(&lost), vec![round; 300_000])?;
+            let over = fs::File::options().write(true).open(mount.join(&kept))?;
+            fs::write(mount.join(&lost), vec![round; 300_000])?;
             over.sync_data()?;
             // This starts the writeback of the file without flushing the disk.
             volume.uncache(Path::new(&lost))?;
-            until("writes that are not synced", LIMIT, || {
+            until("writes that are not synced", TIMEOUT, || {
                 Ok((volume.told()?.unsynced_bytes > 0).then_some(()))
             })?;
             let told = volume.cut_keeping(keep, round.into())?;
@@ -389,30 +389,30 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
             cut_bytes += told.cut_bytes;
             kept_bytes += told.kept_bytes;
             ensure!(
-                fs::write(seen.join("late"), "x").is_err(),
+                fs::write(mount.join("late"), "x").is_err(),
                 "a write succeeded after the power cut"
             );
             drop(over);
             volume.unmount()?;
             volume.mount()?;
-            let found = fs::read(seen.join(&kept))?;
+            let found = fs::read(mount.join(&kept))?;
             ensure!(found == [round; 100_000], "a cut lost {kept}");
             if keep == Keep::Nothing {
-                ensure!(told.kept_bytes == 0 && !seen.join(&lost).exists());
+                ensure!(told.kept_bytes == 0 && !mount.join(&lost).exists());
             }
             volume.unmount()?;
             volume.check()?;
             volume.mount()?;
         }
 
-        let parts = 0 < kept_bytes && kept_bytes < cut_bytes;
-        ensure!(parts, "of {cut_bytes} bytes {kept_bytes} were kept");
+        let is_partial = 0 < kept_bytes && kept_bytes < cut_bytes;
+        ensure!(is_partial, "of {cut_bytes} bytes {kept_bytes} were kept");
 
         trial.step("unreadable in one place");
-        let (bad, good) = (Path::new("kept0"), seen.join("kept1"));
-        let places = volume.extents(bad, false)?;
-        ensure!(!places.is_empty(), "the file has no extents");
-        let failures: Vec<Failure> = places
+        let (bad, good) = (Path::new("kept0"), mount.join("kept1"));
+        let extents = volume.extents(bad, false)?;
+        ensure!(!extents.is_empty(), "the file has no extents");
+        let failures: Vec<Failure> = extents
             .into_iter()
             .map(|range| Failure {
                 access: Access::Read,
@@ -422,18 +422,18 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
             .collect();
         volume.fail(&failures)?;
         volume.uncache(bad)?;
-        let refused = fs::read(seen.join(bad)).unwrap_err();
+        let refused = fs::read(mount.join(bad)).unwrap_err();
         ensure!(refused.raw_os_error() == Some(5), "{refused}");
         ensure!(volume.told()?.refused > 0);
         ensure!(fs::read(&good)?.len() == 100_000 && volume.is_well());
         volume.lift()?;
-        ensure!(fs::read(seen.join(bad))? == [0; 100_000]);
+        ensure!(fs::read(mount.join(bad))? == [0; 100_000]);
 
         trial.step("bit rot below the file system");
         volume.flip_on_disk(Path::new("kept1"), 70_000)?;
         let found = fs::read(&good)?;
-        let odd: Vec<usize> = (0..found.len()).filter(|at| found[*at] != 1).collect();
-        ensure!(odd == [70_000], "{odd:?}");
+        let flipped: Vec<usize> = (0..found.len()).filter(|at| found[*at] != 1).collect();
+        ensure!(flipped == [70_000], "{flipped:?}");
 
         trial.step("slow to sync");
         volume.slow(Slow {
@@ -441,13 +441,13 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
             ..Slow::default()
         })?;
         let start = Instant::now();
-        write_synced(&seen, "slow", b"x")?;
+        write_synced(&mount, "slow", b"x")?;
         ensure!(start.elapsed() >= Duration::from_millis(200));
         volume.lift()?;
 
         trial.step("a sync fails once, and what it lost stays lost");
-        write_synced(&seen, "over", &[1; 8192])?;
-        let over = fs::File::options().write(true).open(seen.join("over"))?;
+        write_synced(&mount, "over", &[1; 8192])?;
+        let over = fs::File::options().write(true).open(mount.join("over"))?;
         volume.fail(&[Failure::everywhere(Access::Sync, Some(1))])?;
         std::os::unix::fs::FileExt::write_all_at(&over, &[2; 8192], 0)?;
         ensure!(over.sync_data().is_err(), "a failed flush was not reported");
@@ -460,16 +460,16 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
         volume.unmount()?;
         volume.mend()?;
         volume.mount()?;
-        ensure!(fs::read(seen.join("over"))? == [1; 8192]);
+        ensure!(fs::read(mount.join("over"))? == [1; 8192]);
 
         trial.step("no write succeeds");
         volume.fail(&[Failure::everywhere(Access::Write, None)])?;
-        ensure!(write_synced(&seen, "never", b"x").is_err());
+        ensure!(write_synced(&mount, "never", b"x").is_err());
         volume.lift()?;
         volume.unmount()?;
         volume.mend()?;
         volume.mount()?;
-        Ok(write_synced(&seen, "again", b"x")?)
+        Ok(write_synced(&mount, "again", b"x")?)
     });
 }
 
@@ -482,7 +482,7 @@ fn a_testbed_leaves_nothing_behind() {
         let mut testbed = Testbed::new(trial, 1, events)?;
         let namespace = testbed.add_namespace()?;
         let volume = testbed.volume("v", VolumeSpec::default())?;
-        let disk = faultdisk::available().map(|()| testbed.volume("d", failing()));
+        let disk = faultdisk::available().map(|()| testbed.volume("d", fault_disk_spec()));
         let dir = testbed.dir().to_owned();
         let mut sleep = Command::new("sleep");
         sleep.arg("600");
@@ -493,17 +493,20 @@ fn a_testbed_leaves_nothing_behind() {
         let pid = process.pid();
         let there = fs::read_link(format!("/proc/{pid}/ns/net"))?;
         ensure!(there != fs::read_link("/proc/self/ns/net")?);
-        ensure!(!loops(&dir)?.is_empty(), "the volume is on no loop device");
-        ensure!(disks(&dir).len() == usize::from(disk.is_ok()));
+        ensure!(
+            !loop_devices(&dir)?.is_empty(),
+            "the volume is on no loop device"
+        );
+        ensure!(fault_disk_pids(&dir).len() == usize::from(disk.is_ok()));
         if let Ok(group) = testbed.limit_cpu(pid, 10) {
             ensure!(fs::read_to_string(group.join("cgroup.procs"))?.contains(&pid.to_string()));
         }
         drop((process, volume, disk, testbed));
         ensure!(!is_running(pid), "a process is left");
-        ensure!(disks(&dir).is_empty(), "a disk is left");
+        ensure!(fault_disk_pids(&dir).is_empty(), "a disk is left");
         ensure!(!dir.exists(), "{} is left", dir.display());
-        until("loop devices to be free", LIMIT, || {
-            Ok(loops(&dir)?.is_empty().then_some(()))
+        until("loop devices to be free", TIMEOUT, || {
+            Ok(loop_devices(&dir)?.is_empty().then_some(()))
         })
     });
 }
@@ -524,7 +527,7 @@ fn a_testbed_whose_process_is_killed_leaves_nothing_behind() {
     if let Some(dir) = std::env::var_os(CHILD) {
         in_a_testbed("rig-killed-child", move |trial, testbed| {
             let _volume = testbed.volume("v", VolumeSpec::default())?;
-            let _disk = faultdisk::available().map(|()| testbed.volume("d", failing()));
+            let _disk = faultdisk::available().map(|()| testbed.volume("d", fault_disk_spec()));
             let log = Path::new(&dir).join("sleep.log");
             let mut sleep = Command::new("sh");
             let script = "while :; do sleep 1; done";
@@ -551,7 +554,7 @@ fn a_testbed_whose_process_is_killed_leaves_nothing_behind() {
             ])
             .env(CHILD, dir)
             .spawn()?;
-        let testbed = until("the child's testbed", LIMIT, || {
+        let testbed = until("the child's testbed", TIMEOUT, || {
             ensure!(child.try_wait()?.is_none(), "the child ended early");
             let text = fs::read_to_string(dir.join("testbed")).unwrap_or_default();
             Ok((!text.is_empty()).then_some(text))
@@ -561,14 +564,14 @@ fn a_testbed_whose_process_is_killed_leaves_nothing_behind() {
         ensure!(running_with(&mark).len() == 1 && testbed.exists());
         child.kill()?;
         child.wait()?;
-        until("the namespace's process to be gone", LIMIT, || {
+        until("the namespace's process to be gone", TIMEOUT, || {
             Ok(running_with(&mark).is_empty().then_some(()))
         })?;
-        until("files and loop devices to be gone", LIMIT, || {
-            Ok((!testbed.exists() && loops(testbed)?.is_empty()).then_some(()))
+        until("files and loop devices to be gone", TIMEOUT, || {
+            Ok((!testbed.exists() && loop_devices(testbed)?.is_empty()).then_some(()))
         })?;
         let groups = format!("weir-{}-", child.id());
-        until("control groups to be gone", LIMIT, || {
+        until("control groups to be gone", TIMEOUT, || {
             let left = fs::read_dir("/sys/fs/cgroup/cpu")
                 .into_iter()
                 .flatten()
@@ -588,7 +591,7 @@ fn a_testbed_whose_process_is_killed_leaves_nothing_behind() {
 }
 
 /// Returns the IDs of the processes that serve a fault disk in `dir`, their working directory.
-fn disks(dir: &Path) -> Vec<String> {
+fn fault_disk_pids(dir: &Path) -> Vec<String> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     let works_there = |path: &Path| fs::read_link(path.join("cwd")).is_ok_and(|cwd| cwd == dir);
     all.filter(|entry| works_there(&entry.path()))
@@ -597,7 +600,7 @@ fn disks(dir: &Path) -> Vec<String> {
 }
 
 /// Returns the backing files below `dir` that are attached to loop devices.
-fn loops(dir: &Path) -> Result<Vec<String>> {
+fn loop_devices(dir: &Path) -> Result<Vec<String>> {
     let output = Command::new("losetup")
         .args(["-n", "-O", "BACK-FILE"])
         .output()?;

@@ -18,13 +18,13 @@ use weir_chaos_tests::{
 use super::import;
 
 /// Timeout that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_secs(900);
 
 const ELEMENT: &str = "app.bst";
 
 #[test]
 fn buildstream_pulls_what_was_imported_from_casd_and_from_a_local_cache() {
-    Trial::run("import-buildstream", LIMIT, |trial| {
+    Trial::run("import-buildstream", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Archive, 6_300)?;

@@ -19,12 +19,12 @@ use weir_chaos_tests::{
     },
 };
 
-use super::{LIMIT, import, object, put, write};
+use super::{TIMEOUT, import, object, put, write};
 
-fn ensure_fails(fleet: &Fleet, dir: &Path, why: &str) -> Result<()> {
+fn ensure_fails(fleet: &Fleet, dir: &Path, reason: &str) -> Result<()> {
     let (code, printed) = import(fleet, dir, &[])?;
     ensure!(code == Some(1), "{code:?}: {printed}");
-    says(&printed, why)
+    says(&printed, reason)
 }
 
 fn uris(fleet: &Fleet) -> Result<Vec<String>> {
@@ -33,7 +33,7 @@ fn uris(fleet: &Fleet) -> Result<Vec<String>> {
 
 #[test]
 fn a_ref_of_an_export_is_not_set_while_a_file_is_missing_or_damaged() {
-    Trial::run("import-incomplete", LIMIT, |trial| {
+    Trial::run("import-incomplete", TIMEOUT, |trial| {
         let old = Fleet::on_loopback(trial, one_node(false))?;
         let whole = SyntheticArtifact::new("urn:whole", [sample(1, 100)]);
         let broken = SyntheticArtifact::new("urn:broken", [sample(2, 100), sample(3, 2 << 20)]);
@@ -64,7 +64,7 @@ fn a_ref_of_an_export_is_not_set_while_a_file_is_missing_or_damaged() {
 
 #[test]
 fn only_complete_artifacts_of_a_local_cache_that_the_cluster_keeps_count_as_imported() {
-    Trial::run("import-local", LIMIT, |trial| {
+    Trial::run("import-local", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let dir = trial.dir().join("cache");
         let files = encode_directory(&[("a", Entry::File(put(&dir, b"a file")?))]);

@@ -29,9 +29,11 @@ fn check_reported(
     fleet.wait_status(0, "the end of the pin's pass", |status| {
         status["retention_pass_pending"] == false
     })?;
-    let (file, at) = until("the copy", STEP_LIMIT, || place(fleet.node(0), &blob))?;
+    let (file, at) = until("the copy", STEP_TIMEOUT, || {
+        locate_blob(fleet.node(0), &blob)
+    })?;
     lose(&mut fleet, &file, at)?;
-    bring_back(&mut fleet)?;
+    restart_first_node(&mut fleet)?;
     fleet.wait_status(0, "the damaged release", |status| {
         status["damaged_refs"][0]["uri"] == "urn:release"
     })?;
@@ -41,7 +43,7 @@ fn check_reported(
 
 #[test]
 fn a_file_that_is_missing_after_a_clean_stop_is_reported() {
-    Trial::run("loss-clean-stop", LIMIT, |trial| {
+    Trial::run("loss-clean-stop", TIMEOUT, |trial| {
         let log = check_reported(trial, 2 << 20, |fleet, file, _| {
             fleet.stop(0)?;
             Ok(fs::remove_file(file)?)
@@ -52,7 +54,7 @@ fn a_file_that_is_missing_after_a_clean_stop_is_reported() {
 
 #[test]
 fn a_record_that_looks_unfinished_after_a_crash_is_reported() {
-    Trial::run("loss-crash", LIMIT, |trial| {
+    Trial::run("loss-crash", TIMEOUT, |trial| {
         let log = check_reported(trial, 50_000, |fleet, file, at| {
             fleet.kill(0);
             flip(file, at + 9)
@@ -64,7 +66,7 @@ fn a_record_that_looks_unfinished_after_a_crash_is_reported() {
 /// If the test runs as root, it also checks that the new files belong to the node's user.
 #[test]
 fn a_record_that_a_repair_has_removed_is_reported() {
-    Trial::run("loss-repair", LIMIT, |trial| {
+    Trial::run("loss-repair", TIMEOUT, |trial| {
         let repair = |fleet: &mut Fleet, file: &Path, at: usize| {
             fleet.stop(0)?;
             flip(file, at + 9)?;
@@ -75,7 +77,7 @@ fn a_record_that_a_repair_has_removed_is_reported() {
             fleet.weir(
                 0,
                 &["fsck", &data.to_string_lossy(), "--repair"],
-                STEP_LIMIT,
+                STEP_TIMEOUT,
             )?;
             let owner = fs::metadata(&blobs)?.uid();
             for file in files_below(&blobs)? {

@@ -15,7 +15,9 @@ use super::*;
 
 /// Overwrites the middle of some stored bytes while the node runs.
 fn damage(fleet: &Fleet, node: usize, bytes: &Bytes) -> Result<()> {
-    let (file, at) = until("the copy", STEP_LIMIT, || place(fleet.node(node), bytes))?;
+    let (file, at) = until("the copy", STEP_TIMEOUT, || {
+        locate_blob(fleet.node(node), bytes)
+    })?;
     let file = fs::File::options().write(true).open(file)?;
     Ok(file.write_all_at(&[0; 16], (at + bytes.len() / 2) as u64)?)
 }
@@ -31,8 +33,8 @@ fn verify(fleet: &Fleet, uri: &str, code: i32, state: &str) -> Result<Value> {
 }
 
 #[test]
-fn damaged_copies_are_found_on_every_node_and_told_from_an_outage() {
-    Trial::run("verify-copies", LIMIT, |trial| {
+fn damaged_copies_are_found_on_every_node_and_distinguished_from_an_outage() {
+    Trial::run("verify-copies", TIMEOUT, |trial| {
         let mut options = Options::plain();
         // Small segments keep the search for a copy short.
         options.settings.push("store.segment_bytes=1048576".into());
@@ -48,7 +50,7 @@ fn damaged_copies_are_found_on_every_node_and_told_from_an_outage() {
             client.push(uri, digest)?;
             ask(fleet, 0, &["ref", "pin", uri])?;
             client.download(digest)?;
-            until("three copies", STEP_LIMIT, || {
+            until("three copies", STEP_TIMEOUT, || {
                 Ok((verify(fleet, uri, 0, "ok")?["copies"] == 3).then_some(()))
             })?;
             Ok(blob.slice(..2_000))
@@ -83,7 +85,7 @@ fn damaged_copies_are_found_on_every_node_and_told_from_an_outage() {
 
 #[test]
 fn damage_in_the_bucket_is_found_right_after_a_successful_check() {
-    SharedStorage::run_trial("verify-bucket", LIMIT, |trial, bucket| {
+    SharedStorage::run_trial("verify-bucket", TIMEOUT, |trial, bucket| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let (url, args) = (bucket.url(), bucket.args());
         let mut words = vec!["archive", "set", &url];
@@ -107,8 +109,8 @@ fn damage_in_the_bucket_is_found_right_after_a_successful_check() {
 }
 
 #[test]
-fn a_failed_build_is_intact_only_on_request() {
-    Trial::run("verify-failure", LIMIT, |trial| {
+fn a_failed_build_passes_verification_only_with_a_flag() {
+    Trial::run("verify-failure", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(fleet.node(0))?;
         let uri = "urn:fdc:buildstream.build:2020:artifact:project/app/0a1b";

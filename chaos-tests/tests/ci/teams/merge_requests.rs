@@ -163,8 +163,8 @@ fn one_faulty_runner_is_reverted() {
             Fleet::on_loopback(trial, one_node(false))?,
             Issuer::start_provider(trial)?,
         );
-        let [sound, faulty, ..] = jobs(&fleet, &issuer)?;
-        for (number, runner) in [(1, &sound), (2, &faulty)] {
+        let [healthy, faulty, ..] = jobs(&fleet, &issuer)?;
+        for (number, runner) in [(1, &healthy), (2, &faulty)] {
             runner.push("os", "urn:app", &sample(number, 100))?;
             runner.put(&format!("/kv/os/{number}"), "value")?;
         }
@@ -182,7 +182,9 @@ fn one_faulty_runner_is_reverted() {
             refs[0]["pusher_details"] == json!(["runner:ci:1"]),
             "{refs:?}"
         );
-        ensure!(sound.get("/kv/os/1")?.status() == 200 && sound.get("/kv/os/2")?.status() == 404);
+        ensure!(
+            healthy.get("/kv/os/1")?.status() == 200 && healthy.get("/kv/os/2")?.status() == 404
+        );
         Ok(())
     });
 }

@@ -332,7 +332,7 @@ fn every_kind_of_caller_has_its_permissions_on_every_route() {
 }
 
 #[test]
-fn only_those_who_may_pull_there_see_the_name_of_an_instance() {
+fn the_name_of_an_instance_is_hidden_from_callers_who_may_not_pull_from_it() {
     Trial::run("private-names", TIMEOUT, |trial| {
         let (fleet, provider) = start_public(trial, RULES)?;
         let job = Visitor::of(&fleet, 0)?

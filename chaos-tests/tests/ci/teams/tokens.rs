@@ -93,7 +93,7 @@ fn a_person_signs_in_through_any_node_until_revoked() {
 }
 
 #[test]
-fn a_token_omits_groups_but_misses_no_later_rule_that_denies_one() {
+fn a_token_omits_unused_groups_but_a_later_rule_on_groups_still_restricts_it() {
     const DEVELOPER: &str = "https://gitlab.org/claims/groups/developer";
     Trial::run("sign-in-groups", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
@@ -170,7 +170,7 @@ fn a_token_omits_groups_but_misses_no_later_rule_that_denies_one() {
 }
 
 #[test]
-fn tokens_that_are_created_at_once_share_a_rule_and_are_restored() {
+fn concurrently_created_tokens_share_a_rule_and_are_restored() {
     Trial::run("many-tokens", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, Options::plain())?;
         let mut commands = Vec::new();

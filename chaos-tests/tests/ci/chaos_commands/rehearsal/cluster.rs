@@ -23,7 +23,7 @@ use weir_proto::asset::{
     FetchBlobRequest, PushBlobRequest, fetch_client::FetchClient, push_client::PushClient,
 };
 
-use super::LIMIT;
+use super::TIMEOUT;
 
 /// The health check of the examples.
 pub(super) const HEALTHY: &str = "status | grep 'safe to stop: any one node'";
@@ -73,7 +73,7 @@ impl SecureCluster {
             ];
             cluster.start_node(number, &create)?;
         }
-        eventually("three healthy nodes", LIMIT, || {
+        eventually("three healthy nodes", TIMEOUT, || {
             let status = cluster.weir(HEALTHY)?;
             anyhow::ensure!(status.contains("3 nodes in 3 zones"), "{status}");
             Ok(())
@@ -99,7 +99,7 @@ impl SecureCluster {
         sh.current_dir(self.trial.dir());
         let log = self.file("weir.log");
         fs::write(&log, "")?;
-        process::run(&self.trial, "weir", sh, &log, LIMIT)
+        process::run(&self.trial, "weir", sh, &log, TIMEOUT)
     }
 
     /// Acts as the service manager: starts each node for which a heal command has created
