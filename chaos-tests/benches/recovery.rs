@@ -17,10 +17,10 @@ use weir_chaos_tests::{
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
-const LIMIT: Duration = Duration::from_secs(7_200);
+const TIMEOUT: Duration = Duration::from_secs(7_200);
 
 fn main() {
-    Trial::run("bench-recovery", LIMIT, |trial| {
+    Trial::run("bench-recovery", TIMEOUT, |trial| {
         let refs = std::env::var("WEIR_REFS").map_or(Ok(1_000_000), |refs| refs.parse())?;
         let mut options = Options {
             refs,
@@ -46,7 +46,7 @@ fn main() {
         say("the survivor has stopped");
         let mut words = fleet.with_config("recover", 2);
         words.push("--yes".into());
-        fleet.weir(2, &words, LIMIT)?;
+        fleet.weir(2, &words, TIMEOUT)?;
         say("weir recover --yes has ended");
         fleet.start_node(2)?;
         fleet.wait_prepared_refs(2)?;

@@ -23,13 +23,13 @@ use weir_chaos_tests::{
     },
 };
 
-use self::common::pushes::{cores, measure, print_head};
+use self::common::pushes::{cores, measure, print_header};
 
 /// Number of calls of each kind, which is also the number of blobs and refs.
 const CALLS: usize = 2_000;
 const BLOB_BYTES: usize = 64 << 10;
 const IDLE: Duration = Duration::from_secs(10);
-const LIMIT: Duration = Duration::from_secs(3_600);
+const TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// A change of the cluster, with its name.
 type Change = (&'static str, fn(&mut Fleet) -> Result<()>);
@@ -49,7 +49,7 @@ const CHANGES: [Change; 4] = [
 ];
 
 fn main() {
-    Trial::run("bench-scale", LIMIT, |trial| {
+    Trial::run("bench-scale", TIMEOUT, |trial| {
         let nodes = std::env::var("WEIR_NODES").map_or(Ok(15), |nodes| nodes.parse())?;
         let cluster = vec![format!("initial_nodes={nodes}")];
         let mut fleet = Fleet::on_loopback(
@@ -63,7 +63,7 @@ fn main() {
         fleet.wait_settled()?;
         let mut client = BlockingClient::of(fleet.node(0))?;
         let blobs = measure_calls(&fleet, &client)?;
-        print_head();
+        print_header();
         for (name, change) in CHANGES {
             client = measure(client, blobs[0], &format!("during {name}"), || {
                 change(&mut fleet)?;
@@ -102,7 +102,7 @@ fn measure_calls(fleet: &Fleet, client: &BlockingClient) -> Result<Vec<Digest>> 
         Ok(client.upload(content(number).into()).map(drop)?)
     })?;
     let runtime = single_threaded()?;
-    let node = runtime.block_on(async { Connection::at(0, &fleet.node(0).client, LIMIT) })?;
+    let node = runtime.block_on(async { Connection::at(0, &fleet.node(0).client, TIMEOUT) })?;
     cost("FindMissing of 200", &|_| {
         ensure!(
             runtime

@@ -42,21 +42,21 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(3600);
+const TIMEOUT: Duration = Duration::from_secs(3600);
 
-const CALL_LIMIT: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the load is measured without a repair, for comparison.
-const BEFORE: Duration = Duration::from_secs(15);
+const BASELINE_TIME: Duration = Duration::from_secs(15);
 
 /// Pause between the calls of a foreground client, which keeps the load light.
-const REST: Duration = Duration::from_millis(20);
+const CLIENT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Concurrent uploads while the cluster is filled.
-const FILLERS: usize = 4;
+const MAX_CONCURRENT_UPLOADS: usize = 4;
 
 fn main() {
-    Trial::run("heal", LIMIT, |trial| {
+    Trial::run("heal", TIMEOUT, |trial| {
         let mut words = env::args().skip(1);
         let what = words.next().unwrap_or_else(|| "loss".into());
         let mut number = |default: usize| -> Result<usize> {
@@ -68,10 +68,10 @@ fn main() {
             ..fleet::Options::plain()
         };
         let fleet = Fleet::on_loopback(trial, options)?;
-        let scene = BusyCluster::fill(trial, fleet, mib, blobs)?;
+        let cluster = BusyCluster::fill(trial, fleet, mib, blobs)?;
         match what.as_str() {
-            "join" => scene.join(),
-            _ => scene.lose(),
+            "join" => cluster.join(),
+            _ => cluster.lose(),
         }
     });
 }
@@ -80,7 +80,7 @@ struct BusyCluster {
     trial: Trial,
     fleet: Fleet,
     /// The nodes that the foreground load sends requests to.
-    asked: Nodes,
+    targets: Nodes,
     load: Load,
     bytes: u64,
     foreground: Foreground,
@@ -94,17 +94,17 @@ impl BusyCluster {
         let per_batch = (BATCH_BYTES as usize / blob_bytes).max(1);
         let urls = fleet.urls();
         single_threaded()?.block_on(async {
-            let nodes = urls.iter().map(|url| Connection::at(0, url, CALL_LIMIT));
+            let nodes = urls.iter().map(|url| Connection::at(0, url, CALL_TIMEOUT));
             let nodes: Vec<Connection> = nodes.collect::<Result<_, _>>()?;
             let mut uploads = JoinSet::new();
-            for (turn, first) in (0..blobs).step_by(per_batch).enumerate() {
-                if uploads.len() >= FILLERS {
+            for (sequence, first) in (0..blobs).step_by(per_batch).enumerate() {
+                if uploads.len() >= MAX_CONCURRENT_UPLOADS {
                     uploads
                         .join_next()
                         .await
                         .context("no upload is running")???;
                 }
-                let node = nodes[turn % nodes.len()].clone();
+                let node = nodes[sequence % nodes.len()].clone();
                 let seeds = first as u64..blobs.min(first + per_batch) as u64;
                 uploads.spawn(async move { upload(&node, seeds, blob_bytes).await });
             }
@@ -121,27 +121,27 @@ impl BusyCluster {
         let foreground = Foreground {
             blobs,
             blob_bytes,
-            seen: Arc::default(),
+            latencies: Arc::default(),
         };
-        let asked = Nodes::new(urls);
+        let targets = Nodes::new(urls);
         let options = load::Options {
             clients: 2,
             // Effectively unlimited, because the clients pause between calls themselves.
             per_second: 10_000.0,
-            call_limit: CALL_LIMIT,
-            ..load::Options::new(asked.clone(), 77)
+            call_limit: CALL_TIMEOUT,
+            ..load::Options::new(targets.clone(), 77)
         };
-        let scene = BusyCluster {
+        let cluster = BusyCluster {
             trial: trial.clone(),
             fleet,
-            asked,
+            targets,
             load: Load::start(foreground.clone(), options)?,
             bytes: (blobs * blob_bytes) as u64,
             foreground,
         };
-        std::thread::sleep(BEFORE);
-        scene.report("before")?;
-        Ok(scene)
+        std::thread::sleep(BASELINE_TIME);
+        cluster.report("before")?;
+        Ok(cluster)
     }
 
     fn lose(mut self) -> Result<()> {
@@ -150,7 +150,7 @@ impl BusyCluster {
         let status = self.fleet.status(0)?;
         let ideal = row(&status, &name)["bytes"].as_u64().unwrap_or_default();
         let fetched = self.fetched(&status, &name);
-        self.asked.set(lost as u16, None);
+        self.targets.set(lost as u16, None);
         let began = Instant::now();
         self.fleet.kill(lost);
         self.fleet.erase(lost)?;
@@ -161,7 +161,7 @@ impl BusyCluster {
             self.fleet.start_all(&[lost])?;
         }
         self.fleet.wait_settled()?;
-        self.tell("all copies restored", began, fetched, ideal, &name)
+        self.report_repair("all copies restored", began, fetched, ideal, &name)
     }
 
     fn join(mut self) -> Result<()> {
@@ -173,7 +173,7 @@ impl BusyCluster {
         let members = self.fleet.members().len();
         let copies = 3.min(members - 1) as u64;
         let ideal = self.bytes * copies / members as u64;
-        self.tell("the new node has its share", began, fetched, ideal, "")
+        self.report_repair("the new node has its share", began, fetched, ideal, "")
     }
 
     /// Returns the bytes that all nodes except `without` have fetched since they started.
@@ -185,7 +185,14 @@ impl BusyCluster {
             .sum()
     }
 
-    fn tell(self, what: &str, began: Instant, before: u64, ideal: u64, lost: &str) -> Result<()> {
+    fn report_repair(
+        self,
+        what: &str,
+        began: Instant,
+        before: u64,
+        ideal: u64,
+        lost: &str,
+    ) -> Result<()> {
         let seconds = began.elapsed().as_secs_f64();
         let status = self.fleet.status(0)?;
         // A replacement node starts counting from zero.
@@ -200,7 +207,7 @@ impl BusyCluster {
             mib(moved) / seconds
         ));
         self.report("meanwhile")?;
-        std::thread::sleep(BEFORE);
+        std::thread::sleep(BASELINE_TIME);
         self.report("after")?;
         self.load.finish().map(drop)
     }
@@ -209,7 +216,7 @@ impl BusyCluster {
     /// of each node.
     fn report(&self, when: &str) -> Result<()> {
         let mut line = format!("foreground {when}:");
-        let taken = std::mem::take(&mut *self.foreground.seen.calls());
+        let taken = std::mem::take(&mut *self.foreground.latencies.calls());
         for (name, mut calls) in ["read", "write"].into_iter().zip(taken) {
             calls.sort_unstable();
             let at = |share: f64| {
@@ -218,18 +225,18 @@ impl BusyCluster {
                     .get(index)
                     .map_or(0.0, |call| call.as_secs_f64() * 1e3)
             };
-            let (half, p99, most) = (at(0.5), at(0.99), at(1.0 - f64::EPSILON));
+            let (p50, p99, max) = (at(0.5), at(0.99), at(1.0 - f64::EPSILON));
             let count = calls.len();
-            line += &format!(" {name} p50 {half:.1} p99 {p99:.1} max {most:.1} ms of {count};");
+            line += &format!(" {name} p50 {p50:.1} p99 {p99:.1} max {max:.1} ms of {count};");
         }
-        let failed = self.foreground.seen.failed.swap(0, Ordering::Relaxed);
+        let failed = self.foreground.latencies.failed.swap(0, Ordering::Relaxed);
         self.trial.step(format!("{line} {failed} failed"));
         for number in self.fleet.healthy() {
             let usage = self.fleet.usage(number)?;
             let name = &self.fleet.node(number).name;
-            let (now, most) = (usage.rss_bytes >> 20, usage.rss_peak_bytes >> 20);
+            let (now, max) = (usage.rss_bytes >> 20, usage.rss_peak_bytes >> 20);
             self.trial
-                .step(format!("{name}: memory {now} MiB, at most {most} MiB"));
+                .step(format!("{name}: memory {now} MiB, at most {max} MiB"));
         }
         Ok(())
     }
@@ -243,18 +250,18 @@ const WRITE: usize = 1;
 struct Foreground {
     blobs: usize,
     blob_bytes: usize,
-    seen: Arc<Seen>,
+    latencies: Arc<Latencies>,
 }
 
 /// Latencies of the foreground load since the last report.
 #[derive(Default)]
-struct Seen {
+struct Latencies {
     failed: AtomicU64,
     // A blocking mutex is enough, because it is held only to push or take values.
     calls: Mutex<[Vec<Duration>; 2]>,
 }
 
-impl Seen {
+impl Latencies {
     fn calls(&self) -> MutexGuard<'_, [Vec<Duration>; 2]> {
         self.calls.lock()
     }
@@ -270,7 +277,7 @@ impl Workload for Foreground {
             context,
             kind: if process == 0 { READ } else { WRITE },
             rng: SmallRng::seed_from_u64(u64::from(process) + 77),
-            turn: 0,
+            sequence: 0,
         }
     }
 }
@@ -280,23 +287,23 @@ struct ForegroundClient {
     context: Arc<LoadContext>,
     kind: usize,
     rng: SmallRng,
-    turn: u64,
+    sequence: u64,
 }
 
 impl Client for ForegroundClient {
     async fn round(&mut self) {
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(CLIENT_PAUSE).await;
         let Some(node) = self.context.any_node(&mut self.rng) else {
             return;
         };
         let Foreground {
             blobs,
             blob_bytes,
-            seen,
+            latencies,
         } = &self.foreground;
-        self.turn += 1;
+        self.sequence += 1;
         // A seed that no existing blob has.
-        let fresh = 1 << 40 | self.turn;
+        let fresh = 1 << 40 | self.sequence;
         let seed = self.rng.random_range(0..*blobs) as u64;
         let wanted = Digest::of(&random::bytes(seed, *blob_bytes));
         let began = Instant::now();
@@ -305,8 +312,8 @@ impl Client for ForegroundClient {
             _ => upload(&node, fresh..fresh + 1, 20_000).await,
         };
         match outcome {
-            Ok(()) => seen.calls()[self.kind].push(began.elapsed()),
-            Err(_) => drop(seen.failed.fetch_add(1, Ordering::Relaxed)),
+            Ok(()) => latencies.calls()[self.kind].push(began.elapsed()),
+            Err(_) => drop(latencies.failed.fetch_add(1, Ordering::Relaxed)),
         }
     }
 }

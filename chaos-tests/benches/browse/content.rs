@@ -15,7 +15,7 @@ use weir_chaos_tests::{
 };
 use weir_proto::asset::PushBlobRequest;
 
-pub(super) const CALL_LIMIT: Duration = Duration::from_secs(300);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) const ARTIFACTS_PER_ELEMENT: usize = 1_000;
 pub(super) const IMAGE_MIB: usize = 256;
 

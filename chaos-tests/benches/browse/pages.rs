@@ -25,7 +25,7 @@ use weir_chaos_tests::{
     },
 };
 
-use super::content::{self, ARTIFACTS_PER_ELEMENT, CALL_LIMIT, IMAGE_MIB};
+use super::content::{self, ARTIFACTS_PER_ELEMENT, CALL_TIMEOUT, IMAGE_MIB};
 use crate::common::table::{Table, median, number};
 
 const REPEATS: usize = 9;
@@ -37,12 +37,12 @@ const PAIRS: usize = 9;
 /// The viewer opens a page this often.
 const CLICK_INTERVAL: Duration = Duration::from_millis(500);
 
-const COUNT_LIMIT: Duration = Duration::from_secs(3_600);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 pub(super) fn measure(trial: &Trial, elements: usize, files: usize) -> Result<()> {
     let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
     single_threaded()?.block_on(async {
-        let node = Connection::at(0, &fleet.node(0).client, CALL_LIMIT)?;
+        let node = Connection::at(0, &fleet.node(0).client, CALL_TIMEOUT)?;
         content::push_many(&node, elements).await?;
         content::push_large(&node, files).await
     })?;
@@ -64,7 +64,7 @@ pub(super) fn measure(trial: &Trial, elements: usize, files: usize) -> Result<()
     let counted = ["space?by=element", "releases"];
     rows.extend(counted.map(|path| row(&format!("{path}, while counting"), &url, path)));
     let counting = push_rates(&fleet)?;
-    until("the count of space", COUNT_LIMIT, || {
+    until("the count of space", COUNT_TIMEOUT, || {
         thread::sleep(CLICK_INTERVAL);
         Ok(fleet
             .get(1, "/ui/space")?
@@ -135,7 +135,7 @@ fn row(name: &str, url: &str, path: &str) -> Result<(String, Vec<String>)> {
 /// Reads a page to its end, and returns its length.
 fn get(url: &str, path: &str) -> Result<u64> {
     let mut stream = TcpStream::connect(url.trim_start_matches("http://"))?;
-    stream.set_read_timeout(Some(CALL_LIMIT))?;
+    stream.set_read_timeout(Some(CALL_TIMEOUT))?;
     stream.write_all(format!("GET /ui/{path} HTTP/1.0\r\n\r\n").as_bytes())?;
     let (mut response, mut status) = (BufReader::with_capacity(1 << 20, stream), String::new());
     response.read_line(&mut status)?;
@@ -177,7 +177,7 @@ fn push_rates(fleet: &Fleet) -> Result<f64> {
 fn push_rate(fleet: &Fleet) -> Result<f64> {
     let blob: Digest = BlockingClient::of(fleet.node(1))?.upload("pushed".into())?;
     single_threaded()?.block_on(async {
-        let node = Connection::at(0, &fleet.node(1).client, CALL_LIMIT)?;
+        let node = Connection::at(0, &fleet.node(1).client, CALL_TIMEOUT)?;
         let (begun, mut count) = (Instant::now(), 0);
         let numbers = (0..).take_while(|_| begun.elapsed() < ROUND);
         let pushes = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {

@@ -24,7 +24,7 @@ use weir_proto::reapi::{
     content_addressable_storage_client::ContentAddressableStorageClient,
 };
 
-use super::content::CALL_LIMIT;
+use super::content::CALL_TIMEOUT;
 use crate::common::table::{Table, median, number};
 
 /// Length of a round. Many short rounds alternate between the two nodes, so that noise affects both
@@ -88,7 +88,10 @@ fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
     let pids = Vec::from_iter(fleet.node(0).pid());
     let (cpu, first) = (processor_seconds(&pids)?, *sent);
     let seconds = single_threaded()?.block_on(async {
-        let (channel, begun) = (channel(&fleet.node(0).client, CALL_LIMIT)?, Instant::now());
+        let (channel, begun) = (
+            channel(&fleet.node(0).client, CALL_TIMEOUT)?,
+            Instant::now(),
+        );
         let numbers = (first..).take_while(|_| begun.elapsed() < ROUND);
         let calls = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {
             *sent += 1;

@@ -51,7 +51,10 @@ type Measure = fn(Weir<'_>) -> Result<f64>;
 /// Each figure is measured on new nodes.
 const FIGURES: [(&str, Measure); 13] = [
     ("CPU of a download, TLS ÷ plaintext", tls_cost),
-    ("Upload of 64 MiB, 3 nodes 25 ms apart ÷ near", apart),
+    (
+        "Upload of 64 MiB, 3 nodes 25 ms apart ÷ near",
+        distant_rate_ratio,
+    ),
     ("p99 of a 1 KiB read, idle, 1 node, ms", |weir| {
         p99(weir, 1, &[])
     }),
@@ -127,7 +130,7 @@ fn tls_cost(weir: Weir<'_>) -> Result<f64> {
 
 /// Returns the upload rate with nodes 25 ms apart, divided by the rate without that delay. The
 /// client is near its node in both cases.
-fn apart(weir: Weir<'_>) -> Result<f64> {
+fn distant_rate_ratio(weir: Weir<'_>) -> Result<f64> {
     let line = Line::near(Work::Write(LARGE_FAR), 1);
     let near = load::run(line, &weir.start(3)?)?;
     let (server, proxies) = weir.start_apart(3)?;
@@ -143,7 +146,7 @@ fn p99(weir: Weir<'_>, nodes: usize, uploads: &[Blob]) -> Result<f64> {
     let server = weir.start(nodes)?;
     let (address, small) = (server.address.clone(), &OUTPUTS.blobs()[0]);
     let uploads = Vec::from_iter(uploads.iter().map(Request::write));
-    let beside = move || {
+    let uploader = move || {
         if uploads.is_empty() {
             thread::sleep(IDLE);
         }
@@ -154,14 +157,14 @@ fn p99(weir: Weir<'_>, nodes: usize, uploads: &[Blob]) -> Result<f64> {
         let client = Client::connect(&server.address).await?;
         client.call(&Request::write(small)).await?;
         let (read, mut times) = (Request::read(small.digest), Vec::new());
-        let beside = thread::spawn(beside);
-        while times.is_empty() || !beside.is_finished() {
+        let uploader = thread::spawn(uploader);
+        while times.is_empty() || !uploader.is_finished() {
             let started = Instant::now();
             client.call(&read).await?;
             times.push(started.elapsed());
             sleep(PACE).await;
         }
-        beside.join().ok().context("the uploader panicked")??;
+        uploader.join().ok().context("the uploader panicked")??;
         Ok(p99_ms(times))
     });
     measured.map_err(|error| server.explain(error))

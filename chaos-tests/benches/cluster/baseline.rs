@@ -74,11 +74,11 @@ pub(super) fn compare(bench: &Bench<'_>, baseline: &Path) -> Result<()> {
             }
         }
     }
-    judge(&all_lines, &rates)
+    report_and_check(&all_lines, &rates)
 }
 
 /// Prints the table, and fails if a line has become slower.
-fn judge(lines: &[Line], rates: &Comparison) -> Result<()> {
+fn report_and_check(lines: &[Line], rates: &Comparison) -> Result<()> {
     let (mut rows, mut slower) = (Vec::new(), Vec::new());
     for name in lines.iter().map(ToString::to_string) {
         let cells = match (rates.results(&name), rates.summary(&name)) {

@@ -85,17 +85,17 @@ impl Comparison {
         }
         for round in 0..bench.arguments.rounds.get() {
             // Each round starts with a different deployment.
-            let turns = deployments.iter().cycle().skip(round);
-            for &deployment in turns.take(deployments.len()) {
-                let turn = format!("round {}, {}", round + 1, deployment.heading());
+            let rotation = deployments.iter().cycle().skip(round);
+            for &deployment in rotation.take(deployments.len()) {
+                let step_name = format!("round {}, {}", round + 1, deployment.heading());
                 let Some(started) = deployment.start(bench, false) else {
                     continue;
                 };
-                let Some(server) = bench.report(&turn, started) else {
+                let Some(server) = bench.report(&step_name, started) else {
                     continue;
                 };
                 let mut record = |name: String, measured: Result<Figure>| {
-                    let what = format!("{turn}: {name}");
+                    let what = format!("{step_name}: {name}");
                     if let Some(figure) = bench.report(&what, measured) {
                         bench.weir.trial.step(format!("{what}: {}", cell(figure)));
                         let figures = comparison.0.entry((deployment, name)).or_default();
@@ -150,14 +150,14 @@ impl Comparison {
                 });
             }
             if has_run(&weir) && peers.iter().any(has_run) {
-                column(ratio, &|name| number(self.lead(weir, peers, name)));
+                column(ratio, &|name| number(self.speed_ratio(weir, peers, name)));
             }
         }
         table
     }
 
     /// Returns Weir's speed divided by that of the fastest peer.
-    fn lead(&self, weir: Deployment, peers: &[Deployment], name: &str) -> Option<f64> {
+    fn speed_ratio(&self, weir: Deployment, peers: &[Deployment], name: &str) -> Option<f64> {
         let speed = |deployment: &Deployment| {
             let value = self.median(*deployment, name)?.value;
             let is_time = [PUSH, PULL].contains(&name);

@@ -64,7 +64,7 @@ pub(super) fn table(bench: &Bench<'_>, tree: &Path, chosen: &[Deployment]) -> Re
     };
     let mut column = |heading, started: Result<Server>, quiet| {
         let measured =
-            started.and_then(|it| measure(&it, &files, quiet).map_err(|why| it.explain(why)));
+            started.and_then(|it| measure(&it, &files, quiet).map_err(|error| it.explain(error)));
         let Some(figures) = bench.report(heading, measured) else {
             return;
         };

@@ -22,7 +22,7 @@ pub(crate) const PACE: Duration = Duration::from_millis(10);
 pub(crate) const KEEP_ALL: &str = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
 
 /// Prints the header of the table that [`measure`] adds rows to.
-pub(crate) fn print_head() {
+pub(crate) fn print_header() {
     println!(
         "{:<34} {:>9} {:>9} {:>9} {:>7} {:>7} {:>7}",
         "pushes", "p50 ms", "p99 ms", "max ms", "count", "failed", "seconds"
@@ -34,7 +34,7 @@ pub(crate) fn measure(
     client: BlockingClient,
     digest: Digest,
     what: &str,
-    happens: impl FnOnce() -> Result<()>,
+    action: impl FnOnce() -> Result<()>,
 ) -> Result<BlockingClient> {
     let has_ended = Arc::new(AtomicBool::new(false));
     let ended = Arc::clone(&has_ended);
@@ -50,10 +50,10 @@ pub(crate) fn measure(
         (client, took, failed)
     });
     let began = Instant::now();
-    let (happened, lasted) = (happens(), began.elapsed());
+    let (result, lasted) = (action(), began.elapsed());
     has_ended.store(true, Ordering::Relaxed);
     let (client, mut took, failed) = pushing.join().expect("the pushing thread panicked");
-    happened?;
+    result?;
     took.sort();
     let at = |share: f64| took[((took.len() - 1) as f64 * share) as usize].as_secs_f64() * 1e3;
     println!(
@@ -68,12 +68,9 @@ pub(crate) fn measure(
 }
 
 /// Runs `action`, and returns the average number of cores that all nodes used, and its duration.
-pub(crate) fn cores(
-    fleet: &Fleet,
-    happens: impl FnOnce() -> Result<()>,
-) -> Result<(f64, Duration)> {
+pub(crate) fn cores(fleet: &Fleet, action: impl FnOnce() -> Result<()>) -> Result<(f64, Duration)> {
     let (began, before) = (Instant::now(), processor_seconds(&fleet.pids()())?);
-    happens()?;
+    action()?;
     let took = began.elapsed();
     let used = processor_seconds(&fleet.pids()())? - before;
     Ok((used / took.as_secs_f64(), took))

@@ -64,8 +64,8 @@ fn main() {
 /// Returns the highest peak resident memory of any node, in MiB.
 fn memory_mib(fleet: &Fleet) -> Result<u64> {
     let mut nodes = fleet.healthy().into_iter();
-    nodes.try_fold(0, |most, node| {
-        Ok(most.max(fleet.usage(node)?.rss_peak_bytes >> 20))
+    nodes.try_fold(0, |max, node| {
+        Ok(max.max(fleet.usage(node)?.rss_peak_bytes >> 20))
     })
 }
 

@@ -25,13 +25,13 @@ use weir_chaos_tests::{
 };
 
 use super::{SNAPSHOT_ENTRIES, memory_mib, timed};
-use crate::common::pushes::{KEEP_ALL, cores, measure, print_head};
+use crate::common::pushes::{KEEP_ALL, cores, measure, print_header};
 
 /// Duration of each measurement that does not end with an event.
-const MEASURED: Duration = Duration::from_secs(20);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(20);
 
 /// Timeout for a node to join and receive all refs.
-const JOIN_LIMIT: Duration = Duration::from_secs(3_600);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 pub(super) fn run(trial: &Trial, refs: usize) -> Result<()> {
     let mut options = Options {
@@ -57,7 +57,7 @@ pub(super) fn run(trial: &Trial, refs: usize) -> Result<()> {
 fn measure_starts(fleet: &mut Fleet) -> Result<()> {
     let start = |fleet: &mut Fleet, after: &str| {
         let (refs, blob) = timed(|| {
-            let served = until_served(fleet, 0)?;
+            let served = time_until_serving(fleet, 0)?;
             fleet.wait_prepared_refs(0).map(|()| served)
         })?;
         println!("after {after}: first blob in {blob:.2?}, refs in {refs:.2?}");
@@ -80,10 +80,10 @@ fn measure_starts(fleet: &mut Fleet) -> Result<()> {
 
 /// Prints the latency of pushes through the second node during background work on the refs.
 fn measure_pushes(fleet: &mut Fleet) -> Result<()> {
-    print_head();
+    print_header();
     let digest = Digest::of(&PREPARED_BLOB);
     let wait = || {
-        thread::sleep(MEASURED);
+        thread::sleep(MEASUREMENT_TIME);
         Ok(())
     };
     let pusher = BlockingClient::of(fleet.node(1))?;
@@ -105,8 +105,8 @@ fn measure_pushes(fleet: &mut Fleet) -> Result<()> {
     push_until_snapshot(fleet)?;
     measure(pusher, digest, "while snapshots are written", || {
         // With very many refs, the next snapshot is due before the previous one has finished.
-        let end = Instant::now() + 3 * MEASURED;
-        until("the snapshots", JOIN_LIMIT, || {
+        let end = Instant::now() + 3 * MEASUREMENT_TIME;
+        until("the snapshots", JOIN_TIMEOUT, || {
             Ok((!is_writing_refs(fleet) || Instant::now() > end).then_some(()))
         })
     })?;
@@ -122,16 +122,16 @@ fn join(fleet: &mut Fleet) -> Result<usize> {
     let node = fleet.make()?;
     fleet.join(node)?;
     fleet.start_node(node)?;
-    wait_for(fleet, node)?;
+    wait_active(fleet, node)?;
     Ok(node)
 }
 
 /// Waits until a node has caught up and reports itself as an active member.
-fn wait_for(fleet: &mut Fleet, node: usize) -> Result<()> {
+fn wait_active(fleet: &mut Fleet, node: usize) -> Result<()> {
     // Wait for the refs first, because each status query starts a process.
     fleet.wait_prepared_refs(node)?;
     let name = fleet.node(node).name.clone();
-    until(format!("{name} to be active"), JOIN_LIMIT, || {
+    until(format!("{name} to be active"), JOIN_TIMEOUT, || {
         fleet.insist_running(node)?;
         let is_active = fleet.status(node).is_ok_and(|status| {
             row(&status, &name)["state"] == "active" && !status["leader"].is_null()
@@ -141,11 +141,11 @@ fn wait_for(fleet: &mut Fleet, node: usize) -> Result<()> {
 }
 
 /// Starts a node, and returns the time until it serves a blob.
-fn until_served(fleet: &mut Fleet, node: usize) -> Result<Duration> {
+fn time_until_serving(fleet: &mut Fleet, node: usize) -> Result<Duration> {
     let digest = Digest::of(&PREPARED_BLOB);
     let began = Instant::now();
     fleet.start_node(node)?;
-    until("a blob", JOIN_LIMIT, || {
+    until("a blob", JOIN_TIMEOUT, || {
         fleet.insist_running(node)?;
         Ok(BlockingClient::of(fleet.node(node))?.read(digest).ok())
     })?;
@@ -155,7 +155,7 @@ fn until_served(fleet: &mut Fleet, node: usize) -> Result<Duration> {
 /// Pushes quickly until a node begins a snapshot.
 fn push_until_snapshot(fleet: &Fleet) -> Result<()> {
     single_threaded()?.block_on(async {
-        let node = Connection::at(0, &fleet.node(0).client, JOIN_LIMIT)?;
+        let node = Connection::at(0, &fleet.node(0).client, JOIN_TIMEOUT)?;
         let numbers = (0..).take_while(|_| !is_writing_refs(fleet));
         let pushes = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {
             node.push_blob(requests::push(
@@ -176,10 +176,10 @@ fn is_writing_refs(fleet: &Fleet) -> bool {
             .flatten()
             .map(|entry| entry.path())
     };
-    let folders = fleet.nodes().iter().map(|node| node.data());
-    let folders =
-        folders.flat_map(|data| list(data.join("state")).chain([data.join("raft/snapshots")]));
-    folders
+    let directories = fleet.nodes().iter().map(|node| node.data());
+    let directories =
+        directories.flat_map(|data| list(data.join("state")).chain([data.join("raft/snapshots")]));
+    directories
         .flat_map(list)
         .any(|file| file.extension().is_some_and(|end| end == "temporary"))
 }

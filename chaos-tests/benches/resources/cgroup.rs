@@ -34,7 +34,7 @@ impl Cgroup {
     }
 
     /// Calls `start` so that the processes it creates are in the cgroup.
-    pub(super) fn starting<T>(&self, start: impl FnOnce() -> T) -> io::Result<T> {
+    pub(super) fn run_inside<T>(&self, start: impl FnOnce() -> T) -> io::Result<T> {
         enter(&self.own)?;
         let started = start();
         enter(&self.parent)?;

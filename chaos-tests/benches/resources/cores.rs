@@ -30,7 +30,7 @@ impl Cores {
     }
 
     /// Calls `start` so that the processes it creates run on the node's cores.
-    pub(super) fn starting<T>(&self, start: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(super) fn run_on_node_cores<T>(&self, start: impl FnOnce() -> Result<T>) -> Result<T> {
         sched_setaffinity(None, &self.node)?;
         let started = start();
         sched_setaffinity(None, &self.clients)?;

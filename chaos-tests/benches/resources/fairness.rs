@@ -56,7 +56,11 @@ impl Work {
     }
 }
 
-pub(super) async fn stored(address: &Address, protocol: Protocol, length: usize) -> Result<Digest> {
+pub(super) async fn store_blob(
+    address: &Address,
+    protocol: Protocol,
+    length: usize,
+) -> Result<Digest> {
     let blob = Blob::unique(length);
     Client::connect(address, protocol)
         .await?
@@ -70,10 +74,10 @@ pub(super) fn beside_slow(trial: &Trial, time: Duration) -> Result<Table> {
     let runtime = cores.background()?;
     let (own, mut rows) = (single_threaded()?, Vec::new());
     for protocol in Protocol::ALL {
-        let node = cores.starting(|| Node::start(trial))?;
+        let node = cores.run_on_node_cores(|| Node::start(trial))?;
         let address = node.caller(0);
-        let small = own.block_on(stored(&address, protocol, KIB))?;
-        let large = own.block_on(stored(&address, protocol, 32 * MIB))?;
+        let small = own.block_on(store_blob(&address, protocol, KIB))?;
+        let large = own.block_on(store_blob(&address, protocol, 32 * MIB))?;
         let works = [
             ("lookup", Work::Lookup(small)),
             ("upload", Work::Upload(KIB)),
@@ -115,12 +119,12 @@ pub(super) fn beside_greedy(trial: &Trial, time: Duration) -> Result<Table> {
     let runtime = cores.background()?;
     let (own, node, mut rows) = (
         single_threaded()?,
-        cores.starting(|| Node::start(trial))?,
+        cores.run_on_node_cores(|| Node::start(trial))?,
         Vec::new(),
     );
     let (modest, greedy) = (node.caller(0), node.caller(1));
-    let small = own.block_on(stored(&modest, Protocol::Grpc, KIB))?;
-    let large = own.block_on(stored(&modest, Protocol::Grpc, MIB))?;
+    let small = own.block_on(store_blob(&modest, Protocol::Grpc, KIB))?;
+    let large = own.block_on(store_blob(&modest, Protocol::Grpc, MIB))?;
     for (name, work) in [
         ("Lookups", Work::Lookup(small)),
         ("Uploads of 16 KiB", Work::Upload(16 * KIB)),

@@ -8,7 +8,7 @@ use weir_chaos_tests::Trial;
 
 use super::{
     client::{Client, Protocol, upload_batch},
-    fairness::stored,
+    fairness::store_blob,
     node::Node,
     wire::Http,
 };
@@ -62,7 +62,7 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime) -> Result<Table> {
 
 /// Measures idle connections, each after an upload and a download that fill its buffers.
 async fn connections(node: &Node, protocol: Protocol, count: usize) -> Result<Vec<Figures>> {
-    let small = stored(&node.caller(0), protocol, KIB).await?;
+    let small = store_blob(&node.caller(0), protocol, KIB).await?;
     let mut client = Client::connect(&node.caller(0), protocol).await?;
     let blob = Blob::unique(1_024 * KIB);
     let work = async |client: &mut Client| {
@@ -86,7 +86,7 @@ async fn connections(node: &Node, protocol: Protocol, count: usize) -> Result<Ve
 
 async fn blobs(node: &Node, count: usize) -> Result<Vec<Figures>> {
     const BATCH: usize = 1_000;
-    let small = stored(&node.caller(0), Protocol::Grpc, KIB).await?;
+    let small = store_blob(&node.caller(0), Protocol::Grpc, KIB).await?;
     let grpc = Grpc::connect(&node.caller(0)).await?;
     let mut client = Client::Grpc(grpc.clone());
     let (before, mut figures) = (settled_memory(node).await?, Vec::new());

@@ -31,9 +31,9 @@ impl Node {
 
     /// Starts a node in a cgroup with this memory limit. If no cgroup can be created, it passes the
     /// limit as a setting.
-    pub(super) fn within(trial: &Trial, limit: usize) -> Result<Self> {
+    pub(super) fn with_memory_limit(trial: &Trial, limit: usize) -> Result<Self> {
         let node = if let Ok(cgroup) = Cgroup::create(limit) {
-            let cluster = cgroup.starting(|| Cluster::start(trial, options()))??;
+            let cluster = cgroup.run_inside(|| Cluster::start(trial, options()))??;
             Self::new(cluster, Some(cgroup))?
         } else {
             let mut options = options();

@@ -29,7 +29,7 @@ use weir_proto::asset::FetchBlobResponse;
 use super::{
     client::{Client, Protocol, upload_batch},
     crowd::{CALL_TIMEOUT, Crowd},
-    fairness::stored,
+    fairness::store_blob,
     node::Node,
 };
 use crate::common::{
@@ -76,7 +76,10 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
     }
     let mut rows = Vec::from(ROWS.map(|name| (name.to_owned(), Vec::new())));
     for limit in [256 * MIB, 1_024 * MIB] {
-        let (node, bucket) = (Node::within(trial, limit)?, storage.with_new_prefix());
+        let (node, bucket) = (
+            Node::with_memory_limit(trial, limit)?,
+            storage.with_new_prefix(),
+        );
         let fleet = &node.cluster.fleet;
         ask(
             fleet,
@@ -93,8 +96,8 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
         let (completed, mirrored) = (Arc::default(), Arc::default());
         let (mut greedy, mut slow) = (Crowd::default(), Crowd::default());
         runtime.block_on(async {
-            let large = stored(&node.caller(0), Protocol::Grpc, 32 * MIB).await?;
-            let value = stored(&node.caller(0), Protocol::Kv, 32 * MIB).await?;
+            let large = store_blob(&node.caller(0), Protocol::Grpc, 32 * MIB).await?;
+            let value = store_blob(&node.caller(0), Protocol::Kv, 32 * MIB).await?;
             let connect = async |number| Grpc::connect(&node.caller(number)).await;
             let callers = try_join_all((0..=GREEDY_CALLS.len()).map(connect)).await?;
             add_greedy(&mut greedy, &callers[1..], large, &completed);

@@ -20,7 +20,7 @@ use weir_chaos_tests::Trial;
 use self::{server::Sides, sizes::Report};
 
 /// Overall timeout. All topics together take a few minutes.
-const LIMIT: Duration = Duration::from_secs(3_600);
+const TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Measure compression and deduplication. Data is stored under TMPDIR
 #[derive(Parser)]
@@ -52,7 +52,7 @@ enum Topic {
 
 fn main() {
     let arguments = Arguments::parse();
-    Trial::run("bench-storage", LIMIT, move |trial| {
+    Trial::run("bench-storage", TIMEOUT, move |trial| {
         let sides = Sides::new(trial, &arguments.baseline)?;
         let corpus = arguments.corpus.as_deref();
         let topics = match &arguments.topics[..] {

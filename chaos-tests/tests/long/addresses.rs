@@ -11,7 +11,7 @@ use weir_chaos_tests::{
     workloads::pinned_release::PinnedRelease,
 };
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 const ALL: [usize; 3] = [0, 1, 2];
 
@@ -23,7 +23,7 @@ fn restart(fleet: &mut Fleet) -> Result<()> {
 
 #[test]
 fn nodes_find_each_other_through_one_known_address_or_one_seed() {
-    Trial::run("addresses-moved", LIMIT, |trial| {
+    Trial::run("addresses-moved", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let release = PinnedRelease::push(&fleet)?;
 

@@ -7,7 +7,7 @@ use weir_chaos_tests::{
 };
 
 #[test]
-fn ten_years_lose_no_release_and_raise_no_cost() {
+fn releases_survive_and_costs_stay_flat_over_ten_years() {
     Trial::run_exclusive("ten-years", 2 * HOUR, |trial| {
         live(
             trial,

@@ -26,8 +26,8 @@ use weir_chaos_tests::{
 
 use crate::chromium::Chromium;
 
-const LIMIT: Duration = Duration::from_secs(1_800);
-const BUILD_LIMIT: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(1_800);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(240);
 
 const TOKEN: &str = "the-token-of-a-contractor";
 
@@ -50,7 +50,7 @@ docs(name = "manual")
 
 #[test]
 fn a_developer_clicks_through_artifacts_builds_and_space() {
-    Trial::run("browser", LIMIT, |trial| {
+    Trial::run("browser", TIMEOUT, |trial| {
         let chromium = Chromium::install(trial)?;
         let bazel = bazel::install(trial, Version::Nine)?.join("bazel");
         BuildStream::install(trial, Release::Two)?;
@@ -121,7 +121,7 @@ fn run_bazel(fleet: &Fleet, bazel: &Path, node: usize) -> Result<()> {
         "bazel",
         command,
         &home.with_extension("log"),
-        BUILD_LIMIT,
+        BUILD_TIMEOUT,
     )
     .map(drop)
 }

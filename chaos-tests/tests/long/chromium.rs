@@ -8,7 +8,7 @@ use weir_chaos_tests::{
     harness::{process::run, program, pypi, tools},
 };
 
-const SCRIPT_LIMIT: Duration = Duration::from_secs(400);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(400);
 
 const PLAYWRIGHT: &[&str] = &["playwright==1.66.1"];
 
@@ -41,6 +41,6 @@ impl Chromium {
             .arg(program::target_dir()?.join(name))
             .args(arguments);
         let log = self.trial.dir().join("browser.log");
-        run(&self.trial, "the browser", script, &log, SCRIPT_LIMIT).map(drop)
+        run(&self.trial, "the browser", script, &log, SCRIPT_TIMEOUT).map(drop)
     }
 }

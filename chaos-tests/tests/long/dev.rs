@@ -9,12 +9,12 @@ use weir_chaos_tests::{
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// `weir dev` resumes the same cluster when it is started on a directory that it used before.
 #[test]
-fn a_restart_on_the_same_directory_brings_artifacts_back() {
-    Trial::run("dev-restart", LIMIT, |trial| {
+fn artifacts_survive_a_restart_on_the_same_directory() {
+    Trial::run("dev-restart", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         trial.step("project of seed 3001");

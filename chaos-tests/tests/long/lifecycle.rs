@@ -8,12 +8,12 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, with a margin for an unoptimised binary on a busy machine.
-const LIMIT: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Two volumes are lost without warning, one after the other.
 #[test]
 fn volumes_are_lost_and_the_cluster_heals() {
-    Trial::run("life-loss", LIMIT, |trial| {
+    Trial::run("life-loss", TIMEOUT, |trial| {
         let mut cluster = BusyCluster::start(trial)?;
         let first = cluster.pick(&[0, 1, 2]);
         cluster.lose(first)?;

@@ -11,13 +11,13 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, with a margin for an unoptimised binary on a busy machine.
-const LIMIT: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The cluster grows from three nodes to five and shrinks to three. Then one node is replaced, and
 /// finally all are killed at once.
 #[test]
 fn nodes_join_drain_are_replaced_and_all_are_killed() {
-    Trial::run("life-members", LIMIT, |trial| {
+    Trial::run("life-members", TIMEOUT, |trial| {
         let mut cluster = BusyCluster::start(trial)?;
         cluster.add("a")?;
         cluster.add("b")?;

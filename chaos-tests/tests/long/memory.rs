@@ -8,12 +8,12 @@ use weir_chaos_tests::{
     harness::fleet::{Fleet, Options},
 };
 
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Guards against libraries that allocate tens of MiB for unused statistics.
 #[test]
 fn an_idle_node_holds_little_memory() {
-    Trial::run("fleet-idle", LIMIT, |trial| {
+    Trial::run("fleet-idle", TIMEOUT, |trial| {
         let options = Options {
             nodes: 1,
             ..Options::plain()

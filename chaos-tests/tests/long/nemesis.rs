@@ -22,28 +22,28 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_secs(900);
 const HOLD: Duration = Duration::from_secs(1);
 const SEED: u64 = 11;
 
-fn three() -> Options {
+fn three_nodes() -> Options {
     Options {
         nodes: 3,
         ..Options::default()
     }
 }
 
-fn order(fleet: &mut Fleet, fault: &str) -> Result<()> {
+fn inject(fleet: &mut Fleet, fault: &str) -> Result<()> {
     Script::just(fault, SEED, HOLD).run(fleet, |_, _| Ok(()))
 }
 
 /// Nodes on loopback are killed and paused.
 #[test]
-fn faults_happen_and_heal_on_loopback() {
-    Trial::run("nemesis-loopback", LIMIT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, three())?;
+fn faults_are_injected_and_healed_on_loopback() {
+    Trial::run("nemesis-loopback", TIMEOUT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, three_nodes())?;
         for fault in ["kill-leader", "pause"] {
-            order(&mut fleet, fault)?;
+            inject(&mut fleet, fault)?;
         }
         ensure!(fleet.testbed().is_err() && fleet.power_cut(&[0], None).is_err());
         Ok(())
@@ -53,27 +53,27 @@ fn faults_happen_and_heal_on_loopback() {
 /// Injects all these faults into one fleet. `WEIR_FAULTS` selects others, as a comma-separated
 /// list.
 #[test]
-fn faults_of_no_other_test_happen_and_heal() {
-    if let Err(why) = rig::available() {
-        return skip(&why);
+fn faults_that_no_other_test_covers_are_injected_and_healed() {
+    if let Err(reason) = rig::available() {
+        return skip(&reason);
     }
     let clocks = clock::available();
-    if let Err(why) = &clocks {
-        skip(&format!("clock faults are skipped: {why}"));
+    if let Err(reason) = &clocks {
+        skip(&format!("clock faults are skipped: {reason}"));
     }
     let disks = faultdisk::available();
-    if let Err(why) = &disks {
-        skip(&format!("disk faults are skipped: {why}"));
+    if let Err(reason) = &disks {
+        skip(&format!("disk faults are skipped: {reason}"));
     }
-    Trial::run("nemesis-testbed", LIMIT, move |trial| {
+    Trial::run("nemesis-testbed", TIMEOUT, move |trial| {
         let wanted = std::env::var("WEIR_FAULTS").unwrap_or_default();
         let is_wanted = |name| match wanted.as_str() {
-            "" => !is_ordered_elsewhere(name),
+            "" => !is_injected_elsewhere(name),
             some => some.split(',').any(|one| one == name),
         };
         let mut options = Options {
             clocks: clocks.is_ok(),
-            ..three()
+            ..three_nodes()
         };
         if disks.is_ok() {
             options.volume.backing = Backing::FaultDisk;
@@ -85,13 +85,13 @@ fn faults_of_no_other_test_happen_and_heal() {
         let names: Vec<_> = kinds.map(|kind| kind.name).collect();
         ensure!(!names.is_empty(), "no faults");
         for name in names {
-            order(&mut fleet, name)?;
+            inject(&mut fleet, name)?;
         }
         Ok(())
     });
 }
 
-fn is_ordered_elsewhere(fault: &str) -> bool {
+fn is_injected_elsewhere(fault: &str) -> bool {
     // Disk errors affect only a node that is under load.
     fault.ends_with("-errors")
         || DRILLS.iter().any(|drill| drill.fault == fault)

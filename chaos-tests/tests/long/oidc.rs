@@ -16,11 +16,11 @@ use weir_chaos_tests::{
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 #[test]
 fn buildstream_pushes_after_its_first_token_has_expired() {
-    Trial::run("oidc-bst2", LIMIT, |trial| {
+    Trial::run("oidc-bst2", TIMEOUT, |trial| {
         let mut bst = BuildStream::install(trial, Release::Two)?;
         let options = Options {
             nodes: 1,
@@ -45,7 +45,7 @@ fn buildstream_pushes_after_its_first_token_has_expired() {
             "--node",
             &fleet.node(0).admin,
         ];
-        fleet.weir(0, &words, LIMIT)?;
+        fleet.weir(0, &words, TIMEOUT)?;
 
         let (token, step) = (trial.dir().join("token"), trial.dir().join("step"));
         let variables = issuer

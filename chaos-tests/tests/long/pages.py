@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from playwright.sync_api import expect, sync_playwright
 
 chromium, screenshots, *arguments = sys.argv[1:]
-PATIENCE_SECONDS = 60
-expect.set_options(timeout=PATIENCE_SECONDS * 1000)
+TIMEOUT_SECONDS = 60
+expect.set_options(timeout=TIMEOUT_SECONDS * 1000)
 
 
 @contextmanager
@@ -16,7 +16,7 @@ def new_page(*origins):
     """Yields a page, and fails if it opens a dialog or loads anything from other origins."""
     with sync_playwright() as playwright:
         page = playwright.chromium.launch(executable_path=chromium).new_page()
-        page.set_default_timeout(PATIENCE_SECONDS * 1000)
+        page.set_default_timeout(TIMEOUT_SECONDS * 1000)
         requested, dialogs = [], []
         page.on("request", lambda request: requested.append(request.url))
         page.on("dialog", lambda dialog: (dialogs.append(dialog.message), dialog.dismiss()))
@@ -27,7 +27,7 @@ def new_page(*origins):
 
 def reload_until(page, locator):
     """Reloads until the locator matches. Counts and other nodes' figures lag by seconds."""
-    end = time.monotonic() + PATIENCE_SECONDS
+    end = time.monotonic() + TIMEOUT_SECONDS
     while not locator.count():
         assert time.monotonic() < end, f"no {locator} in {page.inner_text('main')}"
         page.wait_for_timeout(500)

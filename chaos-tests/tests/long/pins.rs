@@ -18,14 +18,14 @@ use weir_chaos_tests::{
 
 use crate::retention::{CAPACITY, fill};
 
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ELEMENT: &str = "app.bst";
 
 #[test]
-fn a_release_is_pulled_whole_after_the_pins_of_later_ones_are_gone() {
-    Trial::run("named-pins", LIMIT, |trial| {
+fn a_release_stays_complete_after_later_releases_are_unpinned() {
+    Trial::run("named-pins", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 42)?;
@@ -50,7 +50,7 @@ fn a_release_is_pulled_whole_after_the_pins_of_later_ones_are_gone() {
             let keys = write_file(trial, name, &builder.keys(&project, ELEMENT)?.join("\n"))?;
             let pin = ["ref", "pin", "--keys", &keys, "--name", name];
             let pin = [&pin[..], &["--until", until, "--node", url]].concat();
-            says(&fleet.weir(0, &pin, STEP_LIMIT)?, "3 refs are pinned")
+            says(&fleet.weir(0, &pin, STEP_TIMEOUT)?, "3 refs are pinned")
         };
         release(1, "4.2", "forever")?;
         let released = builder.checkout(&project, ELEMENT)?;
@@ -58,7 +58,7 @@ fn a_release_is_pulled_whole_after_the_pins_of_later_ones_are_gone() {
         release(3, "4.4", "30d")?;
         let unpinned = ask(&fleet, 0, &["ref", "unpin", "--name", "4.4"])?;
         says(&unpinned, "1 ref is still pinned as 4.2")?;
-        until("the pin of 4.3 to expire", STEP_LIMIT, || {
+        until("the pin of 4.3 to expire", STEP_TIMEOUT, || {
             let pinned = documents(&fleet, &["ref", "list", "--pinned"])?;
             Ok((pinned.len() == 3).then_some(()))
         })?;
@@ -66,7 +66,7 @@ fn a_release_is_pulled_whole_after_the_pins_of_later_ones_are_gone() {
         // A mark outlasts the pass during which it was set, so two passes are needed.
         for _ in 0..2 {
             fleet.start_retention_pass("# no rules\n")?;
-            until("a retention pass", STEP_LIMIT, || {
+            until("a retention pass", STEP_TIMEOUT, || {
                 Ok((fleet.status(0)?["retention_pass_pending"] == false).then_some(()))
             })?;
         }

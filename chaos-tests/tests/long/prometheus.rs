@@ -11,15 +11,15 @@ use weir_chaos_tests::{
     harness::{process, program, tools::require},
 };
 
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 const CONFIGURATION: &str = "deploy/observability/prometheus.yaml";
 const RULE_TESTS: &str = "deploy/observability/alerts.test.yaml";
 const DASHBOARD: &str = "deploy/observability/grafana/weir.json";
 
 #[test]
-fn alerts_fire_as_their_tests_say() {
-    Trial::run("observability-alerts", LIMIT, |trial| {
+fn alert_rules_pass_their_promtool_tests() {
+    Trial::run("observability-alerts", TIMEOUT, |trial| {
         promtool(trial, &["check", "config", CONFIGURATION])?;
         promtool(trial, &["test", "rules", RULE_TESTS])
     });
@@ -28,7 +28,7 @@ fn alerts_fire_as_their_tests_say() {
 /// The queries are wrapped in recording rules, so that promtool can check them.
 #[test]
 fn every_panel_has_a_description_a_unit_and_valid_queries() {
-    Trial::run("observability-panels", LIMIT, |trial| {
+    Trial::run("observability-panels", TIMEOUT, |trial| {
         let dashboard: Value = serde_json::from_str(&read(DASHBOARD)?)?;
         let panels = dashboard["panels"].as_array().context("no panels")?;
         let mut rules: Vec<Value> = Vec::new();
@@ -56,7 +56,7 @@ fn promtool(trial: &Trial, words: &[&str]) -> Result<()> {
     let mut command = Command::new(require("promtool", "prometheus")?);
     command.args(words).current_dir(program::workspace());
     let log = trial.dir().join("promtool.log");
-    process::run(trial, "promtool", command, &log, LIMIT).map(drop)
+    process::run(trial, "promtool", command, &log, TIMEOUT).map(drop)
 }
 
 fn read(file: &str) -> Result<String> {

@@ -27,8 +27,8 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Text that occurs only in the secrets. The rest of a secret is random, so nodes store it
 /// uncompressed.
@@ -55,7 +55,7 @@ fn files_with_marker(directory: &Path) -> Result<Vec<PathBuf>> {
 
 #[test]
 fn a_leaked_secret_is_erased_from_every_disk() {
-    Trial::run("purge", LIMIT, |trial| {
+    Trial::run("purge", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2043)?;
@@ -93,7 +93,7 @@ fn a_leaked_secret_is_erased_from_every_disk() {
         let client = BlockingClient::of(fleet.node(0))?;
         client.put_value("leak", short.clone().into())?;
         for data in &data {
-            until("both secrets on each disk", STEP_LIMIT, || {
+            until("both secrets on each disk", STEP_TIMEOUT, || {
                 Ok((files_with_marker(data)?.len() >= 2).then_some(()))
             })?;
         }
@@ -106,22 +106,22 @@ fn a_leaked_secret_is_erased_from_every_disk() {
         let purge = |flags: &[&'static str]| {
             [&["blob", "purge", &pasted, &file, "--node", &admin], flags].concat()
         };
-        let said = fleet.weir(0, &purge(&[]), STEP_LIMIT)?;
-        trial.step(&said);
+        let output = fleet.weir(0, &purge(&[]), STEP_TIMEOUT)?;
+        trial.step(&output);
         ensure!(
-            said.contains("/app/") && said.contains("/src/") && !said.contains("/base/"),
-            "{said}"
+            output.contains("/app/") && output.contains("/src/") && !output.contains("/base/"),
+            "{output}"
         );
-        fleet.weir_refused(0, &purge(&["--yes"]), "--include-pinned", STEP_LIMIT)?;
+        fleet.weir_refused(0, &purge(&["--yes"]), "--include-pinned", STEP_TIMEOUT)?;
         ensure!(client.read(Digest::of(&short))? == short);
-        let (status, said) = fleet
+        let (status, output) = fleet
             .begin_weir(0, &purge(&["--yes", "--include-pinned"]))?
-            .end(STEP_LIMIT)?;
-        trial.step(&said);
+            .end(STEP_TIMEOUT)?;
+        trial.step(&output);
         let pending = format!("{}: pending", fleet.node(2).name);
         ensure!(
-            status.code() == Some(3) && said.contains(&pending),
-            "{status}: {said}"
+            status.code() == Some(3) && output.contains(&pending),
+            "{status}: {output}"
         );
         for data in &data[..2] {
             let found = files_with_marker(data)?;
@@ -136,9 +136,9 @@ fn a_leaked_secret_is_erased_from_every_disk() {
 
         trial.step("the node returns");
         fleet.start_node(2)?;
-        until("the erasure on all nodes", STEP_LIMIT, || {
-            let said = ask(&fleet, 0, &["blob", "purges"])?;
-            Ok((said.matches("erased on all nodes").count() == 2).then_some(()))
+        until("the erasure on all nodes", STEP_TIMEOUT, || {
+            let output = ask(&fleet, 0, &["blob", "purges"])?;
+            Ok((output.matches("erased on all nodes").count() == 2).then_some(()))
         })?;
 
         trial.step("a build pushes the secrets again");

@@ -24,8 +24,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial: enough to fill three volumes ten times, waiting for a lease each time.
-const LIMIT: Duration = Duration::from_secs(900);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(900);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Capacity of each node. An artifact with its build tree takes about 10 MiB.
 pub(crate) const CAPACITY: u64 = 96 << 20;
@@ -40,8 +40,8 @@ pub(crate) fn fill(url: &str, round: u64) -> Result<()> {
 }
 
 #[test]
-fn a_full_node_lets_go_of_earlier_pushes_of_a_kept_ref() {
-    Trial::run("replaced-refs", LIMIT, |trial| {
+fn a_full_node_evicts_earlier_values_of_a_retained_ref() {
+    Trial::run("replaced-refs", TIMEOUT, |trial| {
         let options = Options {
             nodes: 1,
             settings: vec![
@@ -66,16 +66,16 @@ fn a_full_node_lets_go_of_earlier_pushes_of_a_kept_ref() {
             pushes += 1;
         }
         trial.step(format!("full after {pushes} pushes"));
-        let room = || Ok(client.upload(blob(pushes)).ok());
-        until("free space for an upload", 3 * STEP_LIMIT, room)?;
+        let try_upload = || Ok(client.upload(blob(pushes)).ok());
+        until("free space for an upload", 3 * STEP_TIMEOUT, try_upload)?;
         ensure!(client.read(client.fetch("urn:nightly")?)? == blob(pushes - 1));
         Ok(())
     });
 }
 
 #[test]
-fn a_pinned_release_outlives_all_that_is_built_after_it() {
-    Trial::run("retention", LIMIT, |trial| {
+fn a_pinned_release_survives_eviction_by_later_builds() {
+    Trial::run("retention", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2017)?;
@@ -92,7 +92,7 @@ fn a_pinned_release_outlives_all_that_is_built_after_it() {
         let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
         let admin = fleet.node(1).admin.clone();
         let weir =
-            |words: &[&str]| fleet.weir(1, &[words, &["--node", &admin]].concat(), STEP_LIMIT);
+            |words: &[&str]| fleet.weir(1, &[words, &["--node", &admin]].concat(), STEP_TIMEOUT);
 
         let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(&one))?;
         let builder = builder.with_build_trees();
@@ -102,8 +102,8 @@ fn a_pinned_release_outlives_all_that_is_built_after_it() {
         let keys = trial.dir().join("keys");
         fs::write(&keys, builder.keys(&project, "app.bst")?.join("\n"))?;
         let keys = keys.display().to_string();
-        let said = weir(&["ref", "pin", "--keys", &keys, "--note", "release 1"])?;
-        ensure!(said.contains("3 refs are pinned"), "{said}");
+        let output = weir(&["ref", "pin", "--keys", &keys, "--note", "release 1"])?;
+        ensure!(output.contains("3 refs are pinned"), "{output}");
 
         project.change_to(2)?;
         builder
@@ -116,7 +116,7 @@ fn a_pinned_release_outlives_all_that_is_built_after_it() {
             "[[rule]]\nname = \"tools\"\nelement = \"tools/*\"\nkeep = \"9d\"\n",
         )?;
         weir(&["retention", "set", &rules.display().to_string()])?;
-        let usage = until("a retention pass", STEP_LIMIT, || {
+        let usage = until("a retention pass", STEP_TIMEOUT, || {
             let usage = weir(&["retention", "usage"])?;
             Ok(usage.contains("pins").then_some(usage))
         })?;
@@ -137,8 +137,8 @@ fn a_pinned_release_outlives_all_that_is_built_after_it() {
 
         // Export the release, and import it into an empty cluster.
         let archive = trial.dir().join("archive").display().to_string();
-        let said = weir(&["ref", "export", &archive, "--pinned"])?;
-        ensure!(said.contains("3 refs,"), "{said}");
+        let output = weir(&["ref", "export", &archive, "--pinned"])?;
+        ensure!(output.contains("3 refs,"), "{output}");
         let again = weir(&["ref", "export", &archive, "--pinned"])?;
         ensure!(again.contains("0 refs, 0 blobs"), "{again}");
         let elsewhere = Options {
@@ -148,8 +148,8 @@ fn a_pinned_release_outlives_all_that_is_built_after_it() {
         };
         let elsewhere = Fleet::on_loopback(trial, elsewhere)?;
         let url = &elsewhere.node(0).client;
-        let said = elsewhere.weir(0, &["import", &archive, url], STEP_LIMIT)?;
-        ensure!(said.contains("3 of 3 refs are set"), "{said}");
+        let output = elsewhere.weir(0, &["import", &archive, url], STEP_TIMEOUT)?;
+        ensure!(output.contains("3 of 3 refs are set"), "{output}");
         let far = Machine::new(trial, &bst, "far", &Remotes::artifacts(url))?;
         let far = far.with_build_trees();
         far.pull(&project, "app.bst", Deps::All)?;
@@ -162,7 +162,7 @@ fn a_pinned_release_outlives_all_that_is_built_after_it() {
             !other.try_pull(&project, "app.bst", Deps::All)?,
             "nothing was evicted"
         );
-        let gone = until("the refs to be withdrawn", STEP_LIMIT, || {
+        let gone = until("the refs to be withdrawn", STEP_TIMEOUT, || {
             let gone = weir(&["ref", "explain", "--element", "app.bst"])?;
             Ok(gone.contains("removed").then_some(gone))
         })?;

@@ -25,8 +25,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, including the installations.
-const LIMIT: Duration = Duration::from_secs(1_800);
-const STEP_LIMIT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(1_800);
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A rate in bits per second, and a size that takes over a minute at that rate.
 const SLOW_RATE: u64 = 256_000;
@@ -40,7 +40,7 @@ macro_rules! on_routes {
             $(#[test]
             fn $name() {
                 let name = concat!("routes-", stringify!($name));
-                Trial::run(name, LIMIT, |trial| $check(trial, Route::$route));
+                Trial::run(name, TIMEOUT, |trial| $check(trial, Route::$route));
             })+
         }
     };
@@ -119,12 +119,12 @@ fn reads_continue_without_a_quorum(trial: &Trial, route: Route) -> Result<()> {
     let digest = runtime.block_on(client.write(&sample(1, 2000), Pauses::default()))?;
     cluster.fleet.wait_settled()?;
     cluster.fleet.kill_all(&[0, 1])?;
-    eventually("the loss of the quorum", STEP_LIMIT, || {
+    eventually("the loss of the quorum", STEP_TIMEOUT, || {
         ensure!(cluster.fleet.get(2, "/readyz/quorum")?.0 == 503);
         Ok(())
     })?;
     // Reads must succeed for longer than the health checks take, each on a new connection.
-    eventually("reads from the last node", STEP_LIMIT, || {
+    eventually("reads from the last node", STEP_TIMEOUT, || {
         runtime.block_on(async {
             for _ in 0..10 {
                 RoutedClient::new(&cluster)?.read(digest).await?;
@@ -203,15 +203,15 @@ fn connections_from(host: &Host) -> Result<i64> {
 
 /// As in Compose, the balancer may start before the names of its nodes exist.
 #[test]
-fn the_balancer_of_the_compose_file_finds_its_nodes_and_fails_over() {
-    Trial::run("routes-compose", LIMIT, |trial| {
+fn the_compose_load_balancer_finds_its_nodes_and_fails_over() {
+    Trial::run("routes-compose", TIMEOUT, |trial| {
         let mut haproxy = Command::new(require("haproxy", "haproxy")?);
         haproxy.arg("-f");
         haproxy.arg(program::workspace().join("deploy/docker/haproxy.cfg"));
         let mut cluster = RoutedCluster::start(trial, Route::Dns, &Setup::default())?;
         let (host, log) = (cluster.add_host()?, trial.dir().join("haproxy.log"));
         let balancer = host.namespace.spawn(trial, "haproxy", &haproxy, &log)?;
-        eventually("HAProxy to start", STEP_LIMIT, || {
+        eventually("HAProxy to start", STEP_TIMEOUT, || {
             says(&balancer.output(), "could not resolve address 'c'")
         })?;
         let testbed = cluster.fleet.testbed()?;
@@ -225,7 +225,7 @@ fn the_balancer_of_the_compose_file_finds_its_nodes_and_fails_over() {
         let runtime = single_threaded()?;
         for node in 0..3 {
             cluster.fleet.kill(node);
-            eventually("uploads through the balancer", STEP_LIMIT, || {
+            eventually("uploads through the balancer", STEP_TIMEOUT, || {
                 runtime.block_on(async {
                     for _ in 0..3 {
                         let (client, data) = (RoutedClient::new(&cluster)?, sample(1, 2000));

@@ -8,11 +8,11 @@ use weir_chaos_tests::{
     harness::{process, program, tools::require},
 };
 
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum exposure score, out of 10, that `systemd-analyze security` may report.
-const EXPOSURE: f32 = 2.0;
+const MAX_EXPOSURE: f32 = 2.0;
 
 fn read(file: &str) -> Result<String> {
     let path = program::workspace().join("deploy").join(file);
@@ -22,8 +22,8 @@ fn read(file: &str) -> Result<String> {
 /// On every renewal, the hook copies the certificate and key into one file that only its owner can
 /// read.
 #[test]
-fn the_hook_of_certbot_gives_weir_its_certificate() {
-    Trial::run("samples-certbot", LIMIT, |trial| {
+fn the_certbot_hook_installs_the_certificate_and_key() {
+    Trial::run("samples-certbot", TIMEOUT, |trial| {
         let dir = trial.dir();
         let copy = dir.join("cache.pem");
         let user = rustix::process::geteuid().as_raw().to_string();
@@ -35,7 +35,7 @@ fn the_hook_of_certbot_gives_weir_its_certificate() {
             fs::write(dir.join("privkey.pem"), format!("key {number}\n"))?;
             let mut command = Command::new("sh");
             command.args(["-c", &hook]).env("RENEWED_LINEAGE", dir);
-            process::run(trial, "the hook", command, &dir.join("log"), STEP_LIMIT)?;
+            process::run(trial, "the hook", command, &dir.join("log"), STEP_TIMEOUT)?;
             ensure!(fs::read_to_string(&copy)? == format!("chain {number}\nkey {number}\n"));
             ensure!(fs::metadata(&copy)?.permissions().mode() & 0o777 == 0o600);
         }
@@ -44,8 +44,8 @@ fn the_hook_of_certbot_gives_weir_its_certificate() {
 }
 
 #[test]
-fn the_service_of_systemd_has_few_rights() {
-    Trial::run("samples-systemd", LIMIT, |trial| {
+fn the_systemd_unit_has_a_low_exposure_score() {
+    Trial::run("samples-systemd", TIMEOUT, |trial| {
         let analyze = require("systemd-analyze", "systemd")?;
         let unit = program::workspace().join("deploy/systemd/weir.service");
         let mut command = Command::new(analyze);
@@ -53,13 +53,13 @@ fn the_service_of_systemd_has_few_rights() {
             .args(["security", "--offline=true", "--no-pager"])
             .arg(unit);
         let log = trial.dir().join("log");
-        let said = process::run(trial, "systemd-analyze", command, &log, STEP_LIMIT)?;
-        let exposure = said
+        let output = process::run(trial, "systemd-analyze", command, &log, STEP_TIMEOUT)?;
+        let exposure = output
             .split("weir.service: ")
             .nth(1)
             .and_then(|rest| rest.split_whitespace().next()?.parse::<f32>().ok())
-            .with_context(|| said.clone())?;
-        ensure!(exposure <= EXPOSURE, "{said}");
+            .with_context(|| output.clone())?;
+        ensure!(exposure <= MAX_EXPOSURE, "{output}");
         Ok(())
     });
 }

@@ -17,12 +17,12 @@ use weir_chaos_tests::{
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[test]
 fn under_replicated_is_zero_only_when_the_copies_of_a_removed_node_are_restored() {
     const BLOBS: u64 = 40;
-    Trial::run("status-after-removal", LIMIT, |trial| {
+    Trial::run("status-after-removal", TIMEOUT, |trial| {
         let settings = ["initial_nodes=5", "replicas=2", "write_quorum=2"];
         let options = Options {
             nodes: 5,
@@ -43,7 +43,7 @@ fn under_replicated_is_zero_only_when_the_copies_of_a_removed_node_are_restored(
             let rows = status["nodes"].as_array().into_iter().flatten();
             rows.filter_map(|row| row["blobs"].as_u64()).sum()
         };
-        until("under_replicated to be 0", LIMIT, || {
+        until("under_replicated to be 0", TIMEOUT, || {
             if fleet.status(0)?["under_replicated"] == 0 {
                 return Ok(Some(()));
             }
@@ -61,7 +61,7 @@ fn under_replicated_is_zero_only_when_the_copies_of_a_removed_node_are_restored(
 #[test]
 fn the_large_node_is_not_safe_to_stop_when_the_small_ones_have_evicted() {
     const BLOB_BYTES: usize = 200_000;
-    Trial::run("status-unequal-volumes", LIMIT, |trial| {
+    Trial::run("status-unequal-volumes", TIMEOUT, |trial| {
         let options = Options {
             nodes: 0,
             settings: vec!["store.segment_bytes=1048576".into()],
@@ -87,7 +87,7 @@ fn the_large_node_is_not_safe_to_stop_when_the_small_ones_have_evicted() {
         let mut blobs = Vec::new();
         for seed in 0..80 {
             let upload = || Ok(client.upload(sample(seed, BLOB_BYTES)).ok());
-            blobs.push(until("free space for an upload", LIMIT, upload)?);
+            blobs.push(until("free space for an upload", TIMEOUT, upload)?);
         }
         let status = fleet.wait_status(1, "evictions on both small nodes", |status| {
             let evicted = |name| row(status, name)["usage"]["evicted_blobs"].as_u64() > Some(0);

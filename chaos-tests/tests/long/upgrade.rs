@@ -21,24 +21,28 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, which builds a binary and starts nine nodes one after the other.
-const LIMIT: Duration = Duration::from_secs(2_400);
+const TIMEOUT: Duration = Duration::from_secs(2_400);
 
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for the nodes to compare their copies after one of them has started.
-const SAFE_LIMIT: Duration = Duration::from_secs(120);
+const SAFE_TO_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 const NODES: [usize; 3] = [0, 1, 2];
 
 /// Upgrades a node as an operator does: waits until `weir status` reports it as safe to stop, and
 /// restarts it with another binary.
-fn change(cluster: &mut BusyCluster, number: usize, weir: Option<&Path>) -> Result<()> {
+fn restart_with(cluster: &mut BusyCluster, number: usize, weir: Option<&Path>) -> Result<()> {
     let name = cluster.fleet.node(number).name.clone();
-    until(format!("{name} to be safe to stop"), SAFE_LIMIT, || {
-        let status = cluster.fleet.status(number)?;
-        let safe = status["safe_to_stop"].as_array().context("no list")?;
-        Ok(safe.iter().any(|one| *one == *name).then_some(()))
-    })?;
+    until(
+        format!("{name} to be safe to stop"),
+        SAFE_TO_STOP_TIMEOUT,
+        || {
+            let status = cluster.fleet.status(number)?;
+            let safe = status["safe_to_stop"].as_array().context("no list")?;
+            Ok(safe.iter().any(|one| *one == *name).then_some(()))
+        },
+    )?;
     let client = cluster.client(number);
     cluster.gate.close(&client, BUILD_LIMIT)?;
     cluster.fleet.stop(number)?;
@@ -53,43 +57,45 @@ fn weir(cluster: &BusyCluster, words: &[&str]) -> Result<String> {
     let admin = cluster.fleet.node(0).admin.clone();
     cluster
         .fleet
-        .weir(0, &[words, &["--node", &admin]].concat(), COMMAND_LIMIT)
+        .weir(0, &[words, &["--node", &admin]].concat(), COMMAND_TIMEOUT)
 }
 
 /// Runs a command like [`weir`], and fails unless it is rejected for this reason.
-fn refused(cluster: &BusyCluster, words: &[&str], why: &str) -> Result<()> {
+fn ensure_rejected(cluster: &BusyCluster, words: &[&str], reason: &str) -> Result<()> {
     let admin = cluster.fleet.node(0).admin.clone();
     let words = [words, &["--node", &admin]].concat();
-    cluster.fleet.weir_refused(0, &words, why, COMMAND_LIMIT)
+    cluster
+        .fleet
+        .weir_refused(0, &words, reason, COMMAND_TIMEOUT)
 }
 
 /// Upgrades node by node, rolls back, upgrades again, and finalizes. A new format may be used only
 /// after the last step.
 #[test]
-fn a_cluster_is_upgraded_and_goes_back_while_builds_go_on() {
-    Trial::run("upgrade", LIMIT, |trial| {
+fn builds_continue_through_an_upgrade_and_a_rollback() {
+    Trial::run("upgrade", TIMEOUT, |trial| {
         let next = next_version::build(trial)?;
         let mut cluster = BusyCluster::start(trial)?;
 
-        change(&mut cluster, 0, Some(&next))?;
+        restart_with(&mut cluster, 0, Some(&next))?;
         cluster.builds.more(1, BUILD_LIMIT)?;
-        refused(&cluster, &["finalize"], "upgrade all nodes first")?;
+        ensure_rejected(&cluster, &["finalize"], "upgrade all nodes first")?;
         for number in [1, 2] {
-            change(&mut cluster, number, Some(&next))?;
+            restart_with(&mut cluster, number, Some(&next))?;
         }
         let greet = ["settings", "set", "greeting=hello"];
-        refused(&cluster, &greet, "needs cluster version")?;
+        ensure_rejected(&cluster, &greet, "needs cluster version")?;
         cluster.builds.more(1, BUILD_LIMIT)?;
 
         trial.step("roll back");
         for number in NODES {
-            change(&mut cluster, number, None)?;
+            restart_with(&mut cluster, number, None)?;
         }
         cluster.builds.more(1, BUILD_LIMIT)?;
 
         trial.step("upgrade again");
         for number in NODES {
-            change(&mut cluster, number, Some(&next))?;
+            restart_with(&mut cluster, number, Some(&next))?;
         }
         let status = weir(&cluster, &["status"])?;
         ensure!(status.contains("weir finalize"), "{status}");
@@ -97,7 +103,7 @@ fn a_cluster_is_upgraded_and_goes_back_while_builds_go_on() {
         weir(&cluster, &greet)?;
         cluster.builds.more(1, BUILD_LIMIT)?;
 
-        shut_out_older_program(&mut cluster, &next)?;
+        check_old_binary_is_rejected(&mut cluster, &next)?;
         cluster.finish()
     });
 }
@@ -105,8 +111,8 @@ fn a_cluster_is_upgraded_and_goes_back_while_builds_go_on() {
 /// Upgrades, rolls back and upgrades again from the real binary of the last release. The artifacts
 /// that were built and pinned on that release are pulled at the end.
 #[test]
-fn the_last_release_is_upgraded_and_comes_back_while_builds_go_on() {
-    Trial::run("upgrade-release", LIMIT, |trial| {
+fn builds_continue_through_an_upgrade_from_the_last_release_and_a_rollback() {
+    Trial::run("upgrade-release", TIMEOUT, |trial| {
         let present = program::weir(trial)?;
         let options = Options {
             program: Some(last_release::program(trial)?),
@@ -129,7 +135,7 @@ fn the_last_release_is_upgraded_and_comes_back_while_builds_go_on() {
         ] {
             trial.step(step);
             for number in NODES {
-                change(&mut cluster, number, program)?;
+                restart_with(&mut cluster, number, program)?;
                 cluster.builds.more(1, BUILD_LIMIT)?;
             }
             ensure!(
@@ -144,7 +150,7 @@ fn the_last_release_is_upgraded_and_comes_back_while_builds_go_on() {
 
         // The old binary is rejected only if this version raises the cluster version.
         if version(&cluster)? != released {
-            shut_out_older_program(&mut cluster, &present)?;
+            check_old_binary_is_rejected(&mut cluster, &present)?;
         }
         cluster.finish()
     });
@@ -167,7 +173,7 @@ fn download_all(fleet: &Fleet, blobs: &[Digest]) -> Result<()> {
 
 #[test]
 fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_it() {
-    Trial::run("upgrade-storage", LIMIT, |trial| {
+    Trial::run("upgrade-storage", TIMEOUT, |trial| {
         let present = program::weir(trial)?;
         let options = Options {
             program: Some(last_release::before_compression(trial)?),
@@ -207,7 +213,7 @@ fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_i
         let files = fleet.node(0).data().join("blobs/files");
         let before = disk_bytes(&files);
         ask(&fleet, 0, &["finalize"])?;
-        until("old files to shrink", SAFE_LIMIT, || {
+        until("old files to shrink", SAFE_TO_STOP_TIMEOUT, || {
             Ok((disk_bytes(&files) < before * 2 / 3).then_some(()))
         })?;
         let later = upload_each_size(&fleet, 3)?;
@@ -219,7 +225,7 @@ fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_i
 }
 
 /// Checks that the fleet's original binary fails to start, and restarts the node with `newer`.
-fn shut_out_older_program(cluster: &mut BusyCluster, newer: &Path) -> Result<()> {
+fn check_old_binary_is_rejected(cluster: &mut BusyCluster, newer: &Path) -> Result<()> {
     let client = cluster.client(1);
     cluster.gate.close(&client, BUILD_LIMIT)?;
     cluster.fleet.stop(1)?;

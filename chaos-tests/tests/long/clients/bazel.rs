@@ -24,8 +24,8 @@ use weir_chaos_tests::{
     workloads::bazel::{self, Version},
 };
 
-const LIMIT: Duration = Duration::from_secs(900);
-const BUILD_LIMIT: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(900);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The numbers of small generated files and of compiled objects.
 const FILES: usize = 200;
@@ -92,12 +92,12 @@ impl Builder<'_> {
 
     /// Waits for the end of a build. Returns the number of results that came from the cache.
     fn end(&self, mut build: Process) -> Result<usize> {
-        let status = build.wait(BUILD_LIMIT)?;
+        let status = build.wait(BUILD_TIMEOUT)?;
         ensure!(status.success(), "bazel: {status}\n{}", build.tail());
         // INFO: 241 processes: 240 remote cache hit, 1 internal.
-        let said = build.output();
-        let summary = said.lines().find(|line| line.contains(" processes: "));
-        let summary = summary.with_context(|| format!("no summary in {said}"))?;
+        let output = build.output();
+        let summary = output.lines().find(|line| line.contains(" processes: "));
+        let summary = summary.with_context(|| format!("no summary in {output}"))?;
         self.trial.step(format!("{}: {summary}", self.name));
         let hits = summary.split([',', ':']).find_map(|part| {
             let count = part.strip_suffix(" remote cache hit")?;
@@ -109,7 +109,7 @@ impl Builder<'_> {
 
 #[test]
 fn every_machine_gets_the_results_of_the_others_while_nodes_are_killed() {
-    Trial::run("bazel", LIMIT, |trial| {
+    Trial::run("bazel", TIMEOUT, |trial| {
         require("cc", "gcc libc6-dev")?;
         let bazel = bazel::install(trial, Version::Nine)?.join("bazel");
         let _network = loopback_only()?;
@@ -144,7 +144,7 @@ fn every_machine_gets_the_results_of_the_others_while_nodes_are_killed() {
 
         let third = builder("third");
         let build = third.begin(&http[2])?;
-        until("the build to run actions", BUILD_LIMIT, || {
+        until("the build to run actions", BUILD_TIMEOUT, || {
             Ok(build.output().contains("Analyzed").then_some(()))
         })?;
         fleet.kill(1);

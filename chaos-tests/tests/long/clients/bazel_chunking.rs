@@ -37,14 +37,14 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, including the installation.
-const LIMIT: Duration = Duration::from_secs(1_800);
-const BUILD_LIMIT: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(1_800);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Size of the output, which is large enough for the server to chunk a plain upload.
 const OUTPUT_BYTES: usize = 48 << 20;
 
 /// Maximum traffic after a small change: a few chunks of at most 1 MiB.
-const SMALL_SHARE: usize = OUTPUT_BYTES / 10;
+const MAX_DELTA_BYTES: usize = OUTPUT_BYTES / 10;
 
 const BUILD: &str = r#"
 genrule(name = "image", srcs = ["input"], outs = ["image.bin"], cmd = "(cat $<; echo end) > $@")
@@ -121,7 +121,7 @@ impl Machine<'_> {
         }
         let log = home.join(format!("{step}.log"));
         let mut build = Process::spawn(self.trial, self.name, command, &log)?;
-        let status = build.wait(BUILD_LIMIT)?;
+        let status = build.wait(BUILD_TIMEOUT)?;
         let printed = build.output();
         ensure!(status.success(), "bazel: {status}\n{printed}");
         ensure!(!printed.contains("Remote Cache:"), "{printed}");
@@ -148,7 +148,7 @@ fn changed(input: &[u8]) -> Vec<u8> {
 /// Uploads a blob in one stream, so that the server chunks it.
 fn upload_whole(url: &str, data: Vec<u8>) -> Result<()> {
     single_threaded()?.block_on(async {
-        let node = Connection::at(0, url, BUILD_LIMIT)?;
+        let node = Connection::at(0, url, BUILD_TIMEOUT)?;
         let name = upload_name(Digest::of(&data), 1);
         (node.write(&name, data.into(), 0).await).context("plain upload")
     })
@@ -156,7 +156,7 @@ fn upload_whole(url: &str, data: Vec<u8>) -> Result<()> {
 
 #[test]
 fn bazel_transfers_only_the_chunks_that_changed() {
-    Trial::run("bazel-chunking", LIMIT, |trial| {
+    Trial::run("bazel-chunking", TIMEOUT, |trial| {
         let bazel = bazel::install(trial, Version::Eight)?.join("bazel");
         let _network = loopback_only()?;
         let fleet = Fleet::on_loopback(trial, Options::plain())?;
@@ -177,7 +177,10 @@ fn bazel_transfers_only_the_chunks_that_changed() {
             let bytes = machine.build("first", &first)?;
             ensure!(bytes >= OUTPUT_BYTES, "only {bytes} bytes were transferred");
             let bytes = machine.build("changed", &second)?;
-            ensure!(bytes < SMALL_SHARE, "a small change moved {bytes} bytes");
+            ensure!(
+                bytes < MAX_DELTA_BYTES,
+                "a small change moved {bytes} bytes"
+            );
         }
 
         // Bazel finds the server's chunks of a similar blob only if their boundaries match.
@@ -186,7 +189,7 @@ fn bazel_transfers_only_the_chunks_that_changed() {
         let similar = changed(&other);
         let bytes = writer.build("similar", &similar)?;
         ensure!(
-            bytes < SMALL_SHARE,
+            bytes < MAX_DELTA_BYTES,
             "chunk boundaries differ: {bytes} bytes"
         );
         reader.build("similar", &similar).map(drop)

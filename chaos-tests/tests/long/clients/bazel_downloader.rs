@@ -25,8 +25,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, including the installation.
-const LIMIT: Duration = Duration::from_secs(1_800);
-const BUILD_LIMIT: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(1_800);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(240);
 
 const FILE: &str = "a dependency\n";
 const SHA256: &str = "a33de021fcf1ac9dd8a408d606490ae518411e3f49046317e806aa983177fac8";
@@ -86,7 +86,7 @@ fetch = repository_rule(_fetch)
         .arg(format!("--remote_cache={cache}"))
         .arg(format!("--experimental_remote_downloader={cache}"));
     let mut build = Process::spawn(trial, name, command, &home.with_extension("log"))?;
-    let status = build.wait(BUILD_LIMIT)?;
+    let status = build.wait(BUILD_TIMEOUT)?;
     ensure!(status.success(), "bazel: {status}\n{}", build.tail());
     let copy = fs::read_to_string(project.join("bazel-bin/copy.txt"))?;
     ensure!(copy == FILE, "the output is {copy:?}");
@@ -95,7 +95,7 @@ fetch = repository_rule(_fetch)
 
 #[test]
 fn a_clean_machine_gets_a_dependency_after_its_origin_is_gone() {
-    Trial::run("bazel-downloader", LIMIT, |trial| {
+    Trial::run("bazel-downloader", TIMEOUT, |trial| {
         let bazel = bazel::install(trial, Version::Nine)?.join("bazel");
         let _network = loopback_only()?;
         let fleet = Fleet::on_loopback(trial, Options::plain())?;

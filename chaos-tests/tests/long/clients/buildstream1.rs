@@ -17,15 +17,15 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, which starts a cluster and runs `bst` about six times.
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Extra time for building the last release, if it is not built yet.
-const RELEASE_BUILD_LIMIT: Duration = Duration::from_secs(1_800);
+const RELEASE_BUILD_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// Also covers browsing and pinning by name, because the URN differs from that of BuildStream 2.
 #[test]
 fn artifacts_pushed_to_one_node_are_pulled_from_another() {
-    Trial::run("bst1", LIMIT, |trial| {
+    Trial::run("bst1", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::One)?;
         trial.step("project of seed 1001");
         let dir = trial.dir().join("project");
@@ -64,8 +64,8 @@ fn artifacts_pushed_to_one_node_are_pulled_from_another() {
 
 /// The last release runs the import, so the refs that it stores must produce hits unchanged.
 #[test]
-fn an_imported_artifact_server_gives_hits_to_all_versions() {
-    Trial::run("bst1-import", LIMIT + RELEASE_BUILD_LIMIT, |trial| {
+fn imported_artifacts_are_hits_for_all_buildstream_1_versions() {
+    Trial::run("bst1-import", TIMEOUT + RELEASE_BUILD_TIMEOUT, |trial| {
         last_release::available()?;
         let old = BuildStream::install(trial, Release::OneFour)?;
         let new = BuildStream::install(trial, Release::One)?;
@@ -84,7 +84,7 @@ fn an_imported_artifact_server_gives_hits_to_all_versions() {
         };
         let mut fleet = Fleet::on_loopback(trial, options)?;
         let url = fleet.node(0).client.clone();
-        fleet.weir(0, &["import", &artifacts.to_string_lossy(), &url], LIMIT)?;
+        fleet.weir(0, &["import", &artifacts.to_string_lossy(), &url], TIMEOUT)?;
         // That release accepts the old server as an upstream, which must not prevent the upgraded
         // node from starting.
         let add = ["upstream", "add", "stored", &server.url, "--no-check"];

@@ -13,14 +13,14 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, which starts a cluster and runs `bst` about ten times.
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The nodes are in zones a, b and a. Pulls and pushes continue after the node in zone b is killed.
 #[test]
 fn two_zones_serve_builds_without_the_smaller_one() {
-    Trial::run("bst2-two-zones", LIMIT, |trial| {
+    Trial::run("bst2-two-zones", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let project = Project::for_trial(trial, SourceKind::Local, 2004)?;
         let zones = ["a", "b"].map(String::from).to_vec();
@@ -46,7 +46,7 @@ fn two_zones_serve_builds_without_the_smaller_one() {
 /// One node serves as the index, another as the storage.
 #[test]
 fn index_and_storage_may_be_different_nodes() {
-    Trial::run("bst2-split", LIMIT, |trial| {
+    Trial::run("bst2-split", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let project = Project::for_trial(trial, SourceKind::Local, 2003)?;
         let fleet = Fleet::on_loopback(trial, Options::plain())?;
@@ -76,7 +76,7 @@ fn index_and_storage_may_be_different_nodes() {
 /// that names the required setting, and accepts them once it is set.
 #[test]
 fn index_and_storage_may_be_different_clusters() {
-    Trial::run("bst2-two-clusters", LIMIT, |trial| {
+    Trial::run("bst2-two-clusters", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let project = Project::for_trial(trial, SourceKind::Local, 2006)?;
         let start = |folder| {
@@ -90,16 +90,16 @@ fn index_and_storage_may_be_different_clusters() {
         let (index, storage) = (start("refs")?, start("blobs")?);
         let [refs, blobs] = [&index, &storage].map(|fleet| fleet.node(0).client.as_str());
         let words = ["client-config", "--index", refs, "--storage", blobs];
-        let servers = index.weir(0, &words, STEP_LIMIT)?;
+        let servers = index.weir(0, &words, STEP_TIMEOUT)?;
 
         let builder = Machine::new(trial, &bst, "builder", &Remotes::none())?;
         builder.paste(&servers)?;
-        let refused = match builder.build(&project, "app.bst") {
+        let rejection = match builder.build(&project, "app.bst") {
             Ok(_) => bail!("the index accepted a ref without its blob by default"),
             Err(error) => format!("{error:#}"),
         };
         let setting = "refs.index_only";
-        ensure!(refused.contains(setting), "{refused}");
+        ensure!(rejection.contains(setting), "{rejection}");
         ensure!(servers.contains(setting), "{servers}");
 
         index.set(&format!("{setting}=*"))?;

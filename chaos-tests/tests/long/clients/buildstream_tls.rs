@@ -17,12 +17,12 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, which runs `bst` about four times.
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn buildstream_pushes_and_pulls_by_tls() {
-    Trial::run("tls-bst2", LIMIT, |trial| {
+fn buildstream_pushes_and_pulls_over_tls() {
+    Trial::run("tls-bst2", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2007)?;
@@ -43,13 +43,13 @@ fn buildstream_pushes_and_pulls_by_tls() {
         let remote = Remotes::artifacts(&fleet.node(0).client);
         let stranger = Machine::new(trial, &bst, "stranger", &remote)?;
         ensure!(stranger.pull(&project, "app.bst", Deps::All).is_err());
-        says(&fleet, "trust this node's certificate")
+        wait_for_log(&fleet, "trust this node's certificate")
     });
 }
 
-fn says(fleet: &Fleet, what: &str) -> Result<()> {
+fn wait_for_log(fleet: &Fleet, what: &str) -> Result<()> {
     let log = fleet.node(0).log();
-    until(format!("the log to contain {what:?}"), STEP_LIMIT, || {
+    until(format!("the log to contain {what:?}"), STEP_TIMEOUT, || {
         Ok(fs::read_to_string(&log)?.contains(what).then_some(()))
     })
 }

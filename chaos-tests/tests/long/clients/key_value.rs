@@ -25,8 +25,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, which compiles the project four times for a few seconds each.
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of source files in the project.
 const FILES: usize = 100;
@@ -69,10 +69,12 @@ impl<'a> Machine<'a> {
         };
         match tool {
             Tool::Ccache(_) => {
-                let folder = machine.dir.join("ccache").display().to_string();
+                let cache_dir = machine.dir.join("ccache").display().to_string();
                 let storage = format!("{node}/kv/ccache");
-                machine.variables =
-                    vec![("CCACHE_DIR", folder), ("CCACHE_REMOTE_STORAGE", storage)];
+                machine.variables = vec![
+                    ("CCACHE_DIR", cache_dir),
+                    ("CCACHE_REMOTE_STORAGE", storage),
+                ];
             }
             Tool::Sccache(program) => {
                 let [address] = ports::free()?;
@@ -85,7 +87,7 @@ impl<'a> Machine<'a> {
                     .env("SCCACHE_WEBDAV_ENDPOINT", format!("{node}/kv/sccache"));
                 let log = machine.dir.join("server.log");
                 let mut server = Process::spawn(trial, "sccache", server, &log)?;
-                until("sccache to listen", STEP_LIMIT, || {
+                until("sccache to listen", STEP_TIMEOUT, || {
                     server.still_runs()?;
                     Ok(std::net::TcpStream::connect(address).ok())
                 })?;
@@ -112,12 +114,12 @@ impl<'a> Machine<'a> {
         make.env_remove("CARGO_INCREMENTAL");
         let log = self.dir.join("make.log");
         let mut make = Process::spawn(self.trial, "make", make, &log)?;
-        until("a third of the objects", STEP_LIMIT, || {
+        until("a third of the objects", STEP_TIMEOUT, || {
             let is_there = fs::read_dir(&objects)?.count() > FILES / 3;
             Ok((is_there || make.status()?.is_some()).then_some(()))
         })?;
         meanwhile();
-        let status = make.wait(STEP_LIMIT)?;
+        let status = make.wait(STEP_TIMEOUT)?;
         ensure!(status.success(), "{status}\n{}", make.tail());
         Ok(objects)
     }
@@ -126,15 +128,15 @@ impl<'a> Machine<'a> {
     fn hits(&self) -> Result<usize> {
         match self.tool {
             Tool::Ccache(_) => {
-                let printed = self.ask(&["--print-stats"])?;
+                let printed = self.run_tool(&["--print-stats"])?;
                 let line = |line: &str| line.strip_prefix("remote_storage_hit\t")?.parse().ok();
                 printed
                     .lines()
                     .find_map(line)
                     .context("ccache printed no hit count")
             }
-            Tool::Sccache(_) => until("sccache to store all results", STEP_LIMIT, || {
-                let printed = self.ask(&["--show-stats", "--stats-format", "json"])?;
+            Tool::Sccache(_) => until("sccache to store all results", STEP_TIMEOUT, || {
+                let printed = self.run_tool(&["--show-stats", "--stats-format", "json"])?;
                 let printed: serde_json::Value = serde_json::from_str(&printed)?;
                 let stats = &printed["stats"];
                 let number = |value: &serde_json::Value| value.as_u64().unwrap_or(0) as usize;
@@ -146,12 +148,12 @@ impl<'a> Machine<'a> {
         }
     }
 
-    fn ask(&self, words: &[&str]) -> Result<String> {
+    fn run_tool(&self, words: &[&str]) -> Result<String> {
         let mut command = Command::new(self.tool.program());
         command.args(words).envs(self.variables.clone());
         let log = self.dir.join("asked.log");
         fs::write(&log, "")?;
-        run(self.trial, "the tool", command, &log, STEP_LIMIT)
+        run(self.trial, "the tool", command, &log, STEP_TIMEOUT)
     }
 }
 
@@ -197,22 +199,22 @@ fn check(trial: &Trial, tool: &Tool, space: &str) -> Result<()> {
     ensure!(hits > FILES * 9 / 10, "{hits} hits");
 
     let admin = ["--node", &fleet.node(2).admin];
-    let listed = fleet.weir(2, &[&["kv", "list"], &admin[..]].concat(), STEP_LIMIT)?;
+    let listed = fleet.weir(2, &[&["kv", "list"], &admin[..]].concat(), STEP_TIMEOUT)?;
     ensure!(listed.contains(space), "{listed}");
     Ok(())
 }
 
 #[test]
-fn ccache_finds_what_others_have_compiled() {
-    Trial::run("kv-ccache", LIMIT, |trial| {
+fn ccache_gets_hits_from_other_machines() {
+    Trial::run("kv-ccache", TIMEOUT, |trial| {
         let tool = Tool::Ccache(require("ccache", "ccache")?);
         check(trial, &tool, "ccache")
     });
 }
 
 #[test]
-fn sccache_finds_what_others_have_compiled() {
-    Trial::run("kv-sccache", LIMIT, |trial| {
+fn sccache_gets_hits_from_other_machines() {
+    Trial::run("kv-sccache", TIMEOUT, |trial| {
         let tool = Tool::Sccache(pypi::sccache(trial)?.join("sccache"));
         check(trial, &tool, "sccache")
     });

@@ -16,8 +16,8 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const WORKSPACE: &str = "projects: ['app']\nremote:\n  host: 'grpc://overridden:1'\n  cache:\n    \
                          compression: 'zstd'\n    verifyIntegrity: true\n";
@@ -36,16 +36,16 @@ struct Workspace<'a> {
 }
 
 /// Output of the task.
-struct Made {
+struct TaskOutput {
     /// Whether moon got the output from the cluster.
-    is_found: bool,
+    is_hit: bool,
     id: String,
     large: Vec<u8>,
 }
 
-impl Made {
-    fn is_found_as(&self, made: &Made) -> Result<()> {
-        ensure!(self.is_found, "the task ran again");
+impl TaskOutput {
+    fn ensure_hit_of(&self, made: &TaskOutput) -> Result<()> {
+        ensure!(self.is_hit, "the task ran again");
         ensure!(
             self.id == made.id && self.large == made.large,
             "the cached output differs"
@@ -56,8 +56,8 @@ impl Made {
 
 impl Workspace<'_> {
     fn write(&self) -> Result<()> {
-        for folder in [".moon", "app"] {
-            fs::create_dir_all(self.dir.join(folder))?;
+        for directory in [".moon", "app"] {
+            fs::create_dir_all(self.dir.join(directory))?;
         }
         for (file, text) in [
             (".moon/workspace.yml", WORKSPACE),
@@ -77,17 +77,17 @@ impl Workspace<'_> {
             let mut command = Command::new(&git);
             command.args(user).args(words).current_dir(&self.dir);
             let log = self.trial.dir().join("git.log");
-            run(self.trial, "git", command, &log, STEP_LIMIT)?;
+            run(self.trial, "git", command, &log, STEP_TIMEOUT)?;
         }
         Ok(())
     }
 
     /// Runs the task with an empty local cache.
-    fn make(&self, node: &str, api: &str) -> Result<Made> {
+    fn make(&self, node: &str, api: &str) -> Result<TaskOutput> {
         let output = self.dir.join("app/out");
-        for folder in [&self.dir.join(".moon/cache"), &output] {
-            if folder.exists() {
-                fs::remove_dir_all(folder)?;
+        for directory in [&self.dir.join(".moon/cache"), &output] {
+            if directory.exists() {
+                fs::remove_dir_all(directory)?;
             }
         }
         let url = node.replacen("http", api, 1);
@@ -104,10 +104,10 @@ impl Workspace<'_> {
             .env("MOON_REMOTE_HOST", url);
         let log = self.trial.dir().join("moon.log");
         fs::write(&log, "")?;
-        let said = run(self.trial, &title, moon, &log, STEP_LIMIT)?;
-        ensure!(!said.contains("WARN"), "{said}");
-        Ok(Made {
-            is_found: said.contains("status=CachedFromRemote"),
+        let printed = run(self.trial, &title, moon, &log, STEP_TIMEOUT)?;
+        ensure!(!printed.contains("WARN"), "{printed}");
+        Ok(TaskOutput {
+            is_hit: printed.contains("status=CachedFromRemote"),
             id: fs::read_to_string(output.join("id"))?,
             large: fs::read(output.join("large"))?,
         })
@@ -115,8 +115,8 @@ impl Workspace<'_> {
 }
 
 #[test]
-fn every_machine_gets_what_the_tasks_of_others_made() {
-    Trial::run("moon", LIMIT, |trial| {
+fn moon_task_outputs_are_hits_on_other_machines() {
+    Trial::run("moon", TIMEOUT, |trial| {
         let programs = installed::moon(trial)?;
         let workspace = Workspace {
             trial,
@@ -130,15 +130,15 @@ fn every_machine_gets_what_the_tasks_of_others_made() {
         let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
 
         let made = workspace.make(&one, "grpc")?;
-        ensure!(!made.is_found, "an empty cache returned a hit");
+        ensure!(!made.is_hit, "an empty cache returned a hit");
         fleet.kill(0);
-        workspace.make(&two, "grpc")?.is_found_as(&made)?;
-        workspace.make(&three, "http")?.is_found_as(&made)?;
+        workspace.make(&two, "grpc")?.ensure_hit_of(&made)?;
+        workspace.make(&three, "http")?.ensure_hit_of(&made)?;
 
         let changed = format!("{MAKE}: changed\n");
         fs::write(workspace.dir.join("app/make.sh"), changed)?;
         let changed = workspace.make(&two, "http")?;
-        ensure!(!changed.is_found, "the changed task was a hit");
-        workspace.make(&three, "grpc")?.is_found_as(&changed)
+        ensure!(!changed.is_hit, "the changed task was a hit");
+        workspace.make(&three, "grpc")?.ensure_hit_of(&changed)
     });
 }

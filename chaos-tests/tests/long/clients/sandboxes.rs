@@ -19,8 +19,8 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, which runs `bst` four times.
-const LIMIT: Duration = Duration::from_secs(300);
-const STEP_LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An element that stores the output of a command whose output differs on every run.
 const ELEMENT: &str = "kind: manual
@@ -46,7 +46,13 @@ fn stage(trial: &Trial, program: &Path, root: &Path) -> Result<()> {
     fs::copy(program, root.join("bin").join(name))?;
     let mut ldd = Command::new(require("ldd", "libc-bin")?);
     ldd.arg(program);
-    let listed = run(trial, "ldd", ldd, &trial.dir().join("ldd.log"), STEP_LIMIT)?;
+    let listed = run(
+        trial,
+        "ldd",
+        ldd,
+        &trial.dir().join("ldd.log"),
+        STEP_TIMEOUT,
+    )?;
     for library in listed
         .split_whitespace()
         .filter(|word| word.starts_with('/'))
@@ -61,7 +67,7 @@ fn stage(trial: &Trial, program: &Path, root: &Path) -> Result<()> {
 /// Returns the sandbox section that `weir client-config` prints, uncommented.
 fn config(fleet: &Fleet, node: usize) -> Result<String> {
     let admin = &fleet.node(node).admin;
-    let printed = fleet.weir(node, &["client-config", "--node", admin], STEP_LIMIT)?;
+    let printed = fleet.weir(node, &["client-config", "--node", admin], STEP_TIMEOUT)?;
     let (_, lines) = printed
         .split_once("# remote-execution:\n")
         .context("the output has no section for sandboxes")?;
@@ -72,7 +78,7 @@ fn config(fleet: &Fleet, node: usize) -> Result<String> {
 
 #[test]
 fn a_result_from_one_sandbox_is_found_in_another() {
-    Trial::run("sandboxes", LIMIT, |trial| {
+    Trial::run("sandboxes", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2009)?;

@@ -22,7 +22,7 @@ use weir_chaos_tests::{
     workloads::client::BlockingClient,
 };
 
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Duration of a flood, which uses [`CONNECTIONS`] concurrent connections.
 const FLOOD_TIME: Duration = Duration::from_secs(2);
@@ -32,13 +32,13 @@ const CONNECTIONS: usize = 4;
 const PACE: Duration = Duration::from_millis(1);
 
 /// A node closes a connection without a request after 10 s, or after 30 s if a request has begun.
-const IDLE_LIMIT: Duration = Duration::from_secs(45);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Maximum growth of a node's memory during a flood.
-const GROWTH_MIB: u64 = 96;
+const MAX_GROWTH_MIB: u64 = 96;
 
 /// Maximum latency of other clients during a flood, with a margin for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(5);
+const MAX_LATENCY: Duration = Duration::from_secs(5);
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -149,11 +149,11 @@ fn send((name, first, next): &Flood, address: SocketAddr) -> Result<()> {
             number += 1;
         }
         if let Err(error) = stream.write_all(&bytes) {
-            let is_usual = matches!(
+            let is_expected = matches!(
                 error.kind(),
                 ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::WouldBlock
             );
-            ensure!(is_usual, "{name}: {error}");
+            ensure!(is_expected, "{name}: {error}");
             break;
         }
         bytes.clear();
@@ -169,7 +169,7 @@ fn address_of(node: &Node) -> Result<SocketAddr> {
 /// Sends an incomplete request or handshake, and waits until the node closes the connection.
 fn stall(beginning: &[u8], address: SocketAddr) -> Result<()> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(IDLE_LIMIT))?;
+    stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.write_all(beginning)?;
     match stream.read_to_end(&mut Vec::new()) {
         Err(error) if error.kind() != ErrorKind::ConnectionReset => {
@@ -180,8 +180,8 @@ fn stall(beginning: &[u8], address: SocketAddr) -> Result<()> {
 }
 
 #[test]
-fn floods_and_half_requests_keep_nobody_else_out() {
-    Trial::run_exclusive("attacks", LIMIT, |trial| {
+fn floods_and_incomplete_requests_do_not_block_other_clients() {
+    Trial::run_exclusive("attacks", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let node = fleet.node(0);
         let address = address_of(node)?;
@@ -193,15 +193,15 @@ fn floods_and_half_requests_keep_nobody_else_out() {
             ..one_node(true)
         };
         let encrypted = Fleet::on_loopback(trial, encrypted)?;
-        let by_tls = address_of(encrypted.node(0))?;
+        let tls_address = address_of(encrypted.node(0))?;
         let beginnings: [(_, &[u8]); 7] = [
             (address, b""),
             (address, &PREFACE[..12]),
             (address, b"GET /"),
             (address, b"GET / HTTP/1.1\r\nhost: w"),
-            (by_tls, b""),
-            (by_tls, &CLIENT_HELLO[..1]),
-            (by_tls, CLIENT_HELLO),
+            (tls_address, b""),
+            (tls_address, &CLIENT_HELLO[..1]),
+            (tls_address, CLIENT_HELLO),
         ];
         let stalled =
             beginnings.map(|(address, bytes)| thread::spawn(move || stall(bytes, address)));
@@ -209,9 +209,9 @@ fn floods_and_half_requests_keep_nobody_else_out() {
         let latency = || {
             let (began, mut took) = (Instant::now(), Vec::new());
             while took.is_empty() || began.elapsed() < FLOOD_TIME {
-                let asked = Instant::now();
+                let sent = Instant::now();
                 client.read(digest)?;
-                took.push(asked.elapsed());
+                took.push(sent.elapsed());
                 thread::sleep(PACE);
             }
             took.sort();
@@ -235,10 +235,10 @@ fn floods_and_half_requests_keep_nobody_else_out() {
                 "{name}: p99 {p99:.1?}, {slowest:.0?} at most, {grown} MiB more"
             ));
             ensure!(
-                slowest < PATIENCE,
+                slowest < MAX_LATENCY,
                 "another client waited {slowest:?} during {name}"
             );
-            ensure!(grown < GROWTH_MIB, "{name} took {grown} MiB");
+            ensure!(grown < MAX_GROWTH_MIB, "{name} took {grown} MiB");
         }
         for ((_, bytes), stalled) in beginnings.iter().zip(stalled) {
             let ended = stalled.join().expect("a client thread panicked");
@@ -248,10 +248,10 @@ fn floods_and_half_requests_keep_nobody_else_out() {
 
         // The log explains the failure of a misconfigured client.
         TcpStream::connect(address)?.write_all(CLIENT_HELLO)?;
-        until("a line about TLS on a plain port", IDLE_LIMIT, || {
+        until("a line about TLS on a plain port", IDLE_TIMEOUT, || {
             let log = fs::read_to_string(node.log())?;
-            let says = log.contains("it speaks TLS, but this port uses plain text");
-            Ok(says.then_some(()))
+            let is_logged = log.contains("it speaks TLS, but this port uses plain text");
+            Ok(is_logged.then_some(()))
         })
     });
 }

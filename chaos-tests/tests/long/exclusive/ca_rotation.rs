@@ -26,8 +26,8 @@ use weir_chaos_tests::{
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(600);
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ROTATE: [&str; 2] = ["certs", "rotate"];
 
@@ -53,7 +53,7 @@ fn under_load<T>(url: &str, action: impl FnOnce() -> Result<T>) -> Result<T> {
 
 #[test]
 fn builds_continue_through_rotations_and_clients_move_to_the_new_ca() {
-    Trial::run_exclusive("ca-clients", LIMIT, |trial| {
+    Trial::run_exclusive("ca-clients", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2021)?;
@@ -98,9 +98,9 @@ fn builds_continue_through_rotations_and_clients_move_to_the_new_ca() {
 
         trial.step("two rotations");
         for node in [1, 0] {
-            let said = under_load(&fleet.node(2).client, || ask(&fleet, node, &ROTATE))?;
-            ensure!(said.contains("weir cluster-ca switch"), "{said}");
-            ensure!(!said.contains("Closing connections"), "{said}");
+            let output = under_load(&fleet.node(2).client, || ask(&fleet, node, &ROTATE))?;
+            ensure!(output.contains("weir cluster-ca switch"), "{output}");
+            ensure!(!output.contains("Closing connections"), "{output}");
         }
         restart(&mut fleet)?;
         pull("unchanged", &old)?;
@@ -115,12 +115,12 @@ fn builds_continue_through_rotations_and_clients_move_to_the_new_ca() {
         )?;
         let both = print_ca(&fleet, "both.pem")?;
         let whoami = |ca| ["whoami", &url, "--ca", ca];
-        fleet.weir(0, &whoami(&both), STEP_LIMIT)?;
+        fleet.weir(0, &whoami(&both), STEP_TIMEOUT)?;
         ask(&fleet, 1, &["certs", "switch", &both])?;
-        fleet.weir_refused(0, &whoami(&old), "not trusted", STEP_LIMIT)?;
+        fleet.weir_refused(0, &whoami(&old), "not trusted", STEP_TIMEOUT)?;
         pull("moved", &both)?;
         let new = print_ca(&fleet, "new.pem")?;
-        fleet.weir(0, &whoami(&new), STEP_LIMIT)?;
+        fleet.weir(0, &whoami(&new), STEP_TIMEOUT)?;
         ensure!(fs::read_to_string(&new)?.matches("BEGIN").count() == 1);
         ensure!(!ask(&fleet, 1, &["status"])?.contains("cluster CA"));
         fleet.check_logs("# clients")

@@ -14,12 +14,12 @@ use weir_chaos_tests::{
 };
 
 /// Timeout of a trial, which starts a cluster and runs `bst` about ten times.
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// BuildStream does not retry, so a single rejected call under overload would fail a build.
 #[test]
-fn a_busy_hour_ends_no_build() {
-    Trial::run_exclusive("bst2-busy", LIMIT, |trial| {
+fn overload_does_not_fail_a_build() {
+    Trial::run_exclusive("bst2-busy", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let project = Project::for_trial(trial, SourceKind::Local, 2007)?;
         let mut options = Options::plain();

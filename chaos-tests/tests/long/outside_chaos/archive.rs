@@ -38,7 +38,7 @@ const IMAGE_BYTES: usize = 17 << 20;
 const PERMANENT_EVERY: u64 = 6;
 
 /// Number of other releases that stay pinned in each step.
-const KEPT: usize = 2;
+const RETAINED_RELEASES: usize = 2;
 
 /// Time to wait for a stage. Not every round has something to delete.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -103,7 +103,7 @@ fn archived_refs_survive_faults_and_the_loss_of_all_volumes() {
                 trial.step(format!("{fault:?} at {stage:?}"));
                 faults.record_hit(fault);
                 stages.record_hit(stage);
-                scenario.suffer(fault, trap)?;
+                scenario.inject_and_heal(fault, trap)?;
             } else {
                 trial.step(format!("no round reached {stage:?}"));
                 drop(trap);
@@ -189,7 +189,7 @@ impl Scenario {
         let returning = unpinned.rev().take(6).choose(rng);
         let mut leaving = self.pinned.clone();
         leaving.retain(|number| !number.is_multiple_of(PERMANENT_EVERY));
-        let count = leaving.len().saturating_sub(KEPT);
+        let count = leaving.len().saturating_sub(RETAINED_RELEASES);
         for number in leaving.into_iter().choose_multiple(rng, count) {
             self.pinned.remove(&number);
             self.archived.remove(&number);
@@ -211,7 +211,7 @@ impl Scenario {
     }
 
     /// Injects a fault, releases the held request, and heals the fault after a while.
-    fn suffer(&mut self, fault: Fault, trap: Trap) -> Result<()> {
+    fn inject_and_heal(&mut self, fault: Fault, trap: Trap) -> Result<()> {
         let duration = self.schedule.fault_duration();
         let node_fault = match fault {
             Fault::Node(name) => Some(self.schedule.inject(name, &mut self.fleet)?),
@@ -312,7 +312,11 @@ impl Scenario {
         let bucket = self.bucket_arguments();
         let restore = [&["--restore"], &bucket.each_ref().map(String::as_str)[..]].concat();
         let restored = Fleet::restored(&trial, options("restored"), &restore)?;
-        ensure!(self.archived.len() > KEPT, "{:?}", self.archived);
+        ensure!(
+            self.archived.len() > RETAINED_RELEASES,
+            "{:?}",
+            self.archived
+        );
         for (number, url) in self.archived.iter().zip(restored.urls().iter().cycle()) {
             let release = self.release(*number);
             // A new node first has to read the tables of the packs.

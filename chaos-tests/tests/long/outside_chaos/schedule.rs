@@ -85,25 +85,25 @@ pub(super) fn heal(mut fault: Box<dyn Fault>, fleet: &mut Fleet) -> Result<()> {
 
 /// Yields choices in random order, each once before any is repeated.
 pub(super) struct Deck<T: 'static> {
-    cards: &'static [T],
+    choices: &'static [T],
     undrawn: Vec<T>,
     without_hit: Vec<T>,
     draws: usize,
 }
 
 impl<T: Copy + PartialEq + Debug> Deck<T> {
-    pub(super) fn new(cards: &'static [T]) -> Self {
+    pub(super) fn new(choices: &'static [T]) -> Self {
         Self {
-            cards,
+            choices,
             undrawn: Vec::new(),
-            without_hit: cards.to_vec(),
+            without_hit: choices.to_vec(),
             draws: 0,
         }
     }
 
     pub(super) fn draw(&mut self, rng: &mut SmallRng) -> T {
         if self.undrawn.is_empty() {
-            self.undrawn = self.cards.to_vec();
+            self.undrawn = self.choices.to_vec();
             self.undrawn.shuffle(rng);
         }
         self.draws += 1;
@@ -111,15 +111,15 @@ impl<T: Copy + PartialEq + Debug> Deck<T> {
     }
 
     /// Records that this choice has hit work in progress.
-    pub(super) fn record_hit(&mut self, card: T) {
-        self.without_hit.retain(|other| *other != card);
+    pub(super) fn record_hit(&mut self, choice: T) {
+        self.without_hit.retain(|other| *other != choice);
     }
 
     /// Returns whether every choice has had a hit. Fails if one has had none after [`MAX_PASSES`].
     pub(super) fn is_covered(&self) -> Result<bool> {
         let is_covered = self.without_hit.is_empty();
         ensure!(
-            is_covered || self.draws < self.cards.len() * MAX_PASSES,
+            is_covered || self.draws < self.choices.len() * MAX_PASSES,
             "{:?} never hit work in progress",
             self.without_hit
         );

@@ -16,7 +16,7 @@ use weir_chaos_tests::{
     harness::process::{Process, run},
 };
 
-pub(super) const COMMAND_LIMIT: Duration = Duration::from_secs(300);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
 const PASSWORD: &str = "made-up";
 
@@ -70,7 +70,7 @@ impl<'a> Bazel<'a> {
             "keytool",
             import,
             &store.with_extension("log"),
-            COMMAND_LIMIT,
+            COMMAND_TIMEOUT,
         )?;
         let option = "startup --host_jvm_args=-Djavax.net.ssl.trustStore";
         let options = format!(
@@ -93,7 +93,7 @@ impl<'a> Bazel<'a> {
     }
 
     fn end(mut process: Process) -> Result<String> {
-        let status = process.wait(COMMAND_LIMIT)?;
+        let status = process.wait(COMMAND_TIMEOUT)?;
         ensure!(status.success(), "bazel: {status}\n{}", process.tail());
         Ok(process.output())
     }
@@ -110,18 +110,18 @@ impl<'a> Bazel<'a> {
     /// Waits for a build. Returns its outputs, and the number of actions per execution strategy,
     /// such as `remote cache hit`.
     pub(super) fn end_build(&self, build: Process) -> Result<(Files, BTreeMap<String, usize>)> {
-        let said = Self::end(build)?;
+        let output = Self::end(build)?;
         // INFO: 241 processes: 240 remote cache hit, 1 internal.
-        let summary = said
+        let summary = output
             .lines()
             .find_map(|line| line.split_once(" processes: "));
-        let (_, summary) = summary.with_context(|| format!("no summary in {said}"))?;
+        let (_, summary) = summary.with_context(|| format!("no summary in {output}"))?;
         let counts = summary
             .trim_end_matches('.')
             .split(", ")
             .filter_map(|part| {
-                let (count, way) = part.split_once(' ')?;
-                Some((way.to_owned(), count.parse().ok()?))
+                let (count, strategy) = part.split_once(' ')?;
+                Some((strategy.to_owned(), count.parse().ok()?))
             });
         Ok((
             read_files(&self.home.join("project/bazel-bin"))?,

@@ -31,13 +31,13 @@ use weir_chaos_tests::{
 
 use self::{Case::*, Server::*};
 use super::{
-    bazel::{Bazel, COMMAND_LIMIT, Files},
+    bazel::{Bazel, COMMAND_TIMEOUT, Files},
     origin::{FAILING, Origins, WITH_HEADERS},
     servers::{self, LARGE_MESSAGES, Peers, SMALL_MESSAGES},
 };
 
 /// Timeout of a trial, including the installation.
-const LIMIT: Duration = Duration::from_secs(2_400);
+const TIMEOUT: Duration = Duration::from_secs(2_400);
 
 /// The cases that each server supports directly. bazel-remote stores no refs, and buildbox-casd
 /// downloads nothing.
@@ -114,7 +114,7 @@ fn bazel_9() {
 #[test]
 fn buildstream() {
     report_missing_servers();
-    Trial::run("differential-buildstream", LIMIT, |trial| {
+    Trial::run("differential-buildstream", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let _network = loopback_only()?;
         let rig = Rig::start(trial, bst)?;
@@ -134,7 +134,7 @@ fn report_missing_servers() {
 
 fn bazel_rows(name: &'static str, version: Version) {
     report_missing_servers();
-    Trial::run(name, LIMIT, move |trial| {
+    Trial::run(name, TIMEOUT, move |trial| {
         let installed = bazel::install(trial, version)?;
         let bst = BuildStream::install(trial, Release::Two)?;
         let _network = loopback_only()?;
@@ -253,7 +253,7 @@ impl<'a> Rig<'a> {
             "weir certs",
             issue,
             &dir.with_extension("log"),
-            COMMAND_LIMIT,
+            COMMAND_TIMEOUT,
         )?;
         Ok(Self {
             trial,
@@ -343,8 +343,11 @@ impl<'a> Rig<'a> {
     fn compare_actions(&self, bazel: &Bazel<'_>, server: Server, pair: &Pair<'_>) -> Result<()> {
         let build = |urls: &Urls| {
             let flags = [urls.cache(), vec!["--spawn_strategy=local".into()]].concat();
-            let (files, ways) = bazel.end_build(bazel.begin_build(&flags)?)?;
-            anyhow::Ok((files, ways.get("remote cache hit").copied().unwrap_or(0)))
+            let (files, strategies) = bazel.end_build(bazel.begin_build(&flags)?)?;
+            anyhow::Ok((
+                files,
+                strategies.get("remote cache hit").copied().unwrap_or(0),
+            ))
         };
         build(&pair.direct)?;
         let ((direct, direct_hits), (through, hits)) =

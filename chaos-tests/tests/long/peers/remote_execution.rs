@@ -25,12 +25,12 @@ use weir_chaos_tests::{
 };
 
 use super::{
-    bazel::{Bazel, COMMAND_LIMIT},
+    bazel::{Bazel, COMMAND_TIMEOUT},
     servers::{self, LARGE_MESSAGES, Peers, allow, listening, remote},
 };
 
 /// Timeout of a trial, including the installation.
-const LIMIT: Duration = Duration::from_secs(1_800);
+const TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// Four chains of actions, each of which appends a line to the output of the previous one. Each
 /// action records in `PROGRESS` that it has run.
@@ -46,7 +46,7 @@ const ACTIONS: usize = 60;
 
 #[test]
 fn a_remote_build_survives_killed_nodes() {
-    Trial::run("remote-execution", LIMIT, |trial| {
+    Trial::run("remote-execution", TIMEOUT, |trial| {
         servers::programs()?;
         let installed = bazel::install(trial, Version::Nine)?;
         let _network = loopback_only()?;
@@ -67,7 +67,7 @@ fn a_remote_build_survives_killed_nodes() {
         let mut build = bazel.begin_build(&flags)?;
         // Kill each node in turn, so that every connection is lost at some point.
         for node in 0..3 {
-            until("actions to run", COMMAND_LIMIT, || {
+            until("actions to run", COMMAND_TIMEOUT, || {
                 build.still_runs()?;
                 let done = fs::metadata(&progress).map_or(0, |it| it.len() as usize);
                 Ok((done >= 5 + 15 * node).then_some(()))
@@ -77,11 +77,11 @@ fn a_remote_build_survives_killed_nodes() {
             }
             fleet.kill(node);
         }
-        let (built, ways) = bazel.end_build(build)?;
-        trial.step(format!("{ways:?}"));
+        let (built, strategies) = bazel.end_build(build)?;
+        trial.step(format!("{strategies:?}"));
         ensure!(
-            built.len() == ACTIONS && ways.contains_key("remote"),
-            "{ways:?}"
+            built.len() == ACTIONS && strategies.contains_key("remote"),
+            "{strategies:?}"
         );
         for number in 0..ACTIONS {
             let lines = (1..=300_000).chain((number % 4..=number).step_by(4));
@@ -92,10 +92,10 @@ fn a_remote_build_survives_killed_nodes() {
             );
         }
 
-        let (again, ways) = bazel.end_build(bazel.begin_build(&flags)?)?;
+        let (again, strategies) = bazel.end_build(bazel.begin_build(&flags)?)?;
         ensure!(
-            again == built && ways.get("remote cache hit") == Some(&ACTIONS),
-            "{ways:?}"
+            again == built && strategies.get("remote cache hit") == Some(&ACTIONS),
+            "{strategies:?}"
         );
         Ok(())
     });
@@ -104,7 +104,7 @@ fn a_remote_build_survives_killed_nodes() {
 /// Buildbarn's compressing client fails if the server ends an upload early, as the protocol allows.
 #[test]
 fn buildbarn_uploads_a_present_blob_with_compression() {
-    Trial::run("buildbarn-compression", LIMIT, |trial| {
+    Trial::run("buildbarn-compression", TIMEOUT, |trial| {
         servers::programs()?;
         let mut options = one_node(false);
         options.settings.push("api.drain_bytes=1GiB".into());

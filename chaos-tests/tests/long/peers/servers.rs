@@ -18,7 +18,7 @@ use weir_chaos_tests::{
     harness::{ports, process::Process, tools::Missing, wait::until},
 };
 
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Buildbarn does not announce its message size limit. Bazel works with a limit below gRPC's
 /// default, but BuildStream does not.
@@ -139,7 +139,7 @@ impl<'a> Peers<'a> {
         let port = socket.map_or(0, |socket| socket.port());
         let log = self.trial.dir().join(format!("{name}-{port}.log"));
         let mut process = Process::spawn(self.trial, name, command, &log)?;
-        until(format!("{name} to listen"), START_LIMIT, || {
+        until(format!("{name} to listen"), START_TIMEOUT, || {
             process.still_runs()?;
             Ok(socket
                 .is_none_or(|it| TcpStream::connect(it).is_ok())
