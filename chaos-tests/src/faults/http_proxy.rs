@@ -35,11 +35,11 @@ pub struct Request {
     pub method: String,
     /// Path and query.
     pub target: String,
-    /// Names in lower case, and values.
+    /// Header values by lowercase name.
     pub headers: BTreeMap<String, String>,
 }
 
-/// A response of the proxy itself. It closes the connection.
+/// A response that the proxy sends itself. It closes the connection.
 pub struct Response {
     pub status: u16,
     pub body: Vec<u8>,
@@ -96,7 +96,7 @@ impl HttpProxy {
         format!("http://{}", self.address)
     }
 
-    /// The requests since the previous call.
+    /// Returns the requests that arrived since the previous call.
     pub fn take_requests(&self) -> Vec<Request> {
         std::mem::take(&mut self.shared.lock().requests)
     }
@@ -120,7 +120,7 @@ impl HttpProxy {
 }
 
 impl Trap {
-    /// `true` once it holds a request.
+    /// Returns `true` once the trap holds a request.
     #[must_use]
     pub fn has_caught(&self) -> bool {
         self.shared.lock().armed.is_none()
@@ -165,7 +165,7 @@ impl Shared {
         self.interceptor.as_mut()?(request)
     }
 
-    /// Records a request. If the trap catches it, returns what it has to wait for.
+    /// Records a request. If the trap catches it, returns the channel that releases it.
     fn record(&mut self, request: Request) -> Option<oneshot::Receiver<()>> {
         let caught = self.armed.take_if(|armed| (armed.matches)(&request));
         self.requests.push(request);

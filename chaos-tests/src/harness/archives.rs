@@ -11,21 +11,23 @@ use crate::{Trial, harness::process::run};
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Refs of each of the node's two lives: more than [`SNAPSHOT_ENTRIES`].
+/// Number of refs that each of the node's two runs pushes. It exceeds [`SNAPSHOT_ENTRIES`].
 const REFS: usize = 30;
 
 /// `raft.snapshot_entries` of the node that wrote an archive.
 pub const SNAPSHOT_ENTRIES: usize = 20;
 
-/// Runs of the node, by their ends: a stop leaves a checkpoint, `kill -9` the tails of the logs.
+/// The node's runs, named by how they ended. A clean stop leaves a checkpoint, and `kill -9` leaves
+/// the tails of the logs.
 pub const LIVES: [&str; 2] = ["stopped", "killed"];
 
-/// Bytes that compress well, so that an archive is small.
+/// Returns bytes that compress well, so that an archive is small.
 pub fn content(name: &str, len: usize) -> Bytes {
     name.bytes().cycle().take(len).collect()
 }
 
-/// URI and blob of each ref of a life. The first blob is large enough for a file of its own.
+/// Returns the URI and blob of each ref of one run. The first blob is large enough to be stored in
+/// its own file.
 pub fn refs(life: &str) -> impl Iterator<Item = (String, Bytes)> {
     (0..REFS).map(move |number| {
         let uri = format!("urn:formats:{life}:{number}");
@@ -38,7 +40,7 @@ pub fn refs(life: &str) -> impl Iterator<Item = (String, Bytes)> {
 /// `api.chunk_above_bytes` of the node that wrote an archive, from cluster version 7 on.
 pub const CHUNK_ABOVE_BYTES: usize = 2 << 20;
 
-/// URI and blob of a life's chunked ref, from cluster version 7 on.
+/// Returns the URI and blob of the chunked ref of one run, from cluster version 7 on.
 pub fn chunked_ref(life: &str) -> (String, Bytes) {
     let uri = format!("urn:formats:{life}:chunked");
     let blob = content(&uri, 5 << 19);

@@ -1,10 +1,9 @@
-//! Load balancer in front of all nodes, as a build farm has one: connections go to the
-//! nodes in turn, and never to one that does not serve.
+//! A load balancer in front of all nodes, as in a build farm. It distributes connections
+//! round-robin over the healthy nodes.
 //!
-//! Health checks go to each node all the time. The connections of a node that does not
-//! answer in time are ended, so that their clients notice and come again. Requests are
-//! neither read nor repeated here: a request under way fails, and it is the client that
-//! tries again.
+//! The balancer checks the health of each node continuously. When a node does not respond in time,
+//! its connections are closed so that their clients reconnect. The balancer neither parses nor
+//! retries requests: a request in flight fails, and the client retries it.
 
 use std::{
     collections::BTreeMap,
@@ -29,13 +28,13 @@ use crate::{harness::runtime::single_threaded, workloads::load::Nodes};
 /// Interval of the health checks of a node.
 const ASK_EVERY: Duration = Duration::from_millis(200);
 
-/// Timeout of a health check, on a busy machine.
+/// Timeout of a health check, with a margin for busy machines.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
 /// Timeout of a connection to a node.
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
-/// The balancer. Connections and listener end when it is dropped.
+/// A running balancer. Dropping it closes the listener and all connections.
 pub struct Balancer {
     /// URL for clients.
     pub url: String,
@@ -43,14 +42,13 @@ pub struct Balancer {
     thread: Option<JoinHandle<()>>,
 }
 
-/// The nodes that pass their health checks, with the sender by which their connections
-/// are ended. A blocking mutex: held for map operations only.
+/// The nodes that pass their health checks. Dropping a node's sender closes its connections. The
+/// lock is held only for map operations.
 #[derive(Clone, Default)]
 struct Serving(Arc<Mutex<BTreeMap<String, watch::Sender<()>>>>);
 
 impl Balancer {
-    /// Starts a balancer on the calling thread's network, for whatever nodes there are
-    /// at each moment.
+    /// Starts a balancer in the calling thread's network. It follows changes to `nodes`.
     pub fn start(nodes: Nodes) -> Result<Balancer> {
         let runtime = single_threaded()?;
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
@@ -78,7 +76,7 @@ impl Balancer {
 
 impl Drop for Balancer {
     fn drop(&mut self) {
-        // The thread ends by it, and its runtime with all connections.
+        // This stops the thread, whose runtime closes all connections.
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -86,7 +84,7 @@ impl Drop for Balancer {
     }
 }
 
-/// Checks the health of each node, those that come later too.
+/// Checks the health of every node, including nodes that are added later.
 async fn watch_all(nodes: Nodes, serving: Serving) {
     let mut asked = BTreeMap::new();
     loop {
@@ -116,7 +114,7 @@ async fn watch_all(nodes: Nodes, serving: Serving) {
 }
 
 async fn serves(url: &str) -> Result<()> {
-    // A new connection each time: one that is there may be half open.
+    // Connect each time, because an existing connection may be half-open.
     let mut client = CapabilitiesClient::connect(url.to_owned()).await?;
     client
         .get_capabilities(GetCapabilitiesRequest::default())
@@ -127,7 +125,7 @@ async fn serves(url: &str) -> Result<()> {
 async fn accept_all(listener: TcpListener, serving: Serving) {
     let mut turn = 0_usize;
     loop {
-        // Out of files for a moment, or a client that went.
+        // The process is briefly out of descriptors, or the client has disconnected.
         let Ok((client, _)) = listener.accept().await else {
             sleep(ASK_EVERY).await;
             continue;
@@ -137,14 +135,13 @@ async fn accept_all(listener: TcpListener, serving: Serving) {
     }
 }
 
-/// Forwards one connection until either side ends it, or its node no longer serves.
-/// Without a node it is closed at once.
+/// Forwards one connection until either side closes it or its node becomes unhealthy. Closes it
+/// immediately if no node is available.
 async fn carry(mut client: TcpStream, serving: Serving, turn: usize) {
     for (address, mut gone) in serving.in_turn(turn) {
         let Ok(Ok(mut node)) = timeout(CONNECT_LIMIT, TcpStream::connect(address)).await else {
             continue;
         };
-        // A closed socket or a node that does not serve: both end it.
         tokio::select! {
             _ = copy_bidirectional(&mut client, &mut node) => {}
             _ = gone.changed() => {}
@@ -159,12 +156,12 @@ impl Serving {
         if is_serving {
             serving.entry(url.to_owned()).or_default();
         } else {
-            // Its connections see the sender go.
+            // Dropping the sender closes the node's connections.
             serving.remove(url);
         }
     }
 
-    /// The serving nodes, beginning with another one each turn.
+    /// Returns the healthy nodes, rotated by `turn`.
     fn in_turn(&self, turn: usize) -> Vec<(SocketAddr, watch::Receiver<()>)> {
         let serving = self.0.lock();
         let mut all: Vec<_> = serving
@@ -180,7 +177,9 @@ impl Serving {
 }
 
 fn address(url: &str) -> Result<SocketAddr> {
-    let rest = url.strip_prefix("http://").context("a URL of http")?;
+    let rest = url
+        .strip_prefix("http://")
+        .context("expected an http:// URL")?;
     Ok(rest.parse()?)
 }
 
@@ -193,8 +192,6 @@ mod tests {
 
     use super::*;
 
-    /// A connection to a node that no longer serves ends, and the next goes to
-    /// one that does.
     #[tokio::test]
     async fn connections_go_to_nodes_that_serve_and_end_with_them() {
         let serving = Serving::default();
@@ -228,7 +225,10 @@ mod tests {
         serving.set(&one, false);
         serving.set(&two, true);
         let ended = tokio::task::spawn_blocking(move || stream.read(&mut [0]));
-        assert!(!matches!(ended.await.unwrap(), Ok(1..)), "it goes on");
+        assert!(
+            !matches!(ended.await.unwrap(), Ok(1..)),
+            "the connection is still open"
+        );
         for _ in 0..3 {
             assert_eq!(connect().await.unwrap().1, b'2');
         }

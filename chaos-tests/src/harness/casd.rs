@@ -19,7 +19,7 @@ pub struct Casd {
 }
 
 impl Casd {
-    /// Starts the program that comes with BuildStream 2, empty and on loopback.
+    /// Starts the server that comes with BuildStream 2, on loopback and with an empty cache.
     pub fn start(trial: &Trial, buildstream: &BuildStream) -> Result<Self> {
         let [socket] = ports::free()?;
         let dir = trial.dir().join(format!("casd-{}", socket.port()));

@@ -26,8 +26,8 @@ pub fn run(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), printed)
 }
 
-/// Asserts that `chaos smoke` with these options makes `runs` runs and finds no violation. Without
-/// the fault rig it runs only the scenarios that kill and pause nodes.
+/// Asserts that `chaos smoke` with these options completes `runs` runs and finds no violation.
+/// Without the fault rig, it runs only the scenarios that kill and pause nodes.
 pub fn assert_smoke_passes(options: &[&str], runs: usize) {
     let rig = rig::available();
     if let Err(why) = &rig {
@@ -57,7 +57,7 @@ pub fn assert_drills_pass(options: &[&str], cases: usize) {
     assert_eq!(total(&printed, "cases passed in"), cases, "{printed}");
 }
 
-/// Runs `chaos` while no trial runs, since it limits the length of outages.
+/// Runs `chaos` while no trial runs, because its limits on outage duration are sensitive to load.
 fn run_exclusive(arguments: &[&str]) -> String {
     let _slots = slots::all();
     let (passed, printed) = run(arguments);
@@ -66,7 +66,7 @@ fn run_exclusive(arguments: &[&str]) -> String {
     printed
 }
 
-/// The number before the last occurrence of `unit`, which is in the totals.
+/// Returns the number before the last occurrence of `unit`, which is in the totals.
 fn total(printed: &str, unit: &str) -> usize {
     let before = printed.rsplit_once(unit).map(|(before, _)| before);
     let number = before.and_then(|before| before.split_whitespace().last());

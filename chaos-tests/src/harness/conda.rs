@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// Ignores the channels of the user's configuration.
+/// Arguments that select conda-forge, and ignore the user's configured channels.
 const CHANNEL: [&str; 3] = ["--override-channels", "--channel", "conda-forge"];
 
 /// A conda environment that is being created.
@@ -77,7 +77,7 @@ impl Environment<'_> {
     }
 }
 
-/// The path of micromamba.
+/// Returns the path of micromamba.
 pub fn installer() -> Result<PathBuf, Missing> {
     let advice = "micromamba is missing: install it from https://mamba.readthedocs.io";
     find("micromamba").ok_or_else(|| Missing(advice.into()))

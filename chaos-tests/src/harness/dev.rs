@@ -1,5 +1,5 @@
-//! `weir dev` under test: the development cluster that it starts, and its child
-//! processes. All other tests start nodes by a [`Fleet`](crate::harness::fleet::Fleet).
+//! Runs `weir dev`, and controls the cluster that it starts. All other tests start nodes with a
+//! [`Fleet`](crate::harness::fleet::Fleet).
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
@@ -16,23 +16,22 @@ use crate::{
     },
 };
 
-/// Nodes of the cluster, each in a zone of its own.
+/// Number of nodes. Each is in its own zone.
 const NODES: usize = 3;
 
-/// From the start of `weir dev` until all nodes serve: includes the first
-/// election and, after a crash, recovery, with an unoptimised program.
+/// Timeout for all nodes to serve. It allows for the first election and for crash recovery in an
+/// unoptimised build.
 const READY_LIMIT: Duration = Duration::from_secs(90);
 
-/// From SIGTERM until `weir dev` and its nodes are gone.
+/// Timeout for `weir dev` and its nodes to exit after SIGTERM.
 const STOP_LIMIT: Duration = Duration::from_secs(45);
 
 /// One node as `dev.json` describes it.
 #[derive(Clone, Debug, Deserialize)]
 pub struct DevNode {
-    /// Its name within the cluster.
     pub name: String,
     pub pid: u32,
-    /// URL of the port for clients.
+    /// The URL for clients.
     pub client: String,
 }
 
@@ -41,7 +40,7 @@ struct DevFile {
     nodes: Vec<DevNode>,
 }
 
-/// `weir dev` with three nodes. Dropping it kills every process of it.
+/// `weir dev` with three nodes. Dropping it kills all its processes.
 pub struct DevCluster {
     trial: Trial,
     dir: PathBuf,
@@ -67,9 +66,9 @@ impl DevCluster {
     /// Runs `weir dev` again on the same directory, after [`stop`](Self::stop) or
     /// [`kill_all`](Self::kill_all).
     pub fn start_again(&mut self) -> Result<()> {
-        ensure!(self.dev.is_none(), "weir dev runs already");
+        ensure!(self.dev.is_none(), "weir dev is already running");
         let weir = program::weir(&self.trial)?;
-        // Left by an earlier run: it would look as if the nodes were ready.
+        // A file from an earlier run would make the nodes look ready.
         let ready = self.dir.join("dev.json");
         if ready.exists() {
             fs::remove_file(&ready)?;
@@ -97,44 +96,43 @@ impl DevCluster {
         Ok(())
     }
 
-    /// All nodes, in the order of `dev.json`.
+    /// Returns all nodes, in the order of `dev.json`.
     pub fn nodes(&self) -> &[DevNode] {
         &self.nodes
     }
 
-    /// URLs of the ports for clients.
+    /// Returns the client URL of each node.
     pub fn urls(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.client.clone()).collect()
     }
 
-    /// The `weir dev` process, while it runs.
+    /// Returns the `weir dev` process, if it is running.
     pub fn dev(&mut self) -> Result<&mut Process> {
-        self.dev.as_mut().context("weir dev does not run")
+        self.dev.as_mut().context("weir dev is not running")
     }
 
-    /// `kill -9` of one node. `weir dev` reports it, and leaves it dead.
+    /// Kills one node with SIGKILL. `weir dev` reports the exit, and does not restart the node.
     pub fn kill(&mut self, index: usize) -> Result<()> {
         let node = &self.nodes[index];
         self.trial.step(format!("kill -9 of {}", node.name));
         kill9(&[node.pid], &self.dir).with_context(|| format!("kill -9 of {}", node.name))
     }
 
-    /// `kill -9` of every node in one call, then of `weir dev` (whose death tells
-    /// its children to stop in good order): like a power cut without the loss of
-    /// what the kernel had not written.
+    /// Kills all nodes with SIGKILL, and only then `weir dev`, whose death would make them shut
+    /// down gracefully. This is like a power cut, except that unsynced writes survive.
     pub fn kill_all(&mut self) -> Result<()> {
         self.trial.step("kill -9 of every node at once");
-        let dev = self.dev.take().context("weir dev does not run")?;
+        let dev = self.dev.take().context("weir dev is not running")?;
         let mut pids = running_with(&self.dir);
         pids.retain(|pid| *pid != dev.pid());
         kill9(&pids, &self.dir)
     }
 
-    /// SIGTERM to `weir dev`; waits until it has ended by itself. An error when it had
-    /// to be killed, or left a process behind.
+    /// Sends SIGTERM to `weir dev`, and waits for it to exit. Fails if it has to be killed or
+    /// leaves a process behind.
     pub fn stop(&mut self) -> Result<()> {
         self.trial.step("stopping the cluster");
-        let mut dev = self.dev.take().context("weir dev does not run")?;
+        let mut dev = self.dev.take().context("weir dev is not running")?;
         dev.signal(Signal::TERM)?;
         let status = dev.wait(STOP_LIMIT)?;
         let left = running_with(&self.dir);
@@ -148,8 +146,7 @@ impl DevCluster {
 
 impl Drop for DevCluster {
     fn drop(&mut self) {
-        // The nodes are in groups of their own, and might take their time over the
-        // end of their parent.
+        // The nodes have their own process groups, and may be slow to exit after their parent dies.
         drop(self.dev.take());
         sweep(&self.dir);
     }

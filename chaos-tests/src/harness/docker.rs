@@ -1,7 +1,7 @@
-//! A Docker engine of a trial's own, in a network of its own, with the image `weir`.
+//! A private Docker engine for one trial, in its own network, with the image `weir`.
 //!
-//! Its containers, volumes and ports are nobody else's. There is no registry: the image is
-//! made by its Dockerfile, but with a program that is built already.
+//! Its containers, volumes and ports are isolated from the rest of the machine. There is no
+//! registry: the image is built from its Dockerfile, but with a prebuilt program.
 
 use std::{
     fs,
@@ -61,7 +61,7 @@ pub fn available() -> Result<(), Missing> {
     }
 }
 
-/// A running engine. Dropping it ends its containers.
+/// A running engine. Dropping it removes its containers.
 pub struct Docker {
     trial: Trial,
     network: Arc<Namespace>,
@@ -75,7 +75,7 @@ impl Docker {
         available()?;
         let dir = trial.dir().join("docker");
         fs::create_dir(&dir)?;
-        // Its mounts, its bridge and its rules for packets are there alone.
+        // The namespaces isolate the engine's mounts, bridge and iptables rules.
         let network = Namespace::with_mounts()?.with_network()?;
         let has_groups = ["devices", "cgroup.controllers"]
             .iter()
@@ -111,7 +111,7 @@ impl Docker {
         let started = self.network.spawn(&self.trial, "dockerd", &command, &log)?;
         let mut daemon = self.daemon.lock();
         let daemon = daemon.insert(started);
-        until("the Docker engine to answer", START_LIMIT, || {
+        until("the Docker engine to respond", START_LIMIT, || {
             daemon.still_runs()?;
             Ok(self.run(&["info"], START_LIMIT).ok().map(drop))
         })
@@ -124,7 +124,7 @@ impl Docker {
         daemon.wait(STOP_LIMIT).map(drop)
     }
 
-    /// Builds the image by its Dockerfile, from a first stage that has the program already.
+    /// Builds the image from its Dockerfile, with a first stage that already contains the program.
     pub fn build_image(&self, tag: &str, program: &Path) -> Result<()> {
         let files = &self.trial.dir().join("docker").join(tag.replace(':', "-"));
         let busybox = require("busybox", "busybox-static")?;
@@ -151,7 +151,7 @@ impl Docker {
         self.run(&words, BUILD_LIMIT).map(drop)
     }
 
-    /// Makes a stand-in for the balancer's image from this machine's HAProxy.
+    /// Creates a substitute for the balancer's image from this machine's HAProxy.
     fn import_haproxy(&self, files: &Path) -> Result<()> {
         let mut pack = Command::new("sh");
         pack.args(["-ec", PACK_WITH_LIBRARIES, "sh"]);
@@ -164,24 +164,24 @@ impl Docker {
         self.run(&words, BUILD_LIMIT).map(drop)
     }
 
-    /// Runs `docker` to its end and returns what it printed.
+    /// Runs `docker`, and returns its output.
     pub fn run(&self, words: &[&str], limit: Duration) -> Result<String> {
         let mut command = Command::new("docker");
         command.args(words).env("DOCKER_HOST", self.host());
         self.finish("docker", command, limit)
     }
 
-    /// The value of `DOCKER_HOST` for its clients.
+    /// Returns the value of `DOCKER_HOST` for this engine.
     pub fn host(&self) -> String {
         format!("unix://{}", self.socket.display())
     }
 
-    /// Its network and its mounts.
+    /// Returns the engine's network and mount namespaces.
     pub fn namespace(&self) -> Arc<Namespace> {
         Arc::clone(&self.network)
     }
 
-    /// Moves the calling thread into its network, until the guard is dropped.
+    /// Moves the calling thread into the engine's network until the guard is dropped.
     pub fn enter(&self) -> Result<NetworkGuard> {
         self.network.enter()
     }
@@ -196,7 +196,7 @@ impl Docker {
 
 impl Drop for Docker {
     fn drop(&mut self) {
-        // Best effort: containers are processes of their own, which nobody else would end.
+        // Containers are separate processes that nothing else would stop. Errors are ignored.
         if let Ok(all) = self.run(&["ps", "--all", "--quiet"], STOP_LIMIT) {
             let all: Vec<_> = all.split_whitespace().collect();
             if !all.is_empty() {

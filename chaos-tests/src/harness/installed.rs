@@ -19,15 +19,15 @@ use crate::{
     },
 };
 
-/// Downloading and unpacking up to 400 MB.
+/// Timeout for downloading and unpacking up to 400 MB.
 pub(crate) const DOWNLOAD_LIMIT: Duration = Duration::from_secs(400);
 
-/// Has a folder with these packages, and returns its path. `make` gets the path and installs them
-/// where they are not installed yet.
+/// Returns the path of a directory with these packages. If they are not installed yet, calls `make`
+/// with that path to install them.
 ///
-/// When the machine lacks something, the error is [`Missing`] and says in one line what. Two test
-/// processes may call this at once: the second waits for the first. An installation that was
-/// interrupted is made again from nothing.
+/// If a prerequisite is missing, the error is a one-line [`Missing`]. If two test processes call
+/// this concurrently, the second waits for the first. An interrupted installation restarts from
+/// scratch.
 pub fn folder(
     trial: &Trial,
     name: &str,
@@ -36,13 +36,14 @@ pub fn folder(
 ) -> Result<PathBuf> {
     let clients = target_dir()?.join("clients");
     fs::create_dir_all(&clients)?;
-    // Released when the file is closed, also by a process that dies. The wait for it is bounded by
-    // the other process's own limits.
+    // The lock is released when the file is closed, even if the process dies. The holder's own
+    // timeouts bound the wait.
     let lock = File::create(clients.join(format!("{name}.lock")))?;
     flock(&lock, FlockOperation::LockExclusive)?;
     let dir = clients.join(name);
-    // A virtual environment holds its own path and can be neither made aside and renamed nor
-    // moved: this file, written last, says that it is whole, and where.
+    // A virtual environment contains its own path, so it cannot be built elsewhere and renamed.
+    // Instead, this file is written last, and records that the installation is complete at this
+    // path.
     let complete = dir.join("complete");
     let wanted = format!("{}\n{}", dir.display(), packages.join("\n"));
     if !fs::read_to_string(&complete).is_ok_and(|has| has == wanted) {
@@ -56,7 +57,7 @@ pub fn folder(
     Ok(dir)
 }
 
-/// Installs packages from npm, and returns the folder of their programs.
+/// Installs packages from npm, and returns the directory of their programs.
 pub fn from_npm(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf> {
     let npm = require("npm", "npm")?;
     let dir = folder(trial, name, packages, |dir| {
@@ -149,8 +150,8 @@ pub fn moon(trial: &Trial) -> Result<PathBuf> {
     from_npm(trial, "moon-2.5.5", &["@moonrepo/cli@2.5.5"])
 }
 
-/// The reason why an installer installed nothing, in one line: no network, or a machine for which
-/// there are no packages.
+/// Returns a one-line reason why an installer failed, such as no network or an unsupported
+/// platform.
 pub(crate) fn refused(packages: &[&str], error: &anyhow::Error) -> Missing {
     let text = format!("{error:#}");
     let is_reason = |line: &&str| {

@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// The commit of the last release. Raise it after each.
+/// The commit of the last release. Update it after each release.
 const LAST: &str = "d73f2149";
 
 /// The last release that neither compresses nor chunks blobs.
@@ -28,17 +28,17 @@ const BEFORE_COMPRESSION: &str = "0e6d51f";
 /// Environment variable with the path of a prebuilt program of the last release.
 const PROGRAM_VARIABLE: &str = "WEIR_LAST_RELEASE";
 
-/// Limit of the build on two slow cores, with all dependencies.
+/// Timeout for the build, including all dependencies, on two slow cores.
 const BUILD_LIMIT: Duration = Duration::from_secs(1_800);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// The path of the last release.
+/// Returns the path of the last release's program.
 pub fn program(trial: &Trial) -> Result<PathBuf> {
     let given = env::var_os(PROGRAM_VARIABLE);
     given.map_or_else(|| build(trial, LAST), |given| Ok(given.into()))
 }
 
-/// Checks that the last release is given or can be built, which it cannot in a shallow clone.
+/// Checks that the last release is prebuilt or can be built. A shallow clone cannot build it.
 pub fn available() -> Result<(), Missing> {
     let mut git = Command::new("git");
     git.current_dir(program::workspace())
@@ -56,9 +56,10 @@ pub fn before_compression(trial: &Trial) -> Result<PathBuf> {
     build(trial, BEFORE_COMPRESSION)
 }
 
-/// The first call builds the program, and keeps it in cargo's target directory.
+/// Returns the program of a commit. The first call builds it, and caches it in cargo's target
+/// directory.
 fn build(trial: &Trial, commit: &str) -> Result<PathBuf> {
-    // Tests that run at the same time would share the directory of the sources.
+    // Concurrent tests would otherwise share the source directory.
     static BUILDING: Mutex<()> = Mutex::new(());
     let _building = BUILDING.lock();
     let weir = program::target_dir()?.join(format!("weir-{commit}"));
@@ -80,7 +81,8 @@ fn build(trial: &Trial, commit: &str) -> Result<PathBuf> {
     let mut tar = Command::new("tar");
     tar.current_dir(&dir).arg("-xf").arg(&archive);
     run(trial, "tar", tar, &log, COMMAND_LIMIT)?;
-    // A target directory of its own: its crates have the names and versions of today's.
+    // Use a separate target directory, because the old crates have the same names and versions as
+    // the current ones.
     let mut cargo = program::cargo();
     cargo
         .current_dir(&dir)
@@ -102,12 +104,12 @@ fn build(trial: &Trial, commit: &str) -> Result<PathBuf> {
     Ok(weir)
 }
 
-/// Lets a build use the dependencies that today's tests have compiled, which is most of its work.
-/// Cargo before version 1.91 ignores the build directory, and compiles them again.
+/// Lets a build reuse the dependencies that the current tests have compiled, which is most of its
+/// work. Cargo before version 1.91 ignores the build directory, and compiles them again.
 fn reuse_dependencies(cargo: &mut Command, sources: &Path) -> Result<()> {
     cargo.env("CARGO_BUILD_BUILD_DIR", program::target_dir()?);
     // The path of a wrapper is part of the file names of the workspace's own crates, so the old
-    // crates do not replace today's. This wrapper only runs the compiler.
+    // crates do not replace the current ones. This wrapper only runs the compiler.
     let wrapper = sources.join("env");
     fs::copy(require("env", "coreutils")?, &wrapper)?;
     cargo.env("RUSTC_WORKSPACE_WRAPPER", wrapper);

@@ -1,5 +1,5 @@
-//! The next version of `weir`: today's sources with the edits of `next-version.toml`, among them
-//! one change of the formats.
+//! Builds a simulated next version of `weir`: the current sources with the edits in
+//! `next-version.toml`, which include one format change.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -18,14 +18,14 @@ use crate::{
     },
 };
 
-/// The edits, from the root of the repository.
+/// Path of the edits, relative to the repository root.
 const TABLE: &str = "chaos-tests/next-version.toml";
 
-/// A program of no use. Cargo gives dependencies the features that tests need only where it
-/// builds a test or an example; with any others it would compile them again.
+/// An empty example program. Cargo enables the test features of dependencies only when it builds a
+/// test or an example, and with other features it would compile them again.
 const EXAMPLE: &str = "proto/examples/features.rs";
 
-/// Limit of the build on two slow cores, with all dependencies.
+/// Timeout for the build, including all dependencies, on two slow cores.
 const BUILD_LIMIT: Duration = Duration::from_secs(900);
 
 #[derive(Deserialize)]
@@ -35,7 +35,7 @@ struct Table {
     edits: Vec<Edit>,
 }
 
-/// Builds it, and returns its path.
+/// Builds the next version, and returns the path of its program.
 pub fn build(trial: &Trial) -> Result<PathBuf> {
     trial.step("building the next version of weir");
     let target = program::target_dir()?;
@@ -89,7 +89,11 @@ mod tests {
         let exact = format!("={}", workspace["package"]["version"].as_str().unwrap());
         for (name, dependency) in workspace["dependencies"].as_table().unwrap() {
             if let Some(required) = dependency.get("path").and(dependency.get("version")) {
-                assert_eq!(required.as_str(), Some(&*exact), "{TABLE} overlooks {name}");
+                assert_eq!(
+                    required.as_str(),
+                    Some(&*exact),
+                    "{TABLE} does not update {name}"
+                );
             }
         }
     }

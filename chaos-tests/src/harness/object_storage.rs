@@ -23,19 +23,19 @@ use crate::{
     harness::{conda, installed, ports, process::Process, tools::require, wait::until},
 };
 
-/// The secret key that the server accepts. Distinctive, so that tests can search for leaks.
+/// The secret key that the server accepts. It is distinctive, so that tests can search for leaks.
 pub const SECRET_KEY: &str = "wJalr-secret-of-the-test-bucket-7MDENG";
 
 /// The id of [`SECRET_KEY`].
 pub const ACCESS_KEY: &str = "weir-test";
 
-/// The servers in the one process. Each has an HTTP port and a gRPC port.
+/// The servers in the SeaweedFS process. Each has an HTTP port and a gRPC port.
 const SERVERS: [&str; 4] = ["s3", "master", "volume", "filer"];
 
 /// SeaweedFS delays writes for the first 15 s after each start.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
-/// A program.
+/// An S3 implementation, with the path at which it is installed.
 enum Server {
     SeaweedFs(PathBuf),
     Minio(PathBuf),
@@ -79,7 +79,7 @@ pub struct ObjectStorage {
     server: Server,
     bucket: Bucket,
     dir: PathBuf,
-    /// HTTP and gRPC for each of [`SERVERS`].
+    /// The HTTP and gRPC addresses of each of [`SERVERS`].
     ports: [SocketAddr; 8],
     process: Option<Process>,
 }
@@ -92,8 +92,8 @@ impl ObjectStorage {
         Ok(storage)
     }
 
-    /// Like [`start`](Self::start), for a test that has other things to do during the 15 s until
-    /// it can [`wait_ready`](Self::wait_ready).
+    /// Like [`start`](Self::start), but returns immediately, so that a test can use the 15 s of
+    /// startup. Call [`wait_ready`](Self::wait_ready) before writing.
     pub fn spawn(trial: &Trial) -> Result<Self> {
         let curl = require("curl", "curl")?;
         let server = Server::install(trial)?;
@@ -125,7 +125,7 @@ impl ObjectStorage {
         for _ in 0..2 {
             until("the S3 server to accept writes", START_LIMIT, || {
                 self.running()?.still_runs()?;
-                // Fails if the bucket exists; any other cause also fails the write.
+                // This fails if the bucket exists. Any other cause also fails the write below.
                 let _ = self.request("", &["--request", "PUT"]);
                 let write = ["--request", "PUT", "--data", "ready"];
                 Ok(self.request("/ready", &write).ok())
@@ -134,7 +134,7 @@ impl ObjectStorage {
         Ok(())
     }
 
-    /// `kill -9`: connections are refused until [`restart`](Self::restart).
+    /// Kills the server. Connections are refused until [`restart`](Self::restart).
     pub fn kill(&mut self) {
         self.process = None;
         // No option moves these sockets, and a killed server leaves them behind.
@@ -151,7 +151,8 @@ impl ObjectStorage {
         self.wait_ready()
     }
 
-    /// SIGSTOP: connections are accepted and get no response until [`thaw`](Self::thaw).
+    /// Pauses the server with SIGSTOP. Connections are accepted, but get no response until
+    /// [`thaw`](Self::thaw).
     pub fn freeze(&mut self) -> Result<()> {
         self.running()?.signal(Signal::STOP)
     }
@@ -197,7 +198,7 @@ impl ObjectStorage {
 
     fn seaweedfs(&self, program: &Path) -> Command {
         let mut command = Command::new(program);
-        // Relative paths, since the path of a Unix socket has at most 107 bytes.
+        // Use relative paths, since the path of a Unix socket has at most 107 bytes.
         command.current_dir(&self.dir).args([
             "server",
             "-ip=127.0.0.1",

@@ -1,6 +1,6 @@
-//! A mock OIDC issuer on loopback. It publishes its key, and hands out tokens as the runner of
-//! GitHub Actions does. It also signs in whoever asks, with claims that a real provider would not
-//! send. Signs with `openssl`.
+//! A mock OIDC issuer on loopback. It publishes its key, and issues tokens as a GitHub Actions
+//! runner does. It also signs in any user, with claims that a real provider would not send. It
+//! signs tokens with `openssl`.
 
 use std::{
     collections::HashMap,
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::Trial;
 
-/// The credential with which a job asks for tokens.
+/// The credential with which a job requests tokens.
 const RUNNER_SECRET: &str = "secret-of-the-runner";
 
 pub struct Issuer {
@@ -29,12 +29,12 @@ pub struct Issuer {
 
 pub struct State {
     dir: PathBuf,
-    /// Id of the key. A new one is created when it is first used.
+    /// ID of the current key. A key is generated on first use.
     pub key: u32,
     /// `iss` and `sub` of tokens.
     name: String,
     pub subject: String,
-    /// Seconds that the next tokens last, the last for all further ones.
+    /// Lifetimes of the next tokens, in seconds. The last entry applies to all further tokens.
     pub lifetimes: Vec<i64>,
     pub is_down: bool,
     /// Claims that are added to the standard ones, or replace them.
@@ -87,7 +87,7 @@ impl Issuer {
         format!("{}/keys", self.url)
     }
 
-    /// The variables of a job with `id-token: write` that follows the recipe.
+    /// Returns the environment of a job with `id-token: write` that follows the documented recipe.
     pub fn job_variables(&self) -> [(&'static str, String); 3] {
         [
             (
@@ -100,7 +100,7 @@ impl Issuer {
     }
 }
 
-/// Ends the thread.
+/// Stops the server thread.
 impl Drop for Issuer {
     fn drop(&mut self) {
         self.state.lock().dir = PathBuf::new();
@@ -197,7 +197,7 @@ impl State {
         for (name, value) in self
             .claims
             .as_object()
-            .context("the claims are no object")?
+            .context("the claims are not an object")?
         {
             claims[name] = value.clone();
         }
@@ -211,7 +211,7 @@ impl State {
         Ok(format!("{message}.{signature}"))
     }
 
-    /// The output of a script in base64url. `$KEY` is the file of the current key.
+    /// Returns the output of a script in base64url. `$KEY` is the file of the current key.
     fn encoded(&self, script: &str, argument: &str) -> Result<String> {
         let script = format!(
             "[ -e $KEY ] || openssl genrsa -out $KEY 2048; {script} | basenc -w0 --base64url | tr -d ="

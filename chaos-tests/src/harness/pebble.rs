@@ -1,6 +1,6 @@
-//! An ACME CA of a trial's own: Pebble, in a network with only loopback, with a name server.
+//! A private ACME CA for one trial: Pebble and a name server, in a network with only loopback.
 //!
-//! It validates names for real, on port 443 of the first address that the name server gives.
+//! Pebble performs real validation, on port 443 of the first address that the name server returns.
 
 use std::{
     fs,
@@ -27,11 +27,11 @@ use crate::{
     },
 };
 
-/// No other process is in its network, so its ports are free.
+/// URL of the ACME directory. The port can be fixed, because the network is private.
 pub const DIRECTORY: &str = "https://127.0.0.1:14000/dir";
 const ROOT_URL: &str = "https://127.0.0.1:15000/roots/0";
 
-/// An address that a trial may forward to loopback. The certificate of the directory has it too.
+/// An address that a trial may forward to loopback. The directory's certificate also covers it.
 pub const FROM_CONTAINERS: &str = "10.0.0.1";
 
 const START_LIMIT: Duration = Duration::from_secs(60);
@@ -45,14 +45,14 @@ pub struct Pebble {
 }
 
 impl Pebble {
-    /// Starts a CA whose certificates last this long.
+    /// Starts a CA whose certificates are valid for `validity`.
     pub fn start(trial: &Trial, validity: Duration) -> Result<Self> {
         let namespace = Namespace::with_mounts().and_then(|it| it.with_network());
         let namespace = namespace.map_err(|error| Missing(format!("no namespaces: {error}")))?;
         Self::start_in(trial, namespace, validity)
     }
 
-    /// Like [`start`](Self::start), in a network and with mounts that the trial has made.
+    /// Like [`start`](Self::start), but in existing network and mount namespaces.
     pub fn start_in(trial: &Trial, namespace: Arc<Namespace>, validity: Duration) -> Result<Self> {
         let mut command = Command::new(require("pebble", "pebble")?);
         let curl = require("curl", "curl")?;
@@ -82,7 +82,7 @@ impl Pebble {
         fs::write(dir.join("config.json"), config.to_string())?;
         command.arg("-config").arg(dir.join("config.json"));
         command.args(["-dnsserver", "127.0.0.1:53"]);
-        // By default it sleeps, rejects nonces and skips validations, all at random.
+        // By default Pebble sleeps, rejects nonces and skips validations, all at random.
         command.env("PEBBLE_VA_NOSLEEP", "1");
         command.env("PEBBLE_WFE_NONCEREJECT", "0");
         command.env("PEBBLE_AUTHZREUSE", "0");
@@ -108,19 +108,19 @@ impl Pebble {
         self.namespace.enter_with_mounts()
     }
 
-    /// The file with the CA of [`DIRECTORY`], for `outbound.ca`.
+    /// Returns the CA certificate file of [`DIRECTORY`], for `outbound.ca`.
     #[must_use]
     pub fn directory_ca(&self) -> PathBuf {
         self.dir.join("ca.pem")
     }
 
-    /// The file with the root of the certificates that it issues.
+    /// Returns the file with the root of the certificates that Pebble issues.
     #[must_use]
     pub fn root(&self) -> PathBuf {
         self.dir.join("root.pem")
     }
 
-    /// Makes that root the only one that the system trusts in this network.
+    /// Makes [`root`](Self::root) the only trusted system root in this namespace.
     pub fn become_public(&self) -> Result<()> {
         let store = self.dir.join("system");
         fs::create_dir(&store)?;
@@ -129,7 +129,7 @@ impl Pebble {
         self.namespace.command("mount", &mount).map(drop)
     }
 
-    /// The number of certificates that it has issued.
+    /// Returns the number of certificates that Pebble has issued.
     #[must_use]
     pub fn issued(&self) -> usize {
         self.process.output().matches("Issued certificate").count()

@@ -14,17 +14,19 @@ use std::{
 
 use anyhow::{Result, bail, ensure};
 
-/// Below the ephemeral ports of Linux, which any outgoing connection may take.
+/// The ports to allocate from. They are below Linux's ephemeral range, which outgoing connections
+/// use.
 const PORTS: Range<u16> = 10_000..32_768;
 
-/// Ports of one reservation, and so the longest range.
+/// Number of ports in one reservation, which is also the longest range.
 const BLOCK: u16 = 100;
 
 /// Number of ranges that are tried.
 const TRIES: usize = 1_000;
 
 thread_local! {
-    // Per thread, since each trial has a thread, which may be in a network namespace of its own.
+    // Reservations are per thread, since each trial has a thread, which may be in its own network
+    // namespace.
     static RESERVED: RefCell<Reservations> = RefCell::default();
 }
 
@@ -35,19 +37,20 @@ struct Reservations {
     unused: Range<u16>,
 }
 
-/// Distinct free ports, reserved until the calling thread ends.
+/// Returns distinct free ports, which stay reserved until the calling thread ends.
 pub fn free<const N: usize>() -> Result<[SocketAddr; N]> {
     let first = free_range(u16::try_from(N)?)?;
     Ok(array::from_fn(|index| address(first + index as u16)))
 }
 
-/// The first of `count` consecutive free ports, reserved until the calling thread ends.
+/// Returns the first of `count` consecutive free ports, which stay reserved until the calling
+/// thread ends.
 pub fn free_range(count: u16) -> Result<u16> {
     ensure!(count <= BLOCK, "a range has at most {BLOCK} ports");
     let is_free = |port| TcpListener::bind(address(port)).is_ok();
     for _ in 0..TRIES {
         let reserved = RESERVED.with_borrow_mut(|reserved| reserved.take(count));
-        // Other programs know nothing of reservations.
+        // Other programs ignore the reservations.
         if let Some(first) = reserved.filter(|first| (*first..first + count).all(is_free)) {
             return Ok(first);
         }
@@ -56,7 +59,8 @@ pub fn free_range(count: u16) -> Result<u16> {
 }
 
 impl Reservations {
-    /// The first of the next `count` ports; `None` if the block that was tried is reserved already.
+    /// Returns the first of the next `count` ports, or `None` if the chosen block is already
+    /// reserved.
     fn take(&mut self, count: u16) -> Option<u16> {
         if self.unused.len() < usize::from(count) {
             let blocks = (PORTS.end - PORTS.start) / BLOCK;

@@ -1,9 +1,8 @@
-//! Child processes, each the leader of a process group of its own, with all
-//! output in a file.
+//! Child processes. Each leads its own process group, and writes all output to a file.
 //!
-//! A group, because `weir dev` and BuildStream start children themselves:
-//! killing only the leader would leave those behind. A file and no pipe,
-//! because nobody reads while the test waits, and a full pipe stops the child.
+//! `weir dev` and BuildStream start children of their own, so killing only the leader would leave
+//! those behind. Output goes to a file because nothing reads it while the test waits, and a full
+//! pipe would block the child.
 
 use std::{
     fs::{self, File},
@@ -25,17 +24,17 @@ use crate::{
     harness::{trial::tail, wait::until},
 };
 
-/// Time within which a killed process has to be gone.
+/// Timeout for a killed process to exit.
 const DEATH_LIMIT: Duration = Duration::from_secs(20);
 
-/// Time in which a program that overran its limit may stop its own children, before the
-/// whole group is killed.
+/// Grace period in which a program that timed out may stop its children, before its whole group is
+/// killed.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 /// The text that every panic prints.
 pub const PANIC: &str = "panicked at";
 
-/// Lines of output that an error about a process shows.
+/// Number of log lines that an error about a process includes.
 const TAIL_LINES: usize = 40;
 
 /// A child process with its group and its log. Dropping it kills the group.
@@ -77,17 +76,17 @@ impl Process {
         })
     }
 
-    /// The number of the process, which is also that of its group.
+    /// Returns the process ID, which is also the group ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Everything that the process and its children printed so far.
+    /// Returns everything that the process and its children have printed.
     pub fn output(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// The end of the log, for an error's text.
+    /// Returns the end of the log, for an error message.
     pub fn tail(&self) -> String {
         format!(
             "end of {}:\n{}",
@@ -104,8 +103,8 @@ impl Process {
         Ok(())
     }
 
-    /// Sends a signal once the process has a handler for it. One that has only just started would
-    /// die of it, or ignore it as its parent does.
+    /// Sends a signal once the process has installed a handler for it. Before that, the signal
+    /// would kill the process, or be ignored if its parent ignores it.
     pub fn signal_handled(&mut self, signal: Signal, limit: Duration) -> Result<()> {
         let what = format!("{} to handle {signal:?}", self.name);
         until(what, limit, || {
@@ -120,7 +119,7 @@ impl Process {
         self.signal(signal)
     }
 
-    /// Exit status of the process, or `None` while it runs.
+    /// Returns the exit status, or `None` while the process runs.
     pub fn status(&mut self) -> Result<Option<ExitStatus>> {
         if self.ended.is_none() {
             self.ended = self.child.try_wait()?;
@@ -128,14 +127,14 @@ impl Process {
         Ok(self.ended)
     }
 
-    /// Waits for the end of the process and says how it ended.
+    /// Waits for the process to exit, and returns its status.
     pub fn wait(&mut self, limit: Duration) -> Result<ExitStatus> {
         let what = format!("{} (process {}) to end", self.name, self.child.id());
         until(what, limit, || self.status()).map_err(|error| anyhow!("{error}\n{}", self.tail()))
     }
 
-    /// Fails if the process has ended, with the end of its log, or a thread of it has
-    /// panicked: nothing good can be waited for any more.
+    /// Fails if the process has exited or one of its threads has panicked, so that a wait can end
+    /// early. After an exit, the error includes the end of the log.
     pub fn still_runs(&mut self) -> Result<()> {
         if let Some(status) = self.status()? {
             bail!("{} ended early: {status}\n{}", self.name, self.tail());
@@ -146,7 +145,7 @@ impl Process {
         Ok(())
     }
 
-    /// `true` if its log has a panic since it was started.
+    /// Returns `true` if the process has logged a panic.
     fn has_panicked(&mut self) -> Result<bool> {
         if !self.has_panicked {
             let mut log = File::open(&self.log)?;
@@ -154,16 +153,16 @@ impl Process {
             let mut text = Vec::new();
             let read = log.read_to_end(&mut text)?;
             self.has_panicked = String::from_utf8_lossy(&text).contains(PANIC);
-            // The text may be there only half.
+            // The log may end in the middle of the panic text, so search its last bytes again.
             let kept = PANIC.len().min(read);
             self.searched += (read - kept) as u64;
         }
         Ok(self.has_panicked)
     }
 
-    /// `kill -9` of the whole process group; reaps its leader.
+    /// Kills the whole process group with SIGKILL, and reaps its leader.
     pub fn kill(&mut self) {
-        // Fails only when the whole group is gone already.
+        // This fails only if the whole group has already exited.
         let _ = kill_process_group(self.pid, Signal::KILL);
         if self.wait(DEATH_LIMIT).is_ok() {
             self.trial.release(self.pid);
@@ -177,10 +176,10 @@ impl Drop for Process {
     }
 }
 
-/// Runs `command` to its end and returns what it printed.
+/// Runs `command`, and returns its output.
 ///
-/// An exit code other than 0, or no end within `limit`, is an error that
-/// shows the end of the output.
+/// Fails if the exit code is not 0, or if the command does not finish within `limit`. The error
+/// includes the end of the output.
 pub fn run(
     trial: &Trial,
     name: &str,
@@ -193,7 +192,7 @@ pub fn run(
         Ok(status) => status,
         Err(late) => {
             process.signal(Signal::TERM)?;
-            // Killed by the drop below when it does not stop by itself.
+            // If the process does not exit, dropping it kills it.
             let _ = process.wait(STOP_LIMIT);
             return Err(late);
         }
@@ -204,7 +203,7 @@ pub fn run(
     Ok(process.output())
 }
 
-/// Waits for the end of a process, and kills one that has not ended within `limit`.
+/// Waits for a process to exit, and kills it after `limit`.
 pub fn wait_or_kill(mut child: Child, limit: Duration) -> Result<ExitStatus> {
     let ended = until("a process to end", limit, || Ok(child.try_wait()?));
     if ended.is_err() {
@@ -213,9 +212,8 @@ pub fn wait_or_kill(mut child: Child, limit: Duration) -> Result<ExitStatus> {
     Ok(child.wait()?)
 }
 
-/// `true` if a process of this number runs; one that ended and is only not yet reaped
-/// does not count. Until its last thread has ended its ports are taken, though the
-/// first one may be gone.
+/// Returns `true` if a process with this ID is running. A zombie does not count, unless it still
+/// has other threads: its ports stay bound until the last thread exits.
 pub fn is_running(pid: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
     if threads > 1 {
@@ -224,22 +222,22 @@ pub fn is_running(pid: u32) -> bool {
     let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else {
         return false;
     };
-    // The state follows the program's name, which is in parentheses and may
-    // itself hold any character.
+    // The state follows the program name, which is in parentheses and may contain any character.
     let state = stat
         .rsplit_once(')')
         .and_then(|(_, rest)| rest.trim_start().chars().next());
     !matches!(state, None | Some('Z' | 'X'))
 }
 
-/// Processor time of these processes together, since they began.
+/// Returns the total CPU time that these processes have used.
 pub fn processor_seconds(pids: &[u32]) -> Result<f64> {
-    /// Clock ticks of a second in `/proc`, on all machines that Weir runs on.
+    /// Clock ticks per second in `/proc`, on all machines that Weir runs on.
     const TICKS: f64 = 100.0;
     let mut ticks = 0;
     for pid in pids {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        // Behind the program's name: see proc(5). Fields 14 and 15 are user and system time.
+        // The fields follow the program name. Fields 14 and 15 are user and system time; see
+        // proc(5).
         let (_, fields) = stat.rsplit_once(") ").context("no stat")?;
         for field in fields.split(' ').skip(11).take(2) {
             ticks += field.parse::<u64>()?;
@@ -248,10 +246,9 @@ pub fn processor_seconds(pids: &[u32]) -> Result<f64> {
     Ok(ticks as f64 / TICKS)
 }
 
-/// The running processes whose command line names `path`.
+/// Returns the running processes, other than this one, whose command line contains `path`.
 ///
-/// Asked before a process is killed by number alone: numbers are used again.
-/// Never this process itself.
+/// Call this before killing a process by its ID, because IDs are reused.
 pub fn running_with(path: &Path) -> Vec<u32> {
     let needle = path.as_os_str().as_encoded_bytes();
     let mut found: Vec<u32> = fs::read_dir("/proc")
@@ -269,10 +266,10 @@ pub fn running_with(path: &Path) -> Vec<u32> {
     found
 }
 
-/// `kill -9` by number, all in one go, and waits until the processes are gone.
+/// Sends SIGKILL to all these processes, and then waits until they have exited.
 ///
-/// An error, and nothing is killed, when one of them is not a running process
-/// whose command line names `path`.
+/// Fails without killing anything unless each is a running process whose command line contains
+/// `path`.
 pub fn kill9(pids: &[u32], path: &Path) -> Result<()> {
     let ours = running_with(path);
     let mut targets = Vec::new();
@@ -281,11 +278,11 @@ pub fn kill9(pids: &[u32], path: &Path) -> Result<()> {
             bail!("no process {pid} of {} runs", path.display());
         }
         let raw = i32::try_from(*pid).ok().and_then(Pid::from_raw);
-        targets.push(raw.context("no such process number")?);
+        targets.push(raw.context("invalid process ID")?);
     }
     for target in targets {
         match kill_process(target, Signal::KILL) {
-            // It ended by itself since it was looked for.
+            // The process may have exited since the check above.
             Ok(()) | Err(Errno::SRCH) => {}
             Err(error) => return Err(error.into()),
         }
@@ -298,15 +295,14 @@ pub fn kill9(pids: &[u32], path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// `kill -9` of every process whose command line names `path`, until none is
-/// left or a limit is reached. For the end of a test, where processes may be
-/// ending by themselves.
+/// Kills every process whose command line contains `path`, until none is left or a timeout expires.
+/// This is for the end of a test, when processes may be exiting by themselves.
 pub fn sweep(path: &Path) {
-    // What cannot be killed now, in time, cannot be helped by its caller.
+    // The caller can do nothing about a process that does not die in time.
     let _ = until("processes to be gone", DEATH_LIMIT, || {
         let left = running_with(path);
         for pid in &left {
-            // Gone already at worst.
+            // The kill fails if the process has already exited.
             if let Some(pid) = i32::try_from(*pid).ok().and_then(Pid::from_raw) {
                 let _ = kill_process(pid, Signal::KILL);
             }
@@ -319,8 +315,8 @@ pub fn sweep(path: &Path) {
 mod tests {
     use super::*;
 
-    /// Also one whose text comes in two parts, and none of an earlier process
-    /// that wrote to the same log.
+    /// The panic text may arrive in two parts. A panic of an earlier process in the same log is
+    /// ignored.
     #[test]
     fn a_panic_is_noticed_while_the_process_runs() {
         Trial::run("process-panics", Duration::from_secs(60), |trial| {
@@ -334,7 +330,7 @@ mod tests {
                 std::io::Write::write_all(&mut file, text.as_bytes())?;
                 assert_eq!(process.has_panicked()?, !is_well, "{text:?}");
             }
-            assert!(process.has_panicked()?, "it is not forgotten");
+            assert!(process.has_panicked()?, "the panic must be remembered");
             Ok(())
         });
     }

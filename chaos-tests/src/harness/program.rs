@@ -1,5 +1,5 @@
-//! Path of the `weir` program that belongs to this test program; builds it when it is
-//! missing or older than its sources.
+//! Locates the `weir` program that belongs to this test program, and builds it if it is missing or
+//! older than its sources.
 
 use std::{
     env, fs,
@@ -13,22 +13,21 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::{Trial, harness::process::run};
 
-/// Environment variable for another program than the one beside this.
+/// Environment variable that overrides the path of `weir`.
 pub const PROGRAM_VARIABLE: &str = "WEIR_PROGRAM";
 
-/// Limit of a build from nothing on two slow cores.
+/// Timeout for a clean build on two slow cores.
 const BUILD_LIMIT: Duration = Duration::from_secs(900);
 
 static FOUND: OnceLock<std::result::Result<PathBuf, String>> = OnceLock::new();
 
-/// The path of `weir`, built from the sources as they are now.
+/// Returns the path of `weir`, built from the current sources.
 ///
-/// `cargo test` of the whole workspace builds the program by itself, with the
-/// features that the tests use; a `cargo build` of it alone would compile half
-/// of the dependencies again with other features. So cargo is called only when
-/// the program's own list of sources (the `.d` file beside it) does not say that
-/// it is fresh, once in a process. `cargo test` writes no such list: tests have
-/// cargo build the programs together with a test, which gives them the same features.
+/// `cargo test` of the whole workspace builds the program with the features that the tests use.
+/// Building it alone would recompile half of the dependencies with other features. So this runs
+/// cargo at most once per process, and only if the `.d` file beside the program does not show that
+/// it is up to date. `cargo test` writes no `.d` file, so a test builds the program together with a
+/// test target, which selects the same features.
 pub fn weir(trial: &Trial) -> Result<PathBuf> {
     FOUND
         .get_or_init(|| find_or_build(trial).map_err(|error| format!("{error:#}")))
@@ -44,7 +43,7 @@ pub fn select(program: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Like [`weir`], before any trial, for programs that this one starts.
+/// Like [`weir`], but for use before any trial, to pass the path to child programs.
 pub fn weir_for_all() -> Result<PathBuf> {
     let (tell, told) = mpsc::channel();
     let limit = BUILD_LIMIT + Duration::from_secs(60);
@@ -53,21 +52,21 @@ pub fn weir_for_all() -> Result<PathBuf> {
     Ok(told.recv()?)
 }
 
-/// Root of the repository that this program was built from.
+/// Returns the root of the repository that this program was built from.
 #[must_use]
 pub fn workspace() -> &'static Path {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     package.parent().expect("a package is in its workspace")
 }
 
-/// The `RUSTFLAGS` that this program was compiled with.
+/// Returns the `RUSTFLAGS` that this program was compiled with.
 #[must_use]
 pub fn rustflags() -> Option<&'static str> {
     option_env!("RUSTFLAGS")
 }
 
-/// The cargo that runs this program, or else that of the machine. It gets the [`rustflags`] of this
-/// program, since with any others it would compile all dependencies again.
+/// Returns a command for the cargo that runs this program, or else the one in `PATH`. It gets the
+/// [`rustflags`] of this program, since other flags would recompile all dependencies.
 #[must_use]
 pub fn cargo() -> Command {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -78,7 +77,7 @@ pub fn cargo() -> Command {
     cargo
 }
 
-/// Name of the cargo profile that this program was built with.
+/// Returns the name of the cargo profile that this program was built with.
 pub fn profile() -> Result<String> {
     let dir = profile_dir()?;
     match dir.file_name().and_then(|name| name.to_str()) {
@@ -88,38 +87,44 @@ pub fn profile() -> Result<String> {
     }
 }
 
-/// The path of `chaos` beside this program, which may be it.
+/// Returns the path of `chaos` in this profile's directory. It may be the current program.
 pub fn chaos() -> Result<PathBuf> {
     let chaos = profile_dir()?.join("chaos");
-    ensure!(chaos.is_file(), "there is no program {}", chaos.display());
+    ensure!(
+        chaos.is_file(),
+        "cannot find the program {}",
+        chaos.display()
+    );
     Ok(chaos)
 }
 
-/// Cargo's target directory: `target`, or `CARGO_TARGET_DIR`. The test program lies in
-/// `<target>/<profile>/deps`, an example beside that.
+/// Returns cargo's target directory: `target`, or `CARGO_TARGET_DIR`. A test program is in
+/// `<target>/<profile>/deps`, and an example is in `<target>/<profile>/examples`.
 pub fn target_dir() -> Result<PathBuf> {
     Ok(profile_dir()?
         .parent()
-        .context("the test program is in no target directory")?
+        .context("the test program is not in a target directory")?
         .to_owned())
 }
 
-/// The directory of the programs of this [`profile`].
+/// Returns the directory with the programs of this [`profile`].
 pub fn profile_dir() -> Result<PathBuf> {
     let me = env::current_exe()?;
-    let deps = me.parent().context("the test program is in no directory")?;
+    let deps = me
+        .parent()
+        .context("the test program has no parent directory")?;
     let profile = if deps.ends_with("deps") || deps.ends_with("examples") {
         deps.parent()
     } else {
         Some(deps)
     };
     Ok(profile
-        .context("the test program is in no profile directory")?
+        .context("the test program is not in a profile directory")?
         .to_owned())
 }
 
-/// Name of the integration test that this program is; `None` for `chaos` and for benchmarks, to which
-/// cargo passes `--bench`. The file of a test is `deps/NAME-HASH`.
+/// Returns the name of this integration test, whose file is `deps/NAME-HASH`. Returns `None` for
+/// `chaos`, and for benchmarks, to which cargo passes `--bench`.
 fn test_name() -> Result<Option<String>> {
     let me = env::current_exe()?;
     let is_benchmark = env::args().any(|word| word == "--bench");
@@ -166,8 +171,8 @@ fn find_or_build(trial: &Trial) -> Result<PathBuf> {
     Ok(weir)
 }
 
-/// `true` if the program is newer than each of its sources, all of which are in the
-/// workspace at `root`: two checkouts may share a target directory.
+/// Returns `true` if the program is newer than all its sources, and they are all in the workspace
+/// at `root`. Two checkouts may share a target directory.
 fn is_fresh(program: &Path, root: &Path) -> bool {
     let Some(built) = modified(program) else {
         return false;
@@ -189,7 +194,7 @@ fn is_fresh(program: &Path, root: &Path) -> bool {
         })
 }
 
-/// Words of a make rule: blanks separate, a backslash keeps a blank.
+/// Splits a make rule at spaces. A backslash escapes a space.
 fn split_sources(rule: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut chars = rule.chars();
@@ -247,7 +252,7 @@ mod tests {
         check(true, "everything is older");
         assert!(
             !is_fresh(&program, Path::new("/elsewhere")),
-            "it is another checkout's"
+            "the program belongs to another checkout"
         );
         age(&lock, 30);
         check(false, "dependencies have changed");

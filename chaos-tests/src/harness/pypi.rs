@@ -1,4 +1,4 @@
-//! Programs from PyPI, each with a Python environment of its own.
+//! Programs from PyPI, each in its own virtual environment.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,18 +17,18 @@ use crate::{
     },
 };
 
-/// Creating an empty virtual environment, on a machine busy with a build.
+/// Timeout for creating an empty virtual environment on a machine that is busy with a build.
 const VENV_LIMIT: Duration = Duration::from_secs(180);
 
-/// A Python environment that is being made.
+/// A virtual environment that is being created.
 pub struct Environment<'a> {
     trial: &'a Trial,
     dir: &'a Path,
     log: PathBuf,
 }
 
-/// Has an environment with these packages, and returns its folder of programs. `make` installs
-/// them where they are not installed yet; see [`installed::folder`].
+/// Returns the `bin` directory of an environment with these packages. If they are not installed
+/// yet, calls `make` to install them; see [`installed::folder`].
 pub fn programs(
     trial: &Trial,
     folder: &str,
@@ -57,11 +57,11 @@ impl Environment<'_> {
         let mut create = Command::new("python3");
         create.args(["-m", "venv"]).arg(self.dir);
         let created = run(self.trial, "python3 -m venv", create, &self.log, VENV_LIMIT);
-        let why = "python3 makes no environment: apt-get install python3-venv";
+        let why = "python3 cannot create a virtual environment: apt-get install python3-venv";
         created.map(drop).map_err(|_| Missing(why.into()))
     }
 
-    /// Installs packages, with more arguments or variables of `pip install`.
+    /// Installs packages. `change` can add arguments or environment variables to `pip install`.
     pub fn install(
         &self,
         packages: &[&str],
@@ -76,7 +76,7 @@ impl Environment<'_> {
             .map_err(|error| refused(packages, &error))
     }
 
-    /// Runs a line of Python in it.
+    /// Runs Python code in the environment.
     pub fn python(&self, code: &str) -> Result<()> {
         let mut python = Command::new(self.dir.join("bin/python3"));
         python.args(["-c", code]);

@@ -6,14 +6,14 @@
 
 use rand::{RngCore, SeedableRng, rngs::SmallRng};
 
-/// Incompressible bytes that depend only on the seed.
+/// Returns incompressible bytes that depend only on the seed.
 pub fn bytes(seed: u64, count: usize) -> Vec<u8> {
     let mut bytes = vec![0; count];
     SmallRng::seed_from_u64(seed).fill_bytes(&mut bytes);
     bytes
 }
 
-/// Bytes that depend only on the seed, and compress to a little more than half their size.
+/// Returns bytes that depend only on the seed, and compress to a little more than half their size.
 pub fn compressible(seed: u64, count: usize) -> Vec<u8> {
     const RUN: usize = 256;
     let mut doubled = Vec::with_capacity(count + 1);

@@ -1,5 +1,5 @@
-//! HAProxy in plain text, which sends each request to the next node, and what the Builds page makes
-//! of that.
+//! HAProxy without TLS, which balances requests round-robin, and a parser for the Builds page that
+//! shows the result.
 
 use std::{fmt::Write, fs, net::TcpStream, process::Command, time::Duration};
 
@@ -39,7 +39,7 @@ impl RoundRobin {
     }
 }
 
-/// Hits, misses and pushes of each build on the Builds page, newest first.
+/// Returns the hits, misses and pushes of each build on the Builds page, newest first.
 pub fn listed_builds(fleet: &Fleet) -> Result<Vec<[u64; 3]>> {
     let (_, page) = fleet.get(0, "/ui/builds")?;
     let counts = |row: &str| {

@@ -1,17 +1,17 @@
-//! Tokio runtimes of a single thread. Their sockets are made on that thread, and so in
-//! its network namespace, which a thread has from the one that starts it.
+//! Single-threaded Tokio runtimes. Their sockets are created in the network namespace of their
+//! thread, which a thread inherits from its parent.
 
 use std::thread::{self, JoinHandle};
 
 use anyhow::Result;
 use tokio::runtime::{Builder, Runtime};
 
-/// A runtime for the calling thread.
+/// Returns a runtime for the calling thread.
 pub fn single_threaded() -> Result<Runtime> {
     Ok(Builder::new_current_thread().enable_all().build()?)
 }
 
-/// Runs a future on a thread of its own; the handle has its output.
+/// Runs a future on a new thread. Joining the thread returns its output.
 pub fn spawn<F>(
     name: &str,
     make: impl FnOnce() -> F + Send + 'static,

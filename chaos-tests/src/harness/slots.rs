@@ -25,7 +25,7 @@ pub(crate) fn one() -> SemaphorePermit<'static> {
     acquire(1)
 }
 
-/// Waits until no trial runs, and lets none start until the result is dropped.
+/// Waits until no trial runs, and blocks new trials until the result is dropped.
 pub(crate) fn all() -> SemaphorePermit<'static> {
     acquire(*COUNT)
 }

@@ -27,10 +27,10 @@ use crate::{
     },
 };
 
-/// A bound for a hang.
+/// Timeout for a command that hangs.
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Runs a test with a fleet in a testbed. It is skipped where there can be none.
+/// Runs a test with a fleet in a testbed. Skips it if this machine does not support testbeds.
 pub fn in_a_testbed(
     name: &'static str,
     limit: Duration,
@@ -42,13 +42,13 @@ pub fn in_a_testbed(
     });
 }
 
-/// Runs a command of `weir` that asks the admin port of a node; returns what it printed.
+/// Runs a `weir` command against the admin port of a node, and returns its output.
 pub fn ask(fleet: &Fleet, node: usize, words: &[&str]) -> Result<String> {
     let words = [words, &["--node", &fleet.node(node).admin]].concat();
     fleet.weir(node, &words, COMMAND_LIMIT)
 }
 
-/// Incompressible bytes that follow from a seed.
+/// Returns incompressible bytes that depend only on the seed.
 pub fn sample(seed: u64, len: usize) -> Bytes {
     random::bytes(seed, len).into()
 }
@@ -59,14 +59,15 @@ pub fn refused(fleet: &Fleet, node: usize, words: &[&str], why: &str) -> Result<
     fleet.weir_refused(node, &words, why, COMMAND_LIMIT)
 }
 
-/// The JSON documents that a command prints, one a line.
+/// Returns the JSON documents that a command prints, one per line.
 pub fn documents(fleet: &Fleet, words: &[&str]) -> Result<Vec<Value>> {
     let printed = ask(fleet, 0, &[words, &["--json"]].concat())?;
     let lines = printed.lines().filter(|line| line.starts_with('{'));
     Ok(lines.map(serde_json::from_str).collect::<Result<_, _>>()?)
 }
 
-/// The exit status and the JSON document of a report, which may span lines and follow notes.
+/// Returns the exit status and the JSON document of a report, which may span lines and follow
+/// notes.
 pub fn report(fleet: &Fleet, node: usize, words: &[&str]) -> Result<(ExitStatus, Value)> {
     let words = [words, &["--json", "--node", &fleet.node(node).admin]].concat();
     let (status, printed) = fleet.begin_weir(node, &words)?.end(COMMAND_LIMIT)?;
@@ -80,12 +81,12 @@ pub fn report(fleet: &Fleet, node: usize, words: &[&str]) -> Result<(ExitStatus,
     Ok((status, document.with_context(problem)?))
 }
 
-/// Gives the cluster these access rules beside its tokens.
+/// Replaces the cluster's access rules, and keeps its tokens.
 pub fn set_rules(fleet: &Fleet, rules: &str) -> Result<()> {
     let admin = ["--node", &fleet.node(0).admin];
     let printed = fleet.weir(0, &[&["access"], &admin[..]].concat(), COMMAND_LIMIT)?;
     let document = printed.find("# revision").map(|start| &printed[start..]);
-    let document = document.context("a document has its revision")?;
+    let document = document.context("the access document has no revision")?;
     let tokens = document.split("[[rule]]").next().unwrap_or_default();
     let file = fleet.node(0).dir.join("access.toml");
     fs::write(&file, format!("{tokens}\n{rules}"))?;
@@ -104,7 +105,8 @@ pub fn write_rules_with_token(trial: &Trial, name: &str) -> Result<String> {
     write_file(trial, "access.toml", &rules)
 }
 
-/// The HTTP statuses of writing and then reading one value with a token.
+/// Writes and then reads one value with a token, and returns both HTTP statuses. Any 2xx status is
+/// returned as 200.
 pub fn put_and_get(fleet: &Fleet, token: &str) -> Result<[u16; 2]> {
     let status = |method: &str| -> Result<u16> {
         let mut stream = TcpStream::connect(fleet.node(0).client.trim_start_matches("http://"))?;
@@ -126,7 +128,7 @@ pub fn put_and_get(fleet: &Fleet, token: &str) -> Result<[u16; 2]> {
     Ok([status("PUT")?, status("GET")?])
 }
 
-/// A cluster of one node, with or without TLS for clients.
+/// Returns the options for a single node, with or without TLS for clients.
 pub fn one_node(tls: bool) -> Options {
     Options {
         nodes: 1,
@@ -135,7 +137,7 @@ pub fn one_node(tls: bool) -> Options {
     }
 }
 
-/// The node's server for BuildStream, with the credentials of a client.
+/// Returns BuildStream remotes for the first node over TLS, with optional client credentials.
 pub fn tls_remotes(fleet: &Fleet, own: Option<Credentials>) -> Remotes {
     let auth = Auth {
         server_ca: fleet.certificate("ca.pem"),
@@ -150,7 +152,7 @@ pub fn tls_remotes(fleet: &Fleet, own: Option<Credentials>) -> Remotes {
     }
 }
 
-/// Connects by TLS, trusting this CA alone.
+/// Connects over TLS, and trusts only this CA.
 pub async fn tls_client(url: &str, ca: &Path) -> Result<ByteStreamClient<Channel>> {
     let ca = Certificate::from_pem(fs::read(ca)?);
     let tls = ClientTlsConfig::new().ca_certificate(ca);
@@ -179,7 +181,7 @@ pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// `true` if a file below a directory contains these bytes.
+/// Returns `true` if a file below `directory` contains these bytes.
 pub fn is_on_disk(directory: &Path, secret: &[u8]) -> Result<bool> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
@@ -197,7 +199,7 @@ pub fn is_on_disk(directory: &Path, secret: &[u8]) -> Result<bool> {
     Ok(false)
 }
 
-/// `true` if `secret`, which is not empty, occurs in `bytes`.
+/// Returns `true` if `secret`, which must not be empty, occurs in `bytes`.
 pub fn contains(bytes: &[u8], secret: &[u8]) -> bool {
     (0..bytes.len()).any(|at| bytes[at] == secret[0] && bytes[at..].starts_with(secret))
 }

@@ -1,4 +1,4 @@
-//! Tools that trials need of the machine, and the error where one is missing.
+//! Locates the system tools that trials need, and reports missing ones.
 
 use std::{
     env,
@@ -7,8 +7,8 @@ use std::{
     path::PathBuf,
 };
 
-/// A tool or a right that this machine lacks for a trial. As the error of a trial, also with
-/// context, it skips the test.
+/// A tool or privilege that a trial needs and this machine does not have. If a trial fails with
+/// this error, even with added context, the test is skipped.
 #[derive(Clone, Debug)]
 pub struct Missing(pub String);
 
@@ -20,14 +20,14 @@ impl Display for Missing {
 
 impl Error for Missing {}
 
-/// The path of a program. Where it is missing the error names its Debian package.
+/// Returns the path of a program. If it is missing, the error names its Debian package.
 pub fn require(program: &str, package: &str) -> Result<PathBuf, Missing> {
     let missing = || Missing(format!("{program} is missing: apt-get install {package}"));
     find(program).ok_or_else(missing)
 }
 
-/// The path of a program, if it is installed. System folders that a plain user's `PATH` may
-/// lack are searched as well.
+/// Returns the path of a program, if it is installed. Also searches the system directories that an
+/// unprivileged user's `PATH` may omit.
 pub(crate) fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)

@@ -26,15 +26,15 @@ use crate::harness::{process::sweep, skip::skip, slots, tools::Missing};
 /// Lines of each log that a failed trial shows.
 const TAIL_LINES: usize = 25;
 
-/// Depth below the trial's directory down to which logs are looked for: cluster
-/// directory, node directory, its own log folder.
+/// How deep to search the trial's directory for logs. This covers a cluster directory, a node
+/// directory and the node's log directory.
 const LOG_DEPTH: usize = 4;
 
-/// Time in which the body may notice that the watchdog killed its processes; then its
-/// thread is given up.
+/// How long the body may take to notice that the watchdog killed its processes. After that, its
+/// thread is abandoned.
 const GRACE: Duration = Duration::from_secs(20);
 
-/// A running trial. Clones are handles of the same one.
+/// A running trial. Clones refer to the same trial.
 #[derive(Clone)]
 pub struct Trial {
     shared: Arc<Shared>,
@@ -48,21 +48,19 @@ struct Shared {
     last: Mutex<(String, Instant)>,
     /// Process groups that this trial started and has not yet reaped.
     groups: Mutex<BTreeSet<i32>>,
-    /// The directory stays whatever comes of it.
+    /// Whether to keep the directory even if the trial succeeds.
     keeps: AtomicBool,
 }
 
 impl Trial {
-    /// Runs `body` under a watchdog, in a directory of its own.
+    /// Runs `body` under a watchdog, in its own directory.
     ///
-    /// Only a few trials run concurrently (`WEIR_TEST_CLUSTERS`). The wait for a turn does not count
-    /// towards `limit`.
+    /// Only a few trials run concurrently (`WEIR_TEST_CLUSTERS`). The wait for a slot does not
+    /// count towards `limit`.
     ///
-    /// Panics, as a test does, when the body returns an error, panics, or has
-    /// not ended within `limit`. In each of these cases every process group
-    /// of the trial is killed, the tails of its logs are printed, and its
-    /// directory is kept; otherwise the directory is removed. An error that says
-    /// what is [`Missing`] skips the test.
+    /// Panics if the body returns an error, panics, or does not finish within `limit`. In those
+    /// cases it kills the trial's process groups, prints the tails of its logs, and keeps its
+    /// directory. Otherwise it removes the directory. A [`Missing`] error skips the test.
     pub fn run<F>(name: &'static str, limit: Duration, body: F)
     where
         F: FnOnce(&Trial) -> Result<()> + Send + 'static,
@@ -87,7 +85,7 @@ impl Trial {
     {
         if let Err((error, kept)) = Trial::attempt(name, limit, body) {
             if error.is::<Missing>() {
-                // There is nothing in it but what an installer said.
+                // The directory holds nothing but an installer's output.
                 let _ = fs::remove_dir_all(kept);
                 return skip(&format!("{error:#}"));
             }
@@ -111,12 +109,15 @@ impl Trial {
         let dir = tempfile::Builder::new()
             .prefix(&format!("weir-{name}-"))
             .tempdir()
-            .expect("a temporary directory can be made");
+            .expect("a temporary directory can be created");
         let trial = Trial {
             shared: Arc::new(Shared {
                 name,
-                // As the processes themselves will name it.
-                dir: dir.path().canonicalize().expect("it was made a moment ago"),
+                // Use the canonical path, as the child processes do.
+                dir: dir
+                    .path()
+                    .canonicalize()
+                    .expect("the directory was just created"),
                 start: Instant::now(),
                 last: Mutex::new(("start".into(), Instant::now())),
                 groups: Mutex::default(),
@@ -148,7 +149,7 @@ impl Trial {
             .name(self.shared.name.into())
             .spawn(move || {
                 let result = panic::catch_unwind(panic::AssertUnwindSafe(|| body(&inner)));
-                // The watchdog may have given up on us: then nobody listens.
+                // The receiver is gone if the watchdog has abandoned this thread.
                 let _ = done.send(result);
             })?;
         let ended = match outcome.recv_timeout(limit) {
@@ -162,7 +163,7 @@ impl Trial {
                 };
                 let waited = since.elapsed().as_secs();
                 return Err(anyhow!(
-                    "hung: not done after {} s, the last {waited} s of them in \"{step}\"{after}",
+                    "hung: timed out after {} s, with the last {waited} s spent in \"{step}\"{after}",
                     limit.as_secs()
                 ));
             }
@@ -177,28 +178,28 @@ impl Trial {
         })
     }
 
-    /// Prints a progress line, past the test runner's capture: whoever waits
-    /// for a long test sees where it is.
+    /// Prints a progress line. It bypasses the test runner's output capture, so that a long test
+    /// shows its progress.
     pub fn step(&self, what: impl Display) {
         let text = what.to_string();
         let at = self.shared.start.elapsed().as_secs_f32();
-        // A closed stderr is no reason to fail a test.
+        // A closed stderr must not fail the test.
         let _ = writeln!(io::stderr(), "[{at:6.1}s] {}: {text}", self.shared.name);
         *self.shared.last.lock() = (text, Instant::now());
     }
 
-    /// Keeps the directory, also when the trial succeeds.
+    /// Keeps the directory even if the trial succeeds.
     pub fn keep(&self) {
         self.shared.keeps.store(true, Ordering::Relaxed);
     }
 
-    /// The trial's own directory.
+    /// Returns the trial's directory.
     pub fn dir(&self) -> &Path {
         &self.shared.dir
     }
 
-    /// The trial kills this process group when it ends, until
-    /// [`release`](Self::release) is called.
+    /// Registers a process group to kill when the trial ends, unless it is
+    /// [`release`](Self::release)d first.
     pub(crate) fn adopt(&self, group: Pid) {
         self.shared
             .groups
@@ -206,7 +207,7 @@ impl Trial {
             .insert(group.as_raw_nonzero().get());
     }
 
-    /// The process group is reaped: its number may be somebody else's soon.
+    /// Unregisters a process group that has been reaped, since its ID may be reused.
     pub(crate) fn release(&self, group: Pid) {
         self.shared
             .groups
@@ -214,13 +215,12 @@ impl Trial {
             .remove(&group.as_raw_nonzero().get());
     }
 
-    /// Kills every process group of the trial, and whatever else runs with
-    /// the trial's directory on its command line: nodes are in groups of
-    /// their own.
+    /// Kills every process group of the trial. Also kills any process with the trial's directory on
+    /// its command line, because nodes have their own groups.
     fn kill_all(&self) {
         for raw in self.shared.groups.lock().iter() {
             if let Some(group) = Pid::from_raw(*raw) {
-                // Fails only when the whole group is gone already.
+                // This fails only if the whole group has already exited.
                 let _ = kill_process_group(group, Signal::KILL);
             }
         }
@@ -237,7 +237,7 @@ impl Trial {
     }
 }
 
-/// The last `lines` lines of a file, as far as they can be read.
+/// Returns the last `lines` lines of a file, or nothing if it cannot be read.
 pub fn tail(file: &Path, lines: usize) -> String {
     let bytes = fs::read(file).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
@@ -245,8 +245,8 @@ pub fn tail(file: &Path, lines: usize) -> String {
     all[all.len().saturating_sub(lines)..].join("\n")
 }
 
-/// Files named `*.log` below `dir`. Machines' folders are left out: what a
-/// client said stands in the error itself.
+/// Returns the `*.log` files below `dir`. Skips `machines` directories, because the error already
+/// includes a client's output.
 fn logs_below(dir: &Path, depth: usize) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -320,10 +320,13 @@ mod tests {
         let body = |is_exclusive: bool| {
             move |_: &Trial| {
                 let before = RUNNING.fetch_add(1, Ordering::SeqCst);
-                // Time for the others to start, if they could.
+                // Give the other trials a chance to start.
                 thread::sleep(Duration::from_millis(50));
                 let after = RUNNING.fetch_sub(1, Ordering::SeqCst) - 1;
-                anyhow::ensure!(!is_exclusive || before + after == 0, "another one ran");
+                anyhow::ensure!(
+                    !is_exclusive || before + after == 0,
+                    "another trial ran concurrently"
+                );
                 Ok(())
             }
         };
@@ -336,7 +339,7 @@ mod tests {
         });
     }
 
-    /// Runs itself in a process of its own, with and without `CI`.
+    /// Runs itself in a child process, with and without `CI`.
     #[test]
     fn a_trial_without_its_tools_is_skipped_and_named_and_in_ci_it_fails() {
         const CHILD: &str = "WEIR_TRIAL_CHILD";
@@ -357,10 +360,10 @@ mod tests {
             assert!(said.contains("running 1 test"), "{said}");
             output.status.success()
         };
-        assert!(run(None), "it is no failure");
+        assert!(run(None), "a skipped test must pass");
         let named = format!("harness::trial::tests::{NAME}: the rig: no luck at all\n");
         assert_eq!(fs::read_to_string(&list).unwrap(), named);
-        assert!(!run(Some("true")), "CI has every tool");
+        assert!(!run(Some("true")), "a skipped test must fail in CI");
     }
 
     #[test]

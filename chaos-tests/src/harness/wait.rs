@@ -1,5 +1,5 @@
-//! Bounded waiting for conditions that no handle can be awaited on: files and
-//! ports of other processes.
+//! Polls with a timeout for conditions that cannot be awaited, such as the files and ports of other
+//! processes.
 
 use std::{
     fmt::Display,
@@ -9,8 +9,8 @@ use std::{
 
 use anyhow::{Result, anyhow, bail};
 
-/// Shortest interval of the probes: short against everything that is waited for here, long
-/// enough that a probe that starts no process costs next to nothing.
+/// Minimum pause between probes. It is short compared with the waits, and long enough that a probe
+/// that starts no process costs almost nothing.
 const REST: Duration = Duration::from_millis(20);
 
 /// The pause after a slow probe is this many times its duration, up to [`MAX_REST`]. Otherwise a
@@ -18,10 +18,10 @@ const REST: Duration = Duration::from_millis(20);
 const REST_FACTOR: u32 = 4;
 const MAX_REST: Duration = Duration::from_millis(200);
 
-/// Probes until `probe` gives a value, and returns it.
+/// Calls `probe` until it returns a value.
 ///
-/// An error of the probe ends the wait at once: it means that the condition
-/// cannot come true any more. When `limit` has passed, the error names `what`.
+/// An error from the probe ends the wait immediately, because it means that the condition can no
+/// longer be met. After `limit`, fails with an error that names `what`.
 pub fn until<T>(
     what: impl Display,
     limit: Duration,
@@ -34,14 +34,14 @@ pub fn until<T>(
             return Ok(value);
         }
         if start.elapsed() >= limit {
-            bail!("waited {} s in vain for {what}", limit.as_secs());
+            bail!("timed out after {} s waiting for {what}", limit.as_secs());
         }
         thread::sleep((probed.elapsed() * REST_FACTOR).clamp(REST, MAX_REST));
     }
 }
 
-/// Repeats `attempt` until it succeeds. When `limit` has passed, the error names `what` and has
-/// the last failure.
+/// Retries `attempt` until it succeeds. After `limit`, fails with an error that names `what` and
+/// includes the last failure.
 pub fn eventually<T>(
     what: impl Display,
     limit: Duration,

@@ -11,13 +11,13 @@ use weir_proto::cluster::RefFilter;
 use super::{Fault, Target};
 use crate::harness::fleet::Fleet;
 
-/// Time for one round of calls; a node that blocks on its log never responds.
+/// Timeout for one round of calls. A node that blocks on its log never responds.
 const ROUND_LIMIT: Duration = Duration::from_millis(500);
 
-/// Rounds of calls. One thread may get all calls of a round.
+/// Number of rounds of calls. One is not enough, because a single thread may get all its calls.
 const ROUNDS: usize = 3;
 
-/// The pipe of standard error is full, and the node has lines to log; healed by reading again.
+/// Fills the node's standard error pipe, and makes the node log. Healed by reading the pipe again.
 pub(super) struct BlockedStderr {
     rng: SmallRng,
     victims: Vec<usize>,
@@ -41,7 +41,7 @@ impl Fault for BlockedStderr {
         self.victims.push(victim);
         node.log_pipe()?.block()?;
         for _ in 0..ROUNDS {
-            // Whether the node still responds is for the checks to find out.
+            // The checks decide whether the node still responds.
             let _ = cause_log_lines(fleet, victim);
         }
         Ok(())
@@ -59,8 +59,8 @@ impl Fault for BlockedStderr {
     }
 }
 
-/// Has a node log more lines than it has worker threads: it logs each request to remove refs,
-/// also if no ref matches.
+/// Makes a node log more lines than it has worker threads. A node logs each request to remove refs,
+/// even if no ref matches.
 fn cause_log_lines(fleet: &Fleet, number: usize) -> Result<()> {
     let lines = 2 * thread::available_parallelism()?.get();
     let nothing = RefFilter {

@@ -5,15 +5,14 @@ use anyhow::Result;
 use super::Fault;
 use crate::harness::fleet::Fleet;
 
-/// A node joins, and leaves in good order when it is healed: drained, removed,
-/// its disk erased. The same machine is used every time, under a new identity.
+/// Adds a node. Healing drains the node, removes it and erases its disk. The same machine is reused
+/// each time, with a new identity.
 #[derive(Default)]
 pub(super) struct Churn {
     guest: Option<usize>,
 }
 
 impl Churn {
-    /// A guest that has not joined yet.
     pub(super) fn new() -> Churn {
         Churn::default()
     }

@@ -9,15 +9,15 @@ use serde_json::json;
 use super::{Fault, Target, refusal::OLDER_COPY};
 use crate::harness::{fleet::Fleet, wait::until};
 
-/// Time until the original has learnt of its clone and has exited.
+/// Timeout for the original to detect its clone and exit.
 const EXIT_LIMIT: Duration = Duration::from_secs(30);
 
 /// Part of the message with which the original exits.
 const SUPERSEDED: &str = "was started elsewhere";
 
-/// One of the two has to exit with a message: the original, or the clone if the original has
-/// written to its log since the copy. Healed by moving the volume of the one that is left to the
-/// original's machine.
+/// One of the two nodes must exit with a message: the original, or the clone if the original has
+/// written to its log since the copy. Healed by moving the survivor's volume to the original's
+/// machine.
 pub(super) struct Cloned {
     rng: SmallRng,
     target: Target,
@@ -41,7 +41,7 @@ impl Fault for Cloned {
         let clone = fleet.clone_node(original)?;
         self.victims = vec![original, clone];
         fleet.start_node(clone)?;
-        // If both go on, clients use both, and healing reports it.
+        // If both keep running, clients use both, and `heal` reports the failure.
         let _ = until("one of two copies to exit", EXIT_LIMIT, || {
             Ok((fleet.has_ended(original)? || fleet.has_ended(clone)?).then_some(()))
         });
@@ -71,7 +71,7 @@ impl Fault for Cloned {
         fleet.restore_volume(original, &file)?;
         fs::remove_file(file)?;
         fleet.start_node(original)?;
-        let exit = exit.context("the original went on beside its clone")?;
+        let exit = exit.context("the original kept running alongside its clone")?;
         ensure!(exit.is_failure_with(SUPERSEDED), "the original: {exit}");
         Ok(())
     }

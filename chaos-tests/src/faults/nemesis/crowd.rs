@@ -20,29 +20,28 @@ use crate::{
     },
 };
 
-/// Uploads that begin in the same moment, each of a blob of its own. All copies of
-/// them have room on the volumes of any scenario.
+/// Number of concurrent uploads, each of a distinct blob. All their replicas fit on the volumes of
+/// every scenario.
 const UPLOADS: u32 = 1_000;
 const BLOB_BYTES: u64 = 64 << 10;
 
-/// Connections that they share, as if so many machines built.
+/// Number of connections that the uploads share. Each simulates one build machine.
 const CONNECTIONS: usize = 60;
 
 /// Timeout of the clients.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Event: clients of a crowd were not served.
+/// The event that is logged when some of the uploads fail.
 pub const TURNED_AWAY: &str = "turned clients away";
 
-/// Uploads to all members at once. Every one has to be answered well, within the
-/// time that clients wait, and to be found afterwards; healed when they are done.
+/// Uploads to all members concurrently. Every upload must succeed within the client timeout, and
+/// its blob must be found afterwards. Healing waits for the uploads to finish.
 pub(super) struct Crowd {
     seed: u64,
     uploads: Option<JoinHandle<Result<()>>>,
 }
 
 impl Crowd {
-    /// One whose blobs follow from the seed.
     pub(super) fn new(seed: u64) -> Crowd {
         Crowd {
             seed,
@@ -57,7 +56,7 @@ impl Fault for Crowd {
         let urls: Vec<String> = members.map(|n| fleet.node(n).client.clone()).collect();
         let detail = json!({"uploads": UPLOADS, "bytes": BLOB_BYTES});
         fleet.events().enter("crowd", detail);
-        // A thread is where the one is that starts it.
+        // A new thread inherits the network namespace of its parent.
         let inside = fleet.enter()?;
         let seed = self.seed;
         let uploads = runtime::spawn("crowd", move || upload_at_once(seed, urls));
@@ -86,7 +85,7 @@ impl Fault for Crowd {
     }
 }
 
-/// Uploads the blobs of one crowd to these nodes, and insists that all are taken and found.
+/// Uploads the blobs of one crowd to these nodes. Fails unless all are accepted and then found.
 pub async fn upload_at_once(seed: u64, urls: Vec<String>) -> Result<()> {
     let connections = (0..CONNECTIONS).map(|number| {
         let at = number % urls.len();

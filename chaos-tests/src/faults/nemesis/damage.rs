@@ -1,5 +1,4 @@
-//! Faults `damage-…`: files of Raft and of applied state are damaged while a node does
-//! not run.
+//! Faults `damage-…`: Raft files or the applied state are corrupted while a node is stopped.
 
 use std::{
     fs,
@@ -15,17 +14,17 @@ use serde_json::json;
 use super::{Fault, Target};
 use crate::{faults::rig::Volume, harness::fleet::Fleet};
 
-/// Time within which a node that can start has done so.
+/// Timeout for the damaged node to start.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
-/// Time for which a node has to serve until it counts as recovered: it may learn only
-/// later what it lacks, and end then.
+/// How long a node must serve before it counts as recovered. It may detect missing data only after
+/// it has started, and exit then.
 const CALM: Duration = Duration::from_secs(3);
 
-/// Time for making a snapshot, where a node is about to make one at all.
+/// How long to wait for the node to write a snapshot.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(20);
 
-/// Distance of the inverted bytes in applied state.
+/// Distance between the inverted bytes in the applied state.
 const STATE_STEP: usize = 61;
 
 /// Pause between two checks.
@@ -34,16 +33,14 @@ const REST: Duration = Duration::from_millis(100);
 /// Part of a data directory that is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
-    /// Votes and entries of Raft: bytes inverted in the middle of what was
-    /// written.
+    /// Raft votes and entries. A byte in the middle of the written data is inverted.
     Journal,
-    /// The end of the same: rubbish behind the last record or over its last
-    /// bytes, as of a torn write. The latter loses what was promised, and must
-    /// be noticed.
+    /// The end of the Raft log. Garbage is written after the last record or over its last bytes, as
+    /// by a torn write. The second case loses acknowledged data, which the node must detect.
     Tail,
-    /// The newest snapshot; none is damaged where there is none after a while.
+    /// The newest snapshot. Nothing is damaged if no snapshot appears in time.
     Snapshot,
-    /// Applied state, which can be made anew.
+    /// The applied state, which can be rebuilt.
     State,
 }
 
@@ -57,9 +54,8 @@ impl Part {
     }
 }
 
-/// A killed node starts with a damaged file. It may serve, where nothing is
-/// lost by it, or refuse to and say why; healed by a new node in its place if
-/// it refuses.
+/// Kills a node, and restarts it with a damaged file. The node may serve if that loses nothing, or
+/// else exit with the reason. A node that does not serve is replaced during healing.
 pub(super) struct Damage {
     rng: SmallRng,
     part: Part,
@@ -69,7 +65,6 @@ pub(super) struct Damage {
 }
 
 impl Damage {
-    /// One whose victim and place follow from the seed.
     pub(super) fn new(seed: u64, part: Part) -> Damage {
         Damage {
             rng: SmallRng::seed_from_u64(seed),
@@ -79,7 +74,7 @@ impl Damage {
         }
     }
 
-    /// Waits until there is something to damage.
+    /// Waits for a snapshot, if that is the part to damage.
     fn wait_found(&self, volume: &Volume) -> Result<()> {
         if self.part != Part::Snapshot {
             return Ok(());
@@ -102,7 +97,7 @@ impl Damage {
         files.retain(|(path, length)| {
             let fits = match self.part {
                 Part::Journal | Part::Tail => true,
-                // What a kill left half done is of no use to anybody.
+                // Skip partial snapshots that the kill left behind, since the node never uses them.
                 Part::Snapshot => path.extension().is_some_and(|end| end == "snapshot"),
                 Part::State => path.file_name().is_some_and(|name| name == "db"),
             };
@@ -111,7 +106,7 @@ impl Damage {
         let Some((path, _)) = files.last() else {
             return Ok(None);
         };
-        // Files may be longer than what was written to them.
+        // A file may be longer than the data that was written to it.
         let bytes = fs::read(volume.outside().join(path))?;
         let used = bytes.iter().rposition(|byte| *byte != 0);
         let used = used.map_or(0, |last| last as u64 + 1);

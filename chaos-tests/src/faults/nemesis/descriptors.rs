@@ -13,20 +13,20 @@ use crate::{
     workloads::client::BlockingClient,
 };
 
-/// Free descriptors, in turn. With none an operation fails at its first file, with one or two
-/// after it has done a part of its work.
+/// Numbers of free descriptors to cycle through. With none, an operation fails at its first file.
+/// With one or two, it fails partway through.
 const SPARE: [usize; 3] = [1, 0, 2];
 
-/// Blobs that are uploaded at the start: together they fill a segment of a test fleet.
+/// Number of blobs to upload at the start. Together they fill one segment in a test fleet.
 const BLOBS: usize = 20;
 const BLOB_BYTES: usize = 240 << 10;
 
-/// Keeps the limit of open files just above what a node has open; healed by restoring the
-/// limit, without a restart.
+/// Keeps a node's open file limit just above its current usage. Healed by restoring the limit,
+/// without a restart.
 pub(super) struct NoDescriptors {
     rng: SmallRng,
     victims: Vec<usize>,
-    /// The limited process, and its limit before.
+    /// The limited process, and its previous limit.
     limited: Option<(Pid, Rlimit)>,
     ticks: usize,
 }
@@ -41,7 +41,7 @@ impl NoDescriptors {
         }
     }
 
-    /// The limited process, unless the victim has been stopped since.
+    /// Returns the limited process, unless the victim has been stopped since.
     fn process(&self, fleet: &mut Fleet) -> Result<Option<(Pid, Rlimit)>> {
         let Some((&victim, limited)) = self.victims.first().zip(self.limited) else {
             return Ok(None);
@@ -103,8 +103,8 @@ fn pid(fleet: &Fleet, number: usize) -> Option<Pid> {
     Pid::from_raw(fleet.node(number).pid()?.try_into().ok()?)
 }
 
-/// Sets the soft limit so that `spare` descriptors are free; returns the limit before. The limit
-/// bounds the numbers of descriptors, not their count.
+/// Sets the soft limit so that `spare` descriptors are free, and returns the previous limit. The
+/// limit applies to descriptor numbers, not to the count of open descriptors.
 fn leave_spare(pid: Pid, spare: usize) -> Result<Rlimit> {
     let entries = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()))?.flatten();
     let open: BTreeSet<u64> = entries

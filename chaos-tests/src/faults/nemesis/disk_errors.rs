@@ -1,4 +1,4 @@
-//! Faults `…-errors`: a disk gives EIO while the file system above it lives.
+//! Faults `…-errors`: a disk returns EIO under a mounted file system.
 
 use std::{
     fs,
@@ -24,27 +24,24 @@ use crate::{
     workloads::load::content::Digest,
 };
 
-/// Files that cannot be read.
+/// Number of files to make unreadable.
 const FILES: usize = 3;
 
-/// Log message of a node that takes its volume out of use.
+/// The message that a node logs when it stops using its volume.
 const FENCED: &str = "volume fenced";
 
-/// Time until a node meets the error: it reads all its copies meanwhile, or writes
-/// because it has work.
+/// Timeout for a node to hit the error, by reading all its replicas or by writing under load.
 const MET_LIMIT: Duration = Duration::from_secs(120);
 
-/// Time for retries while the answer is "not now".
+/// How long to retry requests that fail with a transient error.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A disk gives EIO.
+/// Makes a disk return EIO.
 ///
-/// - Reads fail in a few places, where blobs are: the node reads all its
-///   copies, and has others made of those that it cannot read. Healed by
-///   lifting it, without a restart.
-/// - Writes or syncs fail, and what they were to make durable is lost: the
-///   volume is out of use until the node starts on one that is mended, also
-///   when the disk is a good one again before.
+/// - Reads fail in a few ranges that hold blobs. The node scrubs its replicas, and has the
+///   unreadable ones replaced. Healed by removing the failure, without a restart.
+/// - Writes or syncs fail, and their data is lost. The volume stays fenced until the node restarts
+///   on a repaired volume, even if the disk recovers earlier.
 pub(super) struct DiskErrors {
     rng: SmallRng,
     access: Access,
@@ -55,16 +52,15 @@ struct Hit {
     victim: usize,
     /// Files that cannot be read.
     files: Vec<PathBuf>,
-    /// Number of refused accesses before the fault.
+    /// Number of failed accesses before the fault.
     before: u64,
-    /// Number of such log messages before the fault.
+    /// Number of [`FENCED`] log messages before the fault.
     fenced: usize,
-    /// `true` if the disk works again in the middle of the fault.
+    /// Whether the disk recovers halfway through the fault.
     passes: bool,
 }
 
 impl DiskErrors {
-    /// One whose victim and places follow from the seed.
     pub(super) fn new(seed: u64, access: Access) -> DiskErrors {
         DiskErrors {
             rng: SmallRng::seed_from_u64(seed),
@@ -73,7 +69,7 @@ impl DiskErrors {
         }
     }
 
-    /// Chooses a few files with blobs, and finds their places on the disk.
+    /// Chooses a few blob files, and returns them with read failures for their ranges on the disk.
     fn places(&mut self, volume: &Volume) -> Result<(Vec<PathBuf>, Vec<Failure>)> {
         let mut files = Vec::new();
         for dir in BLOBS {
@@ -89,8 +85,8 @@ impl DiskErrors {
             if volume.has_shrunk(&path, length) {
                 continue;
             }
-            // A segment grows into zeros that were written ahead. An append reads those blocks, so
-            // that it would fail too, and fence the volume.
+            // A segment grows into preallocated zeros. Exclude those blocks: an append reads them,
+            // so it would fail too and fence the volume.
             let used = bytes?.iter().rposition(|byte| *byte != 0).unwrap_or(0);
             let mut rest = (used - used % BLOCK_BYTES) as u64;
             let mut places = places?;
@@ -173,8 +169,8 @@ impl Fault for DiskErrors {
 }
 
 impl DiskErrors {
-    /// Insists that the volume was fenced by the first error and by no other; a read
-    /// error fences none.
+    /// Fails unless write or sync errors fenced the volume exactly once. Read errors must not fence
+    /// it.
     fn insist_fenced_once(&self, fleet: &Fleet, hit: &Hit) -> Result<()> {
         let node = fleet.node(hit.victim);
         let times = fenced(node)? - hit.fenced;
@@ -194,14 +190,15 @@ impl DiskErrors {
         };
         let volume = fleet.node(*victim).volume()?;
         for file in files {
-            // It may be evicted or set aside by now.
+            // The file may have been evicted or quarantined.
             let _ = volume.uncache(file);
         }
         Ok(())
     }
 }
 
-/// Blobs of these files that the cluster calls present, whatever becomes of one node.
+/// Returns the blobs in these files that the cluster reports as present. They must survive the
+/// failure of one node.
 fn promised(fleet: &Fleet, victim: usize, files: &[PathBuf]) -> Result<Vec<Digest>> {
     let names = files.iter().filter_map(|file| {
         let (hash, size) = file.file_name()?.to_str()?.split_once('-')?;
@@ -216,7 +213,7 @@ fn promised(fleet: &Fleet, victim: usize, files: &[PathBuf]) -> Result<Vec<Diges
     invariants::present(&fleet.node(other).client, &names)
 }
 
-/// Insists that the victim serves the blobs that its own disk cannot read.
+/// Fails unless the victim serves the blobs that its own disk cannot read.
 fn read_elsewhere(fleet: &Fleet, victim: usize, names: &[Digest]) -> Result<()> {
     let depth = durable::Depth {
         seed: 0,
@@ -231,17 +228,17 @@ fn read_elsewhere(fleet: &Fleet, victim: usize, names: &[Digest]) -> Result<()> 
     Ok(())
 }
 
-/// Number of log lines by which a node fenced its volume.
+/// Returns how many times a node has logged that it fenced its volume.
 fn fenced(node: &Node) -> Result<usize> {
     let log = fs::read(node.log())?;
     Ok(String::from_utf8_lossy(&log).matches(FENCED).count())
 }
 
-/// Waits until the node has met the fault, which shows nothing otherwise.
+/// Waits until a disk access of the node has failed. Otherwise the fault would test nothing.
 fn wait_met(fleet: &Fleet, hit: &Hit) -> Result<()> {
     let node = fleet.node(hit.victim);
     let volume = node.volume()?;
-    let met = until("an error of the disk to be met", MET_LIMIT, || {
+    let met = until("a disk access to fail", MET_LIMIT, || {
         let refused = volume.told()?.refused - hit.before;
         Ok((refused > 0).then_some(refused))
     });
@@ -249,6 +246,10 @@ fn wait_met(fleet: &Fleet, hit: &Hit) -> Result<()> {
     let detail = json!({"node": node.name, "refused": refused});
     fleet.events().enter("met", detail);
     let is_served = fleet.serves(hit.victim)?;
-    ensure!(is_served, "{} does not serve beside a bad disk", node.name);
+    ensure!(
+        is_served,
+        "{} does not serve while its disk fails",
+        node.name
+    );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Faults `disk-full` and `inodes-full`: a volume without space.
+//! Faults `disk-full` and `inodes-full`: a volume runs out of free space or inodes.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::harness::{
     wait::until,
 };
 
-/// Time within which a node uses its volume again, once there is space.
+/// Timeout for a node to use its volume again after space is freed.
 const ALONE_LIMIT: Duration = Duration::from_secs(20);
 
-/// Something else takes all space of a volume, or all its inodes; healed by
-/// giving it back, without a restart: a node must notice by itself.
+/// Uses up the free space or the inodes of a volume. Healed by freeing them, without a restart: the
+/// node must recover by itself.
 pub(super) struct DiskFull {
     rng: SmallRng,
     inodes: bool,
@@ -24,7 +24,7 @@ pub(super) struct DiskFull {
 }
 
 impl DiskFull {
-    /// All bytes but a few, which follow from the seed.
+    /// Creates a fault that uses up the free space, except for a small random amount.
     pub(super) fn bytes(seed: u64) -> DiskFull {
         DiskFull {
             rng: SmallRng::seed_from_u64(seed),
@@ -33,7 +33,7 @@ impl DiskFull {
         }
     }
 
-    /// All inodes.
+    /// Creates a fault that uses up the inodes.
     pub(super) fn inodes(seed: u64) -> DiskFull {
         DiskFull {
             inodes: true,
@@ -46,7 +46,7 @@ impl Fault for DiskFull {
     fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
         let victim = Target::Any.pick_one(fleet, &mut self.rng)?;
         self.victim = Some(victim);
-        // None at all, or so little that it is gone within a moment.
+        // Leave no space, or so little that the node fills it immediately.
         let spare = [0, 1 << 20][self.rng.random_range(0..2)];
         let spare = (!self.inodes).then_some(spare);
         fleet.fill(victim, spare)
@@ -61,7 +61,7 @@ impl Fault for DiskFull {
             return Ok(());
         };
         fleet.relieve(victim)?;
-        // Healing the other faults of the step may need it for a quorum.
+        // Healing the other faults of the step may need this node for a quorum.
         fleet.revive(victim)
     }
 
@@ -80,7 +80,7 @@ impl Fault for DiskFull {
                 let detail = json!({"node": fleet.node(victim).name, "fault": if self.inodes { "inodes-full" } else { "disk-full" }});
                 fleet.events().enter(NOT_ALONE, detail);
             }
-            // What a node does when it cannot write may be to end.
+            // A node is allowed to exit when it cannot write.
             if alone.is_err() || fleet.has_ended(victim)? {
                 fleet.kill(victim);
                 fleet.start_node(victim)?;

@@ -1,4 +1,4 @@
-//! Faults `unreachable…`: a node cannot be called by its peers, while its own calls leave.
+//! Faults `unreachable…`: peers cannot connect to a node, but its outgoing connections work.
 
 use anyhow::Result;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -7,11 +7,11 @@ use serde_json::json;
 use super::{Fault, Target};
 use crate::harness::{fleet::Fleet, tools::require};
 
-/// What a firewall does with a packet: the caller fails at once, or waits in vain.
+/// The iptables verdicts. The caller either fails immediately or times out.
 const VERDICTS: [&str; 2] = ["REJECT --reject-with tcp-reset", "DROP"];
 
-/// A firewall rule in front of the peer port, in the victim's own namespace. Unlike a cut
-/// direction of the switch, it leaves the connections that the victim opens intact.
+/// A firewall rule for the peer port, in the victim's namespace. Unlike a one-way cut in the
+/// switch, it does not affect the connections that the victim opens.
 pub(super) struct Firewall {
     rng: SmallRng,
     target: Target,

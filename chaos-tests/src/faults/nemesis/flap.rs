@@ -1,4 +1,4 @@
-//! Fault `flap`: a node that is paused every other moment.
+//! Fault `flap`: a node is paused and resumed repeatedly.
 
 use anyhow::Result;
 use rand::{SeedableRng, rngs::SmallRng};
@@ -6,7 +6,7 @@ use rand::{SeedableRng, rngs::SmallRng};
 use super::{Fault, Target};
 use crate::harness::fleet::Fleet;
 
-/// SIGSTOP and SIGCONT in turn, about once a second; healed by the latter.
+/// Alternates SIGSTOP and SIGCONT, with a period of about a second. Healed by SIGCONT.
 pub(super) struct Flap {
     rng: SmallRng,
     target: Target,
@@ -15,7 +15,6 @@ pub(super) struct Flap {
 }
 
 impl Flap {
-    /// One whose victims follow from the seed.
     pub(super) fn new(seed: u64, target: Target) -> Flap {
         Flap {
             rng: SmallRng::seed_from_u64(seed),
@@ -35,7 +34,7 @@ impl Fault for Flap {
     fn tick(&mut self, fleet: &mut Fleet, _passed: f64) -> Result<()> {
         self.is_away = !self.is_away;
         for number in &self.victims {
-            // Another fault may have ended it.
+            // Another fault may have killed the node.
             match fleet.node(*number).pid() {
                 Some(_) if self.is_away => fleet.pause(*number)?,
                 _ => fleet.resume(*number)?,

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{Fault, Target};
 use crate::{faults::rig::volume::Frozen, harness::fleet::Fleet};
 
-/// The file system of a running node is frozen; healed by thawing it, without a restart.
+/// Freezes the file system of a running node. Healed by thawing it, without a restart.
 pub(super) struct FrozenDisk {
     rng: SmallRng,
     target: Target,

@@ -9,9 +9,9 @@ use crate::{
     harness::fleet::Fleet,
 };
 
-/// A partition between some machines and the others, while clients reach both; then the
-/// disks of the former are lost. Whatever they alone had is gone: they must not have
-/// promised any of it. Healed by new nodes in their place.
+/// Partitions some nodes from the others while clients reach both sides, and then destroys their
+/// disks. Data that only those nodes held is lost, so they must not have acknowledged any of it.
+/// Healed by replacing them.
 pub(super) struct LostAlone {
     rng: SmallRng,
     target: Target,
@@ -20,7 +20,6 @@ pub(super) struct LostAlone {
 }
 
 impl LostAlone {
-    /// One whose victims follow from the seed.
     pub(super) fn new(seed: u64, target: Target) -> LostAlone {
         LostAlone {
             rng: SmallRng::seed_from_u64(seed),
@@ -39,7 +38,7 @@ impl Fault for LostAlone {
     }
 
     fn heal(&mut self, fleet: &mut Fleet) -> Result<()> {
-        // Gone before anybody hears them again.
+        // Kill the victims before the partition heals, so that no peer hears from them again.
         for number in &self.victims {
             fleet.kill(*number);
         }
@@ -53,7 +52,7 @@ impl Fault for LostAlone {
     }
 }
 
-/// Cuts the links between these and the other members; clients reach all.
+/// Cuts the links between `apart` and the other members. Clients still reach every node.
 pub(super) fn cut_off(fleet: &Fleet, apart: &[usize]) -> Result<Layer> {
     let mut others = fleet.members();
     others.retain(|number| !apart.contains(number));

@@ -1,20 +1,19 @@
-//! Fault injection: the faults, and the scripts that order them.
+//! The named faults, and the scripts that schedule them.
 //!
 //! ```text
-//!  Script ── seed → steps; each is one or more faults and how long they last
-//!    └── Fault ── inject → ticks → heal; victims follow from the seed
-//!          └── Fleet, Testbed, Volume ── do it, and enter it in the EventLog
+//!  Script ── steps generated from a seed, each with one or more faults and a duration
+//!    └── Fault ── inject → ticks → heal; the seed selects the victims
+//!          └── Fleet, Testbed, Volume ── apply the fault, and record it in the EventLog
 //! ```
 //!
-//! Promised: the same script on the same fleet orders the same faults; [`Fault::heal`]
-//! undoes a fault, also after an injection that failed half way; after a step is healed
-//! every member serves again, and lost copies have been made up for.
+//! Guarantees: the same script on the same fleet injects the same faults. [`Fault::heal`] undoes a
+//! fault, even if its injection failed partway. After a step is healed, every member serves again,
+//! and lost replicas have been restored.
 //!
-//! Not promised: that the same script meets the same instant of the work. A
-//! leader is whoever leads then; processes take their own time.
+//! Timing is not reproducible: a fault may hit a different point of the workload, and a different
+//! node may be the leader.
 //!
-//! Files have the names of their faults. The simplest faults are in the table of
-//! `node_fault`.
+//! Each file is named after its fault. The simplest faults are in the table in `node_fault`.
 
 mod blocked_stderr;
 mod churn;
@@ -84,29 +83,29 @@ pub use self::{
 };
 use crate::{faults::rig::faultdisk::Access, harness::fleet::Fleet};
 
-/// Event: a node had to be started again that should have come back by itself.
+/// The event that is logged when a node did not recover by itself and had to be restarted.
 pub const NOT_ALONE: &str = "did not come back by itself";
 
-/// Event: a node was taken for a member that is none, or not any more.
+/// The event that is logged when the cluster accepts a node that is not, or is no longer, a member.
 pub const BELIEVED: &str = "was believed";
 
-/// A fault: something that happens to a fleet and ends again.
+/// A fault that can be injected into a fleet and healed.
 pub trait Fault: Send {
     /// Chooses victims and begins the fault.
     fn inject(&mut self, fleet: &mut Fleet) -> Result<()>;
 
-    /// Advances the fault; called about twice a second while it lasts, with the share
-    /// of the time that has passed.
+    /// Advances the fault. It is called about twice a second, with the elapsed fraction of the
+    /// step.
     fn tick(&mut self, _fleet: &mut Fleet, _passed: f64) -> Result<()> {
         Ok(())
     }
 
-    /// The victims, while it lasts; none where it hits no member in particular.
+    /// Returns the current victims, or none if the fault targets no particular member.
     fn victims(&self) -> &[usize] {
         &[]
     }
 
-    /// Ends the fault, as far as it began. Nodes are started again, not waited for.
+    /// Undoes as much of the fault as was injected. Restarts nodes, but does not wait for them.
     fn heal(&mut self, fleet: &mut Fleet) -> Result<()>;
 
     /// Checks the recovery of the victims, once the other faults of the step are healed too.
@@ -115,10 +114,10 @@ pub trait Fault: Send {
     }
 }
 
-/// Requirements of a fault to a fleet, the least first.
+/// What a fault requires of a fleet, from least to most demanding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Needs {
-    /// Processes alone.
+    /// Only processes.
     Processes,
     /// Networks and volumes.
     Testbed,
@@ -126,27 +125,25 @@ pub enum Needs {
     HostNames,
     /// A testbed in which nodes log to pipes.
     PipedLogs,
-    /// Volumes on disks that fail as ordered.
+    /// Volumes on disks that fail on command.
     Disks,
-    /// Wall clocks that step.
+    /// Wall clocks that can be stepped.
     Clocks,
 }
 
 /// An entry of the table of faults.
 pub struct Kind {
-    /// Its name in scripts and records.
+    /// The name in scripts and event logs.
     pub name: &'static str,
-    /// Its requirements.
     pub needs: Needs,
-    /// `true` if copies are lost by it: the next may have to wait until others were
-    /// made.
+    /// Whether the fault loses replicas. If so, the next fault may have to wait for repair.
     pub loses_copies: bool,
-    /// Makes a fault whose choices follow from a seed.
+    /// Creates the fault with a seed for its random choices.
     pub make: fn(seed: u64) -> Box<dyn Fault>,
 }
 
 impl Kind {
-    /// `true` if a fleet has all that it needs.
+    /// Returns `true` if the fleet meets the requirements of this fault.
     pub fn fits(&self, fleet: &Fleet) -> bool {
         match self.needs {
             Needs::Processes => true,
@@ -159,10 +156,10 @@ impl Kind {
     }
 }
 
-/// The fault of this name.
+/// Returns the fault with this name.
 pub fn find(name: &str) -> Result<&'static Kind> {
     let found = KINDS.iter().find(|kind| kind.name == name);
-    found.with_context(|| format!("no fault is called {name:?}"))
+    found.with_context(|| format!("unknown fault {name:?}"))
 }
 
 const fn passing(name: &'static str, needs: Needs, make: fn(seed: u64) -> Box<dyn Fault>) -> Kind {

@@ -18,20 +18,19 @@ use crate::{
 /// Kind of network fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
-    /// Packets take 5 to 100 ms, and up to half as much more.
+    /// Packets are delayed by 5 to 100 ms, plus up to 50% jitter.
     Delay,
-    /// 1, 10 or 30 % are lost.
+    /// 1%, 10% or 30% of packets are lost.
     Loss,
-    /// 1 or 25 % arrive twice.
+    /// 1% or 25% of packets arrive twice.
     Duplicate,
-    /// A quarter is overtaken by others.
+    /// A quarter of the packets are reordered.
     Reorder,
-    /// One node has 1 or 10 Mbit/s in each direction.
+    /// One node is limited to 1 or 10 Mbit/s in each direction.
     Rate,
 }
 
-/// The same trouble on every wire, those of clients included; healed by
-/// lifting it.
+/// Applies the same fault to every link, including those of clients. Healed by removing it.
 pub(super) struct Network {
     rng: SmallRng,
     trouble: Trouble,
@@ -39,7 +38,6 @@ pub(super) struct Network {
 }
 
 impl Network {
-    /// One whose figures follow from the seed.
     pub(super) fn new(seed: u64, trouble: Trouble) -> Network {
         Network {
             rng: SmallRng::seed_from_u64(seed),

@@ -1,4 +1,4 @@
-//! Table of the faults that do one thing to each victim, and another to heal it.
+//! Faults that need only one action on each victim to inject, and one to heal.
 
 use anyhow::Result;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -6,21 +6,21 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use super::{Fault, Target, refusal::insist_refused};
 use crate::{faults::rig::faultdisk::Slow, harness::fleet::Fleet};
 
-/// Milliseconds that a slow disk takes for a flush.
+/// Range of a slow disk's sync latency, in milliseconds.
 const SLOW_SYNC_MS: std::ops::Range<u64> = 10..300;
 
 /// Steps of wall clocks in seconds: ten minutes and a day, in either direction.
 const CLOCK_STEPS: [i64; 4] = [-86_400, -600, 600, 86_400];
 
-/// A row of the table: how a fault begins and ends at one node.
+/// The actions that inject and heal a fault on one node.
 pub(super) struct Actions {
-    /// Begins it at one victim; random choices are drawn from the last argument.
+    /// Injects the fault into one victim.
     inject: fn(&mut Fleet, usize, &mut SmallRng) -> Result<()>,
-    /// Ends it there.
+    /// Heals one victim.
     heal: fn(&mut Fleet, usize) -> Result<()>,
 }
 
-/// `kill -9`; healed by a start on the same data.
+/// Kills a node with SIGKILL. Healed by restarting it on the same data.
 pub(super) const KILL: Actions = Actions {
     inject: |fleet, victim, _| {
         fleet.kill(victim);
@@ -29,33 +29,33 @@ pub(super) const KILL: Actions = Actions {
     heal: Fleet::revive,
 };
 
-/// SIGTERM; healed by a start.
+/// Stops a node with SIGTERM. Healed by restarting it.
 pub(super) const STOP: Actions = Actions {
     inject: |fleet, victim, _| fleet.shut_down(victim),
     heal: Fleet::revive,
 };
 
-/// SIGSTOP, healed by SIGCONT; connections stay.
+/// Pauses a node with SIGSTOP, which leaves its connections open. Healed by SIGCONT.
 pub(super) const PAUSE: Actions = Actions {
     inject: |fleet, victim, _| fleet.pause(victim),
     heal: Fleet::resume,
 };
 
-/// A volume turns read-only with files open, as after an error of the disk;
-/// healed by a new mount and a start.
+/// Makes a volume read-only while files are open, as a disk error does. Healed by remounting the
+/// volume and restarting the node.
 pub(super) const READ_ONLY: Actions = Actions {
     inject: |fleet, victim, _| fleet.read_only(victim),
     heal: remount,
 };
 
-/// A volume is taken away under a running node, which must not begin anew on
-/// the empty folder below; healed by a mount and a start.
+/// Unmounts the volume of a running node, which must not initialize the empty mount point. Healed
+/// by mounting the volume and restarting the node.
 pub(super) const VANISH: Actions = Actions {
     inject: |fleet, victim, _| fleet.vanish(victim),
     heal: remount,
 };
 
-/// The disk of a node is slow to flush; healed by lifting that, without a restart.
+/// Slows the syncs of a node's disk. Healed by removing the delay, without a restart.
 pub(super) const SLOW_DISK: Actions = Actions {
     inject: |fleet, victim, rng| {
         let slow = Slow {
@@ -68,7 +68,7 @@ pub(super) const SLOW_DISK: Actions = Actions {
     heal: Fleet::lift_disk,
 };
 
-/// A wall clock steps; healed by a step back.
+/// Steps a node's wall clock. Healed by stepping it back.
 pub(super) const CLOCK: Actions = Actions {
     inject: |fleet, victim, rng| {
         fleet.step_clock(victim, CLOCK_STEPS[rng.random_range(0..CLOCK_STEPS.len())])
@@ -76,15 +76,15 @@ pub(super) const CLOCK: Actions = Actions {
     heal: |fleet, victim| fleet.step_clock(victim, 0),
 };
 
-/// The disk is lost; healed by a new one under the same name, which takes the
-/// place of the old node.
+/// Erases a node's disk. Healed by joining a new node under the same name, which replaces the old
+/// one.
 pub(super) const REPLACE: Actions = Actions {
     inject: |fleet, victim, _| {
         fleet.kill(victim);
         fleet.erase(victim)
     },
     heal: |fleet, victim| {
-        // What began to be made there is no node.
+        // Discard anything that was created on the erased disk, since it is not a valid node.
         fleet.kill(victim);
         fleet.erase(victim)?;
         fleet.join(victim)?;
@@ -92,13 +92,13 @@ pub(super) const REPLACE: Actions = Actions {
     },
 };
 
-/// A node is removed as dead, and comes back with all it had: it must be refused
-/// and raise no term. Healed by a new node under the same name.
+/// Removes a node as dead, and restarts it with all its data. The cluster must reject it, and the
+/// Raft term must not increase. Healed by joining a new node under the same name.
 pub(super) const REMOVED_RETURNS: Actions = Actions {
     inject: |fleet, victim, _| {
         fleet.kill(victim);
         fleet.remove_dead(victim)?;
-        // It may end by itself at once, and should say why.
+        // The node may exit immediately, and should log the reason.
         fleet.start_node(victim)
     },
     heal: |fleet, victim| {
@@ -112,7 +112,7 @@ fn remount(fleet: &mut Fleet, victim: usize) -> Result<()> {
     fleet.start_node(victim)
 }
 
-/// A running fault of the table.
+/// A fault that is defined by [`Actions`].
 pub(super) struct NodeFault {
     rng: SmallRng,
     target: Target,
@@ -121,7 +121,6 @@ pub(super) struct NodeFault {
 }
 
 impl NodeFault {
-    /// One whose victims and choices follow from the seed.
     pub(super) fn new(seed: u64, target: Target, actions: &'static Actions) -> NodeFault {
         NodeFault {
             rng: SmallRng::seed_from_u64(seed),

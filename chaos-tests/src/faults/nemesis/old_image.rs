@@ -8,12 +8,12 @@ use rand::{SeedableRng, rngs::SmallRng};
 use super::{Fault, Target, refusal::insist_refused};
 use crate::harness::{fleet::Fleet, wait::until};
 
-/// Time until a node has started and the cluster has recorded that.
+/// Timeout for a node to start, and for the cluster to record the start.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// A copy of a volume is taken at first; half way through the node starts
-/// on that copy, as from a backup, and has forgotten what it promised since.
-/// It must be noticed, not believed. Healed by a new node in its place.
+/// Copies a volume, and restarts the node on that copy halfway through the step, as if from a
+/// backup. The node has then forgotten what it acknowledged since the copy, so the cluster must
+/// reject it. Healed by replacing the node.
 pub(super) struct OldImage {
     rng: SmallRng,
     victim: Option<usize>,
@@ -21,7 +21,6 @@ pub(super) struct OldImage {
 }
 
 impl OldImage {
-    /// One whose victim follows from the seed.
     pub(super) fn new(seed: u64) -> OldImage {
         OldImage {
             rng: SmallRng::seed_from_u64(seed),
@@ -40,7 +39,7 @@ impl Fault for OldImage {
         self.copy = Some(copy);
         let starts = fleet.node(victim).accepted_starts()?;
         fleet.start_node(victim)?;
-        // Until then the node takes no part in Raft, and the copy is as good as the volume.
+        // Until then the node takes no part in Raft, so the copy is not outdated.
         until("the cluster to record the start", START_LIMIT, || {
             Ok((fleet.node(victim).accepted_starts()? > starts).then_some(()))
         })
@@ -53,7 +52,7 @@ impl Fault for OldImage {
         if let (Some(victim), Some(copy)) = (self.victim, self.copy.take()) {
             fleet.restore_volume(victim, &copy)?;
             std::fs::remove_file(copy)?;
-            // It may end by itself at once, and should say why.
+            // The node may exit immediately, and should log the reason.
             fleet.start_node(victim)?;
         }
         Ok(())
@@ -63,7 +62,7 @@ impl Fault for OldImage {
         let Some(victim) = self.victim.take() else {
             return Ok(());
         };
-        // Else it still runs on what it has.
+        // If the copy was never restored, the node still runs on its current data.
         if self.copy.is_none() {
             insist_refused(fleet, victim, "old-image")?;
         }

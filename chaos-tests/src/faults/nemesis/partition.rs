@@ -16,34 +16,33 @@ use crate::{
 /// Shape of a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
-    /// No packets between these and the others, in either direction.
+    /// No packets pass between the victims and the other members, in either direction.
     Isolate(Target),
-    /// A split into two parts, one of them a majority where the number is odd.
+    /// Two groups, one of which is a majority if the number of members is odd.
     Halves,
-    /// These receive nothing, and all receive from them.
+    /// The victims receive nothing, but their own packets arrive.
     Deaf(Target),
-    /// These send nothing, and receive from all.
+    /// The victims' packets are dropped, but they receive from all members.
     Mute(Target),
-    /// A ring: each reaches its neighbours, which are just a majority, and a different
-    /// one for each. Of less than five nodes a majority is all: nothing is cut.
+    /// Each node reaches only its neighbours on a ring, so each sees a different majority. With
+    /// fewer than five nodes, nothing is cut.
     Ring,
-    /// Two parts and one node that reaches both.
+    /// Two groups, and one node that reaches both.
     Bridge,
-    /// No packets between clients and these; members reach each other.
+    /// No packets pass between clients and the victims. Members still reach each other.
     Clients(Target),
 }
 
-/// A partition of the members; healed by lifting it.
+/// Partitions the members. Healed by restoring the links.
 pub(super) struct Partition {
     rng: SmallRng,
     shape: Shape,
-    /// The members that are cut off, where it is about some.
+    /// The members that are cut off, if the shape has a target.
     apart: Vec<usize>,
     layer: Option<Layer>,
 }
 
 impl Partition {
-    /// One whose sides follow from the seed.
     pub(super) fn new(seed: u64, shape: Shape) -> Partition {
         Partition {
             rng: SmallRng::seed_from_u64(seed),
@@ -66,7 +65,7 @@ impl Partition {
                 Sides { apart, others }
             }
             Shape::Bridge => {
-                // The last is the bridge, and on no side.
+                // The last node is the bridge, and belongs to neither side.
                 others.pop();
                 let apart = others.split_off(others.len() / 2);
                 Sides { apart, others }
@@ -101,8 +100,8 @@ impl Fault for Partition {
         match self.shape {
             Shape::Deaf(_) => cuts.retain(|(_, to)| apart.contains(to)),
             Shape::Mute(_) => cuts.retain(|(from, _)| apart.contains(from)),
-            // Every other time clients are on the larger side only; else they
-            // still reach those who are cut off, and may be told old news.
+            // Half of the time, clients reach only the larger side. Otherwise they also reach the
+            // isolated nodes, which may return stale data.
             Shape::Isolate(_) | Shape::Halves if self.rng.random_bool(0.5) => {
                 cuts.extend(between(&apart, &[CLIENTS]));
             }
@@ -129,13 +128,13 @@ impl Fault for Partition {
     }
 }
 
-/// All directed pairs between two groups.
+/// Returns all directed pairs between two groups.
 pub(super) fn between(one: &[usize], two: &[usize]) -> Vec<Pair> {
     let pairs = one.iter().flat_map(|a| two.iter().map(|b| (*a, *b)));
     pairs.flat_map(|(a, b)| both(a, b)).collect()
 }
 
-/// All pairs that are further apart on the ring than a majority needs.
+/// Returns the pairs that are farther apart on the ring than a majority requires.
 fn ring(namespaces: &[usize]) -> Vec<Pair> {
     let count = namespaces.len();
     // A majority is the node itself and half of the others.

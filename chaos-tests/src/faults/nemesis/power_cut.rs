@@ -1,5 +1,4 @@
-//! Faults `power-cut…` and `torn-cut…`: machines lose what they had not synced, or a
-//! part of it.
+//! Faults `power-cut…` and `torn-cut…`: machines lose all or some of their unsynced writes.
 
 use std::time::Duration;
 
@@ -12,14 +11,14 @@ use crate::{
     harness::{fleet::Fleet, wait::until},
 };
 
-/// Time until a disk holds unsynced writes; a node that is idle writes now and then.
+/// How long to wait for unsynced writes. Even an idle node writes occasionally.
 const UNSYNCED_LIMIT: Duration = Duration::from_secs(3);
 
-/// Duration of flushes before a torn cut: the longer, the more it finds.
+/// Sync latency before a torn cut. Slower syncs leave more unsynced writes to tear.
 const SYNC_MS: std::ops::Range<u64> = 30..60;
 
-/// A power cut of volume and process in one instant; healed by a start, one
-/// node after the other.
+/// Stops the volume and the process at the same instant. Healed by restarting the nodes one at a
+/// time.
 pub(super) struct PowerCut {
     rng: SmallRng,
     target: Target,
@@ -28,8 +27,7 @@ pub(super) struct PowerCut {
 }
 
 impl PowerCut {
-    /// One whose victims follow from the seed, and that leaves nothing that
-    /// was not synced.
+    /// Creates a power cut that loses all unsynced writes.
     pub(super) fn new(seed: u64, target: Target) -> PowerCut {
         PowerCut {
             rng: SmallRng::seed_from_u64(seed),
@@ -39,8 +37,7 @@ impl PowerCut {
         }
     }
 
-    /// One that leaves a part of the writes that were not synced, or of their
-    /// blocks.
+    /// Creates a power cut that keeps a random subset of the unsynced writes, or of their blocks.
     pub(super) fn torn(seed: u64, target: Target) -> PowerCut {
         PowerCut {
             is_torn: true,
@@ -65,7 +62,7 @@ impl Fault for PowerCut {
             fleet.slow_disk(*number, slow)?;
         }
         let volume = fleet.node(self.victims[0]).volume()?;
-        // Fine without: then there is nothing to lose just now.
+        // A timeout only means that there are no unsynced writes to lose.
         let _ = until("writes that are not synced", UNSYNCED_LIMIT, || {
             Ok((volume.told()?.unsynced_bytes > 0).then_some(()))
         });

@@ -12,26 +12,26 @@ use crate::{
     workloads::client::BlockingClient,
 };
 
-/// Time until a ref is found again after all nodes have been started.
+/// Timeout for a ref to be found again after all nodes have started.
 const FETCH_LIMIT: Duration = Duration::from_secs(60);
 
 /// The state of the other nodes when the victim starts again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Others {
-    /// All run.
+    /// All other nodes are running.
     Running,
-    /// Only a minority runs, which has missed the last push. With the victim's vote it could
+    /// Only a minority is running, and it has missed the last push. With the victim's vote it could
     /// elect a leader, and the push would be lost.
     Behind,
 }
 
-/// The victim is never the only voter, which cannot recover. Healed by starting the nodes that
-/// are stopped: the victim has to catch up by itself.
+/// The victim is never the only voter, which cannot recover. Healed by starting the stopped nodes.
+/// The victim must catch up by itself.
 pub(super) struct RaftDeleted {
     rng: SmallRng,
     others: Others,
     victims: Vec<usize>,
-    /// The last push that the victim had.
+    /// The URI of the last ref that was pushed through the victim.
     pushed: Option<String>,
 }
 

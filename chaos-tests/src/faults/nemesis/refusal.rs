@@ -1,4 +1,4 @@
-//! Check that a node is refused by the others, and ends.
+//! Checks that the cluster rejects a node, and that the node exits.
 
 use std::time::Duration;
 
@@ -8,16 +8,15 @@ use serde_json::json;
 use super::BELIEVED;
 use crate::harness::{fleet::Fleet, wait::until};
 
-/// Part of the message with which a node exits that the others know to be outdated.
+/// Part of the message with which a node exits when its peers report that its data is outdated.
 pub(super) const OLDER_COPY: &str = "older copy";
 
-/// Time until a node has asked the others, is refused and has ended.
+/// Timeout for a node to contact its peers, be rejected and exit.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
 
-/// Waits until a node that must not take part has ended by itself, and enters
-/// [`BELIEVED`] if it does not.
+/// Waits for a node that must be rejected to exit by itself. Logs [`BELIEVED`] if it does not.
 pub(super) fn insist_refused(fleet: &mut Fleet, number: usize, fault: &str) -> Result<()> {
-    let refused = until("a node to be refused", REFUSAL_LIMIT, || {
+    let refused = until("a node to be rejected", REFUSAL_LIMIT, || {
         Ok(fleet.has_ended(number)?.then_some(()))
     });
     if refused.is_err() {

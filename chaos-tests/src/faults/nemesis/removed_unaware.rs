@@ -1,5 +1,4 @@
-//! Fault `removed-unaware`: a node is removed while it is cut off, and then hears the
-//! others again.
+//! Fault `removed-unaware`: a node is removed while it is partitioned, and then reconnects.
 
 use anyhow::Result;
 use rand::{SeedableRng, rngs::SmallRng};
@@ -7,8 +6,8 @@ use rand::{SeedableRng, rngs::SmallRng};
 use super::{Fault, Target, lost_alone::cut_off, refusal::insist_refused};
 use crate::{faults::rig::switch::Layer, harness::fleet::Fleet};
 
-/// A node is cut off and removed as dead, and then hears the others again: it
-/// must be told, and end. Healed by a new node under the same name.
+/// Isolates a node, and removes it as dead. When the partition heals, the node must learn of its
+/// removal and exit. Healed by joining a new node under the same name.
 pub(super) struct RemovedUnaware {
     rng: SmallRng,
     victim: Option<usize>,
@@ -16,7 +15,6 @@ pub(super) struct RemovedUnaware {
 }
 
 impl RemovedUnaware {
-    /// One whose victim follows from the seed.
     pub(super) fn new(seed: u64) -> RemovedUnaware {
         RemovedUnaware {
             rng: SmallRng::seed_from_u64(seed),

@@ -8,21 +8,22 @@ use rand::{SeedableRng, rngs::SmallRng};
 use super::{Fault, refusal::OLDER_COPY, target::shuffled};
 use crate::harness::fleet::Fleet;
 
-/// Idle time before the last snapshot, in which its node writes what it has applied to disk.
+/// Idle time before the last snapshot, so that its node can flush the applied state to disk.
 const IDLE: Duration = Duration::from_millis(1_500);
 
 /// The order in which the restored nodes start.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartOrder {
-    /// That of the snapshots: the node that knows most is not there for the first election.
+    /// The order of the snapshots, so the most up-to-date node misses the first election.
     NewestLast,
-    /// Drawn.
+    /// A random order.
     Any,
 }
 
-/// Snapshots are taken one after the other, with changes between them, and restored. A majority
-/// starts and commits other changes at the same log positions; then the rest starts. Changes
-/// after the first snapshot may be lost. Healed by replacing nodes that exit as older copies.
+/// Snapshots the volumes one at a time, with changes in between, and restores them. A majority
+/// starts and commits different changes at the same log positions, and then the other nodes start.
+/// Changes after the first snapshot may be lost. Healed by replacing the nodes that exit as
+/// outdated.
 pub(super) struct Restored {
     rng: SmallRng,
     order: StartOrder,
@@ -77,13 +78,13 @@ impl Fault for Restored {
             fleet.start_node(number)?;
         }
         for _ in &order {
-            // The last of them is a voter.
+            // The last node in `first` is a voter.
             fleet.change_state(first[first.len() - 1])?;
         }
         for &number in &late {
             fleet.start_node(number)?;
         }
-        // Those with the most to lose come first.
+        // List first the nodes with the most to lose.
         self.victims = order.into_iter().rev().collect();
         Ok(())
     }

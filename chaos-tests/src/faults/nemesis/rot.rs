@@ -11,19 +11,17 @@ use crate::harness::fleet::Fleet;
 /// Directories of blobs in a volume.
 pub(super) const BLOBS: [&str; 2] = ["data/blobs/segments", "data/blobs/files"];
 
-/// Places that rot in one step, and bytes of each at most.
+/// Number of ranges that are corrupted in one step, and the maximum length of each.
 const PLACES: usize = 4;
 const BYTES_MAX: usize = 64;
 
-/// Bytes of stored blobs are inverted under a running node. There is nothing
-/// to heal: the node finds them when they are read or scrubbed, and repair
-/// makes new copies.
+/// Inverts bytes of stored blobs while the node runs. There is nothing to heal: a read or a scrub
+/// detects the corruption, and repair replaces the replicas.
 pub(super) struct Rot {
     rng: SmallRng,
 }
 
 impl Rot {
-    /// One whose places follow from the seed.
     pub(super) fn new(seed: u64) -> Rot {
         Rot {
             rng: SmallRng::seed_from_u64(seed),

@@ -1,4 +1,4 @@
-//! Fault scripts: steps that follow from a seed, and their execution.
+//! Generates fault scripts from a seed, and runs them.
 
 use std::{
     fmt, thread,
@@ -13,7 +13,7 @@ use serde_json::json;
 use super::{Fault, Kind, find};
 use crate::harness::fleet::Fleet;
 
-/// Interval of the ticks of running faults.
+/// Interval between the ticks of active faults.
 const TICK: Duration = Duration::from_millis(500);
 
 /// One fault of a step, with its seed.
@@ -25,29 +25,28 @@ pub struct Order {
     pub seed: u64,
 }
 
-/// Faults that last at the same time.
+/// Faults that are active at the same time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// Injected in this order, but those that lose copies first; healed the
-    /// other way round.
+    /// The faults in injection order, except that those that lose replicas go first. They are
+    /// healed in reverse order.
     pub orders: Vec<Order>,
     /// Duration of the step, in milliseconds.
     pub hold_ms: u64,
 }
 
-/// Steps one after the other. Its JSON, which is printed, can be run again.
+/// A sequence of steps. It is printed as JSON, from which it can be replayed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Script {
-    /// Seed that it was drawn from.
+    /// The seed from which the script was generated.
     pub seed: u64,
-    /// In their order.
     pub steps: Vec<Step>,
 }
 
 impl Script {
-    /// Draws `steps` steps, of up to `at_once` of these faults at a time, that
-    /// last from half of `hold` to the whole. No step has two faults that lose
-    /// copies: together they may lose all.
+    /// Generates `steps` random steps. Each has up to `at_once` of the named faults, and lasts
+    /// between half of `hold` and `hold`. No step has two faults that lose replicas, because
+    /// together they could lose every replica of a blob.
     pub fn draw(
         seed: u64,
         steps: usize,
@@ -55,7 +54,7 @@ impl Script {
         hold: Duration,
         names: &[&str],
     ) -> Result<Script> {
-        ensure!(!names.is_empty() && at_once > 0, "no faults to draw from");
+        ensure!(!names.is_empty() && at_once > 0, "no faults to choose from");
         let kinds = names.iter().map(|name| find(name));
         let kinds: Vec<&Kind> = kinds.collect::<Result<_>>()?;
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -82,7 +81,7 @@ impl Script {
         Ok(Script { seed, steps })
     }
 
-    /// One step of one fault, for a test of just that.
+    /// Returns a script with one step of one fault.
     pub fn just(fault: &str, seed: u64, hold: Duration) -> Script {
         let order = Order {
             fault: fault.into(),
@@ -98,8 +97,8 @@ impl Script {
         }
     }
 
-    /// Runs all steps. After each is healed and the members serve again,
-    /// `check` looks at what the fleet has become; its error ends the run.
+    /// Runs all steps. Calls `check` after each step has healed and the members serve again. An
+    /// error from `check` ends the run.
     pub fn run(
         &self,
         fleet: &mut Fleet,
@@ -108,8 +107,8 @@ impl Script {
         self.run_watched(fleet, |_, _| Ok(()), check)
     }
 
-    /// As [`run`](Self::run); moreover `watch` looks at the fleet while the
-    /// faults of a step last, just before they are healed.
+    /// Like [`run`](Self::run), but also calls `watch` in each step, just before its faults are
+    /// healed.
     pub fn run_watched(
         &self,
         fleet: &mut Fleet,
@@ -139,8 +138,8 @@ impl Step {
             let fault = (kind.make)(order.seed);
             faults.push(Ordered { kind, order, fault });
         }
-        // Those that lose copies change members, which needs a quorum: they
-        // come before the others, and are healed after them.
+        // Faults that lose replicas change the membership, which needs a quorum. They are therefore
+        // injected first and healed last.
         faults.sort_by_key(|one| !one.kind.loses_copies);
         let loses_copies = faults.iter().any(|one| one.kind.loses_copies);
         let mut begun = 0;
@@ -154,7 +153,7 @@ impl Step {
                 let hits = faults.iter().map(Ordered::hit);
                 watch(fleet, &hits.collect::<Vec<_>>())
             });
-        // Whatever happened: what was begun is ended, all of it.
+        // Heal every fault whose injection began, even after an error.
         let mut outcome = held;
         for one in faults[..begun].iter_mut().rev() {
             outcome = outcome.and(one.heal(fleet));
@@ -188,7 +187,7 @@ impl Step {
     }
 }
 
-/// A fault that lasts, and its victims.
+/// An active fault and its victims.
 #[derive(Clone, Copy, Debug)]
 pub struct Hit<'a> {
     /// See [`Kind::name`].

@@ -9,11 +9,11 @@ use serde_json::json;
 use super::{Fault, Target};
 use crate::harness::fleet::Fleet;
 
-/// Delays of a lookup: above the time that a node allows for a connection, and below the five
-/// seconds after which the C library asks again.
+/// Range of lookup delays. They exceed a node's connect timeout, but not the five seconds after
+/// which the C library retries.
 const DELAY_MS: std::ops::Range<usize> = 1_200..3_000;
 
-/// The name server is slow, and a node restarts: it has neither connections nor addresses.
+/// Slows the name server, and restarts a node so that it has no connections or cached addresses.
 pub(super) struct SlowDns {
     rng: SmallRng,
     victims: Vec<usize>,

@@ -1,4 +1,4 @@
-//! Faults `starve-…`: too few open files, or too little processor time.
+//! Faults `starve-…`: a node is short of file descriptors or CPU time.
 
 use std::path::PathBuf;
 
@@ -10,11 +10,11 @@ use serde_json::json;
 use super::{Fault, Target};
 use crate::harness::fleet::Fleet;
 
-/// Divisor of a node's open files, which gives its new limit. It keeps what it has, and
-/// opens something only where one of the first was closed.
+/// The new limit is the node's number of open files divided by this. The node keeps its open files,
+/// and can open another only after it closes a descriptor below the limit.
 const FILES_PART: u64 = 2;
 
-/// Share of one processor.
+/// CPU quota, as a percentage of one core.
 const CPU_PERCENT: u32 = 10;
 
 /// The scarce resource.
@@ -22,11 +22,11 @@ const CPU_PERCENT: u32 = 10;
 pub(super) enum Scarce {
     /// Open files, sockets included.
     Files,
-    /// Time of the processor.
+    /// CPU time.
     Cpu,
 }
 
-/// Limits a running node; healed by lifting the limit.
+/// Limits a resource of a running node. Healed by removing the limit.
 pub(super) struct Starve {
     rng: SmallRng,
     scarce: Scarce,
@@ -40,7 +40,6 @@ enum Limited {
 }
 
 impl Starve {
-    /// One whose victim follows from the seed.
     pub(super) fn new(seed: u64, scarce: Scarce) -> Starve {
         Starve {
             rng: SmallRng::seed_from_u64(seed),
@@ -66,7 +65,7 @@ impl Fault for Starve {
                 let files = fleet.usage(victim)?.files / FILES_PART;
                 let limit = Rlimit {
                     current: Some(files),
-                    // Once lowered, not everybody may raise it again.
+                    // Keep the hard limit, because raising it again needs privileges.
                     maximum: getrlimit(Resource::Nofile).maximum,
                 };
                 let before = prlimit(raw(pid), Resource::Nofile, limit)?;
@@ -80,8 +79,8 @@ impl Fault for Starve {
         match self.limited.take() {
             Some(Limited::Cpu { group }) => fleet.testbed()?.unlimit(&group),
             Some(Limited::Files { pid, before }) => {
-                // Its process may have ended, and its number be used again by
-                // nobody but a node of ours within a step.
+                // The process may have exited, so change the limit only if the PID still belongs to
+                // one of the fleet's nodes.
                 let is_ours = fleet.nodes().iter().any(|node| node.pid() == Some(pid));
                 if is_ours {
                     prlimit(raw(pid), Resource::Nofile, before)?;

@@ -1,4 +1,4 @@
-//! Choice of the victims of a fault.
+//! Selects the victims of a fault.
 
 use std::time::Duration;
 
@@ -7,37 +7,37 @@ use rand::{Rng, rngs::SmallRng, seq::SliceRandom};
 
 use crate::harness::{fleet::Fleet, wait::until};
 
-/// Time for an election.
+/// Timeout for an election.
 const LEADER_LIMIT: Duration = Duration::from_secs(10);
 
-/// Choice among the healthy members.
+/// How victims are selected from the healthy members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
-    /// One, at random.
+    /// One random member.
     Any,
-    /// The leader; if there is none, the first.
+    /// The leader, or the first member if there is no leader.
     Leader,
-    /// One that does not lead, at random.
+    /// One random follower.
     Follower,
-    /// All of a zone, which is drawn at random.
+    /// All members in a random zone.
     Zone,
-    /// The smallest majority of the voters, drawn at random.
+    /// A random minimal majority of the voters.
     Majority,
-    /// All.
+    /// All members.
     All,
 }
 
 impl Target {
-    /// The victims, at least one.
+    /// Returns at least one victim.
     pub(super) fn pick(&self, fleet: &Fleet, rng: &mut SmallRng) -> Result<Vec<usize>> {
         let mut healthy = fleet.healthy();
-        ensure!(!healthy.is_empty(), "nobody is well");
+        ensure!(!healthy.is_empty(), "no member is healthy");
         Ok(match self {
             Target::Any => vec![healthy[rng.random_range(0..healthy.len())]],
             Target::Leader => {
-                // Others may still take one for it that another fault has hit,
-                // and there is none where the quorum went with it.
-                let leader = until("a leader that is well", LEADER_LIMIT, || {
+                // The reported leader may be a victim of another fault, and there is no leader if
+                // that fault broke the quorum.
+                let leader = until("a healthy leader", LEADER_LIMIT, || {
                     let leader = fleet.leader()?;
                     Ok(leader.filter(|number| healthy.contains(number)))
                 });
@@ -46,7 +46,7 @@ impl Target {
             Target::Follower => {
                 let leader = fleet.leader()?;
                 healthy.retain(|number| Some(*number) != leader);
-                ensure!(!healthy.is_empty(), "no follower is well");
+                ensure!(!healthy.is_empty(), "no follower is healthy");
                 vec![healthy[rng.random_range(0..healthy.len())]]
             }
             Target::Zone => {
@@ -64,13 +64,12 @@ impl Target {
         })
     }
 
-    /// One victim.
+    /// Returns one victim.
     pub(super) fn pick_one(&self, fleet: &Fleet, rng: &mut SmallRng) -> Result<usize> {
         Ok(self.pick(fleet, rng)?[0])
     }
 }
 
-/// Shuffles numbers.
 pub(super) fn shuffled(mut numbers: Vec<usize>, rng: &mut SmallRng) -> Vec<usize> {
     numbers.shuffle(rng);
     numbers

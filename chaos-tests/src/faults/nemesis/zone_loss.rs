@@ -1,4 +1,4 @@
-//! Fault `zone-loss`: a zone is lost as a whole and comes back.
+//! Fault `zone-loss`: a whole zone fails and comes back.
 
 use anyhow::Result;
 use rand::{SeedableRng, rngs::SmallRng};
@@ -6,20 +6,17 @@ use rand::{SeedableRng, rngs::SmallRng};
 use super::{Fault, Target};
 use crate::harness::fleet::Fleet;
 
-/// Greatest number of draws for a zone that differs from the last; there may be only
-/// one.
+/// Maximum number of attempts to pick a different zone than last time. There may be only one zone.
 const DRAWS: usize = 32;
 
-/// All nodes of a zone end in one instant: by a power cut where they have
-/// volumes of their own, else by `kill -9`. After a power cut it is another
-/// zone's turn.
+/// Stops all nodes of a zone at the same instant: by a power cut if they have their own volumes,
+/// otherwise by SIGKILL. Avoids the zone of the previous power cut.
 pub(super) struct ZoneLoss {
     rng: SmallRng,
     victims: Vec<usize>,
 }
 
 impl ZoneLoss {
-    /// One whose zone follows from the seed.
     pub(super) fn new(seed: u64) -> ZoneLoss {
         ZoneLoss {
             rng: SmallRng::seed_from_u64(seed),

@@ -14,17 +14,17 @@ use serde_json::{Value, json};
 
 use crate::Trial;
 
-/// Event log of a run, in a file and as progress lines. Clones write to the same file.
+/// Writes the events of a run to a file and as progress lines. Clones share the file.
 #[derive(Clone)]
 pub struct EventLog {
     trial: Trial,
     start: Instant,
-    // Held for one line at a time.
+    // The lock is held for one line at a time.
     file: Arc<Mutex<File>>,
 }
 
 impl EventLog {
-    /// Writes to `file`, which is made anew.
+    /// Creates or truncates `file`, and logs to it.
     pub fn new(trial: &Trial, file: &Path) -> Result<EventLog> {
         let made = File::create(file).with_context(|| format!("cannot make {}", file.display()))?;
         Ok(EventLog {
@@ -34,7 +34,7 @@ impl EventLog {
         })
     }
 
-    /// Logs an event: `what` in a word or two, the rest as an object.
+    /// Logs an event. `what` names it in a word or two, and `detail` holds the rest.
     pub fn enter(&self, what: &str, detail: Value) {
         self.trial.step(format!("{what} {detail}"));
         let wall = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -45,8 +45,7 @@ impl EventLog {
             "detail": detail,
         });
         let mut file = self.file.lock();
-        // A record that cannot be written is no reason to stop the run; what
-        // was printed remains.
+        // A failed write must not stop the run. The event was also printed above.
         let _ = writeln!(file, "{line}");
     }
 }

@@ -1,9 +1,8 @@
-//! The two kernel requests that have no safe wrapper of `ioctl`.
+//! The two `ioctl` requests that have no safe Rust wrapper.
 //!
-//! They are made by `perl`, which every Debian has and which starts in a few
-//! milliseconds: unsafe code is forbidden in this workspace, and two requests
-//! that are made a few times a run are no reason to allow it. Helper and
-//! caller share the open file, so what the helper did to it stays.
+//! They run in `perl`, which every Debian system has and which starts in a few milliseconds. This
+//! workspace forbids unsafe code, and a few requests per run do not justify an exception. `perl`
+//! shares the open file with the caller, so its changes persist.
 
 use std::{
     os::fd::OwnedFd,
@@ -20,14 +19,13 @@ use super::namespace::finish;
 const ATTACH: &str = "my $request = pack('a16 S x22', $ARGV[0], 0x1001);
     ioctl(STDIN, 0x400454ca, $request) or die \"TUNSETIFF: $!\\n\";";
 
-/// The GOINGDOWN request of ext4 and xfs, without a flush of the log: the
-/// file system stops where it is.
+/// The GOINGDOWN request of ext4 and XFS, which stops the file system without flushing its journal.
 const GOING_DOWN: &str = "open(my $root, '<', $ARGV[0]) or die \"$ARGV[0]: $!\\n\";
     my $flags = pack('I', 2);
     ioctl($root, 0x8004587d, $flags) or die \"GOINGDOWN: $!\\n\";";
 
-/// Makes an open `/dev/net/tun` the interface `name`, in the network
-/// namespace in which it was opened.
+/// Attaches an open `/dev/net/tun` to a new interface `name`, in the network namespace in which the
+/// file was opened.
 pub(super) fn attach(tun: OwnedFd, name: &str) -> Result<()> {
     let mut perl = Command::new("perl");
     perl.args(["-e", ATTACH, name]).stdin(Stdio::from(tun));

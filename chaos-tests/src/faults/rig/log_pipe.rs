@@ -1,5 +1,5 @@
-//! A pipe between a process and its log file, as under a container runtime, whose reader can
-//! be stopped.
+//! A pipe between a process and its log file, as under a container runtime. A test can stop the
+//! reader.
 
 use std::{
     fs::File,
@@ -18,7 +18,7 @@ use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
 /// Interval at which the pipe is emptied.
 const POLL: Duration = Duration::from_millis(10);
 
-/// Fills the pipe, and is left out of the log.
+/// The byte that fills the pipe. It is not copied to the log.
 const FILLER: u8 = 0;
 
 /// A named pipe that is copied to a log file until it is dropped.
@@ -28,7 +28,8 @@ pub struct LogPipe {
 }
 
 struct Reader {
-    /// Open for writing too: the pipe outlives its writers, and can be filled from here.
+    /// The pipe is also open for writing, so that it outlives its writers and can be filled from
+    /// here.
     pipe: File,
     log: File,
     is_blocked: bool,
@@ -51,7 +52,7 @@ impl LogPipe {
         Ok(LogPipe { path, reader })
     }
 
-    /// A command that runs `program` with the pipe as its standard error.
+    /// Returns a command that runs `program` with the pipe as its standard error.
     #[must_use]
     pub fn command(&self, program: &Path) -> Command {
         let mut shell = Command::new("sh");
@@ -73,7 +74,7 @@ impl LogPipe {
         }
     }
 
-    /// Reads the pipe again.
+    /// Resumes reading the pipe.
     pub fn unblock(&self) {
         self.reader.lock().is_blocked = false;
     }
@@ -85,7 +86,7 @@ impl Reader {
             return Ok(());
         }
         let mut bytes = Vec::new();
-        // Always ends with `WouldBlock`, and keeps what it has read.
+        // The read always ends with `WouldBlock`, but keeps the bytes that it has read.
         let _ = self.pipe.read_to_end(&mut bytes);
         bytes.retain(|byte| *byte != FILLER);
         self.log.write_all(&bytes)
@@ -95,7 +96,7 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         self.is_blocked = false;
-        // There is nobody to report an error to.
+        // `drop` cannot report an error.
         let _ = self.copy();
     }
 }

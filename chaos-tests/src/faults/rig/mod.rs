@@ -1,28 +1,26 @@
 //! The fault rig: simulated networks, volumes and disks that fail on command. It needs root.
 //!
 //! ```text
-//!  Testbed ── one mount namespace, private to the run; a cleanup process behind it
-//!    ├── Namespace ── a thread with a network of its own: one for each node, one for
+//!  Testbed ── a private mount namespace for the run, with a cleanup process
+//!    ├── Namespace ── a thread with its own network: one for each node, one for
 //!    │                 clients. Processes that it starts share its network
-//!    ├── Switch ── the only wire between namespaces: delay, jitter, loss,
+//!    ├── Switch ── the only link between namespaces: delay, jitter, loss,
 //!    │              duplicates, reordering, rate, cuts, for each direction
-//!    ├── NameServer ── where a fleet asks for it: host names, with slow lookups
+//!    ├── NameServer ── optional: host names, with slow lookups
 //!    └── Volume ── an ext4 file system in a file: power cuts, no space, read-only,
-//!          │        frozen, gone, flipped bytes, put back in an older state
-//!          └── FaultDisk ── where a scenario asks for it, a disk below: torn power
-//!                            cuts, errors by place, delays
+//!          │        frozen, unmounted, flipped bytes, rollback to an older copy
+//!          └── FaultDisk ── optional, below the file system: torn power
+//!                            cuts, errors by byte range, delays
 //! ```
 //!
-//! Promised: nothing of a run is seen outside of it, and nothing is left when
-//! it ends, also when this process is killed: namespaces and mounts have no
-//! name, so the kernel takes them back with their last user; processes of a
-//! namespace are killed with it; files are removed by the reaper.
+//! Guarantees: a run is invisible to the rest of the machine, and leaves nothing behind, even if
+//! this process is killed. Namespaces and mounts are anonymous, so the kernel frees them with their
+//! last user. Processes are killed with their namespace, and the reaper removes the files.
 //!
-//! Needed: root, `/dev/net/tun`, loop devices, `ip`, `mkfs.ext4`, `perl`.
-//! [`available`] names the one that is missing.
+//! The rig needs root, `/dev/net/tun`, loop devices, `ip`, `mkfs.ext4` and `perl`. [`available`]
+//! reports what is missing.
 //!
-//! Not promised: that a cut without a [`faultdisk`] keeps a part of what was not
-//! flushed. It loses all of it.
+//! Without a [`faultdisk`], a power cut loses all unsynced writes, never just some of them.
 
 pub mod event_log;
 pub mod faultdisk;
@@ -45,14 +43,14 @@ pub use switch::{Link, Switch};
 pub use testbed::Testbed;
 pub use volume::{Backing, FileSystem, Volume, VolumeSpec};
 
-/// Checks that this machine can have testbeds; the error says in one line why not.
-/// Tried once in a process, for real.
+/// Checks that this machine supports testbeds, by creating a namespace and a volume. The error is a
+/// one-line reason. The result is cached for the process.
 pub fn available() -> Result<(), String> {
     static FOUND: OnceLock<Result<(), String>> = OnceLock::new();
     FOUND.get_or_init(|| apart(try_it)).clone()
 }
 
-/// Makes an attempt on a thread of its own: the caller keeps its namespaces.
+/// Runs `attempt` on a new thread, so that the caller's namespaces do not change.
 fn apart(attempt: fn() -> Result<(), String>) -> Result<(), String> {
     let made = thread::spawn(attempt).join();
     made.unwrap_or_else(|_| Err("the attempt panicked".into()))

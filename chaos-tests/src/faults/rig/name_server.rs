@@ -30,13 +30,13 @@ const MESSAGE_BYTES: usize = 512;
 /// Type and class of a query for an IPv4 address.
 const A_IN: [u8; 4] = [0, 1, 0, 1];
 
-/// Delayed responses at once; further queries are dropped.
+/// Maximum number of pending responses. Further queries are dropped.
 const PENDING_MAX: usize = 4096;
 
 /// Resolution of the delays.
 const POLL: Duration = Duration::from_millis(20);
 
-/// The host name of the namespace with this number.
+/// Returns the host name of the namespace with this number.
 #[must_use]
 pub fn host_name(namespace: usize) -> String {
     format!("host-{namespace}.weir.test")
@@ -76,7 +76,7 @@ impl NameServer {
         Ok(NameServer(shared))
     }
 
-    /// Gives a name these addresses, which responses list in this order.
+    /// Sets the addresses of a name. Responses list them in this order.
     pub fn set_addresses(&self, name: &str, addresses: Vec<Ipv4Addr>) {
         self.0.names.lock().insert(name.to_owned(), addresses);
     }
@@ -87,7 +87,7 @@ impl NameServer {
         self.0.delay_ms.store(delay_ms, Ordering::Relaxed);
     }
 
-    /// Number of queries that were delayed so far.
+    /// Returns the number of queries that have been delayed so far.
     #[must_use]
     pub fn delayed(&self) -> u64 {
         self.0.delayed.load(Ordering::Relaxed)
@@ -118,7 +118,7 @@ fn serve(socket: &UdpSocket, shared: &Weak<Shared>) {
     }
 }
 
-/// The response to a query: addresses, no record of another type, or NXDOMAIN.
+/// Returns the response to a query: addresses, an empty answer for other record types, or NXDOMAIN.
 fn respond(query: &[u8], names: &Names) -> Option<Vec<u8>> {
     let mut labels = Vec::new();
     let mut at = HEADER_BYTES;

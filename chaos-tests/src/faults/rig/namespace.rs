@@ -1,4 +1,4 @@
-//! Linux namespaces: threads with a network or with mounts of their own.
+//! Threads that run in their own Linux network or mount namespaces.
 
 use std::{
     ffi::OsStr,
@@ -24,29 +24,26 @@ use crate::{
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A thread in namespaces of its own. What is started there inherits them, and
-/// is killed when the thread ends: the kernel counts the thread as parent.
+/// A thread in its own namespaces. Processes that it starts inherit them, and are killed when the
+/// thread ends, because the kernel treats the thread as their parent.
 ///
-/// The namespaces have no names. They go with the last process or open file
-/// in them.
+/// The namespaces are anonymous. The kernel frees them with their last process or open file.
 pub struct Namespace {
     jobs: mpsc::Sender<Job>,
-    /// Its folder in `/proc`.
+    /// The thread's directory in `/proc`.
     task: PathBuf,
 }
 
 impl Namespace {
-    /// A thread that shares all namespaces with the rest of the process.
+    /// Starts a thread that shares all namespaces with the rest of the process.
     pub fn plain() -> Result<Arc<Namespace>> {
         open(|| Ok(()))
     }
 
-    /// A thread with mounts of its own: what it mounts nobody else sees. Its
-    /// `/dev/shm` is empty.
+    /// Starts a thread with a private mount namespace and an empty `/dev/shm`.
     pub fn with_mounts() -> Result<Arc<Namespace>> {
         open(|| {
-            // Gives the thread a working directory of its own as well, without
-            // which the kernel would refuse.
+            // This also unshares the thread's working directory, which the kernel requires.
             unshare(CloneFlags::CLONE_NEWNS)?;
             let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
             mount_change("/", private)?;
@@ -56,8 +53,8 @@ impl Namespace {
         })
     }
 
-    /// A thread with the mounts of this one and a network of its own, in which
-    /// there is only the loopback interface.
+    /// Starts a thread that shares these mounts, in a new network that has only a loopback
+    /// interface.
     pub fn with_network(self: &Arc<Namespace>) -> Result<Arc<Namespace>> {
         // Threads inherit the namespaces of the thread that starts them.
         let namespace = self.run(|| open(|| Ok(unshare(CloneFlags::CLONE_NEWNET)?)))??;
@@ -65,11 +62,11 @@ impl Namespace {
         Ok(namespace)
     }
 
-    /// Runs `job` there and waits for what it returns.
+    /// Runs `job` on the namespace's thread, and returns its result.
     pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Result<T> {
         let (tell, told) = mpsc::channel();
         let job = Box::new(move || {
-            // Nobody listens only when this process ends.
+            // The receiver is gone only if this process is exiting.
             let _ = tell.send(job());
         });
         let gone = || anyhow!("a namespace was closed");
@@ -77,15 +74,15 @@ impl Namespace {
         told.recv().map_err(|_| gone())
     }
 
-    /// Runs a command there to its end and returns what it printed.
+    /// Runs a command in the namespace, and returns its standard output.
     pub fn command(&self, program: &str, words: &[&str]) -> Result<String> {
         let mut command = Command::new(program);
         command.args(words);
         self.run(move || finish(command))?
     }
 
-    /// Starts a process there. Where util-linux's `setpriv` is installed, the process dies with the
-    /// namespace, even if this process is killed.
+    /// Starts a process in the namespace. If util-linux's `setpriv` is installed, the process dies
+    /// with the namespace, even if this process is killed.
     pub fn spawn(
         &self,
         trial: &Trial,
@@ -105,14 +102,14 @@ impl Namespace {
         self.run(move || Process::spawn(&trial, &name, bound, &log))?
     }
 
-    /// Path by which the rest of this process finds a file of the namespace.
+    /// Returns the path through which other threads reach a file in the namespace.
     pub fn outside(&self, path: &Path) -> PathBuf {
         let inside = path.strip_prefix("/").unwrap_or(path);
         self.task.join("root").join(inside)
     }
 
-    /// Moves the calling thread into the namespace's network, until the guard is
-    /// dropped. Sockets and processes that it makes meanwhile are there.
+    /// Moves the calling thread into the namespace's network until the guard is dropped. Sockets
+    /// and processes that it creates in that time belong to that network.
     pub fn enter(&self) -> Result<NetworkGuard> {
         let before = File::open("/proc/thread-self/ns/net")?;
         let there = File::open(self.task.join("ns/net")).context("a namespace was closed")?;
@@ -120,7 +117,7 @@ impl Namespace {
         Ok(NetworkGuard { before })
     }
 
-    /// Like [`enter`](Self::enter), and also into its mounts, which select the name server. The
+    /// Like [`enter`](Self::enter), but also enters the mounts, which select the name server. The
     /// thread's working directory becomes the root.
     pub fn enter_with_mounts(&self) -> Result<MachineGuard> {
         let guard = MachineGuard {
@@ -132,7 +129,7 @@ impl Namespace {
     }
 }
 
-/// While it lives, its thread has another network and other mounts.
+/// Restores the thread's network and mounts on drop.
 pub struct MachineGuard {
     mounts_before: File,
     _network: NetworkGuard,
@@ -152,14 +149,14 @@ fn enter_mounts(namespace: &File) -> Result<()> {
     Ok(())
 }
 
-/// While it lives, its thread is in another network; see [`Namespace::enter`].
+/// Restores the thread's network on drop. See [`Namespace::enter`].
 pub struct NetworkGuard {
     before: File,
 }
 
 impl Drop for NetworkGuard {
     fn drop(&mut self) {
-        // The namespace is held open, so there is no way in which it can fail.
+        // The namespace is held open, so this cannot fail.
         let _ = move_into_link_name_space(self.before.as_fd(), Some(LinkNameSpaceType::Network));
     }
 }
@@ -172,8 +169,8 @@ pub fn loopback_only() -> Result<NetworkGuard> {
     namespace.enter()
 }
 
-/// A command that the kernel kills when the thread that started it ends. Falls back to a plain one,
-/// because clusters on loopback must run without util-linux.
+/// Returns a command that the kernel kills when the thread that started it ends. Falls back to a
+/// plain command, because clusters on loopback must run without util-linux.
 fn killed_with_parent(program: &OsStr) -> Command {
     static WORKS: LazyLock<bool> = LazyLock::new(|| finish(setpriv("true".as_ref())).is_ok());
     fn setpriv(program: &OsStr) -> Command {
@@ -196,7 +193,7 @@ fn open(prepare: impl FnOnce() -> Result<()> + Send + 'static) -> Result<Arc<Nam
             let prepared = prepare();
             let is_fit = prepared.is_ok();
             let _ = tell.send(prepared.map(|()| gettid().as_raw_nonzero().get()));
-            // Ends when the namespace is dropped.
+            // The loop ends when the `Namespace` is dropped.
             while is_fit && let Ok(job) = queue.recv() {
                 job();
             }
@@ -206,7 +203,7 @@ fn open(prepare: impl FnOnce() -> Result<()> + Send + 'static) -> Result<Arc<Nam
     Ok(Arc::new(Namespace { jobs, task }))
 }
 
-/// Runs a command to its end; what it printed, or an error that shows it.
+/// Runs a command, and returns its standard output. If it fails, the error includes all its output.
 pub(super) fn finish(mut command: Command) -> Result<String> {
     let output = command
         .output()

@@ -1,4 +1,4 @@
-//! Cleanup after a crash: removes files when this process is gone, however it went.
+//! Removes a testbed's files when this process exits, even after a crash.
 
 use std::{
     fs,
@@ -9,9 +9,9 @@ use std::{
 use anyhow::Result;
 use std::os::unix::process::CommandExt;
 
-/// Shell script that waits for the end of its input, which comes when this process
-/// ends, by itself or not. Names come by the environment: trials look for processes
-/// with their directory on the command line.
+/// A shell script that cleans up when its input closes, which happens however this process exits.
+/// Paths are passed in the environment, because a trial kills processes that have its directory on
+/// their command line.
 const SCRIPT: &str = "cat >/dev/null
     for try in 1 2 3 4 5 6 7 8 9 10; do
         rmdir \"$REAPED_GROUPS\"/* \"$REAPED_GROUPS\" 2>/dev/null
@@ -20,14 +20,14 @@ const SCRIPT: &str = "cat >/dev/null
         sleep 0.3
     done";
 
-/// Cleanup process: outlives this one by a moment and removes what it left.
+/// A cleanup process that briefly outlives this process.
 pub(super) struct Reaper {
     child: Child,
     input: Option<ChildStdin>,
 }
 
 impl Reaper {
-    /// Will remove the directory, and the control groups below another one.
+    /// Starts a process that later removes `dir`, and the control groups in `groups`.
     pub(super) fn new(dir: &Path, groups: &Path) -> Result<Reaper> {
         let mut child = Command::new("sh")
             .args(["-c", SCRIPT])
@@ -37,14 +37,14 @@ impl Reaper {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            // A signal to our group is not for it.
+            // The reaper must not receive signals for this process group.
             .process_group(0)
             .spawn()?;
         let input = child.stdin.take();
         Ok(Reaper { child, input })
     }
 
-    /// Gives up: everything is kept.
+    /// Cancels the cleanup, so that all files are kept.
     pub(super) fn dismiss(&mut self) {
         let _ = self.child.kill();
     }

@@ -22,29 +22,29 @@ use super::{
 };
 use crate::{Trial, harness::tools::Missing};
 
-/// The first three numbers of every address.
+/// The first three octets of every address.
 pub(super) const NETWORK: [u8; 3] = [10, 99, 0];
 
-/// Namespaces of one testbed: as many as there are addresses.
+/// Maximum number of namespaces in a testbed, which the address range limits.
 const NAMESPACES_MAX: usize = 250;
 
-/// Large enough that a megabyte is not hundreds of packets for a switch in
-/// user space, small enough that loss means something.
+/// The MTU is large enough that a megabyte is not hundreds of packets for a userspace switch, and
+/// small enough that packet loss has an effect.
 const MTU: u32 = 9000;
 
-/// The control groups of processors, in the layout of the first version.
+/// Mount point of the cgroup v1 CPU controller.
 const CPU_GROUPS: &str = "/sys/fs/cgroup/cpu";
 
 /// Environment variable that keeps volumes and images after the run.
 const KEEP: &str = "WEIR_KEEP_WORLD";
 
-/// Number of testbeds of this process so far.
+/// Number of testbeds that this process has created.
 static TESTBEDS: AtomicU32 = AtomicU32::new(0);
 
 /// A private testbed; see the [module](super).
 pub struct Testbed {
-    // In this order they are dropped: wires first, then the mounts with the
-    // last namespace, then the files.
+    // Fields are dropped in order: first the network, then the mounts with the last namespace, then
+    // the files.
     name_server: Option<NameServer>,
     switch: Switch,
     endpoints: Vec<Endpoint>,
@@ -55,7 +55,7 @@ pub struct Testbed {
     _reaper: Reaper,
 }
 
-/// A namespace with its address on the switch. The first is the clients'.
+/// A namespace with its address on the switch. The first endpoint is for clients.
 struct Endpoint {
     namespace: Arc<Namespace>,
     address: Ipv4Addr,
@@ -65,9 +65,9 @@ struct Endpoint {
 pub const CLIENTS: usize = 0;
 
 impl Testbed {
-    /// A testbed with a namespace for clients and none for nodes. Its files are in
-    /// `testbed` in the trial's directory. The error is [`Missing`] where this machine
-    /// cannot have one.
+    /// Creates a testbed with a namespace for clients and none for nodes. Its files are in
+    /// `testbed-N` in the trial's directory. Fails with [`Missing`] if this machine does not
+    /// support testbeds.
     pub fn new(trial: &Trial, seed: u64, events: EventLog) -> Result<Testbed> {
         super::available().map_err(Missing)?;
         let number = TESTBEDS.fetch_add(1, Ordering::Relaxed);
@@ -95,42 +95,38 @@ impl Testbed {
         Ok(testbed)
     }
 
-    /// Adds a namespace and plugs it in; returns its number, which is also that of
-    /// its port.
+    /// Adds a namespace, and connects it to the switch. Returns its number, which is also its port.
     pub fn add_namespace(&mut self) -> Result<usize> {
         let number = self.endpoints.len();
         ensure!(
             number < NAMESPACES_MAX,
             "a testbed has {NAMESPACES_MAX} namespaces at most"
         );
-        // Clients have the last address, nodes count from 1.
+        // Clients get the last address, and nodes count from 1.
         let octet = if number == CLIENTS { 254 } else { number as u8 };
         let [a, b, c] = NETWORK;
         let address = Ipv4Addr::new(a, b, c, octet);
         let namespace = self.base.with_network()?;
         let wire = tun::open(&namespace, address, MTU)?;
         let port = self.switch.plug(wire, octet);
-        ensure!(port == number, "namespaces and ports are counted alike");
+        ensure!(port == number, "a namespace's number must equal its port");
         self.endpoints.push(Endpoint { namespace, address });
         Ok(number)
     }
 
-    /// A namespace by its number.
     pub fn namespace(&self, number: usize) -> &Arc<Namespace> {
         &self.endpoints[number].namespace
     }
 
-    /// The address of a namespace.
     pub fn address(&self, number: usize) -> Ipv4Addr {
         self.endpoints[number].address
     }
 
-    /// Number of namespaces, that of clients included.
+    /// Returns the number of namespaces, including that of the clients.
     pub fn namespaces(&self) -> usize {
         self.endpoints.len()
     }
 
-    /// The switch between the namespaces.
     pub fn switch(&self) -> &Switch {
         &self.switch
     }
@@ -142,34 +138,33 @@ impl Testbed {
         Ok(())
     }
 
-    /// The name server, if one was started.
+    /// Returns the name server, if one was started.
     pub fn name_server(&self) -> Result<&NameServer> {
         let server = self.name_server.as_ref();
         server.context("this testbed has no name server")
     }
 
-    /// The event log of this run.
     pub fn events(&self) -> &EventLog {
         &self.events
     }
 
-    /// Moves the calling thread into the clients' namespace, until the guard is
-    /// dropped. Threads and processes that it starts meanwhile are there, too.
+    /// Moves the calling thread into the clients' namespace until the guard is dropped. Threads and
+    /// processes that it starts in that time inherit the namespace.
     pub fn enter(&self) -> Result<NetworkGuard> {
         self.namespace(CLIENTS).enter()
     }
 
-    /// Makes and mounts a volume that all namespaces see.
+    /// Creates and mounts a volume that all namespaces see.
     pub fn volume(&self, name: &str, spec: VolumeSpec) -> Result<Volume> {
         Volume::create(self.base.clone(), &self.dir, name, spec)
     }
 
-    /// The testbed's directory, which is removed with it.
+    /// Returns the testbed's directory, which is removed on drop.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Exchanges the addresses of two namespaces: names lead to the wrong node.
+    /// Swaps the addresses of two namespaces, so that their names resolve to the wrong node.
     pub fn swap_addresses(&mut self, one: usize, two: usize) -> Result<()> {
         let (first, second) = (self.address(one), self.address(two));
         tun::readdress(self.namespace(one), first, second)?;
@@ -183,12 +178,12 @@ impl Testbed {
         Ok(())
     }
 
-    /// Limits a process to a share of one processor, if this machine has
-    /// control groups for it. Returns what [`unlimit`](Self::unlimit) needs.
+    /// Limits a process to a percentage of one core, if this machine has a cgroup CPU controller.
+    /// Returns the control group to pass to [`unlimit`](Self::unlimit).
     pub fn limit_cpu(&self, pid: u32, percent: u32) -> Result<PathBuf> {
         ensure!(
             Path::new(CPU_GROUPS).join("cpu.cfs_quota_us").exists(),
-            "no control group limits processors here"
+            "this machine has no cgroup v1 CPU controller"
         );
         let group = self.groups.join(pid.to_string());
         fs::create_dir_all(&group).with_context(|| format!("cannot make {}", group.display()))?;
@@ -199,18 +194,18 @@ impl Testbed {
         Ok(group)
     }
 
-    /// Lifts a limit; the process may be gone meanwhile.
+    /// Removes a CPU limit. The process may have exited already.
     pub fn unlimit(&self, group: &Path) -> Result<()> {
         fs::write(group.join("cpu.cfs_quota_us"), "-1")?;
         for pid in fs::read_to_string(group.join("cgroup.procs"))?.lines() {
-            // Fails only for one that has just ended.
+            // This fails only if the process has just exited.
             let _ = fs::write(Path::new(CPU_GROUPS).join("cgroup.procs"), pid);
         }
         fs::remove_dir(group).with_context(|| format!("cannot remove {}", group.display()))
     }
 }
 
-/// Both directions between two namespaces.
+/// Returns both directions between two namespaces.
 pub fn both(one: usize, two: usize) -> [Pair; 2] {
     [(one, two), (two, one)]
 }

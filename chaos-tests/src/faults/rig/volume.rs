@@ -1,4 +1,4 @@
-//! A node's volume: a file system in a file, with the faults that one can have.
+//! A node's volume: a file system in an image file, into which faults can be injected.
 
 mod disk;
 mod file_system;
@@ -24,17 +24,16 @@ use super::{
 };
 use crate::harness::wait::until;
 
-/// Time from the end of a process until the kernel releases its files.
+/// Timeout for the kernel to release the files of a process that has exited.
 const RELEASE_LIMIT: Duration = Duration::from_secs(20);
 
-/// Device between a file system and its file.
+/// The device between a file system and its image file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Backing {
-    /// No device.
+    /// The image file is used directly.
     #[default]
     File,
-    /// A disk that fails as ordered, which costs speed: see
-    /// [`faultdisk`](super::faultdisk).
+    /// A disk that fails on command, and is slower. See [`faultdisk`](super::faultdisk).
     FaultDisk,
 }
 
@@ -43,10 +42,9 @@ pub enum Backing {
 pub struct VolumeSpec {
     /// Size of the file system.
     pub bytes: u64,
-    /// Greatest number of files.
+    /// Maximum number of files.
     pub inodes: u64,
     pub file_system: FileSystem,
-    /// The device below it.
     pub backing: Backing,
 }
 
@@ -61,8 +59,8 @@ impl Default for VolumeSpec {
     }
 }
 
-/// A file system in a file, mounted where only the namespaces of its testbed
-/// see it. Unmounted when dropped, whoever uses it.
+/// A file system in an image file. Only the namespaces of its testbed see the mount. It is
+/// unmounted on drop, even if it is in use.
 pub struct Volume {
     namespace: Arc<Namespace>,
     image: PathBuf,
@@ -70,12 +68,12 @@ pub struct Volume {
     spec: VolumeSpec,
     disk: Option<FaultDisk>,
     is_mounted: bool,
-    /// Takes no writes since an error; see [`Volume::read_only`].
+    /// Whether an error has made the volume read-only. See [`Volume::read_only`].
     is_aborted: Cell<bool>,
 }
 
 impl Volume {
-    /// Makes and mounts a new volume: `NAME.image` in `dir`, at `NAME`.
+    /// Creates the image `NAME.image` in `dir`, and mounts it at `NAME`.
     pub fn create(
         namespace: Arc<Namespace>,
         dir: &Path,
@@ -103,22 +101,22 @@ impl Volume {
         Ok(volume)
     }
 
-    /// Mount point, as the namespaces of the testbed see it.
+    /// Returns the mount point as the namespaces of the testbed see it.
     pub fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// Mount point, as this process sees it while it is mounted.
+    /// Returns the mount point as this process sees it.
     pub fn outside(&self) -> PathBuf {
         self.namespace.outside(&self.mount)
     }
 
-    /// `true` if it is mounted and takes writes, as far as this handle knows.
+    /// Returns `true` if the volume is mounted and writable, as far as this handle knows.
     pub fn is_well(&self) -> bool {
         self.is_mounted && !self.is_aborted.get()
     }
 
-    /// Mounts it; recovery replays its journal.
+    /// Mounts the volume, which replays its journal.
     pub fn mount(&mut self) -> Result<()> {
         ensure!(!self.is_mounted, "{} is mounted", self.mount.display());
         if let Some(disk) = &self.disk {
@@ -131,13 +129,13 @@ impl Volume {
         Ok(())
     }
 
-    /// Unmounts it, and waits until nothing uses the image any more: to mount
-    /// it a second time would be to have two disks that share one surface.
+    /// Unmounts the volume, and waits until the image is released. Otherwise the next mount would
+    /// put a second device on the same image.
     pub fn unmount(&mut self) -> Result<()> {
         let mut last = None;
         if self.is_mounted {
             let target = text(&self.mount)?.to_owned();
-            until(format!("{target} to be let go of"), RELEASE_LIMIT, || {
+            until(format!("{target} to be released"), RELEASE_LIMIT, || {
                 last = self.namespace.command("umount", &[&target]).err();
                 Ok(last.is_none().then_some(()))
             })
@@ -146,21 +144,21 @@ impl Volume {
         }
         self.wait_released()?;
         if let Some(disk) = &self.disk {
-            // Its image is what the context below look at.
+            // Flush the disk's cache, because checks and copies read the image directly.
             disk.order(&Order::Settle)?;
         }
         Ok(())
     }
 
-    /// Stops the file system as a power cut does: unsynced writes are gone when it is
-    /// mounted again, and until then every access fails.
+    /// Stops the file system as a power cut does. Every access fails until the next mount, and
+    /// unsynced writes are lost.
     pub fn cut(&self) -> Result<()> {
         self.insist_mounted()?;
         ioctl::going_down(&self.outside())
     }
 
-    /// Unmounts the volume under its users; files that are open stay usable, paths lead
-    /// to the empty folder below.
+    /// Unmounts the volume while it is in use. Open files stay usable, but paths resolve to the
+    /// empty mount point.
     pub fn vanish(&mut self) -> Result<()> {
         self.namespace
             .command("umount", &["-l", text(&self.mount)?])
@@ -169,9 +167,8 @@ impl Volume {
         Ok(())
     }
 
-    /// Turns it read-only, with files open, as after an error of the disk.
-    /// Heal with [`unmount`](Self::unmount), [`mend`](Self::mend) and
-    /// [`mount`](Self::mount).
+    /// Makes the volume read-only while files are open, as a disk error does. Heal it with
+    /// [`unmount`](Self::unmount), [`mend`](Self::mend) and [`mount`](Self::mount).
     pub fn read_only(&self) -> Result<()> {
         self.is_aborted.set(true);
         self.namespace
@@ -179,10 +176,10 @@ impl Volume {
             .map(drop)
     }
 
-    /// Makes the volume larger; it must not be mounted: not every root may
-    /// resize a file system in use.
+    /// Grows the volume. It must be unmounted, because root may not have the capability to resize a
+    /// mounted file system.
     pub fn grow(&mut self, bytes: u64) -> Result<()> {
-        ensure!(bytes >= self.spec.bytes, "a volume does not shrink");
+        ensure!(bytes >= self.spec.bytes, "a volume cannot shrink");
         self.mend()?;
         File::options()
             .write(true)
@@ -194,8 +191,8 @@ impl Volume {
             .map(drop)
     }
 
-    /// Insists that the file system is whole. It must not be mounted, and must
-    /// have been mounted since the last cut: a check does not replay a journal.
+    /// Fails unless the file system is consistent. It must be unmounted, and must have been mounted
+    /// since the last power cut, because the check does not replay the journal.
     pub fn check(&self) -> Result<()> {
         self.insist_unmounted()?;
         self.namespace
@@ -203,10 +200,10 @@ impl Volume {
             .map(drop)
     }
 
-    /// Repairs the file system; it must not be mounted.
+    /// Repairs the file system, which must be unmounted.
     pub fn mend(&self) -> Result<()> {
         self.insist_unmounted()?;
-        // 1 says that something was repaired.
+        // Exit code 1 means that errors were corrected.
         let script = "fsck.ext4 -f -y \"$0\" >/dev/null || [ $? = 1 ]";
         self.namespace
             .command("sh", &["-c", script, text(&self.image)?])?;
@@ -214,7 +211,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Makes the file system anew, empty; it must not be mounted.
+    /// Creates an empty file system. The volume must be unmounted.
     pub fn format(&mut self) -> Result<()> {
         self.insist_unmounted()?;
         File::create(&self.image)?.set_len(self.spec.bytes)?;
@@ -224,23 +221,22 @@ impl Volume {
         self.namespace.command(program, &words).map(drop)
     }
 
-    /// Copies the image; it must not be mounted.
+    /// Copies the image to `file`. The volume must be unmounted.
     pub fn copy_to(&self, file: &Path) -> Result<()> {
         self.insist_unmounted()?;
         copy(&self.namespace, &self.image, file)
     }
 
-    /// Puts a copy back in the image's place; it must not be mounted.
+    /// Replaces the image with `file`. The volume must be unmounted.
     pub fn restore_from(&self, file: &Path) -> Result<()> {
         self.insist_unmounted()?;
         copy(&self.namespace, file, &self.image)
     }
 
-    /// Fails unless the volume is mounted: the file system below the mount is the
-    /// machine's own.
+    /// Fails unless the volume is mounted. Otherwise a fault would hit the host's own file system.
     fn insist_mounted(&self) -> Result<()> {
         let seen = self.outside();
-        let parent = seen.parent().context("a mount at the root")?;
+        let parent = seen.parent().context("the mount point has no parent")?;
         let is_apart = fs::metadata(&seen)?.dev() != fs::metadata(parent)?.dev();
         ensure!(
             self.is_mounted && is_apart,
@@ -255,7 +251,7 @@ impl Volume {
         Ok(())
     }
 
-    /// The file below the loop device.
+    /// Returns the backing file of the loop device.
     fn device(&self) -> PathBuf {
         let disk = self.disk.as_ref();
         disk.map_or_else(|| self.image.clone(), FaultDisk::file)
@@ -269,7 +265,7 @@ impl Volume {
     }
 
     fn wait_released(&self) -> Result<()> {
-        let what = format!("{} to be let go of", self.device().display());
+        let what = format!("{} to be released", self.device().display());
         until(what, RELEASE_LIMIT, || {
             Ok(self.loop_device()?.is_empty().then_some(()))
         })
@@ -279,8 +275,8 @@ impl Volume {
 impl Drop for Volume {
     fn drop(&mut self) {
         if self.is_mounted {
-            // Lazily, whoever still uses it; else the kernel does it when the
-            // last namespace is closed.
+            // Unmount lazily, since the volume may be in use. If that fails, the kernel unmounts it
+            // with the last namespace.
             let _ = self.vanish();
         }
     }

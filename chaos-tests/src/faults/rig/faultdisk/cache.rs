@@ -1,10 +1,10 @@
-//! Write cache of a disk: writes that are not durable yet. Pure: what becomes durable
-//! is returned, and others write it.
+//! The write cache of a disk, which holds writes that are not durable yet. It does no I/O: it
+//! returns the writes that become durable, and the caller stores them.
 
 use rand::{Rng, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 
-/// Atomic unit of torn writes: file systems count on a block.
+/// The unit in which writes are torn. File systems assume that a block is written atomically.
 pub const BLOCK_BYTES: usize = 4096;
 
 /// A write: bytes at an offset.
@@ -14,21 +14,21 @@ pub(super) struct Write {
     pub(super) bytes: Vec<u8>,
 }
 
-/// Remains of the unsynced writes after a power cut.
+/// Which unsynced writes survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Keep {
-    /// No write is left.
+    /// No write survives.
     Nothing,
-    /// Each write is left as a whole or not at all, at even odds.
+    /// Each write survives as a whole with a probability of 50%.
     Some,
-    /// Each block of each write is left or not, at even odds.
+    /// Each block of each write survives with a probability of 50%.
     Torn,
 }
 
-/// Unsynced writes, in their order.
+/// Unsynced writes, oldest first.
 ///
-/// What is read is what was written last ([`show`](Self::show) over what is
-/// durable); a cut takes any part of it, a sync none.
+/// Reads see the latest write. A power cut may lose any of the writes, and a successful sync loses
+/// none.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     held: Vec<Held>,
@@ -37,8 +37,8 @@ pub(super) struct Cache {
 #[derive(Debug)]
 struct Held {
     write: Write,
-    /// A sync failed since: it is shown, and never becomes durable, as a
-    /// kernel or a disk that forgets what it could not write.
+    /// Whether a sync has failed since the write. A lost write stays readable but never becomes
+    /// durable, as in a kernel or disk that drops data that it failed to write.
     is_lost: bool,
 }
 
@@ -55,13 +55,12 @@ impl Cache {
         });
     }
 
-    /// Number of bytes that it holds.
+    /// Returns the number of cached bytes.
     pub(super) fn bytes(&self) -> usize {
         self.held.iter().map(|held| held.write.bytes.len()).sum()
     }
 
-    /// Reads through the cache: puts unsynced writes over `bytes`, the durable ones at
-    /// `offset`.
+    /// Applies the unsynced writes to `bytes`, which holds the durable data at `offset`.
     pub(super) fn show(&self, offset: u64, bytes: &mut [u8]) {
         for held in &self.held {
             let (from, to) = meet(&held.write, offset, bytes.len());
@@ -72,7 +71,7 @@ impl Cache {
         }
     }
 
-    /// Syncs; returns the writes that become durable.
+    /// Syncs the cache, and returns the writes that become durable.
     pub(super) fn sync(&mut self) -> Vec<Write> {
         let mut durable = Vec::new();
         let mut lost: Vec<Held> = Vec::new();
@@ -81,7 +80,7 @@ impl Cache {
                 lost.push(held);
                 continue;
             }
-            // Seen in its place from here on, not what was lost there before.
+            // This write replaces any lost data in its range.
             let rest = lost.drain(..);
             lost = rest.flat_map(|old| old.without(&held.write)).collect();
             durable.push(held.write);
@@ -90,15 +89,14 @@ impl Cache {
         durable
     }
 
-    /// Fails a sync: its writes stay visible until they are forgotten.
+    /// Simulates a failed sync. The cached writes stay readable, but never become durable.
     pub(super) fn lose(&mut self) {
         for held in &mut self.held {
             held.is_lost = true;
         }
     }
 
-    /// Cuts the power; returns the writes that became durable all the same. Nothing is
-    /// held after it.
+    /// Simulates a power cut, which empties the cache. Returns the writes that survive.
     pub(super) fn cut(&mut self, keep: Keep, rng: &mut SmallRng) -> Vec<Write> {
         let mut coin = || rng.random_bool(0.5);
         let held = self.held.drain(..).filter(|held| !held.is_lost);
@@ -122,7 +120,7 @@ impl Write {
 }
 
 impl Held {
-    /// The parts of it that `other` does not cover.
+    /// Returns the parts of this write that `other` does not cover.
     fn without(self, other: &Write) -> Vec<Held> {
         let write = &self.write;
         let (from, to) = meet(write, other.offset, other.bytes.len());
@@ -143,14 +141,13 @@ impl Held {
     }
 }
 
-/// The range that a write and another range have in common; none if the first is not
-/// below the second.
+/// Returns the intersection of a write and a range as `(from, to)`. It is empty if `from >= to`.
 fn meet(write: &Write, offset: u64, length: usize) -> (u64, u64) {
     let from = write.offset.max(offset);
     (from, write.end().min(offset + length as u64))
 }
 
-/// Splits a write at the boundaries of blocks.
+/// Splits a write at block boundaries.
 fn blocks(write: Write) -> Vec<Write> {
     let mut parts = Vec::new();
     let mut from = write.offset;
@@ -219,8 +216,8 @@ mod tests {
         assert_eq!(disk.view(), disk.durable);
     }
 
-    /// The tempting model of a failed sync, to keep the writes for the next
-    /// one, would have a program that syncs again lose nothing.
+    /// If a failed sync kept its writes for the next one, a program that retries the sync would
+    /// lose nothing, unlike on a real disk.
     #[test]
     fn what_a_failed_sync_lost_is_seen_and_never_durable() {
         let mut disk = Small::default();
@@ -230,7 +227,7 @@ mod tests {
         disk.sync();
         assert_eq!(disk.view(), [1, 1, 1, 2, 2, 1, 1, 1, 0, 0, 0, 0]);
         assert_eq!(disk.durable, [0, 0, 0, 2, 2, 0, 0, 0, 0, 0, 0, 0]);
-        // What was synced later lies above what was lost.
+        // A later synced write hides the lost data.
         disk.cache.write(4, &[3; 1]);
         disk.sync();
         assert_eq!(disk.view()[3..6], [2, 3, 1]);
@@ -267,8 +264,7 @@ mod tests {
         assert!(cut(Keep::Nothing, 7).is_empty());
     }
 
-    /// Any order of writes, syncs, failed syncs: the view is that of a plain
-    /// array, and what is durable never has a byte that was not written there.
+    /// After any sequence of writes, syncs and failed syncs, reads match a plain array.
     #[test]
     fn the_view_is_that_of_an_array() {
         for seed in 0..200 {

@@ -1,4 +1,4 @@
-//! State of a faulty disk: a file with the durable bytes, a cache over it, and rules.
+//! The state of a faulty disk: a file with the durable data, a write cache, and fault rules.
 
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path, thread, time::Instant};
 
@@ -13,58 +13,58 @@ use super::{
     rules::{Access, Failure, Rules, Slow},
 };
 
-/// Greatest size of the write cache. Like any disk it may write earlier than it is told
-/// to: then it makes everything durable.
+/// Maximum size of the write cache. When it is exceeded, the disk flushes everything without a
+/// sync, as a real disk may.
 const CACHE_BYTES_MAX: usize = 64 << 20;
 
 /// Command to a disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// Power cut: the disk fails all accesses until it is attached again.
+    /// Cuts the power. All accesses fail until the disk is attached again.
     Cut { keep: Keep, seed: u64 },
-    /// Restart with the durable bytes, and with the size of its file.
+    /// Restarts the disk with its durable data, and with the current size of its file.
     Attach,
-    /// Sync of everything, as before power is switched off in order.
+    /// Syncs everything, as in a clean shutdown.
     Settle,
-    /// Failures until they are lifted.
+    /// Fails matching accesses until `Lift`.
     Fail(Failure),
-    /// Delays until they are lifted.
+    /// Delays accesses until `Lift`.
     Slow(Slow),
-    /// The timing of a device until it is lifted. Its usage is counted from zero.
+    /// Simulates the timing of a device until `Lift`, and resets the usage counters.
     Model(Device),
-    /// End of all failures and delays.
+    /// Removes all failures, delays and device timing.
     Lift,
-    /// Inversion of one durable byte.
+    /// Inverts one durable byte.
     Flip { offset: u64 },
-    /// Request for the status.
+    /// Only returns the status.
     Ask,
 }
 
 /// Status of a disk after each command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskStatus {
-    /// Accesses so far.
+    /// Numbers of accesses so far.
     pub reads: u64,
     pub writes: u64,
     pub syncs: u64,
-    /// Accesses that a failure refused; those of a dead disk are not counted.
+    /// Number of accesses that a [`Failure`] failed. Accesses after a power cut are not counted.
     pub refused: u64,
-    /// Bytes that a power cut now could take.
+    /// Number of bytes that a power cut could lose now.
     pub unsynced_bytes: u64,
-    /// Bytes that the last cut found, and what it left of them.
+    /// Number of unsynced bytes at the last power cut, and how many of them survived.
     pub cut_bytes: u64,
     pub kept_bytes: u64,
     /// The work of the modelled device, if there is one.
     pub usage: DeviceUsage,
 }
 
-/// A disk. After a cut every access gives EIO, so that a file system that
-/// still runs cannot write into what the cut left.
+/// A simulated disk. After a power cut every access fails with EIO, so that a file system that is
+/// still mounted cannot change the surviving data.
 #[derive(Debug)]
 pub struct Disk {
-    /// The durable bytes; sparse.
+    /// A sparse file with the durable data.
     file: File,
-    // A blocking mutex: held for one access. Delays are waited for outside of it.
+    // The lock is held for one access, but not during its delay.
     state: Mutex<State>,
 }
 
@@ -79,7 +79,7 @@ struct State {
 }
 
 impl Disk {
-    /// A disk on this file, which is as large as the disk.
+    /// Opens a disk on `image`, whose length is the size of the disk.
     pub fn open(image: &Path) -> io::Result<Disk> {
         let disk = Disk {
             file: File::options().read(true).write(true).open(image)?,
@@ -89,12 +89,12 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Bytes of it.
+    /// Returns the size in bytes.
     pub fn size(&self) -> u64 {
         self.state.lock().size
     }
 
-    /// Reads up to `length` bytes, fewer at the end.
+    /// Reads `length` bytes, or fewer at the end of the disk.
     pub fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut state = self.enter(Access::Read, offset, length as u64)?;
         state.told.reads += 1;
@@ -121,7 +121,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Syncs all earlier writes. One that fails loses all of it.
+    /// Makes all earlier writes durable. A failed sync loses them.
     pub fn sync(&self) -> io::Result<()> {
         let entered = self.enter(Access::Sync, 0, 0);
         let mut state = match entered {
@@ -176,13 +176,14 @@ impl Disk {
         Ok(state.told)
     }
 
-    /// Passes a read or write to the modelled device, if any, and returns when it completes there.
+    /// Passes a read or write to the modelled device, if any, and returns its completion time.
     pub(super) fn schedule(&self, offset: u64, bytes: u64) -> Option<Instant> {
         let mut state = self.state.lock();
         Some(state.model.as_mut()?.submit(Instant::now(), offset, bytes))
     }
 
-    /// Applies the rules to an access: waits, then fails it or lets it pass.
+    /// Applies the rules to an access: waits for its delay, then fails it or returns the locked
+    /// state.
     fn enter(&self, access: Access, offset: u64, length: u64) -> io::Result<MutexGuard<'_, State>> {
         let delay = self.state.lock().rules.delay(access);
         if !delay.is_zero() {
@@ -239,7 +240,11 @@ mod tests {
         disk.write(0, b"lost").unwrap();
         assert_eq!(disk.sync().unwrap_err().raw_os_error(), Some(5));
         disk.sync().unwrap();
-        assert_eq!(disk.read(0, 4).unwrap(), b"lost", "it is still shown");
+        assert_eq!(
+            disk.read(0, 4).unwrap(),
+            b"lost",
+            "lost data stays readable"
+        );
         assert_eq!(disk.obey(&Order::Settle).unwrap().refused, 1);
         disk.obey(&Order::Attach).unwrap();
         assert_eq!(disk.read(0, 4).unwrap(), [0; 4]);
@@ -266,7 +271,6 @@ mod tests {
         assert!(disk.write((1 << 20) - 1, b"xx").is_err());
     }
 
-    /// However much is written without a sync.
     #[test]
     fn what_is_held_back_is_bounded() {
         let (file, disk) = disk();

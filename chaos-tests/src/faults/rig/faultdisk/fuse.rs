@@ -1,9 +1,8 @@
-//! FUSE file system with the disk as its one file, and the program that serves it.
+//! A FUSE file system whose only file is the disk, and the program that serves it.
 //!
-//! A process of its own, not a thread: the kernel gives up the requests of a
-//! file system only when the last user of its `/dev/fuse` is gone. A thread of
-//! this process that waits for the disk, in a state in which it cannot be
-//! killed, would keep that open, and be waited for by itself.
+//! The server is a separate process, because the kernel aborts a file system's requests only when
+//! the last user of its `/dev/fuse` is gone. If the server were a thread, another thread in an
+//! uninterruptible wait for the disk would keep the descriptor open, and so deadlock the exit.
 
 use std::{
     ffi::OsStr,
@@ -26,7 +25,7 @@ use super::disk::{Disk, DiskStatus, Order};
 /// File name of the disk.
 pub(super) const NAME: &str = "disk";
 
-/// Cache time of the kernel for attributes: none, since sizes change.
+/// How long the kernel caches attributes. It is zero because the size can change.
 const TTL: Duration = Duration::ZERO;
 
 const FILE: INodeNo = INodeNo(2);
@@ -34,8 +33,8 @@ const FILE: INodeNo = INodeNo(2);
 /// Maximum number of requests in progress, if the loop device uses direct I/O.
 const QUEUE_DEPTH: u16 = 256;
 
-/// Serves `image` as a disk at `mount`; executes commands, one a line of JSON, answers
-/// each with a line, and ends with its input.
+/// Serves `image` as a disk at `mount` until standard input closes. Reads one JSON command per
+/// line, and writes one response line for each.
 pub fn serve(image: &Path, mount: &Path) -> Result<()> {
     let disk = Arc::new(Disk::open(image).with_context(|| format!("{}", image.display()))?);
     let mut config = Config::default();
@@ -43,7 +42,7 @@ pub fn serve(image: &Path, mount: &Path) -> Result<()> {
     let session = Session::new(OneFile::new(disk.clone()), mount, &config)?;
     let _serving = session.spawn()?;
     let mut output = io::stdout().lock();
-    // The first line says that it is mounted.
+    // The first line signals that the file system is mounted.
     say(&mut output, &disk.obey(&Order::Ask))?;
     for line in io::stdin().lock().lines() {
         let order: Order = serde_json::from_str(&line?)?;
@@ -137,7 +136,7 @@ impl Filesystem for OneFile {
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        // Past the page cache, which would hide what the disk does.
+        // Bypass the page cache, which would hide the disk's faults.
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 
@@ -179,7 +178,7 @@ impl Filesystem for OneFile {
         }
     }
 
-    // Of a handle that is closed, which has nothing to do with the disk.
+    // FUSE flushes when a handle is closed. That is not a sync.
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
         reply.ok();
     }

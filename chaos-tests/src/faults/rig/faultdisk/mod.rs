@@ -8,12 +8,12 @@
 //!                                                            └── image  what is durable
 //! ```
 //!
-//! Promised: what was synced is in the image, and nothing else but what a cut
-//! left by order of its seed; a disk whose power was cut refuses everything
-//! until it is attached again; a sync that fails loses what came before it.
+//! Guarantees: the image holds the synced data, plus the unsynced data that a power cut kept
+//! according to its seed. After a power cut, every access fails until the disk is attached again. A
+//! failed sync loses the unsynced writes before it.
 //!
-//! Needed beside the rig: `/dev/fuse`, and the program `chaos`, which is also
-//! the disk.
+//! In addition to the rig's requirements, this needs `/dev/fuse` and the `chaos` program, which
+//! serves the disk.
 
 mod cache;
 mod disk;
@@ -43,12 +43,12 @@ pub use self::{
     rules::{Access, Failure, Slow},
 };
 
-/// A running disk, for as long as this lives.
+/// A running disk process. It is killed on drop.
 pub struct FaultDisk {
     namespace: Arc<Namespace>,
     mount: PathBuf,
     child: Child,
-    // A blocking mutex: one order and its answer at a time.
+    // The lock is held for one command and its response.
     wires: Mutex<(ChildStdin, BufReader<ChildStdout>)>,
 }
 
@@ -58,7 +58,8 @@ impl FaultDisk {
     pub fn start(namespace: Arc<Namespace>, dir: &Path, name: &str) -> Result<FaultDisk> {
         let mount = dir.join(format!("{name}.disk"));
         fs::create_dir(&mount)?;
-        // Names without a folder: trials look for processes with theirs.
+        // Use relative paths, because a trial kills processes that have its directory on their
+        // command line.
         let mut command = Command::new("setpriv");
         command
             .args(["--pdeathsig", "KILL", "--"])
@@ -70,18 +71,18 @@ impl FaultDisk {
             .stdout(Stdio::piped());
         let mut child = namespace.run(move || command.spawn())??;
         let wires = child.stdin.take().zip(child.stdout.take());
-        let (input, output) = wires.context("a disk without wires")?;
+        let (input, output) = wires.context("the disk process has no pipes")?;
         let disk = FaultDisk {
             namespace,
             mount,
             child,
             wires: Mutex::new((input, BufReader::new(output))),
         };
-        answer(&mut disk.wires.lock().1).context("a disk does not start")?;
+        answer(&mut disk.wires.lock().1).context("the disk process failed to start")?;
         Ok(disk)
     }
 
-    /// The file that a loop device is put on, as the namespaces see it.
+    /// Returns the backing file for a loop device, as the namespaces see it.
     pub fn file(&self) -> PathBuf {
         self.mount.join(fuse::NAME)
     }
@@ -93,7 +94,7 @@ impl FaultDisk {
         writeln!(input, "{line}")
             .map_err(anyhow::Error::from)
             .and_then(|()| answer(output))
-            .with_context(|| format!("a disk, ordered {line}"))
+            .with_context(|| format!("disk command {line}"))
     }
 }
 
@@ -106,7 +107,7 @@ fn answer(output: &mut impl BufRead) -> Result<DiskStatus> {
 
 impl Drop for FaultDisk {
     fn drop(&mut self) {
-        // Whoever still uses it gets errors from here on.
+        // Any remaining user of the disk gets errors from now on.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if let Some(mount) = self.mount.to_str() {
@@ -115,8 +116,8 @@ impl Drop for FaultDisk {
     }
 }
 
-/// Checks that this machine can have such disks; the error says in one line why not.
-/// Tried once in a process, for real.
+/// Checks that this machine supports faulty disks, by creating one. The error is a one-line reason.
+/// The result is cached for the process.
 pub fn available() -> Result<(), String> {
     static FOUND: OnceLock<Result<(), String>> = OnceLock::new();
     FOUND

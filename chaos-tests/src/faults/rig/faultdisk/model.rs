@@ -40,7 +40,7 @@ impl Device {
         bytes_per_second: 150_000_000,
     };
 
-    /// Returns the time to transfer `bytes` in sequence.
+    /// Returns the time to transfer `bytes` sequentially.
     #[must_use]
     pub fn transfer_time(&self, bytes: u64) -> Duration {
         Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
@@ -52,7 +52,7 @@ impl Device {
 pub struct DeviceUsage {
     pub requests: u64,
     pub bytes: u64,
-    /// The device time: how long at least one request was in progress.
+    /// Total time during which at least one request was in progress.
     pub busy: Duration,
 }
 

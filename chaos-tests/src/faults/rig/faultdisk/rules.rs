@@ -1,4 +1,4 @@
-//! Fault rules of a disk: refused accesses and delays. Pure: nothing waits here.
+//! The fault rules of a disk: failures and delays. This module only decides, and never sleeps.
 
 use std::{ops::Range, time::Duration};
 
@@ -10,22 +10,22 @@ use serde::{Deserialize, Serialize};
 pub enum Access {
     Read,
     Write,
-    /// A sync. It has no place, and meets every failure of its kind.
+    /// A sync has no offset, so it matches a sync failure with any range.
     Sync,
 }
 
-/// A rule: accesses that give EIO.
+/// A rule that fails matching accesses with EIO.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     pub access: Access,
-    /// Range of the disk; an access to any byte of it fails.
+    /// A byte range of the disk. An access that overlaps it fails.
     pub range: Range<u64>,
-    /// Number of failures; `None` for as long as the rule lasts.
+    /// Number of accesses to fail, or `None` for no limit.
     pub times: Option<u32>,
 }
 
 impl Failure {
-    /// A failure of all accesses of this kind.
+    /// Returns a failure that covers the whole disk.
     #[must_use]
     pub fn everywhere(access: Access, times: Option<u32>) -> Failure {
         Failure {
@@ -39,9 +39,9 @@ impl Failure {
 /// Added delays of a disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slow {
-    /// Milliseconds of each sync, drawn from this range.
+    /// Range of the random delay of each sync, in milliseconds.
     pub sync_ms: Range<u64>,
-    /// Milliseconds added to each read and write.
+    /// Range of the random delay of each read and write, in milliseconds.
     pub access_ms: Range<u64>,
     /// Seed of the delays.
     pub seed: u64,
@@ -57,7 +57,6 @@ pub(super) struct Rules {
 }
 
 impl Default for Rules {
-    /// None.
     fn default() -> Rules {
         Rules {
             failures: Vec::new(),
@@ -80,18 +79,18 @@ impl Rules {
         self.slow = slow;
     }
 
-    /// Lifts all of them.
+    /// Removes all failures and delays.
     pub(super) fn lift(&mut self) {
         self.failures.clear();
         self.slow = Slow::default();
     }
 
-    /// Accesses that were refused so far.
+    /// Returns the number of accesses that have failed so far.
     pub(super) fn refused(&self) -> u64 {
         self.refused
     }
 
-    /// `true` if an access is to be refused.
+    /// Returns `true` if an access must fail, and counts the failure.
     pub(super) fn refuse(&mut self, access: Access, offset: u64, length: u64) -> bool {
         let meets = |failure: &&mut Failure| {
             let Range { start, end } = failure.range;
@@ -106,7 +105,7 @@ impl Rules {
         true
     }
 
-    /// The delay of an access.
+    /// Returns a random delay for an access.
     pub(super) fn delay(&mut self, access: Access) -> Duration {
         let range = match access {
             Access::Sync => &self.slow.sync_ms,

@@ -1,4 +1,4 @@
-//! Packet loop of the switch, on a thread of its own.
+//! The packet loop of the switch, which runs on its own thread.
 
 use std::{
     cmp::Reverse,
@@ -12,20 +12,21 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::Shared;
 
-/// The largest packet that IPv4 has.
+/// Maximum size of an IPv4 packet.
 const PACKET_MAX: usize = 65_536;
 
-/// Packets read from one port before the others have their turn.
+/// Maximum number of packets to read from one port before moving to the next.
 const BURST: usize = 64;
 
-/// Bytes under way at once; more are lost. Ten wires of 100 Mbit/s with half a
-/// second of queue each.
+/// Maximum number of bytes in flight. Further packets are dropped. This fits ten links of 100
+/// Mbit/s with half a second of queue each.
 const BYTES_LIMIT: usize = 64 << 20;
 
 /// Longest pause between two checks of the state.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// A packet under way, the earliest first, in order of sending.
+/// A packet in flight: arrival time, sequence number, destination port and content. The heap
+/// returns the earliest first.
 type Waiting = Reverse<(Duration, u64, usize, Vec<u8>)>;
 
 /// Moves packets until the switch is closed.
@@ -69,8 +70,8 @@ pub(super) fn run(shared: &Shared, start: Instant) {
     }
 }
 
-/// Waits until a packet can be read, one under way is due, or the state has
-/// changed. Returns the ports that can be read.
+/// Waits until a port is readable, a packet in flight is due, or the state changes. Returns the
+/// readable ports.
 fn wait(
     shared: &Shared,
     ports: &[Arc<OwnedFd>],
@@ -90,7 +91,7 @@ fn wait(
     let mut polled: Vec<_> = all
         .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
         .collect();
-    // Interrupted or not: what is ready is ready.
+    // An interrupted poll is harmless, because the caller loops.
     let _ = poll(&mut polled, Some(&rest));
     let is_ready = |one: &PollFd<'_>| one.revents().contains(PollFlags::IN);
     if is_ready(&polled[0]) {

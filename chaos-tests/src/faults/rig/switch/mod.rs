@@ -1,14 +1,13 @@
-//! Software switch between namespaces, the only wire that they have, with rules for
-//! each direction between two of them.
+//! A software switch that is the only connection between namespaces. It has separate rules for each
+//! direction between two namespaces.
 //!
-//! The kernels that tests run on have no `netem`. So each namespace has a TUN
-//! interface whose other end is read here; a packet is decided on by
-//! [`rules`], a pure function, and written to the namespace whose address it has.
+//! The kernels that the tests run on have no `netem`. Instead, each namespace has a TUN interface
+//! whose other end the switch reads. [`rules`] decides whether and when each packet arrives, and
+//! the switch writes it to the namespace with the destination address.
 //!
-//! Promised: rules hold for every packet that is read after [`Switch::lay`]
-//! returned; packets already under way arrive as they were decided on. Each
-//! direction draws from its own seeded sequence. A packet is what the
-//! interface sent: up to its MTU, never a bundle.
+//! Guarantees: new rules apply to every packet that is read after [`Switch::lay`] returns, and do
+//! not affect packets in flight. Each direction has its own seeded random generator. Rules apply to
+//! single packets of at most the MTU, never to batches.
 
 mod engine;
 pub mod rules;
@@ -31,9 +30,9 @@ use self::rules::{Arrival, Rules, Wire};
 pub use self::rules::{Counts, Link, Pair};
 use super::EventLog;
 
-/// Rules that hold until they are lifted.
+/// A handle to a set of rules, which apply until it is passed to [`Switch::lift`].
 #[derive(Debug)]
-#[must_use = "rules are lifted by their layer"]
+#[must_use = "the layer is needed to remove the rules"]
 pub struct Layer(u64);
 
 /// The handle of a running switch. Closed when dropped.
@@ -44,9 +43,9 @@ pub struct Switch {
 }
 
 struct Shared {
-    /// Held for one packet or one change.
+    /// The lock is held for one packet or one change.
     state: Mutex<State>,
-    /// Readable when the state has changed.
+    /// An eventfd that becomes readable when the state changes.
     wake: OwnedFd,
     seed: u64,
 }
@@ -54,7 +53,7 @@ struct Shared {
 #[derive(Default)]
 struct State {
     ports: Vec<Arc<OwnedFd>>,
-    /// Ports by the last number of their address.
+    /// Ports by the last octet of their address.
     routes: BTreeMap<u8, usize>,
     rules: Rules,
     wires: BTreeMap<Pair, Wire>,
@@ -62,7 +61,7 @@ struct State {
 }
 
 impl Switch {
-    /// A switch without ports.
+    /// Starts a switch without ports.
     pub(super) fn new(seed: u64, events: EventLog) -> Result<Switch> {
         let flags = EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC;
         let shared = Arc::new(Shared {
@@ -82,7 +81,7 @@ impl Switch {
         })
     }
 
-    /// Plugs in a wire; its namespace has the address that ends in `octet`.
+    /// Connects the TUN interface whose address ends in `octet`, and returns its port.
     pub(super) fn plug(&self, tun: OwnedFd, octet: u8) -> usize {
         let mut state = self.shared.state.lock();
         let port = state.ports.len();
@@ -98,8 +97,7 @@ impl Switch {
         self.shared.state.lock().routes.insert(octet, port);
     }
 
-    /// Puts rules on directions, on top of those that there are, and enters
-    /// them as `what`.
+    /// Adds a layer of rules on top of the existing ones, and logs it as `what`.
     pub fn lay(&self, what: &str, links: impl IntoIterator<Item = (Pair, Link)>) -> Layer {
         let mut merged: BTreeMap<Pair, Link> = BTreeMap::new();
         for (pair, link) in links {
@@ -116,18 +114,18 @@ impl Switch {
         Layer(id)
     }
 
-    /// Takes rules away.
+    /// Removes a layer of rules.
     pub fn lift(&self, layer: Layer) {
         self.shared.state.lock().rules.lift(layer.0);
         self.events.enter("network", json!({"lifted": layer.0}));
     }
 
-    /// A view of the traffic, for other threads.
+    /// Returns a view of the traffic for other threads.
     pub fn traffic(&self) -> Traffic {
         Traffic(self.shared.clone())
     }
 
-    /// Packet counts of a direction so far.
+    /// Returns the packet counts of one direction.
     pub fn counts(&self, pair: Pair) -> Counts {
         let state = self.shared.state.lock();
         state
@@ -141,7 +139,7 @@ impl Switch {
 pub struct Traffic(Arc<Shared>);
 
 impl Traffic {
-    /// Bytes that a port has exchanged so far with each other port, in both directions.
+    /// Returns the bytes that a port has exchanged with each other port, in both directions.
     #[must_use]
     pub fn bytes_with(&self, port: usize) -> BTreeMap<usize, u64> {
         let mut bytes = BTreeMap::new();
@@ -160,7 +158,7 @@ impl Drop for Switch {
         self.shared.state.lock().is_closed = true;
         self.shared.wake();
         if let Some(engine) = self.engine.take() {
-            // Its panic was printed; here is nobody to tell.
+            // If the thread panicked, the panic has been printed already.
             let _ = engine.join();
         }
     }
@@ -168,18 +166,18 @@ impl Drop for Switch {
 
 impl Shared {
     fn wake(&self) {
-        // Fails only when a wake is pending already.
+        // This fails only if a wakeup is already pending.
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// All ports, or `None` once the switch is closed.
+    /// Returns all ports, or `None` once the switch is closed.
     fn open_ports(&self) -> Option<Vec<Arc<OwnedFd>>> {
         let state = self.state.lock();
         (!state.is_closed).then(|| state.ports.clone())
     }
 
-    /// Destination and time of arrival of a packet; `None` if it is lost or for nobody
-    /// here.
+    /// Returns the destination port and arrival time of a packet, or `None` if it is dropped or has
+    /// no route.
     fn decide(&self, from: usize, packet: &[u8], now: Duration) -> Option<(usize, Arrival)> {
         let octet = destination(packet)?;
         let mut state = self.state.lock();
@@ -194,23 +192,22 @@ impl Shared {
         Some((to, arrival))
     }
 
-    /// Writes a packet to a port, which may be newer than the engine's list of ports. The
-    /// packet is lost if the interface does not take it, as on any wire.
+    /// Writes a packet to a port, which may be newer than the engine's list of ports. The packet is
+    /// lost if the interface rejects it, as on a real network.
     fn deliver(&self, to: usize, packet: &[u8]) {
         let port = self.state.lock().ports[to].clone();
         let _ = rustix::io::write(port, packet);
     }
 }
 
-/// The last number of the address that an IPv4 packet within our network is
-/// for.
+/// Returns the last octet of the destination of an IPv4 packet, if it is in the testbed's network.
 fn destination(packet: &[u8]) -> Option<u8> {
     let header = packet.first_chunk::<20>()?;
     let is_ours = header[0] >> 4 == 4 && header[16..19] == super::testbed::NETWORK;
     is_ours.then_some(header[19])
 }
 
-/// Description of a link, for the record.
+/// Describes a link for the event log.
 fn describe(link: &Link) -> String {
     let mut words = Vec::new();
     if link.cut {

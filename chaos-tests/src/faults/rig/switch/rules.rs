@@ -1,41 +1,42 @@
-//! Network emulation of one packet: a pure function of the rules, the state of its
-//! wire, a seeded sequence and the time.
+//! Decides whether and when a packet arrives. The result depends only on the rules, the state of
+//! the link, a seeded random generator and the time.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use serde::Serialize;
 
-/// Hold time of a reordered packet, while those behind it pass.
+/// Extra delay of a reordered packet, which lets later packets overtake it.
 const REORDER_HOLD: Duration = Duration::from_millis(5);
 
-/// Queue length of a wire of limited rate; more is lost, as in a router whose queue is
-/// full.
+/// Queue length of a rate-limited link. Further packets are dropped, as by a router with a full
+/// queue.
 const QUEUE_LIMIT: Duration = Duration::from_millis(500);
 
-/// One direction between two namespaces. The default passes everything at once.
+/// The properties of one direction between two namespaces. The default delivers every packet
+/// immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Link {
-    /// Nothing passes.
+    /// Whether all packets are dropped.
     pub cut: bool,
     /// Latency of every packet.
     pub delay: Duration,
-    /// Added latency, from none to all of this.
+    /// Maximum random latency that is added to `delay`.
     pub jitter: Duration,
-    /// Share of packets that are lost, 0 to 1.
+    /// Fraction of packets that are lost, from 0 to 1.
     pub loss: f64,
-    /// Share that arrives twice.
+    /// Fraction of packets that arrive twice.
     pub duplicate: f64,
-    /// Share that is overtaken by others.
+    /// Fraction of packets that are reordered.
     pub reorder: f64,
-    /// Bits a second, if limited.
+    /// Bandwidth limit in bits per second.
     pub rate: Option<u64>,
-    /// Queue length at a limited rate, if more than the usual half second.
+    /// Queue length of a rate-limited link, if it is longer than the default of half a second.
     pub queue: Duration,
 }
 
 impl Link {
-    /// A direction in which nothing passes.
+    /// A link that drops all packets.
     pub const CUT: Link = Link {
         cut: true,
         delay: Duration::ZERO,
@@ -47,7 +48,7 @@ impl Link {
         queue: Duration::ZERO,
     };
 
-    /// Both at once, one behind the other.
+    /// Returns the combined effect of two links in series.
     pub fn and(self, other: Link) -> Link {
         let either = |one: f64, two: f64| 1.0 - (1.0 - one) * (1.0 - two);
         Link {
@@ -66,15 +67,15 @@ impl Link {
     }
 }
 
-/// From one port to another.
+/// A source port and a destination port.
 pub type Pair = (usize, usize);
 
-/// Rules in layers, so that faults can be combined and taken away one by one.
+/// Layers of rules, so that faults can be combined and removed independently.
 #[derive(Debug, Default)]
 pub(super) struct Rules {
     layers: BTreeMap<u64, BTreeMap<Pair, Link>>,
     next: u64,
-    /// All layers together.
+    /// The combined effect of all layers.
     combined: BTreeMap<Pair, Link>,
 }
 
@@ -106,13 +107,13 @@ impl Rules {
     }
 }
 
-/// State of one direction between two packets.
+/// The state that one direction keeps between packets.
 #[derive(Debug)]
 pub(super) struct Wire {
     rng: SmallRng,
-    /// Time at which the wire is free for the next packet, where its rate is limited.
+    /// The time at which a rate-limited link can send the next packet.
     free_at: Duration,
-    /// Time of arrival of the packet before: jitter alone changes no order.
+    /// Arrival time of the previous packet, which keeps jitter from reordering packets.
     last_at: Duration,
     pub(super) counts: Counts,
 }
@@ -122,7 +123,7 @@ pub(super) struct Wire {
 pub struct Counts {
     /// Delivered packets, each counted once.
     pub passed: u64,
-    /// Their total size.
+    /// Total size of the delivered packets.
     pub bytes: u64,
     /// Lost packets, for whatever reason.
     pub lost: u64,
@@ -143,8 +144,8 @@ impl Wire {
         }
     }
 
-    /// Time of arrival of a packet of `bytes` that is sent at `now`, and whether it
-    /// arrives twice; `None` if it is lost.
+    /// Returns when a packet that is sent at `now` arrives, and whether it arrives twice. Returns
+    /// `None` if it is lost.
     pub(super) fn send(&mut self, link: &Link, now: Duration, bytes: usize) -> Option<Arrival> {
         let arrival = self.decide(link, now, bytes);
         match &arrival {
@@ -188,7 +189,8 @@ impl Wire {
     }
 
     fn happens(&mut self, share: f64) -> bool {
-        // Draws nothing for a probability of 0, so packets without faults leave the sequence as it is.
+        // A probability of 0 uses no random number, so packets without faults do not advance the
+        // generator.
         share > 0.0 && self.rng.random::<f64>() < share
     }
 }

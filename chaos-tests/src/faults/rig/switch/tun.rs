@@ -1,4 +1,4 @@
-//! TUN interface of a namespace: the packets that it sends and receives.
+//! The TUN interface through which a namespace sends and receives packets.
 
 use std::{net::Ipv4Addr, os::fd::OwnedFd, sync::Arc};
 
@@ -10,8 +10,8 @@ use super::super::{ioctl, namespace::Namespace};
 /// The name of the interface in each namespace.
 const NAME: &str = "wire";
 
-/// Gives a namespace an interface with this address, and returns the other end of
-/// its wire. Reads and writes of it are whole packets and do not wait.
+/// Creates an interface with this address in a namespace, and returns its descriptor. Reads and
+/// writes are non-blocking, and transfer whole packets.
 pub(in super::super) fn open(
     namespace: &Arc<Namespace>,
     address: Ipv4Addr,
@@ -35,8 +35,7 @@ pub(in super::super) fn readdress(
     new: Ipv4Addr,
 ) -> Result<()> {
     let (old, new) = (format!("{old}/24"), format!("{new}/24"));
-    // In this order: the later of two addresses is secondary, and goes with
-    // the first.
+    // Delete first. An address that is added second is secondary, and is deleted with the primary.
     namespace.command("ip", &["address", "del", &old, "dev", NAME])?;
     namespace.command("ip", &["address", "add", &new, "dev", NAME])?;
     Ok(())

@@ -1,4 +1,4 @@
-//! Disk faults of a volume, where it has a disk that fails.
+//! Disk faults of a volume that is backed by a [`FaultDisk`].
 
 use std::{fs::File, ops::Range, path::Path};
 
@@ -19,19 +19,19 @@ impl Volume {
         let name = self.mount.display();
         self.disk
             .as_ref()
-            .with_context(|| format!("{name} is on no disk that fails"))
+            .with_context(|| format!("{name} is not backed by a faulty disk"))
     }
 
-    /// As [`cut`](Self::cut), but a part of the unsynced writes is left.
+    /// Like [`cut`](Self::cut), but some of the unsynced writes survive.
     pub fn cut_keeping(&self, keep: Keep, seed: u64) -> Result<DiskStatus> {
         self.insist_mounted()?;
         let told = self.disk()?.order(&Order::Cut { keep, seed })?;
-        // Nothing is answered from memory either.
+        // Also stop the file system, so that no read is served from memory.
         ioctl::going_down(&self.outside())?;
         Ok(told)
     }
 
-    /// The disk refuses what these say, until [`lift`](Self::lift).
+    /// Makes the disk fail these accesses until [`lift`](Self::lift).
     pub fn fail(&self, failures: &[Failure]) -> Result<()> {
         let disk = self.disk()?;
         for failure in failures {
@@ -43,7 +43,7 @@ impl Volume {
         Ok(())
     }
 
-    /// The disk is this slow, until [`lift`](Self::lift).
+    /// Delays the disk's accesses until [`lift`](Self::lift).
     pub fn slow(&self, slow: Slow) -> Result<()> {
         self.disk()?.order(&Order::Slow(slow)).map(drop)
     }
@@ -56,19 +56,19 @@ impl Volume {
         self.disk()?.order(&Order::Model(device)).map(drop)
     }
 
-    /// Failures and delays of the disk end. A file system that met one of a
-    /// write has to be mounted anew.
+    /// Removes the disk's failures and delays. A file system that has seen a write error must be
+    /// remounted.
     pub fn lift(&self) -> Result<()> {
         self.disk()?.order(&Order::Lift).map(drop)
     }
 
-    /// Status of the disk.
+    /// Returns the status of the disk.
     pub fn told(&self) -> Result<DiskStatus> {
         self.disk()?.order(&Order::Ask)
     }
 
-    /// Byte ranges of a file on the disk, in their order. Parts that were never written
-    /// are left out unless `reserved`.
+    /// Returns the byte ranges of a file on the disk, in file order. Preallocated ranges that were
+    /// never written are included only if `reserved` is set.
     pub fn extents(&self, path: &Path, reserved: bool) -> Result<Vec<Range<u64>>> {
         self.insist_mounted()?;
         let path = self.mount.join(path);
@@ -77,15 +77,14 @@ impl Volume {
         extents(&self.namespace.command("filefrag", &words)?, reserved)
     }
 
-    /// Has the next read of a file come from the disk, as far as it is not
-    /// being written.
+    /// Drops a file's clean pages from the page cache, so that the next read reaches the disk.
     pub fn uncache(&self, path: &Path) -> Result<()> {
         self.insist_mounted()?;
         let file = File::open(self.outside().join(path))?;
         Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
     }
 
-    /// Inverts one byte of a file on the disk, which no file system notices.
+    /// Inverts one byte of a file directly on the disk, without the file system noticing.
     pub fn flip_on_disk(&self, path: &Path, offset: u64) -> Result<()> {
         let mut before = 0;
         for extent in self.extents(path, false)? {
@@ -101,12 +100,12 @@ impl Volume {
     }
 }
 
-/// Reads what `filefrag -v` prints.
+/// Parses the output of `filefrag -v`.
 fn extents(printed: &str, reserved: bool) -> Result<Vec<Range<u64>>> {
     let mut found = Vec::new();
     for line in printed.lines() {
         let parts: Vec<&str> = line.split(':').map(str::trim).collect();
-        // Number, place in the file, place on the disk, length, rest.
+        // The columns are index, logical offset, physical offset, length and others.
         let [number, _, place, length, rest @ ..] = parts.as_slice() else {
             continue;
         };

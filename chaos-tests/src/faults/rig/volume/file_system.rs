@@ -10,7 +10,7 @@ use crate::harness::tools::{self, Missing};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystem {
     Ext4,
-    /// It cannot preallocate space for a file, like NFS.
+    /// ext4 that cannot preallocate space for a file, like NFS.
     Ext4WithoutExtents,
     Xfs,
     Btrfs,

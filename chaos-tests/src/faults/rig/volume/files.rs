@@ -1,4 +1,4 @@
-//! File faults of a volume: no space, flipped and overwritten bytes.
+//! File-level faults of a volume: a full disk, and flipped or overwritten bytes.
 
 use std::{
     fs::{self, File},
@@ -15,12 +15,12 @@ use rustix::{
 
 use super::Volume;
 
-/// Empty files in one folder for [`Volume::fill_inodes`]; a limit for its
-/// loop, far above what volumes are made with.
+/// Maximum number of files that [`Volume::fill_inodes`] creates. It is far above the inode count of
+/// any volume.
 const INODES_MAX: u64 = 4_000_000;
 
 impl Volume {
-    /// Takes all space but `spare` bytes, by a file beside the data.
+    /// Uses up all free space except `spare` bytes, with a ballast file.
     pub fn fill(&self, spare: u64) -> Result<()> {
         self.insist_mounted()?;
         let file = File::create(self.outside().join(".ballast"))?;
@@ -43,7 +43,7 @@ impl Volume {
         }
     }
 
-    /// Takes all inodes, by empty files beside the data.
+    /// Uses up all inodes with empty files.
     pub fn fill_inodes(&self) -> Result<()> {
         self.insist_mounted()?;
         let dir = self.outside().join(".inodes");
@@ -58,8 +58,8 @@ impl Volume {
         bail!("{} does not run out of inodes", self.mount.display())
     }
 
-    /// Gives back what [`fill`](Self::fill) and
-    /// [`fill_inodes`](Self::fill_inodes) took.
+    /// Frees the space and inodes that [`fill`](Self::fill) and [`fill_inodes`](Self::fill_inodes)
+    /// used.
     pub fn relieve(&self) -> Result<()> {
         self.insist_mounted()?;
         for name in [".ballast", ".inodes"] {
@@ -92,7 +92,7 @@ impl Volume {
         Ok(file.sync_all()?)
     }
 
-    /// Writes over bytes of a file at `offset`, or behind its end.
+    /// Writes `bytes` to a file at `offset`, which may be past its end.
     pub fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) -> Result<()> {
         self.insist_mounted()?;
         let path = self.outside().join(path);
@@ -101,7 +101,7 @@ impl Volume {
         Ok(file.sync_all()?)
     }
 
-    /// Cuts a file to `length`.
+    /// Truncates a file to `length`.
     pub fn truncate(&self, path: &Path, length: u64) -> Result<()> {
         self.insist_mounted()?;
         let file = File::options()
@@ -111,14 +111,14 @@ impl Volume {
         Ok(file.sync_all()?)
     }
 
-    /// `true` if a file that [`files`](Self::files) listed is gone or shorter, as it is after the
-    /// node has compressed it.
+    /// Returns `true` if a file that [`files`](Self::files) listed is now missing or shorter, as it
+    /// is after the node has compressed it.
     pub fn has_shrunk(&self, path: &Path, length: u64) -> bool {
         !fs::metadata(self.outside().join(path)).is_ok_and(|now| now.len() >= length)
     }
 
-    /// The files below a folder of the volume with their sizes, in the order
-    /// of their names; paths are relative to the volume.
+    /// Returns the files below a directory with their sizes, sorted by path. Paths are relative to
+    /// the volume.
     pub fn files(&self, below: &Path) -> Result<Vec<(PathBuf, u64)>> {
         let root = self.outside();
         let mut found = Vec::new();
@@ -149,7 +149,7 @@ impl Volume {
     }
 }
 
-/// Takes room for a file, by writing to it where none can be reserved.
+/// Allocates space in a file. Writes zeros if the file system does not support `fallocate`.
 fn take(file: &File, offset: u64, length: u64) -> rustix::io::Result<()> {
     match fallocate(file, FallocateFlags::empty(), offset, length) {
         Err(Errno::OPNOTSUPP) => {

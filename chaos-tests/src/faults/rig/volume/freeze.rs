@@ -12,9 +12,10 @@ use anyhow::{Context, Result, ensure};
 use super::{Volume, copy};
 use crate::harness::tools::require;
 
-/// Freezes a mount until its input ends. A process that writes to a frozen file system cannot
-/// be killed, so the thaw must not depend on this process ending in good order. The path comes
-/// by the environment: trials kill processes that have their directory on the command line.
+/// Freezes a mount until the script's input closes. A process that writes to a frozen file system
+/// cannot be killed, so the thaw must not depend on a clean exit of this process. The path is
+/// passed in the environment, because a trial kills processes that have its directory on their
+/// command line.
 const SCRIPT: &str = "cd \"$MOUNT\" && mountpoint -q . && \"$FSFREEZE\" --freeze . || exit
     trap '' PIPE
     echo frozen
@@ -35,7 +36,7 @@ impl Volume {
             .env("FSFREEZE", require("fsfreeze", "util-linux")?)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            // A signal to our group is not for it.
+            // The script must not receive signals for this process group.
             .process_group(0);
         let mut frozen = Frozen(self.namespace.run(move || shell.spawn())??);
         let output = frozen.0.stdout.take().context("the output is piped")?;
@@ -55,7 +56,7 @@ impl Volume {
 
 impl Drop for Frozen {
     fn drop(&mut self) {
-        // Closes its input first. Fails only if it has been waited for.
+        // `wait` closes the script's input first. It fails only if the child was already reaped.
         let _ = self.0.wait();
     }
 }
