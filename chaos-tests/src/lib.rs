@@ -8,7 +8,7 @@
 //! | [`checkers`] | checks of client histories and of the state of a cluster |
 //! | [`chaos`] | the `chaos` program: scenarios, drills, operator histories and mutation tests |
 //!
-//! Whatever happens to a test:
+//! The harness guarantees the following for every test:
 //!
 //! - every wait has a timeout, and its error names what it waited for;
 //! - a trial leaves no process behind, whether it succeeds, fails, panics or times out;

@@ -1,4 +1,4 @@
-//! The program `chaos`: clusters of real processes under real faults.
+//! The `chaos` program, which tests clusters of real processes under real faults.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! `chaos drill`: partial failures under real builds, with a table of their cost.
+//! `chaos drill`: runs real builds through partial failures, and prints a table of their impact.
 
 use std::{path::PathBuf, time::Instant};
 
@@ -24,7 +24,7 @@ pub(super) struct DrillArgs {
     /// Run the whole matrix: every fault on 2, 3 and 5 nodes, with equal and unequal volumes.
     #[arg(long)]
     all: bool,
-    /// Only these faults, with commas between them.
+    /// Run only these faults, separated by commas.
     #[arg(long, value_delimiter = ',', value_name = "FAULTS")]
     only: Vec<String>,
     /// Run the part of the matrix with these numbers of nodes.
@@ -33,7 +33,7 @@ pub(super) struct DrillArgs {
     /// Run the part of the matrix with these volumes.
     #[arg(long)]
     volumes: Option<Volumes>,
-    /// Seed of the victims, and of the order of snapshots and starts.
+    /// Seed that selects the victims and the order of snapshots and restarts.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Instead, measure failover through these routes; without a value, through all.
@@ -51,7 +51,7 @@ pub(super) struct DrillArgs {
     upgrade_to: Option<PathBuf>,
 }
 
-/// Runs the cases one after the other; `true` if all passed.
+/// Runs the cases sequentially. Returns `true` if all passed.
 pub(super) fn run(args: &DrillArgs) -> Result<bool> {
     let (cases, plans) = (args.cases()?, args.plans()?);
     rig::available().map_err(|why| anyhow!("drills need networks and volumes: {why}"))?;
@@ -89,7 +89,7 @@ pub(super) fn run(args: &DrillArgs) -> Result<bool> {
     conclude(count(Verdict::Failed), count(Verdict::Inconclusive))
 }
 
-/// The chosen values in the order of their declaration, or all if none was chosen.
+/// Returns the selected values in declaration order, or all values if none was selected.
 fn chosen<T: ValueEnum + PartialEq>(values: &[T]) -> Vec<T> {
     let all = T::value_variants().iter();
     let chosen = all.filter(|one| values.is_empty() || values.contains(one));

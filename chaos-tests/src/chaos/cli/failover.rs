@@ -1,4 +1,4 @@
-//! `chaos failover`: kills leaders again and again, and measures how long pushes wait.
+//! `chaos failover`: repeatedly kills the leader, and measures how long pushes wait.
 
 use anyhow::{Result, ensure};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -12,9 +12,9 @@ use crate::chaos::{run::Summary, scenario};
 /// The scenario that is repeated.
 const SCENARIO: &str = "kill-leaders";
 
-/// Kills leaders until there were enough; `true` if all runs passed.
+/// Kills the requested number of leaders. Returns `true` if all runs passed.
 pub(super) fn run(args: &FailoverArgs) -> Result<bool> {
-    ensure!(args.kills > 0, "no kills");
+    ensure!(args.kills > 0, "--kills must be at least 1");
     let seed = args.seed.map_or_else(fresh_seed, Ok)?;
     say(format!(
         "chaos failover --kills {} --seed {seed}",

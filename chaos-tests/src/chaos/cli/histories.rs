@@ -1,4 +1,4 @@
-//! `chaos histories`: operator histories from fresh seeds, or one given history.
+//! `chaos histories`: plays random operator histories, or replays a given one.
 
 use std::{
     collections::BTreeMap,
@@ -26,25 +26,25 @@ pub(super) struct HistoriesArgs {
     /// Start no more histories after this many minutes. Without it, one history is played.
     #[arg(long)]
     minutes: Option<f64>,
-    /// Seed of the first history; the others have the following seeds. By default, a fresh one.
+    /// Seed of the first history; later histories use consecutive seeds. Defaults to a new seed.
     #[arg(long)]
     seed: Option<u64>,
-    /// Steps of each history.
+    /// Number of steps in each history.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=1000))]
     steps: u16,
     /// Number of concurrent histories.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=64))]
     jobs: u8,
-    /// Play this history, as a failure prints it.
+    /// Replay this history, in the format that a failure prints.
     #[arg(long, value_name = "HISTORY", conflicts_with_all = ["minutes", "seed", "steps"])]
     replay: Option<History>,
-    /// Print this number of histories, and play none.
+    /// Print this number of histories without playing them.
     #[arg(long, value_name = "NUMBER", conflicts_with_all = ["minutes", "replay"])]
     list: Option<u16>,
     /// Start more histories after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Time for shrinking each failure; 0 does not shrink.
+    /// Time limit for shrinking each failure; 0 disables shrinking.
     #[arg(long, value_name = "MINUTES", default_value_t = 15)]
     shrink_minutes: u16,
     /// Another `weir` binary to test.
@@ -62,7 +62,7 @@ struct Totals {
     failures: BTreeMap<Kind, Vec<String>>,
 }
 
-/// Plays histories until the time is up; `true` if all passed.
+/// Plays histories until the time is up. Returns `true` if all passed.
 pub(super) fn run(args: &HistoriesArgs) -> Result<bool> {
     let limit = args.minutes.map(minutes).transpose()?;
     let first_seed = args.seed.map_or_else(fresh_seed, Ok)?;

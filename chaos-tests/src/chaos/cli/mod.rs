@@ -30,7 +30,7 @@ use crate::{
     workloads::{action, client::BlockingClient},
 };
 
-/// Number of problems that a run lists; its directory has all of them.
+/// Maximum number of problems that a run prints. The run's directory contains all of them.
 const LISTED: usize = 5;
 
 /// Runs clusters of real `weir` processes under real faults and real clients,
@@ -79,46 +79,45 @@ enum Command {
     /// Run one scenario, or rehearse a failover on your own cluster.
     Run(Box<RunArgs>),
     /// Run a fixed selection of scenarios with fixed seeds, and one with a
-    /// fresh seed, each in a process of its own. For every change of the code.
+    /// new seed, each in its own process. Intended for every code change.
     Smoke(SmokeArgs),
     /// Run real builds through partial failures, and print for each fault how many builds
     /// failed and how long pushes waited. Without options, one short case of each kind.
     Drill(drill::DrillArgs),
-    /// Run drawn scenarios with fresh seeds until the timeout.
+    /// Run random scenarios with new seeds until the timeout.
     Soak(SoakArgs),
     /// Play random sequences of operator commands and faults, and check that no pinned
     /// release is lost, that purged bytes are gone, and that status and exit codes are true.
     Histories(histories::HistoriesArgs),
-    /// Kill leaders, one after the other, and say how long the next push took
-    /// each time. Use a program that is optimised, and an idle machine.
+    /// Repeatedly kill the leader, and report how long the next push took each time. Use an
+    /// optimised build and an idle machine.
     Failover(FailoverArgs),
-    /// Switch known bugs on, one after the other, and see whether each is caught.
+    /// Enable known bugs one at a time, and check that the tests catch each.
     ///
-    /// A check that finds nothing may not be looking. The table in
-    /// chaos-tests/mutants has known bugs ("mutants"), each as a small edit of
-    /// the sources, with the test that has to fail then, and for some a scenario
-    /// and its checker. This command
+    /// The table in chaos-tests/mutants lists known bugs ("mutants"). Each is a
+    /// small edit of the sources, with the test that must then fail, and for some
+    /// also a scenario and its checker. This command
     ///
-    ///   1. copies the sources to <target>/mutants/sources and puts all mutants
-    ///      into the copy, each behind a switch, so that one build serves all;
-    ///   2. builds that copy in <target>/mutants/build. Both stay there, which
-    ///      makes the next time shorter; remove the directory to free its space;
-    ///   3. runs each mutant's test without the mutant, when it has to pass, and
-    ///      with it, when it has to reach the mutant and fail;
-    ///   4. runs the scenarios, where networks and volumes are available.
+    ///   1. copies the sources to <target>/mutants/sources and adds all mutants,
+    ///      each behind a switch, so that one build serves all of them;
+    ///   2. builds that copy in <target>/mutants/build. Both are kept to speed up
+    ///      the next run; remove the directory to free its space;
+    ///   3. runs each mutant's test twice: it must pass without the mutant, and
+    ///      must reach the mutant and fail with it;
+    ///   4. runs the scenarios, if networks and volumes are available.
     ///
-    /// It exits with 0 if all were caught, with 1 if one was not, and with 2 if
-    /// there was no run: then an edit no longer fits the sources, or the copy does
-    /// not compile.
+    /// It exits with 0 if all mutants were caught, 1 if any was missed, and 2 if it
+    /// could not run, because an edit no longer matches the sources or the copy
+    /// does not compile.
     ///
     /// Examples:
     ///   chaos mutants
     ///   chaos mutants --only AckBelowQuorum,VoteInMemory
     #[command(verbatim_doc_comment)]
     Mutants(MutantsArgs),
-    /// Check the histories of a run again, from the directory that it kept.
+    /// Check the histories of a run again, using the directory that the run kept.
     Replay {
-        /// The directory.
+        /// The directory of the run.
         dir: PathBuf,
     },
     /// Serve the disk of a volume; see `rig::faultdisk`.
@@ -142,8 +141,8 @@ struct RunArgs {
     /// runs, and is checked for consistency.
     #[arg(long, required_unless_present = "target")]
     scenario: Option<String>,
-    /// Seed of all random choices: of the work, of the faults, of their victims. A
-    /// fresh one if none is given.
+    /// Seed of all random choices: the workload, the faults and their victims. Defaults to a new
+    /// seed.
     #[arg(long)]
     seed: Option<u64>,
     /// Rehearse a failover on the cluster that this file describes, with the fault commands
@@ -151,17 +150,17 @@ struct RunArgs {
     /// interrupted. See "Failover rehearsal" in the manual.
     #[arg(long, value_name = "FILE")]
     target: Option<PathBuf>,
-    /// Repeat the faults for this long on the same cluster, and check whether memory, open
-    /// files and disk space level off. Made for the scenario `endurance`.
+    /// Repeat the faults for this long on the same cluster, and check whether memory, open files
+    /// and disk space level off. Intended for the scenario `endurance`.
     #[arg(long, conflicts_with = "target", default_value_t = 0)]
     minutes: u32,
     /// Directory for the report, the timeline and the logs of a run on a target.
     #[arg(long, value_name = "DIR", requires = "target")]
     keep: Option<PathBuf>,
-    /// Keep the directory of the run also when nothing was found.
+    /// Keep the directory of the run even if the run passes.
     #[arg(long, conflicts_with = "target")]
     keep_always: bool,
-    /// Plain processes on loopback, whatever this machine has.
+    /// Run the nodes as plain processes on loopback, even if this machine supports more.
     #[arg(long)]
     loopback: bool,
     /// Write the report of the run to this file, as JSON.
@@ -175,8 +174,8 @@ struct RunArgs {
 
 #[derive(Args, Clone, Copy)]
 struct FetchesArgs {
-    /// Multiplies the fetches of refs; those of a scenario suit a program that is not
-    /// optimised.
+    /// Multiply the rate of ref fetches. The default rates of the scenarios suit an unoptimised
+    /// build.
     #[arg(long, value_name = "TIMES", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=1000))]
     fetches_times: u32,
@@ -187,16 +186,15 @@ struct SmokeArgs {
     /// Number of concurrent runs.
     #[arg(long, default_value_t = 2)]
     at_once: usize,
-    /// Another seed for the selection.
+    /// Seed of the selected scenarios.
     // With 3, `isolate` and `leader-alone` cut off clients in one turn and not in the other. A stale
     // read shows only where clients still reach the isolated node.
     #[arg(long, default_value_t = 3)]
     seed: u64,
-    /// Only these scenarios, separated by commas.
+    /// Run only these scenarios, separated by commas.
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     only: Vec<String>,
-    /// Start no more runs after this many minutes; those that are left out are
-    /// named.
+    /// Start no more runs after this many minutes, and list the skipped scenarios.
     #[arg(long, default_value_t = 5.5)]
     minutes: f64,
     #[command(flatten)]
@@ -211,8 +209,7 @@ struct SoakArgs {
     /// Number of concurrent runs.
     #[arg(long, default_value_t = 2)]
     at_once: usize,
-    /// Seed from which scenarios and their seeds are drawn. A fresh one if none is
-    /// given.
+    /// Seed that selects the scenarios and their seeds. Defaults to a new seed.
     #[arg(long)]
     seed: Option<u64>,
     #[command(flatten)]
@@ -221,18 +218,17 @@ struct SoakArgs {
 
 #[derive(Args)]
 struct FailoverArgs {
-    /// Number of kills; rounded up to whole runs, each of which has a cluster of its
-    /// own.
+    /// Number of kills, rounded up to whole runs. Each run has its own cluster.
     #[arg(long, default_value_t = 200)]
     kills: usize,
-    /// Seed from which the seeds of the runs are drawn. A fresh one if none is given.
+    /// Seed that generates the seeds of the runs. Defaults to a new seed.
     #[arg(long)]
     seed: Option<u64>,
 }
 
 #[derive(Args)]
 struct MutantsArgs {
-    /// Only these mutants, separated by commas.
+    /// Run only these mutants, separated by commas.
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     only: Vec<String>,
 }
@@ -268,13 +264,13 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Prints a line. A closed pipe is no reason to stop a run.
+/// Prints a line. Ignores write errors, so that a closed pipe does not stop a run.
 fn say(line: impl Display) {
     let _ = writeln!(io::stdout(), "{line}");
 }
 
-/// `true` if this machine has the networks, volumes and disks that a scenario needs.
-/// Without the rig each would be the same run of kills and pauses.
+/// Returns `true` if this machine has the networks, volumes and disks that a scenario needs.
+/// Without them, every scenario would fall back to the same kills and pauses.
 fn can_be_had(scenario: &Scenario) -> Result<bool> {
     Ok(match scenario.needs()? {
         Needs::Processes => true,
@@ -287,7 +283,7 @@ fn can_be_had(scenario: &Scenario) -> Result<bool> {
 
 fn fresh_seed() -> Result<u64> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
-    // Short enough to be typed.
+    // Keep the seed short enough to type.
     Ok(now.as_micros() as u64 % 1_000_000_000)
 }
 
@@ -305,9 +301,9 @@ fn list() -> Result<bool> {
         say(format!("{name:22} {:>9}  {about}{needs}", rows.join(",")));
     }
     if let Err(why) = rig {
-        say(format!("networks and volumes cannot be had here: {why}"));
+        say(format!("networks and volumes are unavailable: {why}"));
     } else if let Err(why) = rig::faultdisk::available() {
-        say(format!("disks that fail cannot be had here: {why}"));
+        say(format!("failing disks are unavailable: {why}"));
     }
     Ok(true)
 }
@@ -382,7 +378,7 @@ fn replay(dir: &Path) -> Result<bool> {
         say(problem);
     }
     say(if problems.is_empty() {
-        "everything that was answered is possible"
+        "no violations found"
     } else {
         "FAILED"
     });
@@ -392,7 +388,7 @@ fn replay(dir: &Path) -> Result<bool> {
 fn minutes(minutes: f64) -> Result<Duration> {
     ensure!(
         minutes.is_finite() && minutes > 0.0,
-        "no such time: {minutes} minutes"
+        "expected a positive number of minutes, not {minutes}"
     );
     Ok(Duration::from_secs_f64(minutes * 60.0))
 }

@@ -1,5 +1,5 @@
-//! `chaos mutants`: switches known bugs on, one after the other, and insists that the
-//! tests and scenarios that are named for each of them find it.
+//! `chaos mutants`: enables known bugs one at a time, and checks that the tests and scenarios
+//! listed for each bug catch it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,10 +29,10 @@ use crate::{
     harness::program::{self, PROGRAM_VARIABLE},
 };
 
-/// The package of `weir`, which scenarios need.
+/// The package that contains the `weir` binary, which scenarios need.
 const NODE: &str = "weir-node";
 
-/// Runs the mutants; `true` if each was caught by everything that is named for it.
+/// Runs the mutants. Returns `true` if each was caught by all of its tests and scenarios.
 pub(super) fn run(args: &MutantsArgs) -> Result<bool> {
     let start = Instant::now();
     let root = program::workspace();
@@ -59,7 +59,7 @@ pub(super) fn run(args: &MutantsArgs) -> Result<bool> {
     }
     for (mutant, scenario) in scenarios {
         let since = Instant::now();
-        let weir = suites.weir.as_ref().context("cargo built no weir")?;
+        let weir = suites.weir.as_ref().context("cargo did not build weir")?;
         let outcome = check_scenario(weir, mutant, scenario);
         let JudgedScenario { name, judge, .. } = scenario;
         note(mutant, format!("{name} ({judge})"), since, outcome);
@@ -77,21 +77,21 @@ pub(super) fn run(args: &MutantsArgs) -> Result<bool> {
     Ok(caught == all)
 }
 
-/// The scenarios of these mutants; none, with a line that says why, where networks and
-/// volumes cannot be had.
+/// Returns the scenarios of these mutants. If networks and volumes are unavailable, prints the
+/// reason and returns no scenarios.
 fn scenarios<'a>(chosen: &[&'a Mutant]) -> Vec<(&'a Mutant, &'a JudgedScenario)> {
     let with_scenario = |mutant: &&'a Mutant| Some((*mutant, mutant.scenario.as_ref()?));
     let found: Vec<_> = chosen.iter().filter_map(with_scenario).collect();
     if !found.is_empty()
         && let Err(why) = rig::available()
     {
-        say(format!("{} scenarios are left out: {why}", found.len()));
+        say(format!("{} scenarios are skipped: {why}", found.len()));
         return Vec::new();
     }
     found
 }
 
-/// Builds a copy of the sources with all mutants, as far as the chosen ones need it.
+/// Copies the sources, applies all mutants, and builds the packages that the chosen mutants need.
 fn build(root: &Path, all: &[Mutant], chosen: &[&Mutant], with_weir: bool) -> Result<Suites> {
     let tests = chosen.iter().flat_map(|mutant| mutant.tests());
     let mut packages: BTreeSet<_> = tests.map(|test| test.package).collect();
@@ -118,7 +118,7 @@ fn tell(mutant: &Mutant, by: &str, since: Instant, outcome: &Result<()>) {
     });
 }
 
-/// All mutants, or of them those that are named.
+/// Returns the mutants named in `only`, or all mutants if `only` is empty.
 fn chosen<'a>(mutants: &'a [Mutant], only: &[String]) -> Result<Vec<&'a Mutant>> {
     if only.is_empty() {
         return Ok(mutants.iter().collect());
@@ -130,8 +130,8 @@ fn chosen<'a>(mutants: &'a [Mutant], only: &[String]) -> Result<Vec<&'a Mutant>>
     only.iter().map(find).collect()
 }
 
-/// Fails unless the test passes, and comes to the mutant and fails once that is on.
-/// `passing` remembers the first half of tests that have several mutants.
+/// Fails unless the test passes without the mutant, and reaches the mutant and fails with it.
+/// `passing` caches the results without a mutant, because a test may cover several mutants.
 fn check_test(
     suites: &Suites,
     passing: &mut BTreeMap<Test, bool>,
@@ -146,22 +146,22 @@ fn check_test(
             passes
         }
     };
-    ensure!(passes, "it fails without the mutant, too");
+    ensure!(passes, "the test also fails without the mutant");
     let name = &mutant.name;
     let outcome = suites.run(test, Some(name))?;
     let again = || suites.reproduce(test, name);
     if !outcome.output.contains(&reached(name)) {
-        bail!("it does not come to the mutant\n  again: {}", again()?);
+        bail!("the test does not reach the mutant\n  again: {}", again()?);
     }
     ensure!(
         !outcome.has_passed,
-        "it passes all the same\n  again: {}",
+        "the test passes despite the mutant\n  again: {}",
         again()?
     );
     Ok(())
 }
 
-/// Fails unless a node comes to the mutant and the judge that is named finds something.
+/// Fails unless a node reaches the mutant and the expected checker reports a violation.
 fn check_scenario(weir: &Path, mutant: &Mutant, wanted: &JudgedScenario) -> Result<()> {
     let name = &mutant.name;
     let task = Task {
@@ -170,7 +170,7 @@ fn check_scenario(weir: &Path, mutant: &Mutant, wanted: &JudgedScenario) -> Resu
         fetches_times: 1,
     };
     let report = workers::run(task, |command| {
-        // Its folder has the logs, which say that a node came to the mutant.
+        // The logs in the run's directory show whether a node reached the mutant.
         command.arg("--keep-always");
         command.env(PROGRAM_VARIABLE, weir).env(VARIABLE, name);
     });
@@ -188,10 +188,11 @@ fn check_scenario(weir: &Path, mutant: &Mutant, wanted: &JudgedScenario) -> Resu
     })
 }
 
-/// A fleet that cannot be started, or another judge, catches nothing.
+/// Fails unless the mutant was reached and `judge` reported a problem. A startup failure or a
+/// problem from another checker does not count.
 fn verdict(report: &Report, is_reached: bool, judge: &str) -> Result<()> {
     let others = || report.first_problems(2);
-    ensure!(is_reached, "no node came to the mutant\n{}", others());
+    ensure!(is_reached, "no node reached the mutant\n{}", others());
     let is_its = |problem: &String| {
         let said = problem.strip_prefix(judge);
         said.is_some_and(|said| said.starts_with(": "))

@@ -1,4 +1,4 @@
-//! `chaos smoke`: a fixed selection of scenarios, for every change.
+//! `chaos smoke`: a fixed selection of scenarios, to be run for every change.
 
 use std::time::Instant;
 
@@ -20,13 +20,13 @@ use crate::{
 /// The scenario that is run with a fresh seed.
 const FRESH: &str = "mixed-two";
 
-/// Builds `weir` once, so that runs do not do it at the same time.
+/// Builds `weir` up front, so that concurrent runs do not each build it.
 pub(super) fn prepare() -> Result<()> {
     say(format!("with {}", program::weir_for_all()?.display()));
     Ok(())
 }
 
-/// Runs the selection; `true` if all of it passed.
+/// Runs the selected scenarios. Returns `true` if all passed.
 pub(super) fn run(args: &SmokeArgs) -> Result<bool> {
     let limit = minutes(args.minutes)?;
     prepare()?;
@@ -88,7 +88,7 @@ pub(super) fn run(args: &SmokeArgs) -> Result<bool> {
     if !skipped.is_empty() {
         let names: Vec<_> = skipped.iter().map(|scenario| scenario.name).collect();
         say(format!(
-            "not run, for the time was up: {}",
+            "skipped because the time was up: {}",
             names.join(", ")
         ));
     }

@@ -1,4 +1,4 @@
-//! `chaos soak`: scenarios drawn at random until the time is up.
+//! `chaos soak`: runs random scenarios until the time is up.
 
 use std::time::Instant;
 
@@ -18,7 +18,7 @@ use crate::{
     workloads::builds,
 };
 
-/// Runs scenarios until the time is up; `true` if all passed.
+/// Runs scenarios until the time is up. Returns `true` if all passed.
 pub(super) fn run(args: &SoakArgs) -> Result<bool> {
     let limit = minutes(args.minutes)?;
     let seed = args.seed.map_or_else(fresh_seed, Ok)?;
@@ -30,11 +30,11 @@ pub(super) fn run(args: &SoakArgs) -> Result<bool> {
     if let Err(why) = rig::available() {
         say(format!("plain processes: {why}"));
     } else if let Err(why) = rig::faultdisk::available() {
-        say(format!("no disks that fail: {why}"));
+        say(format!("failing disks are unavailable: {why}"));
     }
     let builds = builds::available();
     if let Err(why) = &builds {
-        say(format!("no real builds: {why:#}"));
+        say(format!("real builds are unavailable: {why:#}"));
     }
     let mut fitting: Vec<&'static Scenario> = Vec::new();
     for scenario in SCENARIOS {

@@ -1,4 +1,4 @@
-//! Worker pool: scenario runs in processes of their own, a few at a time.
+//! A worker pool that runs a few scenarios concurrently, each in its own process.
 
 use std::{
     env,
@@ -20,13 +20,13 @@ use crate::{
     harness::{process::wait_or_kill, trial::tail},
 };
 
-/// Limit of a run, after which it is killed.
+/// Time after which a run is killed.
 const RUN_LIMIT: Duration = Duration::from_secs(960);
 
-/// Lines of output that are shown of a run that ended without a report.
+/// Number of output lines to show for a run that ended without a report.
 const TAIL_LINES: usize = 12;
 
-/// A run to be made.
+/// The parameters of one run.
 #[derive(Clone, Copy)]
 pub(super) struct Task {
     pub(super) scenario: &'static Scenario,
@@ -35,8 +35,7 @@ pub(super) struct Task {
     pub(super) fetches_times: u32,
 }
 
-/// Takes tasks from `next` until there are none, `at_once` at a time, and
-/// hands each report to `told`.
+/// Runs the tasks from `next`, `concurrency` at a time, and passes each report to `on_report`.
 ///
 /// Inconclusive runs are repeated at the end, one at a time, since the concurrent runs may have
 /// overloaded the machine themselves. If a run stays inconclusive, no further one is repeated.
@@ -91,12 +90,12 @@ pub(super) fn repeat_while_inconclusive<T>(
 }
 
 fn take(next: &Mutex<impl FnMut() -> Option<Task>>) -> Option<Task> {
-    // Dropped before the task is run.
+    // The lock is released before the task runs.
     let mut next = next.lock();
     next()
 }
 
-/// Makes a run in a process of its own, whose command `prepare` may change.
+/// Runs a task in a child process. `prepare` may modify the command first.
 pub(super) fn run(task: Task, prepare: impl FnOnce(&mut Command)) -> Report {
     let start = Instant::now();
     attempt(task, prepare).unwrap_or_else(|error| Report {
@@ -125,11 +124,11 @@ fn attempt(task: Task, prepare: impl FnOnce(&mut Command)) -> Result<Report> {
         .stdout(log.try_clone()?)
         .stderr(log);
     prepare(&mut command);
-    // What a run started dies with it.
+    // The processes that a run has started exit when the run does.
     let status = wait_or_kill(command.spawn()?, RUN_LIMIT)?;
     let report = Report::load(&report).with_context(|| {
         let said = tail(&output, TAIL_LINES);
-        format!("it ended with {status} and left no report; at last it said\n{said}")
+        format!("the run ended with {status} and left no report; its last output:\n{said}")
     })?;
     if let Some(kept) = &report.kept {
         fs::copy(&output, kept.join("output.log"))?;

@@ -16,15 +16,15 @@ use crate::{
 /// Timeout of `weir client-config`.
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Builds during one fault, at most.
+/// Maximum number of builds during one fault.
 const BUILDS: u64 = 2;
 
-/// Developers with empty caches, who build elements that nobody has built.
+/// Simulated developers, who start with empty caches and build new elements.
 pub(super) struct Developers {
     bst: BuildStream,
     /// The output of `weir client-config` before the fault, by node.
     configs: BTreeMap<usize, String>,
-    /// One for each build to come. They are written beforehand, so that builds start at once.
+    /// One project for each remaining build, written in advance so that builds start immediately.
     projects: Vec<Project>,
 }
 
@@ -56,7 +56,8 @@ impl Developers {
         Ok(developers)
     }
 
-    /// `true` if there is a configuration for this node: it existed before the fault.
+    /// Returns `true` if this node has a configuration, which means that it existed before the
+    /// fault.
     pub(super) fn know(&self, number: usize) -> bool {
         self.configs.contains_key(&number)
     }
@@ -74,7 +75,7 @@ impl Developers {
 
     fn machine(&self, fleet: &Fleet, name: &str, number: usize) -> Result<Machine> {
         let machine = Machine::new(fleet.trial(), &self.bst, name, &Remotes::none())?;
-        machine.paste(self.configs.get(&number).context("an unknown node")?)?;
+        machine.paste(self.configs.get(&number).context("unknown node")?)?;
         Ok(machine)
     }
 }

@@ -4,19 +4,19 @@ use std::{fmt, time::Duration};
 
 use clap::ValueEnum;
 
-/// Numbers of nodes in the matrix.
+/// Cluster sizes in the matrix.
 pub const SIZES: [usize; 3] = [2, 3, 5];
 
 /// Sizes of the volumes of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Volumes {
-    /// All of one size.
+    /// All volumes have the same size.
     Equal,
-    /// The last node has a small volume. Among three or more nodes it is full.
+    /// The last node has a small volume, which is full if the cluster has three or more nodes.
     Unequal,
 }
 
-/// A fault, and what a cluster is expected to do about it.
+/// A fault and the expected behaviour of the cluster under it.
 #[derive(Debug)]
 pub struct Drill {
     /// See [`Kind::name`](crate::faults::nemesis::Kind::name).
@@ -24,14 +24,14 @@ pub struct Drill {
     /// `true` if the victims do not count towards a quorum while the fault lasts, and pushes
     /// through them may fail.
     pub(super) disables_victims: bool,
-    /// `true` if the victim takes pushes until another node leads. A build that it admits before
-    /// that may fail at a later push, as the guarantees say.
+    /// `true` if the victim accepts pushes until another node becomes leader. A build that it
+    /// admits before then may fail at a later push, which the guarantees allow.
     pub(super) serves_until_replaced: bool,
     /// Longest time without an acknowledged push, on an idle machine.
     pub(super) resumes_within: Duration,
     /// Time after which the status has to show the fault.
     pub(super) reported_within: Duration,
-    /// The cluster of its case in the short selection, if it has one.
+    /// The cluster that this drill uses in the short selection, if it is part of that selection.
     short: Option<(usize, Volumes)>,
 }
 
@@ -46,12 +46,12 @@ const fn drill(fault: &'static str, disables_victims: bool) -> Drill {
     }
 }
 
-/// A fault that takes its victims out.
+/// Returns a drill whose fault takes its victims out of service.
 const fn disabling(fault: &'static str) -> Drill {
     drill(fault, true)
 }
 
-/// A fault through which every node that runs has to serve.
+/// Returns a drill in which every running node must continue to serve.
 const fn tolerated(fault: &'static str) -> Drill {
     drill(fault, false)
 }
@@ -77,14 +77,14 @@ impl Drill {
         self
     }
 
-    /// Its case in the short selection, if it has one.
+    /// Returns this drill's case in the short selection, if it has one.
     #[must_use]
     pub fn short_case(&'static self, seed: u64) -> Option<Case> {
         let (nodes, volumes) = self.short?;
         Some(self.case(nodes, volumes, seed))
     }
 
-    /// Its case on this cluster.
+    /// Returns the case that runs this drill on the given cluster.
     #[must_use]
     pub fn case(&'static self, nodes: usize, volumes: Volumes, seed: u64) -> Case {
         Case {
@@ -130,13 +130,14 @@ pub struct Case {
 }
 
 impl Case {
-    /// `true` if the last node is full. With two nodes no upload would succeed then.
+    /// Returns `true` if the last node is full. It never is with two nodes, where all uploads would
+    /// fail.
     pub(super) fn has_full_node(&self) -> bool {
         self.volumes == Unequal && self.nodes > 2
     }
 }
 
-/// The command that runs this case again.
+/// Formats the command that repeats this case.
 impl fmt::Display for Case {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (fault, nodes, seed) = (self.drill.fault, self.nodes, self.seed);

@@ -1,4 +1,4 @@
-//! The course of one drill.
+//! Execution of one drill.
 
 use std::{
     sync::Arc,
@@ -26,16 +26,16 @@ use crate::{
     workloads::buildstream::{BuildStream, Release},
 };
 
-/// Limit of a whole case.
+/// Timeout of a whole case.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// Interval of the ticks of a fault.
+/// Interval between calls of [`Fault::tick`].
 const TICK: Duration = Duration::from_millis(250);
 
-/// Time for what needs no more than an election, on an idle machine.
+/// Timeout, on an idle machine, for conditions that need at most an election.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// Runs a case on a cluster of its own.
+/// Runs a case on a new cluster.
 #[must_use]
 pub fn run(case: Case) -> Outcome {
     let shared = Arc::new(Mutex::new(Outcome::new(case)));
@@ -66,7 +66,7 @@ pub fn run(case: Case) -> Outcome {
 }
 
 struct Run<'a> {
-    // Dropped in this order: a frozen volume is thawed before its node is killed.
+    // Fields drop in this order, so a frozen volume is thawed before its node is killed.
     fault: Box<dyn Fault>,
     cluster: Cluster,
     developers: Developers,
@@ -117,7 +117,8 @@ impl<'a> Run<'a> {
         self.after_healing(&probe, healed_at)
     }
 
-    /// Runs the checks of a degraded cluster. Returns a node that was told to stop and cannot.
+    /// Runs the checks of a degraded cluster. Returns the node that was stopped, if it has not
+    /// exited.
     fn during_fault(&mut self, probe: &Probe) -> Result<Option<usize>> {
         let (since, drill) = (Instant::now(), self.outcome.case.drill);
         let victims = self.fault.victims().to_vec();
@@ -156,7 +157,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Starts one build through a victim and one through another node, as far as they run.
+    /// Starts one build through a victim and one through another node. Skips nodes that are down.
     fn start_builds(&mut self, victims: &[usize]) -> Result<Vec<JoinHandle<Result<()>>>> {
         let mut running = self.cluster.running(&[])?;
         running.retain(|number| self.developers.know(*number));
@@ -205,7 +206,8 @@ impl<'a> Run<'a> {
     }
 
     fn stop_in_healed_cluster(&mut self, probe: &Probe) -> Result<()> {
-        // There a status that never names a node would be useless, and this check with it.
+        // A redundant cluster must report some node as safe to stop, or this check would be
+        // vacuous.
         let case = self.outcome.case;
         let is_redundant = case.nodes > 2 && case.volumes == Volumes::Equal;
         let safe = eventually("the status to name a node", 4 * patience(), || {
@@ -221,7 +223,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Checks that these nodes take pushes now, and measures their longest outage since then.
+    /// Checks that these nodes accept pushes now, and measures their longest outage after `since`.
     fn check_service(&mut self, probe: &Probe, nodes: &[usize], since: Instant) {
         let limit = self.outcome.case.drill.resumes_within.mul_f64(busy());
         let now = Instant::now();
@@ -235,7 +237,8 @@ impl<'a> Run<'a> {
         self.outcome.note(Check::Service, in_time);
     }
 
-    /// Stops a node, checks the service, and starts it again. Returns it if it has not exited.
+    /// Stops a node, checks that service continues, and restarts the node. Returns the node instead
+    /// if it has not exited.
     fn check_stop(
         &mut self,
         probe: &Probe,

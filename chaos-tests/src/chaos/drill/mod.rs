@@ -1,4 +1,5 @@
-//! Drills: one partial failure on a new cluster, judged by what users and operators see of it.
+//! Drills, which inject one partial failure into a new cluster and check what users and operators
+//! observe.
 //!
 //! ```text
 //!  cluster ─► fault ─► real builds ─► service ─► stop what is ─► heal ─► equal state,
@@ -6,9 +7,9 @@
 //!                                                safe_to_stop            invariants::agreement
 //! ```
 //!
-//! A [scenario](crate::chaos::scenario) judges the history of a load. A drill checks the three
-//! invariants of a degraded cluster: no build fails, nodes agree, and the status is true. All
-//! checks run, also after one has failed.
+//! A [scenario](crate::chaos::scenario) checks the history of a workload. A drill checks the three
+//! invariants of a degraded cluster: no build fails, nodes agree, and the status is accurate. All
+//! checks run, even after one has failed.
 //!
 //! The drills of [`routes`] measure how builds fail over from one node to another.
 

@@ -12,15 +12,15 @@ use crate::chaos::run::{Verdict, contention::describe_overload};
 pub enum Check {
     /// Every `bst build` that starts during the fault exits with 0.
     Builds,
-    /// Pushes resume in time: during the fault if a quorum is left, else after it.
+    /// Pushes resume in time: during the fault if a quorum remains, and otherwise after healing.
     Service,
     /// Refs are served during the fault while their blobs are readable, and none is lost.
     Reads,
-    /// Service goes on after a node is stopped that the status calls safe to stop.
+    /// Service continues after stopping a node that the status reports as safe to stop.
     SafeToStop,
     /// All nodes have applied the same state after healing.
     EqualState,
-    /// The fault happens and heals, and no node panics.
+    /// The fault is injected and healed, and no node panics.
     Recovery,
 }
 
@@ -58,7 +58,7 @@ impl Outcome {
         }
     }
 
-    /// Records the failure of a check; returns its value if it passed.
+    /// Records a failed check as a problem. Returns the check's value if it passed.
     pub(super) fn note<T>(&mut self, check: Check, result: Result<T>) -> Option<T> {
         let problem = |error| self.problems.push((check, format!("{error:#}")));
         result.map_err(problem).ok()
@@ -126,7 +126,7 @@ impl fmt::Display for Table<'_> {
     }
 }
 
-/// The longest outage of these cases.
+/// Formats the longest outage of these cases.
 fn longest<'a>(cases: impl Iterator<Item = &'a Outcome>) -> String {
     let outages: Option<Vec<_>> = cases.map(|case| case.outage).collect();
     match outages.map(|outages| outages.into_iter().max()) {

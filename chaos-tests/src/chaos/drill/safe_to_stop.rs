@@ -1,4 +1,4 @@
-//! Takes the status at its word: stops a node that it calls safe to stop.
+//! Verifies the status by stopping a node that it reports as safe to stop.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,11 @@ use super::{
 };
 use crate::harness::wait::{eventually, until};
 
-/// Time after SIGTERM until a node has exited, or is taken to be stuck on its disk.
+/// Time that a node has to exit after SIGTERM. After that, it is assumed to be blocked on its disk.
 const EXIT_LIMIT: Duration = Duration::from_secs(12);
 
-/// A node that the status of some running node calls safe to stop. Nodes that are not `disabled`
-/// come first: to stop one that is out already shows little.
+/// Returns a random node that any running node reports as safe to stop. Prefers nodes that are not
+/// `disabled`, because stopping a node that is already out of service proves little.
 pub(super) fn choose(
     cluster: &mut Cluster,
     disabled: &[usize],
@@ -26,7 +26,7 @@ pub(super) fn choose(
     let fleet = &cluster.fleet;
     let mut named = Vec::new();
     for &asked in &running {
-        // A node that does not respond gives no advice.
+        // Skip nodes that do not respond.
         let Ok(status) = fleet.status(asked) else {
             continue;
         };
@@ -43,8 +43,8 @@ pub(super) fn choose(
     Ok((!named.is_empty()).then(|| named[rng.random_range(0..named.len())]))
 }
 
-/// Stops a node. Fails unless the other nodes that are not `disabled` take pushes and serve
-/// everything that was acknowledged, within `limit`.
+/// Stops a node. Fails unless, within `limit`, the other nodes that are not `disabled` accept
+/// pushes and serve all acknowledged writes.
 pub(super) fn stop(
     cluster: &mut Cluster,
     stopped: usize,

@@ -1,5 +1,5 @@
-//! Service as clients see it: a steady probe of pushes through each node, and reads of what was
-//! acknowledged.
+//! Measures service as clients see it: pushes continuously through each node, and reads
+//! acknowledged writes back.
 
 use std::{
     collections::BTreeMap,
@@ -21,11 +21,12 @@ use crate::{
     workloads::load::{connection::Connection, content::Digest, verify},
 };
 
-/// Pause after a push through a node, and so the resolution of an outage, on an idle machine.
+/// Pause after each push through a node, on an idle machine. It sets the resolution of measured
+/// outages.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Time after which the next push starts although the last one hangs. Pushing at a fixed rate
-/// instead would overload a busy machine for good.
+/// Time after which the next push starts even if the previous one hangs. Pushing at a fixed rate
+/// instead would keep a busy machine permanently overloaded.
 const OVERTAKE_AFTER: Duration = Duration::from_millis(800);
 
 /// Timeout of one call.
@@ -33,7 +34,7 @@ const CALL_LIMIT: Duration = Duration::from_secs(10);
 
 const BLOB_BYTES: usize = 1_000;
 
-/// Refs that are read at once.
+/// Maximum number of refs that are read concurrently.
 const READERS: usize = 16;
 
 /// An acknowledged push of a new blob.
@@ -46,7 +47,8 @@ pub(super) struct Pushed {
     blob: Digest,
 }
 
-/// Pushes through each node that is a member at its start, until it is stopped or dropped.
+/// A probe that pushes through each node that was a member when the probe started, until it is
+/// stopped or dropped.
 pub(super) struct Probe(Arc<Mutex<Log>>);
 
 #[derive(Default)]
@@ -86,7 +88,7 @@ impl Probe {
         Ok(())
     }
 
-    /// The longest time from `since` on that one of these nodes took to acknowledge a push.
+    /// Returns the longest time after `since` in which one of these nodes acknowledged no push.
     pub(super) fn longest_gap(&self, nodes: &[usize], since: Instant) -> Duration {
         let log = self.0.lock();
         let gaps = nodes.iter().map(|node| {
@@ -96,7 +98,7 @@ impl Probe {
         gaps.max().unwrap_or_default()
     }
 
-    /// The pushes that were acknowledged so far.
+    /// Returns the pushes that have been acknowledged so far.
     pub(super) fn acknowledged(&self) -> Vec<Pushed> {
         self.0.lock().pushed.clone()
     }
@@ -111,7 +113,7 @@ impl Log {
     }
 }
 
-/// The longest interval between `since` and the ascending times that follow it.
+/// Returns the longest gap in the sequence of `since` and the ascending `times` after it.
 fn longest_gap(since: Instant, times: impl Iterator<Item = Instant>) -> Duration {
     let mut last = since;
     let later = times.filter(|time| *time >= since);
@@ -167,7 +169,7 @@ pub(super) fn read_back(fleet: &Fleet, nodes: &[usize], pushes: &[Pushed]) -> Re
     })
 }
 
-/// As [`read_back`], but the nodes share the work: each ref is read through one of them.
+/// Works like [`read_back`], but reads each ref through only one of the nodes.
 pub(super) fn read_back_once(fleet: &Fleet, nodes: &[usize], pushes: &[Pushed]) -> Result<()> {
     ensure!(!nodes.is_empty(), "no node is left");
     let shares = pushes.chunks(pushes.len().div_ceil(nodes.len()).max(1));

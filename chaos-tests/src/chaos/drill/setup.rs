@@ -1,4 +1,4 @@
-//! The cluster of a drill before its fault, and what can be expected of it during the fault.
+//! Sets up the cluster of a drill, and determines what it must provide during the fault.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ use crate::{
 const REPLICAS: usize = 3;
 const WRITE_QUORUM: usize = 2;
 
-/// Small enough for the smallest volume, and for a drill to fill one.
+/// A segment size that fits the smallest volume, and is small enough for a drill to fill a segment.
 const SEGMENT_BYTES: usize = 1 << 20;
 
 /// Size of the blobs that fill the small volume.
 const BALLAST_BYTES: usize = 2 << 20;
 
-/// Time to fill the small volume.
+/// Timeout for filling the small volume.
 const FILL_LIMIT: Duration = Duration::from_secs(120);
 
 /// The cluster of a case.
@@ -68,7 +68,7 @@ impl Cluster {
         })
     }
 
-    /// The members whose processes run, except for these.
+    /// Returns the members whose processes are running, other than those in `except`.
     pub(super) fn running(&mut self, except: &[usize]) -> Result<Vec<usize>> {
         let mut running = Vec::new();
         for number in self.fleet.members() {
@@ -79,19 +79,19 @@ impl Cluster {
         Ok(running)
     }
 
-    /// `true` if these nodes are a majority of the voters and a write quorum.
+    /// Returns `true` if these nodes form both a majority of the voters and a write quorum.
     pub(super) fn can_take_pushes(&self, nodes: &[usize]) -> bool {
         let votes = |number: &&usize| self.voters.contains(&self.fleet.node(**number).name);
         let is_majority = 2 * nodes.iter().filter(votes).count() > self.voters.len();
         is_majority && self.with_room(nodes) >= WRITE_QUORUM
     }
 
-    /// `true` if the other voters can elect a leader without one of them.
+    /// Returns `true` if the voters can elect a leader while one of them is down.
     pub(super) fn can_replace_leader(&self) -> bool {
         self.voters.len() > 2
     }
 
-    /// `true` if these nodes have a copy of every blob, whichever nodes own it.
+    /// Returns `true` if these nodes have a copy of every blob, regardless of its owners.
     pub(super) fn have_all_blobs(&self, nodes: &[usize]) -> bool {
         self.with_room(nodes) + REPLICAS.min(self.nodes) > self.nodes
     }
@@ -103,7 +103,7 @@ impl Cluster {
     }
 }
 
-/// Uploads blobs until the node of this name rejects them.
+/// Uploads blobs until the named node rejects them.
 fn fill(fleet: &Fleet, name: &str) -> Result<()> {
     fleet.trial().step(format!("filling {name}"));
     let _inside = fleet.enter()?;
@@ -120,7 +120,7 @@ fn fill(fleet: &Fleet, name: &str) -> Result<()> {
         ensure!(volume == "refusing", "its volume is {volume}");
         Ok(())
     })?;
-    // Ever smaller blobs take the room that is left.
+    // Fill the remaining free space with progressively smaller blobs.
     for halvings in 1..=BALLAST_BYTES.ilog2() - 8 {
         upload(BALLAST_BYTES >> halvings)?;
     }

@@ -1,4 +1,4 @@
-//! Checks that the traffic to a bucket follows the changes of a cluster, and not its size.
+//! Checks that the traffic to a bucket grows with a cluster's changes, and not with its size.
 
 use std::{thread, time::Duration};
 
@@ -21,10 +21,10 @@ use crate::{
 
 const MAX_IDLE_REQUESTS_PER_DAY: u64 = 200;
 
-/// An idle day has more steps than it may have requests, so one request in each step is too many.
+/// An idle day has more steps than allowed requests, so one request per step exceeds the limit.
 const STEPS_PER_IDLE_DAY: u32 = 240;
 
-/// The real time that a node gets after each step, for work that no condition shows to be due.
+/// Real time that a node gets after each step, for background work that the test cannot wait for.
 const STEP_PAUSE: Duration = Duration::from_millis(100);
 
 /// One node with many refs, which archives each build.

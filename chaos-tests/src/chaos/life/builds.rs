@@ -1,4 +1,4 @@
-//! The nightly builds of a life, and how many of them an exact LRU cache would hold.
+//! The simulated nightly builds, and the number of them that an exact LRU cache would hold.
 
 use std::collections::HashSet;
 
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// Every month ends with a release.
+/// Number of nights in a month. Every month ends with a release.
 pub(super) const MONTH: u64 = 30;
 
 /// Builds are retained for a week. Each release also has an SDK, which stays on the nodes forever.
@@ -27,7 +27,7 @@ const IMAGE_ZEROS: usize = 1 << 20;
 /// The number of files that builds share. Each night, one of them changes.
 const BASE_FILES: u64 = 20;
 
-/// The bytes that any cache needs for a blob beside its content: a header, and a manifest's entry.
+/// Bytes that any cache needs per blob in addition to its content: a header and a manifest entry.
 const BLOB_OVERHEAD: u64 = 128;
 
 fn file(night: u64, number: u64, size: usize) -> Bytes {
@@ -54,8 +54,8 @@ pub(super) fn releases(night: u64) -> impl Iterator<Item = u64> {
     (1..=night / MONTH).map(|month| month * MONTH)
 }
 
-/// Uploads the missing blobs of a night's artifacts, mixed as by parallel jobs, and pushes the
-/// refs. Returns the size of the new blobs.
+/// Uploads the missing blobs of a night's artifacts, interleaved as parallel jobs would upload
+/// them, and pushes the refs. Returns the size of the new blobs.
 pub(super) fn push(client: &BlockingClient, night: u64) -> Result<u64> {
     let mut artifacts = vec![os(night)];
     artifacts.extend(night.is_multiple_of(MONTH).then(|| sdk(night)));

@@ -1,4 +1,4 @@
-//! What a cluster delivers and costs at the end of a year, and the limits for that.
+//! Measures the hit rate and resource usage of a cluster at the end of each year, and checks them.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
@@ -10,7 +10,7 @@ use crate::harness::{
     wait::eventually,
 };
 
-/// The bytes of memory, metadata or reads that a kept ref and its blobs may cost.
+/// Maximum bytes of memory, metadata or reads that a retained ref and its blobs may cost.
 const BYTES_PER_KEPT_REF: u64 = 4 << 10;
 
 #[derive(Debug)]
@@ -25,7 +25,8 @@ pub(super) struct Costs {
     start_read_bytes: u64,
 }
 
-/// The number of the last nightly builds that are hits, up to the number that an exact LRU holds.
+/// The number of most recent nightly builds that are hits, up to the number that an exact LRU
+/// holds.
 #[derive(Debug)]
 pub(super) struct Hits {
     nights: usize,
@@ -112,7 +113,7 @@ fn usage(life: &Life, name: &'static str) -> Result<u64> {
 
 /// Restarts a node, and returns the bytes that it has read from files when it first lists its refs.
 fn start_read_bytes(fleet: &mut Fleet) -> Result<u64> {
-    // The scrub is not part of a start, so its pass is completed beforehand.
+    // Complete a scrub pass first, so that its reads do not count towards the startup.
     let name = &fleet.node(RESTARTED).name;
     let passes = row(&fleet.status(RESTARTED)?, name)["scrub"]["passes"].clone();
     eventually("a scrub", PATIENCE, || fleet.scrub(RESTARTED))?;
@@ -126,7 +127,7 @@ fn start_read_bytes(fleet: &mut Fleet) -> Result<u64> {
     let pid = fleet
         .node(RESTARTED)
         .pid()
-        .context("the node does not run")?;
+        .context("the node is not running")?;
     let text = fs::read_to_string(format!("/proc/{pid}/io"))?;
 
     let figure = text.lines().find_map(|line| line.strip_prefix("rchar: "));

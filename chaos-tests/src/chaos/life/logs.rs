@@ -1,4 +1,4 @@
-//! Checks that a healthy life raises no alarm.
+//! Checks that a healthy cluster logs no false alarms.
 
 use std::fs;
 
@@ -6,9 +6,9 @@ use anyhow::{Result, ensure};
 
 use crate::harness::fleet::{Fleet, Node};
 
-/// Parts of the warnings that truly describe the outages which the test causes.
+/// Substrings of the warnings that correctly describe outages caused by the test.
 const OUTAGE_WARNINGS: &[&str] = &[
-    // A node is down, or a step has ended a call or a term.
+    // A node is down, or a time step has made a call time out or ended a Raft term.
     "required nodes responded",
     "not respond",
     "no response",
@@ -42,7 +42,7 @@ pub(super) fn check(fleet: &Fleet, nights: u64, checks_warnings: bool) -> Result
             ensure!(!is_alarm || is_outage, "{} logged: {line}", node.name);
         }
     }
-    // A step may interrupt a pass, but a life without them would prove little.
+    // A time step may interrupt a retention pass, but a run with too few passes would prove little.
     ensure!(
         passes * 3 >= nights,
         "only {passes} retention passes in {nights} nights"

@@ -1,4 +1,5 @@
-//! The life of one cluster in [stepped time](crate::harness::stepped_time), with default schedules.
+//! Simulates years of one cluster's life in [stepped time](crate::harness::stepped_time), with the
+//! default schedules.
 //!
 //! Three nodes start on the last release, and are upgraded. They get a build every night and a
 //! pinned release every month, and have an archive and ACME certificates. The first node then runs
@@ -37,13 +38,13 @@ const STEADY: usize = 0;
 const RESTARTED: usize = 1;
 const ABSENT: usize = 2;
 
-/// Time in which a call has to succeed, despite the election that follows a step.
+/// Time within which a call must succeed, including the election that follows a time step.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The real time that a round of repair gets before the next step interrupts it.
+/// Real time that a round of repair gets before the next time step interrupts it.
 const REPAIR_ROUND: Duration = Duration::from_secs(4);
 
-/// The length of a life.
+/// The duration and size of a simulation.
 #[derive(Clone, Copy)]
 pub struct Span {
     pub years: u64,
@@ -63,7 +64,8 @@ struct Life {
     uploaded_bytes: u64,
 }
 
-/// Runs a life. Fails if a release is lost, or if age makes the cluster worse or more expensive.
+/// Runs the simulation. Fails if a release is lost, or if the cluster gets worse or more expensive
+/// with age.
 pub fn live(trial: &Trial, span: Span) -> Result<()> {
     last_release::available()?;
     let time = SteppedTime::new(trial)?;
@@ -178,7 +180,7 @@ impl Life {
         self.fleet.stop(ABSENT)?;
         self.nights(MONTH)?;
         self.fleet.start_all(&[ABSENT])?;
-        // Afterwards, repair has done whatever it would do with the stale blobs.
+        // Let repair finish processing the stale blobs of the returned node.
         self.settle()?;
         Costs::measure(self, midyear)
     }
@@ -190,7 +192,7 @@ impl Life {
         })
     }
 
-    /// Lets minutes pass until repair has ended and the cluster is healthy.
+    /// Advances time a minute at a time until repair has finished and the cluster is healthy.
     fn settle(&self) -> Result<()> {
         eventually("a healthy cluster", 3 * PATIENCE, || {
             self.fleet.skip_time(HOUR / 60)?;

@@ -1,4 +1,4 @@
-//! Copy of the sources in which all mutants are, each behind its switch.
+//! Creates a copy of the sources that contains all mutants, each behind a runtime switch.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -7,11 +7,11 @@ use anyhow::{Context, Result};
 use super::table::Mutant;
 use crate::harness::sources::{self, Files, edit};
 
-/// The module that has the switch, in each package that has mutants.
+/// Source of the switch module, which is added to each package that has mutants.
 const SWITCH: &str = include_str!("switch.rs");
 const DECLARATION: &str = "\nmod mutant;\nuse mutant::mutant;\n";
 
-/// Makes `copy` the sources of the checkout at `root` with these mutants in them.
+/// Writes the sources of the checkout at `root` to `copy`, with these mutants applied.
 pub fn make(root: &Path, copy: &Path, mutants: &[Mutant]) -> Result<()> {
     let mut files = sources::read(root)?;
     add_mutants(&mut files, mutants)?;
@@ -23,12 +23,12 @@ fn add_mutants(files: &mut Files, mutants: &[Mutant]) -> Result<()> {
     edit::apply_all(files, edits())?;
     let packages = edits().map(|edit| {
         let package = edit.file.split_once("/src/").map(|(package, _)| package);
-        package.with_context(|| format!("{} is in no package", edit.file))
+        package.with_context(|| format!("{} is not in a package", edit.file))
     });
     for package in packages.collect::<Result<BTreeSet<_>>>()? {
         files.insert(format!("{package}/src/mutant.rs"), SWITCH.into());
         let root = files.get_mut(&format!("{package}/src/lib.rs"));
-        let root = root.with_context(|| format!("{package} is no library"))?;
+        let root = root.with_context(|| format!("{package} is not a library"))?;
         root.extend(DECLARATION.bytes());
     }
     Ok(())
@@ -57,7 +57,7 @@ mod tests {
         let written = |file: &str| fs::metadata(copy.join(file)).unwrap().modified().unwrap();
         let library = fs::read_to_string(copy.join("cluster/src/lib.rs")).unwrap();
         assert!(library.ends_with(DECLARATION));
-        // A second time only what differs is written.
+        // A second call writes only the files that differ.
         let long_ago = SystemTime::UNIX_EPOCH;
         let same = fs::File::options()
             .write(true)

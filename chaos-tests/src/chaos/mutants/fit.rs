@@ -1,4 +1,4 @@
-//! Agreement between the table of mutants and the sources, which change under it.
+//! Checks that the table of mutants still matches the sources.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -13,8 +13,8 @@ use crate::harness::sources::{
 /// Rust sources by their paths from the root of the repository.
 pub type Sources = BTreeMap<String, String>;
 
-/// Other files that an error names: a text that more of them have is in none of them
-/// because it was moved there.
+/// Maximum number of other files that an error suggests. Text that occurs in more files is too
+/// common to show where the code has moved.
 const OTHERS: usize = 3;
 
 /// Reads the Rust sources of the repository at `root`.
@@ -26,7 +26,7 @@ pub fn read_sources(root: &Path) -> Result<Sources> {
         .collect()
 }
 
-/// Fails with what to do if an edit or a test of the table is not where the table says.
+/// Fails, with instructions for a fix, if an edit or a test is not where the table says.
 pub fn check(mutants: &[Mutant], sources: &Sources) -> Result<()> {
     let found = misfits(mutants, sources);
     ensure!(
@@ -48,7 +48,7 @@ fn misfits(mutants: &[Mutant], sources: &Sources) -> Vec<String> {
         found.extend(own.map(|why| format!("mutant {}: {why}", mutant.name)));
     }
     if found.is_empty() {
-        // Each fits, but not beside the others.
+        // Each edit applies on its own, so check that the edits do not conflict.
         let edits = || mutants.iter().flat_map(|mutant| &mutant.edits);
         for (file, text) in sources {
             let own = edits().filter(|edit| edit.file == *file);
@@ -81,8 +81,8 @@ fn misfits_of(mutant: &Mutant, sources: &Sources) -> Vec<String> {
     found
 }
 
-/// Says why an edit has no place, and which files have its text: code is moved more
-/// often than it is changed.
+/// Returns the reason why an edit does not apply, if any. The reason lists other files that contain
+/// the edit's text, because code is moved more often than it is changed.
 fn misplaced(edit: &Edit, sources: &Sources) -> Option<String> {
     let why = match sources.get(&edit.file) {
         Some(text) => edit.place(text).err()?,
@@ -96,7 +96,7 @@ fn misplaced(edit: &Edit, sources: &Sources) -> Option<String> {
     })
 }
 
-/// `true` if a file that belongs to the test's module has a function of its name.
+/// Returns `true` if a file of the test's module defines a function with the test's name.
 fn exists(test: &Test, sources: &Sources) -> bool {
     let folder = test.folder();
     let root = match test.suite.as_str() {
@@ -154,7 +154,6 @@ mod tests {
         assert!(!exists(&test("weir-node"), &sources));
     }
 
-    /// Changed, moved or renamed code is reported with its mutant.
     #[test]
     fn a_misfit_is_named() {
         let mutant: Mutant = toml::from_str(

@@ -5,9 +5,9 @@
 //!  (table, fit)                   with all edits (copy)   (suites)      and with its mutant
 //! ```
 //!
-//! All mutants are in one build: the edited code asks `crate::mutant("Name")`, which is
-//! true only in a process whose environment names it ([`VARIABLE`]). The tempting
-//! alternative, a build for each mutant, takes minutes instead of seconds a mutant.
+//! One build contains all mutants. The edited code calls `crate::mutant("Name")`, which returns
+//! `true` only in a process whose environment names that mutant ([`VARIABLE`]). A separate build
+//! for each mutant would take minutes per mutant instead of seconds.
 
 pub mod copy;
 pub mod fit;
@@ -16,10 +16,10 @@ pub mod suites;
 mod switch;
 pub mod table;
 
-/// Environment variable that switches a mutant on in a process of the copy.
+/// Environment variable that enables a mutant in a program built from the copy.
 pub const VARIABLE: &str = "WEIR_MUTANT";
 
-/// Message of a process that comes to its mutant.
+/// Returns the message that a process prints when it reaches its mutant.
 #[must_use]
 pub fn reached(name: &str) -> String {
     format!("mutant reached: {name}")
@@ -29,7 +29,7 @@ pub fn reached(name: &str) -> String {
 mod tests {
     use super::{suites::TestProgram, *};
 
-    /// Fails where its mutant is switched on, which the test below does.
+    /// Fails if its mutant is enabled. The next test runs it that way.
     #[test]
     fn probe() {
         assert!(!switch::mutant("Probe"));

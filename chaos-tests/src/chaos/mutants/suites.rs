@@ -1,4 +1,4 @@
-//! Test programs of the copy: their build, and runs of single tests.
+//! Builds the test programs of the mutated copy, and runs single tests.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,24 +14,24 @@ use serde::Deserialize;
 use super::{VARIABLE, table::Test};
 use crate::harness::{process::wait_or_kill, program};
 
-/// Limit of a test; some mutants make it wait for ever.
+/// Timeout of a test. Some mutants make a test hang.
 const LIMIT: Duration = Duration::from_secs(600);
 
 /// Environment variable for the number of seeds of the simulation.
 const SEEDS_VARIABLE: &str = "WEIR_SEEDS";
 
-/// Test programs that cargo built of the copy.
+/// The test programs that cargo built from the copy.
 pub struct Suites {
-    /// By the names of the package and of the suite.
+    /// The programs, by package name and suite name.
     programs: BTreeMap<(String, String), TestProgram>,
-    /// The program `weir`, if its package was wanted.
+    /// The `weir` binary, if its package was built.
     pub weir: Option<PathBuf>,
 }
 
 /// The test program of one suite.
 pub struct TestProgram {
     pub program: PathBuf,
-    /// Folder of its package, in which cargo would run it.
+    /// Directory of the program's package, in which cargo would run it.
     pub folder: PathBuf,
 }
 
@@ -41,7 +41,7 @@ pub struct Outcome {
     pub output: String,
 }
 
-/// Message of cargo about something that it has built.
+/// Cargo's JSON message about an artifact that it has built.
 #[derive(Deserialize)]
 struct Artifact {
     manifest_path: PathBuf,
@@ -62,8 +62,8 @@ struct Profile {
 }
 
 impl Suites {
-    /// Builds programs and tests of these packages, with the sources in `copy`. Cargo
-    /// tells about its progress itself.
+    /// Builds the binaries and tests of these packages from the sources in `copy`. Cargo prints its
+    /// own progress.
     pub fn build(copy: &Path, target: &Path, packages: &BTreeSet<String>) -> Result<Self> {
         let mut cargo = program::cargo();
         cargo
@@ -94,7 +94,7 @@ impl Suites {
             weir: None,
         };
         for line in String::from_utf8_lossy(&built.stdout).lines() {
-            // Other messages have other fields.
+            // Skip other kinds of messages, which have different fields.
             if let Ok(artifact) = serde_json::from_str(line) {
                 suites.add(artifact)?;
             }
@@ -128,13 +128,13 @@ impl Suites {
         Ok(())
     }
 
-    /// Runs a test, with a mutant or without.
+    /// Runs a test with or without a mutant.
     pub fn run(&self, test: &Test, mutant: Option<&str>) -> Result<Outcome> {
         self.program_of(test)?
             .run(&test.name, &variables(test, mutant))
     }
 
-    /// Command line that runs a test with a mutant again.
+    /// Returns the command line that repeats a test with a mutant.
     pub fn reproduce(&self, test: &Test, mutant: &str) -> Result<String> {
         let program = self.program_of(test)?.program.display();
         let variables = variables(test, Some(mutant)).into_iter();
@@ -150,11 +150,11 @@ impl Suites {
     fn program_of(&self, test: &Test) -> Result<&TestProgram> {
         let key = (test.package.clone(), test.suite.clone());
         let program = self.programs.get(&key);
-        program.with_context(|| format!("cargo built no {} of {}", test.suite, test.package))
+        program.with_context(|| format!("cargo did not build {} of {}", test.suite, test.package))
     }
 }
 
-/// The flags of this program, with the one without which the simulation is not compiled.
+/// Returns the compiler flags of this program, plus the flag that the simulation needs to compile.
 fn rustflags() -> String {
     match program::rustflags().unwrap_or_default() {
         flags if flags.contains("tokio_unstable") => flags.into(),
@@ -176,11 +176,11 @@ impl TestProgram {
         let out = File::create(&log)?;
         let child = Command::new(&self.program)
             .current_dir(&self.folder)
-            // Also what a test says that passes.
+            // Capture the output of passing tests too.
             .args(["--exact", test, "--nocapture"])
             .env_remove(VARIABLE)
             .envs(variables.iter().map(|(name, value)| (*name, value)))
-            // Failures are expected here: not to be kept as examples, nor made small.
+            // Failures are expected here, so proptest must neither shrink nor persist them.
             .env("PROPTEST_MAX_SHRINK_ITERS", "0")
             .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1")
             .stdin(Stdio::null())

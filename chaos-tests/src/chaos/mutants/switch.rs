@@ -1,13 +1,13 @@
-//! Switch between true and broken code, for the copy of the sources alone.
+//! The runtime switch between correct and mutated code, used only in the copy of the sources.
 
 use std::sync::{
     LazyLock,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-/// `true` if this mutant is switched on in this process. Says so the first time, as a
-/// test that does not come to its mutant proves nothing.
-#[expect(clippy::print_stderr, reason = "told to whoever switched it on")]
+/// Returns `true` if this mutant is enabled in this process. Prints a message the first time,
+/// because a test that does not reach its mutant proves nothing.
+#[expect(clippy::print_stderr, reason = "the caller looks for this message")]
 pub(crate) fn mutant(name: &str) -> bool {
     static CHOSEN: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("WEIR_MUTANT").ok());
     static REACHED: AtomicBool = AtomicBool::new(false);

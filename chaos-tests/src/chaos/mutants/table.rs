@@ -1,5 +1,5 @@
-//! Table of mutants (`chaos-tests/mutants/*.toml`): the edits that make them, and the
-//! tests that catch them.
+//! The table of mutants (`chaos-tests/mutants/*.toml`), which lists the edits of each mutant and
+//! the tests that catch it.
 
 use std::{fmt, fs, path::Path};
 
@@ -8,17 +8,17 @@ use serde::Deserialize;
 
 use crate::harness::sources::edit::Edit;
 
-/// Folder of the table, from the root of the repository.
+/// Directory of the table, relative to the repository root.
 pub const FOLDER: &str = "chaos-tests/mutants";
 
-/// The simulation by seeds, which catches some of them.
+/// Package, suite and name of the seeded simulation test, which catches some mutants.
 const SIMULATION: (&str, &str, &str) = (
     "weir-cluster",
     "lib",
     "simulation::tests::slow::seeds_of_faults_break_no_promise",
 );
 
-/// The mutants of one promise, as a file has them.
+/// The contents of one file: the mutants that break one guarantee.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Group {
@@ -32,15 +32,15 @@ struct Group {
 #[serde(deny_unknown_fields)]
 pub struct Mutant {
     pub name: String,
-    /// Number of the promise that it breaks.
+    /// Number of the guarantee that the mutant breaks.
     #[serde(skip)]
     pub promise: u8,
-    /// The behaviour that it breaks.
+    /// The behaviour that the mutant breaks.
     pub breaks: String,
     package: String,
     suite: String,
     test: String,
-    /// Number of simulation seeds, from 0 on, of which at least one catches it.
+    /// Number of simulation seeds, starting at 0, of which at least one catches the mutant.
     simulation_seeds: Option<u64>,
     pub scenario: Option<JudgedScenario>,
     #[serde(rename = "edit")]
@@ -53,24 +53,24 @@ pub struct Mutant {
 pub struct JudgedScenario {
     pub name: String,
     pub seed: u64,
-    /// The judge that finds it, as reports name it. What others find does not count.
+    /// The checker that must catch the mutant, as reports name it. Other checkers do not count.
     pub judge: String,
 }
 
 /// A test that catches mutants.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Test {
-    /// Its package, as cargo names it.
+    /// Cargo package name.
     pub package: String,
     /// `lib` for unit tests, or the name of an integration test.
     pub suite: String,
     pub name: String,
-    /// Number of seeds, if it is the simulation.
+    /// Number of seeds, if the test is the simulation.
     pub seeds: Option<u64>,
 }
 
 impl Test {
-    /// Folder of its package, from the root of the repository.
+    /// Returns the directory of the test's package, relative to the repository root.
     #[must_use]
     pub fn folder(&self) -> String {
         match self.package.trim_start_matches("weir-") {
@@ -91,7 +91,7 @@ impl fmt::Display for Test {
 }
 
 impl Mutant {
-    /// The tests that have to fail with it.
+    /// Returns the tests that must fail with this mutant.
     #[must_use]
     pub fn tests(&self) -> Vec<Test> {
         let own = Test {
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
     use crate::{chaos::scenario, harness::program};
 
-    /// The beginnings of problems, but for [`COURSE`](crate::chaos::run::COURSE).
+    /// The checker names that prefix problems, except [`COURSE`](crate::chaos::run::COURSE).
     const JUDGES: &[&str] = &[
         "refs",
         "blobs",
@@ -155,7 +155,7 @@ mod tests {
         "honesty",
     ];
 
-    /// Fewest mutants that say something about the tests.
+    /// Minimum number of mutants for a meaningful measure of the tests.
     const FEWEST: usize = 20;
 
     #[test]
@@ -166,7 +166,7 @@ mod tests {
         // P14 has no mutants, because no single place in the code enforces it.
         assert_eq!(promises, (1..=13).collect());
         let names: BTreeSet<_> = mutants.iter().map(|mutant| &mutant.name).collect();
-        assert_eq!(names.len(), mutants.len(), "a name is given twice");
+        assert_eq!(names.len(), mutants.len(), "duplicate mutant name");
     }
 
     #[test]
@@ -179,7 +179,7 @@ mod tests {
             assert!(scenario::find(name).is_ok(), "there is no scenario {name}");
             assert!(
                 JUDGES.contains(&judge.as_str()),
-                "there is no judge {judge}"
+                "there is no checker {judge}"
             );
         }
     }

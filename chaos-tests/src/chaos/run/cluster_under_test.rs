@@ -1,4 +1,4 @@
-//! The cluster of a run, its own or somebody else's.
+//! The interface to the cluster of a run, which is either a test fleet or an existing cluster.
 
 use anyhow::Result;
 use serde_json::Value;
@@ -9,39 +9,38 @@ use crate::{
     workloads::load::Nodes,
 };
 
-/// The cluster that a run works on, and its faults.
+/// A cluster that a run sends requests to and injects faults into.
 pub trait ClusterUnderTest {
-    /// The nodes that clients ask; follows what becomes of the cluster.
+    /// Returns the nodes that clients call. The returned list tracks changes of the cluster.
     fn clients(&self) -> Nodes;
 
-    /// URLs at which the members serve clients now.
+    /// Returns the client URLs of the current members.
     fn urls(&self) -> Vec<String>;
 
-    /// URLs of the members' admin ports; none where they are not known.
+    /// Returns the URLs of the members' admin ports, or an empty list if they are unknown.
     fn admins(&self) -> Vec<String>;
 
     /// Moves the calling thread into the network of the clients, until the guard is
     /// dropped.
     fn enter(&self) -> Result<Option<NetworkGuard>>;
 
-    /// `true` if stored bytes were changed on purpose: some may have been read by
-    /// nobody yet.
+    /// Returns `true` if a fault has corrupted stored bytes, which may not have been read yet.
     fn is_rotten(&self) -> bool {
         false
     }
 
-    /// Resource usage of the nodes now, where it is known.
+    /// Returns the current resource usage of the nodes, if it is known.
     fn usage(&self) -> Option<Usage> {
         None
     }
 
-    /// Power cuts so far, by the clock of the run.
+    /// Returns the power cuts so far, timed by the run's clock.
     fn cuts(&self, clock: Clock) -> Vec<Cut>;
 
     /// Logs an event of the run.
     fn note(&self, what: &str, detail: Value);
 
-    /// Injects and heals all faults. Fails if a check meanwhile finds a violation, or
-    /// the cluster does not come back.
+    /// Injects and heals all faults. Fails if a check finds a violation in the meantime, or if the
+    /// cluster does not recover.
     fn inject_faults(&mut self) -> Result<()>;
 }

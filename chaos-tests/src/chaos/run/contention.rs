@@ -1,10 +1,10 @@
 //! CPU contention from other programs, by which a run widens its time limits.
 //!
-//! The load average is no good for this. It counts the nodes under test, so a regression that
+//! The load average is unsuitable for this. It counts the nodes under test, so a regression that
 //! burns CPU would widen its own limits. It also counts programs at the lowest priority in full,
-//! although they take almost no time from the nodes. Instead, a thread samples the runnable
-//! threads of all processes that this one has not started, weighted as the scheduler weighs them.
-//! Processes outside this PID namespace are invisible, and widen nothing.
+//! although they take almost no time from the nodes. Instead, a thread samples the runnable threads
+//! of all processes that this one has not started, weighted as the scheduler weighs them. Processes
+//! outside this PID namespace are invisible, and do not widen the limits.
 
 use std::{collections::HashMap, fs, path::Path, process, sync::Once, thread, time::Duration};
 
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn the_slowdown_is_the_highest_mean_of_a_window() {
         assert_eq!(peak_slowdown(&[], 0), 1.0);
-        assert_eq!(peak_slowdown(&[10.0], 0), 2.0, "one sample decides nothing");
+        assert_eq!(peak_slowdown(&[10.0], 0), 2.0, "a single sample is damped");
         let samples = [[0.0; WINDOW], [5.0; WINDOW], [1.0; WINDOW]].concat();
         assert_eq!(peak_slowdown(&samples, 0), 6.0);
         assert_eq!(peak_slowdown(&samples, samples.len()), 2.0);

@@ -1,4 +1,4 @@
-//! Execution of a run on any cluster: work, faults, and judges.
+//! Executes a run on any cluster: starts the workloads, injects the faults, and runs the checkers.
 
 use std::{ops::Range, path::Path, time::Duration};
 
@@ -36,11 +36,11 @@ use crate::{
     },
 };
 
-/// The longest that a run waits until all is settled: it has to say who is not
-/// before it is taken for one that hangs.
+/// Upper bound on the wait for the cluster to settle. The run must report the unsettled nodes
+/// before it is killed as hung.
 const SETTLED_MOST: Duration = Duration::from_secs(600);
 
-/// Work before the faults and after them, in seconds of an idle machine.
+/// Amount of work before and after the faults, in seconds on an idle machine.
 const WARM_UP: f64 = 1.5;
 const AFTERWARDS: f64 = 1.0;
 
@@ -48,7 +48,7 @@ const AFTERWARDS: f64 = 1.0;
 /// has broken silently is replaced only when its keepalive fails, after up to 10 s.
 const RECONNECT_MICROS: u64 = 12_000_000;
 
-/// Work between two rounds of faults, in the same seconds.
+/// Amount of work between two rounds of faults, in seconds on an idle machine.
 const BETWEEN_ROUNDS: f64 = 30.0;
 
 /// Specification of a run.
@@ -56,20 +56,20 @@ pub(super) struct RunSpec<'a> {
     pub(super) name: &'a str,
     /// Seed of the run, as it is printed.
     pub(super) seed: u64,
-    /// Seed of the work: the same, unless the cluster has seen that before.
+    /// Seed of the workloads. It equals `seed`, unless the cluster may have seen that seed before.
     pub(super) work_seed: u64,
     pub(super) work: Work,
     pub(super) limits: Limits,
     pub(super) is_calm: bool,
-    /// For work that has builds.
+    /// The build tools, which are required if the work includes real builds.
     pub(super) builders: Option<Builders>,
-    /// Lease of blobs and refs, where it is shorter than a run.
+    /// Lease of blobs and refs, if it is shorter than a run.
     pub(super) lease: Option<Duration>,
     /// Time after which no further round of faults begins.
     pub(super) lasting: Duration,
 }
 
-/// Input of the judges when the work has ended.
+/// Input of the checkers, collected when the workloads have ended.
 struct Judged {
     parts: Vec<WorkloadResult>,
     /// See [`WorkloadResults`].
@@ -77,19 +77,19 @@ struct Judged {
     reads: Vec<Operation>,
     reading: Result<()>,
     clock: Clock,
-    /// Time from the first call until the work ended, and the part of it in which
-    /// faults lasted.
+    /// The interval from the first call to the end of the workloads.
     course: Range<u64>,
+    /// The part of that interval in which faults were active.
     faults: Range<u64>,
     /// Resource usage between the rounds of faults, with its time.
     usage: Vec<(u64, Usage)>,
-    /// `true` if the cluster has come back.
+    /// `true` if the cluster has recovered.
     is_whole: bool,
     /// Factor by which time limits are widened, because other programs took the processors.
     slack: f64,
 }
 
-/// Time within which everything has to be settled.
+/// Returns the time within which the cluster must settle.
 pub(super) fn settled_within(limits: Limits, slack: f64) -> Duration {
     limits.settled.mul_f64(slack).min(SETTLED_MOST)
 }
@@ -99,19 +99,18 @@ pub(super) fn settled_within(limits: Limits, slack: f64) -> Duration {
 pub(super) struct Executed {
     /// The pushes of refs, and reads of them.
     pub(super) pushes: Vec<Operation>,
-    /// Reads of blobs that were tried until they were answered.
+    /// Blob reads that were retried until they got a response.
     pub(super) reads: Vec<Operation>,
     /// Acknowledged blobs.
     pub(super) promised: Vec<Digest>,
-    /// `true` if every node has said that all is whole, as of a comparison with the
-    /// others that it made after the last write.
+    /// `true` if every node has reported full replication, based on a comparison with its peers
+    /// that it made after the last write.
     pub(super) is_settled: bool,
-    /// This is [`Limits::restart`], widened for the contention during the faults.
+    /// [`Limits::restart`], widened for the contention during the faults.
     pub(super) restart_limit: Option<Duration>,
 }
 
-/// Executes a run, and enters its results into the report. Everything is written to
-/// `dir`.
+/// Executes a run and adds its results to the report. Writes all files to `dir`.
 pub(super) fn execute(
     cluster: &mut dyn ClusterUnderTest,
     spec: &RunSpec<'_>,
@@ -131,7 +130,7 @@ pub(super) fn execute(
     let clock = running.clock;
     cluster.note(WORK_BEGINS, json!({"seed": spec.work_seed}));
 
-    // Whatever goes wrong on the way, what clients were told is judged.
+    // The responses that clients received are checked even if this part of the run fails.
     let begin = clock.now();
     let (mut faults, mut usage) = (0..0, Vec::new());
     let outcome = running
@@ -184,7 +183,7 @@ pub(super) fn execute(
     })
 }
 
-/// Injects the faults once, and again for as long as the run is to last.
+/// Injects the faults once, and then repeats them for the requested duration.
 fn inject_rounds(
     cluster: &mut dyn ClusterUnderTest,
     spec: &RunSpec<'_>,
@@ -217,7 +216,7 @@ fn pull_builds(
     Ok(())
 }
 
-/// Waits until all is settled; `true` if it is.
+/// Waits for the cluster to settle. Returns `true` if it does.
 fn settle(cluster: &dyn ClusterUnderTest, limit: Duration, report: &mut Report) -> bool {
     let admins = cluster.admins();
     if admins.is_empty() {
@@ -291,7 +290,7 @@ fn judge_all(
         let mut history = done.history;
         let answered = history.iter().filter(|op| op.outcome == Outcome::Ok);
         times.extend(answered.map(|op| (op.start, op.end)));
-        // A cluster that is not whole has promised none of this.
+        // The read-back is only guaranteed to succeed on a cluster that has recovered.
         if is_whole {
             for read in [
                 read_back::all(cluster, spec.seed, &entries, clock, report),
@@ -328,8 +327,8 @@ fn judge_all(
     Ok(executed)
 }
 
-/// Checks the limits for those calls that were made, or that `each` of them was
-/// answered.
+/// Checks the availability limits of the RPCs that were called. If `requires_all` is set, every
+/// call must also have succeeded.
 fn available(calls: &meter::Report, limits: Limits, each: bool) -> Result<()> {
     let limit = |rpc, longest: Option<Duration>| {
         let was_called = calls.over_all(rpc).is_some();
@@ -363,14 +362,14 @@ fn available(calls: &meter::Report, limits: Limits, each: bool) -> Result<()> {
     availability::check(calls, &limits)
 }
 
-/// Enters a violation into the report, if there is one.
+/// Adds the error in `outcome`, if any, to the report as a problem.
 pub(super) fn note(report: &mut Report, what: &str, outcome: Result<()>) {
     if let Err(error) = outcome {
         report.problems.push(format!("{what}: {error:#}"));
     }
 }
 
-/// The error of a run that found something.
+/// Fails if the report contains any problem.
 pub(super) fn conclusion(report: &Report) -> Result<()> {
     if report.problems.is_empty() {
         return Ok(());

@@ -1,12 +1,10 @@
-//! Visibility of faults: the status reports and metrics that nodes must give while a
-//! fault lasts.
+//! Checks that nodes report an active fault in their status and metrics.
 //!
-//! [`TABLE`] has, for each fault, the state that the other nodes must report of its
-//! victims. The reports are checked just before a step is healed, if every fault of the
-//! step is in the table. The rest of a minority, and nodes that are cut off, must
-//! report that there is no leader, and fail the quorum check and the push probe.
-//! A missing report is entered as an event, and the run
-//! goes on.
+//! [`TABLE`] lists, for each fault, the state that the other nodes must report for its victims. The
+//! reports are checked just before a step is healed, if every fault of the step is in the table.
+//! Nodes that are cut off or left in a minority must report that there is no leader, and must fail
+//! the quorum check and the push probe. A missing report is logged as an event, and the run
+//! continues.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,21 +20,21 @@ use crate::{
     harness::{fleet::Fleet, wait::until},
 };
 
-/// Time for a report: a node notices that its volume is full when it has to write, or
-/// when it compares its blobs with what Raft has.
+/// Timeout for a report. A node notices that its volume is full only when it has to write, or when
+/// it compares its blobs with the Raft state.
 const LIMIT: Duration = Duration::from_secs(45);
 
-/// Event: a node did not report a fault.
+/// Name of the event that is logged when a node does not report a fault.
 pub(super) const UNNAMED: &str = "did not name what is broken";
 
 /// Reported state of a member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Reported {
-    /// A full volume: the member owns blobs and refuses them, for want of room.
+    /// The member owns blobs but rejects them, because its volume is full.
     Full,
-    /// A volume that is out of use.
+    /// The member's volume is out of use.
     Fenced,
-    /// No contact to the member.
+    /// The member is unreachable.
     Down,
 }
 
@@ -68,7 +66,7 @@ const TABLE: &[(&str, Reported)] = &[
     ("inodes-full", Reported::Full),
 ];
 
-/// Faults of the table whose victims run on without a majority.
+/// The faults in the table whose victims keep running without a majority.
 const APART: &[&str] = &["isolate", "leader-alone", "zone-away"];
 
 /// Expected reports in a step.
@@ -76,12 +74,12 @@ const APART: &[&str] = &["isolate", "leader-alone", "zone-away"];
 struct Expected {
     /// States by member.
     said: BTreeMap<usize, Reported>,
-    /// Members that run without a majority, for no other reason than that.
+    /// Members that are cut off from the majority and have no other fault.
     apart: BTreeSet<usize>,
 }
 
-/// Checks the reports of every member that can be asked against the table. Each of them
-/// must answer reads, and be ready. Returns `true` if all reports were as expected.
+/// Checks the reports of every reachable member against the table. Each of these members must serve
+/// reads and be ready. Returns `true` if all reports were as expected.
 pub(super) fn check(fleet: &mut Fleet, hits: &[Hit<'_>]) -> Result<bool> {
     let Some(Expected { said, apart }) = expected(hits) else {
         return Ok(true);
@@ -101,7 +99,7 @@ pub(super) fn check(fleet: &mut Fleet, hits: &[Hit<'_>]) -> Result<bool> {
         such.map(|(number, _)| fleet.node(*number).name.clone())
             .collect()
     };
-    // Without a majority nobody is told of anything else.
+    // Without a majority, nodes are only expected to report the missing quorum.
     let broken = match left.len() > away.len() {
         true => Broken {
             down: names(Reported::Down),
@@ -117,7 +115,7 @@ pub(super) fn check(fleet: &mut Fleet, hits: &[Hit<'_>]) -> Result<bool> {
         if let Err(why) = asked(fleet, number, broken) {
             let detail = json!({"node": fleet.node(number).name, "why": format!("{why:#}")});
             fleet.events().enter(UNNAMED, detail);
-            // The others are not waited for as well.
+            // Do not wait for the remaining nodes to time out too.
             return Ok(false);
         }
         let told = json!({"node": fleet.node(number).name, "what": format!("{broken:?}")});
@@ -126,16 +124,16 @@ pub(super) fn check(fleet: &mut Fleet, hits: &[Hit<'_>]) -> Result<bool> {
     Ok(true)
 }
 
-/// Waits until a node reports all of it, in its status and its metrics.
+/// Waits until a node reports everything in `broken`, in both its status and its metrics.
 fn asked(fleet: &Fleet, number: usize, broken: &Broken) -> Result<()> {
-    let mut last = anyhow!("it was not asked");
+    let mut last = anyhow!("the node was not queried");
     let what = format!("{} to name {broken:?}", fleet.node(number).name);
     let named = until(what, LIMIT, || {
         let told = fleet.status(number).and_then(|status| {
             honesty::named(&status, broken)?;
             honesty::measured(&fleet.get(number, "/metrics")?.1, broken)?;
             let ready = fleet.get(number, "/readyz")?;
-            ensure!(ready.0 == 200, "readiness is told as {ready:?}");
+            ensure!(ready.0 == 200, "/readyz is {ready:?}");
             match broken.no_quorum {
                 true => rejects_pushes(fleet, number),
                 false => Ok(()),
@@ -152,7 +150,7 @@ fn asked(fleet: &Fleet, number: usize, broken: &Broken) -> Result<()> {
     named.map_err(|error| anyhow!("{error}: {last:#}"))
 }
 
-/// Fails unless a node without a quorum tells load balancers and BuildStream so.
+/// Fails unless a node reports its missing quorum to load balancers and to BuildStream.
 fn rejects_pushes(fleet: &Fleet, number: usize) -> Result<()> {
     let quorum = fleet.get(number, "/readyz/quorum")?;
     ensure!(quorum.0 == 503, "/readyz/quorum is {quorum:?}");
@@ -161,8 +159,8 @@ fn rejects_pushes(fleet: &Fleet, number: usize) -> Result<()> {
     Ok(())
 }
 
-/// The expected reports; `None` where a fault is in no table. Of two things that hit a
-/// member the worse is said.
+/// Returns the expected reports, or `None` if a fault is not in the table. If two faults hit one
+/// member, the more severe state is expected.
 fn expected(hits: &[Hit<'_>]) -> Option<Expected> {
     let mut said = BTreeMap::new();
     let mut apart: BTreeSet<usize> = BTreeSet::new();
@@ -212,7 +210,7 @@ mod tests {
         assert_eq!(
             Vec::from_iter(expected.apart),
             [2],
-            "who sleeps says nothing"
+            "a paused node cannot report"
         );
     }
 }

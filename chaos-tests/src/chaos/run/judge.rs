@@ -1,4 +1,4 @@
-//! Choice of the judge for each history.
+//! Selects the checker for each history.
 
 use std::{collections::HashMap, ops::Range, time::Duration};
 
@@ -13,19 +13,19 @@ use crate::{
     },
 };
 
-/// Facts of a run that a judge needs besides its history.
+/// The facts about a run that a checker needs in addition to the history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Terms {
-    /// Refs were read as of one machine.
+    /// `true` if refs were read with linearizable consistency.
     pub(super) linearizable: bool,
-    /// Nothing was done to the cluster.
+    /// `true` if no fault was injected.
     pub(super) undisturbed: bool,
-    /// Answers that are no evidence.
+    /// The responses that the checkers must ignore.
     pub(super) doubt: Doubt,
-    /// Microseconds for which a blob or a ref is kept; for good if there are none.
+    /// Lease of blobs and refs in microseconds. `None` means that they never expire.
     #[serde(default)]
     pub(super) lease: Option<u64>,
-    /// Times of faults, in which a node may lack a quorum or a closure.
+    /// The intervals of the faults, in which a node may be missing a quorum or a closure.
     #[serde(default)]
     pub(super) faults: Vec<Range<u64>>,
 }
@@ -47,7 +47,7 @@ impl Terms {
     }
 }
 
-/// Judges the history of one workload.
+/// Checks the history of one workload.
 pub(super) fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict {
     let mut history = terms.doubt.leave(history);
     match kind {
@@ -77,8 +77,8 @@ pub(super) fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict
     }
 }
 
-/// Drops reads of keys whose lease had ended, or might have: their blobs may have been evicted.
-/// Of refs that can have made misses, of action results also answers of before.
+/// Drops reads of keys whose lease had or might have expired, because their blobs may have been
+/// evicted. Eviction can cause misses for refs, and also stale responses for action results.
 fn leave_unleased(
     history: &mut Vec<Operation>,
     lease: u64,
@@ -91,7 +91,7 @@ fn leave_unleased(
         }
     }
     history.retain(|op| {
-        // A push leases all that it names.
+        // A push leases all blobs that it refers to.
         let holds = |push: &Operation| is_leased(push, op, Some(lease));
         let is_meant = op.kind == Call::Read && may_be_evicted(op);
         !is_meant || pushes.get(&op.key).is_some_and(|all| all.iter().any(holds))

@@ -1,4 +1,4 @@
-//! One run of a scenario, from an empty machine to a verdict.
+//! One run of a scenario, from starting the cluster to the verdict.
 //!
 //! ```text
 //!  cluster ──► work begins ──► faults, healed ──► settled ──► read-back ──► verdict ──► copies counted
@@ -6,14 +6,14 @@
 //!  target                      fault_visibility                             record
 //! ```
 //!
-//! - [`ClusterUnderTest`](cluster_under_test::ClusterUnderTest) is either a fleet of the
-//!   run's own, or an existing cluster, whose faults are shell commands: see [`target`].
-//! - Histories are written to files before they are judged, with everything that is
-//!   needed to judge them again: see [`replay`].
-//! - All judges are asked, also when the first has found something. A call
-//!   that failed may have happened or not; it is never taken for absent.
-//! - A run that found something keeps its folder: histories, logs, the script
-//!   of its faults, the event log.
+//! - [`ClusterUnderTest`](cluster_under_test::ClusterUnderTest) is either a fleet that the run
+//!   starts, or an existing cluster whose faults are shell commands: see [`target`].
+//! - Histories are saved before they are checked, with everything needed to check them again: see
+//!   [`replay`].
+//! - All checkers run, even after one has found a violation. A failed call may or may not have
+//!   taken effect, and is never treated as a miss.
+//! - A failed run keeps its directory, with the histories, the logs, the fault script and the event
+//!   log.
 //!
 //! [`Summary`] has the totals of several runs.
 

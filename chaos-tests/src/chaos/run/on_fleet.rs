@@ -1,4 +1,4 @@
-//! Runs on a fleet of their own.
+//! Runs a scenario on a fleet that is started for the run.
 
 use std::{
     fs,
@@ -44,18 +44,18 @@ use crate::{
     },
 };
 
-/// Limit of a run, beside twice the time for which it repeats its faults.
+/// Base timeout of a run. Twice the time for which the run repeats its faults is added to it.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// Interval of the samples of resource usage.
+/// Interval between samples of resource usage.
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 
-/// Pushes before a run that repeats its faults. They fill the cache of the log and the largest
+/// Number of pushes before a run that repeats its faults. They fill the log cache and the largest
 /// window of request ids, whose growth would otherwise look like a leak.
 const EARLIER_PUSHES: usize = 140_000;
 
-/// Retention rules of clusters whose stores fill up: a tenth of the artifacts is kept beside
-/// what is evicted, and those of real builds.
+/// Retention rules for clusters whose stores fill up. They retain a tenth of the synthetic
+/// artifacts and all artifacts of real builds; the rest can be evicted.
 const SOME_KEPT: &str = "\
 [[rule]]
 name = 'some'
@@ -84,9 +84,9 @@ pub struct RunOptions {
     pub fetches_times: u32,
     /// Minutes for which the faults are repeated, each time with another seed.
     pub minutes: u32,
-    /// Plain processes, whatever this machine has.
+    /// `true` to run plain processes on loopback, even if this machine supports more.
     pub loopback: bool,
-    /// The folder stays, also when nothing was found.
+    /// `true` to keep the run's directory even if the run passes.
     pub keep: bool,
 }
 
@@ -96,8 +96,8 @@ impl RunOptions {
     }
 }
 
-/// Runs a scenario. What it found is in the report; an error means that there
-/// was no run.
+/// Runs a scenario, and returns its findings in the report. An error means that the scenario could
+/// not be run.
 pub fn run(orders: RunOptions) -> Result<Report> {
     let RunOptions { scenario, seed, .. } = orders;
     if scenario.work.builds {
@@ -129,7 +129,7 @@ pub fn run(orders: RunOptions) -> Result<Report> {
     report.seconds = start.elapsed().as_secs_f64();
     report.overload = contention.overload();
     if let Err((error, kept)) = outcome {
-        // One that hung has said nothing itself.
+        // A run that hung has not recorded a problem itself.
         if report.problems.is_empty() {
             note(&mut report, COURSE, Err(error));
         }
@@ -154,13 +154,13 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
     if options.clocks
         && let Err(why) = clock::available()
     {
-        trial.step(format!("clocks are left alone: {why}"));
+        trial.step(format!("clock faults are unavailable: {why}"));
         options.clocks = false;
     }
     if options.volume.backing == Backing::FaultDisk
         && let Err(why) = rig::faultdisk::available()
     {
-        trial.step(format!("disks do not fail: {why}"));
+        trial.step(format!("failing disks are unavailable: {why}"));
         options.volume.backing = Backing::File;
     }
     let builders = match scenario.work.builds {
@@ -173,7 +173,7 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
     let fleet = match rig::available() {
         Ok(()) if !orders.loopback => Fleet::in_testbed(trial, options)?,
         found => {
-            let why = found.err().unwrap_or_else(|| "as ordered".into());
+            let why = found.err().unwrap_or_else(|| "as requested".into());
             trial.step(format!("plain processes on loopback: {why}"));
             Fleet::on_loopback(trial, options)?
         }
@@ -223,9 +223,9 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
         let shown = logs::shown(trial.dir(), scenario.shown_by);
         note(report, "what it is about", shown);
     }
-    // Where blobs are evicted, each owner does it for itself.
+    // Skip scenarios with eviction, because each owner evicts blobs independently.
     if executed.is_settled && scenario.lease().is_none() {
-        // What a cut connection still held may have arrived since.
+        // Data that was buffered on a cut connection may have arrived in the meantime.
         let inside = cluster.enter()?;
         let limit = settled_within(scenario.limits, busy());
         let anew = convergence::wait_anew(&cluster.admins(), limit);
@@ -238,7 +238,7 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
         }
         let left = stopped_volumes::nothing_is_left_behind(fleet);
         note(report, "leftovers", left);
-        // Once more, with what nodes said at their end.
+        // Check the logs again, to include what the nodes logged during shutdown.
         let logs = logs::check(trial.dir(), &explained);
         note(report, "logs at the end", logs.map(drop));
     }
@@ -257,7 +257,7 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
 }
 
 fn can_be_had(name: &str, fleet: &Fleet) -> bool {
-    // Plain processes are killed and paused, and that is all.
+    // Without a testbed, these are the only faults apart from clock steps.
     let is_plain = ["kill", "kill-leader", "pause", "pause-leader"].contains(&name);
     let Ok(kind) = nemesis::find(name) else {
         return false;
@@ -271,7 +271,7 @@ struct OwnFleet {
     scenario: &'static Scenario,
     /// Seed of the first round of faults.
     seed: u64,
-    /// Number of rounds that were begun.
+    /// Number of rounds started so far.
     rounds: u64,
 }
 
@@ -331,7 +331,7 @@ impl ClusterUnderTest for OwnFleet {
         let has = |name: &str| can_be_had(name, &self.fleet);
         let seed = self.seed.wrapping_add(self.rounds);
         let script = self.scenario.script(seed, has)?;
-        // A round stands for a day, whose retention pass lets go of what was replaced.
+        // A round represents a day, whose retention pass releases the replaced artifacts.
         if self.rounds > 0 && self.fleet.may_fill() {
             let rules = format!("{SOME_KEPT}# round {}\n", self.rounds);
             self.fleet.set_retention(&rules)?;
@@ -341,7 +341,7 @@ impl ClusterUnderTest for OwnFleet {
         fs::write(self.fleet.trial().dir().join("script.json"), text)?;
         let limits = self.scenario.limits.times(busy());
         let mut last = Snapshot::take(&self.fleet)?;
-        // What was not said once is not waited for again.
+        // After one missing report, do not wait for further reports.
         let mut all_said = true;
         let watch = |fleet: &mut Fleet, hits: &[Hit<'_>]| {
             if all_said {

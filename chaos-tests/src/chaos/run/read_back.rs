@@ -1,4 +1,4 @@
-//! Read-back of everything acknowledged, through every node.
+//! Reads all acknowledged writes back through every node.
 
 use std::time::Duration;
 
@@ -14,18 +14,18 @@ use crate::{
     workloads::load::ledger::{self, Entry},
 };
 
-/// Time for retries while the answer is "not now".
+/// Time for which temporary failures are retried.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Longest read-back: leases that end sooner may do so while it goes on.
+/// Maximum duration of a read-back. A lease that ends within this time may expire during it.
 const LONGEST: Duration = Duration::from_secs(30);
 
-/// Parts are read of about so many blobs, each read on its own; the others are
-/// read whole, many in a message.
+/// Approximate number of blobs that also get partial reads, one call each. The other blobs are read
+/// whole, in batches.
 const IN_PARTS: usize = 64;
 
-/// Splits off the entries whose lease has ended, or may end during the read-back.
-/// Without a lease a promise holds for good.
+/// Removes and returns the entries whose lease has ended, or may end during the read-back. Without
+/// a lease, entries never expire.
 pub(super) fn ended(entries: &mut Vec<Entry>, lease: Option<Duration>, clock: Clock) -> Vec<Entry> {
     let Some(lease) = lease else {
         return Vec::new();
@@ -35,7 +35,7 @@ pub(super) fn ended(entries: &mut Vec<Entry>, lease: Option<Duration>, clock: Cl
     entries.extract_if(.., has_ended).collect()
 }
 
-/// Reads all acknowledged blobs and refs back; returns the reads of refs.
+/// Reads all acknowledged blobs and refs back. Returns the reads of refs.
 pub(super) fn all(
     cluster: &dyn ClusterUnderTest,
     seed: u64,
@@ -57,8 +57,8 @@ pub(super) fn all(
     walk(cluster, promised, clock, report)
 }
 
-/// Insists that a ref whose lease has [`ended`] is complete or absent: its blobs may be
-/// evicted, and then it is gone, too. Gives the reads of those that are there.
+/// Fails unless each ref whose lease has [`ended`] is either complete or absent: once its blobs are
+/// evicted, the ref must be gone too. Returns the reads of the refs that still exist.
 pub(super) fn whole_or_gone(
     cluster: &dyn ClusterUnderTest,
     ended: &[Entry],
@@ -77,7 +77,7 @@ pub(super) fn whole_or_gone(
     Ok(read)
 }
 
-/// Reads each ref with its closure; none may be incomplete.
+/// Reads each ref with its closure. Fails if a closure is incomplete.
 fn walk(
     cluster: &dyn ClusterUnderTest,
     entries: &[Entry],

@@ -1,4 +1,4 @@
-//! Records of a run from which it can be judged again.
+//! Saves a run so that it can be checked again.
 
 use std::{fs, path::Path};
 
@@ -11,10 +11,10 @@ use super::{
 };
 use crate::checkers::history::{self, Operation};
 
-/// File name, in the folder of a run.
+/// Name of the record in the run's directory.
 const FILE: &str = "run.json";
 
-/// Facts that are needed to judge a run again.
+/// The facts needed to check a run again.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) scenario: String,
@@ -40,13 +40,13 @@ fn file_of(kind: Kind) -> String {
     format!("history-{}.jsonl", kind.name())
 }
 
-/// Judges the histories in the folder of a run again. Gives a line about each
-/// and what is wrong with them.
+/// Checks the histories in a run's directory again. Returns a summary line for each history, and
+/// the problems found.
 pub fn replay(dir: &Path) -> Result<(Vec<String>, Vec<String>)> {
     let file = dir.join(FILE);
     let text = fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-    let record: Record =
-        serde_json::from_slice(&text).with_context(|| format!("{} is no run", file.display()))?;
+    let record: Record = serde_json::from_slice(&text)
+        .with_context(|| format!("{} is not the record of a run", file.display()))?;
     let Record { scenario, seed, .. } = &record;
     let mut lines = vec![format!("{scenario}, seed {seed}")];
     let mut problems = Vec::new();
@@ -74,7 +74,6 @@ mod tests {
         Operation::done(kind, value, start, start + 5)
     }
 
-    /// A kept run can be judged again from its folder, by each judge.
     #[test]
     fn a_kept_run_is_judged_again() {
         let good = [

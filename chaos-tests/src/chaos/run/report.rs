@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{contention::describe_overload, target::Rehearsal};
 use crate::checkers::invariants::levels::Level;
 
-/// Lines of one problem that are shown.
+/// Maximum number of lines shown for one problem.
 const LINES: usize = 14;
 
 /// Report of a run.
@@ -16,7 +16,7 @@ const LINES: usize = 14;
 pub struct Report {
     pub scenario: String,
     pub seed: u64,
-    /// Factor by which the scenario's own fetches of refs were multiplied.
+    /// Factor by which the scenario's rate of ref fetches was multiplied.
     pub fetches_times: u32,
     /// Minutes for which the faults were repeated; 0 if they were not.
     #[serde(default)]
@@ -24,18 +24,18 @@ pub struct Report {
     pub seconds: f64,
     /// Faults that were injected, by name.
     pub faults: BTreeMap<String, u64>,
-    /// Operations of clients that were judged.
+    /// Number of client operations that were checked.
     pub operations: u64,
-    /// Pushes and fetches of refs and artifacts among them.
+    /// Number of those operations that pushed or fetched refs and artifacts.
     #[serde(default)]
     pub ref_operations: u64,
     /// Number of acknowledged writes.
     pub acknowledged: u64,
-    /// Reads of the final read-back.
+    /// Number of reads in the final read-back.
     pub reads: u64,
     #[serde(flatten)]
     pub figures: Figures,
-    /// The quarters of a run that was long enough.
+    /// Resource levels in each quarter of the run, if the run was long enough.
     #[serde(default)]
     pub levels: Vec<Level>,
     /// Violations; empty if the run passed.
@@ -43,7 +43,7 @@ pub struct Report {
     /// Factor by which other programs slowed the run down, if its time limits do not allow for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overload: Option<f64>,
-    /// The folder of a run that did not pass, or that was ordered to be kept.
+    /// The run's directory, if the run did not pass or was asked to keep it.
     pub kept: Option<PathBuf>,
     /// Figures of a run on an existing cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -54,22 +54,22 @@ pub struct Report {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Figures {
-    /// Blobs of which, when all had ended, each owner and nobody else had a copy.
+    /// Number of blobs that had a copy on each owner, and nowhere else, at the end of the run.
     pub blobs_in_place: u64,
-    /// The most memory that a node had, in bytes.
+    /// Peak memory usage of any node, in bytes.
     pub rss_peak_bytes: u64,
     /// Milliseconds from each kill of a leader to the next acknowledged push.
     pub failovers_ms: Vec<u64>,
-    /// Milliseconds of the longest read of a blob, tried until it was answered,
-    /// at each kill of a node.
+    /// For each kill of a node, the duration of the longest blob read including retries, in
+    /// milliseconds.
     pub read_gaps_ms: Vec<u64>,
-    /// Milliseconds from the start of a majority after a power cut of all to the
-    /// next acknowledged push.
+    /// For each power cut of all nodes, the milliseconds from the restart of a majority to the next
+    /// acknowledged push.
     pub restarts_ms: Vec<u64>,
 }
 
-/// Beginning of [`Report::problems`] where there was no run, or it ended early: nothing
-/// that a judge found.
+/// Prefix of the [`Report::problems`] that do not come from a checker: the run did not start, or it
+/// ended early.
 pub const COURSE: &str = "the run";
 
 /// Checkers whose limits are widened by contention, and which an overloaded machine alone can fail.
@@ -124,7 +124,7 @@ impl Report {
         self.verdict() == Verdict::Passed
     }
 
-    /// Command line that runs the same again.
+    /// Returns the command line that repeats this run.
     #[must_use]
     pub fn reproduce(&self) -> String {
         let Report { scenario, seed, .. } = self;
@@ -139,7 +139,7 @@ impl Report {
         format!("chaos run --scenario {scenario} --seed {seed}{times}{minutes}")
     }
 
-    /// Writes it as JSON.
+    /// Writes the report as JSON.
     pub fn save(&self, file: &Path) -> Result<()> {
         let text = serde_json::to_string_pretty(self)?;
         fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
@@ -151,7 +151,7 @@ impl Report {
         Ok(serde_json::from_slice(&text)?)
     }
 
-    /// The problems, each cut short.
+    /// Formats the first `max_count` problems, each truncated to a few lines.
     #[must_use]
     pub fn first_problems(&self, most: usize) -> String {
         let mut text = String::new();
@@ -186,19 +186,19 @@ impl fmt::Display for Report {
         write!(
             out,
             "{verdict} {scenario} seed {seed}: {seconds:.0} s, {faults} faults, \
-             {operations} operations judged ({ref_operations} of refs), {reads} reads back"
+             {operations} operations checked ({ref_operations} of refs), {reads} reads back"
         )?;
         if figures.rss_peak_bytes > 0 {
             write!(
                 out,
-                ", nodes of {} MiB at most",
+                ", peak node memory {} MiB",
                 figures.rss_peak_bytes >> 20
             )?;
         }
         for (what, times) in [
-            ("leaders back after", &figures.failovers_ms),
+            ("leader failovers took", &figures.failovers_ms),
             ("longest reads", &figures.read_gaps_ms),
-            ("pushes again after", &figures.restarts_ms),
+            ("pushes resumed after", &figures.restarts_ms),
         ] {
             if !times.is_empty() {
                 write!(out, ", {what} {times:?} ms")?;

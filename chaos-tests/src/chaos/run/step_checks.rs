@@ -1,4 +1,4 @@
-//! Checks between the steps of a script: number of elections, and bytes that returning
+//! Checks between the steps of a script: the number of elections, and the bytes that returning
 //! nodes fetched.
 
 use std::collections::BTreeMap;
@@ -8,40 +8,42 @@ use serde_json::{Value, json};
 
 use crate::{chaos::scenario::Limits, faults::nemesis::Step, harness::fleet::Fleet};
 
-/// Tolerance for fetched bytes beyond those that a node has gained: blobs that were
-/// counted as the power went, and were not durable.
+/// Bytes that a node may fetch beyond those that it has gained. This allows for blobs that were
+/// counted but not yet durable when the power was cut.
 const DOUBTFUL_BYTES: u64 = 1 << 20;
 
-/// The fault after which nodes come back with all that was durable.
+/// The fault after which nodes return with all their durable data.
 const ZONE_LOSS: &str = "zone-loss";
 
 /// State of the cluster between two steps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Snapshot {
-    /// See `term` of the status.
+    /// The Raft term, from the status.
     term: u64,
     nodes: BTreeMap<String, Held>,
 }
 
-/// Bytes that a node holds and has fetched, by its own account.
+/// The bytes that a node reports as stored and as fetched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Held {
-    /// Before compression, which shrinks a store while it gains blobs.
+    /// Stored bytes before compression, which could shrink a store even while it gains blobs.
     bytes: u64,
-    /// Fetched since it was started.
+    /// Bytes fetched since the node started.
     fetched: u64,
 }
 
 impl Snapshot {
-    /// The cluster as the first healthy member that answers sees it.
+    /// Returns the state of the cluster as seen by the first healthy member that responds.
     pub(super) fn take(fleet: &Fleet) -> Result<Snapshot> {
         let mut healthy = fleet.healthy().into_iter();
         let status = healthy.find_map(|number| fleet.status(number).ok());
-        Snapshot::of(&status.context("no member says how it is")?)
+        Snapshot::of(&status.context("no member returns a status")?)
     }
 
     fn of(status: &Value) -> Result<Snapshot> {
-        let rows = status["nodes"].as_array().context("a status has nodes")?;
+        let rows = status["nodes"]
+            .as_array()
+            .context("the status has no nodes")?;
         let held = |row: &Value| {
             Some((
                 row["name"].as_str()?.to_owned(),
@@ -55,12 +57,12 @@ impl Snapshot {
             ))
         };
         Ok(Snapshot {
-            term: status["term"].as_u64().context("a status has a term")?,
+            term: status["term"].as_u64().context("the status has no term")?,
             nodes: rows.iter().filter_map(held).collect(),
         })
     }
 
-    /// Nodes that fetched more than they have gained.
+    /// Returns a message for each node that has fetched more bytes than it has gained.
     fn fetched_again(&self, earlier: &Snapshot) -> Vec<String> {
         let again = |(name, now): (&String, &Held)| {
             let before = earlier.nodes.get(name)?;
@@ -77,8 +79,7 @@ impl Snapshot {
     }
 }
 
-/// Checks a step that is over and healed; returns the state to compare the next one
-/// with.
+/// Checks a step after its faults are healed. Returns the snapshot to compare the next step with.
 pub(super) fn judge(
     fleet: &mut Fleet,
     step: &Step,
@@ -100,7 +101,10 @@ pub(super) fn judge(
     if is_loss {
         let again = after.fetched_again(before);
         if !again.is_empty() {
-            bail!("more than the difference moved: {}", again.join("; "));
+            bail!(
+                "nodes fetched data that they already had: {}",
+                again.join("; ")
+            );
         }
     }
     Ok(after)
@@ -121,7 +125,7 @@ mod tests {
         let before = look(1, 10 << 20, 5 << 20);
         assert_eq!(look(1, 12 << 20, 3 << 20).fetched_again(&before).len(), 0);
         assert_eq!(look(1, 12 << 20, 8 << 20).fetched_again(&before).len(), 1);
-        // Evicted meanwhile.
+        // The node has evicted blobs in the meantime.
         assert_eq!(look(1, 9 << 20, 0).fetched_again(&before).len(), 0);
         let node = json!({"name": "n1", "bytes": 1, "uncompressed_bytes": 12 << 20,
             "repair": {"fetched_bytes": 3 << 20}});

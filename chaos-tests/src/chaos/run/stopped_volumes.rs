@@ -1,8 +1,7 @@
-//! Placement of copies on the volumes of stopped nodes.
+//! Checks the placement of copies on the volumes of stopped nodes.
 //!
-//! The labels and the replication factor are taken from the status. Everything else is
-//! worked out here and compared with the blobs on the disks; the nodes' own accounts
-//! play no part.
+//! Only the labels and the replication factor come from the status. The placement is computed here
+//! and compared with the blobs on disk, independently of what the nodes report.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,16 +20,15 @@ use crate::{
     workloads::load::content::Digest,
 };
 
-/// Greatest number of files that an error lists.
+/// Maximum number of files that an error lists.
 const LISTED: usize = 8;
 
-/// Stops all nodes, and insists that every blob that was acknowledged or that any node
-/// holds is on its owners and nowhere else. The cluster has settled, and nothing was
-/// written since. Gives the number of blobs.
+/// Stops all nodes, and fails unless every acknowledged or stored blob is on its owners and nowhere
+/// else. The cluster must have settled, with no writes since. Returns the number of blobs.
 pub(super) fn check(fleet: &mut Fleet, promised: &[Digest]) -> Result<usize> {
     let start = Instant::now();
     let members = fleet.members();
-    let first = members.first().context("nobody is a member")?;
+    let first = members.first().context("the cluster has no members")?;
     let table = Table::of(&fleet.status(*first)?)?;
     fleet.stop_all(&members)?;
     let stopped = start.elapsed();
@@ -39,7 +37,7 @@ pub(super) fn check(fleet: &mut Fleet, promised: &[Digest]) -> Result<usize> {
         let name = &fleet.node(*number).name;
         let id = table.ids.get(name);
         held.insert(
-            *id.with_context(|| format!("{name} is in no table"))?,
+            *id.with_context(|| format!("{name} is missing from the status"))?,
             blobs,
         );
     }
@@ -57,10 +55,10 @@ pub(super) fn check(fleet: &mut Fleet, promised: &[Digest]) -> Result<usize> {
     copies
 }
 
-/// Insists that no upload left a file behind, after a [`check`].
+/// Fails if an upload left a file behind. Call this after [`check`].
 ///
-/// Source: P11 (bounded): clients that go away in the middle would fill the
-/// volume of a node that runs for long.
+/// This protects P11 (bounded): otherwise, clients that disconnect during an upload would fill the
+/// volume of a long-running node.
 pub(super) fn nothing_is_left_behind(fleet: &Fleet) -> Result<()> {
     let files = fleet.unfinished(&fleet.members())?;
     let listed = &files[..files.len().min(LISTED)];
@@ -72,7 +70,7 @@ pub(super) fn nothing_is_left_behind(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// Owners and node ids, worked out from a status.
+/// Owners and node ids, computed from a status.
 struct Table {
     /// Node ids by name.
     ids: BTreeMap<String, u64>,
@@ -94,9 +92,9 @@ impl Table {
                     .as_str()
                     .with_context(|| format!("no {name} in {row}"))
             };
-            let id = u64::from_str_radix(text("id")?, 16).context("an id that is none")?;
+            let id = u64::from_str_radix(text("id")?, 16).context("invalid node id")?;
             ids.insert(text("name")?.to_owned(), id);
-            // Who drains owns nothing any more.
+            // A draining node no longer owns any slots.
             if text("status")? != "active" {
                 continue;
             }

@@ -19,11 +19,11 @@ pub struct Summary {
     faults: BTreeMap<String, u64>,
     scenarios: BTreeSet<String>,
     operations: u64,
-    /// Pushes and fetches of refs and artifacts among them.
+    /// Number of operations that pushed or fetched refs and artifacts.
     ref_operations: u64,
     acknowledged: u64,
     reads: u64,
-    /// Problems of all runs.
+    /// Number of problems in all runs.
     violations: u64,
     figures: Figures,
 }
@@ -53,7 +53,7 @@ impl Summary {
     }
 }
 
-/// The time within which this share of the times is.
+/// Returns the nearest-rank percentile of `times`. `share` ranges from 0 to 1.
 fn percentile(times: &[u64], share: f64) -> Option<u64> {
     let mut sorted = times.to_vec();
     sorted.sort_unstable();
@@ -88,11 +88,12 @@ impl fmt::Display for Summary {
         writeln!(out, "{faults} faults of {kinds} kinds")?;
         writeln!(
             out,
-            "{operations} operations judged ({ref_operations} of refs), {acknowledged} promises, \
-             {reads} reads back, {} blobs counted on disk, {violations} violations",
+            "{operations} operations checked ({ref_operations} of refs), {acknowledged} \
+             acknowledged writes, {reads} reads back, {} blobs counted on disk, \
+             {violations} violations",
             figures.blobs_in_place
         )?;
-        writeln!(out, "nodes of {} MiB at most", figures.rss_peak_bytes >> 20)?;
+        writeln!(out, "peak node memory {} MiB", figures.rss_peak_bytes >> 20)?;
         for (what, times) in [
             ("leaders killed; next push", &figures.failovers_ms),
             (
@@ -100,7 +101,7 @@ impl fmt::Display for Summary {
                 &figures.read_gaps_ms,
             ),
             (
-                "power cuts of all; push after a majority began",
+                "power cuts of all nodes; next push after a majority restarted",
                 &figures.restarts_ms,
             ),
         ] {
@@ -150,9 +151,9 @@ mod tests {
             "100 runs of 4 scenarios",
             "4 of them failed",
             "200 faults of 1 kinds",
-            "1000 operations judged (300 of refs)",
+            "1000 operations checked (300 of refs)",
             "4 violations",
-            "nodes of 4 MiB at most",
+            "peak node memory 4 MiB",
             "100 leaders killed; next push: p50 74 ms, p99 123 ms, max 124 ms",
         ] {
             assert!(text.contains(said), "{said:?} is not in {text}");

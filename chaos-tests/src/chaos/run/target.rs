@@ -51,12 +51,13 @@ use crate::{
     workloads::load::{Scope, scope::Terms},
 };
 
-/// Lifetime of the refs of a run that cannot clean up. Longer than the largest write limit lasts.
+/// Lifetime of the run's refs, in case the cleanup fails. It is longer than a run takes to reach
+/// the largest write limit.
 const REF_LIFETIME: Duration = Duration::from_secs(6 * 3600);
 
 /// Options of a rehearsal.
 pub struct TargetOptions<'a> {
-    /// Its workload runs beside the probe, and is checked for consistency.
+    /// A scenario whose workload runs alongside the probe and is checked for consistency.
     pub scenario: Option<&'a Scenario>,
     pub seed: u64,
     pub fetches_times: u32,
@@ -82,7 +83,8 @@ impl Target {
         let interrupt = Interrupt::listen(&runtime)?;
         let shell = Shell::new(dir, self.command_timeout(), interrupt.clone())?;
 
-        // Not from the seed: two runs with one seed must not share an instance.
+        // The nonce is independent of the seed, because two runs with the same seed must not share
+        // an instance.
         let nonce: u64 = rand::random();
         let instance = format!("{}/{nonce:016x}", self.instance);
         let connecting = Cluster::connect(self, options.credentials, &instance, &journal);
@@ -151,7 +153,7 @@ impl Target {
     }
 
     fn check_scenario(&self, scenario: &Scenario) -> Result<()> {
-        // Its checkers need to know which node gave each response.
+        // A scenario's checkers need to know which node sent each response.
         ensure!(
             !self.nodes.is_empty(),
             "--scenario calls each node directly: add a [[node]] for each, or omit --scenario"
@@ -164,8 +166,8 @@ impl Target {
         Ok(())
     }
 
-    /// The scopes of the probe and of the scenario. Each has its own part of the limit, so that a
-    /// heavy scenario cannot end the measurement.
+    /// Returns the scopes of the probe and of the scenario. Each has its own part of the write
+    /// limit, so that a heavy scenario cannot end the measurement.
     fn scopes(&self, cluster: &Cluster, instance: &str, has_scenario: bool) -> Result<[Scope; 2]> {
         let limit = self.write_limit_mib << 20;
         let for_scenario = if has_scenario { limit / 2 } else { 0 };

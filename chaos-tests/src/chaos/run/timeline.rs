@@ -22,7 +22,7 @@ use crate::{
 /// Event at which the clock of the histories was started.
 pub(super) const WORK_BEGINS: &str = "work begins";
 
-/// Faults that take the leader away.
+/// Faults that kill the leader.
 const LEADER_KILLS: [&str; 2] = ["kill-leader", "power-cut-leader"];
 
 /// Faults that kill a single node.
@@ -44,26 +44,26 @@ struct Entry {
 /// Faults of a run, with their times.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Timeline {
-    /// Faults by name.
+    /// Number of faults, by name.
     pub(super) faults: BTreeMap<String, u64>,
-    /// Problems that were found while faults lasted, and as they ended.
+    /// Problems found during the faults and while healing them.
     pub(super) problems: Vec<String>,
-    /// Times of the kills of leaders, in microseconds of the histories.
+    /// Times of leader kills, in microseconds on the clock of the histories.
     leader_kills: Vec<u64>,
-    /// Times of the kills of nodes, leaders too.
+    /// Times of all node kills, including leader kills.
     kills: Vec<u64>,
-    /// Times at which a majority had been started again after a power cut of all.
+    /// Times at which a majority had been restarted after a power cut of all nodes.
     restarts: Vec<u64>,
 }
 
-/// The next event that the figures need after a fault.
+/// The next event that is needed to measure a fault.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Awaited {
     Nothing,
     Kill {
         of_leader: bool,
     },
-    /// So many starts until a majority is there again.
+    /// The number of node starts that are still needed for a majority.
     Starts(usize),
 }
 
@@ -93,7 +93,7 @@ impl Timeline {
                     *done.faults.entry(fault.to_owned()).or_default() += 1;
                     let of_leader = LEADER_KILLS.contains(&fault);
                     awaited = match fault {
-                        // Counted from the cut, which names the nodes.
+                        // The real count is set by the "power cut" event, which lists the nodes.
                         CUT_OF_ALL => Awaited::Starts(usize::MAX),
                         fault if KILLS.contains(&fault) => Awaited::Kill { of_leader },
                         _ => Awaited::Nothing,
@@ -140,8 +140,8 @@ impl Timeline {
         done
     }
 
-    /// For each kill of a leader, the milliseconds until a push was
-    /// acknowledged that began after it.
+    /// Returns, for each leader kill, the milliseconds until a push that started after the kill was
+    /// acknowledged.
     pub(super) fn failovers(&self, pushes: &[Operation]) -> Vec<u64> {
         let next = |kill: &u64| {
             let after = pushes.iter().filter(|op| {
@@ -152,9 +152,9 @@ impl Timeline {
         self.leader_kills.iter().filter_map(next).collect()
     }
 
-    /// For each kill of a node, the milliseconds of the longest read of those
-    /// that were tried until they were answered and were under way then or soon
-    /// after it, and before the next kill. None where nobody read.
+    /// Returns, for each node kill, the milliseconds of the longest read including retries. A read
+    /// counts if it was in progress at the kill or soon after, and before the next kill. Kills
+    /// without such a read are omitted.
     pub(super) fn read_gaps(&self, reads: &[Operation]) -> Vec<u64> {
         let longest = |(index, kill): (usize, &u64)| {
             let next = self.kills.get(index + 1).copied().unwrap_or(u64::MAX);
@@ -167,8 +167,8 @@ impl Timeline {
         self.kills.iter().enumerate().filter_map(longest).collect()
     }
 
-    /// For each cut of all, the milliseconds from the start of the node that
-    /// made a majority until a push was acknowledged.
+    /// Returns, for each power cut of all nodes, the milliseconds from the start of the node that
+    /// completed a majority until a push was acknowledged.
     pub(super) fn restarts(&self, pushes: &[Operation]) -> Vec<u64> {
         let next = |start: &u64| {
             let after = pushes.iter().filter(|op| {
@@ -196,7 +196,7 @@ impl Timeline {
 }
 
 fn entry(line: &str) -> Option<Entry> {
-    // A run that was killed may have left half a line.
+    // A killed run may have left an incomplete line.
     let mut line: Value = serde_json::from_str(line).ok()?;
     Some(Entry {
         at_ms: line["at_ms"].as_u64()?,
@@ -263,7 +263,7 @@ mod tests {
         };
         assert!(is_within(&resumed, 600) && !is_within(&resumed, 599));
         assert!(!is_within(&pushes, 60_000), "no push followed the restart");
-        // Under way at the kill, begun soon after, and of another time.
+        // One read spans a kill, one starts soon after it, and one is unrelated.
         let reads = [
             (500_000, 515_000),
             (600_000, 1_000_000),

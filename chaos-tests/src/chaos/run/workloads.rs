@@ -1,4 +1,4 @@
-//! Workloads of a run, side by side.
+//! The concurrent workloads of a run.
 
 use std::{path::Path, time::Duration};
 
@@ -22,39 +22,39 @@ use crate::{
     },
 };
 
-/// Artifacts that are pushed and fetched: few enough that clients meet.
+/// Number of artifacts that are pushed and fetched, small enough that clients contend for them.
 const ARTIFACTS: u32 = 20;
 
-/// Actions whose results are replaced and asked for, and keys whose values are.
+/// Numbers of actions and of keys whose results and values are overwritten and read.
 const ACTIONS: u32 = 12;
 const VALUES: u32 = 8;
 
 /// Percentage of pulls.
 const PULLS: usize = 60;
 
-/// Digests of one question.
+/// Number of digests in one presence query.
 const DIGESTS: usize = 200;
 
-/// Reads in a second for the figure of how long a fault keeps readers waiting.
-/// One follows the other, so that none is missed.
+/// Rate of the reads that measure how long a fault delays readers. The reads are sequential, so
+/// that no delay is missed.
 const READS_PER_SECOND: f64 = 30.0;
 
-/// Clients of each workload, at least.
+/// Minimum number of clients in each workload.
 const CLIENTS: u32 = 8;
 
-/// Rounds a second that one client does, about.
+/// Approximate number of rounds that one client performs per second.
 const ROUNDS: f64 = 100.0;
 
-/// The longest call: longer than refs wait for an election.
+/// Timeout of one call. It exceeds the time that ref requests wait for an election.
 const CALL_LIMIT: Duration = Duration::from_secs(10);
 
-/// Time until a workload has done a few operations more, on a machine with time.
+/// Timeout for a workload to complete a few more operations, on an idle machine.
 const REACH_LIMIT: Duration = Duration::from_secs(60);
 
-/// Time for a build, on a machine that has other things to do.
+/// Timeout of a build, which allows for a busy machine.
 const BUILD_LIMIT: Duration = Duration::from_secs(240);
 
-/// Kind of workload, which decides on its judge.
+/// The kind of a workload, which determines its checker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Kind {
@@ -80,11 +80,11 @@ impl Kind {
 /// Running workloads.
 pub(super) struct RunningWorkloads {
     loads: Vec<(Kind, Load)>,
-    /// Dropped in this order: the builds need the balancer.
+    /// The builds need the balancer, so they are dropped first.
     builds: Option<(Builds, Balancer)>,
     reading: Option<Load>,
-    /// One for all of `loads`. By a meter of its own, a workload that makes a call seldom would
-    /// see a long gap after each failure, while others are answered.
+    /// The meter shared by all `loads`. With its own meter, a workload that rarely makes a call
+    /// would see a long gap after each failure, even while other workloads get responses.
     meter: Meter,
     pub(super) clock: Clock,
 }
@@ -97,11 +97,11 @@ pub(super) struct WorkloadResults {
     pub(super) parts: Vec<WorkloadResult>,
     /// The calls of all of `parts`.
     pub(super) calls: meter::Report,
-    /// Reads that were tried until they were answered.
+    /// Reads that were retried until they got a response.
     pub(super) reads: Vec<Operation>,
-    /// Breaches that the reads with retries met.
+    /// Violations that the retried reads found.
     pub(super) reading: Result<()>,
-    /// Results of real builds, where there were some.
+    /// Results of the real builds, if there were any.
     pub(super) built: Option<Built>,
 }
 
@@ -112,10 +112,10 @@ pub(super) struct WorkloadResult {
 }
 
 impl RunningWorkloads {
-    /// Starts them, on threads in the network of this one. What they are told for good
-    /// is also written to files in `dir`.
+    /// Starts the workloads on threads in the caller's network namespace. Their acknowledged writes
+    /// are also logged to files in `dir`.
     ///
-    /// `builders` are needed for work that has builds.
+    /// `builders` is required if the work includes real builds.
     pub(super) fn start(
         work: Work,
         nodes: Nodes,
@@ -175,7 +175,7 @@ impl RunningWorkloads {
             };
             loads.push((Kind::Results, Load::start(results, options)?));
         }
-        ensure!(!loads.is_empty(), "no work");
+        ensure!(!loads.is_empty(), "the scenario has no workload");
         let builds = work
             .builds
             .then(|| start_builds(builders, nodes.clone(), seed))
@@ -203,8 +203,8 @@ impl RunningWorkloads {
         })
     }
 
-    /// Waits until each has done about as much more as it does in so many
-    /// seconds when nothing is in its way.
+    /// Waits until each workload has done about as much additional work as it would do in `seconds`
+    /// without faults.
     pub(super) fn go_on(&self, work: Work, seconds: f64) -> Result<()> {
         for (kind, load) in &self.loads {
             let rate = match kind {
@@ -214,7 +214,7 @@ impl RunningWorkloads {
                 Kind::Presence => work.presence,
                 Kind::Results => work.results,
             };
-            // Rounds that end without a history are at most every third.
+            // At most every third round adds nothing to the history.
             let more = (rate * seconds / 3.0).ceil() as usize;
             let limit = REACH_LIMIT.mul_f64(busy());
             load.reach(load.context().history.len() + more, limit)?;
@@ -225,7 +225,7 @@ impl RunningWorkloads {
         Ok(())
     }
 
-    /// Ends them after the rounds that are under way.
+    /// Stops the workloads after their current rounds.
     pub(super) fn finish(self) -> Result<WorkloadResults> {
         let built = self.builds.map(|(builds, balancer)| {
             let built = builds.finish();
@@ -254,7 +254,8 @@ fn start_builds(
     nodes: Nodes,
     seed: u64,
 ) -> Result<(Builds, Balancer)> {
-    let Builders { trial, bst } = builders.context("real builds need a fleet of their own")?;
+    let Builders { trial, bst } =
+        builders.context("real builds need a fleet that the run starts")?;
     let balancer = Balancer::start(nodes)?;
     let dir = trial.dir().join("project");
     let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, seed)?;

@@ -1,18 +1,17 @@
-//! Scenarios: a fleet, the work on it, faults, and limits.
+//! Scenarios, each of which defines a fleet, a workload, faults and limits.
 //!
 //! ```text
 //!  Scenario ── name, groups
-//!    ├── Shape   how many nodes, zones, how large their volumes
-//!    ├── Work    rounds a second of each workload, and how refs are read
-//!    ├── Plan    which faults, how long, at once or in turn; with a seed it
-//!    │            is a nemesis::Script
-//!    └── Limits  how long clients may be without an answer, and how long
+//!    ├── Shape   numbers of nodes and zones, and the size of volumes
+//!    ├── Work    the rate of each workload, and the consistency of ref reads
+//!    ├── Plan    the faults, their duration and their order; a seed turns it
+//!    │            into a nemesis::Script
+//!    └── Limits  how long clients may be without a response, and how long
 //!                 the cluster may take to settle
 //! ```
 //!
-//! A scenario is a value of this program, so that a name and a seed say
-//! everything about a run. Every scenario has the same judges: only the figures
-//! of its limits are its own.
+//! Scenarios are compiled into this program, so a name and a seed fully describe a run. All
+//! scenarios use the same checkers, and only the values of their limits differ.
 
 mod list;
 mod plan;
@@ -34,17 +33,17 @@ use crate::{
     harness::fleet,
 };
 
-/// Consistency of reads of refs, which decides on their judge.
+/// The consistency of ref reads, which determines their checker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reads {
-    /// A hit may be old; a miss is confirmed.
+    /// A hit may be stale, but a miss is confirmed.
     Available,
-    /// As of one machine.
+    /// Reads behave as if a single machine served them.
     Linearizable,
 }
 
 impl Reads {
-    /// The value in the cluster's settings.
+    /// Returns the value of the cluster setting `refs.reads`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -59,46 +58,43 @@ impl Reads {
 pub struct Shape {
     pub nodes: usize,
     pub zones: usize,
-    /// Bytes of each node's volume, three quarters of them for blobs.
+    /// Size of each node's volume in bytes, of which three quarters are for blobs.
     pub volume_bytes: u64,
-    /// Configuration of every node beyond the usual, as `section.key=value`.
+    /// Additional configuration of every node, as `section.key=value`.
     pub settings: &'static [&'static str],
     /// Settings of the cluster, as `name=value`.
     pub cluster: &'static [&'static str],
     /// `true` if the seed chooses `replicas` and `write_quorum`. That suits faults that destroy no
     /// copy, and limits that allow outages.
     pub draws_replication: bool,
-    /// Seconds for which blobs are leased, where that is less than the usual.
+    /// Lease of blobs in seconds, if it is shorter than the default.
     pub lease: Option<u64>,
-    /// Refs that the cluster begins with.
+    /// Number of refs that the cluster starts with.
     pub refs: usize,
 }
 
-/// Work of clients: rounds in a second, 0 for none of that kind.
+/// The client workloads. Rates are in rounds per second, and 0 disables a workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Work {
     pub refs: f64,
-    /// Share of fetches among these; the others are pushes.
+    /// Fraction of the ref operations that are fetches. The rest are pushes.
     pub fetches: f64,
-    /// Names of refs that are pushed and fetched: the fewer, the more often
-    /// clients meet at one; the more, the more often one is asked for that is
-    /// new.
+    /// Number of distinct ref names. Fewer names cause more contention between clients, and more
+    /// names cause more fetches of new refs.
     pub names: u32,
     pub blobs: f64,
     pub blob_bytes: u64,
     pub artifacts: f64,
     pub presence: f64,
-    /// Results of actions, and values of keys, that are replaced and asked for.
+    /// Rate at which action results and key-value entries are overwritten and read.
     pub results: f64,
-    /// `true` if BuildStream builds, pushes and pulls all the while, through a balancer
-    /// in front of the nodes.
+    /// `true` if BuildStream continuously builds, pushes and pulls through a load balancer.
     pub builds: bool,
     pub reads: Reads,
 }
 
 impl Work {
-    /// The same work with so many times the fetches of refs, for programs that are
-    /// fast.
+    /// Returns this work with the rate of ref fetches multiplied by `times`, for optimised builds.
     #[must_use]
     pub fn fetches_times(self, times: u32) -> Work {
         let fetches = self.fetches * f64::from(times);
@@ -111,22 +107,21 @@ impl Work {
     }
 }
 
-/// Limits of one scenario, besides those that hold always.
+/// The limits of one scenario, in addition to those that always apply.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Longest time in which no read of a blob was answered by any node;
-    /// `None` where no majority may be left.
+    /// Maximum time in which no node responds to a blob read; `None` if no majority may remain.
     pub reads: Option<Duration>,
-    /// The same of pushes of refs.
+    /// Maximum time in which no node responds to a ref push.
     pub pushes: Option<Duration>,
-    /// Least share of the answers in a second that there are without the faults;
-    /// `None` where faults may cost more.
+    /// Minimum throughput during the faults, as a fraction of the throughput without them; `None`
+    /// if there is no minimum.
     pub pace: Option<f64>,
-    /// From the end of the faults until every node says that all is whole.
+    /// Maximum time from the end of the faults until every node reports full replication.
     pub settled: Duration,
-    /// Most elections in one step of the faults.
+    /// Maximum number of elections in one step of the fault script.
     pub elections: Option<u64>,
-    /// The slowest push of a ref that was answered.
+    /// Maximum latency of a ref push that got a response.
     pub slowest_push: Option<Duration>,
     /// After a power cut of all nodes, a push must be acknowledged within this time of the restart
     /// of a majority. Unlike `pushes`, this limit also covers the uploads that precede a push.
@@ -134,7 +129,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The same limits, so many times as wide.
+    /// Returns these limits, relaxed by `factor`.
     #[must_use]
     pub fn times(self, factor: f64) -> Limits {
         Limits {
@@ -150,7 +145,7 @@ impl Limits {
         }
     }
 
-    /// The same limits with so many elections in one step at most.
+    /// Returns these limits with a maximum number of elections per step.
     #[must_use]
     pub const fn elections(self, most: u64) -> Limits {
         Limits {
@@ -159,7 +154,7 @@ impl Limits {
         }
     }
 
-    /// The same limits with a slowest push.
+    /// Returns these limits with a maximum push latency.
     #[must_use]
     pub const fn slowest_push(self, longest: Duration) -> Limits {
         Limits {
@@ -173,26 +168,26 @@ impl Limits {
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
     pub name: &'static str,
-    /// Description in a line.
+    /// One-line description.
     pub about: &'static str,
-    /// Numbers of the groups that it belongs to. Scenarios in one group inject related faults.
+    /// Numbers of the scenario's groups. Scenarios in one group inject related faults.
     pub rows: &'static [u8],
     pub shape: Shape,
     pub work: Work,
     pub plan: Plan,
     pub limits: Limits,
-    /// Texts in logs without which what it is about did not happen.
+    /// Log messages that must appear, as evidence that the scenario had its intended effect.
     pub shown_by: &'static [&'static str],
 }
 
-/// The scenario of this name.
+/// Returns the scenario with this name.
 pub fn find(name: &str) -> Result<&'static Scenario> {
     let found = SCENARIOS.iter().find(|scenario| scenario.name == name);
-    found.with_context(|| format!("no scenario is called {name:?}; `chaos list` shows them"))
+    found.with_context(|| format!("unknown scenario {name:?}; `chaos list` shows all scenarios"))
 }
 
 impl Scenario {
-    /// The same, which happened only if logs have these texts.
+    /// Returns this scenario with the log messages that must appear during a run.
     #[must_use]
     pub const fn shown_by(self, texts: &'static [&'static str]) -> Scenario {
         Scenario {
@@ -201,13 +196,13 @@ impl Scenario {
         }
     }
 
-    /// Lease of blobs and refs, where a run may outlast it.
+    /// Returns the lease of blobs and refs, if a run may outlast it.
     #[must_use]
     pub fn lease(&self) -> Option<Duration> {
         self.shape.lease.map(Duration::from_secs)
     }
 
-    /// The greatest requirement of its faults.
+    /// Returns the highest requirement among the scenario's faults.
     pub fn needs(&self) -> Result<Needs> {
         let mut most = Needs::Processes;
         for name in self.plan.faults() {
@@ -223,19 +218,19 @@ impl Scenario {
         Ok(kinds.iter().any(|kind| kind.needs == needs))
     }
 
-    /// `true` if nothing is done to the fleet.
+    /// Returns `true` if the scenario injects no faults.
     #[must_use]
     pub fn is_calm(&self) -> bool {
         self.plan.faults().is_empty()
     }
 
-    /// The faults of a seed, as far as `has` says that they can be had. Where
-    /// none of them can, processes are killed and paused instead.
+    /// Returns the fault script for a seed, limited to the faults for which `has` returns `true`. A
+    /// step without any available fault kills or pauses a process instead.
     pub fn script(&self, seed: u64, has: impl Fn(&str) -> bool) -> Result<Script> {
         self.plan.script(seed, has)
     }
 
-    /// The fleet that it needs.
+    /// Returns the options of the fleet that the scenario needs.
     pub fn fleet(&self, seed: u64) -> Result<fleet::Options> {
         let Shape {
             nodes,
@@ -258,7 +253,7 @@ impl Scenario {
             bytes: volume_bytes,
             ..VolumeSpec::default()
         };
-        // Slower than a file: only where it is asked for.
+        // A fault disk is slower than a file, so only scenarios that need one use it.
         if self.has_fault_with(Needs::Disks)? {
             options.volume.backing = Backing::FaultDisk;
         }
@@ -278,7 +273,7 @@ impl Scenario {
         Ok(options)
     }
 
-    /// Texts of errors in logs that its faults explain.
+    /// Returns substrings of the logged errors that the scenario's faults are expected to cause.
     #[must_use]
     pub fn explained(&self) -> Vec<&'static str> {
         self.plan.faults().into_iter().flat_map(explains).collect()
@@ -299,9 +294,9 @@ fn drawn_replication(seed: u64) -> Vec<String> {
     ]
 }
 
-/// Log messages at level ERROR that a fault explains.
+/// Returns substrings of the ERROR log messages that a fault is expected to cause.
 fn explains(fault: &'static str) -> Vec<&'static str> {
-    // A dead disk is met by the libraries below, too.
+    // The underlying libraries also log errors when a disk fails.
     const FILES: &[&str] = &[
         "volume fenced",
         "a file of this node failed",
@@ -351,7 +346,6 @@ mod tests {
         assert!(find("happiness").is_err());
     }
 
-    /// A name and a seed say everything: the same faults each time.
     #[test]
     fn faults_follow_from_the_seed() {
         for scenario in SCENARIOS {
@@ -373,7 +367,6 @@ mod tests {
         }
     }
 
-    /// Each of the selection exists, and is run once.
     #[test]
     fn the_selection_is_of_scenarios() {
         for name in SMOKE {
@@ -382,7 +375,7 @@ mod tests {
         }
     }
 
-    /// Rows of the matrix that this test rig can stage.
+    /// Every group of faults that this test rig can inject has a scenario.
     #[test]
     fn the_rows_of_the_matrix_are_covered() {
         let mut rows: Vec<u8> = SCENARIOS

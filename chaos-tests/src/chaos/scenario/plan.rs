@@ -1,4 +1,4 @@
-//! Fault plans of scenarios, before a seed decides on times and victims.
+//! The fault plans of scenarios, from which a seed selects the times and victims.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use crate::faults::nemesis::{Order, Script, Step};
 
-/// Replacements for faults that this machine cannot have.
+/// Substitutes for faults that this machine does not support.
 const ANYWHERE: [&str; 2] = ["kill", "pause"];
 
-/// Faults that last together.
+/// Faults that are active at the same time.
 #[derive(Clone, Copy, Debug)]
 pub struct Turn {
     pub faults: &'static [&'static str],
@@ -20,14 +20,14 @@ pub struct Turn {
 /// Faults of a scenario.
 #[derive(Clone, Copy, Debug)]
 pub enum Plan {
-    /// Nothing, for so long.
+    /// No faults for the given time.
     Calm { hold_ms: u64 },
-    /// These, one after the other, so many times over.
+    /// The given turns in sequence, repeated `times` times.
     Turns {
         turns: &'static [Turn],
         times: usize,
     },
-    /// Drawn from these.
+    /// Faults chosen at random from the given list.
     Drawn {
         faults: &'static [&'static str],
         steps: usize,
@@ -37,7 +37,7 @@ pub enum Plan {
 }
 
 impl Plan {
-    /// The names of all faults that it may order.
+    /// Returns the names of all faults that the plan may inject.
     #[must_use]
     pub fn faults(&self) -> Vec<&'static str> {
         match self {

@@ -1,4 +1,4 @@
-//! Runs one build, finds the node that transfers its file, and times the rest of it.
+//! Runs one build, finds the node that transfers its file, and times the remainder of the build.
 
 use std::{
     thread,
@@ -12,10 +12,11 @@ use crate::{faults::rig::switch::Traffic, workloads::printed_config::Transfers};
 /// Size of a build's file: two seconds at [`LINK_RATE`].
 pub(super) const FILE_BYTES: usize = 12 << 20;
 
-/// Bits a second between the build machine and the route.
+/// Bandwidth between the build machine and the route, in bits per second.
 pub(super) const LINK_RATE: u64 = 50_000_000;
 
-/// A node is in use once it has transferred this much: far more than the health checks and the probe.
+/// A node counts as in use once it has transferred this many bytes, which is far more than health
+/// checks and the probe transfer.
 const IN_USE_BYTES: u64 = 2 << 20;
 
 const POLL: Duration = Duration::from_millis(5);
@@ -29,7 +30,7 @@ pub(super) enum Direction {
 pub(super) struct Build {
     pub(super) direction: Direction,
     pub(super) result: Result<()>,
-    /// From the moment at which a node was in use until the end; `None` if none ever was.
+    /// Time from the moment a node was in use to the end of the build; `None` if no node was used.
     pub(super) time: Option<Duration>,
 }
 

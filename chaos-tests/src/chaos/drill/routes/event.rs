@@ -1,4 +1,4 @@
-//! The rows and the clients of the drills, and their targets.
+//! The events and clients of the route drills, and their target delays.
 
 use std::{fmt, time::Duration};
 
@@ -6,20 +6,20 @@ use clap::ValueEnum;
 
 use crate::harness::routes::Route;
 
-/// What happens to the cluster during builds. Events run in this order.
+/// An event that affects the cluster during builds. Events run in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Event {
     /// `kill -9` of the node in use, during a push.
     KillPush,
-    /// The same during a pull.
+    /// `kill -9` of the node in use, during a pull.
     KillPull,
     /// The zone of the node in use drops all packets, during a push.
     SilentPush,
-    /// The same during a pull.
+    /// The zone of the node in use drops all packets, during a pull.
     SilentPull,
     /// Each node restarts as soon as it is safe to stop.
     Restart,
-    /// The same into the next version, which is then finalized.
+    /// Each node restarts with the next version, and the upgrade is then finalized.
     Upgrade,
     /// A fourth node joins.
     Join,
@@ -32,7 +32,7 @@ impl Event {
         self >= Event::Restart
     }
 
-    /// The longest delay that Weir aims for.
+    /// Returns the maximum delay that Weir aims for.
     pub(super) fn target(self, route: Route) -> Duration {
         Duration::from_secs(match self {
             Event::KillPush | Event::KillPull => 5,

@@ -34,20 +34,20 @@ use crate::{
     },
 };
 
-/// A bound for a hang, with time to build the next version.
+/// Timeout of a whole plan, including the time to build the next version.
 const LIMIT: Duration = Duration::from_secs(2400);
 
-/// A bound for the wait until a build transfers its file.
+/// Timeout for a build to start transferring its file.
 const START_LIMIT: Duration = Duration::from_secs(400);
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// The events of one cluster.
+/// The events to run on one cluster.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub route: Route,
     pub client: Client,
-    /// In the order of [`Event`].
+    /// The events, in the declaration order of [`Event`].
     pub events: Vec<Event>,
     /// The program to upgrade to; by default, the next version is built.
     pub upgrade_to: Option<PathBuf>,
@@ -134,7 +134,7 @@ fn run_events(trial: &Trial, plan: &Plan, mut record: impl FnMut(Outcome)) -> Re
     Ok(())
 }
 
-/// The times of builds without an event.
+/// Baseline durations of builds, measured without an event.
 struct Calm {
     push: Duration,
     pull: Duration,
@@ -143,7 +143,7 @@ struct Calm {
 impl Calm {
     fn measure(builder: &mut Builder<'_>, drill: &Drill<'_>, client: Client) -> Result<Calm> {
         if client == Client::Bazel {
-            // The first builds of its server are slower.
+            // The first builds of a new Bazel server are slower.
             builder.transfers.push()?;
             builder.transfers.pull()?;
         }
@@ -219,7 +219,7 @@ impl Drill<'_> {
         Ok((vec![build], Some(damage?)))
     }
 
-    /// Pushes and pulls in turn, from before the work until after it.
+    /// Alternates between pushes and pulls, from before a planned event starts until it has ended.
     fn build_during_work(&mut self, event: Event, builder: &mut Builder<'_>) -> Result<Vec<Build>> {
         let is_done = &AtomicBool::new(false);
         let (began, transfer) = mpsc::channel();
@@ -255,7 +255,8 @@ impl Drill<'_> {
             Event::Join => self.join(),
             Event::Drain => {
                 fleet.drain(0)?;
-                // A removed node that still ran would reject the writes that the route sends it.
+                // A removed node that is still running would reject the writes that the route sends
+                // it.
                 fleet.shut_down(0)?;
                 fleet.remove_dead(0)?;
                 self.cluster.publish_names()
@@ -287,7 +288,8 @@ impl Drill<'_> {
     }
 }
 
-/// Kills the node in this namespace, or cuts it off from every machine. It is alone in its zone.
+/// Kills the node in this namespace, or cuts it off from every machine. The node is the only one in
+/// its zone.
 fn inject(fleet: &mut Fleet, event: Event, namespace: usize) -> Result<Damage> {
     let mut members = fleet.members().into_iter();
     let node = members.find(|node| fleet.namespace_number(*node).ok() == Some(namespace));

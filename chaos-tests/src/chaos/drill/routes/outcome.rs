@@ -1,4 +1,4 @@
-//! Results of the drills of routes, and their table.
+//! Results of route drills, and their table.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
@@ -37,13 +37,15 @@ impl Outcome {
         }
     }
 
-    /// The delay is reported and not judged, since it depends on the load of the machine.
+    /// Returns `true` if the event passed. The delay is only reported, because it depends on the
+    /// load of the machine.
     #[must_use]
     pub fn has_passed(&self) -> bool {
         self.error.is_none() && self.failed_builds.is_empty() && !self.has_lost_requests()
     }
 
-    /// `true` if a request failed where none may: during planned work behind a balancer.
+    /// Returns `true` if a request failed during planned work behind a balancer, where none may
+    /// fail.
     fn has_lost_requests(&self) -> bool {
         self.event.is_planned() && self.route != Route::Dns && !self.failed_requests.is_empty()
     }

@@ -1,4 +1,4 @@
-//! A client that calls the route all the time and never sends a request twice, to count the failed
+//! A client that calls the route continuously and never sends a request twice. It counts the failed
 //! requests that the retries of build tools hide.
 
 use std::{
@@ -24,7 +24,7 @@ use crate::{
 /// Pause between two rounds of four calls.
 const REST: Duration = Duration::from_millis(200);
 
-/// A call that takes longer has failed.
+/// Time after which a call counts as failed.
 const CALL_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -33,7 +33,7 @@ pub(super) struct Requests {
     pub(super) failures: Vec<String>,
 }
 
-/// A running probe. It ends when it is dropped.
+/// A running probe, which stops when it is dropped.
 pub(super) struct Probe {
     is_stopped: Arc<AtomicBool>,
     thread: Option<JoinHandle<Requests>>,
@@ -75,7 +75,7 @@ impl Drop for Probe {
 }
 
 impl Requests {
-    /// Writes and reads a blob and a ref, up to the first failure.
+    /// Writes and reads a blob and a ref. Stops at the first failure.
     async fn round(&mut self, client: &RoutedClient) -> Option<()> {
         let data = sample(rand::random(), 200);
         let write = || client.write(&data, Pauses::default());

@@ -22,7 +22,7 @@ use crate::workloads::{
     requests,
 };
 
-/// The most that a node accepts in one push.
+/// Maximum number of URIs that a node accepts in one push.
 const URIS_PER_PUSH: usize = 64;
 
 /// Time for which one push is retried; the cluster may still be recovering from a fault.
@@ -30,16 +30,16 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What became of the run's refs.
+/// The result of cleaning up the run's refs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Cleanup {
-    /// Deleted through an admin port.
+    /// Number of refs deleted through an admin port.
     pub removed_refs: u64,
-    /// No longer served, and deleted by the cluster's next sweep.
+    /// Number of refs that are no longer served, and that the cluster's next sweep deletes.
     pub expired_refs: u64,
-    /// Still served, until the end of their lifetime.
+    /// Number of refs that are still served until their lifetime ends.
     pub remaining_refs: u64,
-    /// Why some remain.
+    /// The reason why some refs remain.
     pub error: Option<String>,
 }
 
@@ -49,7 +49,7 @@ pub(super) async fn run(cluster: &Cluster, scopes: &[Scope; 2]) -> Cleanup {
     let mut cleanup = Cleanup::default();
     if let Some(admin) = cluster.admins.first().filter(|_| !uris.is_empty())
         && let Ok(Ok(removed)) = timeout(PATIENCE, remove(admin, scope.instance())).await
-        // Otherwise the address may belong to another cluster.
+        // If no ref was removed, the address may belong to another cluster.
         && removed > 0
     {
         cleanup.removed_refs = removed;
@@ -68,7 +68,7 @@ pub(super) async fn run(cluster: &Cluster, scopes: &[Scope; 2]) -> Cleanup {
 }
 
 async fn remove(admin: &Dialer, instance: &str) -> Result<u64> {
-    // The filter would match every ref of the cluster.
+    // With an empty instance, the filter would match every ref in the cluster.
     assert!(!instance.is_empty(), "a rehearsal has its own instance");
     let filter = RefFilter {
         instance: Some(instance.to_owned()),
@@ -83,9 +83,9 @@ async fn remove(admin: &Dialer, instance: &str) -> Result<u64> {
 }
 
 async fn expire(scope: &Scope, urls: &[String], uris: &[String]) -> Result<()> {
-    // Every cluster has the empty blob, also when it is full.
+    // Every cluster has the empty blob, even when it is full.
     let mut push = requests::push(uris, Digest::of(b""));
-    // Long past on any clock. Listings would show 0 as "never".
+    // This time is in the past on any clock. Listings would show 0 as "never".
     push.expire_at.get_or_insert_default().seconds = 1;
     let deadline = Instant::now() + PATIENCE;
     let mut turn = 0;

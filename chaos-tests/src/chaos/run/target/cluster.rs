@@ -1,4 +1,4 @@
-//! The addresses of the target, with the checks that come before the first write.
+//! Connections to the target cluster, and the checks that precede the first write.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,8 @@ use super::{
 };
 use crate::{checkers::invariants::convergence, workloads::load::connection::with_timeouts};
 
-/// Timeout of a call that is not measured; longer than a status waits for a silent node.
+/// Timeout of calls that are not measured. It exceeds the time that a status request waits for an
+/// unresponsive node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Pause between attempts to reach an address.
@@ -70,12 +71,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The route, then the nodes.
+    /// Returns the dialer of the route, followed by those of the nodes.
     pub(super) fn dialers(&self) -> impl Iterator<Item = &Arc<Dialer>> {
         self.route.iter().chain(&self.nodes)
     }
 
-    /// URLs of the route and the nodes.
+    /// Returns the URLs of the route and the nodes.
     pub(super) fn urls(&self) -> Vec<String> {
         self.dialers().map(ToString::to_string).collect()
     }
@@ -84,7 +85,7 @@ impl Cluster {
         self.nodes.iter().map(ToString::to_string).collect()
     }
 
-    /// URLs that the probe calls: the route, or else the nodes.
+    /// Returns the URLs that the probe calls: the route if there is one, and otherwise the nodes.
     pub(super) fn entrances(&self) -> Vec<String> {
         match &self.route {
             Some(route) => vec![route.to_string()],
@@ -92,8 +93,8 @@ impl Cluster {
         }
     }
 
-    /// Fails unless every admin port reports that any node is safe to stop, or else that all are
-    /// up and repaired: no node of a small cluster is ever safe to stop.
+    /// Fails unless every admin port reports that every node is safe to stop, or that all nodes are
+    /// up and repaired. The latter is for small clusters, in which no node is ever safe to stop.
     pub(super) async fn check_status(&self) -> Result<()> {
         for admin in &self.admins {
             let status = admin_client(admin).status(StatusRequest {}).await;
@@ -160,7 +161,7 @@ async fn check_admin_port(admin: &Dialer) -> Result<()> {
             printable(status.message())
         ),
         Code::Unimplemented => bail!("{admin} is not an admin port"),
-        // The wait for a healthy cluster retries.
+        // The wait for a healthy cluster retries other errors.
         _ => Ok(()),
     }
 }

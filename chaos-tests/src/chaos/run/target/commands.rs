@@ -24,14 +24,14 @@ const POLL: Duration = Duration::from_millis(20);
 /// which could then take effect after the heal command.
 const INTERRUPT_GRACE: Duration = Duration::from_secs(10);
 
-/// A heal command often crosses a network that was just disturbed.
+/// A heal command is retried, because it often crosses a network that was just disrupted.
 const HEAL_ATTEMPTS: u32 = 3;
 const HEAL_PAUSE: Duration = Duration::from_secs(1);
 
-/// Output that an error quotes.
+/// Maximum bytes of output that an error quotes.
 const QUOTED_BYTES: u64 = 400;
 
-/// Runs its argument, unless it reads a line first.
+/// A shell script that runs its argument if its input ends before it has read a line.
 const WATCHDOG: &str = r#"read -r _ || exec sh -c "$1""#;
 
 pub(super) struct Shell {
@@ -41,8 +41,8 @@ pub(super) struct Shell {
     interrupt: Interrupt,
 }
 
-/// The duty to heal a fault. If this process dies first, even by SIGKILL, a watchdog process sees
-/// its input end and runs the heal command.
+/// A guard that ensures that a fault is healed. If this process dies first, even by SIGKILL, a
+/// watchdog process sees its input end and runs the heal command.
 pub(super) struct Healer<'a> {
     shell: &'a Shell,
     command: &'a str,
@@ -66,12 +66,12 @@ impl Shell {
         self.run_within(command, self.timeout, true)
     }
 
-    /// As [`run`](Self::run), with a timeout that may be shorter.
+    /// Works like [`run`](Self::run), with a timeout that may be shorter.
     pub(super) fn run_at_most(&self, command: &str, timeout: Duration) -> Result<()> {
         self.run_within(command, timeout.min(self.timeout), true)
     }
 
-    /// To be called before the fault is injected.
+    /// Starts the watchdog for a heal command. Call this before injecting the fault.
     pub(super) fn healer<'a>(&'a self, command: &'a str) -> Result<Healer<'a>> {
         let mut watchdog = self.sh(&[WATCHDOG, "sh", command])?;
         Ok(Healer {

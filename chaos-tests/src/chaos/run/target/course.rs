@@ -31,10 +31,10 @@ const WITHOUT_FAULTS: Duration = Duration::from_secs(5);
 /// Pause between health checks.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Least time for the `healthy` command, even at the end of the wait.
+/// Minimum timeout of the `healthy` command, even at the end of the wait.
 const HEALTH_COMMAND: Duration = Duration::from_secs(15);
 
-/// Times of one fault, or of the start of the probe, which has no name.
+/// The timestamps of one fault. The first stage has no fault, and marks the start of the probe.
 #[derive(Default)]
 pub(super) struct Stage {
     pub(super) fault: Option<String>,
@@ -147,7 +147,8 @@ impl Course<'_> {
                     timeout.as_secs()
                 );
             }
-            // After a fault this is expected; before the first it may be a mistake in the file.
+            // This is expected after a fault. Before the first fault, it may indicate a mistake in
+            // the target file.
             if healed_ms.is_none() && !is_announced {
                 self.journal.say(format!("not healthy yet: {why}"));
                 is_announced = true;
@@ -202,7 +203,7 @@ impl ClusterUnderTest for Course<'_> {
         self.cluster.node_urls()
     }
 
-    /// None: a run would order a scrub of the whole cluster through them.
+    /// Returns no URLs, because a run would use them to start a scrub of the whole cluster.
     fn admins(&self) -> Vec<String> {
         Vec::new()
     }
@@ -211,7 +212,7 @@ impl ClusterUnderTest for Course<'_> {
         Ok(None)
     }
 
-    /// None: the effect of the commands is not known.
+    /// Returns no power cuts, because the effect of the operator's commands is unknown.
     fn cuts(&self, _: Clock) -> Vec<Cut> {
         Vec::new()
     }

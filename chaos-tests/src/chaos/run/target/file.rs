@@ -8,19 +8,20 @@ use serde::Deserialize;
 
 use crate::chaos::scenario::Reads;
 
-/// Far more than any list of nodes and faults.
+/// Maximum size of a target file, far above what any list of nodes and faults needs.
 const FILE_BYTES: u64 = 1 << 20;
 
-/// Limit of every duration in the file: one day.
+/// Maximum of every duration in the file: one day.
 const SECONDS: f64 = 86_400.0;
 
-/// The largest limit lasts the probe over two hours, which is within the default lease.
+/// Allowed write limits. The probe takes over two hours to reach the largest, which is within the
+/// default lease.
 const WRITE_LIMIT_MIB: RangeInclusive<u64> = 1..=2048;
 
-/// Each fault has a row in the report and in the timeline.
+/// Maximum number of rounds, because each fault has a row in the report and in the timeline.
 const ROUNDS: usize = 10_000;
 
-/// Faults that a run with a scenario draws, unless the file has `rounds`.
+/// Number of random faults in a run with a scenario, unless the file sets `rounds`.
 const SCENARIO_ROUNDS: usize = 4;
 
 /// An existing cluster, as its file describes it.
@@ -36,12 +37,12 @@ pub struct Target {
     pub(super) instance: String,
     #[serde(default = "default_write_limit_mib")]
     pub(super) write_limit_mib: u64,
-    /// A longer outage fails the run.
+    /// Longest outage that does not fail the run.
     pub(super) max_outage_seconds: Option<f64>,
     /// The cluster's `refs.reads`.
     #[serde(default)]
     pub(super) reads: ReadMode,
-    /// Number of faults to draw at random.
+    /// Number of faults to choose at random.
     rounds: Option<usize>,
     /// Time within which the cluster has to be healthy again.
     #[serde(default = "default_settle_seconds")]
@@ -65,9 +66,9 @@ pub(super) enum ReadMode {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Node {
-    /// URL of its client port.
+    /// URL of the node's client port.
     pub(super) client: String,
-    /// URL of its admin port, if that is reachable from here.
+    /// URL of the node's admin port, if it is reachable from this machine.
     pub(super) admin: Option<String>,
 }
 
@@ -75,9 +76,9 @@ pub(super) struct Node {
 #[serde(deny_unknown_fields)]
 pub(super) struct Fault {
     pub(super) name: String,
-    /// Shell command that injects it.
+    /// Shell command that injects the fault.
     pub(super) inject: String,
-    /// Shell command that heals it.
+    /// Shell command that heals the fault.
     pub(super) heal: String,
     #[serde(default = "default_hold_seconds")]
     pub(super) hold_seconds: f64,
@@ -111,7 +112,7 @@ impl Target {
         Target::parse(&text).with_context(|| format!("{name} is not a valid target file"))
     }
 
-    /// Every shell command in the file.
+    /// Returns every shell command in the file.
     pub fn commands(&self) -> impl Iterator<Item = &str> {
         let faults = self.faults.iter().flat_map(|it| [&it.inject, &it.heal]);
         self.healthy.iter().chain(faults).map(String::as_str)
@@ -125,7 +126,8 @@ impl Target {
         Duration::from_secs_f64(self.command_seconds)
     }
 
-    /// The faults of a run: drawn by the seed if there is a number of rounds, or else each once.
+    /// Returns the faults of a run. They are chosen at random from the seed if the run has a number
+    /// of rounds. Otherwise each fault runs once.
     pub(super) fn schedule(&self, seed: u64, has_scenario: bool) -> Vec<&Fault> {
         let Some(rounds) = self.rounds.or(has_scenario.then_some(SCENARIO_ROUNDS)) else {
             return self.faults.iter().collect();
@@ -146,7 +148,8 @@ impl Target {
             self.route.is_some() || !self.nodes.is_empty(),
             "it has neither a route nor a [[node]]"
         );
-        // A route responds while a node is still down, so the next fault would take a second one.
+        // A route responds while a node is still down, so the next fault could take down a second
+        // node.
         ensure!(
             self.faults.is_empty() || self.healthy.is_some() || !self.nodes.is_empty(),
             "a route does not show whether a node is back after a fault: add a `healthy` command, \
@@ -205,7 +208,7 @@ fn read(file: &Path) -> Result<String> {
     let text = String::from_utf8(bytes).ok();
     let text = text.filter(|text| !text.contains('\0'));
     let text = text.context("it is not UTF-8; save the file as UTF-8")?;
-    // In a command of several lines, the shell would take each CR for part of a word.
+    // In a multi-line command, the shell would treat each CR as part of a word.
     Ok(text.replace("\r\n", "\n"))
 }
 

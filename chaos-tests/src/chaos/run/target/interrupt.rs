@@ -1,6 +1,6 @@
-//! Ctrl-C and its relatives, as a request to wind the run down.
+//! Treats Ctrl-C and similar signals as a request to end the run gracefully.
 //!
-//! Later signals change nothing: exiting at once would leave a fault in place.
+//! Further signals are ignored, because exiting immediately would leave a fault in place.
 
 use std::time::Duration;
 

@@ -27,7 +27,7 @@ impl Journal {
         })
     }
 
-    /// The origin of all times in the report.
+    /// Returns the origin of all times in the report.
     pub(super) fn start(&self) -> Instant {
         self.start
     }
@@ -48,7 +48,7 @@ impl Journal {
     }
 }
 
-/// One line without control characters, for text from a file, a command or a server.
+/// Converts text from a file, a command or a server to one line without control characters.
 pub(super) fn printable(text: impl Display) -> String {
     let is_unprintable = |c: char| c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}');
     text.to_string().trim().replace(is_unprintable, " ")

@@ -24,7 +24,7 @@ pub struct Rehearsal {
     pub write_limit_bytes: u64,
     pub written_bytes: u64,
     pub acknowledged_writes: u64,
-    /// Reads that returned other bytes than were written.
+    /// Number of reads that returned different bytes than were written.
     pub corrupt_reads: u64,
     pub interrupted: bool,
     /// The time before the first fault.
@@ -38,9 +38,9 @@ pub struct Rehearsal {
 pub struct Period {
     pub name: String,
     pub start_ms: u64,
-    /// When the heal command had succeeded.
+    /// Time at which the heal command succeeded.
     pub healed_ms: Option<u64>,
-    /// When the cluster was healthy again.
+    /// Time at which the cluster was healthy again.
     pub healthy_ms: Option<u64>,
     pub end_ms: u64,
     pub requests: u64,
@@ -48,13 +48,13 @@ pub struct Period {
     /// Failed requests by gRPC status code.
     pub failures: BTreeMap<String, u64>,
     pub first_failure: Option<String>,
-    /// The longest that one client needed for one write or read, including retries.
+    /// The longest time that one client needed for one write or read, including retries.
     pub longest_outage_ms: u64,
     pub longest_write_outage_ms: u64,
     pub longest_read_outage_ms: u64,
     /// `true` if a client was still failing when the run ended, so the outage was longer.
     pub outage_unfinished: bool,
-    /// Acknowledged writes that were first missed after this fault; none if that is unknown.
+    /// Number of acknowledged writes first found missing after this fault; `None` if unknown.
     pub lost_writes: Option<u64>,
 }
 
@@ -152,7 +152,7 @@ impl Rehearsal {
         }
     }
 
-    /// The baseline, then the faults.
+    /// Returns the baseline period, followed by the periods of the faults.
     pub(super) fn periods(&self) -> impl Iterator<Item = &Period> {
         std::iter::once(&self.baseline).chain(&self.faults)
     }

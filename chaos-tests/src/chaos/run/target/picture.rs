@@ -22,7 +22,7 @@ const ROW_HEIGHT: u64 = 22;
 /// Shorter operations are not drawn as outages.
 const OUTAGE_MS: u64 = 1000;
 
-/// What fits into the first column of the table.
+/// Number of characters that fit into the first column of the table.
 const NAME_CHARACTERS: usize = 42;
 
 const FAULT: &str = "#d9dcf2";
@@ -161,7 +161,8 @@ impl Picture {
         self.marks(times, y - 7, 14, LOST);
     }
 
-    /// Labels are seconds since the start of the run, as in its progress messages.
+    /// Draws the time axis. Labels are seconds since the start of the run, as in the progress
+    /// messages.
     fn axis(&mut self, y: u64) {
         self.rect(LEFT, y, RIGHT - LEFT, 1, MUTED);
         let steps = (3..12).flat_map(|power| [1, 2, 5].map(|it| it * 10_u64.pow(power)));
@@ -175,7 +176,7 @@ impl Picture {
         }
     }
 
-    /// Returns the position below the last row.
+    /// Draws the table, and returns the position below its last row.
     fn table(&mut self, mut y: u64, rehearsal: &Rehearsal) -> u64 {
         let column = |index: usize| RIGHT - 96 * (Period::COLUMNS.len() - 1 - index) as u64;
         let style = format!(r#"text-anchor="end" fill="{MUTED}""#);
@@ -205,7 +206,7 @@ impl Picture {
         LEFT + offset * (RIGHT - LEFT) / self.span_ms
     }
 
-    /// At most one per pixel, which bounds the size of the file.
+    /// Draws a mark for each time, but at most one per pixel, which bounds the size of the file.
     fn marks(&mut self, times: impl Iterator<Item = u64>, y: u64, height: u64, color: &str) {
         let positions: BTreeSet<_> = times.map(|ms| self.x(ms)).collect();
         for x in positions {

@@ -28,8 +28,8 @@ use crate::workloads::load::{
     verify,
 };
 
-/// Clients of each kind, unless there are more nodes. Each has its own connection, so a balancer
-/// spreads them over the nodes.
+/// Number of clients of each kind, unless there are more nodes. Each client has its own connection,
+/// so a balancer spreads them over the nodes.
 const CLIENTS: usize = 6;
 
 /// Interval between the operations of one client, if there are [`CLIENTS`].
@@ -80,10 +80,10 @@ pub(super) struct Attempt {
     pub(super) failure: Option<Refusal>,
 }
 
-/// Everything that the clients saw.
+/// Everything that the clients observed.
 #[derive(Clone, Default)]
 pub(super) struct Samples {
-    /// Clients of each kind.
+    /// Number of clients of each kind.
     pub(super) clients: usize,
     pub(super) operations: Vec<Operation>,
     pub(super) attempts: Vec<Attempt>,
@@ -101,7 +101,7 @@ struct Shared {
     seed: u64,
     start: Instant,
     next_key: AtomicU32,
-    /// Clients reconnect when it changes, and stop when it is [`STOPPED`].
+    /// A counter that makes clients reconnect when it changes, and stop when it is [`STOPPED`].
     generation: AtomicU32,
     samples: Mutex<Samples>,
 }
@@ -133,12 +133,12 @@ impl Probe {
         &self.shared.scope
     }
 
-    /// A new connection to the route or a node.
+    /// Opens a new connection to the route or a node.
     pub(super) fn connect(&self, url: &str) -> Result<Connection> {
         Ok(Connection::within(self.scope(), 0, url, ATTEMPT_TIMEOUT)?)
     }
 
-    /// One write that is not measured.
+    /// Performs one write that is not measured.
     pub(super) async fn write_once(&self, connection: &Connection) -> Answer<Written> {
         let content = self.shared.next_content();
         limited(self.shared.write(connection, content, &mut 0)).await
@@ -151,7 +151,8 @@ impl Probe {
         for (half, kind) in [Kind::Write, Kind::Read].into_iter().enumerate() {
             for number in 0..clients {
                 let client = Client::new(self.shared.clone(), kind, number);
-                // One after the other, so that a round-robin balancer spreads each kind evenly.
+                // Start the clients in sequence, so that a round-robin balancer spreads each kind
+                // evenly.
                 let delay = step * (half * clients + number) as u32;
                 let running = client.run(delay, step * clients as u32);
                 self.tasks.push(runtime.spawn(running));
@@ -164,7 +165,7 @@ impl Probe {
         self.shared.generation.fetch_add(1, Relaxed);
     }
 
-    /// `true` if every client has completed an operation since then.
+    /// Returns `true` if every client has completed an operation since `since_ms`.
     pub(super) fn has_succeeded_since(&self, since_ms: u64) -> bool {
         let samples = self.shared.samples.lock();
         let recent = samples.operations.iter().rev();
@@ -209,7 +210,7 @@ async fn read_counting(
     verify::whole(connection, written.blob).await.map(drop)
 }
 
-/// A channel's own timeout ends with the response headers.
+/// Limits a whole attempt, because a channel's own timeout ends with the response headers.
 async fn limited<T>(attempt: impl Future<Output = Answer<T>>) -> Answer<T> {
     let late = |_| Err(Refusal::from(&Status::deadline_exceeded("no response")));
     timeout(ATTEMPT_TIMEOUT, attempt).await.unwrap_or_else(late)
@@ -250,7 +251,7 @@ impl Shared {
 
     fn recent_write(&self) -> Written {
         let written = &self.samples.lock().written;
-        // The check of the addresses has written the first.
+        // The list is never empty, because the initial check of the addresses has added a write.
         let from = written.len().saturating_sub(RECENT);
         written[rand::random_range(from..written.len())].clone()
     }

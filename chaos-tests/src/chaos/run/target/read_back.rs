@@ -1,4 +1,4 @@
-//! The search for lost writes: every acknowledged write is read back after every fault.
+//! Detects lost writes by reading every acknowledged write back after every fault.
 
 use std::{
     collections::BTreeMap,
@@ -15,34 +15,35 @@ use super::{
 };
 use crate::workloads::load::{connection::Connection, refusal::Refusal, verify};
 
-/// Concurrent reads; few enough not to disturb the cluster's users.
+/// Number of concurrent reads, low enough not to disturb the cluster's users.
 const READERS: usize = 8;
 
-/// Time for which one read is retried while the cluster neither finds the write nor denies it.
+/// Time for which one read is retried while the cluster returns neither the data nor a definite
+/// miss.
 const PATIENCE: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Findings of all read-backs so far.
 #[derive(Default)]
 pub(super) struct Checked {
-    /// By URI.
+    /// The lost writes, by URI.
     pub(super) lost: BTreeMap<String, Lost>,
     pub(super) reads: u64,
     /// Index of the last period after which a read-back completed.
     pub(super) through: Option<usize>,
-    /// Why the last read-back did not complete.
+    /// The reason why the last read-back did not complete.
     pub(super) failure: Option<String>,
 }
 
 pub(super) struct Lost {
-    /// Index of the period after which it was first missed.
+    /// Index of the period after which the write was first found missing.
     pub(super) period: usize,
     pub(super) written_ms: u64,
     pub(super) why: String,
 }
 
 impl Checked {
-    /// Reads each write that is not known to be lost, through the addresses in turn.
+    /// Reads each write that is not known to be lost, rotating through the addresses.
     pub(super) async fn check(
         &mut self,
         probe: &Probe,
@@ -76,7 +77,7 @@ impl Checked {
     }
 }
 
-/// A miss that a majority has confirmed, or wrong bytes.
+/// Returns `true` for wrong bytes, or for a miss that a majority has confirmed.
 fn is_loss(refusal: &Refusal) -> bool {
     refusal.is_absence() || verify::is_wrong_bytes(refusal)
 }

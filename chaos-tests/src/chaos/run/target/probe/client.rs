@@ -21,7 +21,7 @@ pub(super) struct Client {
     number: usize,
     connection: Option<Connection>,
     generation: u32,
-    /// Since the generation began. Each moves the client to the next address.
+    /// Number of failures in this generation. Each failure moves the client to the next address.
     failures: usize,
 }
 
@@ -53,7 +53,7 @@ impl Client {
     async fn operate(&mut self) {
         let (kind, client, start_ms) = (self.kind, self.number, self.shared.now_ms());
         let content = (kind == Kind::Write).then(|| self.shared.next_content());
-        // Here, because reaching the limit is no failure of the cluster.
+        // Check the write limit before the attempt, because reaching it is not a cluster failure.
         if content.is_some_and(|it| self.shared.scope.admit_blob(it.digest()).is_err()) {
             return;
         }
@@ -64,7 +64,7 @@ impl Client {
             let is_over = has_succeeded || !self.may_continue();
             {
                 let mut samples = self.shared.samples.lock();
-                // Under the lock, which keeps the lists in the order of time.
+                // Read the time under the lock, so that the lists stay in chronological order.
                 let end_ms = self.shared.now_ms();
                 samples.attempts.push(Attempt {
                     kind,
