@@ -1,4 +1,4 @@
-//! Runner of commands with an action cache, which calls the cache as `recc` does for a compiler.
+//! Runs commands through an action cache, with the requests that `recc` makes for a compiler.
 //!
 //! It stands in for recc, which has no package. Like recc it uploads the Action, the Command and
 //! the output, but not the input.
@@ -16,18 +16,18 @@ use crate::workloads::{
     load::content::Digest,
 };
 
-/// Path of the output in a result.
+/// Path of the output file in an ActionResult.
 const OUTPUT: &str = "output";
 
-/// Has what `command` prints for the file `input`: from the cache, or else by running it, after
-/// which the cache has it. `true` if it came from the cache.
+/// Writes to `output` what `command` prints for the file `input`. On a cache miss it runs the
+/// command and stores the result. Returns `true` for a cache hit.
 pub fn run(
     cache: &BlockingClient,
     command: &[String],
     input: &Path,
     output: &Path,
 ) -> Result<bool> {
-    let (program, words) = command.split_first().context("a command has a program")?;
+    let (program, words) = command.split_first().context("the command is empty")?;
     let described = reapi::Command {
         arguments: command.to_vec(),
         output_paths: vec![OUTPUT.into()],
@@ -46,7 +46,7 @@ pub fn run(
     if let Some(found) = cache.result(Digest::of(&action))? {
         let file = found.output_files.iter().find(|file| file.path == OUTPUT);
         let digest = file.and_then(|file| Digest::from_wire(file.digest.as_ref()?));
-        let digest = digest.context("the result has an output")?;
+        let digest = digest.context("the result has no output")?;
         fs::write(output, cache.read(digest)?)?;
         return Ok(true);
     }

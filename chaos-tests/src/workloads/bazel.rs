@@ -41,8 +41,8 @@ pub enum Version {
     Nine,
 }
 
-/// Installs Bazel, or finds it installed. Returns a directory with a program `bazel`, which keeps
-/// its state in `$HOME` and reads the workspace's `.bazelrc` as usual.
+/// Installs Bazel unless it is already installed. Returns a directory with a program `bazel`, which
+/// keeps its state in `$HOME` and reads the workspace's `.bazelrc` as usual.
 pub fn install(trial: &Trial, version: Version) -> Result<PathBuf> {
     let number = match version {
         Version::Seven => "7.7.1",
@@ -108,7 +108,7 @@ fn prepare(trial: &Trial, prefix: &Path, version: Version) -> Result<()> {
     write(&offline.join("bazelrc"), &lines.collect::<String>())
 }
 
-/// Replaces a program's library path. Its modification time stays, because Bazel checks it.
+/// Replaces a program's library path. Preserves the modification time, because Bazel checks it.
 fn relocate(program: &Path, libraries: &Path) -> Result<()> {
     let modified = fs::metadata(program)?.modified()?;
     let new = libraries.as_os_str().as_encoded_bytes();
@@ -133,7 +133,7 @@ fn relocate(program: &Path, libraries: &Path) -> Result<()> {
 fn stub_modules(offline: &Path) -> Result<Vec<String>> {
     let stubs = offline.join("stubs");
     fs::create_dir(&stubs)?;
-    // Genrules need the real one. Bazel contains a copy.
+    // Genrules need the real `platforms` module, of which Bazel contains a copy.
     let mut copy = Command::new("cp");
     copy.arg("-r").arg(offline.join("install/platforms"));
     ensure!(
@@ -151,7 +151,9 @@ fn stub_modules(offline: &Path) -> Result<Vec<String>> {
     // It is an error to override a module that only has its minimum version stated.
     let required = tools.lines().filter(|it| !it.contains("repo_name = None"));
     for rest in required.filter_map(|line| line.strip_prefix("bazel_dep(name = \"")) {
-        let (name, _) = rest.split_once('"').context("a name ends with a quote")?;
+        let (name, _) = rest
+            .split_once('"')
+            .context("a module name has no closing quote")?;
         let dir = stubs.join(name);
         let mut module = format!("module(name = \"{name}\")\n");
         if name == "platforms" {
@@ -167,6 +169,6 @@ fn stub_modules(offline: &Path) -> Result<Vec<String>> {
 }
 
 fn write(file: &Path, text: &str) -> Result<()> {
-    fs::create_dir_all(file.parent().context("a file is in a directory")?)?;
+    fs::create_dir_all(file.parent().context("the file has no parent directory")?)?;
     Ok(fs::write(file, text)?)
 }

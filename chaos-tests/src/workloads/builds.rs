@@ -1,9 +1,8 @@
-//! Continuous builds: an endless loop of real BuildStream builds, pushed through one
-//! node, and pulls of earlier ones from another, while the cluster changes.
+//! A loop of real BuildStream builds that runs while the cluster changes. Each round pushes a build
+//! through one node and pulls a build from another.
 //!
-//! No build may fail. A pull may find nothing while blobs are on their way to
-//! new owners, which costs a developer time and no build; how often it did is
-//! counted.
+//! No build may fail. A pull may miss while blobs move to new owners. A miss costs time but breaks
+//! no build, so misses are only counted.
 
 use std::{
     fs,
@@ -28,30 +27,30 @@ use crate::{
     },
 };
 
-/// Number of elements of a project.
+/// Number of elements in the project.
 const ELEMENTS: u32 = 3;
 
-/// Number of builds without a call of [more](Builds::more). After so many the loop only
-/// pulls: each build is pulled from each node in the end, which takes its time.
+/// Number of builds that the loop makes unless [more](Builds::more) is called. After that it only
+/// pulls, because the final check pulls every build from every node, which is slow.
 const FREE_BUILDS: usize = 5;
 
-/// Time within which a build reaches a node that has a quorum.
+/// Timeout for a build to reach a node that has a quorum.
 const QUORUM_LIMIT: Duration = Duration::from_secs(120);
 
-/// Time for installing with pip.
+/// Timeout for installing BuildStream with pip.
 const INSTALL_LIMIT: Duration = Duration::from_secs(900);
 
-/// Installs BuildStream; the error says what this machine lacks.
+/// Installs BuildStream. On failure, the error says what is missing on this machine.
 pub fn available() -> Result<()> {
     let install = |trial: &Trial| BuildStream::install(trial, Release::Two).map(drop);
     Trial::attempt("buildstream", INSTALL_LIMIT, install).map_err(|(error, kept)| {
-        // There is nothing in it but what pip said.
+        // The trial's directory contains only pip's output.
         let _ = fs::remove_dir_all(kept);
         error
     })
 }
 
-/// The build loop, until it is finished or dropped.
+/// A build loop, which runs until it is finished or dropped.
 pub struct Builds {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<Result<Project>>>,
@@ -61,29 +60,29 @@ struct Shared {
     stop: AtomicBool,
     /// Number of builds that the loop may make.
     budget: AtomicUsize,
-    // A blocking mutex: held to push and to copy.
+    // This blocking mutex is held only to add or read results.
     done: Mutex<BuildResults>,
 }
 
-/// The trial and the BuildStream that builds are made with.
+/// The trial and the BuildStream installation that builds use.
 #[derive(Clone)]
 pub struct Builders {
     pub trial: Trial,
     pub bst: BuildStream,
 }
 
-/// Results of the loop: builds that were pushed, and pulls.
+/// Results of the loop's builds and pulls.
 #[derive(Default)]
 pub struct BuildResults {
-    /// Contents of `app.bst`; the index is the variant of the project.
+    /// Contents of `app.bst`, indexed by the variant of the project.
     pub trees: Vec<Tree>,
-    /// Number of pulls that found nothing.
+    /// Number of pulls that missed.
     pub missed: usize,
 }
 
 impl BuildResults {
-    /// Pulls each build from one of the nodes, in turn, on a machine that has
-    /// nothing, and compares it byte for byte.
+    /// Pulls each build on a machine with an empty cache, and compares it byte for byte. The nodes
+    /// are used round-robin.
     pub fn pull_in_turn(
         &self,
         builders: &Builders,
@@ -104,9 +103,9 @@ impl BuildResults {
 }
 
 impl Builds {
-    /// Starts building `project`, which nobody else may touch meanwhile. With `has_partitions`, a
-    /// build that begins on a node without a quorum is repeated, since it pushes nothing. A
-    /// pull must succeed there too.
+    /// Starts building `project`, which nothing else may change meanwhile. With `has_partitions`, a
+    /// build that starts on a node without a quorum is repeated, because it pushes nothing. Pulls
+    /// must not fail even on such a node.
     pub fn start(
         trial: &Trial,
         bst: &BuildStream,
@@ -144,12 +143,12 @@ impl Builds {
         })
     }
 
-    /// Number of builds that were pushed so far.
+    /// Returns the number of builds that have been pushed.
     pub fn done(&self) -> usize {
         self.shared.done().trees.len()
     }
 
-    /// Waits until so many more builds were pushed. An error when one failed.
+    /// Waits until `count` more builds have been pushed. Fails if a build fails.
     pub fn more(&self, count: usize, limit: Duration) -> Result<()> {
         let wanted = self.done() + count;
         self.shared.budget.fetch_max(wanted, Ordering::Relaxed);
@@ -161,10 +160,13 @@ impl Builds {
         })
     }
 
-    /// Stops after the build under way; hands over the project and what was built.
+    /// Stops the loop after the current build, and returns the project and the results.
     pub fn finish(mut self) -> Result<(Project, BuildResults)> {
         self.shared.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().context("the builds are over already")?;
+        let thread = self
+            .thread
+            .take()
+            .context("the build loop has already finished")?;
         let project = thread
             .join()
             .map_err(|_| anyhow!("the builds panicked"))?
@@ -175,7 +177,7 @@ impl Builds {
 }
 
 impl Drop for Builds {
-    /// Ends the thread after the command that it is in; nobody waits for it.
+    /// Tells the thread to stop after its current command, without waiting for it.
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
     }
@@ -202,7 +204,7 @@ struct Developers {
 }
 
 impl Developers {
-    /// One build and one pull; `false` at the end.
+    /// Runs one build and one pull. Returns `false` once the loop has been stopped.
     fn take_turn(&self, turn: usize) -> Result<bool> {
         let built = self.shared.done().trees.len();
         if built < self.shared.budget.load(Ordering::Relaxed) && !self.build(turn, built)? {
@@ -222,7 +224,8 @@ impl Developers {
         } else {
             self.shared.done().missed += 1;
         }
-        // A long run has thousands. Read-only folders stay where the user is not root.
+        // A long run creates thousands of machines. The error is ignored because only root can
+        // remove read-only directories.
         let _ = reader.remove();
         Ok(true)
     }
@@ -241,8 +244,8 @@ impl Developers {
         if variant == 0 {
             queues.insist("Push", ELEMENTS, 0)?;
         } else {
-            // What did not change is there already; while it is being moved it
-            // may have to be pushed again.
+            // Unchanged artifacts are already cached, but may be pushed again while their blobs
+            // move between nodes. The counts therefore vary.
             queues.insist_none_failed("Push")?;
         }
         let built = self.builder.checkout(&self.project, "app.bst")?;

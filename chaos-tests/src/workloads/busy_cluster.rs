@@ -1,8 +1,8 @@
 //! A cluster under real builds and a light load, for tests that add, remove or upgrade nodes.
 //!
-//! No build may fail, and at the end every node has everything that was ever acknowledged.
+//! No build may fail, and at the end every node must serve every acknowledged write.
 //!
-//! The seed decides what is drawn; `WEIR_SEED=n` runs one again.
+//! A seed determines the random choices. Set `WEIR_SEED=n` to repeat a run.
 
 use std::{env, sync::Arc, time::Duration};
 
@@ -21,15 +21,14 @@ use crate::{
     },
 };
 
-/// A build pushed, and pulled again: some seconds when nothing is in the way.
+/// Timeout for pushing a build and pulling it again, which normally takes a few seconds.
 pub const BUILD_LIMIT: Duration = Duration::from_secs(120);
 
-/// The light load beside the builds: number of artifacts, and of pushes and pulls in a
-/// second.
+/// Size of the background load: the number of artifacts, and pushes and pulls per second.
 const ARTIFACTS: u32 = 20;
 const PER_SECOND: f64 = 2.0;
 
-/// A cluster with clients at work.
+/// A cluster with running clients.
 pub struct BusyCluster {
     trial: Trial,
     bst: BuildStream,
@@ -41,12 +40,12 @@ pub struct BusyCluster {
 }
 
 impl BusyCluster {
-    /// Three nodes, a loop of builds and a light load, all of them under way.
+    /// Starts three nodes, a build loop and a light load, and waits until both have pushed.
     pub fn start(trial: &Trial) -> Result<BusyCluster> {
         BusyCluster::start_with(trial, fleet::Options::plain())
     }
 
-    /// As [`Self::start`], with another fleet.
+    /// Like [`Self::start`], with these options for the fleet.
     pub fn start_with(trial: &Trial, options: fleet::Options) -> Result<BusyCluster> {
         let seed = seed();
         trial.step(format!("WEIR_SEED={seed}"));
@@ -78,25 +77,25 @@ impl BusyCluster {
         Ok(cluster)
     }
 
-    /// One of these nodes, as the seed has it.
+    /// Returns a random one of these nodes, determined by the seed.
     pub fn pick(&mut self, among: &[usize]) -> usize {
         among[self.rng.random_range(0..among.len())]
     }
 
-    /// The URL of a node's client port.
+    /// Returns the URL of a node's client port.
     #[must_use]
     pub fn client(&self, number: usize) -> String {
         self.fleet.node(number).client.clone()
     }
 
-    /// A node goes from one instant to the next, and its volume with it.
+    /// Kills a node and erases its volume, once no build uses it.
     pub fn lose(&mut self, number: usize) -> Result<()> {
         self.gate.close(&self.client(number), BUILD_LIMIT)?;
         self.fleet.kill(number);
         self.fleet.erase(number)
     }
 
-    /// Removes a lost node; the others go on without it.
+    /// Removes a dead node, and waits until the others have repaired its blobs.
     pub fn heal_without(&mut self, number: usize) -> Result<()> {
         self.fleet.remove_dead(number)?;
         self.fleet.wait_settled()
@@ -118,7 +117,7 @@ impl BusyCluster {
         Ok(())
     }
 
-    /// Stops the clients; then every node has to have everything.
+    /// Stops the clients, and checks that every node serves everything that they wrote.
     pub fn finish(self) -> Result<()> {
         let BusyCluster {
             trial,
@@ -128,14 +127,14 @@ impl BusyCluster {
             load,
             ..
         } = self;
-        // Quick machines are through before the load is.
+        // On a fast machine, the test can finish before the load has pushed much.
         load.reach_pushes(10, BUILD_LIMIT)?;
         trial.step("stopping builds and load");
         let (project, built) = builds.finish()?;
         let pushed = load.finish()?;
         let pushes = pushed.ledger.refs();
         trial.step(format!(
-            "{} builds and {pushes} pushes acknowledged, {} pulls found nothing; every node is asked for all",
+            "{} builds and {pushes} pushes acknowledged, {} pulls missed; reading everything from every node",
             built.trees.len(),
             built.missed
         ));
@@ -149,7 +148,7 @@ impl BusyCluster {
     }
 }
 
-/// Pulls what was built, each variant of it, and compares it byte for byte.
+/// Pulls every variant that was built, and compares the first and the last byte for byte.
 fn pull_all(
     trial: &Trial,
     bst: &BuildStream,

@@ -1,4 +1,4 @@
-//! Blocking client of one node, for tests and benchmarks that make one call after the other.
+//! Blocking client of one node, for tests and benchmarks that make one call at a time.
 
 use std::time::Duration;
 
@@ -21,20 +21,20 @@ use crate::{
     },
 };
 
-/// Longest call: a push or a fetch may wait for an election.
+/// Default timeout of a call. A push or a fetch may have to wait for an election.
 const CALL_LIMIT: Duration = Duration::from_secs(20);
 
 /// Timeout of one upload of [`fill`].
 const FILL_LIMIT: Duration = Duration::from_secs(60);
 
-/// Blobs that fill a node which a test has made small.
+/// Maximum number of blobs that [`fill`] uploads. Tests use it only on small nodes.
 const MOST_BLOBS: u64 = 10_000;
 
 /// An expiry, in Unix seconds, that no test reaches.
 const YEAR_3000: i64 = 32_503_680_000;
 
-/// A client of one node, with a connection of its own. The calling thread has to be in the
-/// clients' network: see [`Fleet::enter`](crate::harness::fleet::Fleet::enter).
+/// A client of one node, with its own connection. The calling thread must be in the clients'
+/// network: see [`Fleet::enter`](crate::harness::fleet::Fleet::enter).
 pub struct BlockingClient {
     runtime: Runtime,
     node: Connection,
@@ -45,7 +45,7 @@ impl BlockingClient {
         BlockingClient::at(&node.client)
     }
 
-    /// A client of the port with this URL.
+    /// Returns a client of the port with this URL.
     pub fn at(url: &str) -> Result<BlockingClient> {
         BlockingClient::with_timeout(url, CALL_LIMIT)
     }
@@ -95,10 +95,10 @@ impl BlockingClient {
         self.runtime.block_on(verify::whole(&self.node, name))
     }
 
-    /// Reads one blob, and insists on its bytes.
+    /// Reads one blob with BatchReadBlobs, and checks its digest.
     pub fn read(&self, name: Digest) -> Result<Bytes> {
         let told = self.runtime.block_on(self.node.batch_read(&[name]))?;
-        let [data] = <[_; 1]>::try_from(told).expect("one answer for one name");
+        let [data] = <[_; 1]>::try_from(told).expect("one response for one digest");
         let data = data?;
         ensure!(Digest::of(&data) == name, "wrong bytes for {name}");
         Ok(data)
@@ -109,7 +109,7 @@ impl BlockingClient {
         names.iter().try_for_each(|name| self.read(*name).map(drop))
     }
 
-    /// Those of the blobs that the node reports missing.
+    /// Returns the digests that the node reports as missing.
     pub fn find_missing(&self, names: &[Digest]) -> Answer<Vec<Digest>> {
         self.runtime.block_on(self.node.find_missing(names))
     }
@@ -134,19 +134,19 @@ impl BlockingClient {
         self.runtime.block_on(node.push_blob(request))
     }
 
-    /// The blob that a ref names.
+    /// Returns the digest that a ref points to.
     pub fn fetch(&self, uri: &str) -> Answer<Digest> {
         let uris = [uri.to_owned()];
         let told = self.runtime.block_on(self.node.fetch_blob(&uris))?;
         Ok(told.1)
     }
 
-    /// The fetch without URIs with which BuildStream tests a server.
+    /// Sends the fetch without URIs that BuildStream uses to probe a server.
     pub fn probe(&self) -> Answer<()> {
         self.runtime.block_on(self.node.fetch_blob(&[])).map(drop)
     }
 
-    /// The result of an action; `None` if there is none.
+    /// Returns the result of an action, or `None` on a miss.
     pub fn result(&self, action: Digest) -> Answer<Option<ActionResult>> {
         let request = requests::get_result(action);
         match self.runtime.block_on(self.node.get_result(request)) {
@@ -156,7 +156,7 @@ impl BlockingClient {
         }
     }
 
-    /// The value of a key in the key-value cache. A miss is NOT_FOUND.
+    /// Returns the value of a key in the key-value cache. A miss is NOT_FOUND.
     pub fn get_value(&self, key: &str) -> Answer<Bytes> {
         self.runtime.block_on(self.node.get_value(key))
     }
@@ -173,7 +173,7 @@ impl BlockingClient {
     }
 }
 
-/// Uploads blobs until not even a small one is accepted. Returns how many were.
+/// Uploads blobs until the node rejects even a small one. Returns the number that it accepted.
 pub fn fill(url: &str, seed: u64) -> Result<u64> {
     single_threaded()?.block_on(async {
         let node = Connection::at(0, url, FILL_LIMIT)?;
@@ -182,7 +182,7 @@ pub fn fill(url: &str, seed: u64) -> Result<u64> {
             loop {
                 ensure!(
                     stored < MOST_BLOBS,
-                    "{url} takes {stored} blobs and is not full"
+                    "{url} accepted {stored} blobs and is still not full"
                 );
                 let data = Bytes::from(random::bytes(seed + stored, size));
                 let answers = node.batch_update(&[(Digest::of(&data), data)]).await?;
@@ -197,8 +197,8 @@ pub fn fill(url: &str, seed: u64) -> Result<u64> {
     })
 }
 
-/// Uploads so many MiB of incompressible blobs, which makes a full store evict others. What is
-/// rejected while leases hold is sent again, as builds do.
+/// Uploads `mib` MiB of incompressible blobs, so that a full store evicts others. Like a build, it
+/// retries uploads that are rejected while leases prevent eviction.
 pub fn displace(url: &str, seed: u64, mib: u64) -> Result<()> {
     single_threaded()?.block_on(async {
         let node = Connection::at(0, url, FILL_LIMIT)?;

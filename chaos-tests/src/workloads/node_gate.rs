@@ -1,8 +1,8 @@
 //! Keeps builds away from a node that a test is about to stop, like draining it at a load balancer.
 //!
-//! A build fails if its node is killed, which says nothing about the cluster. So a test
-//! closes the gate of a node before it stops that node. Closing waits until no client
-//! uses the node; meanwhile clients go to the others.
+//! A build fails if its node is killed, and that is no fault of the cluster. A test therefore
+//! closes a node's gate before it stops the node. Closing waits until no client uses the node, and
+//! new clients go to the other nodes.
 
 use std::{
     collections::BTreeMap,
@@ -16,10 +16,10 @@ use parking_lot::{Condvar, Mutex};
 /// Interval at which a waiting client checks if it should give up.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Open and closed nodes, by URL of their ports for clients.
+/// Tracks which nodes clients may use, by the URL of their client port.
 #[derive(Default)]
 pub struct Gate {
-    // A blocking mutex with its condition variable: held for map operations only.
+    // This blocking mutex is held only for map operations.
     nodes: Mutex<BTreeMap<String, Entry>>,
     changed: Condvar,
 }
@@ -30,7 +30,7 @@ struct Entry {
     users: usize,
 }
 
-/// Permission to use a node; ends when dropped.
+/// Permission to use a node, which is released on drop.
 pub struct Pass {
     gate: Arc<Gate>,
     /// The node's URL.
@@ -38,7 +38,7 @@ pub struct Pass {
 }
 
 impl Gate {
-    /// A gate with these nodes, all of them open.
+    /// Returns a gate on which all of these nodes are open.
     pub fn new(urls: impl IntoIterator<Item = String>) -> Arc<Gate> {
         let gate = Gate::default();
         for url in urls {
@@ -53,7 +53,7 @@ impl Gate {
         self.changed.notify_all();
     }
 
-    /// Closes a node to clients, and waits until those that use it are done.
+    /// Closes a node to new clients, and waits until its current clients have finished.
     pub fn close(&self, url: &str, limit: Duration) -> Result<()> {
         let end = Instant::now() + limit;
         let mut nodes = self.nodes.lock();
@@ -70,15 +70,15 @@ impl Gate {
         Ok(())
     }
 
-    /// The nodes that are open.
+    /// Returns the URLs of the open nodes.
     pub fn urls(&self) -> Vec<String> {
         let nodes = self.nodes.lock();
         let open = nodes.iter().filter(|(_, entry)| entry.is_open);
         open.map(|(url, _)| url.clone()).collect()
     }
 
-    /// Waits for permission to use one of the open nodes, in turn. `None` once `ended`
-    /// says so.
+    /// Waits for an open node, and returns permission to use it. `turn` selects the node
+    /// round-robin. Returns `None` as soon as `ended` returns `true`.
     pub fn enter(self: &Arc<Gate>, turn: usize, ended: impl Fn() -> bool) -> Option<Pass> {
         let mut nodes = self.nodes.lock();
         loop {

@@ -1,5 +1,4 @@
-//! A release that real BuildStream has built, pushed and pinned, for tests that then harm the
-//! cluster.
+//! A release that real BuildStream has built, pushed and pinned, for tests that then inject faults.
 
 use std::{cell::Cell, fs};
 
@@ -55,7 +54,7 @@ impl PinnedRelease {
         })
     }
 
-    /// Insists that it is still pinned, and that a machine with an empty cache pulls it whole.
+    /// Fails unless the release is still pinned, and a machine with an empty cache pulls it intact.
     pub fn pull(&self, fleet: &Fleet, node: usize) -> Result<()> {
         let name = format!("reader-{}", self.pulls.replace(self.pulls.get() + 1));
         let remotes = Remotes::artifacts(&fleet.node(node).client);

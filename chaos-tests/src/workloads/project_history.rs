@@ -1,5 +1,5 @@
-//! What a team leaves in a cache, made by real BuildStream: a release, a change in a library that
-//! rebuilds everything above it, a failed build, and an element that is not reproducible.
+//! A realistic cache history, built by real BuildStream: a release, a library change that rebuilds
+//! all its dependents, a failed build, and an element that is not reproducible.
 //!
 //! ```text
 //! image.bst ─► tools/curl.bst ─► libs/zlib.bst ─► base.bst, src.bst
@@ -14,7 +14,8 @@ use crate::{
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
-/// A file of `tools/curl.bst`. Its name and its content would run if they were not kept as text.
+/// A file of `tools/curl.bst`. A browser would run its name and its content unless they are
+/// escaped.
 pub const HOSTILE_FILE: &str = "<img src=x onerror=alert(1)>.html";
 
 /// The name of the pin on the first build.
@@ -90,7 +91,7 @@ impl ProjectHistory {
         builder.build(project, "image.bst")?;
         ensure!(
             builder.build(project, "broken.bst").is_err(),
-            "it did not fail"
+            "the build of broken.bst did not fail"
         );
         builder.bst(project, &["artifact", "push", "broken.bst"])?;
 

@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// Shared among the addresses of a name.
+/// Total timeout for connecting, divided among the addresses of a host name.
 const CONNECT_LIMIT: Duration = Duration::from_secs(6);
 
 /// Interval and timeout of pings, as in the printed configurations.
@@ -26,7 +26,7 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Pauses {
     pub after_first_message: Duration,
-    /// Between the last message and the end of the stream.
+    /// Pause between the last message and the end of the stream.
     pub before_end: Duration,
 }
 
@@ -36,13 +36,13 @@ pub struct RoutedClient {
 }
 
 impl RoutedClient {
-    /// Connects on first use. Call it inside a runtime.
+    /// Returns a client that connects on first use. Must be called inside a runtime.
     pub fn new(cluster: &RoutedCluster) -> Result<RoutedClient> {
         RoutedClient::open(cluster, |endpoint| endpoint)
     }
 
-    /// Like [`new`](Self::new), and pings find a silent node. Unlike those of build tools, they
-    /// also time out while a slow download arrives.
+    /// Like [`new`](Self::new), with pings that detect an unresponsive node. Unlike the pings of
+    /// build tools, they can also time out during a slow download.
     pub fn with_keepalive(cluster: &RoutedCluster) -> Result<RoutedClient> {
         RoutedClient::open(cluster, |endpoint| {
             let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE);
@@ -61,7 +61,7 @@ impl RoutedClient {
         })
     }
 
-    /// Uploads a blob, which is not empty, with ByteStream.
+    /// Uploads a non-empty blob with ByteStream.
     pub async fn write(&self, data: &Bytes, pauses: Pauses) -> Result<Digest> {
         let digest = Digest::of(data);
         let mut first = messages(&upload_name(digest, rand::random()), data.clone(), 0);

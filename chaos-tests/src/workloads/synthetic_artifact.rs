@@ -172,13 +172,14 @@ impl SyntheticArtifact {
         Ok(())
     }
 
-    /// The number of files that FindMissingBlobs reports. The call renews the leases of the others.
+    /// Returns the number of files that FindMissingBlobs reports. The call renews the leases of the
+    /// other files.
     pub fn missing_files(&self, client: &BlockingClient) -> Result<usize> {
         let digests = Vec::from_iter(self.files.iter().map(|file| Digest::of(file)));
         Ok(client.find_missing(&digests)?.len())
     }
 
-    /// The blobs of its closure.
+    /// Returns the blobs of the closure.
     pub fn blobs(&self) -> impl Iterator<Item = &Bytes> {
         [&self.target, &self.root].into_iter().chain(&self.files)
     }

@@ -16,8 +16,7 @@ use crate::{
     },
 };
 
-/// Programs that BuildStream needs beside itself, and the Debian package that
-/// brings each.
+/// Programs that BuildStream depends on, each with its Debian package.
 const PROGRAMS: &[(&str, &str)] = &[
     ("python3", "python3"),
     ("bwrap", "bubblewrap"),
@@ -26,8 +25,8 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("tar", "tar"),
 ];
 
-/// A sandbox like those of BuildStream, with nothing to do. Containers often have no right
-/// to make one.
+/// Arguments of `bwrap` for a no-op sandbox like BuildStream's. Containers often do not have the
+/// privileges to create one.
 const SANDBOX: &[&str] = &[
     "--unshare-pid",
     "--unshare-net",
@@ -41,19 +40,19 @@ const SANDBOX: &[&str] = &[
     "true",
 ];
 
-/// Brings back what BuildStream 1 calls while it is installed, and Python 3.12 removed.
+/// Restores the `configparser` names that BuildStream 1's installer uses and Python 3.12 removed.
 const OLD_PYTHON: &str = "from configparser import ConfigParser\n\
                           import configparser\n\
                           configparser.SafeConfigParser = ConfigParser\n\
                           ConfigParser.readfp = ConfigParser.read_file\n";
 
-/// Makes each start of an environment's Python bring back the names in `collections` that
-/// BuildStream 1.4 imports, and Python 3.10 removed.
+/// Installs a startup hook that restores the `collections` names that BuildStream 1.4 imports and
+/// Python 3.10 removed.
 const OLD_COLLECTIONS: &str = "import pathlib, site\n\
     pathlib.Path(site.getsitepackages()[0], 'old_collections.pth').write_text(\
     'import collections.abc; collections.__getattr__ = collections.abc.__getattribute__')";
 
-/// The versions of BuildStream that are in use.
+/// The versions of BuildStream that are tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
     /// 1.4.3: speaks only `buildstream.v2.ReferenceStorage`.
@@ -67,8 +66,8 @@ pub enum Release {
 impl Release {
     fn requirements(self) -> &'static [&'static str] {
         match self {
-            // BuildStream 1 was written for these; newer ones are installed without
-            // complaint and fail when it starts.
+            // BuildStream 1 needs these old versions. Newer ones install without errors, but make
+            // it fail at startup.
             Release::OneFour => &[
                 "BuildStream==1.4.3",
                 "click<8.1",
@@ -100,12 +99,12 @@ impl Release {
 pub struct BuildStream {
     /// The installed release.
     pub release: Release,
-    /// Its `bst` program.
+    /// Path of the `bst` program.
     pub bst: PathBuf,
 }
 
 impl BuildStream {
-    /// Installs `release`, or finds it installed ([`pypi::programs`]).
+    /// Installs `release` unless it is already installed ([`pypi::programs`]).
     pub fn install(trial: &Trial, release: Release) -> Result<BuildStream> {
         check_machine()?;
         let packages = release.requirements();
@@ -128,19 +127,19 @@ impl BuildStream {
         })
     }
 
-    /// The `buildbox-casd` that comes with BuildStream 2.
+    /// Returns the path of the `buildbox-casd` that comes with BuildStream 2.
     pub fn casd(&self) -> Result<PathBuf> {
-        let bin = self.bst.parent().context("bst is in a folder")?;
+        let bin = self.bst.parent().context("bst has no parent directory")?;
         let mut pythons = fs::read_dir(bin.join("../lib"))?;
         let python = pythons
             .next()
-            .context("a virtual environment has a Python")??;
+            .context("the virtual environment has no Python")??;
         let package = python.path().join("site-packages/buildstream");
         Ok(package.join("subprojects/buildbox/buildbox-casd"))
     }
 }
 
-/// BuildStream 1 is older than the Python of today.
+/// Installs BuildStream 1, with the workarounds that it needs on a current Python.
 fn install_old(trial: &Trial, environment: &Environment<'_>, packages: &[&str]) -> Result<()> {
     environment.install(&["setuptools<81", "wheel"], |_| {})?;
     let old = trial.dir().join("old-python");
@@ -155,13 +154,13 @@ fn install_old(trial: &Trial, environment: &Environment<'_>, packages: &[&str]) 
     Ok(())
 }
 
-/// Checks that this machine has what BuildStream needs beside itself.
+/// Checks that this machine meets BuildStream's system requirements.
 fn check_machine() -> Result<(), Missing> {
     for (program, package) in PROGRAMS {
         require(program, package)?;
     }
     if is_dynamic(&require("busybox", "busybox-static")?) {
-        let why = "busybox needs libraries that a sandbox lacks: apt-get install busybox-static";
+        let why = "the sandbox needs a statically linked busybox: apt-get install busybox-static";
         return Err(Missing(why.into()));
     }
     let sandbox = Command::new(require("bwrap", "bubblewrap")?)
@@ -173,14 +172,14 @@ fn check_machine() -> Result<(), Missing> {
         Err(error) => Some(error.to_string()),
     };
     if let Some(why) = complaint {
-        return Err(Missing(format!("no sandbox can be made here: {why}")));
+        return Err(Missing(format!("cannot create a sandbox: {why}")));
     }
     let fuse = File::options().read(true).write(true).open("/dev/fuse");
     fuse.map_err(|error| Missing(format!("/dev/fuse cannot be used: {error}")))?;
     Ok(())
 }
 
-/// `ldd` fails on a program that needs no loader.
+/// Returns `true` if a program is dynamically linked. `ldd` fails on a static one.
 fn is_dynamic(program: &Path) -> bool {
     Command::new("ldd")
         .arg(program)

@@ -1,5 +1,5 @@
-//! A developer's machine: a home directory with the caches and the configuration of
-//! BuildStream, apart from every other machine's.
+//! A simulated developer machine: a home directory with its own BuildStream caches and
+//! configuration.
 
 use std::{cell::Cell, env, fs, path::PathBuf, process::Command, time::Duration};
 
@@ -16,8 +16,8 @@ use crate::{
     harness::{process::run, tools::require, trial::tail},
 };
 
-/// One run of `bst`. A healthy one takes seconds; a remote that is down costs
-/// it up to 20 s by its own timeouts.
+/// Timeout of one `bst` command. It normally takes seconds, and BuildStream's own timeouts add up
+/// to 20 s if a remote is down.
 const BST_LIMIT: Duration = Duration::from_secs(120);
 
 /// Elements that a command includes.
@@ -25,7 +25,7 @@ const BST_LIMIT: Duration = Duration::from_secs(120);
 pub enum Deps {
     /// The element itself.
     None,
-    /// The element and all it needs: three elements for `app.bst`.
+    /// The element and all its dependencies, which makes three elements for `app.bst`.
     All,
 }
 
@@ -38,7 +38,7 @@ impl Deps {
     }
 }
 
-/// Options of `bst` for a machine that wants build trees.
+/// Options that make `bst` cache and pull build trees.
 const BUILD_TREES: &[&str] = &["--cache-buildtrees", "always", "--pull-buildtrees"];
 
 /// A machine with BuildStream on it.
@@ -53,11 +53,11 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A fresh machine with empty caches. `name` is unique within the trial.
+    /// Creates a machine with empty caches. `name` must be unique within the trial.
     pub fn new(trial: &Trial, bst: &BuildStream, name: &str, remotes: &Remotes) -> Result<Machine> {
         let home = trial.dir().join("machines").join(name);
-        fs::create_dir_all(home.parent().context("a machine has a parent folder")?)?;
-        fs::create_dir(&home).with_context(|| format!("a second machine named {name}"))?;
+        fs::create_dir_all(home.parent().context("the home directory has no parent")?)?;
+        fs::create_dir(&home).with_context(|| format!("cannot create the machine {name}"))?;
         let machine = Machine {
             trial: trial.clone(),
             bst: bst.clone(),
@@ -76,7 +76,7 @@ impl Machine {
         Ok(fs::remove_dir_all(&self.home)?)
     }
 
-    /// The machine, from now on with the build tree of each artifact that it builds or pulls.
+    /// Makes the machine cache the build tree of each artifact that it builds or pulls.
     #[must_use]
     pub fn with_build_trees(self) -> Machine {
         Machine {
@@ -94,12 +94,12 @@ impl Machine {
         }
     }
 
-    /// The cache keys of an element and all it needs.
+    /// Returns the cache keys of an element and all its dependencies.
     pub fn keys(&self, project: &Project, element: &str) -> Result<Vec<String>> {
         self.keys_of(project, element, Deps::All)
     }
 
-    /// The cache key of an element.
+    /// Returns the cache key of an element.
     pub fn key(&self, project: &Project, element: &str) -> Result<String> {
         Ok(self.keys_of(project, element, Deps::None)?.remove(0))
     }
@@ -125,7 +125,7 @@ impl Machine {
         Ok(keys)
     }
 
-    /// Configures other servers; the caches stay.
+    /// Replaces the configured servers, and keeps the local caches.
     pub fn point_at(&self, remotes: &Remotes) -> Result<()> {
         Ok(fs::write(
             self.config(),
@@ -133,13 +133,13 @@ impl Machine {
         )?)
     }
 
-    /// Configures servers as somebody would who pastes `servers` into BuildStream 2's
-    /// configuration; the caches stay.
+    /// Pastes `servers` into BuildStream 2's configuration as a user would, and keeps the local
+    /// caches.
     pub fn paste(&self, servers: &str) -> Result<()> {
         Ok(fs::write(self.config(), folders(&self.home) + servers)?)
     }
 
-    /// Total size of the blobs in the local cache of BuildStream 2.
+    /// Returns the total size of the blobs in BuildStream 2's local cache.
     pub fn cached_bytes(&self) -> Result<u64> {
         let mut total = 0;
         for directory in fs::read_dir(self.home.join("cache/cas/objects"))? {
@@ -155,25 +155,24 @@ impl Machine {
         Ok(fs::remove_dir_all(self.home.join("cache"))?)
     }
 
-    /// Builds an element and all it needs, and pushes what was built when a
-    /// server is configured.
+    /// Builds an element and its dependencies, and pushes the results if a server is configured.
     pub fn build(&self, project: &Project, element: &str) -> Result<Queues> {
         self.bst(project, &["build", element])
     }
 
-    /// Pushes artifacts and insists that each was pushed, none skipped.
+    /// Pushes artifacts, and fails if any of them is skipped.
     pub fn push(&self, project: &Project, element: &str, deps: Deps) -> Result<()> {
         self.artifact(project, "push", element, deps)
     }
 
-    /// Pulls artifacts and insists that each was pulled: BuildStream itself
-    /// counts an artifact that the server lacks as skipped, not as an error.
+    /// Pulls artifacts, and fails if any of them is not pulled. BuildStream itself only skips an
+    /// artifact that is missing on the server.
     pub fn pull(&self, project: &Project, element: &str, deps: Deps) -> Result<()> {
         self.artifact(project, "pull", element, deps)
     }
 
-    /// As [`Self::pull`], but artifacts that the server lacks are no error; `true` if
-    /// all were pulled.
+    /// Like [`Self::pull`], but a missing artifact is not an error. Returns `true` if all artifacts
+    /// were pulled.
     pub fn try_pull(&self, project: &Project, element: &str, deps: Deps) -> Result<bool> {
         let words = ["artifact", "pull", "--deps", deps.word(), element];
         let queues = self.bst(project, &words)?;
@@ -191,11 +190,11 @@ impl Machine {
         queues.insist(name, expected(deps), 0)
     }
 
-    /// The contents of an artifact. Pull first where that is the question:
-    /// BuildStream 2 pulls for a checkout what its cache lacks.
+    /// Returns the contents of an artifact. To test a pull, call [`Self::pull`] first, because
+    /// BuildStream 2 silently pulls whatever a checkout needs.
     pub fn checkout(&self, project: &Project, element: &str) -> Result<Tree> {
         let dir = self.scratch("checkout")?;
-        let to = dir.to_str().context("a path that is no text")?;
+        let to = dir.to_str().context("the path is not UTF-8")?;
         match self.bst.release {
             Release::OneFour | Release::One => {
                 self.bst(project, &["checkout", "--deps", "none", element, to])?
@@ -216,29 +215,29 @@ impl Machine {
         tree::read(&dir)
     }
 
-    /// Looks up the current version of an element's sources and writes it
-    /// into the project. BuildStream 2 only, as all that is about sources.
+    /// Looks up the current version of an element's sources and writes it into the project. Like
+    /// all source commands, this needs BuildStream 2.
     pub fn source_track(&self, project: &Project, element: &str) -> Result<()> {
         self.bst(project, &["source", "track", element]).map(drop)
     }
 
-    /// Brings the sources of an element and all it needs into this machine's
-    /// cache, from a source server or from upstream.
+    /// Fetches the sources of an element and its dependencies, from a source server or from
+    /// upstream.
     pub fn source_fetch(&self, project: &Project, element: &str) -> Result<()> {
         let queues = self.bst(project, &["source", "fetch", "--deps", "all", element])?;
         queues.insist("Fetch", expected(Deps::All), 0)
     }
 
-    /// Pushes the sources of an element and all it needs.
+    /// Pushes the sources of an element and its dependencies.
     pub fn source_push(&self, project: &Project, element: &str) -> Result<()> {
         let queues = self.bst(project, &["source", "push", "--deps", "all", element])?;
         queues.insist("Src-push", expected(Deps::All), 0)
     }
 
-    /// The sources of an element as they are staged for a build.
+    /// Returns the sources of an element as they are staged for a build.
     pub fn source_checkout(&self, project: &Project, element: &str) -> Result<Tree> {
         let dir = self.scratch("sources")?;
-        let to = dir.to_str().context("a path that is no text")?;
+        let to = dir.to_str().context("the path is not UTF-8")?;
         self.bst(project, &["source", "checkout", "--directory", to, element])?;
         tree::read(&dir)
     }
@@ -247,13 +246,13 @@ impl Machine {
         self.home.join("buildstream.conf")
     }
 
-    /// A path for output that does not exist yet.
+    /// Returns an unused path for the output of a command.
     fn scratch(&self, what: &str) -> Result<PathBuf> {
         Ok(self.home.join(format!("{what}-{}", self.runs.get())))
     }
 
-    /// `true` if the last command could not push, because a node without a quorum has
-    /// rejected BuildStream's push probe.
+    /// Returns `true` if the last command could not push because a node without a quorum rejected
+    /// BuildStream's push probe.
     pub fn met_no_quorum(&self) -> Result<bool> {
         Ok(self
             .last_output()?
@@ -270,7 +269,7 @@ impl Machine {
         self.home.join(format!("bst-{run}.log"))
     }
 
-    /// Runs any command of `bst` in a project, and fails if it does.
+    /// Runs a `bst` command in a project, and fails if the command fails.
     pub fn bst(&self, project: &Project, words: &[&str]) -> Result<Queues> {
         let number = self.runs.get() + 1;
         self.runs.set(number);
@@ -303,7 +302,7 @@ impl Machine {
         ] {
             command.env(name, self.home.join(folder));
         }
-        // bwrap and fusermount may lie where a plain user's PATH ends.
+        // bwrap and fusermount may be in directories that are not on an ordinary user's PATH.
         let path = env::var("PATH").unwrap_or_default();
         command.env("PATH", format!("{path}:/usr/sbin:/sbin:/usr/bin:/bin"));
         let log = self.log(number);
@@ -328,24 +327,24 @@ pub struct Queues {
 }
 
 impl Queues {
-    /// The elements that the queue `name` has processed, and those that it has skipped.
+    /// Returns how many elements the queue `name` processed, and how many it skipped.
     pub fn counts(&self, name: &str) -> Result<[u64; 2]> {
         let line = self.line(name).unwrap_or_else(|| "0 0".into());
         let mut numbers = line.split([' ', ',']).filter_map(|word| word.parse().ok());
         match [numbers.next(), numbers.next()] {
             [Some(processed), Some(skipped)] => Ok([processed, skipped]),
-            _ => bail!("{}: the {name} queue says {line:?}", self.title),
+            _ => bail!("{}: the {name} queue reports {line:?}", self.title),
         }
     }
 
-    /// Insists that the queue `name` processed so many elements, skipped so
-    /// many (a push skips what the server has), and failed none.
+    /// Fails unless the queue `name` has exactly these counts and no failures. A push skips what
+    /// the server already has.
     pub fn insist(&self, name: &str, processed: u32, skipped: u32) -> Result<()> {
         let line = self.line(name).unwrap_or_else(|| "nothing".into());
         let wanted = format!("processed {processed}, skipped {skipped}, failed 0");
         if line != wanted {
             bail!(
-                "{}: the {name} queue says \"{line}\", not \"{wanted}\"\n{}",
+                "{}: the {name} queue reports \"{line}\", not \"{wanted}\"\n{}",
                 self.title,
                 tail(&self.log, 60)
             );
@@ -353,12 +352,12 @@ impl Queues {
         Ok(())
     }
 
-    /// Insists that the queue `name` failed for no element.
+    /// Fails if the queue `name` reports a failed element.
     pub fn insist_none_failed(&self, name: &str) -> Result<()> {
         let line = self.line(name).unwrap_or_else(|| "nothing".into());
         if !line.ends_with(", failed 0") {
             bail!(
-                "{}: the {name} queue says \"{line}\"\n{}",
+                "{}: the {name} queue reports \"{line}\"\n{}",
                 self.title,
                 tail(&self.log, 60)
             );

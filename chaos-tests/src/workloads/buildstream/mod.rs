@@ -1,9 +1,8 @@
-//! BuildStream as a client: installed from PyPI, on machines with caches of their own,
-//! building a project that needs nothing from the network.
+//! Real BuildStream as a client. It is installed from PyPI, runs on simulated machines with
+//! separate caches, and builds a project that needs no network.
 //!
-//! Not promised: anything about BuildStream itself. A client that fails shows
-//! its whole output; nothing is tried a second time here, because a user would
-//! see that failure too.
+//! BuildStream itself is not under test. The error of a failed command includes its whole output.
+//! Commands are never retried here, because a user would see the failure too.
 
 mod artifact_server;
 mod install;

@@ -1,13 +1,13 @@
 //! BuildStream project of three elements that builds offline in a second or two.
 //!
 //! ```text
-//! base.bst   import   a static busybox and the names it goes by
-//! src.bst    import   some hundred small files, one of more than 4 MiB
+//! base.bst   import   a static busybox and symlinks for its commands
+//! src.bst    import   several hundred small files, and one larger than 4 MiB
 //! app.bst    manual   runs commands in a sandbox made of the other two
 //! ```
 //!
-//! The contents follow from a seed: files of the same seed are the same, and
-//! files of two seeds share no blob.
+//! A seed determines the contents. The same seed gives the same files, and the files of different
+//! seeds share no blob.
 
 use std::{
     fs,
@@ -26,14 +26,14 @@ use crate::{
     workloads::load::content::Digest,
 };
 
-/// Small files of `src.bst`: more than one batch of 1 MiB together.
+/// Number of small files in `src.bst`. Together they exceed one batch of 1 MiB.
 const SMALL_FILES: u64 = 400;
 
-/// Above the 4 MiB of a gRPC message, so that clients have to stream it; not
-/// a whole number of any chunk.
+/// Size of the large file. It exceeds the 4 MiB of a gRPC message, so clients must stream it, and
+/// is not a multiple of any chunk size.
 const LARGE_BYTES: usize = 5 * 1024 * 1024 + 77;
 
-/// Names by which the sandbox calls busybox.
+/// The busybox commands that are available in the sandbox.
 const APPLETS: &[&str] = &[
     "sh",
     "ls",
@@ -49,16 +49,16 @@ const APPLETS: &[&str] = &[
     "env",
 ];
 
-/// Making one archive.
+/// Timeout for creating one archive.
 const TAR_LIMIT: Duration = Duration::from_secs(60);
 
 /// Origin of the files of `src.bst`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SourceKind {
-    /// A folder of the project: there as long as the project is.
+    /// A directory inside the project, which is always available.
     Local,
-    /// An archive on "another server" (a `file:` URL), which
-    /// [`Project::unpublish`] can take away. BuildStream 2 only.
+    /// An archive on a simulated upstream server (a `file:` URL), which [`Project::unpublish`] can
+    /// delete. BuildStream 2 only.
     Archive,
 }
 
@@ -111,8 +111,8 @@ impl Project {
     }
 
     /// Writes a project for BuildStream 2 with only `src.bst`, whose artifact is the contents of
-    /// `files`. It compresses to a few kilobytes, so it fits into a committed archive. Any change of
-    /// it changes the cache key, and the archives have to keep theirs.
+    /// `files`. It compresses to a few kilobytes, so it fits into a committed archive. Do not
+    /// change the project: the committed archives depend on its cache key.
     pub fn write_small(dir: &Path) -> Result<Project> {
         for number in 0..20 {
             let folder = dir.join(format!("files/{}", number % 4));
@@ -188,22 +188,21 @@ impl Project {
         })
     }
 
-    /// Gives `src.bst` and `app.bst` new contents and with them new keys;
-    /// most small files and the large one stay as they are.
+    /// Changes the contents, and so the cache keys, of `src.bst` and `app.bst`. The large file and
+    /// most small files stay the same.
     pub fn change(&self) -> Result<()> {
         self.change_to(0)
     }
 
-    /// As [`Self::change`], to one of many variants. Going back to one that was there
-    /// before brings its keys back.
+    /// Like [`Self::change`], but selects one of many variants. Returning to an earlier variant
+    /// restores its cache keys.
     pub fn change_to(&self, variant: u64) -> Result<()> {
         let file = self.dir.join("files/src/changed");
         let seed = self.seed ^ 0x5eed ^ variant << 32;
         Ok(fs::write(file, bytes(seed, 70_000))?)
     }
 
-    /// Takes the archive of `src.bst` off its server: from now on only a
-    /// cache has it.
+    /// Deletes the upstream archive of `src.bst`, so that only caches have its sources.
     pub fn unpublish(&self) -> Result<()> {
         Ok(fs::remove_file(self.archive())?)
     }
@@ -228,7 +227,7 @@ impl Project {
         for number in 0..SMALL_FILES {
             let folder = src.join(format!("small/{}", number % 16));
             fs::create_dir_all(&folder)?;
-            // 0 (the empty blob) up to some 8 KB.
+            // Sizes range from 0 (the empty blob) to about 8 KB.
             let contents = bytes(self.seed.wrapping_add(number), number as usize * 20);
             fs::write(folder.join(format!("file-{number}")), contents)?;
         }
@@ -274,8 +273,8 @@ impl Project {
     }
 }
 
-/// The sandbox copies everything, and writes a list of checksums: a byte that
-/// changed on the way to the sandbox shows in the artifact.
+/// The commands of `app.bst`. They copy all sources and list their checksums, so any byte that was
+/// corrupted on its way to the sandbox changes the artifact.
 const APP: &str = r#"variables:
   strip-binaries: ""
 config:

@@ -4,41 +4,41 @@ use std::path::{Path, PathBuf};
 
 use super::install::Release;
 
-/// Retries of BuildStream 2: a node that goes, and an election, cost it a few seconds
-/// and no build. Times in seconds, the delay, which doubles, in milliseconds.
+/// Retry settings for BuildStream 2, with which a lost node or an election delays a build by a few
+/// seconds but does not fail it. `retry-delay` is in milliseconds and doubles with each retry. The
+/// other times are in seconds.
 const CONNECTION: &str = "    connection-config:\n      keepalive-time: 5\n      retry-limit: 8\n      \
                           retry-delay: 250\n      request-timeout: 30\n";
 
 /// Services of a remote that BuildStream 2 uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// Both.
+    /// Remote Asset and CAS.
     All,
     /// Remote Asset only.
     Index,
     /// CAS only.
     Storage,
-    /// Both, without `push: true`.
+    /// Remote Asset and CAS, without `push: true`.
     PullOnly,
 }
 
 /// A cache server in BuildStream's configuration.
 #[derive(Clone, Debug)]
 pub struct Remote {
-    /// Its URL.
     pub url: String,
-    /// Services that are used of it.
+    /// The services that BuildStream uses on this server.
     pub part: Part,
-    /// For a server with TLS.
+    /// TLS files, if the server uses TLS.
     pub auth: Option<Auth>,
 }
 
-/// Files of a client that connects by TLS.
+/// The files that a client needs to connect with TLS.
 #[derive(Clone, Debug)]
 pub struct Auth {
     /// The CA of the server.
     pub server_ca: PathBuf,
-    /// None for an anonymous client.
+    /// The client's credentials, or `None` for an anonymous client.
     pub own: Option<Credentials>,
 }
 
@@ -52,7 +52,7 @@ pub enum Credentials {
 }
 
 impl Remote {
-    /// A remote for everything.
+    /// Returns a remote for both services, without TLS.
     pub fn all(url: &str) -> Remote {
         Remote {
             url: url.to_owned(),
@@ -66,19 +66,19 @@ impl Remote {
 /// [`Part::PullOnly`].
 #[derive(Clone, Debug, Default)]
 pub struct Remotes {
-    /// For artifacts.
+    /// Artifact servers.
     pub artifacts: Vec<Remote>,
-    /// For sources; BuildStream 1 has none.
+    /// Source servers. BuildStream 1 does not support them.
     pub sources: Vec<Remote>,
 }
 
 impl Remotes {
-    /// No server at all.
+    /// Returns a configuration without servers.
     pub fn none() -> Remotes {
         Remotes::default()
     }
 
-    /// One server for artifacts.
+    /// Returns one server for artifacts.
     pub fn artifacts(url: &str) -> Remotes {
         Remotes {
             artifacts: vec![Remote::all(url)],
@@ -86,8 +86,8 @@ impl Remotes {
         }
     }
 
-    /// One server for artifacts, listed twice as in docs/buildstream.md. BuildStream drops the
-    /// first entry if the server cannot accept pushes, and the second keeps pulls working.
+    /// Returns one server for artifacts, listed twice as in docs/buildstream.md. BuildStream drops
+    /// the first entry if the server cannot accept pushes, and the second keeps pulls working.
     pub fn artifacts_listed_twice(url: &str) -> Remotes {
         let mut remotes = Remotes::artifacts(url);
         remotes.artifacts.push(Remote {
@@ -97,7 +97,7 @@ impl Remotes {
         remotes
     }
 
-    /// One server for artifacts and sources.
+    /// Returns one server for artifacts and sources.
     pub fn everything(url: &str) -> Remotes {
         Remotes {
             artifacts: vec![Remote::all(url)],
@@ -105,8 +105,7 @@ impl Remotes {
         }
     }
 
-    /// BuildStream's user configuration with these servers, and with every
-    /// cache below `home`.
+    /// Returns BuildStream's user configuration for these servers, with all caches under `home`.
     pub(super) fn config(&self, release: Release, home: &Path) -> String {
         match release {
             Release::OneFour | Release::One => {
@@ -133,14 +132,14 @@ impl Remotes {
     }
 }
 
-/// The directories of BuildStream 2: caches, logs and workspaces.
+/// Returns the settings that put BuildStream 2's caches and logs under `home`.
 pub(super) fn folders(home: &Path) -> String {
     let home = home.display();
     format!("cachedir: {home}/cache\nlogdir: {home}/logs\n")
 }
 
 fn section(name: &str, remotes: &[Remote]) -> String {
-    // Without servers the section still says that the project has no say.
+    // The section is needed even without servers, to override the project's caches.
     let mut text = format!("{name}:\n  override-project-caches: true\n");
     if !remotes.is_empty() {
         text += "  servers:\n";

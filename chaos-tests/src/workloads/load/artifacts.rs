@@ -1,9 +1,8 @@
 //! Workload of artifacts: pushes and pulls as BuildStream makes them.
 //!
-//! Push: FindMissingBlobs of everything, uploads of what is missing, a fetch
-//! of both URIs, then the push of both with their references, one of which was
-//! often never uploaded (a build tree). Pull: a fetch of one URI, then the
-//! walk from the artifact to the files.
+//! A push calls FindMissingBlobs for all blobs, uploads the missing ones, fetches both URIs, and
+//! then pushes both with their references. Often one reference was never uploaded, like a build
+//! tree. A pull fetches one URI and then reads the artifact's closure.
 
 use std::sync::Arc;
 
@@ -25,20 +24,20 @@ use crate::{
     workloads::requests,
 };
 
-/// Pushes of which one ends after its uploads, as when a build is stopped.
+/// One push in this many is abandoned after its uploads, like that of a cancelled build.
 const VANISH_EVERY: usize = 20;
 
 /// Workload of artifacts.
 #[derive(Clone, Copy, Debug)]
 pub struct Artifacts {
-    /// Number of artifacts; each is built again now and then.
+    /// Number of artifacts. Each is rebuilt from time to time.
     pub keys: u32,
     /// Percentage of pulls.
     pub pulls: usize,
 }
 
 impl Artifacts {
-    /// Strong and weak key of an artifact.
+    /// Returns the URIs of an artifact's strong and weak key.
     #[must_use]
     pub fn uris(seed: u64, key: u32) -> Vec<String> {
         ["strong", "weak"]
@@ -82,7 +81,8 @@ impl Client for ArtifactsClient {
         if self.rng.random_range(0..100) < self.workload.pulls {
             self.pull(&node, key).await;
         } else {
-            // One that fails has told nothing: it ends before its push.
+            // The error can be ignored: `push` has recorded it, unless it occurred before the ref
+            // was written.
             let _ = self.push(&node, key).await;
         }
     }
@@ -130,7 +130,7 @@ impl ArtifactsClient {
         {
             let number = node.number;
             self.context.breach(format!(
-                "node {number} says that what it called present or took is absent: {refusal}"
+                "node {number} reports a blob as absent that it had accepted or reported as present: {refusal}"
             ));
         }
         if answer.is_ok() {
@@ -189,7 +189,7 @@ impl ArtifactsClient {
         self.fetch(node, key, &uris).await;
     }
 
-    /// Fetches a ref, reads its closure, and records the write that it came from.
+    /// Fetches a ref, reads its closure, and records which write the ref came from.
     async fn fetch(&self, node: &Connection, key: u32, uris: &[String]) {
         let mut told = PendingOperation {
             process: self.process,
@@ -222,7 +222,7 @@ impl ArtifactsClient {
                 } = walked.content;
                 if (seed, named) != (self.context.seed, key) {
                     self.context
-                        .breach(format!("{uri} names a blob of another key: {blob}"));
+                        .breach(format!("{uri} points to a blob of another key: {blob}"));
                     return;
                 }
                 told.value = walked.content.value;
@@ -230,8 +230,9 @@ impl ArtifactsClient {
                 self.context.record_at(told, end);
             }
             Err(refusal) if refusal.is_absence() || verify::is_wrong_bytes(&refusal) => {
-                self.context
-                    .breach(format!("{uri} was found, but is not whole: {refusal}"));
+                self.context.breach(format!(
+                    "{uri} was found, but its closure is incomplete or corrupt: {refusal}"
+                ));
             }
             Err(_) => {}
         }

@@ -1,5 +1,4 @@
-//! Artifacts with their closure, in the shape that BuildStream gives them, and the walk
-//! over one.
+//! Generates artifacts whose closure has the same shape as BuildStream's, and reads such closures.
 //!
 //! ```text
 //!  artifact   a header, then the digests of root and log as text
@@ -7,8 +6,8 @@
 //!    └── root   Directory ──► Directories ──► files
 //! ```
 //!
-//! The artifact names what it is and what it needs, so a reader needs nothing
-//! else to walk it to the leaves.
+//! An artifact contains its own identity and the digests of its dependencies, so a reader needs no
+//! other information to walk the whole closure.
 
 use std::collections::HashSet;
 
@@ -28,13 +27,13 @@ use crate::workloads::artifact_builder::{ArtifactBuilder, Entry};
 
 const MARK: &str = "artifact\n";
 
-/// Largest file of an artifact.
+/// Maximum size of a file that is not one of the large files.
 const FILE_BYTES: usize = 40_000;
 
-/// Frequency of large files: one artifact in so many has a file that takes a stream.
+/// Of the files that are not shared, one in this many is large enough to need ByteStream.
 const LARGE_EVERY: usize = 8;
 
-/// Files in each of its directories.
+/// Number of files in each leaf directory.
 const FILES: u32 = 4;
 
 /// Value of the files that all artifacts of a seed share.
@@ -45,7 +44,7 @@ pub struct Artifact {
     pub artifact: (Digest, Bytes),
     pub root: Digest,
     pub log: Digest,
-    /// Everything but the artifact: log, directories, files.
+    /// All blobs except the artifact itself: the log, the directories and the files.
     pub blobs: Vec<(Digest, Bytes)>,
 }
 
@@ -107,12 +106,12 @@ impl Artifact {
 pub struct Walked {
     /// Header of the ref's own blob.
     pub content: Content,
-    /// All that was read, the ref's own blob first.
+    /// The digests of all blobs that were read, starting with the ref's own blob.
     pub blobs: Vec<Digest>,
 }
 
-/// Reads the closure of a ref through one node, down to the files. The first that
-/// cannot be read ends it, with its name.
+/// Reads a ref's whole closure through one node. Fails at the first blob that cannot be read, with
+/// its digest in the error.
 pub async fn walk(node: &Connection, blob: Digest) -> Answer<Walked> {
     let bytes = read(node, blob).await?;
     let content = Content::read_header(&bytes)
@@ -129,7 +128,7 @@ pub async fn walk(node: &Connection, blob: Digest) -> Answer<Walked> {
         for (name, bytes) in read_all(node, &level).await? {
             let directory = Directory::decode(bytes).map_err(|error| {
                 Refusal::from(&Status::data_loss(format!(
-                    "{name} is no Directory: {error}"
+                    "{name} is not a Directory: {error}"
                 )))
             })?;
             let below = directory.directories.iter().map(|node| &node.digest);
@@ -155,7 +154,7 @@ fn names<'a>(
         .collect()
 }
 
-/// Root and log of an artifact; `None` for a blob that needs no others.
+/// Returns the root and the log of an artifact, or `None` for a blob without dependencies.
 fn needs(bytes: &[u8]) -> Option<(Digest, Digest)> {
     let tail = std::str::from_utf8(bytes.get(HEADER_BYTES..)?).ok()?;
     let mut lines = tail.strip_prefix(MARK)?.lines();
@@ -166,7 +165,7 @@ fn needs(bytes: &[u8]) -> Option<(Digest, Digest)> {
     Some((name("root ")?, name("log ")?))
 }
 
-/// Reads blobs, the small ones in as few messages as hold them.
+/// Reads blobs, combining the small ones into as few batches as possible.
 async fn read_all(node: &Connection, wanted: &[Digest]) -> Answer<Vec<(Digest, Bytes)>> {
     let mut all = Vec::with_capacity(wanted.len());
     let mut batch: Vec<Digest> = Vec::new();

@@ -1,5 +1,5 @@
 //! Client calls over one HTTP/2 connection: CAS, ByteStream, action cache, Remote Asset and the
-//! key-value cache. Each is measured, and tried once.
+//! key-value cache. Each call is metered, and none is retried.
 
 use std::{future::Future, time::Duration};
 
@@ -40,7 +40,7 @@ use super::{
 };
 use crate::{checkers::history::Clock, workloads::requests};
 
-/// Payload of one batch; the rest of 4 MiB is for the message round it.
+/// Maximum payload of a batch. It leaves space for the enclosing message within gRPC's 4 MiB.
 pub const BATCH_BYTES: u64 = 3 << 20;
 
 /// Payload of one message of an upload.
@@ -49,13 +49,13 @@ pub const MESSAGE_BYTES: usize = 256 << 10;
 /// Timeout of an attempt to connect.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
-/// Keep-alive interval of idle connections, and time for the answer.
+/// Interval and timeout of keepalive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// A connection to one node.
 #[derive(Clone)]
 pub struct Connection {
-    /// Its number in histories.
+    /// The node's number in histories.
     pub number: u16,
     pub channel: Channel,
     pub clock: Clock,
@@ -88,7 +88,7 @@ type Authorized = InterceptedService<Channel, Credentials>;
 /// Result of a call.
 pub type Answer<T> = Result<T, Refusal>;
 
-/// A connection that is made when it is first used.
+/// Returns a channel that connects on first use.
 pub fn channel(url: &str, limit: Duration) -> Result<Channel, tonic::transport::Error> {
     Ok(with_timeouts(Endpoint::from_shared(url.to_owned())?, limit).connect_lazy())
 }
@@ -103,8 +103,8 @@ pub fn with_timeouts(endpoint: Endpoint, limit: Duration) -> Endpoint {
 }
 
 impl Connection {
-    /// A connection to the node at a URL, with a clock and a meter of its own. It is
-    /// connected to when it is first called, on the runtime on which this is called.
+    /// Returns a connection to the node at `url`, with its own clock and meter. It connects on
+    /// first use, on the runtime from which this function was called.
     pub fn at(
         number: u16,
         url: &str,
@@ -113,7 +113,7 @@ impl Connection {
         Connection::within(&Scope::default(), number, url, limit)
     }
 
-    /// As [`at`](Self::at), with the credentials, the instance and the limits of a scope.
+    /// Like [`at`](Self::at), with the credentials, the instance and the limits of a scope.
     pub fn within(
         scope: &Scope,
         number: u16,
@@ -168,7 +168,7 @@ impl Connection {
         self.push_blob(requests::push(&[uri], blob)).await
     }
 
-    /// FindMissingBlobs: the digests that the node calls missing.
+    /// Calls FindMissingBlobs, and returns the digests that the node reports as missing.
     pub async fn find_missing(&self, names: &[Digest]) -> Answer<Vec<Digest>> {
         let request = FindMissingBlobsRequest {
             instance_name: self.scope.instance().into(),
@@ -180,7 +180,7 @@ impl Connection {
         Ok(missing.iter().filter_map(Digest::from_wire).collect())
     }
 
-    /// BatchUpdateBlobs: uploads blobs in one message; an outcome for each, in order.
+    /// Uploads blobs with one BatchUpdateBlobs call. Returns an outcome for each blob, in order.
     pub async fn batch_update(&self, blobs: &[(Digest, Bytes)]) -> Answer<Vec<Answer<()>>> {
         for (name, _) in blobs {
             self.scope.admit_blob(*name)?;
@@ -198,8 +198,10 @@ impl Connection {
                 .iter()
                 .find(|told| told.digest.as_ref() == Some(&wire));
             match told.map(|told| told.status.as_ref()) {
-                // No answer for this blob: it may be there.
-                None => Err(Refusal::from(&Status::unknown("no answer for this blob"))),
+                // The response omits this blob, so it may or may not have been stored.
+                None => Err(Refusal::from(&Status::unknown(
+                    "the response omits this blob",
+                ))),
                 Some(Some(status)) if status.code != 0 => {
                     Err(Refusal::of_blob(status.code, &status.message))
                 }
@@ -209,7 +211,7 @@ impl Connection {
         Ok(blobs.iter().map(|(name, _)| outcome(name)).collect())
     }
 
-    /// BatchReadBlobs: reads blobs in one message; the bytes or a refusal for each, in
+    /// Reads blobs with one BatchReadBlobs call. Returns the bytes or an error for each blob, in
     /// order.
     pub async fn batch_read(&self, names: &[Digest]) -> Answer<Vec<Answer<Bytes>>> {
         let request = BatchReadBlobsRequest {
@@ -224,7 +226,9 @@ impl Connection {
                 .iter()
                 .find(|told| told.digest.as_ref() == Some(&wire));
             match told {
-                None => Err(Refusal::from(&Status::unknown("no answer for this blob"))),
+                None => Err(Refusal::from(&Status::unknown(
+                    "the response omits this blob",
+                ))),
                 Some(told) => match told.status.as_ref().filter(|status| status.code != 0) {
                     Some(status) => Err(Refusal::of_blob(status.code, &status.message)),
                     None => Ok(told.data.clone()),
@@ -234,7 +238,7 @@ impl Connection {
         Ok(names.iter().map(outcome).collect())
     }
 
-    /// ByteStream.Read: reads a part of a blob; a limit of 0 means to its end.
+    /// Reads a range of a blob with ByteStream. A limit of 0 reads to the end.
     pub async fn read(&self, name: Digest, offset: u64, limit: u64) -> Answer<Vec<u8>> {
         let request = ReadRequest {
             resource_name: self.scope.resource(&format!("blobs/{name}")),
@@ -255,8 +259,8 @@ impl Connection {
         self.measured(Rpc::Read, call).await
     }
 
-    /// ByteStream.Write: uploads a blob, or the rest of one, under the name of an
-    /// upload. `committed_size` is checked against what was sent.
+    /// Uploads a blob with ByteStream under the resource name `upload`, starting at the offset
+    /// `from`. Fails unless `committed_size` is the blob's size.
     pub async fn write(&self, upload: &str, data: Bytes, from: u64) -> Answer<()> {
         let size = data.len() as u64;
         self.scope.admit_data(&data)?;
@@ -281,7 +285,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Begins an upload, and breaks the connection off after the first bytes.
+    /// Starts an upload, and aborts it after the first `bytes` bytes.
     pub async fn begin_write(&self, upload: &str, data: Bytes, bytes: usize) {
         if self.scope.admit_data(&data).is_err() {
             return;
@@ -291,8 +295,7 @@ impl Connection {
         for part in &mut parts {
             part.finish_write = false;
         }
-        // One place only: the last message but one has been taken from it when
-        // the last is in.
+        // With a capacity of one, a send completes only after the previous message was taken.
         let (send, receive) = mpsc::channel(1);
         let mut bytes_api = self.bytes();
         let call = bytes_api.write(ReceiverStream::new(receive));
@@ -302,17 +305,17 @@ impl Connection {
                     return;
                 }
             }
-            // Until the last one is taken.
+            // Wait until the last message has been taken.
             let _ = send.reserve().await;
         };
         tokio::select! {
             () = sent => {}
-            // It ended by itself: the blob is there, or the node is not.
+            // The call ended early, because the blob already exists or the node is unreachable.
             _ = call => {}
         }
     }
 
-    /// Committed size of an upload, and whether the upload is complete.
+    /// Returns the committed size of an upload, and whether the upload is complete.
     pub async fn query_write(&self, upload: &str) -> Answer<(u64, bool)> {
         let request = QueryWriteStatusRequest {
             resource_name: self.scope.resource(upload),
@@ -323,7 +326,7 @@ impl Connection {
         Ok((committed, told.complete))
     }
 
-    /// FetchBlob: the first of the URIs that is found, and the blob that it names.
+    /// Calls FetchBlob. Returns the first URI that is found, and the digest that it points to.
     pub async fn fetch_blob(&self, uris: &[String]) -> Answer<(String, Digest)> {
         let request = FetchBlobRequest {
             instance_name: self.scope.instance().into(),
@@ -337,15 +340,15 @@ impl Connection {
                 Some(name) if code == 0 => Ok(Response::new((answer.uri, name))),
                 _ => Err(Status::new(
                     tonic::Code::from_i32(code),
-                    "told in the answer",
+                    "status in the response body",
                 )),
             }
         };
         self.measured(Rpc::FetchBlob, call).await
     }
 
-    /// PushBlob: points all URIs of the request at its blob. One that is answered and
-    /// not kept, as there is no room, counts as refused.
+    /// Points all URIs of the request at its blob with PushBlob. A push that the node acknowledges
+    /// but drops, for example because it is full, is returned as RESOURCE_EXHAUSTED.
     pub async fn push_blob(&self, mut request: PushBlobRequest) -> Answer<()> {
         self.scope.admit_push(&mut request);
         let call = async {
@@ -360,19 +363,19 @@ impl Connection {
         self.measured(Rpc::PushBlob, call).await.map(drop)
     }
 
-    /// GetActionResult.
+    /// Calls GetActionResult.
     pub async fn get_result(&self, request: GetActionResultRequest) -> Answer<ActionResult> {
         let call = async { self.results().get_action_result(request).await };
         self.measured(Rpc::GetResult, call).await
     }
 
-    /// UpdateActionResult.
+    /// Calls UpdateActionResult.
     pub async fn update_result(&self, request: UpdateActionResultRequest) -> Answer<()> {
         let call = async { self.results().update_action_result(request).await };
         self.measured(Rpc::UpdateResult, call).await.map(drop)
     }
 
-    /// The value of a key in the key-value cache. A miss is NOT_FOUND.
+    /// Returns the value of a key in the key-value cache. A miss is NOT_FOUND.
     pub async fn get_value(&self, key: &str) -> Answer<Bytes> {
         let call = async {
             match self.request(Method::GET, key, Bytes::new()).await? {
@@ -384,8 +387,8 @@ impl Connection {
         self.measured(Rpc::GetValue, call).await
     }
 
-    /// Writes the value of a key in the key-value cache. One that is answered and not kept may be
-    /// on a node all the same.
+    /// Writes the value of a key in the key-value cache. A value that the cluster reports as
+    /// dropped may still be stored on some node.
     pub async fn put_value(&self, key: &str, value: Bytes) -> Answer<()> {
         let call = async {
             match self.request(Method::PUT, key, value).await? {
@@ -396,7 +399,7 @@ impl Connection {
         self.measured(Rpc::PutValue, call).await
     }
 
-    /// Sends a plain HTTP request for a key; returns status and body of the answer.
+    /// Sends a plain HTTP request for a key, and returns the response's status and body.
     async fn request(
         &self,
         method: Method,
@@ -418,13 +421,14 @@ impl Connection {
         ActionCacheClient::new(self.channel.clone())
     }
 
-    /// Action results and values do not use it: they cannot be confined to a scope.
+    /// Returns the channel with credentials. Action results and values do not use it, because they
+    /// cannot be confined to a scope.
     fn authorized(&self) -> Authorized {
         InterceptedService::new(self.channel.clone(), self.credentials.clone())
     }
 
     fn cas(&self) -> CasClient<Authorized> {
-        // Room for what surrounds a full batch.
+        // The limit leaves space for the message around a full batch.
         CasClient::new(self.authorized()).max_decoding_message_size(8 << 20)
     }
 
@@ -449,7 +453,7 @@ impl Connection {
     }
 }
 
-/// Resource name of an upload.
+/// Returns the resource name of an upload.
 #[must_use]
 pub fn upload_name(name: Digest, number: u64) -> String {
     // Clients send version 4 UUIDs here.
@@ -462,7 +466,7 @@ pub fn upload_name(name: Digest, number: u64) -> String {
     )
 }
 
-/// The messages of an upload that goes on at `from`.
+/// Splits an upload into messages, starting at the offset `from`.
 pub(crate) fn messages(upload: &str, data: Bytes, from: u64) -> Vec<WriteRequest> {
     let mut messages = Vec::new();
     let mut at = (from as usize).min(data.len());
@@ -493,7 +497,7 @@ mod tests {
         assert_eq!(rest.len(), 1);
         let empty = messages("up", Bytes::new(), 0);
         assert!(empty[0].finish_write && empty[0].data.is_empty());
-        // All of it was there: one empty message that finishes.
+        // If everything was already uploaded, one empty message finishes the upload.
         let done = messages("up", data.clone(), data.len() as u64);
         assert!(done.len() == 1 && done[0].data.is_empty());
     }

@@ -1,14 +1,13 @@
-//! Self-describing blobs: the header of each names the write that it came from.
+//! Self-describing blobs, whose header identifies the write that created them.
 //!
 //! ```text
 //!  "weir-load/1 " seed key value length "\n"     64 bytes of text
-//!  pages of 4,096 bytes, each with its number    follow from the header
+//!  pages of 4,096 bytes, each with its number    derived from the header
 //! ```
 //!
-//! Any reader can tell from the bytes alone which write they came from and
-//! whether they are whole, without a table of what was written. Any part can
-//! be made without making what stands before it. Blobs shorter than a header
-//! are the first bytes of a page and say nothing.
+//! A reader can tell from the bytes alone which write they came from and whether they are intact,
+//! without a table of writes. Any range can be generated without the bytes before it. A blob that
+//! is shorter than a header has none, and is just the start of a page.
 //!
 //! One blob in four repeats each page four times, so it compresses; the others do not, so they can
 //! fill a store. Blobs over 1 MiB come in four families, whose members differ only in their length,
@@ -22,7 +21,7 @@ use weir_proto::reapi;
 
 use crate::harness::random;
 
-/// Bytes of a header.
+/// Size of a header.
 pub const HEADER_BYTES: usize = 64;
 
 const MAGIC: &str = "weir-load/1";
@@ -56,13 +55,13 @@ impl Digest {
         }
     }
 
-    /// The digest in a message; `None` if it is malformed.
+    /// Converts a digest from a message. Returns `None` if it is malformed.
     #[must_use]
     pub fn from_wire(digest: &reapi::Digest) -> Option<Digest> {
         Digest::parse(&digest.hash, u64::try_from(digest.size_bytes).ok()?)
     }
 
-    /// From 64 hexadecimal digits.
+    /// Parses a hash of 64 hexadecimal digits.
     #[must_use]
     pub fn parse(hex: &str, size: u64) -> Option<Digest> {
         let mut hash = [0; 32];
@@ -75,7 +74,8 @@ impl Digest {
         Some(Digest { hash, size })
     }
 
-    /// The key of the record that a node holds in place of this blob, if it is stored as chunks.
+    /// Returns the key of the record that a node holds in place of this blob, if the blob is stored
+    /// as chunks.
     #[must_use]
     pub fn chunk_list(&self) -> Digest {
         Digest {
@@ -107,7 +107,7 @@ impl std::fmt::Display for Digest {
     }
 }
 
-/// Identity of a generated blob, from which its bytes follow.
+/// Identity of a generated blob, which determines its bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Content {
     /// Seed of the workload.
@@ -115,12 +115,12 @@ pub struct Content {
     pub key: u32,
     /// Value of the write, as in the history.
     pub value: u64,
-    /// Bytes of the blob.
+    /// Size of the blob in bytes.
     pub length: u64,
 }
 
 impl Content {
-    /// Header text, at the beginning of the blob.
+    /// Returns the header with which the blob starts.
     #[must_use]
     pub fn header(&self) -> [u8; HEADER_BYTES] {
         let text = format!(
@@ -134,7 +134,7 @@ impl Content {
         header
     }
 
-    /// The header of these bytes; `None` if they have none.
+    /// Parses the header of a blob. Returns `None` if it has none.
     #[must_use]
     pub fn read_header(bytes: &[u8]) -> Option<Content> {
         let text = std::str::from_utf8(bytes.get(..HEADER_BYTES)?).ok()?;
@@ -151,13 +151,13 @@ impl Content {
         })
     }
 
-    /// The whole blob.
+    /// Generates the whole blob.
     #[must_use]
     pub fn bytes(&self) -> Vec<u8> {
         self.part(0..self.length)
     }
 
-    /// A range of the blob; bytes past its end are left out.
+    /// Generates a range of the blob, truncated at the blob's end.
     #[must_use]
     pub fn part(&self, range: Range<u64>) -> Vec<u8> {
         let own = self.mixed();
@@ -187,13 +187,13 @@ impl Content {
         part
     }
 
-    /// The digest of the whole blob.
+    /// Returns the digest of the whole blob.
     #[must_use]
     pub fn digest(&self) -> Digest {
         Digest::of(&self.bytes())
     }
 
-    /// Hash of all fields.
+    /// Returns a hash of all fields.
     fn mixed(&self) -> u64 {
         let words = [u64::from(self.key), self.value, self.length];
         words.iter().fold(self.seed, |mixed, word| {

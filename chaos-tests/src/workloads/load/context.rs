@@ -18,11 +18,11 @@ use super::{
 };
 use crate::checkers::history::{Clock, Kind, Operation, Outcome, Recorder};
 
-/// Greatest number of breaches that are kept; more would only hide the first.
+/// Maximum number of breaches that are stored. More would only obscure the first ones.
 const KEPT: usize = 1_000;
 
-/// List of the nodes that clients ask, by number. Clones are handles of the same list,
-/// so that nodes can come, move and go while loads run.
+/// The nodes that clients send requests to, by number. Clones share one list, so nodes can be
+/// added, moved and removed while loads run.
 #[derive(Clone, Default)]
 pub struct Nodes {
     urls: Arc<Mutex<Vec<Option<String>>>>,
@@ -30,7 +30,7 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Nodes 0, 1, … at these URLs.
+    /// Returns a list of these URLs, numbered from 0.
     pub fn new(urls: impl IntoIterator<Item = String>) -> Nodes {
         Nodes {
             urls: Arc::new(Mutex::new(urls.into_iter().map(Some).collect())),
@@ -38,7 +38,7 @@ impl Nodes {
         }
     }
 
-    /// The same nodes, for clients that are confined to a scope.
+    /// Confines the clients of these nodes to a scope.
     #[must_use]
     pub fn within(self, scope: Scope) -> Nodes {
         Nodes { scope, ..self }
@@ -49,7 +49,7 @@ impl Nodes {
         &self.scope
     }
 
-    /// Adds a node; returns its number.
+    /// Adds a node, and returns its number.
     pub fn add(&self, url: String) -> u16 {
         let mut urls = self.urls.lock();
         urls.push(Some(url));
@@ -63,7 +63,7 @@ impl Nodes {
         }
     }
 
-    /// Numbers and URLs of the present nodes.
+    /// Returns the numbers and URLs of the nodes that have not been removed.
     #[must_use]
     pub fn present(&self) -> Vec<(u16, String)> {
         let urls = self.urls.lock();
@@ -74,7 +74,7 @@ impl Nodes {
     }
 }
 
-/// An operation without its end.
+/// An operation whose end time is not recorded yet.
 #[derive(Clone, Copy)]
 pub(super) struct PendingOperation {
     pub(super) process: u32,
@@ -96,14 +96,14 @@ pub struct LoadContext {
     pub meter: Meter,
     nodes: Nodes,
     call_limit: Duration,
-    /// Connections of this load, made on its own thread, with their URLs.
+    /// The URL and the connection for each node. Connections are created on the load's thread.
     channels: Mutex<HashMap<u16, (String, Connection)>>,
     breaches: Mutex<Vec<String>>,
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 impl LoadContext {
-    /// With connections and a history of its own.
+    /// Returns a context with its own connections and an empty history.
     #[must_use]
     pub fn new(options: Options) -> LoadContext {
         LoadContext {
@@ -120,7 +120,8 @@ impl LoadContext {
         }
     }
 
-    /// A random node; `None` while there are none. On the load's thread.
+    /// Returns a connection to a random node, or `None` if there are no nodes. Must be called on
+    /// the load's thread.
     pub fn any_node(&self, rng: &mut SmallRng) -> Option<Connection> {
         let present = self.nodes.present();
         if present.is_empty() {
@@ -130,7 +131,7 @@ impl LoadContext {
         self.node(*number, url)
     }
 
-    /// A random node other than this one, unless there is only that.
+    /// Returns a connection to a random node other than `but`, unless that is the only node.
     pub fn other_node(&self, but: Option<u16>, rng: &mut SmallRng) -> Option<Connection> {
         let mut present = self.nodes.present();
         if present.len() > 1 {
@@ -162,7 +163,7 @@ impl LoadContext {
         Some(connection)
     }
 
-    /// Notes a breach: an answer that contradicts a promise by itself.
+    /// Records a breach: a single response that violates a guarantee.
     pub fn breach(&self, what: String) {
         let mut breaches = self.breaches.lock();
         if breaches.len() < KEPT {
@@ -170,18 +171,18 @@ impl LoadContext {
         }
     }
 
-    /// All breaches so far.
+    /// Returns the breaches recorded so far.
     #[must_use]
     pub fn breaches(&self) -> Vec<String> {
         self.breaches.lock().clone()
     }
 
-    /// Counts a rarer step of the workload, without which a run shows little.
+    /// Counts a rare step of the workload, so that a test can check that the run exercised it.
     pub fn count(&self, what: &'static str) {
         *self.counts.lock().entry(what).or_default() += 1;
     }
 
-    /// Counts so far, by name.
+    /// Returns the counts of rare steps, by name.
     #[must_use]
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
         self.counts.lock().clone()
@@ -193,7 +194,7 @@ impl LoadContext {
         self.record_at(told, end);
     }
 
-    /// Records an operation that ended a moment ago.
+    /// Records an operation that ended at `end`.
     pub(super) fn record_at(&self, told: PendingOperation, end: u64) {
         self.history.record(Operation {
             process: told.process,
@@ -205,23 +206,22 @@ impl LoadContext {
             start: told.start,
             end,
             value: told.value,
-            // Answers to clients tell none.
         });
     }
 
-    /// Enters an acknowledged push into the ledger.
+    /// Records an acknowledged push in the ledger.
     pub fn acknowledge(&self, node: u16, what: Acknowledged) {
         let at = self.clock.now();
         self.ledger.push(Entry { at, node, what });
     }
 }
 
-/// A unique value of a write: the client, and the number of its write.
+/// Returns a unique value for a write, made of the client's number and the write's number.
 pub(super) fn unique(process: u32, number: u32) -> u64 {
     (u64::from(process) + 1) << 32 | u64::from(number)
 }
 
-/// Random numbers of one client, which no other has.
+/// Returns a random number generator with a separate sequence for each client.
 pub(super) fn rng(seed: u64, process: u32) -> SmallRng {
     SmallRng::seed_from_u64(seed ^ u64::from(process).rotate_left(32))
 }

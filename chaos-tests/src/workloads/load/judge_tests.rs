@@ -1,4 +1,4 @@
-//! Tests that judges notice the false answers of a lying server.
+//! Tests that the workloads and checkers detect the wrong responses of a lying server.
 
 use std::time::Duration;
 
@@ -14,11 +14,10 @@ use crate::checkers::{
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Number of runs until a lie has to be noticed: some are seldom told.
+/// Maximum number of runs to detect a lie. Some lies occur only rarely.
 const RUNS: u64 = 16;
 
-/// Runs a workload against lying nodes; returns the findings of its judges, if there
-/// are any.
+/// Runs a workload against lying nodes, and returns the checkers' errors, if any.
 fn found<W: Workload>(
     lie: Lie,
     seed: u64,
@@ -32,7 +31,7 @@ fn found<W: Workload>(
         ..Options::new(Nodes::new(liars.urls.clone()), seed)
     };
     let load = Load::start(workload, options).unwrap();
-    // A breach ends the wait, and is found again below.
+    // A breach ends the wait early. `insist` reports it below.
     let _ = load.reach(operations, LIMIT);
     let done: LoadResult = load.finish().unwrap();
     let judged = judge(&done.history).insist();
@@ -59,7 +58,7 @@ fn check(lie: Lie, says: &str, run: impl Fn(u64) -> Option<String>) {
         }
         told.push(text);
     }
-    panic!("{lie:?} is told as {told:?}");
+    panic!("{lie:?} was not detected; the runs reported {told:?}");
 }
 
 /// The lying server has no key-value cache.
@@ -94,8 +93,8 @@ mod slow {
             (Lie::TornUris, "have a violation"),
             (Lie::Misses, "have a violation"),
             (Lie::HappensAnyway, "that nobody wrote"),
-            (Lie::MixesUp, "names the blob"),
-            (Lie::WrongByte, "other bytes"),
+            (Lie::MixesUp, "points to the wrong blob"),
+            (Lie::WrongByte, "bytes that do not match"),
         ] {
             check(lie, says, |seed| {
                 found(lie, seed, Refs::new(5, 0.5), 300, linear::check)
@@ -106,9 +105,9 @@ mod slow {
     #[test]
     fn lies_about_artifacts_are_noticed() {
         for (lie, says) in [
-            (Lie::Forgets, "is not whole"),
+            (Lie::Forgets, "closure is incomplete"),
             (Lie::AllPresent, "absent"),
-            (Lie::WrongByte, "other bytes"),
+            (Lie::WrongByte, "bytes that do not match"),
             (Lie::TornUris, "have a violation"),
         ] {
             let artifacts = Artifacts { keys: 3, pulls: 60 };
@@ -121,15 +120,15 @@ mod slow {
     #[test]
     fn lies_about_blobs_are_noticed() {
         for (lie, says) in [
-            (Lie::TakesForgeries, "took"),
-            (Lie::WrongByte, "other bytes"),
-            (Lie::WrongPart, "other bytes than"),
+            (Lie::TakesForgeries, "accepted"),
+            (Lie::WrongByte, "bytes that do not match"),
+            (Lie::WrongPart, "do not match the range"),
             (Lie::Forgets, "said to be absent"),
             (Lie::AllPresent, "present"),
-            (Lie::KeepsCuts, "other bytes"),
+            (Lie::KeepsCuts, "bytes that do not match"),
         ] {
             let judge = |history: &[Operation]| blobs::check(history, true, None);
-            // Cuts of several messages: a single one may not arrive at all.
+            // An interrupted upload needs several messages, because a single one may never arrive.
             let max_bytes = match lie {
                 Lie::KeepsCuts => 3_000_000,
                 _ => 500_000,
@@ -143,9 +142,9 @@ mod slow {
     #[test]
     fn lies_about_presence_are_noticed() {
         for (lie, says) in [
-            (Lie::AllPresent, "present, node"),
+            (Lie::AllPresent, "present, but node"),
             (Lie::Forgets, "said to be absent"),
-            (Lie::WrongByte, "other bytes"),
+            (Lie::WrongByte, "bytes that do not match"),
         ] {
             let judge = |history: &[Operation]| blobs::check(history, true, None);
             check(lie, says, |seed| {

@@ -1,8 +1,8 @@
 //! Ledger of acknowledged writes, kept outside the cluster.
 //!
-//! It only grows, so its length at a moment names all that had been
-//! acknowledged by then: whoever cuts the power takes the length first, and
-//! only the entries before it must survive. What follows is unknown.
+//! The ledger is append-only, so its length identifies everything that was acknowledged up to a
+//! moment. A test reads the length before it cuts the power. Only the entries up to that length
+//! must survive, and later ones may or may not.
 
 use std::{collections::HashSet, fs::File, io::Write, path::Path, sync::Arc};
 
@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 
 use super::content::Digest;
 
-/// An entry of the ledger: one acknowledgement of a node.
+/// One acknowledgement from a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// Time of the answer, in microseconds of the run's clock.
+    /// Time of the response, in microseconds on the run's clock.
     pub at: u64,
-    /// The node that gave it.
+    /// The node that acknowledged the write.
     pub node: u16,
     pub what: Acknowledged,
 }
@@ -26,7 +26,7 @@ pub struct Entry {
 pub enum Acknowledged {
     /// The bytes are durable.
     Blob(Digest),
-    /// All of the URIs name the blob, or one that was pushed later.
+    /// All of the URIs point to this blob, or to one that was pushed later.
     Ref {
         key: u32,
         value: u64,
@@ -42,15 +42,15 @@ struct Inner {
     file: Option<File>,
 }
 
-/// Ledger of acknowledged writes. Clones are handles of the same one.
+/// Ledger of acknowledged writes. Clones share the same entries.
 ///
-/// A blocking mutex round a push and, with a file, one write to it.
+/// The blocking mutex is held while an entry is appended, including its write to the file.
 #[derive(Clone, Default)]
 pub struct Ledger(Arc<Mutex<Inner>>);
 
 impl Ledger {
-    /// A ledger that is also written to a file, one line an entry, so that it
-    /// outlives a test that is killed.
+    /// Returns a ledger that also appends each entry as a line to a file, which remains if the test
+    /// is killed.
     pub fn in_file(path: &Path) -> Result<Ledger> {
         let file = File::options()
             .create(true)
@@ -62,7 +62,7 @@ impl Ledger {
         Ok(ledger)
     }
 
-    /// Enters a blob, once.
+    /// Records a blob, unless it is already in the ledger.
     pub fn blob(&self, at: u64, node: u16, name: Digest) {
         let mut inner = self.0.lock();
         if inner.blobs.insert(name) {
@@ -71,12 +71,12 @@ impl Ledger {
         }
     }
 
-    /// Enters a push of a ref.
+    /// Records the push of a ref.
     pub fn push(&self, entry: Entry) {
         self.0.lock().enter(entry);
     }
 
-    /// Number of entries by now.
+    /// Returns the current number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.lock().entries.len()
@@ -87,20 +87,20 @@ impl Ledger {
         self.len() == 0
     }
 
-    /// The first entries, up to a length that was taken earlier.
+    /// Returns the entries up to a length that was read earlier.
     #[must_use]
     pub fn first(&self, length: usize) -> Vec<Entry> {
         let inner = self.0.lock();
         inner.entries[..length.min(inner.entries.len())].to_vec()
     }
 
-    /// All entries by now.
+    /// Returns a copy of all entries.
     #[must_use]
     pub fn entries(&self) -> Vec<Entry> {
         self.0.lock().entries.clone()
     }
 
-    /// Number of acknowledged pushes of refs by now.
+    /// Returns the number of acknowledged ref pushes.
     #[must_use]
     pub fn refs(&self) -> usize {
         let inner = self.0.lock();
@@ -108,7 +108,7 @@ impl Ledger {
         inner.entries.iter().filter(is_ref).count()
     }
 
-    /// A blob, chosen by any number; `None` if there is none yet.
+    /// Returns the blob that an arbitrary `number` selects, or `None` if there is no blob yet.
     #[must_use]
     pub fn some_blob(&self, number: u64) -> Option<Digest> {
         let inner = self.0.lock();
@@ -134,14 +134,14 @@ impl Inner {
                     format!("{at} {node} ref {blob} {}\n", uris.join(" "))
                 }
             };
-            // The file is for people; the judges read what is in memory.
+            // The file is only for debugging. The checkers read the entries in memory.
             let _ = file.write_all(line.as_bytes());
         }
         self.entries.push(entry);
     }
 }
 
-/// The blobs among entries.
+/// Returns the digests of the blob entries.
 #[must_use]
 pub fn blobs(entries: &[Entry]) -> Vec<Digest> {
     let blob = |entry: &Entry| match entry.what {

@@ -1,5 +1,5 @@
-//! In-memory server that gives false answers on purpose, to show that workloads and
-//! oracles notice. Three nodes on real ports, one state behind them.
+//! In-memory server that deliberately sends wrong responses, to test that workloads and oracles
+//! detect them. It listens on three real ports, as three nodes with shared state.
 
 use std::{collections::HashMap, pin::Pin, sync::Arc};
 
@@ -29,34 +29,34 @@ use weir_proto::{
 
 use super::content::Digest;
 
-/// Kind of false answers.
+/// A kind of wrong response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Lie {
-    /// True answers.
+    /// All responses are correct.
     None,
-    /// Some calls happen and are answered UNAVAILABLE, which is no lie.
+    /// Some calls take effect but return UNAVAILABLE, which is allowed.
     Unsure,
     /// Digests are not checked.
     TakesForgeries,
-    /// Some blobs come back with one byte changed.
+    /// Some reads return a blob with one byte changed.
     WrongByte,
-    /// Parts of blobs begin a byte late.
+    /// Partial reads start one byte late.
     WrongPart,
-    /// Some uploads are acknowledged and not kept.
+    /// Some uploads are acknowledged but not stored.
     Forgets,
-    /// Everything is said to be present.
+    /// Every blob is reported as present.
     AllPresent,
-    /// Cut uploads are kept as if they were whole.
+    /// Interrupted uploads are stored as if they were complete.
     KeepsCuts,
-    /// Another node than the one that took the push or update knows the value before.
+    /// All nodes except the one that accepted a push or update return the previous value.
     OldRefs,
     /// Some pushes change only the first of their URIs.
     TornUris,
-    /// Some fetches miss what is there.
+    /// Some fetches miss a ref that exists.
     Misses,
-    /// Some pushes and updates are refused, and happen.
+    /// Some pushes and updates are rejected but take effect.
     HappensAnyway,
-    /// Refs name the blob of some other push.
+    /// Some refs point to the blob of another push.
     MixesUp,
 }
 
@@ -64,9 +64,10 @@ pub(super) enum Lie {
 struct State {
     blobs: HashMap<Digest, Bytes>,
     parked: HashMap<String, Parked>,
-    /// Value, the one before, and the node that took the last push.
+    /// For each URI: the current value, the previous value, and the node that accepted the last
+    /// push.
     refs: HashMap<String, (Digest, Option<Digest>, usize)>,
-    /// The same for the results of actions.
+    /// Like `refs`, for action results.
     results: HashMap<Digest, (ActionResult, Option<ActionResult>, usize)>,
     last_pushed: Option<Digest>,
     calls: u64,
@@ -76,8 +77,8 @@ struct State {
 #[derive(Default)]
 struct Parked {
     data: Vec<u8>,
-    /// Calls that have written to it. The last one may: what the others sent may
-    /// come after their client has gone on with another.
+    /// Number of calls that have written to this upload. Only the latest may write, because
+    /// messages of an earlier call can arrive after the client has resumed the upload.
     calls: u64,
 }
 
@@ -88,7 +89,7 @@ struct Liar {
     state: Arc<Mutex<State>>,
 }
 
-/// Nodes that run until this is dropped.
+/// Three nodes, which run until this value is dropped.
 pub(super) struct LyingServers {
     pub(super) urls: Vec<String>,
     _runtime: tokio::runtime::Runtime,
@@ -134,7 +135,7 @@ impl LyingServers {
 }
 
 impl Liar {
-    /// True for the given lie, now and then.
+    /// Returns `true` on every seventh call, if the server is configured with this lie.
     fn now_and_then(&self, lie: Lie, state: &mut State) -> bool {
         state.calls += 1;
         self.lie == lie && state.calls.is_multiple_of(7)
@@ -142,7 +143,7 @@ impl Liar {
 
     fn store(&self, state: &mut State, name: Digest, data: Bytes) -> Result<(), Status> {
         if Digest::of(&data) != name && self.lie != Lie::TakesForgeries {
-            return Err(Status::invalid_argument("other bytes"));
+            return Err(Status::invalid_argument("digest mismatch"));
         }
         if !self.now_and_then(Lie::Forgets, state) {
             state.blobs.insert(name, data);
@@ -174,7 +175,7 @@ fn name_of(digest: Option<&reapi::Digest>) -> Result<Digest, Status> {
         .ok_or_else(|| Status::invalid_argument("no digest"))
 }
 
-/// The last two segments of a resource name.
+/// Parses the digest in the last two segments of a resource name.
 fn named(resource: &str) -> Result<Digest, Status> {
     let mut segments = resource.rsplit('/');
     let size = segments.next().and_then(|size| size.parse().ok());
@@ -270,7 +271,7 @@ impl cas_server::ContentAddressableStorage for Liar {
         &self,
         _: Request<GetTreeRequest>,
     ) -> Result<Response<Self::GetTreeStream>, Status> {
-        Err(Status::unimplemented("not asked"))
+        Err(Status::unimplemented("no workload calls it"))
     }
 }
 
@@ -321,7 +322,7 @@ impl byte_stream_server::ByteStream for Liar {
             }
             let parked = state.parked.get_mut(&upload);
             let Some(parked) = parked.filter(|parked| parked.calls == call) else {
-                return Err(Status::aborted("another call goes on with this upload"));
+                return Err(Status::aborted("another call has resumed this upload"));
             };
             parked.data.extend_from_slice(&message.data);
             let name = named(&upload)?;
@@ -418,7 +419,7 @@ impl fetch_server::Fetch for Liar {
         &self,
         _: Request<FetchDirectoryRequest>,
     ) -> Result<Response<FetchDirectoryResponse>, Status> {
-        Err(Status::unimplemented("not asked"))
+        Err(Status::unimplemented("no workload calls it"))
     }
 }
 
@@ -458,6 +459,6 @@ impl push_server::Push for Liar {
         &self,
         _: Request<PushDirectoryRequest>,
     ) -> Result<Response<PushDirectoryResponse>, Status> {
-        Err(Status::unimplemented("not asked"))
+        Err(Status::unimplemented("no workload calls it"))
     }
 }

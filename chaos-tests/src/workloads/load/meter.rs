@@ -1,5 +1,5 @@
-//! Meter of calls: counts, latency, and the longest time without success, for each RPC
-//! and node, and for each RPC over all nodes.
+//! Statistics of calls: counts, latency, and the longest time without a success. They are recorded
+//! for each RPC, both per node and over all nodes.
 
 use std::{
     collections::BTreeMap,
@@ -10,11 +10,10 @@ use std::{
 use parking_lot::Mutex;
 use tonic::Code;
 
-/// Over all nodes together.
+/// The node number of the rows that cover all nodes.
 pub const ANY_NODE: u16 = u16::MAX;
 
-/// Resolution of latencies, in steps of each doubling: a percentile is at most a
-/// quarter high.
+/// Number of latency buckets per doubling. A percentile is at most 25% too high.
 const STEPS: u64 = 4;
 
 /// The calls that workloads make.
@@ -34,37 +33,37 @@ pub enum Rpc {
     PutValue,
 }
 
-/// Calls of one RPC to one node.
+/// Statistics of one RPC on one node.
 #[derive(Clone, Debug, Default)]
 pub struct Row {
-    /// Answered; NOT_FOUND and the refusal of bad input are answers.
+    /// Number of successful calls, including NOT_FOUND and rejections of invalid input.
     pub answered: u64,
-    /// RESOURCE_EXHAUSTED.
+    /// Number of calls that were rejected with RESOURCE_EXHAUSTED.
     pub shed: u64,
-    /// All other calls, by code.
+    /// Number of failed calls, by status code.
     pub failed: BTreeMap<i32, u64>,
-    /// Longest time in microseconds in which calls failed and none succeeded:
-    /// from the start of the first, or the success before its end, to the
-    /// next success or the last call.
+    /// The longest outage, in microseconds. An outage begins at the start of a failed call, or at
+    /// the last success before that call ended if that is later. It lasts until the next success or
+    /// the last call.
     pub longest_gap: u64,
-    /// Answered calls by latency.
+    /// Histogram of the latencies of successful calls.
     buckets: Vec<u64>,
     /// Start of the current outage, if a call has failed and none succeeded since.
     out_since: Option<u64>,
-    /// The end of the last call.
+    /// End time of the last call.
     last: u64,
-    /// The end of the last answered call.
+    /// End time of the last successful call.
     last_answer: u64,
 }
 
 impl Row {
-    /// All calls.
+    /// Returns the total number of calls.
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.answered + self.shed + self.failed.values().sum::<u64>()
     }
 
-    /// Answered calls among all that were not shed; 1 if there were none.
+    /// Returns the success rate of the calls that were not shed, or 1 if there were none.
     #[must_use]
     pub fn success(&self) -> f64 {
         match self.calls() - self.shed {
@@ -73,7 +72,8 @@ impl Row {
         }
     }
 
-    /// Microseconds within which this share of the answers came.
+    /// Returns the latency, in microseconds, within which this fraction of the successful calls
+    /// completed.
     #[must_use]
     pub fn latency(&self, share: f64) -> u64 {
         let wanted = (self.answered as f64 * share).ceil() as u64;
@@ -105,13 +105,13 @@ impl Row {
             Code::ResourceExhausted => self.shed += 1,
             code => {
                 *self.failed.entry(code as i32).or_default() += 1;
-                // Others may have been answered while this one hung.
+                // Other calls may have succeeded while this one was hanging.
                 self.out_since.get_or_insert(start.max(self.last_answer));
             }
         }
     }
 
-    /// The row with the current outage counted up to now.
+    /// Returns a copy in which an ongoing outage counts up to the last call.
     fn closed(&self) -> Row {
         let mut row = self.clone();
         if let Some(since) = row.out_since {
@@ -133,18 +133,18 @@ fn upper_bound(bucket: u64) -> u64 {
     base + (base * (bucket % STEPS + 1)).div_ceil(STEPS)
 }
 
-/// Meter of all calls, by RPC and node. Clones are handles of the same meter.
+/// Statistics of all calls, by RPC and node. Clones share the same data.
 ///
-/// A blocking mutex round one short synchronous section.
+/// The blocking mutex is held only for short synchronous sections.
 #[derive(Clone, Debug, Default)]
 pub struct Meter(Arc<Mutex<BTreeMap<(Rpc, u16), Row>>>);
 
-/// Counts of a meter at one moment.
+/// A snapshot of a meter.
 #[derive(Clone, Debug, Default)]
 pub struct Report(pub BTreeMap<(Rpc, u16), Row>);
 
 impl Meter {
-    /// Notes one call.
+    /// Records one call.
     pub fn add(&self, rpc: Rpc, node: u16, start: u64, end: u64, code: Code) {
         let mut rows = self.0.lock();
         for node in [node, ANY_NODE] {
@@ -152,7 +152,7 @@ impl Meter {
         }
     }
 
-    /// All counts so far.
+    /// Returns a snapshot of the statistics.
     #[must_use]
     pub fn report(&self) -> Report {
         let rows = self.0.lock();
@@ -161,13 +161,13 @@ impl Meter {
 }
 
 impl Report {
-    /// All calls of an RPC, over all nodes.
+    /// Returns the statistics of an RPC over all nodes.
     #[must_use]
     pub fn over_all(&self, rpc: Rpc) -> Option<&Row> {
         self.0.get(&(rpc, ANY_NODE))
     }
 
-    /// The rows that count all nodes together.
+    /// Returns only the rows that cover all nodes.
     #[must_use]
     pub fn summary(&self) -> Report {
         let rows = self.0.iter().filter(|((_, node), _)| *node == ANY_NODE);
@@ -226,7 +226,7 @@ mod tests {
         let meter = Meter::default();
         let call = |node, start, end, code| meter.add(Rpc::PushBlob, node, start, end, code);
         call(0, 0, 10, Code::Ok);
-        // Nothing was asked for a long time: no gap.
+        // A long time without calls is not a gap.
         call(0, 1_000, 1_010, Code::Ok);
         call(0, 2_000, 2_010, Code::Unavailable);
         call(1, 2_100, 2_110, Code::Ok);
@@ -236,10 +236,10 @@ mod tests {
         let gap = |node| meter.report().0[&(Rpc::PushBlob, node)].longest_gap;
         assert_eq!((gap(0), gap(1)), (1_010, 0));
         assert_eq!(gap(ANY_NODE), 510);
-        // Not over yet: it lasts to the last call.
+        // An ongoing gap lasts until the last call.
         call(1, 5_000, 9_000, Code::Unavailable);
         assert_eq!(gap(1), 4_000);
-        // One that hung while others were answered is no gap of them.
+        // A hanging call adds no gap for the time in which other calls succeeded.
         call(2, 5_000, 9_500, Code::Ok);
         call(1, 5_100, 9_700, Code::Unavailable);
         call(2, 9_600, 9_800, Code::Ok);

@@ -1,23 +1,21 @@
-//! Load generator: seeded workloads against the ports for clients, through all nodes at
-//! once.
+//! Load generator: seeded workloads that use the client ports of all nodes concurrently.
 //!
 //! ```text
-//!  Refs           refs that are pushed over and over             ──► oracle::{linear, available}
-//!  Blobs          uploads, duplicates, cuts, forgeries, reads    ──► oracle::blobs
+//!  Refs           refs that are pushed repeatedly                ──► oracle::{linear, available}
+//!  Blobs          valid, aborted and forged uploads, and reads   ──► oracle::blobs
 //!  Artifacts      pushes and pulls as BuildStream makes them     ──► oracle::{linear, available}
 //!  Presence       FindMissingBlobs with thousands of digests     ──► oracle::blobs
-//!  Results        results and values that are replaced          ──► oracle::linear
-//!  RetryingReads  reads of acknowledged blobs, with retries      ──► figures only
+//!  Results        results and values that are replaced           ──► oracle::linear
+//!  RetryingReads  reads of acknowledged blobs, with retries      ──► measurements only
 //! ```
 //!
-//! Each workload runs some clients until it is stopped. They keep their pace whatever
-//! happens, and try nothing twice, but for those of [`RetryingReads`]. They record every
-//! answer that an oracle may judge in the history, every acknowledged write in the ledger,
-//! and the time of every call in the meter. Wrong bytes, a forged digest that was taken, or
-//! a ref that is shown without its blobs need no history: each is a breach, an error of the
-//! finished load.
+//! Each workload runs several clients until it is stopped. The clients keep their rate during
+//! faults, and only those of [`RetryingReads`] retry. They record responses in the history for the
+//! oracles, acknowledged writes in the ledger, and the duration of calls in the meter. Some
+//! responses are wrong regardless of the history: corrupt bytes, an accepted forged digest, or a
+//! ref whose blobs are missing. These are called breaches, and make the finished load fail.
 //!
-//! The calls of clients follow from the seed; their outcome depends on timing.
+//! The seed determines the clients' calls. Their outcomes depend on timing.
 
 mod artifacts;
 mod blobs;
@@ -58,30 +56,31 @@ use crate::{
     harness::{runtime, wait::until},
 };
 
-/// Number of breaches that an error lists.
+/// Maximum number of breaches that an error lists.
 const LISTED: usize = 8;
 
 /// Configuration of a load.
 #[derive(Clone)]
 pub struct Options {
-    /// The nodes that clients ask. Shared with whoever changes it.
+    /// The nodes that clients send requests to. The list can change while the load runs.
     pub nodes: Nodes,
     pub seed: u64,
-    /// Clients that run at the same time.
+    /// Number of concurrent clients.
     pub clients: u32,
-    /// Rounds in a second, of all clients together, at most.
+    /// Maximum rounds per second, summed over all clients.
     pub per_second: f64,
     /// Timeout of a call. A ref call may wait some seconds for an election.
     pub call_limit: Duration,
     /// The clock of the run.
     pub clock: Clock,
     pub ledger: Ledger,
-    /// Counts the calls, by the same clock.
+    /// Records the calls, with timestamps from `clock`.
     pub meter: Meter,
 }
 
 impl Options {
-    /// Eight clients, 100 rounds a second, and a clock, a ledger and a meter of its own.
+    /// Returns options for eight clients and 100 rounds per second, with a new clock, ledger and
+    /// meter.
     #[must_use]
     pub fn new(nodes: Nodes, seed: u64) -> Options {
         Options {
@@ -97,23 +96,23 @@ impl Options {
     }
 }
 
-/// A kind of work: makes the clients of a load.
+/// A kind of load, which creates its clients.
 pub trait Workload: Send + 'static {
-    /// Name in errors and threads.
+    /// The name used in errors and for the thread.
     const NAME: &'static str;
     type Client: Client;
 
-    /// The client of this number.
+    /// Creates the client with the number `process`.
     fn client(&self, process: u32, context: Arc<LoadContext>) -> Self::Client;
 }
 
-/// One client.
+/// One client of a workload.
 pub trait Client: Send + 'static {
-    /// One step of the client, with as many calls as that takes.
+    /// Runs one step of the client, which may make several calls.
     fn round(&mut self) -> impl Future<Output = ()> + Send;
 }
 
-/// A running load, until it is finished or dropped.
+/// A load, which runs until it is finished or dropped.
 pub struct Load {
     name: &'static str,
     context: Arc<LoadContext>,
@@ -133,7 +132,7 @@ pub struct LoadResult {
 }
 
 impl Load {
-    /// Starts the clients, on a thread of their own.
+    /// Starts the clients on a new thread.
     pub fn start<W: Workload>(workload: W, options: Options) -> Result<Load> {
         let (stop, stopped) = watch::channel(false);
         let (clients, rate) = (options.clients.max(1), options.per_second.max(0.001));
@@ -160,8 +159,8 @@ impl Load {
         })
     }
 
-    /// Starts pushes of artifacts through these nodes, as fast as they are answered. No
-    /// artifact is pushed twice, so that none of unknown outcome is taken for another.
+    /// Starts pushing artifacts through these nodes as fast as they respond. No key is pushed
+    /// twice, so a push with an unknown outcome cannot be mistaken for another.
     pub fn push_each_once(urls: Vec<String>, seed: u64) -> Result<Load> {
         let once = Artifacts {
             keys: u32::MAX,
@@ -175,19 +174,19 @@ impl Load {
         Load::start(once, options)
     }
 
-    /// The shared state of its clients: history, ledger, meter.
+    /// Returns the clients' shared state, including the history, the ledger and the meter.
     #[must_use]
     pub fn context(&self) -> &LoadContext {
         &self.context
     }
 
-    /// Waits until the history has so many operations.
+    /// Waits until the history has at least this many operations.
     pub fn reach(&self, operations: usize, limit: Duration) -> Result<()> {
         let what = format!("{operations} operations of {}", self.name);
         self.wait(what, limit, || self.context.history.len() >= operations)
     }
 
-    /// Waits until so many pushes of refs were acknowledged.
+    /// Waits until at least this many ref pushes have been acknowledged.
     pub fn reach_pushes(&self, pushes: usize, limit: Duration) -> Result<()> {
         let what = format!("{pushes} acknowledged pushes");
         self.wait(what, limit, || self.context.ledger.refs() >= pushes)
@@ -202,10 +201,13 @@ impl Load {
         })
     }
 
-    /// Stops after the rounds that are under way.
+    /// Stops the clients after their current rounds, and returns the results.
     pub fn finish(mut self) -> Result<LoadResult> {
         self.stop.send_replace(true);
-        let thread = self.thread.take().context("it has finished already")?;
+        let thread = self
+            .thread
+            .take()
+            .context("the load has already finished")?;
         thread
             .join()
             .map_err(|_| anyhow!("{} panicked", self.name))?;
@@ -220,14 +222,14 @@ impl Load {
 }
 
 impl Drop for Load {
-    /// Ends the clients after their rounds; nobody waits for them.
+    /// Tells the clients to stop after their current rounds, without waiting for them.
     fn drop(&mut self) {
         self.stop.send_replace(true);
     }
 }
 
 impl LoadResult {
-    /// An error that lists the breaches, if there are any.
+    /// Fails with a list of the breaches, if there are any.
     pub fn insist(&self) -> Result<()> {
         if self.breaches.is_empty() {
             return Ok(());
@@ -239,13 +241,13 @@ impl LoadResult {
 
 async fn run(mut client: impl Client, period: Duration, mut stopped: watch::Receiver<bool>) {
     let mut pace = interval(period);
-    // A round that took long is not made up for: that would be a storm at the
-    // moment in which a cluster comes back.
+    // Clients do not catch up after a slow round, because that would cause a burst of requests just
+    // as the cluster recovers.
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             _ = pace.tick() => {}
-            // Only a load that is gone closes the channel.
+            // The value changes, or the channel closes, only when the load ends.
             _ = stopped.changed() => return,
         }
         if *stopped.borrow() {

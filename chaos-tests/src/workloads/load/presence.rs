@@ -1,6 +1,6 @@
-//! Workload of FindMissingBlobs: thousands of digests at once, of blobs that are there,
-//! of some that never were, and of those that other loads uploaded. Blobs that an
-//! answer calls present are read at once, through another node (promise P6).
+//! Workload of FindMissingBlobs requests with thousands of digests. They include stored blobs,
+//! blobs that were never uploaded, and blobs of other loads. Some blobs that are reported as
+//! present are read immediately through a random node (guarantee P6).
 
 use std::sync::{
     Arc,
@@ -19,13 +19,13 @@ use super::{
 };
 use crate::checkers::history::{ABSENT, Kind, Outcome};
 
-/// Blobs of one upload.
+/// Number of blobs in an upload.
 const BATCH: u32 = 16;
 
-/// Blobs of an answer that are read at once.
+/// Number of present blobs that are read after each response.
 const READ: usize = 4;
 
-/// Value of the blobs that are uploaded, and of those that never are.
+/// Content values of the blobs that are uploaded, and of the blobs that never are.
 const THERE: u64 = 1;
 const NEVER: u64 = 2;
 
@@ -34,9 +34,9 @@ const NEVER: u64 = 2;
 pub struct Presence {
     /// Number of digests in a request.
     pub digests: usize,
-    /// Ledger of other blobs that are asked for as well.
+    /// Ledger of another load, whose blobs are included in the requests.
     pub also: Option<Ledger>,
-    /// Blobs whose upload has begun.
+    /// Number of blobs whose upload has started.
     begun: Arc<AtomicU32>,
 }
 
@@ -116,7 +116,7 @@ impl PresenceClient {
 
     async fn ask(&mut self, node: &Connection) {
         let begun = self.workload.begun.load(Ordering::Relaxed) as usize;
-        // With its key, if it is one of this load's own.
+        // Only the blobs that this load uploads have a key.
         let mut asked: Vec<(Option<u32>, Digest)> = Vec::with_capacity(self.workload.digests);
         for _ in 0..self.workload.digests {
             let also = self.workload.also.as_ref().filter(|_| asked.len() % 4 == 3);
@@ -143,7 +143,8 @@ impl PresenceClient {
             let value = if is_missing(name) { ABSENT } else { THERE };
             if let Some(key) = key {
                 if value == THERE {
-                    // Promised as if it were acknowledged: nobody uploads it again.
+                    // Reporting a blob as present is as binding as acknowledging it, because the
+                    // client then skips the upload.
                     self.context.ledger.blob(end, node.number, *name);
                 }
                 let told = self.told(node, *key, Kind::Ask, Outcome::Ok, (start, value));
@@ -157,8 +158,8 @@ impl PresenceClient {
         }
     }
 
-    /// Reads a blob that was called present, through any node. That none of the nodes
-    /// can be asked is no answer.
+    /// Reads a blob that was reported as present, through a random node. Only a missing or corrupt
+    /// blob is a breach, and an unavailable node is not.
     async fn read(&mut self, name: Digest, asked: &Connection) {
         let Some(node) = self.context.any_node(&mut self.rng) else {
             return;
@@ -167,7 +168,7 @@ impl PresenceClient {
             && (refusal.is_absence() || verify::is_wrong_bytes(&refusal))
         {
             self.context.breach(format!(
-                "node {} called {name} present, node {} answers: {refusal}",
+                "node {} reported {name} as present, but node {} responds: {refusal}",
                 asked.number, node.number
             ));
         }

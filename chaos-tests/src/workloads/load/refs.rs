@@ -1,5 +1,4 @@
-//! Workload of refs: keys that are pushed over and over, each under several URIs, and
-//! fetched by any of them.
+//! Workload that repeatedly pushes refs, each under several URIs, and fetches them by any URI.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -19,11 +18,10 @@ use crate::{
     workloads::requests,
 };
 
-/// Frequency of extra checks: of so many hits one has its blob read, although it is
-/// known already.
+/// One hit in this many reads its blob even though the blob's value is already known.
 const VERIFIED_EVERY: usize = 8;
 
-/// Largest blob of a ref.
+/// Maximum size of a ref's blob, excluding the header.
 const BLOB_BYTES: usize = 2_000;
 
 /// Workload of refs.
@@ -31,9 +29,9 @@ const BLOB_BYTES: usize = 2_000;
 pub struct Refs {
     /// Number of refs that are pushed and fetched.
     pub keys: u32,
-    /// Share of fetches.
+    /// Fraction of the rounds that are fetches.
     pub fetches: f64,
-    /// Values by blob, for all that this load pushed.
+    /// The value of each blob that this load has uploaded.
     known: Arc<Mutex<HashMap<Digest, u64>>>,
 }
 
@@ -47,7 +45,7 @@ impl Refs {
         }
     }
 
-    /// The URIs of a ref, two or three.
+    /// Returns the two or three URIs of a ref.
     #[must_use]
     pub fn uris(seed: u64, key: u32) -> Vec<String> {
         (0..2 + key % 2)
@@ -137,7 +135,7 @@ impl RefsClient {
                 },
             ),
             Err(refusal) if refusal.is_absence() => self.context.breach(format!(
-                "node {} says that a blob is absent that it acknowledged: {refusal}",
+                "node {} reports a blob as absent that it had acknowledged: {refusal}",
                 node.number
             )),
             Err(_) => {}
@@ -146,7 +144,8 @@ impl RefsClient {
 
     async fn fetch(&mut self, node: &Connection, key: u32) {
         let uris = Refs::uris(self.context.seed, key);
-        // Mostly one, as a pull does; or all, as before a push.
+        // Most fetches request one URI, as a pull does. The others request all, as BuildStream does
+        // before a push.
         let first = self.rng.random_range(0..=uris.len());
         let asked = match uris.get(first) {
             Some(uri) => vec![uri.clone()],
@@ -167,7 +166,7 @@ impl RefsClient {
                 let end = self.context.clock.now();
                 let Some(index) = uris.iter().position(|known| *known == uri) else {
                     self.context
-                        .breach(format!("{uri} was found, which was not asked for"));
+                        .breach(format!("{uri} was returned but not requested"));
                     return;
                 };
                 if let Some(value) = self.value_of(node, key, name).await {
@@ -187,7 +186,7 @@ impl RefsClient {
         }
     }
 
-    /// The write that a fetch found; `None` if that cannot be told now.
+    /// Returns the value of the write that a fetch found, or `None` if it cannot be determined now.
     async fn value_of(&mut self, node: &Connection, key: u32, name: Digest) -> Option<u64> {
         let known = self.workload.known.lock().get(&name).copied();
         if known.is_some() && self.rng.random_range(0..VERIFIED_EVERY) > 0 {
@@ -207,8 +206,9 @@ impl RefsClient {
                 Some(content.value)
             }
             other => {
-                self.context
-                    .breach(format!("key {key} names the blob {name}: {other:?}"));
+                self.context.breach(format!(
+                    "key {key} points to the wrong blob {name}: {other:?}"
+                ));
                 None
             }
         }

@@ -1,13 +1,12 @@
-//! Refusals, and the meaning of gRPC status codes (promise P12): OK happened,
-//! UNAVAILABLE and DEADLINE_EXCEEDED may have happened, every other code did not.
+//! Failed calls, and what their gRPC status codes mean (guarantee P12). After OK, the call took
+//! effect. After UNAVAILABLE or DEADLINE_EXCEEDED, it may have. After any other code, it did not.
 //!
-//! A code that was made on this side of the connection is no answer: whatever
-//! it says, the call may have happened. So do UNKNOWN and INTERNAL count,
-//! which the client library makes up for streams that break, and CANCELLED,
-//! which it makes up for its own deadline.
+//! A status that the client library generated is not a response, so the call may have taken effect
+//! whatever the code is. The same applies to UNKNOWN and INTERNAL, which the library generates for
+//! broken streams, and to CANCELLED, which it generates for its own deadline.
 //!
-//! A NOT_FOUND that its node marks as unconfirmed is no proof of absence. It counts as
-//! UNAVAILABLE here, and [`Refusal::is_unconfirmed_miss`] tells the two apart.
+//! A NOT_FOUND that the node marks as unconfirmed does not prove absence. It is treated as
+//! UNAVAILABLE, and [`Refusal::is_unconfirmed_miss`] distinguishes the two.
 
 use std::{error::Error, fmt, iter};
 
@@ -15,16 +14,16 @@ use tonic::{Code, Status};
 
 use crate::checkers::history::Outcome;
 
-/// Metadata of a NOT_FOUND for which the node had no quorum, or could not read the closure.
+/// Metadata key of a NOT_FOUND for which the node had no quorum, or could not read the closure.
 const UNCONFIRMED_KEY: &str = "weir-unconfirmed";
 
-/// Start of the message of such a refusal.
+/// Prefix of the error message for an unconfirmed miss.
 const UNCONFIRMED_MISS: &str = "unconfirmed miss";
 
-/// A call that was not answered with OK.
+/// The error of a call that did not return OK.
 #[derive(Clone, Debug)]
 pub struct Refusal {
-    /// Failed or unknown.
+    /// Either `Failed` or `Unknown`.
     pub outcome: Outcome,
     pub code: Code,
     pub message: String,
@@ -33,28 +32,27 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// `true` if the node answered NOT_FOUND, and nothing else.
+    /// Returns `true` if the node responded with a confirmed NOT_FOUND.
     #[must_use]
     pub fn is_absence(&self) -> bool {
         self.code == Code::NotFound
     }
 
-    /// `true` if the node answered NOT_FOUND, and said that it could not confirm that.
+    /// Returns `true` if the node responded with NOT_FOUND, but marked it as unconfirmed.
     #[must_use]
     pub fn is_unconfirmed_miss(&self) -> bool {
         self.code == Code::Unavailable && self.message.starts_with(UNCONFIRMED_MISS)
     }
 
-    /// The refusal of one blob of a batch.
+    /// Returns the error for one blob of a batch.
     #[must_use]
     pub fn of_blob(code: i32, message: &str) -> Refusal {
         Refusal::from(&Status::new(Code::from_i32(code), message))
     }
 }
 
-/// `true` if a node sent this status, and not the client library of this side. A
-/// connection that breaks is told by the client library, with what broke it as the
-/// source.
+/// Returns `true` if the status came from a node and not from the client library. The library
+/// reports a broken connection with the underlying error as the status's source.
 #[must_use]
 pub fn is_told(status: &Status) -> bool {
     status.source().is_none()

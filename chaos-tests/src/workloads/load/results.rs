@@ -1,8 +1,8 @@
-//! Workload of the action cache and the key-value cache: results and values that are replaced over
-//! and over, and asked for.
+//! Workload for the action cache and the key-value cache, which repeatedly replaces and looks up
+//! results and values.
 //!
-//! Nothing but the order of the answers matters, so a result has its value inside and names no
-//! blob.
+//! Only the order of the responses is checked, so a result contains its value inline and refers to
+//! no blob.
 
 use std::sync::Arc;
 
@@ -77,7 +77,7 @@ impl Client for ResultsClient {
         if self.rng.random_range(0..100) < LOOKUPS {
             match self.look_up(&node, key).await {
                 Some(value) => told.value = value,
-                // A cache may miss whenever it is in doubt.
+                // A cache may miss whenever it is uncertain, so a miss proves nothing.
                 None => told.outcome = Outcome::Failed,
             }
         } else {
@@ -95,7 +95,7 @@ impl ResultsClient {
         Digest::of(format!("action {key} of {:x}", self.context.seed).as_bytes())
     }
 
-    /// The key of the key-value cache; none if it is that of an action.
+    /// Returns the key in the key-value cache, or `None` if `key` stands for an action.
     fn value_key(&self, key: u32) -> Option<String> {
         let is_value = key >= self.workload.actions;
         is_value.then(|| format!("{:x}/{key}", self.context.seed))
@@ -108,7 +108,7 @@ impl ResultsClient {
         };
         let value = stored.get(..8).and_then(|it| it.try_into().ok());
         if value.is_none() {
-            let text = format!("the answer for key {key} is not what was stored");
+            let text = format!("the response for key {key} is not what was stored");
             self.context.breach(text);
         }
         value.map(u64::from_be_bytes)

@@ -1,9 +1,9 @@
-//! Workload of reads with retries: acknowledged blobs, one after the other. It measures
-//! the time that a fault costs those who only read.
+//! Workload that reads acknowledged blobs one at a time, with retries. It measures how long a fault
+//! delays clients that only read.
 //!
-//! A read that fails is tried again at once through another node, and from then on
-//! after a moment, until it is answered or given up. The history has the duration of
-//! each; its value is the number of calls. Absent blobs are for other loads to judge.
+//! A failed read is retried through another node, immediately the first time and after a pause from
+//! then on, until it succeeds or times out. The history records each read's duration, with the
+//! number of calls as its value. Missing blobs are ignored, because other workloads check for them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,13 +17,14 @@ use super::{
 };
 use crate::checkers::history::{Kind, Outcome};
 
-/// Pause between the calls of a read, after the second.
+/// Pause before each retry except the first.
 const REST: Duration = Duration::from_millis(20);
 
-/// Limit of a read, in microseconds, so that a run ends.
+/// Timeout of a read with all its retries, in microseconds. It ensures that a run ends.
 const PATIENCE: u64 = 60_000_000;
 
-/// Blobs that are looked at until one is small enough for a short call.
+/// Maximum number of random blobs to try when looking for one that is small enough for a short
+/// call.
 const LOOKS: usize = 8;
 
 /// Workload of reads with retries.

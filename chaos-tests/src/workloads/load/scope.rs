@@ -1,5 +1,5 @@
-//! Confinement of clients on a cluster that has real users: their credentials, their instance, and
-//! how much they may store.
+//! Confines clients on a cluster that has real users, by setting their credentials, their instance,
+//! and how much they may store.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -27,11 +27,11 @@ pub struct Scope(Option<Arc<Confined>>);
 #[derive(Clone)]
 pub struct Terms {
     pub instance: String,
-    /// One for each URL that clients use; a dialer displays as its URL.
+    /// One dialer for each URL that clients use. A dialer's `Display` output is its URL.
     pub dialers: Vec<Arc<Dialer>>,
     /// Limit of the total size of distinct blobs.
     pub limit_bytes: u64,
-    /// Unix second at which pushed refs expire.
+    /// Expiry of pushed refs, in Unix seconds.
     pub expire_at: i64,
 }
 
@@ -61,27 +61,27 @@ impl Scope {
         self.0.as_ref().map_or("", |it| &it.terms.instance)
     }
 
-    /// Total size of the blobs that were sent.
+    /// Returns the total size of the distinct blobs that were sent.
     #[must_use]
     pub fn written_bytes(&self) -> u64 {
         self.0.as_ref().map_or(0, |it| it.written.lock().bytes)
     }
 
-    /// URIs of the refs that were sent.
+    /// Returns the URIs of the refs that were sent.
     #[must_use]
     pub fn pushed_uris(&self) -> BTreeSet<String> {
         let uris = self.0.as_ref().map(|it| it.written.lock().uris.clone());
         uris.unwrap_or_default()
     }
 
-    /// `true` once an upload was rejected because of the limit.
+    /// Returns `true` once an upload has been rejected because of the size limit.
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
         let confined = self.0.as_ref();
         confined.is_some_and(|it| it.written.lock().is_exhausted)
     }
 
-    /// A connection that is opened on first use, with the credentials for its requests.
+    /// Returns a channel that connects on first use, and the credentials for its requests.
     pub(super) fn dial(
         &self,
         url: &str,
@@ -97,7 +97,7 @@ impl Scope {
         })
     }
 
-    /// A ByteStream resource name within the instance.
+    /// Prefixes a ByteStream resource name with the instance.
     pub(super) fn resource(&self, name: &str) -> String {
         match self.instance() {
             "" => name.to_owned(),
@@ -105,7 +105,8 @@ impl Scope {
         }
     }
 
-    /// Counts a blob before it is sent, or rejects it. Sending it again is free.
+    /// Counts a blob against the limit before it is sent, or rejects it. Each blob counts only
+    /// once.
     pub fn admit_blob(&self, blob: Digest) -> Answer<()> {
         let Some(confined) = &self.0 else {
             return Ok(());
@@ -124,7 +125,7 @@ impl Scope {
         Ok(())
     }
 
-    /// As [`admit_blob`](Self::admit_blob). Only a confined scope spends time on the hash.
+    /// Like [`admit_blob`](Self::admit_blob). The data is hashed only in a confined scope.
     pub(super) fn admit_data(&self, data: &[u8]) -> Answer<()> {
         match self.0 {
             Some(_) => self.admit_blob(Digest::of(data)),

@@ -11,16 +11,16 @@ use super::{
     refusal::Refusal,
 };
 
-/// Blobs up to this size are read by BatchReadBlobs, others by a stream.
+/// Blobs up to this size are read with BatchReadBlobs, and larger ones with ByteStream.
 pub const SMALL_BYTES: u64 = 64 << 10;
 
-/// `true` if a refusal was made here, because the bytes are wrong.
+/// Returns `true` if the error reports wrong bytes, as the checks in this module do.
 #[must_use]
 pub fn is_wrong_bytes(refusal: &Refusal) -> bool {
     refusal.code == Code::DataLoss
 }
 
-/// Reads a whole blob. Wrong bytes are a refusal, see [`is_wrong_bytes`].
+/// Reads and verifies a whole blob. [`is_wrong_bytes`] recognizes a failed verification.
 pub async fn whole(node: &Connection, name: Digest) -> Answer<Bytes> {
     let bytes = if name.size <= SMALL_BYTES {
         let mut answers = node.batch_read(&[name]).await?;
@@ -46,11 +46,11 @@ pub async fn ref_target(node: &Connection, uri: &str, expected: Digest) -> Answe
         return Ok(());
     }
     Err(wrong(format!(
-        "the ref names {found} instead of {expected}"
+        "the ref points to {found} instead of {expected}"
     )))
 }
 
-/// Insists that bytes are those of a digest.
+/// Fails unless the bytes match the digest.
 pub fn check(node: &Connection, name: Digest, bytes: &[u8]) -> Answer<()> {
     if Digest::of(bytes) == name {
         return Ok(());
@@ -58,11 +58,11 @@ pub fn check(node: &Connection, name: Digest, bytes: &[u8]) -> Answer<()> {
     let count = bytes.len();
     let number = node.number;
     Err(wrong(format!(
-        "node {number} sent {count} other bytes than those of {name}"
+        "node {number} sent {count} bytes that do not match {name}"
     )))
 }
 
-/// Reads a part of a blob, which has to be the same as that part of `expected`.
+/// Reads a range of a blob, and fails unless its bytes equal `expected`.
 pub async fn part(
     node: &Connection,
     name: Digest,
@@ -70,7 +70,7 @@ pub async fn part(
     expected: &[u8],
 ) -> Answer<()> {
     let limit = range.end - range.start;
-    // A limit of 0 would mean all.
+    // A limit of 0 would read to the end of the blob.
     if limit == 0 {
         return Ok(());
     }
@@ -79,7 +79,7 @@ pub async fn part(
         let number = node.number;
         let count = bytes.len();
         return Err(wrong(format!(
-            "node {number} sent {count} other bytes than {range:?} of {name}"
+            "node {number} sent {count} bytes that do not match the range {range:?} of {name}"
         )));
     }
     Ok(())

@@ -51,7 +51,7 @@ pub(super) fn check_row<'a>(team: &mut Team<'a>, name: &str, tool: &'a Tool) -> 
     let twice = pull(&developer, tool, FIRST, &first)?;
     developer
         .run(tool.check_own_settings)
-        .context("a setting of the user is lost")?;
+        .context("one of the user's own settings was lost")?;
 
     developer.use_token(&team.replace_token(Role::Developer)?)?;
     developer.set_up_again()?;
@@ -59,7 +59,7 @@ pub(super) fn check_row<'a>(team: &mut Team<'a>, name: &str, tool: &'a Tool) -> 
 
     ensure!(
         pull(&developer, tool, "late", &first)? == BUILDS,
-        "a miss is not built"
+        "a cache miss did not cause a build"
     );
     let filled = pull(&developer, tool, "late", &[runner.try_build("late")?])?;
 
@@ -165,7 +165,8 @@ fn build_at_once(runners: [Machine<'_>; 2], tool: &Tool, input: &str) -> Result<
     })
 }
 
-/// Gives all later machines a new signing key, with which CI builds a cached input again.
+/// Gives all later machines a new signing key, and makes CI rebuild a cached input with it. Returns
+/// the outcome for a developer.
 fn with_new_signing_key(team: &mut Team<'_>, tool: &Tool) -> Result<&'static str> {
     let key = team.cluster.fleet.trial().dir().join(SIGNING_KEY);
     if !key.exists() {

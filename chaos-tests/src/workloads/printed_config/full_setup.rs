@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// Checks that builds survive the loss of their node and the limit of retention, that recc gets
+/// Checks that builds survive losing their node and exceeding the retention limit, that recc gets
 /// hits only from the same compiler, and that a developer who may only pull can build the same
 /// project.
 pub fn check_full_setup(trial: &Trial) -> Result<()> {
@@ -30,7 +30,7 @@ pub fn check_full_setup(trial: &Trial) -> Result<()> {
         "[[rule]]\nname = 'all'\nkeep = 'forever'\n",
     )?;
     weir(&team, &["retention", "set", &rules])?;
-    // The compiler takes more than this leaves.
+    // This leaves less space for retained refs than the compiler needs.
     weir(&team, &["settings", "set", "build_reserve=90%"])?;
 
     team.prefer(0)?;

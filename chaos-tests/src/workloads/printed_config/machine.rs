@@ -20,7 +20,7 @@ use crate::{
     harness::{fleet::Fleet, process::run, program},
 };
 
-/// A bound for a hang. Gradle compiles its scripts for about a minute.
+/// Timeout that only catches hangs. Gradle takes about a minute to compile its scripts.
 const BUILD_LIMIT: Duration = Duration::from_secs(400);
 
 /// Runs a script in the workspace of the directory `$1`, after mounting that directory on `$2`.
@@ -49,12 +49,13 @@ pub(super) struct Access<'a> {
     pub(super) token: &'a str,
     /// The machine's network, if it is not that of the calling thread.
     pub(super) network: Option<Arc<Namespace>>,
-    /// `true` for a machine that exists beside another one. It needs a network of its own.
+    /// `true` for a machine that exists at the same time as another. It needs its own network.
     pub(super) is_second: bool,
 }
 
-/// A home directory with a workspace. All machines have the same path, because some tools hash
-/// it. Only one can exist at a time, apart from a second one whose scripts get that path by a mount.
+/// A home directory with a workspace. All machines use the same path, because some tools hash it.
+/// Only one machine can exist at a time, plus a second one whose scripts see that path through a
+/// bind mount.
 pub(super) struct Machine<'a> {
     trial: Trial,
     tool: &'a Tool,
@@ -65,7 +66,7 @@ pub(super) struct Machine<'a> {
     variables: Vec<(String, String)>,
     /// Shell commands that change the environment of all later scripts.
     pub(super) environment: &'static str,
-    /// The configuration, if it is for a shell.
+    /// The printed configuration, if it belongs in a shell profile.
     profile: String,
     runs: Cell<u32>,
 }
@@ -132,7 +133,8 @@ impl<'a> Machine<'a> {
         self.variables.push((name.to_owned(), value.to_owned()));
     }
 
-    /// Gives later scripts this token. It is only in a file if the configuration allows that.
+    /// Gives later scripts this token: in a file if the configuration supports that, and otherwise
+    /// in `WEIR_TOKEN`.
     pub(super) fn use_token(&mut self, token: &str) -> Result<()> {
         self.variables.retain(|(name, _)| name != "WEIR_TOKEN");
         if self.printed.config.contains("WEIR_TOKEN_FILE") {
@@ -193,7 +195,7 @@ impl<'a> Machine<'a> {
         Ok((output, log))
     }
 
-    /// The file that stands for the compiler in the projects that have none.
+    /// Returns the file that represents the compiler in projects without a real one.
     pub(super) fn toolchain(&self) -> PathBuf {
         self.path(self.tool.input).with_file_name("toolchain")
     }
@@ -237,12 +239,12 @@ impl<'a> Machine<'a> {
         run(&self.trial, self.tool.name, shell, &log, BUILD_LIMIT)
     }
 
-    /// The home directory as the scripts of every machine see it.
+    /// Returns the home directory as the scripts of every machine see it.
     fn shared_home(&self) -> PathBuf {
         self.trial.dir().join("machines/home")
     }
 
-    /// The file that gets the output of the next script.
+    /// Returns the log file of the next script.
     pub(super) fn next_log(&self) -> PathBuf {
         self.trial
             .dir()
@@ -263,19 +265,19 @@ impl<'a> Machine<'a> {
             ("file", "ca.pem") => append(&path, &fs::read(&access.ca)?)?,
             ("file", "client.crt") => append(&path, &issued("ci.crt")?)?,
             ("file", "client.key") => append(&path, &issued("ci.key")?)?,
-            // The tool's setup fills them.
+            // The tool's setup commands write the contents.
             ("file", "nix.key" | "nix.pub") => append(&path, b"")?,
-            // A printed command makes it from these two.
+            // A printed command creates this file from the certificate and the key.
             ("file", "client.p12") => {
                 append(&self.path("client.crt"), &issued("ci.crt")?)?;
                 append(&self.path("client.key"), &issued("ci.key")?)?;
             }
-            (kind, _) => bail!("no {kind} {} can be provided", need.name),
+            (kind, _) => bail!("cannot provide the {kind} {}", need.name),
         }
         Ok(())
     }
 
-    /// A path that is relative to the workspace, or starts with `~/`.
+    /// Resolves a path that is relative to the workspace or starts with `~/`.
     pub(super) fn path(&self, path: &str) -> PathBuf {
         match path.strip_prefix("~/") {
             Some(below) => self.home.join(below),
@@ -285,8 +287,8 @@ impl<'a> Machine<'a> {
 }
 
 impl Drop for Machine<'_> {
-    /// Stops the tool's server, and moves the home directory out of the way. If either fails, the
-    /// next machine does.
+    /// Stops the tool's server, and moves the home directory out of the way. Errors are ignored
+    /// here, because they make the next machine fail.
     fn drop(&mut self) {
         if !self.tool.stop.is_empty() {
             let _ = self.prepare(self.tool.stop);
@@ -303,7 +305,7 @@ pub(super) fn write_token(file: &Path, token: &str) -> Result<()> {
 }
 
 fn append(file: &Path, bytes: &[u8]) -> Result<()> {
-    fs::create_dir_all(file.parent().context("a file is in a directory")?)?;
+    fs::create_dir_all(file.parent().context("the file has no parent directory")?)?;
     let before = fs::read(file).unwrap_or_default();
     Ok(fs::write(file, [&before, bytes].concat())?)
 }

@@ -1,8 +1,8 @@
 //! Real build tools with the unchanged output of `weir client-config`.
 //!
-//! Each [`Tool`] has a project whose output differs every time it is really built, so two
-//! machines have the same output only after a cache hit. Everything runs with telemetry off, in a
-//! network that leads nowhere but to the cache.
+//! Each [`Tool`] has a project whose output differs every time it is really built, so two machines
+//! have the same output only after a cache hit. Everything runs with telemetry off, in a network
+//! from which only the cache is reachable.
 
 mod daily_use;
 mod full_setup;
@@ -38,7 +38,7 @@ use crate::{
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Anyone pulls, and CI pushes.
+/// Access rules with which anyone may pull and only CI may push.
 const RULES: &str = "[[rule]]\nwho = ['token:ci', 'certificate:ci']\nmay = 'push'\n\
                      [[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
 
@@ -130,7 +130,7 @@ pub fn check_killed_node(trial: &Trial, bazel: &Tool) -> Result<()> {
     developer.run(&script).map(drop)
 }
 
-/// A node, and the token of CI once there is one.
+/// A single node, and CI's token once it has been created.
 struct Cache {
     fleet: Fleet,
     token: String,
@@ -149,12 +149,12 @@ impl Cache {
         self.token = self.weir(&["access", "token", "ci"])?.trim().to_owned();
         let file = self.fleet.trial().dir().join("access.toml");
         fs::write(&file, self.weir(&["access"])? + RULES)?;
-        let file = file.to_str().context("a path is text")?;
+        let file = file.to_str().context("the path is not UTF-8")?;
         let words = ["access", "set", file, "--node", &self.fleet.node(0).admin];
         self.fleet.weir(0, &words, COMMAND_LIMIT).map(drop)
     }
 
-    /// A machine that has never built, with what `weir client-config TOOL OPTIONS` prints.
+    /// Returns a new machine, configured with the output of `weir client-config TOOL OPTIONS`.
     fn machine<'a>(&self, tool: &'a Tool, name: &str, options: &[&str]) -> Result<Machine<'a>> {
         let mut args = [&["client-config", tool.name, "--private-ca"], options].concat();
         let url = self.fleet.node(0).client.replace("127.0.0.1", "localhost");
@@ -164,7 +164,10 @@ impl Cache {
         let text = self.weir(&args)?;
         args.push("--json");
         let printed: Printed = serde_json::from_str(&self.weir(&args)?)?;
-        ensure!(printed.config == text, "--json has another configuration");
+        ensure!(
+            printed.config == text,
+            "--json prints a different configuration"
+        );
         let access = Access {
             fleet: &self.fleet,
             ca: self.fleet.certificate("ca.pem"),
@@ -175,7 +178,8 @@ impl Cache {
         Machine::new(&access, tool, name, &printed)
     }
 
-    /// The standard output of a command, run by a user whose home no client machine has.
+    /// Runs `weir` with a home directory that no client machine uses, and returns its standard
+    /// output.
     fn weir(&self, args: &[&str]) -> Result<String> {
         let node = self.fleet.node(0);
         let mut command = Command::new(program::weir(self.fleet.trial())?);

@@ -35,7 +35,7 @@ pub struct Transfers<'a> {
     machine: Machine<'a>,
     is_bazel: bool,
     bytes: usize,
-    /// Number of files so far, and the seed of the latest.
+    /// Number of files built so far, which is also the seed of the latest file.
     files: u64,
     is_pushed: bool,
     /// Flags that override the printed configuration in Bazel's pushes.
@@ -60,7 +60,7 @@ impl<'a> Transfers<'a> {
         })
     }
 
-    /// `true` if there is a file to [pull](Self::pull).
+    /// Returns `true` if there is a file to [pull](Self::pull).
     #[must_use]
     pub fn is_pushed(&self) -> bool {
         self.is_pushed
@@ -70,7 +70,8 @@ impl<'a> Transfers<'a> {
     pub fn build(&mut self) -> Result<String> {
         self.files += 1;
         self.is_pushed = false;
-        // Not a source of the project: the tools would have those without a download.
+        // The file is outside the project, because the tools would not need to download a local
+        // source.
         let file = self.machine.path("~/large");
         let data = random::bytes(self.files, self.bytes);
         fs::write(&file, &data)?;
@@ -122,7 +123,7 @@ impl<'a> Transfers<'a> {
     }
 }
 
-/// A machine that has never built, with what `weir client-config TOOL ROLE --url URL` prints.
+/// Returns a new machine, configured with the output of `weir client-config TOOL ROLE --url URL`.
 fn machine<'a>(
     cluster: &RoutedCluster,
     host: Option<&Host>,

@@ -17,10 +17,10 @@ use crate::{
     harness::wait::eventually,
 };
 
-/// A bound for a hang, including the installation.
+/// Timeout that only catches hangs. It includes the installation.
 const LIMIT: Duration = Duration::from_secs(2_400);
 
-/// The capacity of each node, which is small so that it is soon full.
+/// The capacity of each node, which is small so that the node fills quickly.
 const CAPACITY_MIB: u64 = 24;
 
 /// The input that CI builds first.
@@ -149,8 +149,8 @@ impl Run<'_> {
         .map(drop)
     }
 
-    /// Returns the outcome for a developer who builds the cached input, unless CI fails on a new
-    /// one.
+    /// Returns the outcome for a developer who builds the cached input, or `FAILS` if CI fails to
+    /// build a new input.
     fn in_both_roles(&mut self, new_input: &str) -> Result<&'static str> {
         let developer = self.team.machine(Role::Developer)?;
         let pulled = self.build(&developer, CACHED)?;

@@ -17,7 +17,8 @@ use crate::{
 /// Credentials that the user has for another server.
 const OWN_NETRC: &str = "machine other.example login me password mine\n";
 
-/// Runs the printed command of the executor, if there is one, for the time of a build.
+/// Builds the project. If the configuration has a command for an executor, runs it during the
+/// build.
 const BUILD_ON_EXECUTOR: &str = r#"command=$(sed -n 's/^# \$ //p' ~/.config/buildstream.conf)
     if [ -n "$command" ]; then
         sh -c "exec $command" >> ~/executor.log 2>&1 &
@@ -52,7 +53,7 @@ impl Tool {
         })
     }
 
-    /// Returns Nix with a store of its own, and a project whose path refers to another.
+    /// Returns Nix with its own store, and a project whose output refers to another store path.
     pub fn nix(trial: &Trial) -> Result<Tool> {
         let programs = installed::from_debian_sid(trial, "nix-bin", "nix")?;
         let busybox = require("busybox", "busybox-static")?;
@@ -93,8 +94,8 @@ impl Tool {
         })
     }
 
-    /// No registry has OpenEmbedded-Core, so `WEIR_TEST_PEERS` names a directory with it and
-    /// BitBake.
+    /// Returns Yocto. No registry has OpenEmbedded-Core, so `WEIR_TEST_PEERS` must name a directory
+    /// that contains it and BitBake.
     pub fn yocto(trial: &Trial) -> Result<Tool> {
         let advice = "Yocto is missing: put bitbake and openembedded-core into WEIR_TEST_PEERS";
         let dir = env::var_os("WEIR_TEST_PEERS").map(PathBuf::from);
@@ -135,7 +136,7 @@ impl Tool {
         })
     }
 
-    /// BuildStream, with the full set-up on the machines that push.
+    /// Returns BuildStream, with the full set-up on the machines that push.
     pub fn buildstream_with_executor(trial: &Trial) -> Result<Tool> {
         let mut tool = Tool::buildstream(trial)?;
         tool.path.push(directory_of(

@@ -19,8 +19,8 @@ pub(super) const NOT_APPLICABLE: &str = "n/a";
 pub(super) struct Table<const COLUMNS: usize> {
     /// The heading above the table.
     pub(super) heading: &'static str,
-    /// For each column, the best outcome, and what the printed configuration has to say about any
-    /// other.
+    /// For each column, the best outcome, and the caveat that the printed configuration must
+    /// contain if the outcome is worse.
     pub(super) columns: [(&'static str, &'static str); COLUMNS],
 }
 

@@ -60,7 +60,7 @@ impl<'a> Team<'a> {
         let weir = |words: &[&str]| cluster.fleet.weir(0, words, COMMAND_LIMIT);
         let pull_token = create_token(&cluster, "developer", "--may=pull")?;
         let push_token = create_token(&cluster, "runner", "--may=push")?;
-        // Only an instance without public pulls gets sources.
+        // The printed configuration caches sources only if anonymous clients cannot pull.
         let rules = weir(&["access"])?.replace("\"anyone\"", "\"token:developer\"");
         weir(&["access", "set", &write_file(trial, "access.toml", &rules)?])?;
         let print = |role, options: &[&str]| {
@@ -144,8 +144,8 @@ impl<'a> Team<'a> {
         )
     }
 
-    /// Makes the name lead to this node first, and checks that the machines' resolver keeps that
-    /// order.
+    /// Makes the DNS name resolve to this node first, and checks that the machines' resolver keeps
+    /// that order.
     pub(super) fn prefer(&self, node: usize) -> Result<()> {
         self.cluster.prefer(node)?;
         let fleet = &self.cluster.fleet;

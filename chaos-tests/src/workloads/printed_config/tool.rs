@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// A command that prints something else each time.
+/// A command whose output differs on every run.
 pub(super) const RANDOM: &str = "cat /proc/sys/kernel/random/uuid";
 
 const GIT_COMMIT: &str = "git init -q -b main && git add . && \
@@ -33,17 +33,17 @@ pub(super) const SLOW_INPUT: &str = "renewed";
 /// The point of a build at which a test renews its token.
 #[derive(Clone, Copy)]
 pub(super) enum Renewal {
-    /// Between two calls of the tool in one script. The second waits for as many seconds as the
-    /// tool's server reuses a token.
+    /// Between two calls of the tool in one script. The script waits `reuse_seconds` before the
+    /// second call, which is how long the tool's server caches a token.
     BetweenCalls { reuse_seconds: u32 },
-    /// When the tool's only call has printed this text. The task for [`SLOW_INPUT`] then takes
-    /// longer than the tool reuses a token.
+    /// During the tool's only call, once it has printed this text. The task for [`SLOW_INPUT`] runs
+    /// longer than the tool caches a token.
     DuringTask(&'static str),
 }
 
 /// An installed build tool with a project of one task. Paths are relative to the workspace.
 pub struct Tool {
-    /// Its name for `weir client-config`.
+    /// The tool's name for `weir client-config`.
     pub(super) name: &'static str,
     /// Directories for the `PATH`.
     pub(super) path: Vec<PathBuf>,
@@ -53,32 +53,31 @@ pub struct Tool {
     pub(super) output: &'static str,
     /// Shell commands that prepare a new machine.
     pub(super) setup: String,
-    /// Shell commands that run those in the comments of the configuration.
+    /// Shell commands that run the commands given in the configuration's comments.
     pub(super) printed_commands: &'static str,
     pub(super) build: &'static str,
-    /// Shell commands that follow a build, if its results are not in the cache before.
+    /// Shell commands that upload the results, for tools whose build does not complete the upload.
     pub(super) upload: &'static str,
     /// Shell commands that remove the local results, but not what the tool remembers of the cache.
     pub(super) clean: &'static str,
     /// Shell commands that follow a machine's last build.
     pub(super) stop: &'static str,
-    /// Shell commands that fail if a setting of the user in `files` no longer applies.
+    /// Shell commands that fail if one of the user's own settings in `files` no longer applies.
     pub(super) check_own_settings: &'static str,
     pub(super) renewal: Renewal,
-    /// Options of `weir client-config` for a developer; none if the default will do.
+    /// Options of `weir client-config` for a developer, if the defaults are not suitable.
     pub(super) developer_options: &'static [&'static str],
     /// Further options of `weir client-config` for CI.
     pub(super) ci_options: &'static [&'static str],
-    /// Shell commands, each of which changes a part of the compiler. If there is none, the tool
-    /// knows nothing of compilers, and the project declares the file `toolchain` beside its
-    /// input.
+    /// Shell commands, each of which changes a part of the compiler. The list is empty for tools
+    /// that do not track compilers. Their projects declare the file `toolchain` as an input.
     pub(super) compiler_changes: &'static [&'static str],
-    /// `true` if its file cannot contain the configuration twice.
+    /// `true` if the configuration cannot appear twice in the tool's file.
     pub(super) has_unique_sections: bool,
     pub(super) supports_tls: bool,
     pub(super) supports_certificates: bool,
     pub(super) has_read_only_setting: bool,
-    /// `true` if it cannot verify a certificate for an IP address.
+    /// `true` if the tool cannot verify a certificate for an IP address.
     pub(super) needs_host_name: bool,
 }
 
@@ -112,7 +111,8 @@ impl Tool {
         })
     }
 
-    /// The output depends on an intermediate file, and on the file `suffix`.
+    /// Returns Bazel, with a project whose output depends on an intermediate file and on the file
+    /// `suffix`.
     pub fn bazel(trial: &Trial, version: Version) -> Result<Tool> {
         let build = format!(
             "genrule(name = 'a', srcs = ['input', 'toolchain'], outs = ['random'], cmd = '{RANDOM} > $@')\n\
@@ -163,14 +163,14 @@ impl Tool {
         })
     }
 
-    /// 2.17.1 is the last release on PyPI. It has no options for a client certificate.
+    /// Returns Pants 2.17.1, the last release on PyPI. It has no options for a client certificate.
     pub fn pants(trial: &Trial) -> Result<Tool> {
         let prefix = conda::environment(trial, "pants-2.17.1", &["python=3.9", "pip"], |conda| {
             conda.add_from_pypi("pantsbuild.pants==2.17.1")
         })?;
         let config = "[GLOBAL]\nbackend_packages = ['pants.backend.shell']\npantsd = false\n\
                       watch_filesystem = false\n[anonymous-telemetry]\nenabled = false\n";
-        // Pants runs the command while it asks the cache, and takes the first result.
+        // Pants runs the command while it queries the cache, and uses whichever result comes first.
         let build = format!(
             "files(name = 'in', sources = ['input', 'toolchain'])\n\
              shell_command(name = 'make', execution_dependencies = [':in'], tools = ['cat', 'sleep'],\n    \
@@ -200,14 +200,14 @@ impl Tool {
             "tasks.register('make', Exec) {{\n  inputs.files('input', 'toolchain')\n  outputs.file('out/id')\n  \
              outputs.cacheIf {{ true }}\n  commandLine('sh', '-c', '{RANDOM} > out/id')\n}}\n"
         );
-        // Each machine has its own trust store in place of that of the shared JDK.
+        // Each machine uses its own trust store instead of the shared JDK's.
         let setup = "printf '%s\\n' systemProp.javax.net.ssl.trustStore=\"$HOME/cacerts\" \
                      systemProp.javax.net.ssl.trustStorePassword=changeit > gradle.properties";
         Ok(Tool {
             variables: vec![
                 ("JAVA_HOME", prefix.join("lib/jvm").display().to_string()),
                 ("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1".into()),
-                // All machines share it, because filling it takes most of a minute.
+                // All machines share this directory, because filling it takes almost a minute.
                 (
                     "GRADLE_USER_HOME",
                     trial.dir().join("machines/gradle").display().to_string(),
@@ -245,7 +245,7 @@ impl Tool {
         })
     }
 
-    /// With signed artifacts.
+    /// Returns Turborepo, configured to sign its artifacts.
     pub fn turborepo(trial: &Trial) -> Result<Tool> {
         let programs = installed::from_npm(trial, "turbo-2.11.14", &["turbo@2.11.14"])?;
         let mut tool = Tool::npm_workspace("turbo", programs)?;
@@ -314,7 +314,8 @@ impl Tool {
         self.build_from(input) + self.upload
     }
 
-    /// Compilers are deterministic, so a wrapper of the assembler adds a random symbol.
+    /// Returns the common settings of compiler caches. Compilers are deterministic, so a wrapper
+    /// around the assembler adds a random symbol.
     pub(super) fn compiler_cache(name: &'static str, programs: PathBuf) -> Result<Tool> {
         require("cc", "gcc libc6-dev")?;
         let assembler = format!(
@@ -370,5 +371,5 @@ fn node() -> Result<PathBuf> {
 }
 
 pub(super) fn directory_of(path: PathBuf) -> Result<PathBuf> {
-    Ok(path.parent().context("a path has a parent")?.to_owned())
+    Ok(path.parent().context("the path has no parent")?.to_owned())
 }

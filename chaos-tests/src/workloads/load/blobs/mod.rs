@@ -1,6 +1,6 @@
-//! Workload of blobs: all sizes, in batches and streams; the same again through other
-//! nodes; uploads that are cut off and resumed, or never finished; digests that are not
-//! those of the bytes; and reads, whole and in part.
+//! Workload of blobs. It uploads blobs of all sizes in batches and streams, repeats uploads through
+//! other nodes, interrupts uploads and resumes some of them, forges digests, and reads blobs in
+//! whole or in part.
 
 mod rounds;
 
@@ -20,10 +20,10 @@ use super::{
 };
 use crate::checkers::history::{Kind, Outcome};
 
-/// Greatest number of blobs in a batch.
+/// Maximum number of blobs in a batch.
 const BATCH: usize = 8;
 
-/// The value of every blob in its history: it is written once.
+/// The value of every blob in the history. A blob is immutable, so one value is enough.
 const THERE: u64 = 1;
 
 /// Workload of blobs.
@@ -34,11 +34,11 @@ pub struct Blobs {
     known: Arc<Mutex<Known>>,
 }
 
-/// Blobs that somebody began to upload; a key is an index.
+/// The blobs whose upload some client has started. A blob's key is its index in `contents`.
 #[derive(Debug, Default)]
 struct Known {
     contents: Vec<(Content, Digest)>,
-    /// Short blobs may come up twice.
+    /// The key of each digest. The same short blob may be generated twice.
     keys: HashMap<Digest, u32>,
 }
 
@@ -149,7 +149,7 @@ impl BlobsClient {
     fn note(&self, node: &Connection, made: &Made, answer: &Answer<()>) {
         let outcome = match answer {
             Ok(()) => Outcome::Ok,
-            // Nodes that had room may have kept a copy.
+            // Nodes with free space may have stored a copy.
             Err(refusal) if refusal.code == Code::ResourceExhausted => Outcome::Unknown,
             Err(refusal) => refusal.outcome,
         };
@@ -163,20 +163,20 @@ impl BlobsClient {
         }
     }
 
-    /// Checks the refusal of a good upload, which has two reasons: there is no room, or
-    /// a resumed upload is not known any more.
+    /// Records a breach if a valid upload was rejected, unless the node is full or no longer knows
+    /// the upload that was resumed.
     fn refused(&self, node: &Connection, made: &Made, refusal: &Refusal) {
         let resumed = refusal.code == Code::InvalidArgument && refusal.message.contains("offset");
         let allowed = resumed || refusal.code == Code::ResourceExhausted;
         if refusal.outcome == Outcome::Failed && !allowed {
             let (number, name) = (node.number, made.name);
             self.context
-                .breach(format!("node {number} refused {name}: {refusal}"));
+                .breach(format!("node {number} rejected {name}: {refusal}"));
         }
     }
 
     fn make(&mut self, length: u64) -> Made {
-        // Before anybody else can know of it.
+        // Read the clock before other clients can see the blob.
         let start = self.context.clock.now();
         let (content, name, data) = self.content(length);
         Made {
@@ -199,7 +199,7 @@ impl BlobsClient {
         (content, Digest::of(&bytes), bytes.into())
     }
 
-    /// Draws a length from 0 to the largest, each doubling as often as any other.
+    /// Returns a random length from 0 to `max_bytes`. Each power of two is equally likely.
     fn some_length(&mut self) -> u64 {
         let doublings = self.workload.max_bytes.ilog2() as usize + 1;
         match self.rng.random_range(0..=doublings) {

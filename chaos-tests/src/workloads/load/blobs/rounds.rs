@@ -1,4 +1,4 @@
-//! Steps of the blob workload: uploads, forgeries and reads, a function each.
+//! The steps of the blob workload: uploads, forged uploads and reads.
 
 use rand::Rng;
 use tonic::Code;
@@ -28,7 +28,7 @@ impl BlobsClient {
         self.batch(node, batch).await;
     }
 
-    /// Uploads a blob again that is there, or is being uploaded just now.
+    /// Repeats the upload of a blob that is already stored or is being uploaded.
     pub(super) async fn upload_again(&mut self, node: &Connection) {
         let Some((key, content, name)) = self.workload.some(&mut self.rng) else {
             return;
@@ -46,8 +46,8 @@ impl BlobsClient {
         }
     }
 
-    /// Breaks an upload off half way. Two of three such uploads are resumed where the
-    /// node says that it has got to; the others are never finished.
+    /// Interrupts an upload at a random offset. Two in three such uploads are resumed from the size
+    /// that the node reports as committed. The others are abandoned.
     pub(super) async fn upload_in_two(&mut self, node: &Connection) {
         let length = self.rng.random_range(1..=self.workload.max_bytes);
         let made = self.make(length);
@@ -61,8 +61,9 @@ impl BlobsClient {
         let from = match node.query_write(&upload).await {
             Ok((committed, _)) if committed > length => {
                 let name = made.name;
-                self.context
-                    .breach(format!("{committed} bytes of {name} are said to be here"));
+                self.context.breach(format!(
+                    "the node reports {committed} committed bytes of {name}"
+                ));
                 0
             }
             Ok((committed, _)) => committed,
@@ -75,11 +76,11 @@ impl BlobsClient {
         self.note(node, &made, &answer);
     }
 
-    /// Uploads bytes under a digest that is not theirs, in hash or in size.
+    /// Uploads bytes under a digest with the wrong hash or the wrong size.
     pub(super) async fn forge(&mut self, node: &Connection) {
         let length = HEADER_BYTES as u64 + self.rng.random_range(0..2 * SMALL_BYTES);
         let (content, name, data) = self.content(length);
-        // Of bytes that nobody ever sends.
+        // No client ever uploads this content.
         let other = Content {
             key: !content.key,
             ..content
@@ -104,12 +105,12 @@ impl BlobsClient {
         };
         match &answer {
             Ok(()) => self.context.breach(format!(
-                "node {} took {length} bytes for {forged}",
+                "node {} accepted {length} bytes for {forged}",
                 node.number
             )),
             Err(refusal) if refusal.code == Code::DataLoss => {
                 self.context
-                    .breach(format!("node {} took {forged}: {refusal}", node.number));
+                    .breach(format!("node {} accepted {forged}: {refusal}", node.number));
             }
             Err(refusal) if refusal.outcome == Outcome::Failed => self.context.count("forged"),
             Err(_) => {}
@@ -121,8 +122,9 @@ impl BlobsClient {
             && missing.is_empty()
         {
             let number = other.number;
-            self.context
-                .breach(format!("node {number} calls the forged {forged} present"));
+            self.context.breach(format!(
+                "node {number} reports the forged {forged} as present"
+            ));
         }
     }
 
