@@ -1,4 +1,4 @@
-//! The state that nodes agree on by Raft: reading it from one node, and changing all its parts.
+//! Reads the Raft-replicated state from one node, and changes each part of that state.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,12 +23,12 @@ use crate::{
 /// Timeout of a few calls to one node.
 const CALLS_LIMIT: Duration = Duration::from_secs(20);
 
-/// Time for retries of a change, during an election.
+/// How long a change is retried, to outlast an election.
 const CHANGE_LIMIT: Duration = Duration::from_secs(60);
 
 impl Fleet {
-    /// What a node has applied, one item a line: refs with their revisions and pins, settings,
-    /// access rules and retention rules. The node first catches up with the leader.
+    /// Returns a node's applied state, one item per entry: refs with their revisions and pins,
+    /// settings, access rules and retention rules. The node first catches up with the leader.
     pub fn applied_state(&self, number: usize) -> Result<BTreeSet<String>> {
         let mut state = self.with_admin(number, CALLS_LIMIT, async |mut admin| {
             let rows = admin.list_refs(RefFilter::default()).await?.into_inner();
@@ -46,7 +46,7 @@ impl Fleet {
         Ok(state)
     }
 
-    /// All refs, once a node has caught up with the leader.
+    /// Returns all refs, after the node has caught up with the leader.
     pub fn refs(&self, number: usize) -> Result<Vec<RefRow>> {
         self.with_admin(number, CALLS_LIMIT, async |mut admin| {
             let rows = admin.list_refs(RefFilter::default()).await?.into_inner();
@@ -54,9 +54,9 @@ impl Fleet {
         })
     }
 
-    /// Pushes and pins a new ref, changes a setting and replaces the access rules, all through
-    /// one node and without effect on clients. Returns the URI of the ref, which names the empty
-    /// blob and so needs no room on any volume.
+    /// Pushes and pins a new ref, changes a setting and replaces the access rules, all through one
+    /// node and without affecting clients. Returns the ref's URI. The ref points to the empty blob,
+    /// so it needs no free space on any volume.
     pub fn change_state(&self, number: usize) -> Result<String> {
         let serial = self.changes.replace(self.changes.get() + 1);
         let uri = format!("urn:chaos:change:{serial}");

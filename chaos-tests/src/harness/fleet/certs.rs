@@ -11,7 +11,7 @@ use crate::harness::process;
 const LIMIT: Duration = Duration::from_secs(60);
 
 impl Fleet {
-    /// A file in the folder of the fleet's CA, such as `ca.pem`.
+    /// Returns the path of a file in the directory of the fleet's CA, such as `ca.pem`.
     pub fn certificate(&self, file: &str) -> PathBuf {
         self.dir().join("certs").join(file)
     }

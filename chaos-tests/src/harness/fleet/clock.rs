@@ -1,7 +1,6 @@
-//! Clock skew: steps the wall clock of a node with libfaketime, whose offset is in a
-//! file.
+//! Clock skew: steps a node's wall clock with libfaketime, which reads the offset from a file.
 //!
-//! The monotonic clock is left alone, as a step of the real one leaves it.
+//! The monotonic clock is unaffected, as it is when a real wall clock is stepped.
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
@@ -11,7 +10,7 @@ use serde_json::json;
 use super::{Fleet, Node};
 use crate::harness::{tools::Missing, wait::until};
 
-/// Path of libfaketime below the folder of libraries of this machine's architecture.
+/// Path of libfaketime, relative to the library directory of this machine's architecture.
 const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
 
 /// Timeout for the election that skipped time may cause.
@@ -32,10 +31,13 @@ impl Fleet {
         })
     }
 
-    /// Sets the wall clock of a node so far off the true time.
+    /// Sets the offset of a node's wall clock from the real time.
     pub fn step_clock(&self, number: usize, seconds: i64) -> Result<()> {
         let node = self.node(number);
-        anyhow::ensure!(self.options.clocks, "this fleet was made without clocks");
+        anyhow::ensure!(
+            self.options.clocks,
+            "this fleet was started without `Options::clocks`"
+        );
         let detail = json!({"node": node.name, "seconds": seconds});
         self.events.enter("clock", detail);
         set(node, seconds)
@@ -47,7 +49,7 @@ pub fn available() -> Result<(), String> {
     library().map(drop).map_err(|error| format!("{error:#}"))
 }
 
-/// Path of libfaketime; where it is missing the error names its package.
+/// Returns the path of libfaketime. If it is missing, the error names its package.
 pub(super) fn library() -> Result<PathBuf> {
     let found = fs::read_dir("/usr/lib")?
         .flatten()
@@ -57,7 +59,7 @@ pub(super) fn library() -> Result<PathBuf> {
     Ok(found.ok_or_else(|| Missing(package.into()))?)
 }
 
-/// Writes the file that tells a node its offset, in one instant.
+/// Atomically replaces the file with a node's clock offset.
 pub(super) fn set(node: &Node, seconds: i64) -> Result<()> {
     let (file, next) = (node.clock(), node.clock().with_extension("next"));
     fs::write(&next, format!("{seconds:+}"))?;

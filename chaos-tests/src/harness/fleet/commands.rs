@@ -1,4 +1,4 @@
-//! Commands of `weir`, run in the namespaces of nodes.
+//! Runs `weir` commands in the namespaces of nodes.
 
 use std::{
     process::{Command, ExitStatus},
@@ -12,8 +12,7 @@ use super::Fleet;
 use crate::{chaos::mutants, harness::process::Process};
 
 impl Fleet {
-    /// Runs a command of `weir` in the namespace of a node, and returns what it
-    /// printed.
+    /// Runs a `weir` command in a node's namespace, and returns its output.
     pub fn weir(
         &self,
         number: usize,
@@ -27,8 +26,8 @@ impl Fleet {
         Ok(text)
     }
 
-    /// Runs a command of `weir` that must be refused, and insists on this reason, in any
-    /// case of letters.
+    /// Runs a `weir` command that must fail, and checks that its output contains this reason,
+    /// ignoring case.
     pub fn weir_refused(
         &self,
         number: usize,
@@ -37,17 +36,20 @@ impl Fleet {
         limit: Duration,
     ) -> Result<()> {
         let (status, text) = self.begin_weir(number, words)?.end(limit)?;
-        ensure!(!status.success(), "it was not refused: {text}");
+        ensure!(
+            !status.success(),
+            "the command unexpectedly succeeded: {text}"
+        );
         let says = text.to_lowercase().contains(&why.to_lowercase());
-        ensure!(says, "it does not say {why:?}: {text}");
+        ensure!(says, "the output does not contain {why:?}: {text}");
         Ok(())
     }
 
-    /// As [`weir`](Self::weir), without waiting for its end.
+    /// Like [`weir`](Self::weir), but does not wait for the command to exit.
     pub fn begin_weir(&self, number: usize, words: &[impl AsRef<str>]) -> Result<Begun> {
         let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
         let node = self.node(number);
-        // What every command of this fleet has alike says nothing.
+        // The event log omits the settings that all commands of this fleet share.
         let is_own = |word: &&&str| !(word.starts_with("--set") || self.has_setting(word));
         let said: Vec<_> = words.iter().filter(is_own).collect();
         self.events
@@ -58,7 +60,7 @@ impl Fleet {
             time.apply_to(&mut command);
         }
         command.env_remove("WEIR_CONFIG").env_remove("WEIR_NODE");
-        // Bugs are for nodes: what an operator is told has to be true.
+        // Mutants apply only to nodes, because tests rely on the output of commands.
         command.env_remove(mutants::VARIABLE);
         let count = self.commands.get() + 1;
         self.commands.set(count);
@@ -76,7 +78,7 @@ impl Fleet {
     }
 }
 
-/// A running command of `weir`.
+/// A running `weir` command.
 pub struct Begun {
     process: Process,
     words: String,
@@ -87,7 +89,7 @@ impl Begun {
         Ok(self.process.status()?.is_some())
     }
 
-    /// Waits for its end, and returns its exit status and what it printed.
+    /// Waits for the command to exit, and returns its exit status and output.
     pub fn end(mut self, limit: Duration) -> Result<(ExitStatus, String)> {
         let status = self.process.wait(limit)?;
         Ok((status, self.process.output()))

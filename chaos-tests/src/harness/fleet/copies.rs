@@ -16,8 +16,8 @@ impl Fleet {
         node.volume()?.snapshot_to(file)
     }
 
-    /// Makes a machine with a snapshot of a running node's volume, the same name and another
-    /// address; returns its number. It counts as a member, and is not started.
+    /// Creates a node with the name of a running node, a snapshot of its volume and a different
+    /// address. Returns the clone's number. The clone counts as a member, but is not started.
     pub fn clone_node(&mut self, original: usize) -> Result<usize> {
         let zone = self.node(original).zone.clone();
         let clone = self.make_in(&zone)?;

@@ -1,4 +1,4 @@
-//! Disk faults of a fleet: errors and slowness of the disks below volumes.
+//! Injects errors and delays into the disks behind a fleet's volumes.
 
 use anyhow::Result;
 use serde_json::json;
@@ -24,8 +24,8 @@ impl Fleet {
         node.volume()?.slow(slow)
     }
 
-    /// Ends all disk faults of a node; a volume that has met a failed write is still to
-    /// be [recovered](Self::recover_volume).
+    /// Ends all disk faults of a node. If a write has failed, the volume must still be
+    /// [recovered](Self::recover_volume).
     pub fn lift_disk(&mut self, number: usize) -> Result<()> {
         let node = &self.nodes[number];
         let volume = node.volume()?;

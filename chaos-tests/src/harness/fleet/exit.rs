@@ -9,10 +9,10 @@ use serde_json::json;
 use super::{Fleet, lifecycle::STOP_LIMIT};
 use crate::harness::trial::tail;
 
-/// Lines at the end of a log in which a node says why it exits.
+/// Number of lines at the end of a log that contain the reason for an exit.
 const LAST_LINES: usize = 5;
 
-/// The end of a node's process.
+/// How a node's process exited.
 pub struct Exit {
     node: String,
     status: ExitStatus,
@@ -20,7 +20,8 @@ pub struct Exit {
 }
 
 impl Exit {
-    /// `true` if the node exited with an error code, and with this text in its last lines.
+    /// Returns `true` if the node exited with an error code, and its last log lines contain this
+    /// text.
     #[must_use]
     pub fn is_failure_with(&self, text: &str) -> bool {
         self.status.code().is_some_and(|code| code != 0) && self.last_lines.contains(text)
@@ -35,7 +36,7 @@ impl fmt::Display for Exit {
 }
 
 impl Fleet {
-    /// How a node has ended by itself; `None` if it runs, or if it was stopped or killed.
+    /// Returns how a node exited by itself, or `None` if it is running or was stopped or killed.
     pub fn exit(&mut self, number: usize) -> Result<Option<Exit>> {
         let node = &mut self.nodes[number];
         let status = node.process.as_mut().map(|process| process.status());
@@ -46,15 +47,15 @@ impl Fleet {
         }))
     }
 
-    /// SIGTERM, without waiting: a node whose disk hangs cannot exit.
+    /// Sends SIGTERM without waiting, because a node whose disk hangs cannot exit.
     pub fn terminate(&mut self, number: usize) -> Result<()> {
         let node = &mut self.nodes[number];
         self.events.enter("stop", json!({"node": node.name}));
-        let process = node.process.as_mut().context("it does not run")?;
+        let process = node.process.as_mut().context("the node is not running")?;
         process.signal(Signal::TERM)
     }
 
-    /// Waits for the end of a [terminated](Self::terminate) node, and starts it again.
+    /// Waits for a [terminated](Self::terminate) node to exit, and starts it again.
     pub fn start_after_exit(&mut self, number: usize) -> Result<()> {
         if let Some(process) = &mut self.nodes[number].process {
             process.wait(STOP_LIMIT)?;

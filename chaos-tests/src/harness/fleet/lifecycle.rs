@@ -1,4 +1,4 @@
-//! Starts and ends of nodes, and faults of their processes, power and volumes.
+//! Starts and stops nodes, and injects process, power and volume faults.
 
 use std::{
     fs,
@@ -17,21 +17,20 @@ use crate::{
     harness::{process::Process, stepped_time::AcmeCa},
 };
 
-/// From SIGTERM until a node has ended by itself.
+/// Timeout for a node to exit after a signal to stop.
 pub(super) const STOP_LIMIT: Duration = Duration::from_secs(45);
 
-/// Limit from the start of a node that may not take part until it has ended: it asks
-/// the others first.
+/// Timeout for a rejected node to exit after it was started. It queries the other nodes first.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(90);
 
 impl Fleet {
-    /// Starts a node on its data directory. Does not wait until it serves: it may have
-    /// reasons not to.
+    /// Starts a node on its data directory. Does not wait until it serves, because some tests
+    /// expect that it cannot.
     pub fn start_node(&mut self, number: usize) -> Result<()> {
         let clocks = self.options.clocks;
         let mut serve = self.serve_command(number);
         let node = &mut self.nodes[number];
-        ensure!(node.process.is_none(), "{} was started already", node.name);
+        ensure!(node.process.is_none(), "{} is already started", node.name);
         if clocks {
             clock::under(&mut serve, node)?;
         }
@@ -61,12 +60,12 @@ impl Fleet {
         serve
     }
 
-    /// The `weir` that a node runs, and the commands on its machine.
+    /// Returns the `weir` executable of a node, which commands on its machine use too.
     pub(super) fn program(&self, number: usize) -> &Path {
         self.nodes[number].weir.as_ref().unwrap_or(&self.weir)
     }
 
-    /// Gives a stopped node another `weir`; none is that of the fleet.
+    /// Sets the `weir` executable of a stopped node. `None` selects the fleet's.
     pub fn set_program(&mut self, number: usize, weir: Option<&Path>) {
         self.nodes[number].weir = weir.map(Path::to_owned);
     }
@@ -76,7 +75,7 @@ impl Fleet {
         self.nodes[number].acme_settings = ca.settings().into();
     }
 
-    /// Starts several nodes, which may need each other, and waits until they serve.
+    /// Starts several nodes, which may depend on each other, and waits until they serve.
     pub fn start_all(&mut self, numbers: &[usize]) -> Result<()> {
         for number in numbers {
             self.start_node(*number)?;
@@ -86,8 +85,8 @@ impl Fleet {
             .try_for_each(|number| self.wait_serving(*number))
     }
 
-    /// Starts a node that must refuse to run: insists that it ends by itself with an
-    /// error, and returns what it logged.
+    /// Starts a node that must not run. Fails unless it exits with code 1, and returns what it
+    /// logged.
     pub fn start_refused(&mut self, number: usize) -> Result<String> {
         let log = self.node(number).log();
         let before = fs::metadata(&log).map_or(0, |log| log.len());
@@ -101,7 +100,7 @@ impl Fleet {
         Ok(String::from_utf8_lossy(logged).into_owned())
     }
 
-    /// Starts a node, unless it runs already.
+    /// Starts a node unless it is already running.
     pub fn revive(&mut self, number: usize) -> Result<()> {
         if !self.has_ended(number)? {
             return Ok(());
@@ -110,7 +109,7 @@ impl Fleet {
         self.start_node(number)
     }
 
-    /// `kill -9`, whatever the node does; fine for one that has ended.
+    /// Kills a node with SIGKILL. Does nothing if it has no process.
     pub fn kill(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         if let Some(mut process) = node.process.take() {
@@ -120,7 +119,7 @@ impl Fleet {
         node.is_paused = false;
     }
 
-    /// `kill -9` of several nodes in one instant.
+    /// Kills several nodes simultaneously with SIGKILL.
     pub fn kill_all(&mut self, numbers: &[usize]) -> Result<()> {
         for number in numbers {
             if let Some(process) = &mut self.nodes[*number].process {
@@ -133,12 +132,12 @@ impl Fleet {
         Ok(())
     }
 
-    /// SIGINT, which skips the shutdown delay, and waits until the node has ended by itself.
+    /// Sends SIGINT, which skips the shutdown delay, and waits until the node has exited cleanly.
     pub fn stop(&mut self, number: usize) -> Result<()> {
         self.stop_all(&[number])
     }
 
-    /// As [`stop`](Self::stop), of several nodes at once.
+    /// Like [`stop`](Self::stop), for several nodes at once.
     pub fn stop_all(&mut self, numbers: &[usize]) -> Result<()> {
         self.stop_by(Signal::INT, numbers)
     }
@@ -165,19 +164,19 @@ impl Fleet {
         Ok(())
     }
 
-    /// SIGHUP: it reads its certificates again.
+    /// Sends SIGHUP, which makes the node reload its certificates.
     pub fn reload(&mut self, number: usize) -> Result<()> {
         self.signal(number, Signal::HUP)
     }
 
-    /// SIGSTOP: suspends the process of a node, whose connections stay.
+    /// Suspends a node with SIGSTOP. Its connections stay open.
     pub fn pause(&mut self, number: usize) -> Result<()> {
         self.signal(number, Signal::STOP)?;
         self.nodes[number].is_paused = true;
         Ok(())
     }
 
-    /// SIGCONT; fine for one that does not run.
+    /// Resumes a node with SIGCONT. Does nothing if it has no process.
     pub fn resume(&mut self, number: usize) -> Result<()> {
         if self.nodes[number].process.is_none() {
             return Ok(());
@@ -197,14 +196,13 @@ impl Fleet {
         self.events.enter(what, json!({"node": node.name}));
         let process = node.process.as_mut();
         process
-            .with_context(|| format!("{} does not run", node.name))?
+            .with_context(|| format!("{} is not running", node.name))?
             .signal(signal)
     }
 
-    /// Cuts the power of these nodes in one instant: all that was not synced is lost,
-    /// but for what `keep` and its seed leave of it on disks that can do that. They are
-    /// not started again; their volumes are, and are whole, the file system as well as
-    /// the blobs on it.
+    /// Cuts the power of these nodes simultaneously. Unsynced writes are lost, except for those
+    /// that `keep` and its seed select, on disks that support this. Then remounts the volumes and
+    /// checks their file systems and blobs. The nodes are not restarted.
     pub fn power_cut(&mut self, numbers: &[usize], keep: Option<(Keep, u64)>) -> Result<()> {
         let nodes: Vec<_> = numbers.iter().map(|one| &self.nodes[*one]).collect();
         let names: Vec<_> = nodes.iter().map(|node| &node.name).collect();
@@ -216,7 +214,7 @@ impl Fleet {
         for (node, volume) in numbers.iter().zip(volumes) {
             match keep {
                 None => volume.cut()?,
-                // Each disk by its own odds.
+                // Each disk gets a different seed.
                 Some((keep, seed)) => {
                     let seed = seed.wrapping_add(*node as u64);
                     told.push(volume.cut_keeping(keep, seed)?);
@@ -238,7 +236,7 @@ impl Fleet {
         for number in numbers {
             let volume = self.nodes[*number].volume_mut()?;
             volume.unmount()?;
-            // Replays the journal, without which a check says nothing.
+            // Mounting replays the journal, without which the check would be meaningless.
             volume.mount()?;
             volume.unmount()?;
             volume.check()?;
@@ -247,10 +245,10 @@ impl Fleet {
         self.fsck(numbers)
     }
 
-    /// Removes all data of a node, which must not run.
+    /// Removes all data of a stopped node.
     pub fn erase(&mut self, number: usize) -> Result<()> {
         let node = &mut self.nodes[number];
-        ensure!(node.process.is_none(), "{} runs", node.name);
+        ensure!(node.process.is_none(), "{} is still running", node.name);
         self.events.enter("erase", json!({"node": node.name}));
         node.is_rotten = false;
         let data = node.data();
@@ -265,8 +263,8 @@ impl Fleet {
         }
     }
 
-    /// Ends a node and repairs its volume: mounted, consistent, with space. For the end
-    /// of any fault of a disk.
+    /// Kills a node and repairs its volume, so that it is mounted, is consistent and has free
+    /// space. Use it after any disk fault.
     pub fn recover_volume(&mut self, number: usize) -> Result<()> {
         self.kill(number);
         let volume = self.nodes[number].volume_mut()?;
@@ -276,12 +274,12 @@ impl Fleet {
         volume.relieve()
     }
 
-    /// Ends a node in good order and copies its volume to a file.
+    /// Stops a node gracefully and copies its volume to a file.
     pub fn copy_volume(&mut self, number: usize, file: &Path) -> Result<()> {
         self.with_volume_unmounted(number, |volume| volume.copy_to(file))
     }
 
-    /// Ends a node and puts a copy in the place of its volume.
+    /// Kills a node and replaces its volume with a copy.
     pub fn restore_volume(&mut self, number: usize, file: &Path) -> Result<()> {
         self.kill(number);
         let name = &self.nodes[number].name;
@@ -303,21 +301,21 @@ impl Fleet {
         volume.mount()
     }
 
-    /// Takes the volume away under a running node.
+    /// Makes the volume of a running node disappear.
     pub fn vanish(&mut self, number: usize) -> Result<()> {
         let name = self.nodes[number].name.clone();
         self.events.enter("volume gone", json!({"node": name}));
         self.nodes[number].volume_mut()?.vanish()
     }
 
-    /// Turns the volume of a running node read-only.
+    /// Makes the volume of a running node read-only.
     pub fn read_only(&mut self, number: usize) -> Result<()> {
         let node = &self.nodes[number];
         self.events.enter("read-only", json!({"node": node.name}));
         node.volume()?.read_only()
     }
 
-    /// Flips bytes of a file on a node's volume, while the node runs or not.
+    /// Flips bytes of a file on a node's volume. The node may be running.
     pub fn rot(&mut self, number: usize, path: &Path, offset: u64, count: usize) -> Result<()> {
         let node = &mut self.nodes[number];
         let detail = json!({"node": node.name, "file": path, "offset": offset, "bytes": count});
@@ -326,8 +324,8 @@ impl Fleet {
         node.volume()?.flip(path, offset, count)
     }
 
-    /// Takes the space of a node's volume but for `spare` bytes, or else all
-    /// its inodes.
+    /// Fills a node's volume until only `spare` bytes are free. With `None`, uses up its inodes
+    /// instead.
     pub fn fill(&mut self, number: usize, spare: Option<u64>) -> Result<()> {
         let node = &self.nodes[number];
         let detail = json!({"node": node.name, "spare_bytes": spare});
@@ -338,14 +336,14 @@ impl Fleet {
         }
     }
 
-    /// Gives back what [`fill`](Self::fill) took.
+    /// Frees the space or inodes that [`fill`](Self::fill) used.
     pub fn relieve(&mut self, number: usize) -> Result<()> {
         let node = &self.nodes[number];
         self.events.enter("relieved", json!({"node": node.name}));
         node.volume()?.relieve()
     }
 
-    /// Fails if the process of a node has ended by itself, with the end of its log.
+    /// Fails unless a node is running. If it has exited, the error includes the end of its log.
     pub fn insist_running(&mut self, number: usize) -> Result<()> {
         let node = &mut self.nodes[number];
         match &mut node.process {
@@ -354,7 +352,7 @@ impl Fleet {
         }
     }
 
-    /// `true` if the process of a node has ended by itself, or none was started.
+    /// Returns `true` if a node's process has exited, or the node has none.
     pub fn has_ended(&mut self, number: usize) -> Result<bool> {
         match &mut self.nodes[number].process {
             Some(process) => Ok(process.status()?.is_some()),
@@ -364,5 +362,7 @@ impl Fleet {
 }
 
 fn running(process: &mut Option<Process>, name: &str) -> Result<Process> {
-    process.take().ok_or_else(|| anyhow!("{name} does not run"))
+    process
+        .take()
+        .ok_or_else(|| anyhow!("{name} is not running"))
 }

@@ -9,25 +9,25 @@ use anyhow::{Result, anyhow};
 
 use super::Fleet;
 
-/// Limit of commands that do not wait for blobs to move.
+/// Timeout of commands that do not wait for blobs to move.
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Limit of commands that do; their own timeout is shorter.
+/// Timeout of commands that wait for blobs to move. It exceeds their own timeout.
 const MOVE_LIMIT: Duration = Duration::from_secs(330);
 
-/// Time for retries of a command; elections and restarts are shorter.
+/// How long a command is retried. This is longer than an election or a restart.
 const PATIENCE: Duration = Duration::from_secs(40);
 
 /// Pause between two rounds of retries.
 const REST: Duration = Duration::from_secs(1);
 
 impl Fleet {
-    /// `weir init`: founds the cluster on this node.
+    /// Runs `weir init`, which creates the cluster on this node.
     pub fn init(&mut self, number: usize) -> Result<()> {
         self.init_with(number, &[])
     }
 
-    /// As [`init`](Self::init), with more arguments.
+    /// Like [`init`](Self::init), with additional arguments.
     pub fn init_with(&mut self, number: usize, arguments: &[&str]) -> Result<()> {
         let mut words = self.with_config("init", number);
         words.extend(arguments.iter().copied().map(String::from));
@@ -39,7 +39,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// `weir join` with these arguments, which say how it is let in.
+    /// Runs `weir join` with these arguments, which specify how the node is admitted.
     pub fn join_with(&mut self, number: usize, arguments: &[&str]) -> Result<()> {
         let mut words = self.with_config("join", number);
         words.extend(arguments.iter().copied().map(String::from));
@@ -48,8 +48,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// `weir join` through a member that serves; the node's data directory
-    /// must be empty. Takes the place of a member of the same name.
+    /// Runs `weir join` through a healthy member. The node's data directory must be empty. The node
+    /// replaces any member with the same name.
     pub fn join(&mut self, number: usize) -> Result<()> {
         self.through_any(Some(number), |fleet, through| {
             if fleet.options.secure {
@@ -63,7 +63,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// A new node in a zone joins; waits until it serves. Returns its number.
+    /// Adds a new node in this zone, waits until it serves, and returns its number.
     pub fn add(&mut self, zone: &str) -> Result<usize> {
         let number = self.make_in(zone)?;
         self.join(number)?;
@@ -71,12 +71,12 @@ impl Fleet {
         Ok(number)
     }
 
-    /// `weir settings set`, through any member.
+    /// Runs `weir settings set` through any member.
     pub fn set(&self, setting: &str) -> Result<()> {
         self.ask(None, &["settings", "set", setting], MOVE_LIMIT)
     }
 
-    /// `weir retention set`: replaces the retention rules.
+    /// Replaces the retention rules with `weir retention set`.
     pub fn set_retention(&self, rules: &str) -> Result<()> {
         let file = self.trial().dir().join("retention.toml");
         fs::write(&file, rules)?;
@@ -90,23 +90,21 @@ impl Fleet {
         self.set_retention(&format!("# {}\n{rules}", rand::random::<u64>()))
     }
 
-    /// `weir scrub --now`: a node begins to read all its copies.
+    /// Runs `weir scrub --now`, which makes a node start reading all its replicas.
     pub fn scrub(&self, number: usize) -> Result<()> {
         let node = self.node(number);
         let words = ["scrub", &node.name, "--now", "--node", &node.own_admin];
         self.weir(number, &words, COMMAND_LIMIT).map(drop)
     }
 
-    /// `weir node drain`, and waits until the node holds nothing that others
-    /// lack.
+    /// Runs `weir node drain`, and waits until other nodes have all of this node's blobs.
     pub fn drain(&mut self, number: usize) -> Result<()> {
         let name = self.node(number).name.clone();
         let words = ["node", "drain", &name, "--wait", "--timeout", "300s"];
         self.ask(Some(number), &words, MOVE_LIMIT)
     }
 
-    /// `weir node remove` of a node that has drained; its process is left
-    /// alone.
+    /// Runs `weir node remove` for a drained node. Its process is not stopped.
     pub fn remove(&mut self, number: usize) -> Result<()> {
         let name = self.node(number).name.clone();
         self.ask_to_remove(number, &["node", "remove", &name])?;
@@ -114,8 +112,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// `weir node remove --dead`: the node does not run, and copies that only it held
-    /// are given up.
+    /// Runs `weir node remove --dead` for a stopped node. Blobs that only this node held are lost.
     pub fn remove_dead(&mut self, number: usize) -> Result<()> {
         let name = self.node(number).name.clone();
         self.ask_to_remove(number, &["node", "remove", &name, "--dead"])?;
@@ -123,8 +120,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Replaces a node by an empty one of the same name, as on a new machine. Waits
-    /// until it serves.
+    /// Replaces a node with an empty one of the same name, as on a new machine, and waits until it
+    /// serves.
     pub fn replace(&mut self, number: usize) -> Result<()> {
         self.kill(number);
         self.erase(number)?;
@@ -133,8 +130,8 @@ impl Fleet {
         self.wait_serving(number)
     }
 
-    /// As [`ask`](Self::ask), for removals: an attempt that seemed to fail may have
-    /// removed the member all the same, and the next finds that there is none.
+    /// Like [`ask`](Self::ask), for removals. An attempt that appeared to fail may still have
+    /// removed the member, so an unknown member counts as success.
     fn ask_to_remove(&self, about: usize, words: &[&str]) -> Result<()> {
         self.through_any(Some(about), |fleet, asked| {
             let admin = fleet.node(asked).own_admin.clone();
@@ -146,8 +143,7 @@ impl Fleet {
         })
     }
 
-    /// Runs a command through a member other than the one that it is about, in its own
-    /// namespace.
+    /// Runs a command through any member except `about`, in that member's namespace.
     fn ask(&self, about: Option<usize>, words: &[&str], limit: Duration) -> Result<()> {
         self.through_any(about, |fleet, asked| {
             let admin = fleet.node(asked).own_admin.clone();
@@ -155,22 +151,22 @@ impl Fleet {
         })
     }
 
-    /// Tries a command through other members in turn until one succeeds: one may be cut
-    /// off, or there may be no leader for a moment.
+    /// Tries a command through each healthy member except `about`, until it succeeds. A member may
+    /// be partitioned, or the cluster may briefly have no leader.
     fn through_any(
         &self,
         about: Option<usize>,
         order: impl Fn(&Fleet, usize) -> Result<String>,
     ) -> Result<()> {
         let start = Instant::now();
-        let mut last = anyhow!("no other member runs");
+        let mut last = anyhow!("no other member is running");
         loop {
             let others = self.healthy().into_iter();
             let others = others.filter(|other| Some(*other) != about);
             for other in others {
                 match order(self, other) {
                     Ok(_) => return Ok(()),
-                    // It does not know the command.
+                    // A usage error would recur on every retry.
                     Err(error) if error.to_string().contains("exit status: 2") => {
                         return Err(error);
                     }
@@ -184,7 +180,7 @@ impl Fleet {
         }
     }
 
-    /// Arguments of a command that takes the configuration of a node.
+    /// Returns the arguments for a command that takes a node's configuration.
     pub fn with_config(&self, command: &str, number: usize) -> Vec<String> {
         let config = self.node(number).config().display().to_string();
         let mut words = vec![command.to_owned(), "--config".into(), config];

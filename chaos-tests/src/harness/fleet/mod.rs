@@ -1,9 +1,9 @@
 //! A fleet is a test cluster of real `weir` processes. A test can start, stop and break each node.
 //!
 //! ```text
-//!  Fleet ── nodes by number, the order in which they were made; never reused
+//!  Fleet ── nodes, numbered in order of creation; numbers are never reused
 //!    ├── lifecycle  init, join, start, kill, stop, pause, power cut, erase
-//!    ├── exit       nodes that exit by themselves, or take their time to
+//!    ├── exit       nodes that exit by themselves, or are slow to exit
 //!    ├── copies     snapshots of volumes in use, and clones of nodes
 //!    ├── agreed     the replicated state, as each node has applied it
 //!    ├── disks      slow and failing disks below the volumes
@@ -14,17 +14,16 @@
 //!    ├── commands   `weir` in the namespace of a node
 //!    ├── certs      certificates, made by `weir certs`
 //!    ├── secure     the cluster of the deployment guide
-//!    ├── clock      clock skew, for each node its own
+//!    ├── clock      clock skew of individual nodes
 //!    └── volumes    blobs on the volumes of stopped nodes
 //! ```
 //!
-//! A fleet has one of two forms. In a [`Testbed`] each node has a network and a volume of
-//! its own, with all their faults. On loopback the nodes are plain processes on plain
-//! directories: they can be killed and paused, which needs no rights at all.
+//! A fleet runs in one of two modes. In a [`Testbed`], each node has its own network and volume,
+//! into which faults can be injected. On loopback, the nodes are ordinary processes with ordinary
+//! directories. They can only be killed and paused, which needs no privileges.
 //!
-//! Promised: a node is called from its own namespace, so that answers do not depend on the
-//! faults of the network; every change of a node is in the [`EventLog`]; nodes die with the
-//! fleet.
+//! The fleet calls each node from that node's own namespace, so network faults do not affect the
+//! responses. It records every change to a node in the [`EventLog`].
 
 mod agreed;
 mod certs;
@@ -70,12 +69,12 @@ use crate::{
     workloads::load::Nodes,
 };
 
-/// A running cluster. Dropping it kills every process of it.
+/// A running cluster. Dropping it kills all its processes.
 pub struct Fleet {
-    // Dropped in this order: processes and volumes, then the testbed.
+    // The field order matters: processes and volumes must be dropped before the testbed.
     nodes: Vec<Node>,
     testbed: Option<Testbed>,
-    /// Namespace of processes without a testbed: the one of this process.
+    /// This process's own namespace, in which nodes run if there is no testbed.
     plain: Arc<Namespace>,
     trial: Trial,
     events: EventLog,
@@ -94,13 +93,13 @@ pub struct Fleet {
 pub struct Cut {
     pub node: usize,
     pub ordered: Instant,
-    /// Time at which its process was gone, with whatever it still might have answered.
+    /// Time by which the process had exited. It may have responded to requests until then.
     pub done: Instant,
 }
 
 impl Fleet {
-    /// Starts a fleet in a testbed, or on loopback where this machine has none,
-    /// and says so.
+    /// Starts a fleet in a testbed. If this machine does not support testbeds, logs the reason and
+    /// starts the fleet on loopback.
     pub fn start(trial: &Trial, options: Options) -> Result<Fleet> {
         match crate::faults::rig::available() {
             Ok(()) => Fleet::in_testbed(trial, options),
@@ -111,7 +110,7 @@ impl Fleet {
         }
     }
 
-    /// Starts a fleet in a testbed of its own, and waits until all nodes serve.
+    /// Starts a fleet in a new testbed, and waits until all nodes serve.
     pub fn in_testbed(trial: &Trial, options: Options) -> Result<Fleet> {
         let events = record(trial, &options)?;
         let mut testbed = Testbed::new(trial, options.seed, events.clone())?;
@@ -121,7 +120,7 @@ impl Fleet {
         Fleet::found(trial, options, events, Some(testbed))
     }
 
-    /// Starts a fleet of plain processes, and waits until all nodes serve.
+    /// Starts a fleet on loopback, and waits until all nodes serve.
     pub fn on_loopback(trial: &Trial, options: Options) -> Result<Fleet> {
         let events = record(trial, &options)?;
         Fleet::found(trial, options, events, None)
@@ -133,7 +132,7 @@ impl Fleet {
         events: EventLog,
         testbed: Option<Testbed>,
     ) -> Result<Fleet> {
-        ensure!(!options.zones.is_empty(), "a fleet has a zone");
+        ensure!(!options.zones.is_empty(), "a fleet needs at least one zone");
         if options.clocks {
             clock::library()?;
         }
@@ -170,7 +169,7 @@ impl Fleet {
                     fleet.push_earlier()?;
                 }
             } else {
-                // They catch up while the next are made.
+                // This node catches up while the next ones are created.
                 fleet.join(number)?;
                 fleet.start_node(number)?;
             }
@@ -183,7 +182,7 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Waits until the first node can take others in. It serves by then, unless the
+    /// Waits until other nodes can join the first one. It also serves clients by then, unless the
     /// cluster waits for more nodes before its first epoch.
     fn wait_founded(&mut self) -> Result<()> {
         let waits = |setting: &String| setting.starts_with("initial_nodes=");
@@ -195,15 +194,15 @@ impl Fleet {
         self.wait_members()
     }
 
-    /// Makes a node that is no member yet and does not run; returns its number. Its
-    /// zone is the next in turn.
+    /// Creates a node without joining or starting it, and returns its number. Zones are assigned
+    /// round-robin.
     pub fn make(&mut self) -> Result<usize> {
         let zones = &self.options.zones;
         let zone = zones[self.nodes.len() % zones.len()].clone();
         self.make_in(&zone)
     }
 
-    /// As [`make`](Self::make), in a given zone.
+    /// Like [`make`](Self::make), in the given zone.
     pub fn make_in(&mut self, zone: &str) -> Result<usize> {
         let number = self.nodes.len();
         let name = format!("n{}", number + 1);
@@ -238,63 +237,64 @@ impl Fleet {
             "made",
             json!({"node": name, "zone": zone, "client": node.client}),
         );
-        // PendingOperation to clients once it is a member.
+        // Reserve the node's number. Clients get its URL only once it is a member.
         let known = self.clients.add(node.client.clone());
         self.clients.set(known, None);
         self.nodes.push(node);
         Ok(number)
     }
 
-    /// The volume of a node, and the part of it that is for blobs.
+    /// Returns the specification of a node's volume, and its capacity for blobs in bytes.
     fn volume_and_capacity(&self, number: usize) -> (VolumeSpec, u64) {
         let mut spec = self.options.volume;
         if self.options.small_last && number + 1 == self.options.nodes {
             spec.bytes /= 4;
-            // Raft and the file system need as much as on a large volume.
+            // Raft and the file system need as much space as on a large volume.
             return (spec, spec.bytes / 8);
         }
         (spec, spec.bytes / 4 * 3)
     }
 
-    /// The fleet's folder: configurations, logs, data on loopback, and records.
+    /// Returns the fleet's directory, which holds configurations, logs, records and, on loopback,
+    /// the data.
     fn dir(&self) -> PathBuf {
         self.trial.dir().join(self.options.folder)
     }
 
-    /// Power cuts so far, in their order.
+    /// Returns the power cuts so far, oldest first.
     pub fn cuts(&self) -> &[Cut] {
         &self.cuts
     }
 
-    /// A node by its number.
+    /// Returns the node with this number.
     pub fn node(&self, number: usize) -> &Node {
         &self.nodes[number]
     }
 
-    /// All nodes that were ever made.
+    /// Returns all nodes that were ever created.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// Insists that a secret is in the log of no member, and no private key either.
+    /// Fails if the log of any member contains `secret` or a private key.
     pub fn check_logs(&self, secret: &str) -> Result<()> {
         for node in self.nodes.iter().filter(|node| node.is_member) {
             let log = fs::read_to_string(node.log())?;
             let told = [secret, "PRIVATE KEY"]
                 .iter()
                 .any(|word| log.contains(word));
-            ensure!(!told, "{} has a secret", node.log().display());
+            ensure!(!told, "{} contains a secret", node.log().display());
         }
         Ok(())
     }
 
-    /// Numbers of the nodes that are members, running or not.
+    /// Returns the numbers of all members, whether or not they are running.
     pub fn members(&self) -> Vec<usize> {
         self.numbers(|node| node.is_member)
     }
 
-    /// Numbers of the healthy members: they run, are not paused, and have a volume that
-    /// takes writes.
+    /// Returns the numbers of the members that are running, are not paused, and have a writable
+    /// volume.
     pub fn healthy(&self) -> Vec<usize> {
         self.numbers(|node| {
             let is_well = node.volume.as_ref().is_none_or(|volume| volume.is_well());
@@ -309,14 +309,14 @@ impl Fleet {
             .collect()
     }
 
-    /// `true` if bytes of a member's blobs were changed on purpose.
+    /// Returns `true` if the test has deliberately corrupted the blobs of a member.
     pub fn is_rotten(&self) -> bool {
         self.nodes
             .iter()
             .any(|node| node.is_member && node.is_rotten)
     }
 
-    /// URLs of the members for clients.
+    /// Returns the client URLs of the members.
     pub fn urls(&self) -> Vec<String> {
         let members = self.members().into_iter();
         members
@@ -324,20 +324,20 @@ impl Fleet {
             .collect()
     }
 
-    /// The members as clients ask them, by number; follows what becomes of
-    /// the fleet. A member that does not run is still asked.
+    /// Returns the list of members for load clients. It tracks later membership changes, and
+    /// includes members that are not running.
     pub fn clients(&self) -> Nodes {
         self.clients.clone()
     }
 
-    /// Every process that was started as a node so far, also those that have
-    /// ended; follows what becomes of the fleet.
+    /// Returns a function that lists the IDs of all node processes started so far, including those
+    /// that have exited.
     pub fn pids(&self) -> impl Fn() -> Vec<u32> + Send + 'static {
         let pids = self.pids.clone();
         move || pids.lock().clone()
     }
 
-    /// Counts a node among the members, to which clients send requests, or not.
+    /// Sets whether a node counts as a member. Clients send requests only to members.
     pub(crate) fn set_member(&mut self, number: usize, is_member: bool) {
         let node = &mut self.nodes[number];
         node.is_member = is_member;
@@ -345,44 +345,46 @@ impl Fleet {
         self.clients.set(number as u16, url);
     }
 
-    /// Moves the calling thread into the network of the clients, until the guard is
-    /// dropped; see [`Testbed::enter`]. On loopback that is where it is already.
+    /// Moves the calling thread into the clients' network until the guard is dropped; see
+    /// [`Testbed::enter`]. Does nothing on loopback.
     pub fn enter(&self) -> Result<Option<NetworkGuard>> {
         self.testbed.as_ref().map(Testbed::enter).transpose()
     }
 
-    /// The testbed, for a fleet that is in one.
+    /// Returns the testbed. Fails on loopback.
     pub fn testbed(&self) -> Result<&Testbed> {
-        self.testbed.as_ref().context("this fleet is in no testbed")
+        self.testbed.as_ref().context("this fleet has no testbed")
     }
 
-    /// Like [`testbed`](Self::testbed), to add machines to it.
+    /// Like [`testbed`](Self::testbed), for adding machines.
     pub fn testbed_mut(&mut self) -> Result<&mut Testbed> {
-        self.testbed.as_mut().context("this fleet is in no testbed")
+        self.testbed.as_mut().context("this fleet has no testbed")
     }
 
-    /// `true` if the fleet is in a testbed.
+    /// Returns `true` if the fleet runs in a testbed.
     pub fn has_testbed(&self) -> bool {
         self.testbed.is_some()
     }
 
-    /// `true` if its volumes are on disks that can be made to fail.
+    /// Returns `true` if the volumes are on disks that support fault injection.
     pub fn has_disks(&self) -> bool {
         self.has_testbed() && self.options.volume.backing == Backing::FaultDisk
     }
 
-    /// Exchanges the addresses of two nodes, as others see them.
+    /// Swaps the addresses at which others reach two nodes.
     pub fn swap_addresses(&mut self, one: usize, two: usize) -> Result<()> {
         let namespaces = [self.namespace_number(one)?, self.namespace_number(two)?];
         self.testbed_mut()?
             .swap_addresses(namespaces[0], namespaces[1])
     }
 
-    /// Exchanges the ports of two nodes on loopback, which may be of two fleets and must
-    /// not run.
+    /// Swaps the ports of two stopped nodes on loopback, each in a different fleet.
     pub fn swap_ports(one: (&mut Fleet, usize), two: (&mut Fleet, usize)) -> Result<()> {
         let (first, second) = (&mut one.0.nodes[one.1], &mut two.0.nodes[two.1]);
-        ensure!(!first.is_running() && !second.is_running(), "they run");
+        ensure!(
+            !first.is_running() && !second.is_running(),
+            "both nodes must be stopped"
+        );
         first.swap_addresses(second);
         for (fleet, number) in [one, two] {
             fleet.nodes[number].write_config()?;
@@ -392,30 +394,28 @@ impl Fleet {
         Ok(())
     }
 
-    /// The number of a node's namespace, for the rules of the network.
+    /// Returns the number of a node's namespace, which network fault rules refer to.
     pub fn namespace_number(&self, number: usize) -> Result<usize> {
         self.node(number)
             .namespace_number
-            .context("this fleet is in no testbed")
+            .context("this fleet has no testbed")
     }
 
-    /// The event log of this run.
     pub fn events(&self) -> &EventLog {
         &self.events
     }
 
-    /// The trial it belongs to.
     pub fn trial(&self) -> &Trial {
         &self.trial
     }
 
-    /// The configuration that it was started with.
+    /// Returns the options that the fleet was started with.
     pub fn options(&self) -> &Options {
         &self.options
     }
 }
 
-/// The event log of a fleet, in its folder.
+/// Creates the event log in the fleet's directory.
 fn record(trial: &Trial, options: &Options) -> Result<EventLog> {
     let dir = trial.dir().join(options.folder);
     fs::create_dir_all(&dir)?;

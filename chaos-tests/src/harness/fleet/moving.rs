@@ -35,7 +35,7 @@ impl Fleet {
 
     fn moved(&mut self, number: usize) -> Result<()> {
         let node = &self.nodes[number];
-        ensure!(!node.is_running(), "{} runs", node.name);
+        ensure!(!node.is_running(), "{} is still running", node.name);
         node.write_config()?;
         self.set_member(number, node.is_member);
         Ok(())

@@ -10,45 +10,44 @@ use crate::{
     harness::{ports, process::Process},
 };
 
-/// Default ports, for a node in a namespace of its own.
+/// Default ports, for a node that has its own namespace.
 const PORTS: [u16; 3] = [8980, 8981, 8982];
 
 /// One node of a fleet.
 pub struct Node {
-    /// Its name within the cluster.
+    /// The node's name in the cluster.
     pub name: String,
-    /// The zone it is in.
     pub zone: String,
-    /// URL of its port for clients, as members and clients know it.
+    /// Advertised URL of the client port.
     pub client: String,
-    /// URL of its admin port, as members and clients know it.
+    /// Advertised URL of the admin port.
     pub admin: String,
-    /// URLs of the same two ports from its own namespace, whatever its address is.
+    /// URLs of the same two ports inside the node's namespace, independent of its address.
     pub(super) own_client: String,
     pub(super) own_admin: String,
-    /// Configuration and logs; kept when a trial fails.
+    /// Directory of the configuration and the logs. It is retained if the trial fails.
     pub dir: PathBuf,
-    /// Listening addresses: for clients, for peers, for admin.
+    /// Listening addresses of the client, peer and admin ports.
     listen: [String; 3],
     /// Advertised addresses of the same three ports.
     known: [String; 3],
-    /// Its host name, if it issues its own certificate and accepts no plain-text pushes.
+    /// The node's host name, if it issues its own certificate and rejects plain-text pushes.
     tls_name: Option<String>,
-    // Dropped in this order: the process before what it uses.
+    // The field order matters: the process must be dropped before the resources that it uses.
     pub(super) process: Option<Process>,
     pub(super) log_pipe: Option<LogPipe>,
     pub(super) volume: Option<Volume>,
     pub(super) namespace: Arc<Namespace>,
     pub(super) namespace_number: Option<usize>,
-    /// Bytes that it may use for blobs, unless its settings say otherwise.
+    /// Capacity for blobs, unless a setting overrides it.
     pub(super) capacity_bytes: u64,
-    /// Its own `weir`, if it is not that of the fleet.
+    /// The node's `weir` executable, if it differs from the fleet's.
     pub(super) weir: Option<PathBuf>,
-    /// Its ACME configuration, as `section.key=value`. With one, its client port needs TLS.
+    /// ACME settings, as `section.key=value`. If there are any, the client port requires TLS.
     pub(super) acme_settings: Vec<String>,
     pub(super) is_member: bool,
     pub(super) is_paused: bool,
-    /// Bytes of its blobs were changed on purpose, since it had an empty disk.
+    /// `true` if the test has deliberately corrupted blobs since the disk was last empty.
     pub(super) is_rotten: bool,
 }
 
@@ -62,7 +61,7 @@ impl Node {
         volume: Volume,
     ) -> Node {
         let address = testbed.address(number);
-        // Wherever the namespace is: addresses can change under a running node.
+        // Listen on all addresses, because a namespace's address can change while its node runs.
         let bind = PORTS.map(|port| format!("0.0.0.0:{port}"));
         let known = PORTS.map(|port| format!("{address}:{port}"));
         let namespace = testbed.namespace(number).clone();
@@ -115,7 +114,7 @@ impl Node {
         }
     }
 
-    /// As clients see it that connect by TLS. Operators on its machine go on without.
+    /// Switches the client URLs to TLS. The admin URLs stay in plain text.
     pub(super) fn with_tls(mut self) -> Node {
         for url in [&mut self.client, &mut self.own_client] {
             *url = url.replacen("http://", "https://", 1);
@@ -123,7 +122,7 @@ impl Node {
         self
     }
 
-    /// Configures it as the deployment guide does, under this host name.
+    /// Configures the node as the deployment guide does, under this host name.
     pub(super) fn secure(&mut self, host_name: String) {
         self.known[0] = format!("{host_name}:{}", PORTS[0]);
         self.client = format!("https://{}", self.known[0]);
@@ -142,18 +141,18 @@ impl Node {
         self.known[1] = address;
     }
 
-    /// The pipe that is its standard error; see [`Options::piped_logs`](super::Options).
+    /// Returns the pipe of the node's standard error; see [`Options::piped_logs`](super::Options).
     pub fn log_pipe(&self) -> Result<&LogPipe> {
         let pipe = self.log_pipe.as_ref();
         pipe.with_context(|| format!("{} logs to a file", self.name))
     }
 
-    /// Address of its port for other nodes, as they know it.
+    /// Returns the advertised address of the peer port.
     pub fn peer(&self) -> &str {
         &self.known[1]
     }
 
-    /// Its data directory, as the node sees it.
+    /// Returns the data directory as the node sees it.
     pub fn data(&self) -> PathBuf {
         match &self.volume {
             Some(volume) => volume.path().join("data"),
@@ -161,7 +160,7 @@ impl Node {
         }
     }
 
-    /// Its data directory, as this process sees it while it is mounted.
+    /// Returns the data directory as this process sees it while the volume is mounted.
     pub fn data_outside(&self) -> PathBuf {
         match &self.volume {
             Some(volume) => volume.outside().join("data"),
@@ -169,24 +168,25 @@ impl Node {
         }
     }
 
-    /// Its configuration file.
+    /// Returns the path of the configuration file.
     pub fn config(&self) -> PathBuf {
         self.dir.join("weir.toml")
     }
 
-    /// Its log file, to which all its output goes.
+    /// Returns the path of the log file, which receives all of the node's output.
     pub fn log(&self) -> PathBuf {
         self.dir.join("weir.log")
     }
 
-    /// Number of its starts that the cluster has accepted and recorded. It serves clients earlier.
+    /// Returns how many of the node's starts the cluster has accepted and recorded. A node serves
+    /// clients before that happens.
     pub fn accepted_starts(&self) -> Result<usize> {
         let log = fs::read(self.log())?;
         let log = String::from_utf8_lossy(&log);
         Ok(log.matches("the cluster knows of this start").count())
     }
 
-    /// Its volume, where it has one of its own.
+    /// Returns the node's volume. Fails on loopback, where it has none.
     pub fn volume(&self) -> Result<&Volume> {
         self.volume
             .as_ref()
@@ -200,12 +200,12 @@ impl Node {
             .with_context(|| format!("{name} has no volume of its own"))
     }
 
-    /// The number of its process, while it has one.
+    /// Returns the process ID, if the node has a process.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Process::pid)
     }
 
-    /// `true` if it belongs to the cluster, as far as this fleet knows.
+    /// Returns `true` if the node belongs to the cluster, as far as this fleet knows.
     pub fn is_member(&self) -> bool {
         self.is_member
     }
@@ -214,7 +214,7 @@ impl Node {
         self.process.is_some()
     }
 
-    /// Exchanges all addresses; the configurations are still to be written.
+    /// Swaps all addresses with another node. The caller must rewrite both configurations.
     pub(super) fn swap_addresses(&mut self, other: &mut Node) {
         std::mem::swap(&mut self.client, &mut other.client);
         std::mem::swap(&mut self.admin, &mut other.admin);

@@ -7,48 +7,49 @@ use crate::{faults::rig::VolumeSpec, harness::stepped_time::SteppedTime};
 /// Configuration of a fleet.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Number of nodes at the start; none for a test that makes them one by one.
+    /// Initial number of nodes. Use 0 if the test creates them one by one.
     pub nodes: usize,
-    /// The zones that they are spread over, in turn.
+    /// The zones that nodes are assigned to, round-robin.
     pub zones: Vec<String>,
     /// Configuration of every node, as `section.key=value`.
     pub settings: Vec<String>,
     /// Settings of the cluster, as `name=value`.
     pub cluster: Vec<String>,
-    /// Refs that it begins with, from a prepared snapshot.
+    /// Initial number of refs, which come from a prepared snapshot.
     pub refs: usize,
-    /// Pushes that the first node takes before the others join.
+    /// Number of pushes to the first node before the others join.
     pub earlier_pushes: usize,
     /// Size and disk of each node's volume.
     pub volume: VolumeSpec,
-    /// `true` if the last of the first nodes has a quarter of that volume, and a store of
-    /// 1/24 of the capacity.
+    /// `true` if the last initial node has a quarter of the volume size, and 1/24 of the blob
+    /// capacity of the other nodes.
     pub small_last: bool,
-    /// `true` if nodes know each other by host names, from the name server of the testbed.
+    /// `true` if nodes reach each other by host names, which the testbed's name server resolves.
     pub host_names: bool,
     /// `true` if standard error of each node is a pipe, which can be blocked.
     pub piped_logs: bool,
-    /// `true` if a node may be full while all is well: its store is that small.
+    /// `true` if the stores are so small that a full node counts as healthy.
     pub may_fill: bool,
-    /// `true` if clients connect by TLS, with certificates of [`super::Fleet::certs`].
+    /// `true` if clients connect with TLS, using certificates from [`super::Fleet::certs`].
     pub tls: bool,
     /// `true` for the secure cluster of the deployment guide. It needs a testbed, and no nodes at
     /// the start: see [`RoutedCluster`](crate::harness::routes::RoutedCluster).
     pub secure: bool,
-    /// `true` if wall clocks can be stepped; needs libfaketime.
+    /// `true` if wall clocks can be stepped, which needs libfaketime.
     pub clocks: bool,
-    /// The clock of all nodes and commands, if time passes in steps. It excludes `clocks`.
+    /// The clock of all nodes and commands, if time passes in steps. It cannot be combined with
+    /// `clocks`.
     pub time: Option<SteppedTime>,
-    /// Seed of the faults of the network.
+    /// Seed for network faults.
     pub seed: u64,
-    /// Folder of the fleet below that of the trial. Two fleets of one trial need two.
+    /// The fleet's subdirectory in the trial's directory. Each fleet of a trial needs its own.
     pub folder: &'static str,
-    /// Another `weir` than the one of these sources.
+    /// A `weir` executable to use instead of the one built from these sources.
     pub program: Option<PathBuf>,
 }
 
 impl Default for Options {
-    /// Five nodes in three zones, with short timeouts and small volumes.
+    /// Returns five nodes in three zones, with short timeouts and small volumes.
     fn default() -> Options {
         let settings = [
             "raft.heartbeat_ms=50",
@@ -80,8 +81,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Three nodes in three zones, with the timeouts and the capacity that `weir` has by
-    /// default.
+    /// Returns three nodes in three zones, with the default timeouts and capacity of `weir`.
     #[must_use]
     pub fn plain() -> Options {
         Options {

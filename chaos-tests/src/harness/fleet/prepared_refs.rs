@@ -1,8 +1,8 @@
-//! Prepared snapshots: a fleet begins with millions of refs in seconds, where pushing them takes
-//! many minutes.
+//! Prepared snapshots, which give a fleet millions of refs in seconds. Pushing them would take many
+//! minutes.
 //!
-//! The first node makes a snapshot with one ref. That ref is then repeated in the file under
-//! other names, by the layout in docs/formats.md.
+//! The first node writes a snapshot with one ref. That ref is then duplicated in the file under
+//! other URIs, following the layout in docs/formats.md.
 
 use std::{
     collections::BTreeSet,
@@ -21,22 +21,22 @@ use crate::{
     workloads::{client::BlockingClient, load::content::Digest},
 };
 
-/// The blob that all prepared refs name.
+/// The blob that all prepared refs point to.
 pub const PREPARED_BLOB: Bytes = Bytes::from_static(b"the blob of all prepared refs");
 
-/// Bytes of a snapshot before its first frame, and of a frame before its content.
+/// Sizes of a snapshot's prefix before the first frame, and of a frame's header.
 const PREFIX_BYTES: usize = 12;
 const FRAME_HEAD_BYTES: usize = 8;
 const REFS_PER_FRAME: usize = 256;
 
-/// MessagePack: an array of one element, and one whose length follows in 16 bits.
+/// MessagePack markers of an array with one element, and of an array with a 16-bit length.
 const ARRAY_OF_ONE: u8 = 0x91;
 const ARRAY_16: u8 = 0xdc;
 
-/// A bound for a hang.
+/// Timeout that only catches hangs.
 const LIMIT: Duration = Duration::from_secs(1_800);
 
-/// URI of a prepared ref. All have the same length, and ascend with their numbers.
+/// Returns the URI of a prepared ref. All such URIs have the same length, and sort by number.
 #[must_use]
 pub fn prepared_uri(number: usize) -> String {
     let key = (number as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
@@ -44,14 +44,14 @@ pub fn prepared_uri(number: usize) -> String {
 }
 
 impl Fleet {
-    /// Gives the first node, which is alone and has no refs, those of the options. Takes
-    /// three times `raft.snapshot_entries` pushes at most.
+    /// Gives the first node, which must be alone and have no refs, `options.refs` refs. This takes
+    /// at most three times `raft.snapshot_entries` pushes.
     pub(super) fn prepare_refs(&mut self) -> Result<()> {
         let data = self.node(0).data_outside();
         let inside = self.enter()?;
         let client = BlockingClient::of(self.node(0))?;
         let digest = client.upload(PREPARED_BLOB)?;
-        // By the second snapshot the log is cut, so that no node joins by the log alone.
+        // The log is truncated by the second snapshot, so no node can join from the log alone.
         let mut seen = BTreeSet::new();
         while seen.len() < 2 {
             client.push(&prepared_uri(0), digest)?;
@@ -66,7 +66,7 @@ impl Fleet {
         self.wait_prepared_refs(0)
     }
 
-    /// Makes the earlier pushes of the options, one after the other and all to one ref.
+    /// Makes `options.earlier_pushes` sequential pushes, all to the same ref.
     pub(super) fn push_earlier(&self) -> Result<()> {
         let pushes = self.options.earlier_pushes;
         self.trial().step(format!("{pushes} earlier pushes"));
@@ -76,7 +76,7 @@ impl Fleet {
         Ok((0..pushes).try_for_each(|_| client.push(&prepared_uri(0), digest))?)
     }
 
-    /// Waits until a node answers for refs, and insists on a hundred of the prepared ones.
+    /// Waits until a node serves refs, and checks a sample of about 100 prepared refs.
     pub fn wait_prepared_refs(&self, number: usize) -> Result<()> {
         let _inside = self.enter()?;
         let client = BlockingClient::of(self.node(number))?;
@@ -86,7 +86,10 @@ impl Fleet {
                 Err(refusal) if refusal.is_absence() => Err(refusal.into()),
                 answer => Ok(answer.ok()),
             })?;
-            ensure!(found == Digest::of(&PREPARED_BLOB), "{uri} names {found}");
+            ensure!(
+                found == Digest::of(&PREPARED_BLOB),
+                "{uri} points to {found}"
+            );
         }
         Ok(())
     }
@@ -101,19 +104,19 @@ fn newest_snapshot(data: &Path) -> Result<Option<PathBuf>> {
         .max())
 }
 
-/// Writes a snapshot of one ref anew, with so many.
+/// Rewrites a snapshot that has one ref so that it has `count` refs.
 fn repeat_ref(snapshot: &Path, count: usize) -> Result<()> {
     let old = fs::read(snapshot)?;
     let refs_at = PREFIX_BYTES + FRAME_HEAD_BYTES + frame(&old[PREFIX_BYTES..])?.len();
     let refs = frame(&old[refs_at..])?;
     let [version, ARRAY_OF_ONE, row @ ..] = refs else {
-        anyhow::bail!("the snapshot has not exactly one ref");
+        anyhow::bail!("the snapshot does not have exactly one ref");
     };
     let uri = prepared_uri(0);
     let uri_at = row
         .windows(uri.len())
         .position(|text| text == uri.as_bytes());
-    let uri_at = uri_at.context("the snapshot has another ref")?;
+    let uri_at = uri_at.context("the snapshot has an unexpected ref")?;
 
     let mut file = BufWriter::new(File::create(snapshot)?);
     file.write_all(&old[..refs_at])?;
@@ -132,12 +135,12 @@ fn repeat_ref(snapshot: &Path, count: usize) -> Result<()> {
     Ok(file.into_inner()?.sync_all()?)
 }
 
-/// Content of the frame that these bytes begin with.
+/// Returns the content of the frame at the start of these bytes.
 fn frame(bytes: &[u8]) -> Result<&[u8]> {
     let len = u32::from_le_bytes(*bytes.first_chunk().context("no frame")?) as usize;
     bytes
         .get(FRAME_HEAD_BYTES..FRAME_HEAD_BYTES + len)
-        .context("half a frame")
+        .context("the frame is truncated")
 }
 
 fn write_frame(file: &mut impl Write, content: &[u8]) -> Result<()> {

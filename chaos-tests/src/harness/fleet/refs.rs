@@ -38,7 +38,8 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Like [`refs`](Self::refs), but as far as the node has applied them, so it needs no leader.
+    /// Like [`refs`](Self::refs), but returns only what the node has applied, so it needs no
+    /// leader.
     pub fn applied_refs(&self, number: usize) -> Result<Vec<RefRow>> {
         let filter = RefFilter {
             stale: true,

@@ -12,19 +12,19 @@ pub const CLUSTER_NAME: &str = "cache.example";
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The host name of the node with this number.
+/// Returns the host name of the node with this number.
 #[must_use]
 pub fn node_host_name(number: usize) -> String {
     format!("cache-{}.example", number + 1)
 }
 
 impl Fleet {
-    /// The cluster's CA, in PEM.
+    /// Returns the cluster's CA certificate in PEM format.
     pub fn cluster_ca(&self) -> Result<String> {
         self.weir(0, &["client-config", "--print-ca"], LIMIT)
     }
 
-    /// The token that may push.
+    /// Returns the token that allows pushes.
     pub fn push_token(&self) -> Result<String> {
         let config = self.node(0).config().display().to_string();
         token_in(&self.weir(0, &["push-token", "--config", &config], LIMIT)?)
@@ -39,7 +39,8 @@ impl Fleet {
     }
 }
 
-/// The output also has the notes of standard error, whose lines have several words.
+/// Extracts the token from a command's output. The output also includes standard error, whose lines
+/// all contain spaces.
 fn token_in(output: &str) -> Result<String> {
     let is_token = |line: &&str| !line.is_empty() && !line.contains(' ');
     let token = output.lines().find(is_token);

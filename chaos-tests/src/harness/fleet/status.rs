@@ -25,19 +25,18 @@ use crate::{
 /// Timeout of a health check.
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Timeout of a call to an admin port. A node waits two seconds for those that are
-/// silent.
+/// Timeout of a call to an admin port. The node itself waits two seconds for unresponsive peers.
 const ANSWER_LIMIT: Duration = Duration::from_secs(8);
 
-/// Limit from a start or the end of a fault until a node serves or a leader is known,
-/// with an unoptimised program on a busy machine.
+/// Timeout for a node to serve, or for a leader to be known, after a start or a fault. It allows
+/// for a debug build on a busy machine.
 const SERVE_LIMIT: Duration = Duration::from_secs(90);
 
-/// Limit until every blob is on its owners and nowhere else.
+/// Timeout until every blob is on its owners and nowhere else.
 const SETTLE_LIMIT: Duration = Duration::from_secs(240);
 
 impl Fleet {
-    /// The cluster as a node sees it, asked from its own namespace.
+    /// Returns the cluster status as a node sees it, requested from the node's own namespace.
     pub fn status(&self, number: usize) -> Result<Value> {
         let admin = self.node(number).own_admin.clone();
         let ask = async {
@@ -47,31 +46,33 @@ impl Fleet {
         };
         let json = self
             .call(number, ANSWER_LIMIT, ask)?
-            .with_context(|| format!("{} is silent", self.node(number).name))??;
+            .with_context(|| format!("{} does not respond", self.node(number).name))??;
         Ok(serde_json::from_str(&json)?)
     }
 
-    /// Memory, open files and threads of a running node.
+    /// Returns the memory, open files and threads of a running node.
     pub fn usage(&self, number: usize) -> Result<Sample> {
         let node = self.node(number);
         let sample = node.pid().and_then(bounds::sample);
-        sample.with_context(|| format!("{} does not run", node.name))
+        sample.with_context(|| format!("{} is not running", node.name))
     }
 
-    /// The status code and the body of a page of a node's admin port, asked from
-    /// its own namespace.
+    /// Requests a page from a node's admin port, in the node's own namespace. Returns the status
+    /// code and the body.
     pub fn get(&self, number: usize, path: &str) -> Result<(u16, String)> {
         let _inside = self.beside(number)?;
         let admin = &self.node(number).own_admin;
-        let address = admin.strip_prefix("http://").context("a URL of HTTP")?;
+        let address = admin
+            .strip_prefix("http://")
+            .context("the admin URL is not plain HTTP")?;
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(ANSWER_LIMIT))?;
-        // Of 1.0: the answer ends with the connection, in one piece.
+        // With HTTP/1.0, the response is not chunked and ends when the connection closes.
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
         let parted = answer.split_once("\r\n\r\n");
-        let (head, body) = parted.with_context(|| format!("no answer to {path}: {answer:?}"))?;
+        let (head, body) = parted.with_context(|| format!("no response to {path}: {answer:?}"))?;
         let code = head
             .split_whitespace()
             .nth(1)
@@ -79,7 +80,7 @@ impl Fleet {
         Ok((code.context("no status code")?, body.to_owned()))
     }
 
-    /// The port for clients of a node, as its own namespace sees it.
+    /// Returns the endpoint of a node's client port inside the node's own namespace.
     pub fn endpoint(&self, number: usize) -> Result<Endpoint> {
         let endpoint = Endpoint::from_shared(self.node(number).own_client.clone())?;
         Ok(match self.options.tls {
@@ -88,10 +89,10 @@ impl Fleet {
         })
     }
 
-    /// `true` if a node serves clients; asked from its own namespace.
+    /// Returns `true` if a node serves clients, probed from its own namespace.
     pub fn serves(&self, number: usize) -> Result<bool> {
         if self.options.secure || !self.node(number).acme_settings.is_empty() {
-            // Its CA is not known before it serves.
+            // The node's CA is not known until it serves, so TLS cannot be used here.
             return Ok(matches!(self.get(number, "/readyz"), Ok((200, _))));
         }
         let endpoint = self.endpoint(number)?;
@@ -104,8 +105,8 @@ impl Fleet {
         Ok(self.call(number, PROBE_LIMIT, probe)?.flatten().is_some())
     }
 
-    /// `true` if BuildStream would push through a node: it sends a push without URIs at its
-    /// start, and expects INVALID_ARGUMENT.
+    /// Returns `true` if BuildStream would push through a node. At startup, BuildStream sends a
+    /// push without URIs and expects INVALID_ARGUMENT.
     pub fn passes_push_probe(&self, number: usize) -> Result<bool> {
         let endpoint = self.endpoint(number)?;
         let probe = async {
@@ -117,8 +118,7 @@ impl Fleet {
         Ok(response.is_err_and(|status| status.code() == Code::InvalidArgument))
     }
 
-    /// The number of the node that leads, as the first healthy member that
-    /// knows one sees it.
+    /// Returns the leader's number, according to the first healthy member that knows a leader.
     pub fn leader(&self) -> Result<Option<usize>> {
         for number in self.healthy() {
             let Ok(status) = self.status(number) else {
@@ -132,7 +132,7 @@ impl Fleet {
         Ok(None)
     }
 
-    /// The members that vote, by the status of the leader.
+    /// Returns the voters, according to the leader's status.
     pub fn voters(&self) -> Result<Vec<usize>> {
         let status = self.status(self.wait_leader()?)?;
         let mut voters = self.members();
@@ -149,7 +149,7 @@ impl Fleet {
         })
     }
 
-    /// Waits until all members serve: those that do not run were forgotten.
+    /// Waits until all members serve. Fails if one of them is not running.
     pub fn wait_all_serving(&mut self) -> Result<()> {
         for number in self.members() {
             self.wait_serving(number)?;
@@ -162,7 +162,7 @@ impl Fleet {
         until("a leader", SERVE_LIMIT, || self.leader())
     }
 
-    /// As [`wait_leader`](Self::wait_leader), for one that is not this node.
+    /// Like [`wait_leader`](Self::wait_leader), but waits for a leader other than `not`.
     pub fn wait_other_leader(&self, not: usize) -> Result<usize> {
         until("another leader", SERVE_LIMIT, || {
             Ok(self.leader()?.filter(|leader| *leader != not))
@@ -175,7 +175,7 @@ impl Fleet {
         self.options.may_fill
     }
 
-    /// Waits until the status that a node reports fits, and returns it.
+    /// Waits until a node's status satisfies the predicate, and returns that status.
     pub fn wait_status(
         &self,
         number: usize,
@@ -192,11 +192,11 @@ impl Fleet {
             }
             Ok(None)
         });
-        waited.map_err(|error| anyhow!("{error:#}; at last: {last}"))
+        waited.map_err(|error| anyhow!("{error:#}; last seen: {last}"))
     }
 
-    /// Waits until every member sees exactly the members, all of them active,
-    /// and a leader with all the voters that it wants.
+    /// Waits until every member reports exactly the expected members, all active, with a leader and
+    /// the full number of voters.
     pub fn wait_members(&mut self) -> Result<()> {
         let may_fill = self.may_fill();
         self.wait_seen("all members", |status, members| {
@@ -204,8 +204,8 @@ impl Fleet {
         })
     }
 
-    /// Waits until moreover every blob is on its owners and nowhere else, as
-    /// each member says.
+    /// Like [`wait_members`](Self::wait_members), and also waits until each member reports that
+    /// every blob is on its owners and nowhere else.
     pub fn wait_settled(&mut self) -> Result<()> {
         let may_fill = self.may_fill();
         self.wait_seen("everything settled", |status, members| {
@@ -237,7 +237,7 @@ impl Fleet {
                 }
                 Ok(None)
             })
-            .map_err(|error| anyhow!("{error:#}; at last: {last}"))?;
+            .map_err(|error| anyhow!("{error:#}; last seen: {last}"))?;
         }
         Ok(())
     }
@@ -256,7 +256,7 @@ impl Fleet {
         call: F,
     ) -> Result<Option<F::Output>> {
         let _inside = self.beside(number)?;
-        // Of one thread, this one: its sockets are made in the node's namespace.
+        // The runtime uses only this thread, so its sockets are created in the node's namespace.
         let runtime = single_threaded()?;
         let timed = async { tokio::time::timeout(limit, call).await };
         Ok(runtime.block_on(timed).ok())
@@ -271,14 +271,14 @@ fn votes(row: &Value) -> bool {
     row["role"] == "leader" || row["role"] == "voter"
 }
 
-/// The row of a node in a status document; null where there is none.
+/// Returns a node's row in a status document, or null if there is none.
 #[must_use]
 pub fn row<'a>(status: &'a Value, name: &str) -> &'a Value {
     let found = rows(status).iter().find(|row| row["name"] == name);
     found.unwrap_or(&Value::Null)
 }
 
-/// The first reason why a cluster is not ready, apart from its blobs, if there is one.
+/// Returns the first reason why the cluster is not ready, if any. Blob placement is not checked.
 fn unready(status: &Value, members: &[&str], may_fill: bool) -> Option<String> {
     let rows = rows(status);
     let mut found: Vec<&str> = rows.iter().filter_map(|row| row["name"].as_str()).collect();
@@ -298,12 +298,12 @@ fn unready(status: &Value, members: &[&str], may_fill: bool) -> Option<String> {
         return Some(format!("{name} is {state}, its volume {volume}"));
     }
     let voters = rows.iter().filter(|row| votes(row)).count();
-    // An odd number, five at most.
+    // The cluster uses an odd number of voters, at most five.
     let wanted = rows.len().min(5).div_ceil(2) * 2 - 1;
     (voters < wanted).then(|| format!("{voters} nodes vote, not {wanted}"))
 }
 
-/// The first sign that blobs are not where they belong, if there is one.
+/// Returns the first sign that blobs are missing or misplaced, if any.
 fn unsettled(status: &Value) -> Option<String> {
     for key in ["under_replicated", "older_epochs"] {
         if status[key] != 0 {

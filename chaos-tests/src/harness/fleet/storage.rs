@@ -7,11 +7,12 @@ use anyhow::{Context, Result, ensure};
 use super::Fleet;
 use crate::{harness::wait::until, workloads::load::content::Digest};
 
-/// Limit until an idle node has compressed everything, on a busy machine.
+/// Timeout for an idle node to compress everything, on a busy machine.
 const COMPRESSION_LIMIT: Duration = Duration::from_secs(300);
 
 impl Fleet {
-    /// The sum of a node's series of this name whose labels contain `label`. Fails if there is none.
+    /// Returns the sum of a node's series with this name whose labels contain `label`. Fails if
+    /// there is no such series.
     pub fn metric(&self, number: usize, name: &str, label: &str) -> Result<f64> {
         let (_, page) = self.get(number, "/metrics")?;
         let series = page.lines().filter_map(|line| {
@@ -23,7 +24,7 @@ impl Fleet {
         sum.with_context(|| format!("{} has no {name} {label}", self.node(number).name))
     }
 
-    /// Numeric fields of a node's own row in its status.
+    /// Returns numeric fields from a node's own row in its status.
     fn own_fields<const N: usize>(&self, number: usize, names: [&str; N]) -> Result<[u64; N]> {
         let status = self.status(number)?;
         let row = super::row(&status, &self.node(number).name);
@@ -34,13 +35,13 @@ impl Fleet {
         Ok(values)
     }
 
-    /// Bytes that compression saves on a node.
+    /// Returns the number of bytes that compression saves on a node.
     pub fn saved_bytes(&self, number: usize) -> Result<u64> {
         let [raw, stored] = self.own_fields(number, ["uncompressed_bytes", "bytes"])?;
         Ok(raw.saturating_sub(stored))
     }
 
-    /// Waits until compression saves more than so many bytes on a node.
+    /// Waits until compression saves more than `bytes` bytes on a node.
     pub fn wait_saved(&self, number: usize, bytes: u64) -> Result<()> {
         let what = format!("{} to save {bytes} bytes", self.node(number).name);
         until(what, COMPRESSION_LIMIT, || {

@@ -9,10 +9,10 @@ use serde::Deserialize;
 use super::Fleet;
 use crate::workloads::load::content::Digest;
 
-/// Time for reading a volume to its end, with an unoptimised program.
+/// Timeout for reading a whole volume with a debug build.
 const READ_LIMIT: Duration = Duration::from_secs(120);
 
-/// Directory of unfinished uploads of large blobs, below a data directory.
+/// Directory of unfinished uploads of large blobs, relative to a data directory.
 const UNFINISHED: &str = "blobs/tmp";
 
 /// A row of `weir fsck --list --json`.
@@ -28,20 +28,20 @@ struct Listing {
 }
 
 impl Fleet {
-    /// Insists that `weir fsck` finds no damage on the volumes of these stopped nodes,
-    /// but where bytes were changed on purpose.
+    /// Fails if `weir fsck` finds damage on the volumes of these stopped nodes. Nodes that the test
+    /// has deliberately corrupted are exempt.
     pub fn fsck(&self, numbers: &[usize]) -> Result<()> {
         self.read_volumes(numbers, &[]).map(drop)
     }
 
-    /// As [`fsck`](Self::fsck), and returns the blobs of each node.
+    /// Like [`fsck`](Self::fsck), and returns the blobs of each node.
     pub fn blobs(&self, numbers: &[usize]) -> Result<Vec<Vec<Digest>>> {
         let listings = self.read_volumes(numbers, &["--list", "--json"])?;
         listings.iter().map(|text| listed(text)).collect()
     }
 
-    /// Leftover files of uploads on the volumes of these nodes. Those who run, or were
-    /// killed, may have some.
+    /// Returns the files of unfinished uploads on these nodes. A node that is running or was killed
+    /// may legitimately have some.
     pub fn unfinished(&self, numbers: &[usize]) -> Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for number in numbers {
@@ -62,7 +62,7 @@ impl Fleet {
             let words = [&["fsck", &data], options].concat();
             Ok((*number, self.begin_weir(*number, &words)?))
         });
-        // All are begun before the first is waited for.
+        // Start all commands before waiting for any, so that they run in parallel.
         let begun: Vec<_> = begun.collect::<Result<_>>()?;
         let texts = begun.into_iter().map(|(number, begun)| {
             let node = self.node(number);
@@ -77,10 +77,10 @@ impl Fleet {
 }
 
 fn listed(text: &str) -> Result<Vec<Digest>> {
-    let listing: Listing = serde_json::from_str(text).context("no listing of blobs")?;
+    let listing: Listing = serde_json::from_str(text).context("invalid blob listing")?;
     let name = |row: &Row| {
         let name = Digest::parse(&row.hash, row.size);
-        name.with_context(|| format!("no digest: {}", row.hash))
+        name.with_context(|| format!("invalid digest: {}", row.hash))
     };
     listing.blobs.iter().map(name).collect()
 }
