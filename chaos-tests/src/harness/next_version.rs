@@ -59,7 +59,7 @@ pub fn build(trial: &Trial) -> Result<PathBuf> {
     let log = trial.dir().join("cargo-next.log");
     run(trial, "cargo build", cargo, &log, BUILD_LIMIT)?;
     let weir = program::profile_dir()?.join("weir-next");
-    ensure!(weir.is_file(), "cargo built no {}", weir.display());
+    ensure!(weir.is_file(), "cargo did not build {}", weir.display());
     Ok(weir)
 }
 

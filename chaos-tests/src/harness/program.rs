@@ -166,7 +166,7 @@ fn find_or_build(trial: &Trial) -> Result<PathBuf> {
         BUILD_LIMIT,
     )?;
     if !weir.is_file() {
-        bail!("cargo built no {}", weir.display());
+        bail!("cargo did not build {}", weir.display());
     }
     Ok(weir)
 }

@@ -111,7 +111,10 @@ pub async fn upload_at_once(seed: u64, urls: Vec<String>) -> Result<()> {
     let answers = uploads.join_all().await;
     let (stored, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
     if let Some(Err(first)) = refused.first() {
-        return Err(anyhow!("{} of {UPLOADS} uploads: {first}", refused.len()));
+        return Err(anyhow!(
+            "{} of {UPLOADS} uploads failed: {first}",
+            refused.len()
+        ));
     }
     let stored: Vec<Digest> = stored.into_iter().flatten().collect();
     for node in &connections[..urls.len()] {

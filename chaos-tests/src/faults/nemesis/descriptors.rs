@@ -55,7 +55,7 @@ impl Fault for NoDescriptors {
     fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
         let victim = Target::Any.pick_one(fleet, &mut self.rng)?;
         let node = fleet.node(victim);
-        let pid = pid(fleet, victim).context("it does not run")?;
+        let pid = pid(fleet, victim).context("the victim is not running")?;
         let _inside = fleet.enter()?;
         let client = BlockingClient::of(node)?;
         let seed = self.rng.random::<u64>();

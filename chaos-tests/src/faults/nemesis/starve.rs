@@ -53,7 +53,7 @@ impl Fault for Starve {
     fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
         let victim = Target::Any.pick_one(fleet, &mut self.rng)?;
         let node = fleet.node(victim);
-        let pid = node.pid().context("it does not run")?;
+        let pid = node.pid().context("the victim is not running")?;
         let what = format!("{:?}", self.scarce);
         let detail = json!({"node": node.name, "scarce": what});
         fleet.events().enter("starve", detail);

@@ -26,7 +26,8 @@ pub struct EventLog {
 impl EventLog {
     /// Creates or truncates `file`, and logs to it.
     pub fn new(trial: &Trial, file: &Path) -> Result<EventLog> {
-        let made = File::create(file).with_context(|| format!("cannot make {}", file.display()))?;
+        let made =
+            File::create(file).with_context(|| format!("cannot create {}", file.display()))?;
         Ok(EventLog {
             trial: trial.clone(),
             start: Instant::now(),

@@ -186,7 +186,7 @@ impl Testbed {
             "this machine has no cgroup v1 CPU controller"
         );
         let group = self.groups.join(pid.to_string());
-        fs::create_dir_all(&group).with_context(|| format!("cannot make {}", group.display()))?;
+        fs::create_dir_all(&group).with_context(|| format!("cannot create {}", group.display()))?;
         fs::write(group.join("cpu.cfs_period_us"), "100000")?;
         let quota = (percent.max(1) * 1000).to_string();
         fs::write(group.join("cpu.cfs_quota_us"), quota)?;

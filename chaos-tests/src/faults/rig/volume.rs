@@ -289,5 +289,5 @@ fn copy(namespace: &Namespace, from: &Path, to: &Path) -> Result<()> {
 }
 
 fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("a path that is no text")
+    path.to_str().context("the path is not valid UTF-8")
 }

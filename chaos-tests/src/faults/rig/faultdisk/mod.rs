@@ -100,7 +100,10 @@ impl FaultDisk {
 
 fn answer(output: &mut impl BufRead) -> Result<DiskStatus> {
     let mut line = String::new();
-    ensure!(output.read_line(&mut line)? > 0, "it has ended");
+    ensure!(
+        output.read_line(&mut line)? > 0,
+        "the disk process has exited"
+    );
     let told: Result<DiskStatus, String> = serde_json::from_str(&line)?;
     told.map_err(|error| anyhow!("{error}"))
 }
