@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::{Trial, harness::process::run};
 
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of refs that each of the node's two runs pushes. It exceeds [`SNAPSHOT_ENTRIES`].
 const REFS: usize = 30;
@@ -58,10 +58,10 @@ pub fn unpack(trial: &Trial, archive: &Path, data: &Path) -> Result<()> {
     tar(trial, data, archive, &["--extract", "--no-same-owner"])
 }
 
-fn tar(trial: &Trial, folder: &Path, archive: &Path, words: &[&str]) -> Result<()> {
+fn tar(trial: &Trial, dir: &Path, archive: &Path, words: &[&str]) -> Result<()> {
     let mut tar = Command::new("tar");
-    tar.current_dir(folder).arg("--gzip").arg("--file");
+    tar.current_dir(dir).arg("--gzip").arg("--file");
     tar.arg(archive).args(words);
     let log = trial.dir().join("tar.log");
-    run(trial, "tar", tar, &log, COMMAND_LIMIT).map(drop)
+    run(trial, "tar", tar, &log, COMMAND_TIMEOUT).map(drop)
 }

@@ -26,13 +26,13 @@ use weir_proto::reapi::{GetCapabilitiesRequest, capabilities_client::Capabilitie
 use crate::{harness::runtime::single_threaded, workloads::load::Nodes};
 
 /// Interval of the health checks of a node.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout of a health check, with a margin for busy machines.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout of a connection to a node.
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A running balancer. Dropping it closes the listener and all connections.
 pub struct Balancer {
@@ -86,10 +86,10 @@ impl Drop for Balancer {
 
 /// Checks the health of every node, including nodes that are added later.
 async fn watch_all(nodes: Nodes, serving: Serving) {
-    let mut asked = BTreeMap::new();
+    let mut checks = BTreeMap::new();
     loop {
         let present: Vec<_> = nodes.present().into_iter().map(|(_, url)| url).collect();
-        asked.retain(|url, task: &mut tokio::task::JoinHandle<()>| {
+        checks.retain(|url, task: &mut tokio::task::JoinHandle<()>| {
             let stays = present.contains(url);
             if !stays {
                 task.abort();
@@ -98,18 +98,18 @@ async fn watch_all(nodes: Nodes, serving: Serving) {
             stays
         });
         for url in present {
-            asked.entry(url.clone()).or_insert_with(|| {
+            checks.entry(url.clone()).or_insert_with(|| {
                 let serving = serving.clone();
                 tokio::spawn(async move {
                     loop {
-                        let answer = timeout(ANSWER_LIMIT, serves(&url)).await;
-                        serving.set(&url, answer.is_ok_and(|answer| answer.is_ok()));
-                        sleep(ASK_EVERY).await;
+                        let response = timeout(CHECK_TIMEOUT, serves(&url)).await;
+                        serving.set(&url, response.is_ok_and(|response| response.is_ok()));
+                        sleep(CHECK_INTERVAL).await;
                     }
                 })
             });
         }
-        sleep(ASK_EVERY).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -127,19 +127,19 @@ async fn accept_all(listener: TcpListener, serving: Serving) {
     loop {
         // The process is briefly out of descriptors, or the client has disconnected.
         let Ok((client, _)) = listener.accept().await else {
-            sleep(ASK_EVERY).await;
+            sleep(CHECK_INTERVAL).await;
             continue;
         };
         turn = turn.wrapping_add(1);
-        tokio::spawn(carry(client, serving.clone(), turn));
+        tokio::spawn(forward(client, serving.clone(), turn));
     }
 }
 
 /// Forwards one connection until either side closes it or its node becomes unhealthy. Closes it
 /// immediately if no node is available.
-async fn carry(mut client: TcpStream, serving: Serving, turn: usize) {
-    for (address, mut gone) in serving.in_turn(turn) {
-        let Ok(Ok(mut node)) = timeout(CONNECT_LIMIT, TcpStream::connect(address)).await else {
+async fn forward(mut client: TcpStream, serving: Serving, turn: usize) {
+    for (address, mut gone) in serving.rotated(turn) {
+        let Ok(Ok(mut node)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await else {
             continue;
         };
         tokio::select! {
@@ -162,7 +162,7 @@ impl Serving {
     }
 
     /// Returns the healthy nodes, rotated by `turn`.
-    fn in_turn(&self, turn: usize) -> Vec<(SocketAddr, watch::Receiver<()>)> {
+    fn rotated(&self, turn: usize) -> Vec<(SocketAddr, watch::Receiver<()>)> {
         let serving = self.0.lock();
         let mut all: Vec<_> = serving
             .iter()
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn connections_go_to_nodes_that_serve_and_end_with_them() {
+    async fn connections_go_to_healthy_nodes_and_close_when_a_node_fails() {
         let serving = Serving::default();
         let echo = |word: &'static [u8]| {
             let listener = net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -210,11 +210,11 @@ mod tests {
         let (one, two) = (echo(b"1"), echo(b"2"));
         serving.set(&one, true);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let door = listener.local_addr().unwrap();
+        let frontend = listener.local_addr().unwrap();
         tokio::spawn(accept_all(listener, serving.clone()));
         let connect = || {
             tokio::task::spawn_blocking(move || {
-                let mut stream = net::TcpStream::connect(door).unwrap();
+                let mut stream = net::TcpStream::connect(frontend).unwrap();
                 let mut word = [0];
                 stream.read_exact(&mut word).unwrap();
                 (stream, word[0])

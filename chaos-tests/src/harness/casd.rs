@@ -10,7 +10,7 @@ use crate::{
     workloads::buildstream::BuildStream,
 };
 
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running server for blobs and refs. Dropping it kills the process.
 pub struct Casd {
@@ -27,7 +27,7 @@ impl Casd {
         command.arg(format!("--bind={socket}")).arg(&dir);
         let log = dir.with_extension("log");
         let mut process = Process::spawn(trial, "buildbox-casd", command, &log)?;
-        until("buildbox-casd to listen", START_LIMIT, || {
+        until("buildbox-casd to listen", START_TIMEOUT, || {
             process.still_runs()?;
             Ok(TcpStream::connect(socket).ok())
         })?;

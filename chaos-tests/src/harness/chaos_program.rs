@@ -30,8 +30,8 @@ pub fn run(arguments: &[&str]) -> (bool, String) {
 /// Without the fault rig, it runs only the scenarios that kill and pause nodes.
 pub fn assert_smoke_passes(options: &[&str], runs: usize) {
     let rig = rig::available();
-    if let Err(why) = &rig {
-        skip(&format!("nodes are only killed and paused: {why}"));
+    if let Err(reason) = &rig {
+        skip(&format!("nodes are only killed and paused: {reason}"));
     } else if let Err(reason) = rig::faultdisk::available() {
         skip(&format!("disks do not fail: {reason}"));
     }
@@ -49,9 +49,9 @@ pub fn assert_smoke_passes(options: &[&str], runs: usize) {
 
 /// Asserts that `chaos drill` with these options passes `cases` cases.
 pub fn assert_drills_pass(options: &[&str], cases: usize) {
-    let bst = || builds::available().map_err(|why| format!("{why:#}"));
-    if let Err(why) = rig::available().and_then(|()| bst()) {
-        return skip(&why);
+    let bst = || builds::available().map_err(|reason| format!("{reason:#}"));
+    if let Err(reason) = rig::available().and_then(|()| bst()) {
+        return skip(&reason);
     }
     let printed = run_exclusive(&[&["drill"], options].concat());
     assert_eq!(total(&printed, "cases passed in"), cases, "{printed}");

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::{
     Trial,
     harness::{
-        installed::{self, DOWNLOAD_LIMIT, refused},
+        installed::{self, DOWNLOAD_LIMIT, install_error},
         process::run,
         tools::{Missing, find},
     },
@@ -51,7 +51,7 @@ impl Environment<'_> {
         search.args(["search", "--json", package]).args(CHANNEL);
         let log = self.log.with_extension("json");
         let found = run(self.trial, "micromamba", search, &log, DOWNLOAD_LIMIT);
-        let found = found.map_err(|error| refused(&[package], &error))?;
+        let found = found.map_err(|error| install_error(&[package], &error))?;
         let found: Value = serde_json::from_str(&found).context("micromamba search")?;
         let url = found["result"]["pkgs"][0]["url"].as_str();
         let url = url.ok_or_else(|| Missing(format!("conda-forge has no {package}")))?;
@@ -63,7 +63,7 @@ impl Environment<'_> {
         let mut pip = Command::new(self.prefix.join("bin/pip"));
         pip.args(["install", "--quiet", package]);
         let installed = run(self.trial, "pip install", pip, &self.log, DOWNLOAD_LIMIT);
-        installed.map_err(|error| refused(&[package], &error))?;
+        installed.map_err(|error| install_error(&[package], &error))?;
         Ok(())
     }
 
@@ -72,7 +72,7 @@ impl Environment<'_> {
         command.args([verb, "--yes", "--prefix"]).arg(self.prefix);
         command.args(CHANNEL).args(packages);
         let installed = run(self.trial, "micromamba", command, &self.log, DOWNLOAD_LIMIT);
-        installed.map_err(|error| refused(packages, &error))?;
+        installed.map_err(|error| install_error(packages, &error))?;
         Ok(())
     }
 }

@@ -21,10 +21,10 @@ const NODES: usize = 3;
 
 /// Timeout for all nodes to serve. It allows for the first election and for crash recovery in an
 /// unoptimised build.
-const READY_LIMIT: Duration = Duration::from_secs(90);
+const READY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Timeout for `weir dev` and its nodes to exit after SIGTERM.
-const STOP_LIMIT: Duration = Duration::from_secs(45);
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// One node as `dev.json` describes it.
 #[derive(Clone, Debug, Deserialize)]
@@ -82,7 +82,7 @@ impl DevCluster {
         let log = self.dir.join("dev.log");
         let mut dev = Process::spawn(&self.trial, "weir dev", command, &log)?;
         let what = format!("{} to be written", ready.display());
-        let file = until(what, READY_LIMIT, || {
+        let file = until(what, READY_TIMEOUT, || {
             dev.still_runs()?;
             Ok(fs::read(&ready).ok())
         });
@@ -134,7 +134,7 @@ impl DevCluster {
         self.trial.step("stopping the cluster");
         let mut dev = self.dev.take().context("weir dev is not running")?;
         dev.signal(Signal::TERM)?;
-        let status = dev.wait(STOP_LIMIT)?;
+        let status = dev.wait(STOP_TIMEOUT)?;
         let left = running_with(&self.dir);
         if !left.is_empty() {
             let tail = dev.tail();

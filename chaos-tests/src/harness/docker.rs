@@ -27,9 +27,9 @@ use crate::{
     },
 };
 
-const START_LIMIT: Duration = Duration::from_secs(60);
-const BUILD_LIMIT: Duration = Duration::from_secs(180);
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(180);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The image that `three-zones.yaml` names, and the file that it reads.
 const HAPROXY_IMAGE: &str = "haproxy:3.2";
@@ -111,9 +111,9 @@ impl Docker {
         let started = self.network.spawn(&self.trial, "dockerd", &command, &log)?;
         let mut daemon = self.daemon.lock();
         let daemon = daemon.insert(started);
-        until("the Docker engine to respond", START_LIMIT, || {
+        until("the Docker engine to respond", START_TIMEOUT, || {
             daemon.still_runs()?;
-            Ok(self.run(&["info"], START_LIMIT).ok().map(drop))
+            Ok(self.run(&["info"], START_TIMEOUT).ok().map(drop))
         })
     }
 
@@ -121,7 +121,7 @@ impl Docker {
     pub fn stop_engine(&self) -> Result<()> {
         let mut daemon = self.daemon.lock().take().context("the engine is stopped")?;
         daemon.signal(Signal::TERM)?;
-        daemon.wait(STOP_LIMIT).map(drop)
+        daemon.wait(STOP_TIMEOUT).map(drop)
     }
 
     /// Builds the image from its Dockerfile, with a first stage that already contains the program.
@@ -132,7 +132,7 @@ impl Docker {
         let mut collect = Command::new("sh");
         collect.arg(sources.join("docker/image-files"));
         collect.arg(program).arg(files.join("image"));
-        self.finish("image-files", collect, BUILD_LIMIT)?;
+        self.finish("image-files", collect, BUILD_TIMEOUT)?;
         fs::create_dir(files.join("bin"))?;
         fs::copy(busybox, files.join("bin/busybox"))?;
         for name in ["sh", "["] {
@@ -141,14 +141,14 @@ impl Docker {
         let archive = files.with_extension("tar");
         let mut pack = Command::new("tar");
         pack.arg("-cf").arg(&archive).arg("-C").arg(files).arg(".");
-        self.finish("tar", pack, BUILD_LIMIT)?;
+        self.finish("tar", pack, BUILD_TIMEOUT)?;
         let archive = archive.display().to_string();
-        self.run(&["import", &archive, "weir-files"], BUILD_LIMIT)?;
+        self.run(&["import", &archive, "weir-files"], BUILD_TIMEOUT)?;
         let recipe = sources.join("docker/Dockerfile").display().to_string();
         let words = ["build", "--build-arg", "BUILDER=weir-files", "--tag", tag];
         let sources = sources.display().to_string();
         let words = [&words[..], &["--file", &recipe, &sources]].concat();
-        self.run(&words, BUILD_LIMIT).map(drop)
+        self.run(&words, BUILD_TIMEOUT).map(drop)
     }
 
     /// Creates a substitute for the balancer's image from this machine's HAProxy.
@@ -157,11 +157,11 @@ impl Docker {
         pack.args(["-ec", PACK_WITH_LIBRARIES, "sh"]);
         let (haproxy, archive) = (require("haproxy", "haproxy")?, files.with_extension("tar"));
         pack.arg(&haproxy).arg(&archive);
-        self.finish("tar", pack, BUILD_LIMIT)?;
+        self.finish("tar", pack, BUILD_TIMEOUT)?;
         let start = format!("CMD [{haproxy:?}, \"-db\", \"-f\", {HAPROXY_CONFIG:?}]");
         let archive = archive.display().to_string();
         let words = ["import", "--change", &start, &archive, HAPROXY_IMAGE];
-        self.run(&words, BUILD_LIMIT).map(drop)
+        self.run(&words, BUILD_TIMEOUT).map(drop)
     }
 
     /// Runs `docker`, and returns its output.
@@ -197,12 +197,12 @@ impl Docker {
 impl Drop for Docker {
     fn drop(&mut self) {
         // Containers are separate processes that nothing else would stop. Errors are ignored.
-        if let Ok(all) = self.run(&["ps", "--all", "--quiet"], STOP_LIMIT) {
+        if let Ok(all) = self.run(&["ps", "--all", "--quiet"], STOP_TIMEOUT) {
             let all: Vec<_> = all.split_whitespace().collect();
             if !all.is_empty() {
                 let _ = self.run(
                     &[&["rm", "--force", "--volumes"], &all[..]].concat(),
-                    STOP_LIMIT,
+                    STOP_TIMEOUT,
                 );
             }
         }

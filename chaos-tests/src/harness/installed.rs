@@ -71,7 +71,7 @@ pub fn from_npm(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf>
         let installed = run(trial, "npm install", install, &log, DOWNLOAD_LIMIT);
         installed
             .map(drop)
-            .map_err(|error| refused(packages, &error).into())
+            .map_err(|error| install_error(packages, &error).into())
     })?;
     Ok(dir.join("node_modules/.bin"))
 }
@@ -96,7 +96,7 @@ pub fn from_maven(
             .current_dir(dir);
         let log = trial.dir().join(format!("{name}-install.log"));
         let copied = run(trial, "mvn", copy, &log, DOWNLOAD_LIMIT);
-        copied.map_err(|error| refused(&[artifact], &error))?;
+        copied.map_err(|error| install_error(&[artifact], &error))?;
         fs::remove_dir_all(repository)?;
         finish(dir)
     })
@@ -117,7 +117,7 @@ pub fn from_debian(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathB
         unpack.current_dir(dir);
         let log = trial.dir().join(format!("{name}-install.log"));
         let unpacked = run(trial, "apt-get download", unpack, &log, DOWNLOAD_LIMIT);
-        unpacked.map_err(|error| refused(packages, &error))?;
+        unpacked.map_err(|error| install_error(packages, &error))?;
         Ok(())
     })
 }
@@ -139,7 +139,7 @@ pub fn from_debian_sid(trial: &Trial, package: &str, program: &str) -> Result<Pa
             .current_dir(dir);
         let log = trial.dir().join(format!("{program}-install.log"));
         let unpacked = run(trial, "apt-get", unpack, &log, DOWNLOAD_LIMIT);
-        unpacked.map_err(|error| refused(&[package], &error))?;
+        unpacked.map_err(|error| install_error(&[package], &error))?;
         Ok(())
     })?;
     Ok(dir.join("bin"))
@@ -152,7 +152,7 @@ pub fn moon(trial: &Trial) -> Result<PathBuf> {
 
 /// Returns a one-line reason why an installer failed, such as no network or an unsupported
 /// platform.
-pub(crate) fn refused(packages: &[&str], error: &anyhow::Error) -> Missing {
+pub(crate) fn install_error(packages: &[&str], error: &anyhow::Error) -> Missing {
     let text = format!("{error:#}");
     let is_reason = |line: &&str| {
         let line = line.trim().to_lowercase();
@@ -170,14 +170,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_told_in_one_line() {
+    fn an_install_error_is_reported_in_one_line() {
         let error = anyhow!(
             "pip install failed: exit status: 1\nERROR: No matching distribution found\n\
              [notice] A new release of pip is available"
         );
-        let said = refused(&["a==1", "b"], &error).to_string();
+        let message = install_error(&["a==1", "b"], &error).to_string();
         assert_eq!(
-            said,
+            message,
             "a==1 cannot be installed: ERROR: No matching distribution found"
         );
     }

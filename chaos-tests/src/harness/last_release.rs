@@ -29,8 +29,8 @@ const BEFORE_COMPRESSION: &str = "0e6d51f";
 const PROGRAM_VARIABLE: &str = "WEIR_LAST_RELEASE";
 
 /// Timeout for the build, including all dependencies, on two slow cores.
-const BUILD_LIMIT: Duration = Duration::from_secs(1_800);
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(1_800);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the path of the last release's program.
 pub fn program(trial: &Trial) -> Result<PathBuf> {
@@ -76,11 +76,11 @@ fn build(trial: &Trial, commit: &str) -> Result<PathBuf> {
     let mut git = Command::new("git");
     git.current_dir(program::workspace());
     git.args(["archive", commit, "--output"]).arg(&archive);
-    run(trial, "git archive", git, &log, COMMAND_LIMIT)
+    run(trial, "git archive", git, &log, COMMAND_TIMEOUT)
         .with_context(|| format!("{commit} is not in the history; fetch it"))?;
     let mut tar = Command::new("tar");
     tar.current_dir(&dir).arg("-xf").arg(&archive);
-    run(trial, "tar", tar, &log, COMMAND_LIMIT)?;
+    run(trial, "tar", tar, &log, COMMAND_TIMEOUT)?;
     // Use a separate target directory, because the old crates have the same names and versions as
     // the current ones.
     let mut cargo = program::cargo();
@@ -98,7 +98,7 @@ fn build(trial: &Trial, commit: &str) -> Result<PathBuf> {
     if commit == LAST {
         reuse_dependencies(&mut cargo, &dir)?;
     }
-    run(trial, "cargo build", cargo, &log, BUILD_LIMIT)?;
+    run(trial, "cargo build", cargo, &log, BUILD_TIMEOUT)?;
     fs::rename(dir.join("target/debug/weir"), &weir)?;
     fs::remove_dir_all(&dir)?;
     Ok(weir)

@@ -26,7 +26,7 @@ const TABLE: &str = "chaos-tests/next-version.toml";
 const EXAMPLE: &str = "proto/examples/features.rs";
 
 /// Timeout for the build, including all dependencies, on two slow cores.
-const BUILD_LIMIT: Duration = Duration::from_secs(900);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(900);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -57,7 +57,7 @@ pub fn build(trial: &Trial) -> Result<PathBuf> {
         .arg("--target-dir")
         .arg(&target);
     let log = trial.dir().join("cargo-next.log");
-    run(trial, "cargo build", cargo, &log, BUILD_LIMIT)?;
+    run(trial, "cargo build", cargo, &log, BUILD_TIMEOUT)?;
     let weir = program::profile_dir()?.join("weir-next");
     ensure!(weir.is_file(), "cargo did not build {}", weir.display());
     Ok(weir)

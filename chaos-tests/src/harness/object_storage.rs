@@ -33,7 +33,7 @@ pub const ACCESS_KEY: &str = "weir-test";
 const SERVERS: [&str; 4] = ["s3", "master", "volume", "filer"];
 
 /// SeaweedFS delays writes for the first 15 s after each start.
-const START_LIMIT: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An S3 implementation, with the path at which it is installed.
 enum Server {
@@ -123,7 +123,7 @@ impl ObjectStorage {
     pub fn wait_ready(&mut self) -> Result<()> {
         // The very first write is exempt from the delay after a start, so it proves nothing.
         for _ in 0..2 {
-            until("the S3 server to accept writes", START_LIMIT, || {
+            until("the S3 server to accept writes", START_TIMEOUT, || {
                 self.running()?.still_runs()?;
                 // This fails if the bucket exists. Any other cause also fails the write below.
                 let _ = self.request("", &["--request", "PUT"]);

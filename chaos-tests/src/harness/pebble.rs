@@ -34,7 +34,7 @@ const ROOT_URL: &str = "https://127.0.0.1:15000/roots/0";
 /// An address that a trial may forward to loopback. The directory's certificate also covers it.
 pub const FROM_CONTAINERS: &str = "10.0.0.1";
 
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running CA. Dropping it kills the process.
 pub struct Pebble {
@@ -96,7 +96,7 @@ impl Pebble {
         };
         let ca = text(&pebble.directory_ca());
         let fetch = ["-fsS", "--noproxy", "*", "--cacert", &ca, ROOT_URL];
-        let root = eventually("Pebble's root", START_LIMIT, || {
+        let root = eventually("Pebble's root", START_TIMEOUT, || {
             pebble.namespace.command(&text(&curl), &fetch)
         })?;
         fs::write(pebble.root(), root)?;

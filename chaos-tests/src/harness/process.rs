@@ -25,11 +25,11 @@ use crate::{
 };
 
 /// Timeout for a killed process to exit.
-const DEATH_LIMIT: Duration = Duration::from_secs(20);
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Grace period in which a program that timed out may stop its children, before its whole group is
 /// killed.
-const STOP_LIMIT: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The text that every panic prints.
 pub const PANIC: &str = "panicked at";
@@ -164,7 +164,7 @@ impl Process {
     pub fn kill(&mut self) {
         // This fails only if the whole group has already exited.
         let _ = kill_process_group(self.pid, Signal::KILL);
-        if self.wait(DEATH_LIMIT).is_ok() {
+        if self.wait(KILL_TIMEOUT).is_ok() {
             self.trial.release(self.pid);
         }
     }
@@ -193,7 +193,7 @@ pub fn run(
         Err(late) => {
             process.signal(Signal::TERM)?;
             // If the process does not exit, dropping it kills it.
-            let _ = process.wait(STOP_LIMIT);
+            let _ = process.wait(STOP_TIMEOUT);
             return Err(late);
         }
     };
@@ -288,7 +288,7 @@ pub fn kill9(pids: &[u32], path: &Path) -> Result<()> {
         }
     }
     for pid in pids {
-        until(format!("process {pid} to be gone"), DEATH_LIMIT, || {
+        until(format!("process {pid} to be gone"), KILL_TIMEOUT, || {
             Ok((!is_running(*pid)).then_some(()))
         })?;
     }
@@ -299,7 +299,7 @@ pub fn kill9(pids: &[u32], path: &Path) -> Result<()> {
 /// This is for the end of a test, when processes may be exiting by themselves.
 pub fn sweep(path: &Path) {
     // The caller can do nothing about a process that does not die in time.
-    let _ = until("processes to be gone", DEATH_LIMIT, || {
+    let _ = until("processes to be gone", KILL_TIMEOUT, || {
         let left = running_with(path);
         for pid in &left {
             // The kill fails if the process has already exited.
@@ -325,10 +325,11 @@ mod tests {
             let mut command = Command::new("sh");
             command.args(["-c", ":"]);
             let mut process = Process::spawn(trial, "sh", command, &log)?;
-            for (text, is_well) in [("", true), ("thread 'x' panick", true), ("ed at x", false)] {
+            for (text, is_healthy) in [("", true), ("thread 'x' panick", true), ("ed at x", false)]
+            {
                 let mut file = File::options().append(true).open(&log)?;
                 std::io::Write::write_all(&mut file, text.as_bytes())?;
-                assert_eq!(process.has_panicked()?, !is_well, "{text:?}");
+                assert_eq!(process.has_panicked()?, !is_healthy, "{text:?}");
             }
             assert!(process.has_panicked()?, "the panic must be remembered");
             Ok(())

@@ -17,7 +17,7 @@ use crate::{Trial, harness::process::run};
 pub const PROGRAM_VARIABLE: &str = "WEIR_PROGRAM";
 
 /// Timeout for a clean build on two slow cores.
-const BUILD_LIMIT: Duration = Duration::from_secs(900);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(900);
 
 static FOUND: OnceLock<std::result::Result<PathBuf, String>> = OnceLock::new();
 
@@ -45,11 +45,11 @@ pub fn select(program: &Path) -> Result<()> {
 
 /// Like [`weir`], but for use before any trial, to pass the path to child programs.
 pub fn weir_for_all() -> Result<PathBuf> {
-    let (tell, told) = mpsc::channel();
-    let limit = BUILD_LIMIT + Duration::from_secs(60);
-    let built = Trial::attempt("weir", limit, move |trial| Ok(tell.send(weir(trial)?)?));
+    let (sender, receiver) = mpsc::channel();
+    let limit = BUILD_TIMEOUT + Duration::from_secs(60);
+    let built = Trial::attempt("weir", limit, move |trial| Ok(sender.send(weir(trial)?)?));
     built.map_err(|(error, _)| error)?;
-    Ok(told.recv()?)
+    Ok(receiver.recv()?)
 }
 
 /// Returns the root of the repository that this program was built from.
@@ -163,7 +163,7 @@ fn find_or_build(trial: &Trial) -> Result<PathBuf> {
         "cargo build",
         cargo,
         &trial.dir().join("cargo.log"),
-        BUILD_LIMIT,
+        BUILD_TIMEOUT,
     )?;
     if !weir.is_file() {
         bail!("cargo did not build {}", weir.display());
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sources_are_split_at_blanks_that_are_not_escaped() {
+    fn sources_are_split_at_unescaped_spaces() {
         assert_eq!(
             split_sources(r"/a/b.rs /c\ d/e.rs  /f.rs"),
             ["/a/b.rs", "/c d/e.rs", "/f.rs"]
@@ -231,7 +231,7 @@ mod tests {
         let root = dir.path();
         let (program, source) = (root.join("weir"), root.join("main.rs"));
         let lock = root.join("Cargo.lock");
-        let check = |fresh, why: &str| assert_eq!(is_fresh(&program, root), fresh, "{why}");
+        let check = |fresh, reason: &str| assert_eq!(is_fresh(&program, root), fresh, "{reason}");
         let age = |file: &Path, seconds| {
             let then = SystemTime::now() - Duration::from_secs(seconds);
             fs::File::options()

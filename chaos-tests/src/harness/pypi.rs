@@ -11,14 +11,14 @@ use anyhow::Result;
 use crate::{
     Trial,
     harness::{
-        installed::{self, DOWNLOAD_LIMIT, refused},
+        installed::{self, DOWNLOAD_LIMIT, install_error},
         process::run,
         tools::Missing,
     },
 };
 
 /// Timeout for creating an empty virtual environment on a machine that is busy with a build.
-const VENV_LIMIT: Duration = Duration::from_secs(180);
+const VENV_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A virtual environment that is being created.
 pub struct Environment<'a> {
@@ -56,9 +56,15 @@ impl Environment<'_> {
     fn create(&self) -> Result<(), Missing> {
         let mut create = Command::new("python3");
         create.args(["-m", "venv"]).arg(self.dir);
-        let created = run(self.trial, "python3 -m venv", create, &self.log, VENV_LIMIT);
-        let why = "python3 cannot create a virtual environment: apt-get install python3-venv";
-        created.map(drop).map_err(|_| Missing(why.into()))
+        let created = run(
+            self.trial,
+            "python3 -m venv",
+            create,
+            &self.log,
+            VENV_TIMEOUT,
+        );
+        let reason = "python3 cannot create a virtual environment: apt-get install python3-venv";
+        created.map(drop).map_err(|_| Missing(reason.into()))
     }
 
     /// Installs packages. `change` can add arguments or environment variables to `pip install`.
@@ -73,13 +79,13 @@ impl Environment<'_> {
         let installed = run(self.trial, "pip install", pip, &self.log, DOWNLOAD_LIMIT);
         installed
             .map(drop)
-            .map_err(|error| refused(packages, &error))
+            .map_err(|error| install_error(packages, &error))
     }
 
     /// Runs Python code in the environment.
     pub fn python(&self, code: &str) -> Result<()> {
         let mut python = Command::new(self.dir.join("bin/python3"));
         python.args(["-c", code]);
-        run(self.trial, "python3", python, &self.log, VENV_LIMIT).map(drop)
+        run(self.trial, "python3", python, &self.log, VENV_TIMEOUT).map(drop)
     }
 }

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_bytes_and_others_share_none() {
+    fn equal_seeds_give_equal_bytes_and_different_seeds_do_not_overlap() {
         assert_eq!(bytes(7, 1001), bytes(7, 1001));
         assert_eq!(bytes(7, 1001).len(), 1001);
         let (one, two) = (bytes(7, 4096), bytes(8, 4096));

@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use crate::harness::{fleet::Fleet, ports, process::Process, tools::require, wait::eventually};
 
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running balancer in front of a fleet on loopback. Dropping it kills the process.
 pub struct RoundRobin {
@@ -31,7 +31,9 @@ impl RoundRobin {
         fs::write(&file, config)?;
         command.args(["-db", "-f"]).arg(&file);
         let process = Process::spawn(trial, "haproxy", command, &file.with_extension("log"))?;
-        eventually("HAProxy", START_LIMIT, || Ok(TcpStream::connect(address)?))?;
+        eventually("HAProxy", START_TIMEOUT, || {
+            Ok(TcpStream::connect(address)?)
+        })?;
         Ok(Self {
             url: format!("http://{address}"),
             _process: process,

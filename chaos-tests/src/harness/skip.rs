@@ -20,14 +20,14 @@ const LIST: &str = "WEIR_SKIPPED_TESTS";
 /// # Panics
 ///
 /// Panics if `CI` is set.
-pub fn skip(why: &str) {
+pub fn skip(reason: &str) {
     assert!(
         env::var_os("CI").is_none(),
-        "tests must not be skipped when CI is set: {why}"
+        "tests must not be skipped when CI is set: {reason}"
     );
     let thread = thread::current();
     let test = thread.name().unwrap_or("a test");
-    let line = format!("{test}: {}\n", why.replace('\n', " "));
+    let line = format!("{test}: {}\n", reason.replace('\n', " "));
     // Bypass libtest's output capture. A closed stderr must not fail the test.
     let _ = write!(io::stderr(), "skipped {line}");
     if let Some(list) = env::var_os(LIST) {

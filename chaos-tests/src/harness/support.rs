@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Timeout for a command that hangs.
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a test with a fleet in a testbed. Skips it if this machine does not support testbeds.
 pub fn in_a_testbed(
@@ -45,7 +45,7 @@ pub fn in_a_testbed(
 /// Runs a `weir` command against the admin port of a node, and returns its output.
 pub fn ask(fleet: &Fleet, node: usize, words: &[&str]) -> Result<String> {
     let words = [words, &["--node", &fleet.node(node).admin]].concat();
-    fleet.weir(node, &words, COMMAND_LIMIT)
+    fleet.weir(node, &words, COMMAND_TIMEOUT)
 }
 
 /// Returns incompressible bytes that depend only on the seed.
@@ -54,9 +54,9 @@ pub fn sample(seed: u64, len: usize) -> Bytes {
 }
 
 /// Like [`ask`], for a command that must fail with this reason.
-pub fn refused(fleet: &Fleet, node: usize, words: &[&str], why: &str) -> Result<()> {
+pub fn refused(fleet: &Fleet, node: usize, words: &[&str], reason: &str) -> Result<()> {
     let words = [words, &["--node", &fleet.node(node).admin]].concat();
-    fleet.weir_refused(node, &words, why, COMMAND_LIMIT)
+    fleet.weir_refused(node, &words, reason, COMMAND_TIMEOUT)
 }
 
 /// Returns the JSON documents that a command prints, one per line.
@@ -70,7 +70,7 @@ pub fn documents(fleet: &Fleet, words: &[&str]) -> Result<Vec<Value>> {
 /// notes.
 pub fn report(fleet: &Fleet, node: usize, words: &[&str]) -> Result<(ExitStatus, Value)> {
     let words = [words, &["--json", "--node", &fleet.node(node).admin]].concat();
-    let (status, printed) = fleet.begin_weir(node, &words)?.end(COMMAND_LIMIT)?;
+    let (status, printed) = fleet.begin_weir(node, &words)?.end(COMMAND_TIMEOUT)?;
     let lines = printed.lines();
     let json: String = lines
         .skip_while(|line| !line.starts_with(['{', '[']))
@@ -84,7 +84,7 @@ pub fn report(fleet: &Fleet, node: usize, words: &[&str]) -> Result<(ExitStatus,
 /// Replaces the cluster's access rules, and keeps its tokens.
 pub fn set_rules(fleet: &Fleet, rules: &str) -> Result<()> {
     let admin = ["--node", &fleet.node(0).admin];
-    let printed = fleet.weir(0, &[&["access"], &admin[..]].concat(), COMMAND_LIMIT)?;
+    let printed = fleet.weir(0, &[&["access"], &admin[..]].concat(), COMMAND_TIMEOUT)?;
     let document = printed.find("# revision").map(|start| &printed[start..]);
     let document = document.context("the access document has no revision")?;
     let tokens = document.split("[[rule]]").next().unwrap_or_default();
@@ -92,7 +92,7 @@ pub fn set_rules(fleet: &Fleet, rules: &str) -> Result<()> {
     fs::write(&file, format!("{tokens}\n{rules}"))?;
     let file = file.display().to_string();
     let words = [&["access", "set", &file], &admin[..]].concat();
-    fleet.weir(0, &words, COMMAND_LIMIT).map(drop)
+    fleet.weir(0, &words, COMMAND_TIMEOUT).map(drop)
 }
 
 /// Writes access rules that let anyone push, and that define a token whose secret is its name.
@@ -110,7 +110,7 @@ pub fn write_rules_with_token(trial: &Trial, name: &str) -> Result<String> {
 pub fn put_and_get(fleet: &Fleet, token: &str) -> Result<[u16; 2]> {
     let status = |method: &str| -> Result<u16> {
         let mut stream = TcpStream::connect(fleet.node(0).client.trim_start_matches("http://"))?;
-        stream.set_read_timeout(Some(COMMAND_LIMIT))?;
+        stream.set_read_timeout(Some(COMMAND_TIMEOUT))?;
         let body = if method == "PUT" { "value" } else { "" };
         let request = format!(
             "{method} /kv/test/key HTTP/1.1\r\nhost: weir\r\nauthorization: Bearer {token}\r\n\

@@ -49,7 +49,7 @@ struct Shared {
     /// Process groups that this trial started and has not yet reaped.
     groups: Mutex<BTreeSet<i32>>,
     /// Whether to keep the directory even if the trial succeeds.
-    keeps: AtomicBool,
+    keep_dir: AtomicBool,
 }
 
 impl Trial {
@@ -121,7 +121,7 @@ impl Trial {
                 start: Instant::now(),
                 last: Mutex::new(("start".into(), Instant::now())),
                 groups: Mutex::default(),
-                keeps: AtomicBool::new(false),
+                keep_dir: AtomicBool::new(false),
             }),
         };
         let outcome = trial.watch(limit, body);
@@ -133,7 +133,7 @@ impl Trial {
             return Err((error, dir.keep()));
         }
         trial.step("done");
-        if trial.shared.keeps.load(Ordering::Relaxed) {
+        if trial.shared.keep_dir.load(Ordering::Relaxed) {
             let _ = dir.keep();
         }
         Ok(())
@@ -190,7 +190,7 @@ impl Trial {
 
     /// Keeps the directory even if the trial succeeds.
     pub fn keep(&self) {
-        self.shared.keeps.store(true, Ordering::Relaxed);
+        self.shared.keep_dir.store(true, Ordering::Relaxed);
     }
 
     /// Returns the trial's directory.
@@ -280,7 +280,7 @@ mod tests {
     fn check(
         limit: Duration,
         body: impl FnOnce(&Trial) -> Result<()> + Send + 'static,
-        says: &str,
+        expected: &str,
     ) {
         let (error, kept) = Trial::attempt("trial-of-trials", limit, body).unwrap_err();
         let pid: u32 = fs::read_to_string(kept.join("pid"))
@@ -289,7 +289,7 @@ mod tests {
             .unwrap();
         fs::remove_dir_all(kept).unwrap();
         let text = format!("{error:#}");
-        assert!(text.contains(says), "{text}");
+        assert!(text.contains(expected), "{text}");
         assert!(!is_running(pid), "process {pid} was left behind");
     }
 
@@ -341,12 +341,13 @@ mod tests {
 
     /// Runs itself in a child process, with and without `CI`.
     #[test]
-    fn a_trial_without_its_tools_is_skipped_and_named_and_in_ci_it_fails() {
+    fn a_missing_tool_skips_a_trial_locally_and_fails_it_in_ci() {
         const CHILD: &str = "WEIR_TRIAL_CHILD";
-        const NAME: &str = "a_trial_without_its_tools_is_skipped_and_named_and_in_ci_it_fails";
+        const NAME: &str = "a_missing_tool_skips_a_trial_locally_and_fails_it_in_ci";
         if env::var_os(CHILD).is_some() {
-            let lacks = |_: &Trial| Err(Missing("no luck\nat all".into())).context("the rig");
-            return Trial::run("trial-of-tools", Duration::from_secs(60), lacks);
+            let missing_tool =
+                |_: &Trial| Err(Missing("no luck\nat all".into())).context("the rig");
+            return Trial::run("trial-of-tools", Duration::from_secs(60), missing_tool);
         }
         let dir = tempfile::tempdir().unwrap();
         let list = dir.path().join("skipped");
@@ -356,8 +357,8 @@ mod tests {
             test.env(CHILD, "1").env("WEIR_SKIPPED_TESTS", &list);
             test.env_remove("CI").envs(ci.map(|ci| ("CI", ci)));
             let output = test.output().unwrap();
-            let said = String::from_utf8_lossy(&output.stdout);
-            assert!(said.contains("running 1 test"), "{said}");
+            let printed = String::from_utf8_lossy(&output.stdout);
+            assert!(printed.contains("running 1 test"), "{printed}");
             output.status.success()
         };
         assert!(run(None), "a skipped test must pass");
@@ -367,25 +368,25 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_that_succeeds_removes_its_directory_unless_it_is_to_be_kept() {
-        let (tell, told) = mpsc::channel();
+    fn a_successful_trial_removes_its_directory_unless_keep_is_called() {
+        let (sender, receiver) = mpsc::channel();
         Trial::run("trial-of-success", Duration::from_secs(60), move |trial| {
-            Ok(tell.send(trial.dir().to_owned())?)
+            Ok(sender.send(trial.dir().to_owned())?)
         });
-        assert!(!told.recv().unwrap().exists());
-        let (tell, told) = mpsc::channel();
+        assert!(!receiver.recv().unwrap().exists());
+        let (sender, receiver) = mpsc::channel();
         Trial::run("trial-of-success", Duration::from_secs(60), move |trial| {
             trial.keep();
-            Ok(tell.send(trial.dir().to_owned())?)
+            Ok(sender.send(trial.dir().to_owned())?)
         });
-        fs::remove_dir(told.recv().unwrap()).unwrap();
+        fs::remove_dir(receiver.recv().unwrap()).unwrap();
     }
 
     mod slow {
         use super::*;
 
         #[test]
-        fn a_trial_that_hangs_is_ended_and_says_where_it_hung() {
+        fn a_hung_trial_is_killed_and_reports_its_last_step() {
             let body = |trial: &Trial| {
                 let mut process = start(trial)?;
                 trial.step("waiting for ever");

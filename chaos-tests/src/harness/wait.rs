@@ -11,12 +11,12 @@ use anyhow::{Result, anyhow, bail};
 
 /// Minimum pause between probes. It is short compared with the waits, and long enough that a probe
 /// that starts no process costs almost nothing.
-const REST: Duration = Duration::from_millis(20);
+const MIN_PAUSE: Duration = Duration::from_millis(20);
 
-/// The pause after a slow probe is this many times its duration, up to [`MAX_REST`]. Otherwise a
+/// The pause after a slow probe is this many times its duration, up to [`MAX_PAUSE`]. Otherwise a
 /// wait for the status of unoptimised nodes would use the CPU that concurrent clusters need.
-const REST_FACTOR: u32 = 4;
-const MAX_REST: Duration = Duration::from_millis(200);
+const PAUSE_FACTOR: u32 = 4;
+const MAX_PAUSE: Duration = Duration::from_millis(200);
 
 /// Calls `probe` until it returns a value.
 ///
@@ -36,7 +36,7 @@ pub fn until<T>(
         if start.elapsed() >= limit {
             bail!("timed out after {} s waiting for {what}", limit.as_secs());
         }
-        thread::sleep((probed.elapsed() * REST_FACTOR).clamp(REST, MAX_REST));
+        thread::sleep((probed.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE));
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_that_runs_out_names_what_it_waited_for() {
+    fn a_timeout_error_names_the_condition() {
         let got = until("a port that never opens", Duration::ZERO, || Ok(None::<()>));
         let text = got.unwrap_err().to_string();
         assert!(text.contains("a port that never opens"), "{text}");

@@ -12,7 +12,7 @@ use super::{Fault, Target};
 use crate::harness::fleet::Fleet;
 
 /// Timeout for one round of calls. A node that blocks on its log never responds.
-const ROUND_LIMIT: Duration = Duration::from_millis(500);
+const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Number of rounds of calls. One is not enough, because a single thread may get all its calls.
 const ROUNDS: usize = 3;
@@ -67,7 +67,7 @@ fn cause_log_lines(fleet: &Fleet, number: usize) -> Result<()> {
         uri: "urn:chaos:nothing".into(),
         ..RefFilter::default()
     };
-    fleet.with_admin(number, ROUND_LIMIT, async |admin| {
+    fleet.with_admin(number, ROUND_TIMEOUT, async |admin| {
         let call = async |_| admin.clone().remove_refs(nothing.clone()).await;
         join_all((0..lines).map(call)).await;
         Ok(())

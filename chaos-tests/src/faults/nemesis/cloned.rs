@@ -10,7 +10,7 @@ use super::{Fault, Target, refusal::OLDER_COPY};
 use crate::harness::{fleet::Fleet, wait::until};
 
 /// Timeout for the original to detect its clone and exit.
-const EXIT_LIMIT: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Part of the message with which the original exits.
 const SUPERSEDED: &str = "was started elsewhere";
@@ -42,7 +42,7 @@ impl Fault for Cloned {
         self.victims = vec![original, clone];
         fleet.start_node(clone)?;
         // If both keep running, clients use both, and `heal` reports the failure.
-        let _ = until("one of two copies to exit", EXIT_LIMIT, || {
+        let _ = until("one of two copies to exit", EXIT_TIMEOUT, || {
             Ok((fleet.has_ended(original)? || fleet.has_ended(clone)?).then_some(()))
         });
         Ok(())
@@ -58,11 +58,14 @@ impl Fault for Cloned {
         };
         fleet.set_member(clone, false);
         let exit = fleet.exit(original)?;
-        if let Some(refused) = fleet.exit(clone)? {
+        if let Some(clone_exit) = fleet.exit(clone)? {
             fleet.kill(clone);
-            let detail = json!(refused.to_string());
+            let detail = json!(clone_exit.to_string());
             fleet.events().enter("the clone has exited", detail);
-            ensure!(refused.is_failure_with(OLDER_COPY), "the clone: {refused}");
+            ensure!(
+                clone_exit.is_failure_with(OLDER_COPY),
+                "the clone: {clone_exit}"
+            );
             ensure!(exit.is_none(), "the original and its clone have exited");
             return Ok(());
         }

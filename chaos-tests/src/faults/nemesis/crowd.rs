@@ -29,7 +29,7 @@ const BLOB_BYTES: u64 = 64 << 10;
 const CONNECTIONS: usize = 60;
 
 /// Timeout of the clients.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The event that is logged when some of the uploads fail.
 pub const TURNED_AWAY: &str = "turned clients away";
@@ -76,8 +76,8 @@ impl Fault for Crowd {
                 let detail = json!({"waited_ms": began.elapsed().as_millis() as u64});
                 fleet.events().enter("crowd served", detail);
             }
-            Err(why) => {
-                let detail = json!({"why": format!("{why:#}")});
+            Err(error) => {
+                let detail = json!({"why": format!("{error:#}")});
                 fleet.events().enter(TURNED_AWAY, detail);
             }
         }
@@ -89,7 +89,11 @@ impl Fault for Crowd {
 pub async fn upload_at_once(seed: u64, urls: Vec<String>) -> Result<()> {
     let connections = (0..CONNECTIONS).map(|number| {
         let at = number % urls.len();
-        anyhow::Ok(Arc::new(Connection::at(at as u16, &urls[at], PATIENCE)?))
+        anyhow::Ok(Arc::new(Connection::at(
+            at as u16,
+            &urls[at],
+            CLIENT_TIMEOUT,
+        )?))
     });
     let connections: Vec<Arc<Connection>> = connections.collect::<Result<_>>()?;
     let mut uploads = JoinSet::new();
@@ -108,12 +112,12 @@ pub async fn upload_at_once(seed: u64, urls: Vec<String>) -> Result<()> {
             node.write(&upload, bytes, 0).await.map(|()| name)
         });
     }
-    let answers = uploads.join_all().await;
-    let (stored, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
-    if let Some(Err(first)) = refused.first() {
+    let responses = uploads.join_all().await;
+    let (stored, failed): (Vec<_>, Vec<_>) = responses.into_iter().partition(Result::is_ok);
+    if let Some(Err(first)) = failed.first() {
         return Err(anyhow!(
             "{} of {UPLOADS} uploads failed: {first}",
-            refused.len()
+            failed.len()
         ));
     }
     let stored: Vec<Digest> = stored.into_iter().flatten().collect();

@@ -15,20 +15,20 @@ use super::{Fault, Target};
 use crate::{faults::rig::Volume, harness::fleet::Fleet};
 
 /// Timeout for the damaged node to start.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a node must serve before it counts as recovered. It may detect missing data only after
 /// it has started, and exit then.
-const CALM: Duration = Duration::from_secs(3);
+const STABLE_PERIOD: Duration = Duration::from_secs(3);
 
 /// How long to wait for the node to write a snapshot.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(20);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Distance between the inverted bytes in the applied state.
 const STATE_STEP: usize = 61;
 
 /// Pause between two checks.
-const REST: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Part of a data directory that is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,24 +75,24 @@ impl Damage {
     }
 
     /// Waits for a snapshot, if that is the part to damage.
-    fn wait_found(&self, volume: &Volume) -> Result<()> {
+    fn wait_for_snapshot(&self, volume: &Volume) -> Result<()> {
         if self.part != Part::Snapshot {
             return Ok(());
         }
         let dir = volume.outside().join(self.part.dir());
-        let end = Instant::now() + SNAPSHOT_LIMIT;
+        let end = Instant::now() + SNAPSHOT_TIMEOUT;
         while Instant::now() < end {
             let entries = fs::read_dir(&dir)?.flatten();
             let mut paths = entries.map(|entry| entry.path());
             if paths.any(|path| path.extension().is_some_and(|end| end == "snapshot")) {
                 break;
             }
-            thread::sleep(REST);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    fn strike(&mut self, volume: &Volume) -> Result<Option<(PathBuf, u64)>> {
+    fn corrupt(&mut self, volume: &Volume) -> Result<Option<(PathBuf, u64)>> {
         let mut files = volume.files(self.part.dir())?;
         files.retain(|(path, length)| {
             let fits = match self.part {
@@ -111,8 +111,8 @@ impl Damage {
         let used = bytes.iter().rposition(|byte| *byte != 0);
         let used = used.map_or(0, |last| last as u64 + 1);
         if self.part == Part::Tail {
-            let rubbish = crate::harness::random::bytes(self.rng.random::<u64>(), 100);
-            volume.overwrite(path, used, &rubbish)?;
+            let garbage = crate::harness::random::bytes(self.rng.random::<u64>(), 100);
+            volume.overwrite(path, used, &garbage)?;
             return Ok(Some((path.clone(), used)));
         }
         if used < 2 {
@@ -138,11 +138,11 @@ impl Fault for Damage {
     fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
         let victim = Target::Any.pick_one(fleet, &mut self.rng)?;
         self.victim = Some(victim);
-        self.wait_found(fleet.node(victim).volume()?)?;
+        self.wait_for_snapshot(fleet.node(victim).volume()?)?;
         fleet.kill(victim);
-        let struck = self.strike(fleet.node(victim).volume()?)?;
+        let corrupted = self.corrupt(fleet.node(victim).volume()?)?;
         let node = &fleet.node(victim).name;
-        let detail = json!({"node": node, "part": format!("{:?}", self.part), "at": struck});
+        let detail = json!({"node": node, "part": format!("{:?}", self.part), "at": corrupted});
         fleet.events().enter("damage", detail);
         self.starts = fleet.node(victim).accepted_starts()?;
         fleet.start_node(victim)
@@ -152,20 +152,20 @@ impl Fault for Damage {
         let Some(victim) = self.victim.take() else {
             return Ok(());
         };
-        let end = Instant::now() + START_LIMIT;
-        let mut calm_since = None;
+        let end = Instant::now() + START_TIMEOUT;
+        let mut serving_since = None;
         let serves = loop {
             if fleet.has_ended(victim)? || Instant::now() > end {
                 break false;
             }
-            let is_in =
+            let is_serving =
                 fleet.node(victim).accepted_starts()? > self.starts && fleet.serves(victim)?;
-            if !is_in {
-                calm_since = None;
-            } else if calm_since.get_or_insert_with(Instant::now).elapsed() > CALM {
+            if !is_serving {
+                serving_since = None;
+            } else if serving_since.get_or_insert_with(Instant::now).elapsed() > STABLE_PERIOD {
                 break true;
             }
-            thread::sleep(REST);
+            thread::sleep(POLL_INTERVAL);
         };
         let node = &fleet.node(victim).name;
         let detail = json!({"node": node, "serves": serves});

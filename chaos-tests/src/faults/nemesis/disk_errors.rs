@@ -31,10 +31,10 @@ const FILES: usize = 3;
 const FENCED: &str = "volume fenced";
 
 /// Timeout for a node to hit the error, by reading all its replicas or by writing under load.
-const MET_LIMIT: Duration = Duration::from_secs(120);
+const DISK_ERROR_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long to retry requests that fail with a transient error.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes a disk return EIO.
 ///
@@ -45,10 +45,10 @@ const PATIENCE: Duration = Duration::from_secs(30);
 pub(super) struct DiskErrors {
     rng: SmallRng,
     access: Access,
-    hit: Option<Hit>,
+    injection: Option<Injection>,
 }
 
-struct Hit {
+struct Injection {
     victim: usize,
     /// Files that cannot be read.
     files: Vec<PathBuf>,
@@ -57,7 +57,7 @@ struct Hit {
     /// Number of [`FENCED`] log messages before the fault.
     fenced: usize,
     /// Whether the disk recovers halfway through the fault.
-    passes: bool,
+    recovers: bool,
 }
 
 impl DiskErrors {
@@ -65,7 +65,7 @@ impl DiskErrors {
         DiskErrors {
             rng: SmallRng::seed_from_u64(seed),
             access,
-            hit: None,
+            injection: None,
         }
     }
 
@@ -117,63 +117,64 @@ impl Fault for DiskErrors {
             Access::Read => self.places(fleet.node(victim).volume()?)?,
             access => (Vec::new(), vec![Failure::everywhere(access, None)]),
         };
-        let promised = promised(fleet, victim, &files)?;
-        let passes = self.access != Access::Read && self.rng.random_bool(0.5);
+        let present_blobs = present_blobs(fleet, victim, &files)?;
+        let recovers = self.access != Access::Read && self.rng.random_bool(0.5);
         let before = fleet.node(victim).volume()?.told()?.refused;
-        self.hit = Some(Hit {
+        self.injection = Some(Injection {
             victim,
             files,
             before,
             fenced: fenced(fleet.node(victim))?,
-            passes,
+            recovers,
         });
         fleet.fail_disk(victim, &failures)?;
         if self.access == Access::Read {
             self.uncache(fleet)?;
             fleet.scrub(victim)?;
-            read_elsewhere(fleet, victim, &promised)?;
+            ensure_served_from_replicas(fleet, victim, &present_blobs)?;
         }
         Ok(())
     }
 
     fn victims(&self) -> &[usize] {
-        let hit = self.hit.as_ref();
-        hit.map_or(&[], |hit| std::slice::from_ref(&hit.victim))
+        let injection = self.injection.as_ref();
+        injection.map_or(&[], |injection| std::slice::from_ref(&injection.victim))
     }
 
     fn tick(&mut self, fleet: &mut Fleet, passed: f64) -> Result<()> {
         self.uncache(fleet)?;
-        if let Some(hit) = &mut self.hit
-            && hit.passes
+        if let Some(injection) = &mut self.injection
+            && injection.recovers
             && passed > 0.5
         {
-            hit.passes = false;
-            fleet.lift_disk(hit.victim)?;
+            injection.recovers = false;
+            fleet.lift_disk(injection.victim)?;
         }
         Ok(())
     }
 
     fn heal(&mut self, fleet: &mut Fleet) -> Result<()> {
-        let Some(hit) = self.hit.take() else {
+        let Some(injection) = self.injection.take() else {
             return Ok(());
         };
-        let met = wait_met(fleet, &hit).and_then(|()| self.insist_fenced_once(fleet, &hit));
-        let victim = hit.victim;
+        let outcome = wait_for_disk_error(fleet, &injection)
+            .and_then(|()| self.ensure_fenced_once(fleet, &injection));
+        let victim = injection.victim;
         fleet.lift_disk(victim)?;
         if self.access != Access::Read {
             fleet.recover_volume(victim)?;
             fleet.start_node(victim)?;
         }
-        met
+        outcome
     }
 }
 
 impl DiskErrors {
     /// Fails unless write or sync errors fenced the volume exactly once. Read errors must not fence
     /// it.
-    fn insist_fenced_once(&self, fleet: &Fleet, hit: &Hit) -> Result<()> {
-        let node = fleet.node(hit.victim);
-        let times = fenced(node)? - hit.fenced;
+    fn ensure_fenced_once(&self, fleet: &Fleet, injection: &Injection) -> Result<()> {
+        let node = fleet.node(injection.victim);
+        let times = fenced(node)? - injection.fenced;
         let wanted = usize::from(self.access != Access::Read);
         ensure!(
             times == wanted,
@@ -185,7 +186,7 @@ impl DiskErrors {
 
     /// Drops the files from the page cache, which would hide the errors of the disk.
     fn uncache(&self, fleet: &Fleet) -> Result<()> {
-        let Some(Hit { victim, files, .. }) = &self.hit else {
+        let Some(Injection { victim, files, .. }) = &self.injection else {
             return Ok(());
         };
         let volume = fleet.node(*victim).volume()?;
@@ -199,7 +200,7 @@ impl DiskErrors {
 
 /// Returns the blobs in these files that the cluster reports as present. They must survive the
 /// failure of one node.
-fn promised(fleet: &Fleet, victim: usize, files: &[PathBuf]) -> Result<Vec<Digest>> {
+fn present_blobs(fleet: &Fleet, victim: usize, files: &[PathBuf]) -> Result<Vec<Digest>> {
     let names = files.iter().filter_map(|file| {
         let (hash, size) = file.file_name()?.to_str()?.split_once('-')?;
         Digest::parse(hash, size.parse().ok()?)
@@ -214,11 +215,11 @@ fn promised(fleet: &Fleet, victim: usize, files: &[PathBuf]) -> Result<Vec<Diges
 }
 
 /// Fails unless the victim serves the blobs that its own disk cannot read.
-fn read_elsewhere(fleet: &Fleet, victim: usize, names: &[Digest]) -> Result<()> {
+fn ensure_served_from_replicas(fleet: &Fleet, victim: usize, names: &[Digest]) -> Result<()> {
     let depth = durable::Depth {
         seed: 0,
         parts_every: 1,
-        patience: PATIENCE,
+        patience: RETRY_TIMEOUT,
     };
     let _inside = fleet.enter()?;
     let node = fleet.node(victim);
@@ -235,17 +236,17 @@ fn fenced(node: &Node) -> Result<usize> {
 }
 
 /// Waits until a disk access of the node has failed. Otherwise the fault would test nothing.
-fn wait_met(fleet: &Fleet, hit: &Hit) -> Result<()> {
-    let node = fleet.node(hit.victim);
+fn wait_for_disk_error(fleet: &Fleet, injection: &Injection) -> Result<()> {
+    let node = fleet.node(injection.victim);
     let volume = node.volume()?;
-    let met = until("a disk access to fail", MET_LIMIT, || {
-        let refused = volume.told()?.refused - hit.before;
+    let outcome = until("a disk access to fail", DISK_ERROR_TIMEOUT, || {
+        let refused = volume.told()?.refused - injection.before;
         Ok((refused > 0).then_some(refused))
     });
-    let refused = met.with_context(|| format!("files {:?}", hit.files))?;
+    let refused = outcome.with_context(|| format!("files {:?}", injection.files))?;
     let detail = json!({"node": node.name, "refused": refused});
     fleet.events().enter("met", detail);
-    let is_served = fleet.serves(hit.victim)?;
+    let is_served = fleet.serves(injection.victim)?;
     ensure!(
         is_served,
         "{} does not serve while its disk fails",

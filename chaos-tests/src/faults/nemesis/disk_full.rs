@@ -13,7 +13,7 @@ use crate::harness::{
 };
 
 /// Timeout for a node to use its volume again after space is freed.
-const ALONE_LIMIT: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Uses up the free space or the inodes of a volume. Healed by freeing them, without a restart: the
 /// node must recover by itself.
@@ -71,17 +71,17 @@ impl Fault for DiskFull {
             let takes_part = |status: Value| {
                 !status["leader"].is_null() && row(&status, &name)["volume"] == "ok"
             };
-            let alone = until("a node to use its volume again", ALONE_LIMIT, || {
+            let recovered = until("a node to use its volume again", RECOVERY_TIMEOUT, || {
                 let is_back =
                     fleet.has_ended(victim)? || fleet.status(victim).is_ok_and(takes_part);
                 Ok(is_back.then_some(()))
             });
-            if alone.is_err() {
+            if recovered.is_err() {
                 let detail = json!({"node": fleet.node(victim).name, "fault": if self.inodes { "inodes-full" } else { "disk-full" }});
                 fleet.events().enter(NOT_ALONE, detail);
             }
             // A node is allowed to exit when it cannot write.
-            if alone.is_err() || fleet.has_ended(victim)? {
+            if recovered.is_err() || fleet.has_ended(victim)? {
                 fleet.kill(victim);
                 fleet.start_node(victim)?;
             }

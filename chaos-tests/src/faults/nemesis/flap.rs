@@ -11,7 +11,7 @@ pub(super) struct Flap {
     rng: SmallRng,
     target: Target,
     victims: Vec<usize>,
-    is_away: bool,
+    is_paused: bool,
 }
 
 impl Flap {
@@ -20,7 +20,7 @@ impl Flap {
             rng: SmallRng::seed_from_u64(seed),
             target,
             victims: Vec::new(),
-            is_away: false,
+            is_paused: false,
         }
     }
 }
@@ -32,11 +32,11 @@ impl Fault for Flap {
     }
 
     fn tick(&mut self, fleet: &mut Fleet, _passed: f64) -> Result<()> {
-        self.is_away = !self.is_away;
+        self.is_paused = !self.is_paused;
         for number in &self.victims {
             // Another fault may have killed the node.
             match fleet.node(*number).pid() {
-                Some(_) if self.is_away => fleet.pause(*number)?,
+                Some(_) if self.is_paused => fleet.pause(*number)?,
                 _ => fleet.resume(*number)?,
             }
         }

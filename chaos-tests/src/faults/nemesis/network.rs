@@ -17,7 +17,7 @@ use crate::{
 
 /// Kind of network fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(super) enum Impairment {
     /// Packets are delayed by 5 to 100 ms, plus up to 50% jitter.
     Delay,
     /// 1%, 10% or 30% of packets are lost.
@@ -33,15 +33,15 @@ pub(super) enum Trouble {
 /// Applies the same fault to every link, including those of clients. Healed by removing it.
 pub(super) struct Network {
     rng: SmallRng,
-    trouble: Trouble,
+    impairment: Impairment,
     layer: Option<Layer>,
 }
 
 impl Network {
-    pub(super) fn new(seed: u64, trouble: Trouble) -> Network {
+    pub(super) fn new(seed: u64, impairment: Impairment) -> Network {
         Network {
             rng: SmallRng::seed_from_u64(seed),
-            trouble,
+            impairment,
             layer: None,
         }
     }
@@ -52,15 +52,15 @@ impl Network {
         }
         let mut link = Link::default();
         let rng = &mut self.rng;
-        match self.trouble {
-            Trouble::Delay => {
+        match self.impairment {
+            Impairment::Delay => {
                 link.delay = Duration::from_millis(one_of(rng, &[5, 25, 100]));
                 link.jitter = link.delay / 2;
             }
-            Trouble::Loss => link.loss = one_of(rng, &[0.01, 0.1, 0.3]),
-            Trouble::Duplicate => link.duplicate = one_of(rng, &[0.01, 0.25]),
-            Trouble::Reorder => link.reorder = 0.25,
-            Trouble::Rate => link.rate = Some(one_of(rng, &[1_000_000, 10_000_000])),
+            Impairment::Loss => link.loss = one_of(rng, &[0.01, 0.1, 0.3]),
+            Impairment::Duplicate => link.duplicate = one_of(rng, &[0.01, 0.25]),
+            Impairment::Reorder => link.reorder = 0.25,
+            Impairment::Rate => link.rate = Some(one_of(rng, &[1_000_000, 10_000_000])),
         }
         link
     }
@@ -77,12 +77,12 @@ impl Fault for Network {
         for (place, one) in namespaces.iter().enumerate() {
             pairs.extend(namespaces[..place].iter().flat_map(|two| both(*one, *two)));
         }
-        if self.trouble == Trouble::Rate {
+        if self.impairment == Impairment::Rate {
             let slow = Target::Any.pick_one(fleet, &mut self.rng)?;
             let slow = fleet.namespace_number(slow)?;
             pairs.retain(|(from, to)| *from == slow || *to == slow);
         }
-        let what = format!("{:?}", self.trouble);
+        let what = format!("{:?}", self.impairment);
         let links = pairs.into_iter().map(|pair| (pair, link));
         self.layer = Some(fleet.testbed()?.switch().lay(&what, links));
         Ok(())

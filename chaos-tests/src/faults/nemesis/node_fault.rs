@@ -3,7 +3,7 @@
 use anyhow::Result;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
-use super::{Fault, Target, refusal::insist_refused};
+use super::{Fault, Target, refusal::expect_rejection};
 use crate::{faults::rig::faultdisk::Slow, harness::fleet::Fleet};
 
 /// Range of a slow disk's sync latency, in milliseconds.
@@ -102,7 +102,7 @@ pub(super) const REMOVED_RETURNS: Actions = Actions {
         fleet.start_node(victim)
     },
     heal: |fleet, victim| {
-        insist_refused(fleet, victim, "removed-returns")?;
+        expect_rejection(fleet, victim, "removed-returns")?;
         fleet.replace(victim)
     },
 };

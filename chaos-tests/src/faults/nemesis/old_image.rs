@@ -5,11 +5,11 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::Result;
 use rand::{SeedableRng, rngs::SmallRng};
 
-use super::{Fault, Target, refusal::insist_refused};
+use super::{Fault, Target, refusal::expect_rejection};
 use crate::harness::{fleet::Fleet, wait::until};
 
 /// Timeout for a node to start, and for the cluster to record the start.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Copies a volume, and restarts the node on that copy halfway through the step, as if from a
 /// backup. The node has then forgotten what it acknowledged since the copy, so the cluster must
@@ -40,7 +40,7 @@ impl Fault for OldImage {
         let starts = fleet.node(victim).accepted_starts()?;
         fleet.start_node(victim)?;
         // Until then the node takes no part in Raft, so the copy is not outdated.
-        until("the cluster to record the start", START_LIMIT, || {
+        until("the cluster to record the start", START_TIMEOUT, || {
             Ok((fleet.node(victim).accepted_starts()? > starts).then_some(()))
         })
     }
@@ -64,7 +64,7 @@ impl Fault for OldImage {
         };
         // If the copy was never restored, the node still runs on its current data.
         if self.copy.is_none() {
-            insist_refused(fleet, victim, "old-image")?;
+            expect_rejection(fleet, victim, "old-image")?;
         }
         fleet.replace(victim)
     }

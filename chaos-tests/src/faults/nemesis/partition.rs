@@ -142,8 +142,8 @@ fn ring(namespaces: &[usize]) -> Vec<Pair> {
     let mut cuts = Vec::new();
     for (a, one) in namespaces.iter().enumerate() {
         for (b, two) in namespaces.iter().enumerate() {
-            let way = a.abs_diff(b);
-            if way.min(count - way) > reach {
+            let distance = a.abs_diff(b);
+            if distance.min(count - distance) > reach {
                 cuts.push((*one, *two));
             }
         }
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn on_a_ring_each_hears_a_majority_and_no_two_the_same() {
+    fn each_node_on_a_ring_reaches_a_different_majority() {
         for count in [5, 7, 9] {
             let namespaces: Vec<usize> = (1..=count).collect();
             let cuts: BTreeSet<Pair> = ring(&namespaces).into_iter().collect();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_between_two_sides_is_one_in_both_directions() {
+    fn a_partition_cuts_both_directions() {
         let cuts = between(&[1], &[2, 3]);
         assert_eq!(cuts, [(1, 2), (2, 1), (1, 3), (3, 1)]);
     }

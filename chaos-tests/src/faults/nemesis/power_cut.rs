@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// How long to wait for unsynced writes. Even an idle node writes occasionally.
-const UNSYNCED_LIMIT: Duration = Duration::from_secs(3);
+const UNSYNCED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sync latency before a torn cut. Slower syncs leave more unsynced writes to tear.
 const SYNC_MS: std::ops::Range<u64> = 30..60;
@@ -63,7 +63,7 @@ impl Fault for PowerCut {
         }
         let volume = fleet.node(self.victims[0]).volume()?;
         // A timeout only means that there are no unsynced writes to lose.
-        let _ = until("writes that are not synced", UNSYNCED_LIMIT, || {
+        let _ = until("writes that are not synced", UNSYNCED_TIMEOUT, || {
             Ok((volume.told()?.unsynced_bytes > 0).then_some(()))
         });
         let cut = fleet.power_cut(&self.victims, Some((keep, seed)));

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Timeout for a ref to be found again after all nodes have started.
-const FETCH_LIMIT: Duration = Duration::from_secs(60);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of the other nodes when the victim starts again.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl Fault for RaftDeleted {
         fleet.members().into_iter().try_for_each(|number| {
             let node = fleet.node(number);
             let what = format!("{} to find the acknowledged {uri}", node.name);
-            eventually(what, FETCH_LIMIT, || {
+            eventually(what, FETCH_TIMEOUT, || {
                 BlockingClient::of(node)?.fetch(&uri)?;
                 Ok(())
             })

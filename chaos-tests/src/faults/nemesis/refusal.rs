@@ -12,14 +12,14 @@ use crate::harness::{fleet::Fleet, wait::until};
 pub(super) const OLDER_COPY: &str = "older copy";
 
 /// Timeout for a node to contact its peers, be rejected and exit.
-const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits for a node that must be rejected to exit by itself. Logs [`BELIEVED`] if it does not.
-pub(super) fn insist_refused(fleet: &mut Fleet, number: usize, fault: &str) -> Result<()> {
-    let refused = until("a node to be rejected", REFUSAL_LIMIT, || {
+pub(super) fn expect_rejection(fleet: &mut Fleet, number: usize, fault: &str) -> Result<()> {
+    let exited = until("a node to be rejected", REJECTION_TIMEOUT, || {
         Ok(fleet.has_ended(number)?.then_some(()))
     });
-    if refused.is_err() {
+    if exited.is_err() {
         let detail = json!({"node": fleet.node(number).name, "fault": fault});
         fleet.events().enter(BELIEVED, detail);
     }

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use rand::{SeedableRng, rngs::SmallRng};
 
-use super::{Fault, Target, lost_alone::cut_off, refusal::insist_refused};
+use super::{Fault, Target, lost_alone::cut_off, refusal::expect_rejection};
 use crate::{faults::rig::switch::Layer, harness::fleet::Fleet};
 
 /// Isolates a node, and removes it as dead. When the partition heals, the node must learn of its
@@ -39,7 +39,7 @@ impl Fault for RemovedUnaware {
         let Some(victim) = self.victim.take() else {
             return Ok(());
         };
-        insist_refused(fleet, victim, "removed-unaware")?;
+        expect_rejection(fleet, victim, "removed-unaware")?;
         fleet.replace(victim)
     }
 }

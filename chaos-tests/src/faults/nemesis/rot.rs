@@ -12,8 +12,8 @@ use crate::harness::fleet::Fleet;
 pub(super) const BLOBS: [&str; 2] = ["data/blobs/segments", "data/blobs/files"];
 
 /// Number of ranges that are corrupted in one step, and the maximum length of each.
-const PLACES: usize = 4;
-const BYTES_MAX: usize = 64;
+const RANGES: usize = 4;
+const MAX_BYTES: usize = 64;
 
 /// Inverts bytes of stored blobs while the node runs. There is nothing to heal: a read or a scrub
 /// detects the corruption, and repair replaces the replicas.
@@ -38,7 +38,7 @@ impl Fault for Rot {
             files.extend(volume.files(Path::new(dir))?);
         }
         files.retain(|(_, length)| *length > 0);
-        for _ in 0..PLACES {
+        for _ in 0..RANGES {
             let Some((path, length)) = files.get(self.rng.random_range(0..files.len().max(1)))
             else {
                 break;
@@ -46,7 +46,7 @@ impl Fault for Rot {
             let offset = self.rng.random_range(0..*length as usize);
             let count = self
                 .rng
-                .random_range(1..=BYTES_MAX)
+                .random_range(1..=MAX_BYTES)
                 .min(*length as usize - offset);
             let flipped = fleet.rot(victim, path, offset as u64, count);
             if !fleet.node(victim).volume()?.has_shrunk(path, *length) {

@@ -131,12 +131,12 @@ impl Step {
         fleet: &mut Fleet,
         watch: &mut impl FnMut(&mut Fleet, &[Hit<'_>]) -> Result<()>,
     ) -> Result<()> {
-        let mut faults: Vec<Ordered<'_>> = Vec::new();
+        let mut faults: Vec<ActiveFault<'_>> = Vec::new();
         for order in &self.orders {
             let kind = find(&order.fault)?;
             ensure!(kind.fits(fleet), "{} needs {:?}", kind.name, kind.needs);
             let fault = (kind.make)(order.seed);
-            faults.push(Ordered { kind, order, fault });
+            faults.push(ActiveFault { kind, order, fault });
         }
         // Faults that lose replicas change the membership, which needs a quorum. They are therefore
         // injected first and healed last.
@@ -150,7 +150,7 @@ impl Step {
         let held = injected
             .and_then(|()| self.hold(fleet, &mut faults))
             .and_then(|()| {
-                let hits = faults.iter().map(Ordered::hit);
+                let hits = faults.iter().map(ActiveFault::hit);
                 watch(fleet, &hits.collect::<Vec<_>>())
             });
         // Heal every fault whose injection began, even after an error.
@@ -171,7 +171,7 @@ impl Step {
         Ok(())
     }
 
-    fn hold(&self, fleet: &mut Fleet, faults: &mut [Ordered<'_>]) -> Result<()> {
+    fn hold(&self, fleet: &mut Fleet, faults: &mut [ActiveFault<'_>]) -> Result<()> {
         let time = Duration::from_millis(self.hold_ms);
         let start = Instant::now();
         loop {
@@ -196,13 +196,13 @@ pub struct Hit<'a> {
 }
 
 /// A running fault of a script.
-struct Ordered<'a> {
+struct ActiveFault<'a> {
     kind: &'static Kind,
     order: &'a Order,
     fault: Box<dyn Fault>,
 }
 
-impl Ordered<'_> {
+impl ActiveFault<'_> {
     fn hit(&self) -> Hit<'_> {
         Hit {
             fault: self.kind.name,
@@ -250,7 +250,7 @@ mod tests {
     use crate::faults::nemesis::KINDS;
 
     #[test]
-    fn a_script_follows_from_its_seed_and_survives_as_json() {
+    fn a_script_is_determined_by_its_seed_and_round_trips_through_json() {
         let names: Vec<_> = KINDS.iter().map(|kind| kind.name).collect();
         let draw = |seed| Script::draw(seed, 200, 3, Duration::from_secs(4), &names).unwrap();
         let script = draw(5);

@@ -12,14 +12,14 @@ use crate::harness::fleet::Fleet;
 
 /// The new limit is the node's number of open files divided by this. The node keeps its open files,
 /// and can open another only after it closes a descriptor below the limit.
-const FILES_PART: u64 = 2;
+const FILES_DIVISOR: u64 = 2;
 
 /// CPU quota, as a percentage of one core.
 const CPU_PERCENT: u32 = 10;
 
 /// The scarce resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scarce {
+pub(super) enum ScarceResource {
     /// Open files, sockets included.
     Files,
     /// CPU time.
@@ -29,7 +29,7 @@ pub(super) enum Scarce {
 /// Limits a resource of a running node. Healed by removing the limit.
 pub(super) struct Starve {
     rng: SmallRng,
-    scarce: Scarce,
+    scarce: ScarceResource,
     limited: Option<Limited>,
 }
 
@@ -40,7 +40,7 @@ enum Limited {
 }
 
 impl Starve {
-    pub(super) fn new(seed: u64, scarce: Scarce) -> Starve {
+    pub(super) fn new(seed: u64, scarce: ScarceResource) -> Starve {
         Starve {
             rng: SmallRng::seed_from_u64(seed),
             scarce,
@@ -58,11 +58,11 @@ impl Fault for Starve {
         let detail = json!({"node": node.name, "scarce": what});
         fleet.events().enter("starve", detail);
         self.limited = Some(match self.scarce {
-            Scarce::Cpu => Limited::Cpu {
+            ScarceResource::Cpu => Limited::Cpu {
                 group: fleet.testbed()?.limit_cpu(pid, CPU_PERCENT)?,
             },
-            Scarce::Files => {
-                let files = fleet.usage(victim)?.files / FILES_PART;
+            ScarceResource::Files => {
+                let files = fleet.usage(victim)?.files / FILES_DIVISOR;
                 let limit = Rlimit {
                     current: Some(files),
                     // Keep the hard limit, because raising it again needs privileges.

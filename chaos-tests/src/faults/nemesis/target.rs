@@ -8,7 +8,7 @@ use rand::{Rng, rngs::SmallRng, seq::SliceRandom};
 use crate::harness::{fleet::Fleet, wait::until};
 
 /// Timeout for an election.
-const LEADER_LIMIT: Duration = Duration::from_secs(10);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How victims are selected from the healthy members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl Target {
             Target::Leader => {
                 // The reported leader may be a victim of another fault, and there is no leader if
                 // that fault broke the quorum.
-                let leader = until("a healthy leader", LEADER_LIMIT, || {
+                let leader = until("a healthy leader", LEADER_TIMEOUT, || {
                     let leader = fleet.leader()?;
                     Ok(leader.filter(|number| healthy.contains(number)))
                 });

@@ -7,7 +7,7 @@ use super::{Fault, Target};
 use crate::harness::fleet::Fleet;
 
 /// Maximum number of attempts to pick a different zone than last time. There may be only one zone.
-const DRAWS: usize = 32;
+const MAX_ATTEMPTS: usize = 32;
 
 /// Stops all nodes of a zone at the same instant: by a power cut if they have their own volumes,
 /// otherwise by SIGKILL. Avoids the zone of the previous power cut.
@@ -29,7 +29,7 @@ impl Fault for ZoneLoss {
     fn inject(&mut self, fleet: &mut Fleet) -> Result<()> {
         let zone = |number: usize| fleet.node(number).zone.clone();
         let last = fleet.cuts().last().map(|cut| zone(cut.node));
-        for _ in 0..DRAWS {
+        for _ in 0..MAX_ATTEMPTS {
             self.victims = Target::Zone.pick(fleet, &mut self.rng)?;
             if self.victims.first().map(|victim| zone(*victim)) != last {
                 break;

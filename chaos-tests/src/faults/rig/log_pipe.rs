@@ -116,7 +116,7 @@ mod tests {
     use crate::harness::wait::until;
 
     #[test]
-    fn a_blocked_pipe_takes_no_line_and_loses_none() {
+    fn a_blocked_pipe_blocks_writes_and_loses_no_line() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("some.log");
         let pipe = LogPipe::new(&log).unwrap();

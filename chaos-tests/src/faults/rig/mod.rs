@@ -47,16 +47,16 @@ pub use volume::{Backing, FileSystem, Volume, VolumeSpec};
 /// one-line reason. The result is cached for the process.
 pub fn available() -> Result<(), String> {
     static FOUND: OnceLock<Result<(), String>> = OnceLock::new();
-    FOUND.get_or_init(|| apart(try_it)).clone()
+    FOUND.get_or_init(|| on_new_thread(probe)).clone()
 }
 
 /// Runs `attempt` on a new thread, so that the caller's namespaces do not change.
-fn apart(attempt: fn() -> Result<(), String>) -> Result<(), String> {
+fn on_new_thread(attempt: fn() -> Result<(), String>) -> Result<(), String> {
     let made = thread::spawn(attempt).join();
     made.unwrap_or_else(|_| Err("the attempt panicked".into()))
 }
 
-fn try_it() -> Result<(), String> {
+fn probe() -> Result<(), String> {
     let attempt = || -> Result<()> {
         let dir = tempfile::tempdir()?;
         let base = Namespace::with_mounts().context("no namespaces")?;

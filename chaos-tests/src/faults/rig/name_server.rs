@@ -31,7 +31,7 @@ const MESSAGE_BYTES: usize = 512;
 const A_IN: [u8; 4] = [0, 1, 0, 1];
 
 /// Maximum number of pending responses. Further queries are dropped.
-const PENDING_MAX: usize = 4096;
+const MAX_PENDING: usize = 4096;
 
 /// Resolution of the delays.
 const POLL: Duration = Duration::from_millis(20);
@@ -100,7 +100,7 @@ fn serve(socket: &UdpSocket, shared: &Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
         if let Ok((length, client)) = socket.recv_from(&mut query)
             && let Some(response) = respond(&query[..length], &shared.names.lock())
-            && pending.len() < PENDING_MAX
+            && pending.len() < MAX_PENDING
         {
             let delay = Duration::from_millis(shared.delay_ms.load(Ordering::Relaxed));
             let delayed = u64::from(!delay.is_zero());

@@ -64,14 +64,14 @@ impl Namespace {
 
     /// Runs `job` on the namespace's thread, and returns its result.
     pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let job = Box::new(move || {
             // The receiver is gone only if this process is exiting.
-            let _ = tell.send(job());
+            let _ = sender.send(job());
         });
         let gone = || anyhow!("a namespace was closed");
         self.jobs.send(job).map_err(|_| gone())?;
-        told.recv().map_err(|_| gone())
+        receiver.recv().map_err(|_| gone())
     }
 
     /// Runs a command in the namespace, and returns its standard output.
@@ -186,19 +186,19 @@ fn killed_with_parent(program: &OsStr) -> Command {
 
 fn open(prepare: impl FnOnce() -> Result<()> + Send + 'static) -> Result<Arc<Namespace>> {
     let (jobs, queue) = mpsc::channel::<Job>();
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     thread::Builder::new()
         .name("namespace".into())
         .spawn(move || {
             let prepared = prepare();
-            let is_fit = prepared.is_ok();
-            let _ = tell.send(prepared.map(|()| gettid().as_raw_nonzero().get()));
+            let is_ready = prepared.is_ok();
+            let _ = sender.send(prepared.map(|()| gettid().as_raw_nonzero().get()));
             // The loop ends when the `Namespace` is dropped.
-            while is_fit && let Ok(job) = queue.recv() {
+            while is_ready && let Ok(job) = queue.recv() {
                 job();
             }
         })?;
-    let task = told.recv()??;
+    let task = receiver.recv()??;
     let task = format!("/proc/{}/task/{task}", std::process::id()).into();
     Ok(Arc::new(Namespace { jobs, task }))
 }
@@ -208,17 +208,17 @@ pub(super) fn finish(mut command: Command) -> Result<String> {
     let output = command
         .output()
         .with_context(|| format!("cannot start {:?}", command.get_program()))?;
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stdout_text = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
-        let complaint = String::from_utf8_lossy(&output.stderr);
+        let stderr_text = String::from_utf8_lossy(&output.stderr);
         bail!(
             "{:?} {:?}: {}: {}{}",
             command.get_program(),
             command.get_args().collect::<Vec<_>>(),
             output.status,
-            complaint.trim_end(),
-            said.trim_end()
+            stderr_text.trim_end(),
+            stdout_text.trim_end()
         );
     }
-    Ok(said)
+    Ok(stdout_text)
 }

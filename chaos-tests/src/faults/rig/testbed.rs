@@ -26,7 +26,7 @@ use crate::{Trial, harness::tools::Missing};
 pub(super) const NETWORK: [u8; 3] = [10, 99, 0];
 
 /// Maximum number of namespaces in a testbed, which the address range limits.
-const NAMESPACES_MAX: usize = 250;
+const MAX_NAMESPACES: usize = 250;
 
 /// The MTU is large enough that a megabyte is not hundreds of packets for a userspace switch, and
 /// small enough that packet loss has an effect.
@@ -99,8 +99,8 @@ impl Testbed {
     pub fn add_namespace(&mut self) -> Result<usize> {
         let number = self.endpoints.len();
         ensure!(
-            number < NAMESPACES_MAX,
-            "a testbed has {NAMESPACES_MAX} namespaces at most"
+            number < MAX_NAMESPACES,
+            "a testbed has {MAX_NAMESPACES} namespaces at most"
         );
         // Clients get the last address, and nodes count from 1.
         let octet = if number == CLIENTS { 254 } else { number as u8 };

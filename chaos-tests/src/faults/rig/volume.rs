@@ -25,7 +25,7 @@ use super::{
 use crate::harness::wait::until;
 
 /// Timeout for the kernel to release the files of a process that has exited.
-const RELEASE_LIMIT: Duration = Duration::from_secs(20);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The device between a file system and its image file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -135,7 +135,7 @@ impl Volume {
         let mut last = None;
         if self.is_mounted {
             let target = text(&self.mount)?.to_owned();
-            until(format!("{target} to be released"), RELEASE_LIMIT, || {
+            until(format!("{target} to be released"), RELEASE_TIMEOUT, || {
                 last = self.namespace.command("umount", &[&target]).err();
                 Ok(last.is_none().then_some(()))
             })
@@ -153,7 +153,7 @@ impl Volume {
     /// Stops the file system as a power cut does. Every access fails until the next mount, and
     /// unsynced writes are lost.
     pub fn cut(&self) -> Result<()> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         ioctl::going_down(&self.outside())
     }
 
@@ -194,7 +194,7 @@ impl Volume {
     /// Fails unless the file system is consistent. It must be unmounted, and must have been mounted
     /// since the last power cut, because the check does not replay the journal.
     pub fn check(&self) -> Result<()> {
-        self.insist_unmounted()?;
+        self.ensure_unmounted()?;
         self.namespace
             .command("fsck.ext4", &["-f", "-n", text(&self.image)?])
             .map(drop)
@@ -202,7 +202,7 @@ impl Volume {
 
     /// Repairs the file system, which must be unmounted.
     pub fn mend(&self) -> Result<()> {
-        self.insist_unmounted()?;
+        self.ensure_unmounted()?;
         // Exit code 1 means that errors were corrected.
         let script = "fsck.ext4 -f -y \"$0\" >/dev/null || [ $? = 1 ]";
         self.namespace
@@ -213,7 +213,7 @@ impl Volume {
 
     /// Creates an empty file system. The volume must be unmounted.
     pub fn format(&mut self) -> Result<()> {
-        self.insist_unmounted()?;
+        self.ensure_unmounted()?;
         File::create(&self.image)?.set_len(self.spec.bytes)?;
         self.is_aborted.set(false);
         let (program, options) = self.spec.file_system.mkfs(self.spec.inodes);
@@ -223,30 +223,30 @@ impl Volume {
 
     /// Copies the image to `file`. The volume must be unmounted.
     pub fn copy_to(&self, file: &Path) -> Result<()> {
-        self.insist_unmounted()?;
+        self.ensure_unmounted()?;
         copy(&self.namespace, &self.image, file)
     }
 
     /// Replaces the image with `file`. The volume must be unmounted.
     pub fn restore_from(&self, file: &Path) -> Result<()> {
-        self.insist_unmounted()?;
+        self.ensure_unmounted()?;
         copy(&self.namespace, file, &self.image)
     }
 
     /// Fails unless the volume is mounted. Otherwise a fault would hit the host's own file system.
-    fn insist_mounted(&self) -> Result<()> {
+    fn ensure_mounted(&self) -> Result<()> {
         let seen = self.outside();
         let parent = seen.parent().context("the mount point has no parent")?;
-        let is_apart = fs::metadata(&seen)?.dev() != fs::metadata(parent)?.dev();
+        let is_mount_point = fs::metadata(&seen)?.dev() != fs::metadata(parent)?.dev();
         ensure!(
-            self.is_mounted && is_apart,
+            self.is_mounted && is_mount_point,
             "{} is not mounted",
             self.mount.display()
         );
         Ok(())
     }
 
-    fn insist_unmounted(&self) -> Result<()> {
+    fn ensure_unmounted(&self) -> Result<()> {
         ensure!(!self.is_mounted, "{} is mounted", self.mount.display());
         Ok(())
     }
@@ -266,7 +266,7 @@ impl Volume {
 
     fn wait_released(&self) -> Result<()> {
         let what = format!("{} to be released", self.device().display());
-        until(what, RELEASE_LIMIT, || {
+        until(what, RELEASE_TIMEOUT, || {
             Ok(self.loop_device()?.is_empty().then_some(()))
         })
     }

@@ -31,11 +31,11 @@ pub enum Keep {
 /// none.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
-    held: Vec<Held>,
+    cached: Vec<CachedWrite>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct CachedWrite {
     write: Write,
     /// Whether a sync has failed since the write. A lost write stays readable but never becomes
     /// durable, as in a kernel or disk that drops data that it failed to write.
@@ -49,7 +49,7 @@ impl Cache {
             offset,
             bytes: bytes.to_vec(),
         };
-        self.held.push(Held {
+        self.cached.push(CachedWrite {
             write,
             is_lost: false,
         });
@@ -57,16 +57,19 @@ impl Cache {
 
     /// Returns the number of cached bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.held.iter().map(|held| held.write.bytes.len()).sum()
+        self.cached
+            .iter()
+            .map(|cached| cached.write.bytes.len())
+            .sum()
     }
 
     /// Applies the unsynced writes to `bytes`, which holds the durable data at `offset`.
-    pub(super) fn show(&self, offset: u64, bytes: &mut [u8]) {
-        for held in &self.held {
-            let (from, to) = meet(&held.write, offset, bytes.len());
+    pub(super) fn overlay(&self, offset: u64, bytes: &mut [u8]) {
+        for cached in &self.cached {
+            let (from, to) = intersection(&cached.write, offset, bytes.len());
             if from < to {
                 let target = (from - offset) as usize..(to - offset) as usize;
-                bytes[target].copy_from_slice(held.write.part(from, to));
+                bytes[target].copy_from_slice(cached.write.part(from, to));
             }
         }
     }
@@ -74,33 +77,33 @@ impl Cache {
     /// Syncs the cache, and returns the writes that become durable.
     pub(super) fn sync(&mut self) -> Vec<Write> {
         let mut durable = Vec::new();
-        let mut lost: Vec<Held> = Vec::new();
-        for held in self.held.drain(..) {
-            if held.is_lost {
-                lost.push(held);
+        let mut lost: Vec<CachedWrite> = Vec::new();
+        for cached in self.cached.drain(..) {
+            if cached.is_lost {
+                lost.push(cached);
                 continue;
             }
             // This write replaces any lost data in its range.
             let rest = lost.drain(..);
-            lost = rest.flat_map(|old| old.without(&held.write)).collect();
-            durable.push(held.write);
+            lost = rest.flat_map(|old| old.without(&cached.write)).collect();
+            durable.push(cached.write);
         }
-        self.held = lost;
+        self.cached = lost;
         durable
     }
 
     /// Simulates a failed sync. The cached writes stay readable, but never become durable.
     pub(super) fn lose(&mut self) {
-        for held in &mut self.held {
-            held.is_lost = true;
+        for cached in &mut self.cached {
+            cached.is_lost = true;
         }
     }
 
     /// Simulates a power cut, which empties the cache. Returns the writes that survive.
     pub(super) fn cut(&mut self, keep: Keep, rng: &mut SmallRng) -> Vec<Write> {
         let mut coin = || rng.random_bool(0.5);
-        let held = self.held.drain(..).filter(|held| !held.is_lost);
-        let writes = held.map(|held| held.write);
+        let cached = self.cached.drain(..).filter(|cached| !cached.is_lost);
+        let writes = cached.map(|cached| cached.write);
         match keep {
             Keep::Nothing => Vec::new(),
             Keep::Some => writes.filter(|_| coin()).collect(),
@@ -119,18 +122,18 @@ impl Write {
     }
 }
 
-impl Held {
+impl CachedWrite {
     /// Returns the parts of this write that `other` does not cover.
-    fn without(self, other: &Write) -> Vec<Held> {
+    fn without(self, other: &Write) -> Vec<CachedWrite> {
         let write = &self.write;
-        let (from, to) = meet(write, other.offset, other.bytes.len());
+        let (from, to) = intersection(write, other.offset, other.bytes.len());
         if from >= to {
             return vec![self];
         }
         let sides = [(write.offset, from), (to, write.end())];
         let sides = sides.into_iter().filter(|(from, to)| from < to);
         sides
-            .map(|(from, to)| Held {
+            .map(|(from, to)| CachedWrite {
                 write: Write {
                     offset: from,
                     bytes: write.part(from, to).to_vec(),
@@ -142,7 +145,7 @@ impl Held {
 }
 
 /// Returns the intersection of a write and a range as `(from, to)`. It is empty if `from >= to`.
-fn meet(write: &Write, offset: u64, length: usize) -> (u64, u64) {
+fn intersection(write: &Write, offset: u64, length: usize) -> (u64, u64) {
     let from = write.offset.max(offset);
     (from, write.end().min(offset + length as u64))
 }
@@ -171,12 +174,12 @@ mod tests {
 
     /// A disk of a few bytes under a cache.
     #[derive(Default)]
-    struct Small {
+    struct SmallDisk {
         durable: [u8; 12],
         cache: Cache,
     }
 
-    impl Small {
+    impl SmallDisk {
         fn take(&mut self, writes: Vec<Write>) {
             for write in writes {
                 let from = write.offset as usize;
@@ -191,14 +194,14 @@ mod tests {
 
         fn view(&self) -> [u8; 12] {
             let mut bytes = self.durable;
-            self.cache.show(0, &mut bytes);
+            self.cache.overlay(0, &mut bytes);
             bytes
         }
     }
 
     #[test]
-    fn what_was_written_last_is_read_and_only_what_was_synced_is_durable() {
-        let mut disk = Small::default();
+    fn reads_see_the_latest_write_and_only_synced_writes_are_durable() {
+        let mut disk = SmallDisk::default();
         disk.cache.write(2, &[1; 4]);
         disk.sync();
         disk.cache.write(4, &[2; 4]);
@@ -206,7 +209,7 @@ mod tests {
         assert_eq!(disk.view(), [0, 0, 1, 1, 2, 3, 2, 2, 0, 0, 0, 0]);
         let mut part = [9; 3];
         part.copy_from_slice(&disk.durable[3..6]);
-        disk.cache.show(3, &mut part);
+        disk.cache.overlay(3, &mut part);
         assert_eq!(part, [1, 2, 3]);
         assert_eq!(disk.durable, [0, 0, 1, 1, 1, 1, 0, 0, 0, 0, 0, 0]);
         let left = disk
@@ -219,8 +222,8 @@ mod tests {
     /// If a failed sync kept its writes for the next one, a program that retries the sync would
     /// lose nothing, unlike on a real disk.
     #[test]
-    fn what_a_failed_sync_lost_is_seen_and_never_durable() {
-        let mut disk = Small::default();
+    fn writes_lost_by_a_failed_sync_are_readable_but_never_durable() {
+        let mut disk = SmallDisk::default();
         disk.cache.write(0, &[1; 8]);
         disk.cache.lose();
         disk.cache.write(3, &[2; 2]);
@@ -237,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_keeps_whole_writes_or_whole_blocks_as_the_seed_says() {
+    fn a_power_cut_keeps_a_seeded_subset_of_writes_or_blocks() {
         let block = BLOCK_BYTES as u64;
         let cut = |keep, seed| {
             let mut cache = Cache::default();
@@ -266,10 +269,10 @@ mod tests {
 
     /// After any sequence of writes, syncs and failed syncs, reads match a plain array.
     #[test]
-    fn the_view_is_that_of_an_array() {
+    fn reads_match_a_plain_array() {
         for seed in 0..200 {
             let mut rng = SmallRng::seed_from_u64(seed);
-            let (mut disk, mut plain) = (Small::default(), [0; 12]);
+            let (mut disk, mut plain) = (SmallDisk::default(), [0; 12]);
             for value in 1..60_u8 {
                 let from = rng.random_range(0..12);
                 let to = from + rng.random_range(1..=12 - from);

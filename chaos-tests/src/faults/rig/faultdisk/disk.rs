@@ -15,7 +15,7 @@ use super::{
 
 /// Maximum size of the write cache. When it is exceeded, the disk flushes everything without a
 /// sync, as a real disk may.
-const CACHE_BYTES_MAX: usize = 64 << 20;
+const MAX_CACHE_BYTES: usize = 64 << 20;
 
 /// Command to a disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ struct State {
     rules: Rules,
     model: Option<Model>,
     is_dead: bool,
-    told: DiskStatus,
+    status: DiskStatus,
 }
 
 impl Disk {
@@ -85,7 +85,7 @@ impl Disk {
             file: File::options().read(true).write(true).open(image)?,
             state: Mutex::default(),
         };
-        disk.obey(&Order::Attach)?;
+        disk.execute(&Order::Attach)?;
         Ok(disk)
     }
 
@@ -96,25 +96,25 @@ impl Disk {
 
     /// Reads `length` bytes, or fewer at the end of the disk.
     pub fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-        let mut state = self.enter(Access::Read, offset, length as u64)?;
-        state.told.reads += 1;
+        let mut state = self.begin_access(Access::Read, offset, length as u64)?;
+        state.status.reads += 1;
         let length = (length as u64).min(state.size.saturating_sub(offset));
         let mut bytes = vec![0; length as usize];
         self.file.read_exact_at(&mut bytes, offset)?;
-        state.cache.show(offset, &mut bytes);
+        state.cache.overlay(offset, &mut bytes);
         Ok(bytes)
     }
 
     /// Writes to the cache, as a disk does.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut state = self.enter(Access::Write, offset, bytes.len() as u64)?;
-        state.told.writes += 1;
+        let mut state = self.begin_access(Access::Write, offset, bytes.len() as u64)?;
+        state.status.writes += 1;
         let end = offset.checked_add(bytes.len() as u64);
         if end.is_none_or(|end| end > state.size) {
             return Err(Errno::NOSPC.into());
         }
         state.cache.write(offset, bytes);
-        if state.cache.bytes() > CACHE_BYTES_MAX {
+        if state.cache.bytes() > MAX_CACHE_BYTES {
             let durable = state.cache.sync();
             self.store(&durable)?;
         }
@@ -123,28 +123,28 @@ impl Disk {
 
     /// Makes all earlier writes durable. A failed sync loses them.
     pub fn sync(&self) -> io::Result<()> {
-        let entered = self.enter(Access::Sync, 0, 0);
-        let mut state = match entered {
+        let begun = self.begin_access(Access::Sync, 0, 0);
+        let mut state = match begun {
             Err(error) => {
                 self.state.lock().cache.lose();
                 return Err(error);
             }
             Ok(state) => state,
         };
-        state.told.syncs += 1;
+        state.status.syncs += 1;
         let durable = state.cache.sync();
         self.store(&durable)
     }
 
     /// Executes a command, and returns the status after it.
-    pub fn obey(&self, order: &Order) -> io::Result<DiskStatus> {
+    pub fn execute(&self, order: &Order) -> io::Result<DiskStatus> {
         let mut state = self.state.lock();
         match order {
             Order::Cut { keep, seed } => {
                 state.is_dead = true;
-                state.told.cut_bytes = state.cache.bytes() as u64;
+                state.status.cut_bytes = state.cache.bytes() as u64;
                 let kept = state.cache.cut(*keep, &mut SmallRng::seed_from_u64(*seed));
-                state.told.kept_bytes = kept.iter().map(|one| one.bytes.len() as u64).sum();
+                state.status.kept_bytes = kept.iter().map(|one| one.bytes.len() as u64).sum();
                 self.store(&kept)?;
             }
             Order::Attach => {
@@ -170,10 +170,10 @@ impl Disk {
             }
             Order::Ask => {}
         }
-        state.told.refused = state.rules.refused();
-        state.told.unsynced_bytes = state.cache.bytes() as u64;
-        state.told.usage = state.model.as_ref().map(|it| it.usage).unwrap_or_default();
-        Ok(state.told)
+        state.status.refused = state.rules.refused();
+        state.status.unsynced_bytes = state.cache.bytes() as u64;
+        state.status.usage = state.model.as_ref().map(|it| it.usage).unwrap_or_default();
+        Ok(state.status)
     }
 
     /// Passes a read or write to the modelled device, if any, and returns its completion time.
@@ -184,13 +184,18 @@ impl Disk {
 
     /// Applies the rules to an access: waits for its delay, then fails it or returns the locked
     /// state.
-    fn enter(&self, access: Access, offset: u64, length: u64) -> io::Result<MutexGuard<'_, State>> {
+    fn begin_access(
+        &self,
+        access: Access,
+        offset: u64,
+        length: u64,
+    ) -> io::Result<MutexGuard<'_, State>> {
         let delay = self.state.lock().rules.delay(access);
         if !delay.is_zero() {
             thread::sleep(delay);
         }
         let mut state = self.state.lock();
-        if state.is_dead || state.rules.refuse(access, offset, length) {
+        if state.is_dead || state.rules.should_fail(access, offset, length) {
             return Err(Errno::IO.into());
         }
         Ok(state)
@@ -214,29 +219,29 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_disk_is_dead_until_it_is_attached() {
+    fn a_disk_fails_after_a_power_cut_until_it_is_attached() {
         let (_file, disk) = disk();
         disk.write(10, b"safe").unwrap();
         disk.sync().unwrap();
         disk.write(10, b"gone").unwrap();
         assert_eq!(disk.read(10, 4).unwrap(), b"gone");
         let keep = Keep::Nothing;
-        let told = disk.obey(&Order::Cut { keep, seed: 1 }).unwrap();
+        let status = disk.execute(&Order::Cut { keep, seed: 1 }).unwrap();
         assert_eq!(
-            (told.unsynced_bytes, told.cut_bytes, told.kept_bytes),
+            (status.unsynced_bytes, status.cut_bytes, status.kept_bytes),
             (0, 4, 0)
         );
         assert!(disk.read(10, 4).is_err() && disk.write(0, b"x").is_err());
         assert!(disk.sync().is_err());
-        disk.obey(&Order::Attach).unwrap();
+        disk.execute(&Order::Attach).unwrap();
         assert_eq!(disk.read(10, 4).unwrap(), b"safe");
     }
 
     #[test]
-    fn a_sync_that_fails_once_has_lost_what_came_before_it() {
+    fn a_failed_sync_loses_earlier_writes() {
         let (_file, disk) = disk();
         let failure = Failure::everywhere(Access::Sync, Some(1));
-        disk.obey(&Order::Fail(failure)).unwrap();
+        disk.execute(&Order::Fail(failure)).unwrap();
         disk.write(0, b"lost").unwrap();
         assert_eq!(disk.sync().unwrap_err().raw_os_error(), Some(5));
         disk.sync().unwrap();
@@ -245,41 +250,41 @@ mod tests {
             b"lost",
             "lost data stays readable"
         );
-        assert_eq!(disk.obey(&Order::Settle).unwrap().refused, 1);
-        disk.obey(&Order::Attach).unwrap();
+        assert_eq!(disk.execute(&Order::Settle).unwrap().refused, 1);
+        disk.execute(&Order::Attach).unwrap();
         assert_eq!(disk.read(0, 4).unwrap(), [0; 4]);
     }
 
     #[test]
-    fn bytes_flip_and_reads_fail_where_it_was_ordered() {
+    fn bytes_flip_and_reads_fail_at_the_requested_offsets() {
         let (_file, disk) = disk();
         disk.write(0, &[7; 8192]).unwrap();
         disk.sync().unwrap();
-        disk.obey(&Order::Flip { offset: 5000 }).unwrap();
+        disk.execute(&Order::Flip { offset: 5000 }).unwrap();
         assert_eq!(disk.read(4999, 3).unwrap(), [7, !7, 7]);
         let failure = Failure {
             access: Access::Read,
             range: 4096..8192,
             times: None,
         };
-        disk.obey(&Order::Fail(failure)).unwrap();
+        disk.execute(&Order::Fail(failure)).unwrap();
         assert!(disk.read(0, 4097).is_err());
         assert_eq!(disk.read(0, 4096).unwrap().len(), 4096);
-        disk.obey(&Order::Lift).unwrap();
+        disk.execute(&Order::Lift).unwrap();
         assert_eq!(disk.read(0, 8192).unwrap().len(), 8192);
         assert_eq!(disk.read((1 << 20) - 10, 100).unwrap().len(), 10);
         assert!(disk.write((1 << 20) - 1, b"xx").is_err());
     }
 
     #[test]
-    fn what_is_held_back_is_bounded() {
+    fn the_write_cache_is_bounded() {
         let (file, disk) = disk();
-        file.as_file().set_len(2 * CACHE_BYTES_MAX as u64).unwrap();
-        disk.obey(&Order::Attach).unwrap();
+        file.as_file().set_len(2 * MAX_CACHE_BYTES as u64).unwrap();
+        disk.execute(&Order::Attach).unwrap();
         let megabyte = vec![1; 1 << 20];
-        for number in 0..=(CACHE_BYTES_MAX as u64 >> 20) {
+        for number in 0..=(MAX_CACHE_BYTES as u64 >> 20) {
             disk.write(number << 20, &megabyte).unwrap();
         }
-        assert_eq!(disk.obey(&Order::Ask).unwrap().unsynced_bytes, 0);
+        assert_eq!(disk.execute(&Order::Ask).unwrap().unsynced_bytes, 0);
     }
 }

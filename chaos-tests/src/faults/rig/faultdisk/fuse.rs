@@ -43,17 +43,17 @@ pub fn serve(image: &Path, mount: &Path) -> Result<()> {
     let _serving = session.spawn()?;
     let mut output = io::stdout().lock();
     // The first line signals that the file system is mounted.
-    say(&mut output, &disk.obey(&Order::Ask))?;
+    write_status(&mut output, &disk.execute(&Order::Ask))?;
     for line in io::stdin().lock().lines() {
         let order: Order = serde_json::from_str(&line?)?;
-        say(&mut output, &disk.obey(&order))?;
+        write_status(&mut output, &disk.execute(&order))?;
     }
     Ok(())
 }
 
-fn say(output: &mut impl Write, told: &io::Result<DiskStatus>) -> Result<()> {
-    let told = told.as_ref().map_err(ToString::to_string);
-    writeln!(output, "{}", serde_json::to_string(&told)?)?;
+fn write_status(output: &mut impl Write, status: &io::Result<DiskStatus>) -> Result<()> {
+    let status = status.as_ref().map_err(ToString::to_string);
+    writeln!(output, "{}", serde_json::to_string(&status)?)?;
     Ok(output.flush()?)
 }
 

@@ -49,7 +49,7 @@ pub struct FaultDisk {
     mount: PathBuf,
     child: Child,
     // The lock is held for one command and its response.
-    wires: Mutex<(ChildStdin, BufReader<ChildStdout>)>,
+    pipes: Mutex<(ChildStdin, BufReader<ChildStdout>)>,
 }
 
 impl FaultDisk {
@@ -70,15 +70,15 @@ impl FaultDisk {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut child = namespace.run(move || command.spawn())??;
-        let wires = child.stdin.take().zip(child.stdout.take());
-        let (input, output) = wires.context("the disk process has no pipes")?;
+        let pipes = child.stdin.take().zip(child.stdout.take());
+        let (input, output) = pipes.context("the disk process has no pipes")?;
         let disk = FaultDisk {
             namespace,
             mount,
             child,
-            wires: Mutex::new((input, BufReader::new(output))),
+            pipes: Mutex::new((input, BufReader::new(output))),
         };
-        answer(&mut disk.wires.lock().1).context("the disk process failed to start")?;
+        read_status(&mut disk.pipes.lock().1).context("the disk process failed to start")?;
         Ok(disk)
     }
 
@@ -89,23 +89,23 @@ impl FaultDisk {
 
     /// Sends a command to the disk, and waits until it is done.
     pub fn order(&self, order: &Order) -> Result<DiskStatus> {
-        let (input, output) = &mut *self.wires.lock();
+        let (input, output) = &mut *self.pipes.lock();
         let line = serde_json::to_string(order)?;
         writeln!(input, "{line}")
             .map_err(anyhow::Error::from)
-            .and_then(|()| answer(output))
+            .and_then(|()| read_status(output))
             .with_context(|| format!("disk command {line}"))
     }
 }
 
-fn answer(output: &mut impl BufRead) -> Result<DiskStatus> {
+fn read_status(output: &mut impl BufRead) -> Result<DiskStatus> {
     let mut line = String::new();
     ensure!(
         output.read_line(&mut line)? > 0,
         "the disk process has exited"
     );
-    let told: Result<DiskStatus, String> = serde_json::from_str(&line)?;
-    told.map_err(|error| anyhow!("{error}"))
+    let status: Result<DiskStatus, String> = serde_json::from_str(&line)?;
+    status.map_err(|error| anyhow!("{error}"))
 }
 
 impl Drop for FaultDisk {
@@ -124,11 +124,11 @@ impl Drop for FaultDisk {
 pub fn available() -> Result<(), String> {
     static FOUND: OnceLock<Result<(), String>> = OnceLock::new();
     FOUND
-        .get_or_init(|| super::available().and_then(|()| super::apart(try_it)))
+        .get_or_init(|| super::available().and_then(|()| super::on_new_thread(probe)))
         .clone()
 }
 
-fn try_it() -> Result<(), String> {
+fn probe() -> Result<(), String> {
     let attempt = || -> Result<()> {
         ensure!(Path::new("/dev/fuse").exists(), "there is no /dev/fuse");
         let dir = tempfile::tempdir()?;

@@ -91,16 +91,16 @@ impl Rules {
     }
 
     /// Returns `true` if an access must fail, and counts the failure.
-    pub(super) fn refuse(&mut self, access: Access, offset: u64, length: u64) -> bool {
-        let meets = |failure: &&mut Failure| {
+    pub(super) fn should_fail(&mut self, access: Access, offset: u64, length: u64) -> bool {
+        let applies = |failure: &&mut Failure| {
             let Range { start, end } = failure.range;
-            let is_there = access == Access::Sync || offset < end && start < offset + length;
-            failure.access == access && failure.times != Some(0) && is_there
+            let overlaps = access == Access::Sync || offset < end && start < offset + length;
+            failure.access == access && failure.times != Some(0) && overlaps
         };
-        let Some(met) = self.failures.iter_mut().find(meets) else {
+        let Some(matched) = self.failures.iter_mut().find(applies) else {
             return false;
         };
-        met.times = met.times.map(|times| times - 1);
+        matched.times = matched.times.map(|times| times - 1);
         self.refused += 1;
         true
     }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_meets_its_range_and_kind_and_no_other() {
+    fn a_failure_matches_only_its_range_and_access_kind() {
         let mut rules = Rules::default();
         rules.fail(Failure {
             access: Access::Read,
@@ -139,20 +139,20 @@ mod tests {
             (Access::Write, 150, 10, false),
             (Access::Sync, 0, 0, false),
         ] {
-            let is = rules.refuse(access, offset, length);
+            let is = rules.should_fail(access, offset, length);
             assert_eq!(is, refused, "{access:?} of {length} at {offset}");
         }
         assert_eq!(rules.refused(), 2);
         rules.lift();
-        assert!(!rules.refuse(Access::Read, 150, 1));
+        assert!(!rules.should_fail(Access::Read, 150, 1));
     }
 
     #[test]
-    fn a_failure_that_is_counted_ends() {
+    fn a_failure_stops_after_its_count() {
         let mut rules = Rules::default();
         rules.fail(Failure::everywhere(Access::Sync, Some(1)));
-        assert!(rules.refuse(Access::Sync, 0, 0));
-        assert!(!rules.refuse(Access::Sync, 0, 0));
+        assert!(rules.should_fail(Access::Sync, 0, 0));
+        assert!(!rules.should_fail(Access::Sync, 0, 0));
     }
 
     #[test]

@@ -13,27 +13,27 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::Shared;
 
 /// Maximum size of an IPv4 packet.
-const PACKET_MAX: usize = 65_536;
+const MAX_PACKET_BYTES: usize = 65_536;
 
 /// Maximum number of packets to read from one port before moving to the next.
 const BURST: usize = 64;
 
 /// Maximum number of bytes in flight. Further packets are dropped. This fits ten links of 100
 /// Mbit/s with half a second of queue each.
-const BYTES_LIMIT: usize = 64 << 20;
+const MAX_BYTES_IN_FLIGHT: usize = 64 << 20;
 
 /// Longest pause between two checks of the state.
 const IDLE: Duration = Duration::from_secs(1);
 
 /// A packet in flight: arrival time, sequence number, destination port and content. The heap
 /// returns the earliest first.
-type Waiting = Reverse<(Duration, u64, usize, Vec<u8>)>;
+type InFlight = Reverse<(Duration, u64, usize, Vec<u8>)>;
 
 /// Moves packets until the switch is closed.
 pub(super) fn run(shared: &Shared, start: Instant) {
-    let mut heap: BinaryHeap<Waiting> = BinaryHeap::new();
+    let mut heap: BinaryHeap<InFlight> = BinaryHeap::new();
     let (mut bytes_waiting, mut sent) = (0, 0);
-    let mut buffer = vec![0; PACKET_MAX];
+    let mut buffer = vec![0; MAX_PACKET_BYTES];
     loop {
         let Some(ports) = shared.open_ports() else {
             return;
@@ -59,7 +59,7 @@ pub(super) fn run(shared: &Shared, start: Instant) {
                 for _ in 0..1 + u8::from(arrival.twice) {
                     if arrival.at <= now {
                         shared.deliver(to, packet);
-                    } else if bytes_waiting + length <= BYTES_LIMIT {
+                    } else if bytes_waiting + length <= MAX_BYTES_IN_FLIGHT {
                         sent += 1;
                         bytes_waiting += length;
                         heap.push(Reverse((arrival.at, sent, to, packet.to_vec())));
@@ -75,15 +75,15 @@ pub(super) fn run(shared: &Shared, start: Instant) {
 fn wait(
     shared: &Shared,
     ports: &[Arc<OwnedFd>],
-    next: Option<&Waiting>,
+    next: Option<&InFlight>,
     start: Instant,
 ) -> Vec<usize> {
-    let rest = next.map_or(IDLE, |Reverse((at, ..))| {
+    let timeout = next.map_or(IDLE, |Reverse((at, ..))| {
         at.saturating_sub(start.elapsed()).min(IDLE)
     });
-    let rest = Timespec {
-        tv_sec: rest.as_secs() as i64,
-        tv_nsec: i64::from(rest.subsec_nanos()),
+    let timeout = Timespec {
+        tv_sec: timeout.as_secs() as i64,
+        tv_nsec: i64::from(timeout.subsec_nanos()),
     };
     let all = [shared.wake.as_fd()]
         .into_iter()
@@ -92,7 +92,7 @@ fn wait(
         .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
         .collect();
     // An interrupted poll is harmless, because the caller loops.
-    let _ = poll(&mut polled, Some(&rest));
+    let _ = poll(&mut polled, Some(&timeout));
     let is_ready = |one: &PollFd<'_>| one.revents().contains(PollFlags::IN);
     if is_ready(&polled[0]) {
         let mut count = [0; 8];

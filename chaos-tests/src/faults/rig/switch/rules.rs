@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_come_true_and_follow_the_seed() {
+    fn fault_rates_match_their_probabilities_and_are_reproducible() {
         let link = Link {
             loss: 0.1,
             duplicate: 0.2,
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_changes_times_but_no_order() {
+    fn jitter_does_not_reorder_packets() {
         let link = Link {
             delay: 10 * MS,
             jitter: 10 * MS,
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_spaces_packets_and_a_full_queue_loses_them() {
+    fn a_rate_limit_spaces_packets_and_a_full_queue_drops_them() {
         let link = Link {
             rate: Some(8_000_000),
             ..Link::default()
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_add_up_and_are_lifted_one_by_one() {
+    fn layers_combine_and_are_removed_independently() {
         let slow = Link {
             delay: MS,
             rate: Some(5),

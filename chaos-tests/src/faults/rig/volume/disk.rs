@@ -24,7 +24,7 @@ impl Volume {
 
     /// Like [`cut`](Self::cut), but some of the unsynced writes survive.
     pub fn cut_keeping(&self, keep: Keep, seed: u64) -> Result<DiskStatus> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         let told = self.disk()?.order(&Order::Cut { keep, seed })?;
         // Also stop the file system, so that no read is served from memory.
         ioctl::going_down(&self.outside())?;
@@ -70,7 +70,7 @@ impl Volume {
     /// Returns the byte ranges of a file on the disk, in file order. Preallocated ranges that were
     /// never written are included only if `reserved` is set.
     pub fn extents(&self, path: &Path, reserved: bool) -> Result<Vec<Range<u64>>> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         let path = self.mount.join(path);
         let unit = format!("-b{SECTOR_BYTES}");
         let words = ["-s", "-v", &unit, text(&path)?];
@@ -79,7 +79,7 @@ impl Volume {
 
     /// Drops a file's clean pages from the page cache, so that the next read reaches the disk.
     pub fn uncache(&self, path: &Path) -> Result<()> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         let file = File::open(self.outside().join(path))?;
         Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
     }
@@ -116,10 +116,10 @@ fn extents(printed: &str, reserved: bool) -> Result<Vec<Range<u64>>> {
         if flags.contains("unknown") || flags.contains("unwritten") && !reserved {
             continue;
         }
-        let odd = || format!("filefrag printed {line:?}");
-        let (start, _) = place.split_once("..").with_context(odd)?;
-        let start: u64 = start.trim().parse().with_context(odd)?;
-        let length: u64 = length.parse().with_context(odd)?;
+        let parse_error = || format!("filefrag printed {line:?}");
+        let (start, _) = place.split_once("..").with_context(parse_error)?;
+        let start: u64 = start.trim().parse().with_context(parse_error)?;
+        let length: u64 = length.parse().with_context(parse_error)?;
         found.push(start * SECTOR_BYTES..(start + length) * SECTOR_BYTES);
     }
     Ok(found)
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn extents_are_read_from_what_filefrag_prints() {
+    fn extents_are_parsed_from_filefrag_output() {
         let printed = "\
 Filesystem type is: ef53
 File size of v/x is 12288 (24 blocks of 512 bytes)

@@ -17,12 +17,12 @@ use super::Volume;
 
 /// Maximum number of files that [`Volume::fill_inodes`] creates. It is far above the inode count of
 /// any volume.
-const INODES_MAX: u64 = 4_000_000;
+const MAX_INODES: u64 = 4_000_000;
 
 impl Volume {
     /// Uses up all free space except `spare` bytes, with a ballast file.
     pub fn fill(&self, spare: u64) -> Result<()> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         let file = File::create(self.outside().join(".ballast"))?;
         let mut offset = file.metadata()?.len();
         let mut step: u64 = 64 << 20;
@@ -33,7 +33,7 @@ impl Volume {
                 return Ok(());
             }
             let length = step.min(free - spare);
-            match take(&file, offset, length) {
+            match allocate(&file, offset, length) {
                 Ok(()) => offset += length,
                 // The file system needs some blocks for itself.
                 Err(Errno::NOSPC) if step > 4096 => step /= 2,
@@ -45,10 +45,10 @@ impl Volume {
 
     /// Uses up all inodes with empty files.
     pub fn fill_inodes(&self) -> Result<()> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         let dir = self.outside().join(".inodes");
         fs::create_dir_all(&dir)?;
-        for number in 0..INODES_MAX {
+        for number in 0..MAX_INODES {
             match File::create(dir.join(number.to_string())) {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(()),
@@ -61,7 +61,7 @@ impl Volume {
     /// Frees the space and inodes that [`fill`](Self::fill) and [`fill_inodes`](Self::fill_inodes)
     /// used.
     pub fn relieve(&self) -> Result<()> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         for name in [".ballast", ".inodes"] {
             let path = self.outside().join(name);
             let removed = match path.is_dir() {
@@ -79,7 +79,7 @@ impl Volume {
     /// Inverts `count` bytes of a file at `offset`. Paths are relative to the
     /// volume.
     pub fn flip(&self, path: &Path, offset: u64, count: usize) -> Result<()> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         let path = self.outside().join(path);
         let file = File::options().read(true).write(true).open(&path)?;
         let mut bytes = vec![0; count];
@@ -94,7 +94,7 @@ impl Volume {
 
     /// Writes `bytes` to a file at `offset`, which may be past its end.
     pub fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         let path = self.outside().join(path);
         let file = File::options().write(true).open(path)?;
         file.write_all_at(bytes, offset)?;
@@ -103,7 +103,7 @@ impl Volume {
 
     /// Truncates a file to `length`.
     pub fn truncate(&self, path: &Path, length: u64) -> Result<()> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         let file = File::options()
             .write(true)
             .open(self.outside().join(path))?;
@@ -150,7 +150,7 @@ impl Volume {
 }
 
 /// Allocates space in a file. Writes zeros if the file system does not support `fallocate`.
-fn take(file: &File, offset: u64, length: u64) -> rustix::io::Result<()> {
+fn allocate(file: &File, offset: u64, length: u64) -> rustix::io::Result<()> {
     match fallocate(file, FallocateFlags::empty(), offset, length) {
         Err(Errno::OPNOTSUPP) => {
             let zeros = vec![0; length as usize];
@@ -158,6 +158,6 @@ fn take(file: &File, offset: u64, length: u64) -> rustix::io::Result<()> {
             let written = written.and_then(|()| file.sync_all());
             written.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
         }
-        taken => taken,
+        result => result,
     }
 }

@@ -28,7 +28,7 @@ pub struct Frozen(Child);
 impl Volume {
     /// Blocks all writes to the volume, as a hung disk does.
     pub fn freeze(&self) -> Result<Frozen> {
-        self.insist_mounted()?;
+        self.ensure_mounted()?;
         let mut shell = Command::new("sh");
         shell
             .args(["-c", SCRIPT])
