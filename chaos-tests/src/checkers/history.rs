@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_comes_back_as_it_was() {
+    fn a_saved_history_loads_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         let history: Vec<_> = (0..1000).map(sample).collect();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_line_is_named() {
+    fn a_parse_error_includes_the_line_number() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         save(&path, &[sample(1)]).unwrap();
@@ -260,12 +260,12 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_is_small() {
+    fn an_operation_takes_at_most_40_bytes() {
         assert!(size_of::<Operation>() <= 40);
     }
 
     #[test]
-    fn nothing_is_before_what_follows_an_unknown_outcome() {
+    fn an_operation_precedes_another_only_if_it_is_known_to_have_ended() {
         assert!(!sample(1).before(&sample(9)));
         let done = Operation {
             outcome: Outcome::Ok,

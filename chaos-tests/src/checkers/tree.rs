@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 /// The maximum number of differences that an error lists. More would only obscure the first.
-const SHOWN: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// An entry of a tree.
 #[derive(Clone, PartialEq, Eq)]
@@ -70,7 +70,7 @@ pub fn same(left: &Tree, right: &Tree) -> Result<()> {
         bail!(
             "{} paths differ: {:?}",
             differ.len(),
-            differ.iter().take(SHOWN).collect::<Vec<_>>()
+            differ.iter().take(MAX_LISTED).collect::<Vec<_>>()
         );
     }
     Ok(())
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn two_empty_trees_are_no_evidence() {
+    fn comparing_two_empty_trees_fails() {
         assert!(same(&Tree::new(), &Tree::new()).is_err());
     }
 }

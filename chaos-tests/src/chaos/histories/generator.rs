@@ -60,7 +60,10 @@ pub fn generate(seed: u64, steps: usize) -> History {
         has_short_grace: rng.random(),
         steps: Vec::new(),
     };
-    let (mut choices, mut model) = (draw_choices(&mut rng, history.nodes), Model::new(&history));
+    let (mut choices, mut model) = (
+        select_choices(&mut rng, history.nodes),
+        Model::new(&history),
+    );
     // In every third history, about a fifth of the steps advance the time.
     if seed.is_multiple_of(3) {
         let waits = Step::all()
@@ -103,7 +106,7 @@ pub fn generate(seed: u64, steps: usize) -> History {
 }
 
 /// Selects the verbs that a history uses. Returns the weight and the steps of each verb.
-fn draw_choices(rng: &mut SmallRng, nodes: usize) -> Vec<(u32, Vec<Step>)> {
+fn select_choices(rng: &mut SmallRng, nodes: usize) -> Vec<(u32, Vec<Step>)> {
     let synthetic: Vec<_> = Release::all().filter(|it| *it != Release::BUILT).collect();
     let count = rng.random_range(4..=synthetic.len());
     let mut releases: Releases = synthetic.choose_multiple(rng, count).copied().collect();
@@ -133,10 +136,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_fixes_its_history_and_all_verbs_are_drawn() {
+    fn generation_is_deterministic_and_covers_all_verbs() {
         assert_eq!(generate(1, 30), generate(1, 30));
-        let drawn = (0..200).flat_map(|seed| generate(seed, 30).steps);
-        let drawn: BTreeSet<_> = drawn.map(Step::verb).collect();
-        assert_eq!(drawn, Step::all().into_iter().map(Step::verb).collect());
+        let generated = (0..200).flat_map(|seed| generate(seed, 30).steps);
+        let generated: BTreeSet<_> = generated.map(Step::verb).collect();
+        assert_eq!(generated, Step::all().into_iter().map(Step::verb).collect());
     }
 }

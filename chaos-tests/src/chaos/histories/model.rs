@@ -73,7 +73,7 @@ pub(super) struct Cluster {
     /// Releases that must be listed as pinned, even if they are damaged.
     pub(super) pins: Releases,
     /// Releases for which a pull must succeed.
-    pub(super) whole: Releases,
+    pub(super) pullable: Releases,
     /// Releases that were pushed under the current retention rule.
     retained: Releases,
     has_rule: bool,
@@ -105,11 +105,11 @@ impl Model {
 
     /// Returns `true` if pinning the release must succeed.
     pub(super) fn can_pin(&self, release: Release) -> bool {
-        self.cached.contains(&release) || self.cluster.whole.contains(&release)
+        self.cached.contains(&release) || self.cluster.pullable.contains(&release)
     }
 
     pub(super) fn apply(&mut self, step: Step, outcome: &Outcome) {
-        let was_whole = self.cluster.whole.clone();
+        let was_pullable = self.cluster.pullable.clone();
         let listing = outcome.listing.clone();
         let listing = listing.unwrap_or_else(|| self.likely_listing(step, outcome));
         self.follow_builds(step, outcome, &listing);
@@ -120,7 +120,7 @@ impl Model {
             self.change(step, &outcome.lost);
         }
         self.adopt(listing);
-        self.end_promises(&was_whole);
+        self.end_dependent_guarantees(&was_pullable);
     }
 
     fn change(&mut self, step: Step, lost: &Releases) {
@@ -168,7 +168,7 @@ impl Model {
             Step::Rot(it) => {
                 self.cached.remove(&it);
                 if !(self.writes_bucket && self.archived.contains(&it)) {
-                    cluster.whole.remove(&it);
+                    cluster.pullable.remove(&it);
                 }
             }
             Step::Snapshot => self.snapshot = Some(cluster.clone()),
@@ -186,7 +186,7 @@ impl Model {
             Step::Recover(_) => {
                 let mut recovered = cluster.clone();
                 if cluster.members > REPLICAS {
-                    recovered.whole.clear();
+                    recovered.pullable.clear();
                     self.has_unlisted_chunks = true;
                 }
                 self.shrink_to_one(recovered);
@@ -197,7 +197,7 @@ impl Model {
                 // The backup may predate the archiving of a release, after which nodes may evict
                 // it.
                 if self.bucket_is_used {
-                    restored.whole.clear();
+                    restored.pullable.clear();
                 }
                 self.shrink_to_one(restored);
             }
@@ -208,7 +208,7 @@ impl Model {
             }
             Step::Sync | Step::Collect => {
                 (self.writes_bucket, self.bucket_has_backup) = (true, true);
-                for release in &cluster.pins & &cluster.whole {
+                for release in &cluster.pins & &cluster.pullable {
                     self.archived.insert(release);
                     self.past.archived.insert(release, cluster.build(release));
                 }
@@ -242,7 +242,7 @@ impl Model {
         self.cached.extend((!self.was_filled).then_some(release));
         let cluster = &mut self.cluster;
         cluster.retained.extend(cluster.has_rule.then_some(release));
-        cluster.whole.insert(release);
+        cluster.pullable.insert(release);
     }
 
     fn purge(&mut self, file: File) {
@@ -265,7 +265,7 @@ impl Model {
         Cluster {
             members: 1,
             pins: self.archived.clone(),
-            whole: self.archived.clone(),
+            pullable: self.archived.clone(),
             has_archive: true,
             builds: ClusterBuilds::from_bucket(&self.past),
             ..Cluster::default()
@@ -291,28 +291,28 @@ impl Model {
     }
 
     /// Removes the guarantees that depended on a guarantee which the step has ended.
-    fn end_promises(&mut self, was_whole: &Releases) {
+    fn end_dependent_guarantees(&mut self, was_pullable: &Releases) {
         self.forget_blocked_builds();
         let protected = &self.cluster.pins | &self.cluster.retained;
-        self.cluster.whole = &self.cluster.whole & &protected;
+        self.cluster.pullable = &self.cluster.pullable & &protected;
         let sets = [
             &mut self.archived,
             &mut self.recoverable,
             &mut self.cached,
             &mut self.past.restorable,
         ];
-        for set in sets.into_iter().chain([&mut self.cluster.whole]) {
+        for set in sets.into_iter().chain([&mut self.cluster.pullable]) {
             *set = &*set - &self.tainted;
         }
         // A backup contains no blobs, and a snapshot may rely on the bucket for them.
-        let ended = was_whole - &self.cluster.whole;
+        let ended = was_pullable - &self.cluster.pullable;
         let snapshot = self.snapshot.as_mut();
         let snapshot = snapshot.filter(|it| it.has_archive);
         for copy in snapshot.into_iter().chain(&mut self.backup) {
-            copy.whole = &copy.whole - &ended;
+            copy.pullable = &copy.pullable - &ended;
         }
         if let Some(standby) = &mut self.standby {
-            standby.whole = &standby.whole & &self.archived;
+            standby.pullable = &standby.pullable & &self.archived;
         }
     }
 }
@@ -320,7 +320,7 @@ impl Model {
 impl Cluster {
     fn pin(&mut self, release: Release) {
         self.pins.insert(release);
-        self.whole.insert(release);
+        self.pullable.insert(release);
     }
 
     fn forget_rule(&mut self) {

@@ -28,7 +28,7 @@ use std::{cell::OnceCell, path::PathBuf, time::Duration};
 
 use anyhow::{Result, ensure};
 
-use self::{buildstream::Builder, damage::Harm};
+use self::{buildstream::Builder, damage::PackDamage};
 use super::{
     history::History,
     model::{Model, Outcome},
@@ -50,10 +50,10 @@ const CAPACITY_BYTES: usize = 16 << 20;
 
 /// The time within which a guarantee must hold. Elections and catching up take less, even with
 /// unoptimised nodes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The time after which a command counts as hung.
-const COMMAND_LIMIT: Duration = Duration::from_secs(180);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(super) struct Operator {
     /// The nodes of all clusters. The fleet's members are those of the current cluster.
@@ -160,9 +160,9 @@ impl Operator {
             Step::TakeOver => return self.set_archive(true),
             Step::Sync => return self.sync(),
             Step::Collect => return self.collect(),
-            Step::Flip(file) => return self.damage_pack(file, Harm::Flip),
-            Step::Truncate(file) => return self.damage_pack(file, Harm::Truncate),
-            Step::Delete(file) => return self.damage_pack(file, Harm::Delete),
+            Step::Flip(file) => return self.damage_pack(file, PackDamage::Flip),
+            Step::Truncate(file) => return self.damage_pack(file, PackDamage::Truncate),
+            Step::Delete(file) => return self.damage_pack(file, PackDamage::Delete),
             Step::Push(it) => self.push(it, Build::Original, None),
             Step::PushFailure(it) => self.push_failure(it),
             Step::PushRebuild(it) => self.push(it, Build::Rebuilt, None),
@@ -217,17 +217,17 @@ impl Operator {
     }
 
     /// Runs a command against the cluster.
-    fn run(&self, words: &[&str]) -> Result<Response> {
+    fn run(&self, args: &[&str]) -> Result<Response> {
         let gateway = self.gateway();
         self.run_on(
             gateway,
-            &[words, &["--node", &self.fleet.node(gateway).admin]].concat(),
+            &[args, &["--node", &self.fleet.node(gateway).admin]].concat(),
         )
     }
 
     /// Runs a command on the machine of a node.
-    fn run_on(&self, node: usize, words: &[impl AsRef<str>]) -> Result<Response> {
-        let (status, text) = self.fleet.begin_weir(node, words)?.end(COMMAND_LIMIT)?;
+    fn run_on(&self, node: usize, args: &[impl AsRef<str>]) -> Result<Response> {
+        let (status, text) = self.fleet.begin_weir(node, args)?.end(COMMAND_TIMEOUT)?;
         Ok(Response {
             code: status.code(),
             text,
@@ -235,9 +235,9 @@ impl Operator {
     }
 
     /// Retries a command until it succeeds, because an election may interrupt it.
-    fn insist(&self, words: &[&str]) -> Result<()> {
-        let what = format!("weir {}", words.join(" "));
-        eventually(what, PATIENCE, || self.run(words)?.success())
+    fn run_until_success(&self, args: &[&str]) -> Result<()> {
+        let what = format!("weir {}", args.join(" "));
+        eventually(what, TIMEOUT, || self.run(args)?.success())
     }
 
     /// Returns a path in the trial's directory.

@@ -29,7 +29,7 @@ const BASE_BYTES: usize = 1_200_000;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The distance between markers, which is the minimum chunk size.
-const MARKER_EVERY: usize = 64 << 10;
+const MARKER_INTERVAL_BYTES: usize = 64 << 10;
 const MARKER_BYTES: usize = 20;
 
 /// The files of each release. The last one is in no other release.
@@ -190,7 +190,7 @@ impl Content {
             .iter()
             .fold(0, |all, it| all << 8 | u64::from(*it));
         let (mut own, mut markers) = (random::bytes(seed, own), Vec::new());
-        for part in own.chunks_mut(MARKER_EVERY) {
+        for part in own.chunks_mut(MARKER_INTERVAL_BYTES) {
             let marker = Digest::of(part).hex()[..MARKER_BYTES].to_owned();
             part[..MARKER_BYTES].copy_from_slice(marker.as_bytes());
             markers.push(marker);

@@ -20,8 +20,8 @@ use crate::{
 
 /// The fixed part and the per-step part of a trial's timeout. The fixed part includes the
 /// installation of BuildStream.
-const BASE_LIMIT: Duration = Duration::from_secs(900);
-const STEP_LIMIT: Duration = Duration::from_secs(30);
+const BASE_TIMEOUT: Duration = Duration::from_secs(900);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of a history.
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ pub fn play(trial: &Trial, history: &History, bucket: &Bucket) -> Result<Played>
 impl History {
     /// Returns the time after which the history's trial counts as hung.
     pub fn limit(&self) -> Duration {
-        BASE_LIMIT + STEP_LIMIT * self.steps.len() as u32
+        BASE_TIMEOUT + STEP_TIMEOUT * self.steps.len() as u32
     }
 
     /// Returns the command that replays the history.

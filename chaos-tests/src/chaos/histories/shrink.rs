@@ -24,7 +24,7 @@ pub fn shrink(
     loop {
         let before = smallest.clone();
         for cut in cuts(&smallest) {
-            let candidate = possible_part(&cut.apply(&smallest));
+            let candidate = without_impossible_steps(&cut.apply(&smallest));
             if candidate != smallest
                 && tried.insert(candidate.to_string())
                 && let Some(steps) = fails(&candidate)
@@ -73,7 +73,7 @@ impl Cut {
 }
 
 /// Returns the history without the steps that a cut has made impossible.
-fn possible_part(history: &History) -> History {
+fn without_impossible_steps(history: &History) -> History {
     let mut model = Model::new(history);
     history.with_steps(history.steps.iter().copied().filter(|step| {
         let is_possible = model.allows(*step);

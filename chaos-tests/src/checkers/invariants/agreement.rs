@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use crate::harness::{fleet::Fleet, wait::eventually};
 
 /// The maximum number of differences that an error lists.
-const LISTED: usize = 6;
+const MAX_LISTED: usize = 6;
 
 /// Waits until all members have the same state. The state must not change in the meantime.
 pub fn wait(fleet: &Fleet, limit: Duration) -> Result<()> {
@@ -33,7 +33,7 @@ fn check(states: &[(&str, BTreeSet<String>)]) -> Result<()> {
     });
     let differences: Vec<_> = differences.collect();
     let count = differences.len();
-    let listed = differences[..count.min(LISTED)].join("\n");
+    let listed = differences[..count.min(MAX_LISTED)].join("\n");
     ensure!(count == 0, "{count} items differ\n{listed}");
     Ok(())
 }

@@ -62,7 +62,7 @@ mod tests {
     use crate::workloads::load::meter::Meter;
 
     #[test]
-    fn each_limit_is_insisted_on() {
+    fn each_limit_is_enforced() {
         let meter = Meter::default();
         for call in 0..99 {
             meter.add(Rpc::Read, 0, call * 10, call * 10 + 5, Code::Ok);

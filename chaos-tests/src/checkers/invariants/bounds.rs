@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_seen() {
+    fn a_watch_samples_the_current_process() {
         let me = std::process::id();
         let watch = Watch::start(Duration::from_millis(1), move || vec![me]).unwrap();
         let series = loop {
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_is_noticed_in_long_runs() {
+    fn memory_growth_is_detected_in_long_runs() {
         let passes = |series| check(&series, LIMITS).is_ok();
         assert!(passes(grown(1, 360, |hour| 0.015 * hour)));
         assert!(!passes(grown(1, 360, |hour| 0.025 * hour)));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_no_sample_of_nobody() {
+    fn a_missing_process_has_no_sample() {
         assert_eq!(sample(u32::MAX), None);
     }
 }

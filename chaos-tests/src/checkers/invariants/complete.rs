@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::{Result, bail};
 use futures::{StreamExt, stream};
 
-use super::{node, patiently};
+use super::{node, with_retries};
 use crate::{
     checkers::history::{ABSENT, Clock, Kind, Operation, Outcome},
     harness::runtime::single_threaded,
@@ -21,22 +21,22 @@ use crate::{
 };
 
 /// The process number of reads by this checker, as opposed to reads by a load's clients.
-pub const NOBODY: u32 = u32::MAX;
+pub const CHECKER_PROCESS: u32 = u32::MAX;
 
 /// The number of refs that are read concurrently through one node.
-const READERS: usize = 8;
+const MAX_CONCURRENT_READS: usize = 8;
 
 /// The maximum number of broken refs that an error lists.
-const LISTED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// Reads every acknowledged ref and its whole closure, by each of its URIs and through each node.
 pub fn check(
     urls: &[String],
     entries: &[Entry],
     clock: Clock,
-    patience: Duration,
+    retry_timeout: Duration,
 ) -> Result<Vec<Operation>> {
-    check_within(&Scope::default(), urls, entries, clock, patience)
+    check_within(&Scope::default(), urls, entries, clock, retry_timeout)
 }
 
 /// Like [`check`], but uses the credentials and the instance of a scope.
@@ -45,7 +45,7 @@ pub fn check_within(
     urls: &[String],
     entries: &[Entry],
     clock: Clock,
-    patience: Duration,
+    retry_timeout: Duration,
 ) -> Result<Vec<Operation>> {
     let mut refs: BTreeMap<u32, &[String]> = BTreeMap::new();
     for entry in entries {
@@ -59,28 +59,28 @@ pub fn check_within(
     for (number, url) in urls.iter().enumerate() {
         runtime.block_on(async {
             let node = &node(scope, number, url, clock)?;
-            let questions = refs.iter().flat_map(|(key, uris)| {
+            let requests = refs.iter().flat_map(|(key, uris)| {
                 let uris = uris.iter().enumerate();
                 uris.map(move |(uri, text)| (*key, uri as u8, text))
             });
-            let mut answers = stream::iter(questions)
+            let mut responses = stream::iter(requests)
                 .map(|(key, uri, text)| async move {
-                    let read = read(node, key, text, patience).await;
+                    let read = read(node, key, text, retry_timeout).await;
                     let read = read.map(|read| Operation { uri, ..read });
-                    read.map_err(|why| format!("{text} at {url}: {why}"))
+                    read.map_err(|reason| format!("{text} at {url}: {reason}"))
                 })
-                .buffer_unordered(READERS);
-            while let Some(answer) = answers.next().await {
-                match answer {
+                .buffer_unordered(MAX_CONCURRENT_READS);
+            while let Some(response) = responses.next().await {
+                match response {
                     Ok(read) => reads.push(read),
-                    Err(why) => broken.push(why),
+                    Err(reason) => broken.push(reason),
                 }
             }
             anyhow::Ok(())
         })?;
     }
     if !broken.is_empty() {
-        let listed: Vec<_> = broken.iter().take(LISTED).cloned().collect();
+        let listed: Vec<_> = broken.iter().take(MAX_LISTED).cloned().collect();
         bail!(
             "{} refs are incomplete\n{}",
             broken.len(),
@@ -94,12 +94,12 @@ async fn read(
     node: &Connection,
     key: u32,
     uri: &str,
-    patience: Duration,
+    retry_timeout: Duration,
 ) -> std::result::Result<Operation, String> {
-    let asked = [uri.to_owned()];
-    let found = patiently(patience, || async {
+    let uris = [uri.to_owned()];
+    let found = with_retries(retry_timeout, || async {
         let start = node.clock.now();
-        let found = node.fetch_blob(&asked).await?;
+        let found = node.fetch_blob(&uris).await?;
         Ok((start, node.clock.now(), found.1))
     });
     // A miss may follow retries. It is timed from before the first attempt, which can only make the
@@ -107,18 +107,18 @@ async fn read(
     let before = node.clock.now();
     let (start, end, value) = match found.await {
         Ok((start, end, blob)) => {
-            let walk = patiently(patience, || closure::walk(node, blob)).await;
-            let walked = walk.map_err(|refusal| refusal.to_string())?;
+            let walk = with_retries(retry_timeout, || closure::walk(node, blob)).await;
+            let walked = walk.map_err(|error| error.to_string())?;
             if walked.content.key != key {
                 return Err(format!("it points to a blob of key {}", walked.content.key));
             }
             (start, end, walked.content.value)
         }
-        Err(refusal) if refusal.is_absence() => (before, node.clock.now(), ABSENT),
-        Err(refusal) => return Err(refusal.to_string()),
+        Err(error) if error.is_absence() => (before, node.clock.now(), ABSENT),
+        Err(error) => return Err(error.to_string()),
     };
     Ok(Operation {
-        process: NOBODY,
+        process: CHECKER_PROCESS,
         key,
         kind: Kind::Read,
         outcome: Outcome::Ok,

@@ -8,36 +8,36 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-use super::{look_anew, status, texts, wait_until_said};
+use super::{request_scrub, status, texts, wait_for_status};
 use crate::harness::wait::until;
 
 /// Prefixes of warnings that result from the zones of nodes and the sizes of their volumes. These
 /// are not faults, and they do not heal.
-const LASTING: [&str; 2] = ["copies share zones", "older blobs have fewer"];
+const PERMANENT_WARNINGS: [&str; 2] = ["copies share zones", "older blobs have fewer"];
 
 /// Fails unless a status describes a healthy cluster: there is a leader, every member is up and
 /// uses its volume, there is one epoch, every slot has its owners, no data is left to move, and no
 /// guarantee is degraded. Use it for an operator's cluster, whose nodes may also share machines.
 pub fn settled(status: &Value) -> Result<()> {
-    let lasting = [&LASTING[..], &["copies share "]].concat();
-    settled_apart_from(&lasting, status, Duration::MAX)
+    let permanent = [&PERMANENT_WARNINGS[..], &["copies share "]].concat();
+    settled_ignoring(&permanent, status, Duration::MAX)
 }
 
 /// Like [`settled`], but for a cluster of the harness. It also fails if a node's last repair
 /// comparison is older than `age`.
 fn settled_within(status: &Value, age: Duration) -> Result<()> {
-    settled_apart_from(&LASTING, status, age)
+    settled_ignoring(&PERMANENT_WARNINGS, status, age)
 }
 
-fn settled_apart_from(lasting: &[&str], status: &Value, age: Duration) -> Result<()> {
-    let heals = |text: &&str| !lasting.iter().any(|start| text.starts_with(start));
-    let mut open: Vec<String> = texts(status, "weaker")
+fn settled_ignoring(permanent: &[&str], status: &Value, age: Duration) -> Result<()> {
+    let heals = |text: &&str| !permanent.iter().any(|start| text.starts_with(start));
+    let mut problems: Vec<String> = texts(status, "weaker")
         .into_iter()
         .filter(heals)
         .map(String::from)
         .collect();
     if status["leader"].as_str().is_none() {
-        open.push("there is no leader".into());
+        problems.push("there is no leader".into());
     }
     for (name, what) in [
         ("under_replicated", "slots are under-replicated"),
@@ -45,13 +45,13 @@ fn settled_apart_from(lasting: &[&str], status: &Value, age: Duration) -> Result
     ] {
         match status[name].as_u64() {
             Some(0) => {}
-            Some(count) => open.push(format!("{count} {what}")),
-            None => open.push(format!("the status has no {name}")),
+            Some(count) => problems.push(format!("{count} {what}")),
+            None => problems.push(format!("the status has no {name}")),
         }
     }
     let nodes = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
     if nodes.is_empty() {
-        open.push("there are no nodes".into());
+        problems.push("there are no nodes".into());
     }
     for node in nodes {
         let name = node["name"].as_str().unwrap_or("a node");
@@ -60,66 +60,66 @@ fn settled_apart_from(lasting: &[&str], status: &Value, age: Duration) -> Result
         // is removed.
         let drained = state == Some("draining") && node["slots"].as_u64() == Some(0);
         if state != Some("active") && !drained {
-            open.push(format!("{name} is {state:?}"));
+            problems.push(format!("{name} is {state:?}"));
         }
         if volume != Some("ok") {
-            open.push(format!("the volume of {name} is {volume:?}"));
+            problems.push(format!("the volume of {name} is {volume:?}"));
         }
     }
     for node in nodes {
-        open.extend(moving(node, &status["epoch"]));
+        problems.extend(unfinished_repair(node, &status["epoch"]));
         let name = node["name"].as_str().unwrap_or("a node");
         let look_age_ms = node["repair"]["look_age_ms"].as_u64().unwrap_or(0);
         if u128::from(look_age_ms) > age.as_millis() {
-            open.push(format!(
+            problems.push(format!(
                 "{name} last compared its copies {look_age_ms} ms ago"
             ));
         }
     }
-    if !open.is_empty() {
-        bail!("{}", open.join("; "));
+    if !problems.is_empty() {
+        bail!("{}", problems.join("; "));
     }
     Ok(())
 }
 
 /// Describes the unfinished repair work that a node reports, if any. A node of an older version
 /// reports nothing, and is assumed to have finished.
-fn moving(node: &Value, epoch: &Value) -> Option<String> {
+fn unfinished_repair(node: &Value, epoch: &Value) -> Option<String> {
     let repair = &node["repair"];
     if repair.is_null() {
         return None;
     }
-    let is_nothing = |name: &str| repair[name].as_u64() == Some(0);
+    let is_zero = |name: &str| repair[name].as_u64() == Some(0);
     let done = repair["settled"].as_bool() == Some(true)
         && &repair["settled_epoch"] == epoch
-        && is_nothing("lacking_blobs")
-        && is_nothing("surplus_blobs");
+        && is_zero("lacking_blobs")
+        && is_zero("surplus_blobs");
     let name = node["name"].as_str().unwrap_or("a node");
     (!done).then(|| format!("{name} is not repaired: {repair}"))
 }
 
 /// Waits until the status of every node describes a healthy cluster.
 pub fn wait(admins: &[String], limit: Duration) -> Result<()> {
-    wait_until_said(admins, "to settle", limit, |status, _| settled(status))
+    wait_for_status(admins, "to settle", limit, |status, _| settled(status))
 }
 
 /// Waits until the status of every node describes a healthy cluster, based on repair comparisons
 /// that started after this call. Older comparisons may have missed the clients' last writes.
 pub fn wait_anew(admins: &[String], limit: Duration) -> Result<()> {
-    let begun = order_look(admins, limit)?;
+    let started = request_comparison(admins, limit)?;
     let what = "to settle after a new repair comparison";
-    wait_until_said(admins, what, limit, |status, asked| {
-        settled_within(status, asked.saturating_duration_since(begun))
+    wait_for_status(admins, what, limit, |status, requested_at| {
+        settled_within(status, requested_at.saturating_duration_since(started))
     })
 }
 
 /// Waits until every node has finished another scrub.
 pub fn wait_verified(admins: &[String], limit: Duration) -> Result<()> {
     let admin = admins.first().context("there is no admin port to query")?;
-    let before = passes(&status(admin)?);
-    order_look(admins, limit)?;
-    wait_until_said(admins, "to have verified all copies", limit, |status, _| {
-        let now = passes(status);
+    let before = scrub_passes(&status(admin)?);
+    request_comparison(admins, limit)?;
+    wait_for_status(admins, "to have verified all copies", limit, |status, _| {
+        let now = scrub_passes(status);
         let is_done = now.iter().zip(&before).all(|(now, before)| now > before);
         ensure!(is_done, "passes were {before:?} and are {now:?}");
         Ok(())
@@ -127,19 +127,19 @@ pub fn wait_verified(admins: &[String], limit: Duration) -> Result<()> {
 }
 
 /// Requests that all nodes compare their copies now. Returns the time of the request.
-fn order_look(admins: &[String], limit: Duration) -> Result<Instant> {
+fn request_comparison(admins: &[String], limit: Duration) -> Result<Instant> {
     until("a node to accept the scrub request", limit, || {
-        let begun = Instant::now();
-        let taken = admins.iter().any(|admin| look_anew(admin).is_ok());
-        Ok(taken.then_some(begun))
+        let started = Instant::now();
+        let is_accepted = admins.iter().any(|admin| request_scrub(admin).is_ok());
+        Ok(is_accepted.then_some(started))
     })
 }
 
 /// Returns the number of completed scrubs of each node, ordered by node name.
-fn passes(status: &Value) -> Vec<u64> {
+fn scrub_passes(status: &Value) -> Vec<u64> {
     let nodes = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
-    let passes = nodes.iter().map(|node| node["scrub"]["passes"].as_u64());
-    passes.map(|count| count.unwrap_or(0)).collect()
+    let scrub_passes = nodes.iter().map(|node| node["scrub"]["passes"].as_u64());
+    scrub_passes.map(|count| count.unwrap_or(0)).collect()
 }
 
 #[cfg(test)]
@@ -148,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    fn whole() -> Value {
+    fn healthy_status() -> Value {
         let node = |name| json!({ "name": name, "state": "active", "volume": "ok" });
         json!({
             "leader": "n1", "under_replicated": 0, "older_epochs": 0, "weaker": [],
@@ -157,27 +157,27 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_to_move_is_named() {
-        let with = |settled, epoch, lacking, surplus| {
-            let mut status = whole();
+    fn unfinished_repairs_and_drains_are_reported() {
+        let with = |settled, epoch, missing, surplus| {
+            let mut status = healthy_status();
             status["epoch"] = json!(4);
             status["nodes"][1]["repair"] = json!({
                 "settled": settled, "settled_epoch": epoch,
-                "lacking_blobs": lacking, "surplus_blobs": surplus,
+                "lacking_blobs": missing, "surplus_blobs": surplus,
             });
             super::settled(&status)
         };
         with(true, 4, 0, 0).unwrap();
-        for (settled, epoch, lacking, surplus) in [
+        for (settled, epoch, missing, surplus) in [
             (false, 4, 0, 0),
             (true, 3, 0, 0),
             (true, 4, 1, 0),
             (true, 4, 0, 1),
         ] {
-            let error = with(settled, epoch, lacking, surplus).unwrap_err();
+            let error = with(settled, epoch, missing, surplus).unwrap_err();
             assert!(error.to_string().contains("n2 is not repaired"), "{error}");
         }
-        let mut drained = whole();
+        let mut drained = healthy_status();
         drained["nodes"][0]["state"] = json!("draining");
         assert!(super::settled(&drained).is_err());
         drained["nodes"][0]["slots"] = json!(0);
@@ -185,8 +185,8 @@ mod tests {
     }
 
     #[test]
-    fn an_old_look_is_no_evidence() {
-        let mut status = whole();
+    fn a_stale_repair_comparison_is_rejected() {
+        let mut status = healthy_status();
         status["nodes"][0]["repair"] = json!({
             "settled": true, "settled_epoch": null, "lacking_blobs": 0, "surplus_blobs": 0,
             "look_age_ms": 1500,
@@ -199,9 +199,9 @@ mod tests {
     }
 
     #[test]
-    fn each_open_thing_is_named() {
-        settled(&whole()).unwrap();
-        for (pointer, value, says) in [
+    fn each_problem_in_the_status_is_reported() {
+        settled(&healthy_status()).unwrap();
+        for (pointer, value, expected) in [
             ("/leader", json!(null), "no leader"),
             ("/under_replicated", json!(7), "7 slots"),
             ("/older_epochs", json!(1), "1 older"),
@@ -211,10 +211,10 @@ mod tests {
             ("/nodes/1/state", json!("draining"), "n2 is"),
             ("/nodes/0/volume", json!("full"), "volume of n1"),
         ] {
-            let mut status = whole();
+            let mut status = healthy_status();
             *status.pointer_mut(pointer).unwrap() = value;
             let error = settled(&status).unwrap_err().to_string();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         assert!(settled(&json!({})).is_err());
     }

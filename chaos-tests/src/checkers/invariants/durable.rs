@@ -11,7 +11,7 @@ use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tokio::task::JoinSet;
 
-use super::{node, patiently};
+use super::{node, with_retries};
 use crate::{
     checkers::history::Clock,
     harness::runtime::single_threaded,
@@ -24,16 +24,16 @@ use crate::{
 };
 
 /// The number of groups that are read concurrently from one node.
-const GROUPS: usize = 4;
+const MAX_CONCURRENT_GROUPS: usize = 4;
 
 /// The maximum number of blobs in a group.
-const GROUP_BLOBS: usize = 256;
+const MAX_GROUP_BLOBS: usize = 256;
 
 /// The number of ranges of a blob that are read in addition to the full blob.
-const PARTS: usize = 2;
+const RANGES_PER_BLOB: usize = 2;
 
 /// The maximum number of lost blobs that an error lists.
-const LISTED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// How thoroughly the blobs are read.
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +64,7 @@ pub fn check_within(
         let (done, lost) = runtime.block_on(check_node(scope, number, url, blobs, depth))?;
         reads += done;
         if !lost.is_empty() {
-            let listed: Vec<_> = lost.iter().take(LISTED).cloned().collect();
+            let listed: Vec<_> = lost.iter().take(MAX_LISTED).cloned().collect();
             bail!(
                 "{} of {} acknowledged blobs could not be read back from {url}\n{}",
                 lost.len(),
@@ -88,7 +88,7 @@ async fn check_node(
     let mut running = JoinSet::new();
     let (mut reads, mut lost) = (0, Vec::new());
     loop {
-        while running.len() < GROUPS
+        while running.len() < MAX_CONCURRENT_GROUPS
             && let Some(group) = left.next()
         {
             let node = node.clone();
@@ -114,7 +114,7 @@ fn groups(blobs: &[Digest]) -> Vec<Vec<Digest>> {
             groups.push(vec![*name]);
             continue;
         }
-        if bytes + name.size > BATCH_BYTES || group.len() >= GROUP_BLOBS {
+        if bytes + name.size > BATCH_BYTES || group.len() >= MAX_GROUP_BLOBS {
             groups.push(std::mem::take(&mut group));
             bytes = 0;
         }
@@ -137,13 +137,13 @@ async fn check_group(node: &Connection, group: &[Digest], depth: Depth) -> (usiz
     let mut batch = batch.into_iter();
     for name in group {
         reads += 1;
-        let told = batch.next().and_then(Result::ok);
-        let whole = match told.filter(|bytes| Digest::of(bytes) == *name) {
+        let batched = batch.next().and_then(Result::ok);
+        let whole = match batched.filter(|bytes| Digest::of(bytes) == *name) {
             Some(bytes) => Ok(bytes),
-            None => patiently(depth.patience, || verify::whole(node, *name)).await,
+            None => with_retries(depth.patience, || verify::whole(node, *name)).await,
         };
         let outcome = match whole {
-            Ok(whole) => check_parts(node, *name, &whole, depth, &mut reads).await,
+            Ok(whole) => check_ranges(node, *name, &whole, depth, &mut reads).await,
             Err(refusal) => Err(refusal),
         };
         if let Err(refusal) = outcome {
@@ -153,7 +153,7 @@ async fn check_group(node: &Connection, group: &[Digest], depth: Depth) -> (usiz
     (reads, lost)
 }
 
-async fn check_parts(
+async fn check_ranges(
     node: &Connection,
     name: Digest,
     whole: &Bytes,
@@ -168,13 +168,13 @@ async fn check_parts(
     if whole.is_empty() || rng.random_range(0..depth.parts_every.max(1)) > 0 {
         return Ok(());
     }
-    for _ in 0..PARTS {
+    for _ in 0..RANGES_PER_BLOB {
         let from = rng.random_range(0..whole.len());
         let to = from + rng.random_range(1..=whole.len() - from);
         let range = from as u64..to as u64;
         let expected = &whole[from..to];
         *reads += 1;
-        patiently(depth.patience, || {
+        with_retries(depth.patience, || {
             verify::part(node, name, range.clone(), expected)
         })
         .await?;

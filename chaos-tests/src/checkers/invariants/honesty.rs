@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use serde_json::Value;
 
-use super::{texts, wait_until_said};
+use super::{texts, wait_for_status};
 
 /// The faults that a test has injected.
 #[derive(Clone, Debug, Default)]
@@ -26,31 +26,31 @@ pub struct Broken {
 
 /// Fails unless a status reports every fault in `broken`.
 pub fn named(status: &Value, broken: &Broken) -> Result<()> {
-    let weaker = texts(status, "weaker");
-    let says = |name: &str| weaker.iter().any(|text| text.contains(name));
+    let warnings = texts(status, "weaker");
+    let has_warning_for = |name: &str| warnings.iter().any(|text| text.contains(name));
     let row = |name: &str| {
         let nodes = status["nodes"].as_array()?;
         nodes
             .iter()
             .find(|node| node["name"].as_str() == Some(name))
     };
-    let mut hidden = Vec::new();
+    let mut unreported = Vec::new();
     for name in &broken.down {
         if row(name).is_none_or(|node| node["state"].as_str() != Some("down")) {
-            hidden.push(format!("{name} is down, but its row does not say so"));
+            unreported.push(format!("{name} is down, but its row does not say so"));
         }
-        if !says(name) {
-            hidden.push(format!("{name} is down, but no warning names it"));
+        if !has_warning_for(name) {
+            unreported.push(format!("{name} is down, but no warning names it"));
         }
     }
     for name in &broken.fenced {
         if row(name).is_none_or(|node| node["volume"].as_str() == Some("ok")) {
-            hidden.push(format!(
+            unreported.push(format!(
                 "the volume of {name} is fenced, but is reported as ok"
             ));
         }
-        if !says(name) {
-            hidden.push(format!(
+        if !has_warning_for(name) {
+            unreported.push(format!(
                 "the volume of {name} is fenced, but no warning names it"
             ));
         }
@@ -58,31 +58,31 @@ pub fn named(status: &Value, broken: &Broken) -> Result<()> {
     for name in &broken.full {
         let volume = row(name).and_then(|node| node["volume"].as_str());
         if volume != Some("refusing") {
-            hidden.push(format!(
+            unreported.push(format!(
                 "{name} rejects uploads, but its volume is reported as {volume:?}"
             ));
         }
-        if !says(name) {
-            hidden.push(format!("{name} is full, but no warning names it"));
+        if !has_warning_for(name) {
+            unreported.push(format!("{name} is full, but no warning names it"));
         }
     }
     if broken.no_quorum && status["leader"].as_str().is_some() {
-        hidden.push("there is no quorum, but a leader is reported".into());
+        unreported.push("there is no quorum, but a leader is reported".into());
     }
-    if broken.no_quorum && weaker.is_empty() {
-        hidden.push("there is no quorum, but the status has no warning".into());
+    if broken.no_quorum && warnings.is_empty() {
+        unreported.push("there is no quorum, but the status has no warning".into());
     }
     // If a node lists degraded guarantees in `promises`, each entry must say what will end it.
     let promises = status["promises"].as_array().map_or(&[][..], Vec::as_slice);
-    for weakness in promises {
-        if weakness["until"].as_str().is_none_or(str::is_empty) {
-            hidden.push(format!(
-                "the status does not say what ends this warning: {weakness}"
+    for warning in promises {
+        if warning["until"].as_str().is_none_or(str::is_empty) {
+            unreported.push(format!(
+                "the status does not say what ends this warning: {warning}"
             ));
         }
     }
-    if !hidden.is_empty() {
-        bail!("{}; the warnings are: {weaker:?}", hidden.join("; "));
+    if !unreported.is_empty() {
+        bail!("{}; the warnings are: {warnings:?}", unreported.join("; "));
     }
     Ok(())
 }
@@ -112,7 +112,7 @@ pub fn measured(metrics: &str, broken: &Broken) -> Result<()> {
 /// Waits until each node in `admins` reports every fault in `broken`.
 pub fn wait(admins: &[String], broken: &Broken, limit: Duration) -> Result<()> {
     let what = "to report the injected faults";
-    wait_until_said(admins, what, limit, |status, _| named(status, broken))
+    wait_for_status(admins, what, limit, |status, _| named(status, broken))
 }
 
 #[cfg(test)]
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_hidden_is_found() {
+    fn a_status_that_omits_a_fault_is_rejected() {
         let status = json!({
             "leader": "n1",
             "weaker": ["5 of 16384 slots miss an owner: 1 down (n2)", "the volume of n3 is not in use",
@@ -156,7 +156,7 @@ mod tests {
         let mut endless = status.clone();
         endless["promises"] = json!([{ "promise": "P2", "what": "n2 down", "until": "" }]);
         assert!(named(&endless, &down("n2")).is_err());
-        for hidden in [
+        for unreported in [
             down("n1"),
             down("n9"),
             fenced("n1"),
@@ -164,12 +164,12 @@ mod tests {
             full("n3"),
             no_quorum,
         ] {
-            assert!(named(&status, &hidden).is_err(), "{hidden:?}");
+            assert!(named(&status, &unreported).is_err(), "{unreported:?}");
         }
     }
 
     #[test]
-    fn metrics_that_say_too_little_are_found() {
+    fn metrics_that_omit_a_fault_are_rejected() {
         let broken = |count: usize| Broken {
             down: vec!["n".into(); count],
             ..Broken::default()

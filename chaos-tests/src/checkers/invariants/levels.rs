@@ -10,10 +10,10 @@ use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
 /// The minimum number of samples in a quarter.
-const LEAST_SAMPLES: usize = 3;
+const MIN_SAMPLES: usize = 3;
 
 /// The maximum usage in the last quarter, as a multiple of the usage in the second.
-const MOST_GROWTH: f64 = 1.25;
+const MAX_GROWTH: f64 = 1.25;
 
 /// The highest usage of each resource among all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub fn disk_bytes(path: &Path) -> u64 {
 #[must_use]
 pub fn by_quarter(samples: &[(u64, Usage)], operations: &[(u64, u64)]) -> Vec<Level> {
     let len = samples.len() / 4;
-    if len < LEAST_SAMPLES {
+    if len < MIN_SAMPLES {
         return Vec::new();
     }
     let level = |quarter: &[(u64, Usage)]| {
@@ -80,7 +80,7 @@ pub fn check(levels: &[Level]) -> Result<()> {
         ("bytes on disk", early.disk_bytes, late.disk_bytes),
     ] {
         ensure!(
-            late as f64 <= early as f64 * MOST_GROWTH,
+            late as f64 <= early as f64 * MAX_GROWTH,
             "{what} grew from {early} in the second quarter to {late} in the last"
         );
     }
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leak_is_noticed_and_warming_up_is_not() {
+    fn a_leak_is_detected_and_warm_up_is_ignored() {
         let warming = levels(41, |at| 50 + at.min(10) * 9);
         check(&warming).unwrap();
         let latencies: Vec<_> = warming.iter().map(|level| level.latency).collect();

@@ -13,10 +13,10 @@ use anyhow::{Result, bail, ensure};
 use crate::harness::process::PANIC;
 
 /// The maximum number of lines that an error lists.
-const LISTED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// The maximum directory depth that is searched for logs.
-const DEPTH: usize = 5;
+const MAX_DEPTH: usize = 5;
 
 /// Returns the unexplained lines of a log: all panics, and the errors that contain none of the
 /// `explained` texts.
@@ -38,7 +38,7 @@ pub fn faults<'a>(log: &'a str, explained: &[&str]) -> Vec<&'a str> {
 /// Fails if a `*.log` file below a directory has an unexplained error. Returns the number of log
 /// files.
 pub fn check(dir: &Path, explained: &[&str]) -> Result<usize> {
-    let logs = below(dir, DEPTH);
+    let logs = find_logs(dir, MAX_DEPTH);
     let mut found = Vec::new();
     for log in &logs {
         let bytes = fs::read(log)?;
@@ -51,7 +51,7 @@ pub fn check(dir: &Path, explained: &[&str]) -> Result<usize> {
         );
     }
     if !found.is_empty() {
-        let listed: Vec<_> = found.iter().take(LISTED).cloned().collect();
+        let listed: Vec<_> = found.iter().take(MAX_LISTED).cloned().collect();
         bail!(
             "{} lines in the logs are panics or unexplained errors\n{}",
             found.len(),
@@ -65,7 +65,7 @@ pub fn check(dir: &Path, explained: &[&str]) -> Result<usize> {
 /// exercised what it is meant to test.
 pub fn shown(dir: &Path, texts: &[&str]) -> Result<()> {
     let mut left: Vec<&str> = texts.to_vec();
-    for log in below(dir, DEPTH) {
+    for log in find_logs(dir, MAX_DEPTH) {
         let bytes = fs::read(log)?;
         let text = String::from_utf8_lossy(&bytes);
         left.retain(|wanted| !text.contains(wanted));
@@ -81,19 +81,19 @@ pub fn shown(dir: &Path, texts: &[&str]) -> Result<()> {
 /// skipped.
 #[must_use]
 pub fn any_says(dir: &Path, text: &str) -> bool {
-    below(dir, DEPTH).iter().any(|log| {
+    find_logs(dir, MAX_DEPTH).iter().any(|log| {
         let bytes = fs::read(log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).contains(text)
     })
 }
 
-fn below(dir: &Path, depth: usize) -> Vec<PathBuf> {
+fn find_logs(dir: &Path, depth: usize) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             if depth > 1 {
-                found.extend(below(&path, depth - 1));
+                found.extend(find_logs(&path, depth - 1));
             }
         } else if path.extension().is_some_and(|end| end == "log") {
             found.push(path);
@@ -124,7 +124,7 @@ thread 'main' panicked at node/src/main.rs:1:1:
     }
 
     #[test]
-    fn logs_are_found_in_folders() {
+    fn logs_are_found_in_subdirectories() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("n1")).unwrap();
         fs::write(dir.path().join("n1/weir.log"), "fine\n").unwrap();

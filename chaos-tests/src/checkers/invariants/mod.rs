@@ -54,20 +54,20 @@ use crate::{
 };
 
 /// The timeout of a single request.
-const CALL_LIMIT: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Pause between two retries.
-const REST: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Pause between two status requests, each of which queries every node.
-const STATUS_REST: Duration = Duration::from_millis(200);
+const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The timeout of a request to an admin port.
-const STATUS_LIMIT: Duration = Duration::from_secs(10);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a connection to the node at a URL. The connection is bound to the current runtime.
 fn node(scope: &Scope, number: usize, url: &str, clock: Clock) -> Result<Connection> {
-    let node = Connection::within(scope, number as u16, url, CALL_LIMIT);
+    let node = Connection::within(scope, number as u16, url, REQUEST_TIMEOUT);
     let mut node = node.with_context(|| format!("invalid URL: {url}"))?;
     node.clock = clock;
     Ok(node)
@@ -75,7 +75,7 @@ fn node(scope: &Scope, number: usize, url: &str, clock: Clock) -> Result<Connect
 
 /// Retries a request while its outcome is unknown, until `limit` has passed. This is safe because
 /// checks only read.
-async fn patiently<T, F: Future<Output = Answer<T>>>(
+async fn with_retries<T, F: Future<Output = Answer<T>>>(
     limit: Duration,
     mut call: impl FnMut() -> F,
 ) -> Answer<T> {
@@ -85,7 +85,7 @@ async fn patiently<T, F: Future<Output = Answer<T>>>(
             Err(Refusal {
                 outcome: Outcome::Unknown,
                 ..
-            }) if start.elapsed() < limit => tokio::time::sleep(REST).await,
+            }) if start.elapsed() < limit => tokio::time::sleep(RETRY_INTERVAL).await,
             other => return other,
         }
     }
@@ -94,34 +94,34 @@ async fn patiently<T, F: Future<Output = Answer<T>>>(
 /// Returns the cluster's status from the node at an admin port, as `weir status --json` prints it.
 pub fn status(admin: &str) -> Result<Value> {
     let url = admin.to_owned();
-    let ask = async move {
-        let channel = connection::channel(&url, STATUS_LIMIT)?;
-        let answer = AdminClient::new(channel).status(StatusRequest {}).await?;
-        anyhow::Ok(serde_json::from_str(&answer.into_inner().json)?)
+    let request = async move {
+        let channel = connection::channel(&url, ADMIN_TIMEOUT)?;
+        let response = AdminClient::new(channel).status(StatusRequest {}).await?;
+        anyhow::Ok(serde_json::from_str(&response.into_inner().json)?)
     };
     single_threaded()?
-        .block_on(ask)
+        .block_on(request)
         .map_err(|error| anyhow!("status of {admin}: {error:#}"))
 }
 
 /// Requests through an admin port that every node scrubs its volume and compares its copies with
 /// those of the other nodes now.
-fn look_anew(admin: &str) -> Result<()> {
+fn request_scrub(admin: &str) -> Result<()> {
     let url = admin.to_owned();
-    let order = async move {
-        let channel = connection::channel(&url, STATUS_LIMIT)?;
+    let request = async move {
+        let channel = connection::channel(&url, ADMIN_TIMEOUT)?;
         let all = ScrubNodesRequest::default();
         AdminClient::new(channel).scrub(all).await?;
         anyhow::Ok(())
     };
     single_threaded()?
-        .block_on(order)
+        .block_on(request)
         .map_err(|error| anyhow!("scrub request to {admin}: {error:#}"))
 }
 
 /// Waits until the status of each node passes `check`, which also receives the time of the request.
 /// On a timeout, the error includes the last failure of `check`.
-fn wait_until_said(
+fn wait_for_status(
     admins: &[String],
     what: &str,
     limit: Duration,
@@ -130,13 +130,13 @@ fn wait_until_said(
     for admin in admins {
         let mut last = String::new();
         let waited = until(format!("{admin} {what}"), limit, || {
-            let asked = Instant::now();
-            let told = status(admin).and_then(|status| check(&status, asked));
-            Ok(match told {
+            let requested_at = Instant::now();
+            let result = status(admin).and_then(|status| check(&status, requested_at));
+            Ok(match result {
                 Ok(()) => Some(()),
-                Err(open) => {
-                    last = format!("{open:#}");
-                    thread::sleep(STATUS_REST);
+                Err(problem) => {
+                    last = format!("{problem:#}");
+                    thread::sleep(STATUS_INTERVAL);
                     None
                 }
             })
@@ -155,8 +155,8 @@ pub fn present(url: &str, names: &[Digest]) -> Result<Vec<Digest>> {
         let node = node(&Scope::default(), 0, url, Clock::start())?;
         let missing = node.find_missing(names).await;
         let missing = missing.map_err(|refusal| anyhow!("{url}: {refusal}"))?;
-        let is_there = |name: &&Digest| !missing.contains(name);
-        Ok(names.iter().filter(is_there).copied().collect())
+        let is_present = |name: &&Digest| !missing.contains(name);
+        Ok(names.iter().filter(is_present).copied().collect())
     })
 }
 

@@ -8,28 +8,28 @@ use std::ops::Range;
 use anyhow::{Result, ensure};
 
 /// The minimum number of responses outside the faults for a meaningful baseline.
-const LEAST_ANSWERS: usize = 30;
+const MIN_RESPONSES: usize = 30;
 
-/// Fails unless the throughput during `faults` is at least the fraction `least` of the throughput
+/// Fails unless the throughput during `faults` is at least the fraction `min_ratio` of the throughput
 /// in the rest of `work`. `ends` holds the end times of successful requests. All times are
 /// microseconds on the history's clock.
-pub fn check(ends: &[u64], work: &Range<u64>, faults: &Range<u64>, least: f64) -> Result<()> {
+pub fn check(ends: &[u64], work: &Range<u64>, faults: &Range<u64>, min_ratio: f64) -> Result<()> {
     let is_during = |end: &&u64| faults.contains(end);
     let during = ends.iter().filter(is_during).count();
-    let is_calm = |end: &&u64| work.contains(end) && !faults.contains(end);
-    let calm = ends.iter().filter(is_calm).count();
+    let is_baseline = |end: &&u64| work.contains(end) && !faults.contains(end);
+    let baseline = ends.iter().filter(is_baseline).count();
     ensure!(
-        calm >= LEAST_ANSWERS,
-        "too few responses to compare: {calm} without the faults and {during} during them"
+        baseline >= MIN_RESPONSES,
+        "too few responses to compare: {baseline} without the faults and {during} during them"
     );
-    let long = |range: &Range<u64>| range.end.saturating_sub(range.start) as f64 / 1e6;
+    let duration_secs = |range: &Range<u64>| range.end.saturating_sub(range.start) as f64 / 1e6;
     let per_second = |count: usize, seconds: f64| count as f64 / seconds.max(1e-6);
-    let calm = per_second(calm, long(work) - long(faults));
-    let during = per_second(during, long(faults));
+    let baseline = per_second(baseline, duration_secs(work) - duration_secs(faults));
+    let during = per_second(during, duration_secs(faults));
     ensure!(
-        during >= calm * least,
-        "{during:.1} responses per second during the faults and {calm:.1} without them; \
-         expected a ratio of at least {least:.2}"
+        during >= baseline * min_ratio,
+        "{during:.1} responses per second during the faults and {baseline:.1} without them; \
+         expected a ratio of at least {min_ratio:.2}"
     );
     Ok(())
 }
@@ -39,13 +39,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fewer_answers_than_the_share_are_noticed() {
+    fn throughput_below_the_minimum_ratio_is_rejected() {
         let work = 0..10_000_000;
         let faults = 4_000_000..8_000_000;
         // Ten responses per second, and `during` responses in total while the faults last.
         let ends = |during: u64| -> Vec<u64> {
-            let calm = (0..100_u64).map(|at| at * 100_000 + 1);
-            let mut ends: Vec<u64> = calm.filter(|end| !faults.contains(end)).collect();
+            let baseline = (0..100_u64).map(|at| at * 100_000 + 1);
+            let mut ends: Vec<u64> = baseline.filter(|end| !faults.contains(end)).collect();
             ends.extend((0..during).map(|at| 4_000_000 + at * 4_000_000 / during));
             ends
         };
@@ -55,7 +55,7 @@ mod tests {
         assert!(check(&ends(1), &work, &faults, 0.8).is_err());
         check(&ends(10), &work, &faults, 0.2).unwrap();
         assert!(check(&[], &work, &faults, 0.0).is_err());
-        let only_during = [faults.start; 2 * LEAST_ANSWERS];
+        let only_during = [faults.start; 2 * MIN_RESPONSES];
         assert!(check(&only_during, &work, &faults, 0.8).is_err());
     }
 }

@@ -14,10 +14,10 @@ use crate::{
 };
 
 /// How long transient errors are retried. Nodes may still be recovering or electing a leader.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The approximate number of blobs that are also read in ranges.
-const IN_PARTS: usize = 64;
+const RANGE_READ_BLOBS: usize = 64;
 
 /// Fails unless the node at a URL serves every acknowledged blob, reports it as present, and finds
 /// every ref by each of its URIs with its whole closure.
@@ -28,21 +28,21 @@ pub fn check(done: &LoadResult, url: &str) -> Result<()> {
     let blobs = ledger::blobs(&entries);
     let depth = durable::Depth {
         seed: 0,
-        parts_every: blobs.len().div_ceil(IN_PARTS),
-        patience: PATIENCE,
+        parts_every: blobs.len().div_ceil(RANGE_READ_BLOBS),
+        patience: RETRY_TIMEOUT,
     };
     durable::check(&urls, &blobs, depth)?;
     until(
         format!("{url} to report all blobs as present"),
-        PATIENCE,
+        RETRY_TIMEOUT,
         || {
             let found = present(url, &blobs);
-            let are_all = found.is_ok_and(|found| found.len() == blobs.len());
-            Ok(are_all.then_some(()))
+            let has_all = found.is_ok_and(|found| found.len() == blobs.len());
+            Ok(has_all.then_some(()))
         },
     )?;
     let mut history = done.history.clone();
-    history.extend(complete::check(&urls, &entries, done.clock, PATIENCE)?);
+    history.extend(complete::check(&urls, &entries, done.clock, RETRY_TIMEOUT)?);
     available::check(&history).insist()
 }
 
@@ -50,7 +50,7 @@ pub fn check(done: &LoadResult, url: &str) -> Result<()> {
 pub fn check_absent(done: &LoadResult, url: &str) -> Result<()> {
     let entries = done.ledger.entries();
     let urls = [url.to_owned()];
-    let mut refs = complete::check(&urls, &entries, done.clock, PATIENCE)?;
+    let mut refs = complete::check(&urls, &entries, done.clock, RETRY_TIMEOUT)?;
     refs.retain(|read| read.value != ABSENT);
     let mut blobs = present(url, &ledger::blobs(&entries))?;
     // The empty blob is present everywhere.

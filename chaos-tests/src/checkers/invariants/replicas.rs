@@ -15,7 +15,7 @@ use anyhow::{Result, bail};
 use crate::{checkers::oracle::placement::Owners, workloads::load::content::Digest};
 
 /// The maximum number of misplaced blobs that an error lists.
-const LISTED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// Fails unless each live blob is on exactly its owners. `held` lists the blobs by node ID. Returns
 /// the number of blobs that were checked.
@@ -30,20 +30,20 @@ pub fn check(owners: &Owners, held: &BTreeMap<u64, Vec<Digest>>, live: &[Digest]
     for name in &stored {
         let wanted = owners.of_hash(&name.hash);
         let has = |node: &u64| held.get(node).is_some_and(|names| names.contains(name));
-        let lacking: Vec<u64> = wanted.iter().filter(|node| !has(node)).copied().collect();
+        let missing: Vec<u64> = wanted.iter().filter(|node| !has(node)).copied().collect();
         let others: Vec<u64> = held
             .keys()
             .filter(|node| !wanted.contains(node) && has(node))
             .copied()
             .collect();
-        if !lacking.is_empty() || !others.is_empty() {
+        if !missing.is_empty() || !others.is_empty() {
             faults.push(format!(
-                "{name}: owners {wanted:x?}, missing on {lacking:x?}, surplus on {others:x?}"
+                "{name}: owners {wanted:x?}, missing on {missing:x?}, surplus on {others:x?}"
             ));
         }
     }
     if !faults.is_empty() {
-        let listed: Vec<_> = faults.iter().take(LISTED).cloned().collect();
+        let listed: Vec<_> = faults.iter().take(MAX_LISTED).cloned().collect();
         bail!(
             "{} of {} blobs are misplaced\n{}",
             faults.len(),
@@ -60,7 +60,7 @@ mod tests {
     use crate::checkers::oracle::placement::Place;
 
     #[test]
-    fn lacking_and_surplus_copies_are_found() {
+    fn missing_and_surplus_copies_are_found() {
         let place = |zone: &str| Place {
             zone: zone.into(),
             host: String::new(),

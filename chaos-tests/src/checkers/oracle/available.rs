@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn hits_may_be_old_but_not_invented() {
+    fn a_hit_may_be_stale_but_must_have_been_written() {
         check(&[write(1, 0, 9), write(2, 10, 19), hit(1, 30, 39)], true);
         check(
             &[
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn misses_are_confirmed() {
+    fn misses_must_be_linearizable() {
         check(&[write(1, 10, 19), miss(0, 9)], true);
         check(&[write(1, 10, 19), miss(15, 29)], true);
         check(&[write(1, 10, 19), miss(20, 29)], false);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn misses_after_a_delete_are_good() {
+    fn a_miss_after_a_delete_is_accepted() {
         check(&[write(1, 0, 9), delete(10, 19), miss(20, 29)], true);
         check(&[write(1, 0, 9), delete(10, 19), hit(1, 20, 29)], true);
         check(&[delete(0, 9), write(1, 10, 19), miss(20, 29)], false);

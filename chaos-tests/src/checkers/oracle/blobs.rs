@@ -39,7 +39,7 @@ fn lost(operations: &[Operation], undisturbed: bool, lease: Option<u64>) -> Opti
     };
     operations.iter().filter(absent).find_map(|lost| {
         let holds = |op: &&Operation| {
-            op.outcome == Outcome::Ok && promises(op) && is_leased(op, lost, lease)
+            op.outcome == Outcome::Ok && guarantees_presence(op) && is_leased(op, lost, lease)
         };
         let promise = operations.iter().filter(holds).min_by_key(|op| op.end)?;
         Some(violated(LOST, *lost, vec![*promise]))
@@ -48,7 +48,7 @@ fn lost(operations: &[Operation], undisturbed: bool, lease: Option<u64>) -> Opti
 
 /// Returns `true` if a response guarantees that the blob is present from now on. A successful read
 /// does not, because it may have found the only copy.
-fn promises(op: &Operation) -> bool {
+fn guarantees_presence(op: &Operation) -> bool {
     op.kind == Kind::Write || op.kind == Kind::Ask && op.value != ABSENT
 }
 
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_or_called_present_stays() {
+    fn an_acknowledged_or_present_blob_must_stay_present() {
         check(&[write(1, 0, 9), hit(1, 10, 19), ask(1, 20, 29)], None);
         check(&[miss(0, 9), write(1, 5, 15), miss(6, 14)], None);
         check(&[write(1, 0, 9), miss(10, 19)], Some(LOST));
@@ -111,14 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn missing_means_upload_again_while_something_is_down() {
+    fn a_blob_may_be_reported_missing_during_a_fault() {
         let history = [write(1, 0, 9), ask(0, 10, 19), hit(1, 20, 29)];
         assert!(super::check(&history, false, None).insist().is_ok());
         check(&history, Some(LOST));
     }
 
     #[test]
-    fn a_promise_ends_with_its_lease_and_the_next_begins_anew() {
+    fn a_guarantee_expires_with_its_lease_unless_renewed() {
         let lost = |history: &[Operation]| super::check(history, true, Some(50)).insist().is_err();
         assert!(lost(&[write(1, 0, 9), miss(40, 50)]));
         assert!(!lost(&[write(1, 0, 9), miss(40, 51)]));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_found_before_it_is_uploaded() {
+    fn a_blob_found_before_its_upload_is_a_violation() {
         check(&[hit(1, 0, 9), write(1, 10, 19)], Some(INVENTED));
         check(&[write(1, 0, 9).failed(), hit(1, 10, 19)], Some(INVENTED));
         check(&[hit(1, 0, 11), write(1, 10, 19)], None);

@@ -12,11 +12,11 @@ use crate::checkers::history::{Kind, Operation, Outcome};
 
 /// The maximum duration of a request, in microseconds. Power cuts that are further apart cannot
 /// affect the same request.
-const CALL_LIMIT: u64 = 10_000_000;
+const MAX_REQUEST_MICROS: u64 = 10_000_000;
 
 /// The maximum time, in microseconds, between a node sending a response and the client recording
 /// it. Both may have to wait for a CPU.
-const UNDER_WAY: u64 = 1_000_000;
+const MAX_RECORDING_DELAY_MICROS: u64 = 1_000_000;
 
 /// A power cut of one machine. Times are microseconds of the run's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,11 +40,11 @@ impl Doubt {
             cuts.iter().any(|other| {
                 other.node != cut.node
                     && other.from <= cut.to
-                    && cut.from <= other.to.saturating_add(CALL_LIMIT)
+                    && cut.from <= other.to.saturating_add(MAX_REQUEST_MICROS)
             })
         };
         let cuts = cuts.iter().filter(in_doubt);
-        let span = |cut: &Cut| (cut.from, cut.to.saturating_add(UNDER_WAY));
+        let span = |cut: &Cut| (cut.from, cut.to.saturating_add(MAX_RECORDING_DELAY_MICROS));
         Doubt(cuts.map(span).collect())
     }
 
@@ -85,16 +85,16 @@ mod tests {
     }
 
     #[test]
-    fn one_machine_leaves_nothing_in_doubt() {
+    fn power_cuts_of_one_machine_affect_no_responses() {
         let doubt = Doubt::of(&[cut(1, 10, 20), cut(1, 500, 510)]);
         assert_eq!(doubt, Doubt::default());
         assert!(!doubt.covers(15));
     }
 
     #[test]
-    fn machines_that_fail_together_leave_what_was_answered_meanwhile() {
+    fn responses_during_simultaneous_power_cuts_are_discounted() {
         let doubt = Doubt::of(&[cut(1, 100, 110), cut(2, 100, 130)]);
-        let late = 130 + UNDER_WAY;
+        let late = 130 + MAX_RECORDING_DELAY_MICROS;
         let history: Vec<_> = [(Kind::Write, 99), (Kind::Write, 100), (Kind::Write, late)]
             .into_iter()
             .chain([(Kind::Write, late + 1), (Kind::Read, 98)])
@@ -117,7 +117,7 @@ mod tests {
     /// are unreliable. Those during the first are not, because the second machine still had its
     /// copy then.
     #[test]
-    fn the_second_of_two_close_together_is_in_doubt() {
+    fn only_the_second_of_two_close_power_cuts_affects_responses() {
         let close = Doubt::of(&[cut(1, 100, 110), cut(2, 5_000_000, 5_000_010)]);
         assert!(close.covers(5_000_005) && !close.covers(105));
         let apart = Doubt::of(&[cut(1, 100, 110), cut(2, 20_000_000, 20_000_010)]);

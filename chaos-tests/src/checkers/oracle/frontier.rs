@@ -17,14 +17,14 @@ use super::Violation;
 use crate::checkers::history::{ABSENT, Kind, Operation};
 
 /// The maximum number of simultaneous states, which take about 3 MiB.
-const STATES: usize = 1 << 16;
+const MAX_STATES: usize = 1 << 16;
 
 /// The maximum number of simultaneously open operations. An operation with an unknown outcome stays
 /// open forever.
-const OPEN: usize = 128;
+const MAX_OPEN: usize = 128;
 
 /// The maximum number of operations that an explanation lists.
-const LISTED: usize = 6;
+const MAX_LISTED: usize = 6;
 
 const RULE: &str = "no order of the operations explains this response";
 
@@ -46,7 +46,7 @@ struct State {
 struct Search<'a> {
     operations: &'a [Operation],
     /// The index of the operation that each bit of `State::done` stands for.
-    open: [Option<usize>; OPEN],
+    open: [Option<usize>; MAX_OPEN],
     states: HashSet<State>,
 }
 
@@ -55,7 +55,7 @@ struct Search<'a> {
 pub(super) fn search(operations: &[Operation]) -> Outcome {
     let mut search = Search {
         operations,
-        open: [None; OPEN],
+        open: [None; MAX_OPEN],
         states: HashSet::from([State {
             value: ABSENT,
             done: 0,
@@ -102,7 +102,10 @@ impl Search<'_> {
         self.open[bit] = Some(index);
         if self.operations[index].kind == Kind::Read {
             let states = std::mem::take(&mut self.states);
-            self.states = states.into_iter().map(|state| self.settle(state)).collect();
+            self.states = states
+                .into_iter()
+                .map(|state| self.apply_reads(state))
+                .collect();
         }
         true
     }
@@ -128,7 +131,7 @@ impl Search<'_> {
                 if write.kind == Kind::Read || state.done & (1 << other) != 0 {
                     continue;
                 }
-                let after = self.settle(State {
+                let after = self.apply_reads(State {
                     value: write.value,
                     done: state.done | (1 << other),
                 });
@@ -136,7 +139,7 @@ impl Search<'_> {
                     left.push(after);
                 }
             }
-            if seen.len() > STATES {
+            if seen.len() > MAX_STATES {
                 return None;
             }
         }
@@ -145,7 +148,7 @@ impl Search<'_> {
     }
 
     /// Marks the open reads that found the state's value as having taken effect.
-    fn settle(&self, mut state: State) -> State {
+    fn apply_reads(&self, mut state: State) -> State {
         for (bit, open) in self.open.iter().enumerate() {
             let Some(operation) = open.map(|index| self.operations[index]) else {
                 continue;
@@ -169,7 +172,7 @@ impl Search<'_> {
             .map(|(_, op)| *op)
             .collect();
         because.sort_by_key(|op| std::cmp::Reverse((op.end, op.start)));
-        because.truncate(LISTED);
+        because.truncate(MAX_LISTED);
         Violation {
             key: impossible.key,
             rule: RULE,

@@ -41,20 +41,20 @@ pub fn check(history: &[Operation]) -> Verdict {
 
 /// Checks the operations of one key, which must be sorted by start time.
 pub(super) fn judge(operations: &[Operation]) -> frontier::Outcome {
-    let telling = telling(operations);
-    if is_mapped(&telling) {
-        match zones::violation(&telling) {
+    let relevant = relevant_operations(operations);
+    if has_unique_values(&relevant) {
+        match zones::violation(&relevant) {
             Some(violation) => frontier::Outcome::Impossible(Box::new(violation)),
             None => frontier::Outcome::Possible,
         }
     } else {
-        frontier::search(&telling)
+        frontier::search(&relevant)
     }
 }
 
 /// Returns the operations that constrain the order. Those with an unknown outcome get the end time
 /// `u64::MAX`.
-fn telling(operations: &[Operation]) -> Vec<Operation> {
+fn relevant_operations(operations: &[Operation]) -> Vec<Operation> {
     let reads = || {
         operations
             .iter()
@@ -80,7 +80,7 @@ fn telling(operations: &[Operation]) -> Vec<Operation> {
 }
 
 /// Returns `true` if the value of each read identifies the write that it saw.
-fn is_mapped(operations: &[Operation]) -> bool {
+fn has_unique_values(operations: &[Operation]) -> bool {
     let mut values = HashSet::new();
     operations
         .iter()

@@ -10,11 +10,11 @@ use crate::checkers::oracle::simulated::{
     Shape, corrupt, delete, hit, is_possible, miss, simulate, write,
 };
 
-fn judge_all(history: &[Operation], good: bool, what: &str) {
+fn assert_all_methods_agree(history: &[Operation], good: bool, what: &str) {
     let verdict = check(history);
     assert_eq!(verdict.insist().is_ok(), good, "{what}: {verdict:?}");
     // The search must reach the same verdict, even if `check` has used sorting.
-    let mut sorted = telling(history);
+    let mut sorted = relevant_operations(history);
     sorted.sort_by_key(|op| op.start);
     let searched = frontier::search(&sorted);
     assert_eq!(
@@ -30,7 +30,7 @@ mod slow {
 
     /// Each case is a known way in which a cluster can fail.
     #[test]
-    fn bad_histories_are_refused() {
+    fn non_linearizable_histories_are_rejected() {
         let two_writes = [write(1, 0, 9), write(2, 10, 19)];
         let with = |more: &[Operation]| [&two_writes, more].concat();
         for (what, history) in [
@@ -119,12 +119,12 @@ mod slow {
                 vec![write(1, 0, 9).unknown(), hit(1, 20, 29), miss(30, 39)],
             ),
         ] {
-            judge_all(&history, false, what);
+            assert_all_methods_agree(&history, false, what);
         }
     }
 
     #[test]
-    fn good_histories_are_left_alone() {
+    fn linearizable_histories_are_accepted() {
         for (what, history) in [
             ("nothing", vec![]),
             ("only misses", vec![miss(0, 9), miss(10, 19)]),
@@ -173,12 +173,12 @@ mod slow {
                 vec![write(1, 0, 9), miss(10, 19).unknown()],
             ),
         ] {
-            judge_all(&history, true, what);
+            assert_all_methods_agree(&history, true, what);
         }
     }
 
     #[test]
-    fn a_right_register_is_never_refused() {
+    fn histories_of_a_correct_register_are_accepted() {
         for seed in 0..300 {
             let mut rng = SmallRng::seed_from_u64(seed);
             let shape = Shape {
@@ -191,8 +191,8 @@ mod slow {
             };
             let history = simulate(shape, &mut rng);
             let verdict = check(&history);
-            let refused = verdict.violations.first();
-            assert!(refused.is_none(), "seed {seed}: {}", refused.unwrap());
+            let violation = verdict.violations.first();
+            assert!(violation.is_none(), "seed {seed}: {}", violation.unwrap());
             assert!(verdict.undecided.is_empty(), "seed {seed}: {shape:?}");
         }
     }
@@ -200,7 +200,7 @@ mod slow {
     /// On histories that are small enough to try every order, neither sorting nor searching gives a
     /// false positive or a false negative.
     #[test]
-    fn verdicts_are_those_of_trying_every_order() {
+    fn verdicts_match_a_brute_force_search() {
         let (mut good, mut bad) = (0, 0);
         for seed in 0..6_000 {
             let mut rng = SmallRng::seed_from_u64(seed);
@@ -216,7 +216,7 @@ mod slow {
                 corrupt(&mut history, &mut rng);
             }
             let expected = is_possible(&history);
-            judge_all(&history, expected, &format!("seed {seed}: {history:?}"));
+            assert_all_methods_agree(&history, expected, &format!("seed {seed}: {history:?}"));
             *if expected { &mut good } else { &mut bad } += 1;
         }
         assert!(good > 500 && bad > 500, "{good} good, {bad} bad");
@@ -224,7 +224,7 @@ mod slow {
 
     /// The operations that an explanation lists are contradictory without the rest of the history.
     #[test]
-    fn an_explanation_stands_alone() {
+    fn an_explanation_is_self_contained() {
         let mut explained = 0;
         for seed in 0..400 {
             let mut rng = SmallRng::seed_from_u64(seed);
@@ -241,10 +241,10 @@ mod slow {
             let Some(violation) = verdict.violations.first() else {
                 continue;
             };
-            let mut told = violation.because.clone();
-            told.push(violation.impossible);
-            assert!(told.len() <= 6, "{violation}");
-            assert!(!is_possible(&told), "seed {seed}: {violation}");
+            let mut listed = violation.because.clone();
+            listed.push(violation.impossible);
+            assert!(listed.len() <= 6, "{violation}");
+            assert!(!is_possible(&listed), "seed {seed}: {violation}");
             assert!(violation.to_string().contains("impossible: process"));
             explained += 1;
         }
@@ -257,7 +257,7 @@ mod long {
 
     /// A large history is checked completely. The duration is printed but not asserted.
     #[test]
-    fn many_operations_are_judged() {
+    fn a_large_history_is_checked_completely() {
         let shape = Shape {
             keys: 2_000,
             clients: 8,

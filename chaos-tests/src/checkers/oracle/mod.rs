@@ -31,7 +31,7 @@ use anyhow::{Result, bail};
 use crate::checkers::history::Operation;
 
 /// The maximum number of violations that an error lists. The count includes all of them.
-const LISTED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// The reason why a history is impossible.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -81,7 +81,7 @@ impl Verdict {
             let listed: Vec<_> = self
                 .violations
                 .iter()
-                .take(LISTED)
+                .take(MAX_LISTED)
                 .map(ToString::to_string)
                 .collect();
             bail!("{count} keys have a violation\n{}", listed.join("\n"));

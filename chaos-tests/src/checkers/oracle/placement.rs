@@ -103,23 +103,23 @@ fn ring(nodes: &BTreeMap<u64, Place>) -> BTreeMap<u64, u64> {
 
 /// Returns each node once, in the order in which a walk around the ring from `from` visits them.
 fn walk(ring: &BTreeMap<u64, u64>, nodes: usize, from: u64) -> Vec<u64> {
-    let mut met = Vec::with_capacity(nodes);
+    let mut visited = Vec::with_capacity(nodes);
     let mut points = ring.range(from..).chain(ring.range(..from));
-    while met.len() < nodes {
+    while visited.len() < nodes {
         match points.next() {
-            Some((_, id)) if !met.contains(id) => met.push(*id),
+            Some((_, id)) if !visited.contains(id) => visited.push(*id),
             Some(_) => {}
             None => break,
         }
     }
-    met
+    visited
 }
 
 fn choose(
     copies: usize,
     walk: &[u64],
     nodes: &BTreeMap<u64, Place>,
-    has_room: impl Fn(u64) -> bool,
+    is_below_cap: impl Fn(u64) -> bool,
 ) -> Vec<u64> {
     let mut owners: Vec<u64> = Vec::with_capacity(copies);
     while owners.len() < copies {
@@ -139,8 +139,8 @@ fn choose(
             .into_iter()
             .find(|candidates| !candidates.is_empty());
         let Some(candidates) = candidates else { break };
-        let roomy = candidates.iter().find(|id| has_room(**id));
-        owners.push(*roomy.unwrap_or(&candidates[0]));
+        let below_cap = candidates.iter().find(|id| is_below_cap(**id));
+        owners.push(*below_cap.unwrap_or(&candidates[0]));
     }
     owners
 }
@@ -154,9 +154,9 @@ fn caps(copies: usize, nodes: &BTreeMap<u64, Place>) -> BTreeMap<u64, u64> {
     }
     let weight = |id: &u64| u64::from(nodes[id].weight.clamp(1, 64));
     let few_zones = zones.len() < copies;
-    let glasses = zones
+    let containers = zones
         .values()
-        .map(|members| Glass {
+        .map(|members| Container {
             width: members.iter().map(weight).sum(),
             filled: if few_zones { slots } else { 0 },
             size: if few_zones {
@@ -166,18 +166,18 @@ fn caps(copies: usize, nodes: &BTreeMap<u64, Place>) -> BTreeMap<u64, u64> {
             },
         })
         .collect();
-    let shares = pour(slots * copies as u64, glasses);
+    let shares = water_fill(slots * copies as u64, containers);
     let mut caps = BTreeMap::new();
     for (members, share) in zones.values().zip(shares) {
-        let glasses = members
+        let containers = members
             .iter()
-            .map(|id| Glass {
+            .map(|id| Container {
                 width: weight(id),
                 filled: 0,
                 size: slots,
             })
             .collect();
-        for (id, share) in members.iter().zip(pour(share, glasses)) {
+        for (id, share) in members.iter().zip(water_fill(share, containers)) {
             caps.insert(*id, (share * 103).div_ceil(100));
         }
     }
@@ -187,15 +187,15 @@ fn caps(copies: usize, nodes: &BTreeMap<u64, Place>) -> BTreeMap<u64, u64> {
 /// A container in the water-filling algorithm. It takes `width` units for each step of the common
 /// level, up to `size` units in total.
 #[derive(Clone, Copy)]
-struct Glass {
+struct Container {
     width: u64,
     filled: u64,
     size: u64,
 }
 
-impl Glass {
+impl Container {
     /// Compares the levels at which two containers take their next unit.
-    fn next_level(&self, other: &Glass) -> Ordering {
+    fn next_level(&self, other: &Container) -> Ordering {
         (u128::from(self.filled) * u128::from(other.width))
             .cmp(&(u128::from(other.filled) * u128::from(self.width)))
     }
@@ -203,21 +203,29 @@ impl Glass {
 
 /// Fills the containers unit by unit, lowest level first, until they hold `total`. Containers at
 /// the same level are filled together, even if that exceeds `total`.
-fn pour(total: u64, mut glasses: Vec<Glass>) -> Vec<u64> {
-    while glasses.iter().map(|glass| glass.filled).sum::<u64>() < total {
-        let lowest = glasses
+fn water_fill(total: u64, mut containers: Vec<Container>) -> Vec<u64> {
+    while containers
+        .iter()
+        .map(|container| container.filled)
+        .sum::<u64>()
+        < total
+    {
+        let lowest = containers
             .iter()
-            .filter(|glass| glass.filled < glass.size)
+            .filter(|container| container.filled < container.size)
             .min_by(|a, b| a.next_level(b))
             .copied();
         let Some(lowest) = lowest else { break };
-        for glass in &mut glasses {
-            if glass.filled < glass.size && glass.next_level(&lowest).is_eq() {
-                glass.filled += 1;
+        for container in &mut containers {
+            if container.filled < container.size && container.next_level(&lowest).is_eq() {
+                container.filled += 1;
             }
         }
     }
-    glasses.into_iter().map(|glass| glass.filled).collect()
+    containers
+        .into_iter()
+        .map(|container| container.filled)
+        .collect()
 }
 
 #[cfg(test)]
@@ -279,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_owns_anything_in_an_empty_plan() {
+    fn an_empty_plan_has_no_owners() {
         let owners = Owners::of(3, &BTreeMap::new());
         assert!(owners.of_hash(&[7; 32]).is_empty());
     }
@@ -288,7 +296,7 @@ mod tests {
         use super::*;
 
         #[test]
-        fn two_implementations_agree() {
+        fn the_oracle_agrees_with_the_clusters_placement() {
             for seed in 0..16 {
                 let (replicas, nodes) = random(&mut SmallRng::seed_from_u64(seed));
                 check(replicas, &nodes, &format!("seed {seed}, {replicas} copies"));
@@ -296,7 +304,7 @@ mod tests {
         }
 
         #[test]
-        fn a_change_of_one_weight_is_noticed() {
+        fn changing_one_weight_changes_the_owners() {
             let place = |weight| Place {
                 zone: String::new(),
                 host: String::new(),

@@ -18,10 +18,10 @@ use std::collections::HashMap;
 use super::Violation;
 use crate::checkers::history::{ABSENT, Kind, Operation, Outcome};
 
-const NOWHERE: &str = "a read found a value that nobody wrote";
-const FUTURE: &str = "a read found a value before its write began";
-const MISS: &str = "a read found nothing after the key was known to be set";
-const BACK: &str = "a value was seen again after it had been replaced";
+const UNWRITTEN_VALUE: &str = "a read found a value that nobody wrote";
+const READ_BEFORE_WRITE: &str = "a read found a value before its write began";
+const FALSE_MISS: &str = "a read found nothing after the key was known to be set";
+const STALE_VALUE: &str = "a value was seen again after it had been replaced";
 
 /// A write, and the first end and last start among it and its reads.
 #[derive(Clone, Copy)]
@@ -72,16 +72,16 @@ impl Cluster {
 /// at `u64::MAX`.
 pub(super) fn violation(operations: &[Operation]) -> Option<Violation> {
     let mut clusters = HashMap::with_capacity(operations.len() / 2 + 1);
-    clusters.insert(ABSENT, Cluster::of(beginning(operations.first()?.key)));
+    clusters.insert(ABSENT, Cluster::of(initial_delete(operations.first()?.key)));
     for write in operations.iter().filter(|op| op.kind != Kind::Read) {
         clusters.insert(write.value, Cluster::of(*write));
     }
     for read in operations.iter().filter(|op| op.kind == Kind::Read) {
         let Some(cluster) = clusters.get_mut(&read.value) else {
-            return Some(violated(NOWHERE, *read, Vec::new()));
+            return Some(violated(UNWRITTEN_VALUE, *read, Vec::new()));
         };
         if read.end < cluster.write.start {
-            return Some(violated(FUTURE, *read, vec![cluster.write]));
+            return Some(violated(READ_BEFORE_WRITE, *read, vec![cluster.write]));
         }
         cluster.add(*read);
     }
@@ -103,7 +103,7 @@ pub(super) fn violation(operations: &[Operation]) -> Option<Violation> {
 }
 
 /// Returns a delete at time 0, which represents the key's initial absence.
-fn beginning(key: u32) -> Operation {
+fn initial_delete(key: u32) -> Operation {
     Operation {
         process: u32::MAX,
         key,
@@ -135,9 +135,9 @@ fn explain(one: &Cluster, other: &Cluster) -> Violation {
     }
     because.sort_by_key(|op| (op.start, op.end));
     let rule = if impossible.value == ABSENT {
-        MISS
+        FALSE_MISS
     } else {
-        BACK
+        STALE_VALUE
     };
     violated(rule, impossible, because)
 }

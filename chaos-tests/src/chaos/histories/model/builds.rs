@@ -212,7 +212,7 @@ impl Model {
             .chain([&mut self.cluster])
         {
             if cluster.held(release, key) != new {
-                cluster.whole.remove(&release);
+                cluster.pullable.remove(&release);
             }
         }
         if is_reverted && was_restorable {

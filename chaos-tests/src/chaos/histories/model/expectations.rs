@@ -45,11 +45,15 @@ impl Model {
 
     /// Returns `true` if the strong key must point to a build after that build is pushed.
     pub(in crate::chaos::histories) fn must_store(&self, release: Release, build: Build) -> bool {
-        !self.tainted.contains(&release) && !self.may_keep_out(release, build)
+        !self.tainted.contains(&release) && !self.may_block_push(release, build)
     }
 
     /// Returns `true` if a pin or a rule may prevent a push from setting the strong key.
-    pub(in crate::chaos::histories) fn may_keep_out(&self, release: Release, build: Build) -> bool {
+    pub(in crate::chaos::histories) fn may_block_push(
+        &self,
+        release: Release,
+        build: Build,
+    ) -> bool {
         self.may_drop(release, build)
             || (self.cluster.is_pinned(release) && self.cluster.build(release) != build)
     }
@@ -65,9 +69,10 @@ impl Model {
         let main = self.cluster.held(release, key);
         let is_reverted = own == Some(Build::Bad) && self.cluster.builds.blocked.contains(&release);
         let own = own.filter(|_| key == Key::Weak || !is_reverted);
-        let is_promised = self.can_pin(release) && main == self.cluster.held(release, Key::Strong);
+        let is_guaranteed =
+            self.can_pin(release) && main == self.cluster.held(release, Key::Strong);
         match key {
-            _ if !(is_promised && is_success(main)) => vec![main, own, None],
+            _ if !(is_guaranteed && is_success(main)) => vec![main, own, None],
             Key::Weak if is_success(own) && !is_reverted => vec![main, own],
             _ => vec![main],
         }

@@ -12,7 +12,7 @@ impl Model {
         let Cluster {
             members,
             pins,
-            whole,
+            pullable,
             has_archive,
             ..
         } = &self.cluster;
@@ -35,7 +35,7 @@ impl Model {
             // The model tracks one build per export, but a merge request would add a second
             // instance to this export.
             Step::Export(it) => {
-                whole.contains(&it) && self.merge_requests.iter().all(|(other, _)| *other != it)
+                pullable.contains(&it) && self.merge_requests.iter().all(|(other, _)| *other != it)
             }
             Step::Import(it) | Step::ImportPartial(it) => self.exports.contains_key(&it),
             Step::Stop(it) | Step::Kill(it) | Step::Drain(it) => {
@@ -46,7 +46,7 @@ impl Model {
             Step::Join => all_up && *members < MAX_MEMBERS,
             Step::Rejoin => all_up && *members < MAX_MEMBERS && self.outsiders > 0,
             Step::Clock(seconds) => seconds != self.clock,
-            Step::Rot(it) => all_up && whole.contains(&it),
+            Step::Rot(it) => all_up && pullable.contains(&it),
             Step::Snapshot => all_up,
             Step::Rollback => self.snapshot.is_some(),
             Step::Restore => self.backup.is_some(),

@@ -1,7 +1,7 @@
 use super::*;
 
 /// Returns the pinned, the pullable and the archived releases after these steps.
-fn promises(nodes: usize, steps: &str) -> [String; 3] {
+fn guarantees(nodes: usize, steps: &str) -> [String; 3] {
     let history: History = format!("nodes {nodes}, grace long: {steps}")
         .parse()
         .unwrap();
@@ -14,39 +14,45 @@ fn promises(nodes: usize, steps: &str) -> [String; 3] {
         };
         model.apply(step, &outcome);
     }
-    let sets = [model.cluster.pins, model.cluster.whole, model.archived];
+    let sets = [model.cluster.pins, model.cluster.pullable, model.archived];
     sets.map(|set| set.iter().map(Release::to_string).collect())
 }
 
 #[test]
 fn pins_and_rules_protect_until_an_operator_ends_them() {
-    assert_eq!(promises(1, "push a, release b, fill"), ["b", "b", ""]);
-    assert_eq!(promises(1, "rules keep, release a, unpin a"), ["", "a", ""]);
-    assert_eq!(promises(1, "rules keep, push a, rules none"), ["", "", ""]);
+    assert_eq!(guarantees(1, "push a, release b, fill"), ["b", "b", ""]);
     assert_eq!(
-        promises(1, "release d, release g, purge disk"),
+        guarantees(1, "rules keep, release a, unpin a"),
+        ["", "a", ""]
+    );
+    assert_eq!(
+        guarantees(1, "rules keep, push a, rules none"),
+        ["", "", ""]
+    );
+    assert_eq!(
+        guarantees(1, "release d, release g, purge disk"),
         ["d", "d", ""]
     );
 }
 
 #[test]
-fn damage_ends_no_pin_and_an_upload_heals_it() {
-    assert_eq!(promises(1, "release a, rot a"), ["a", "", ""]);
-    assert_eq!(promises(1, "release a, rot a, push a"), ["a", "a", ""]);
-    assert_eq!(promises(4, "release a, recover 1"), ["a", "", ""]);
-    assert_eq!(promises(3, "release a, recover 1"), ["a", "a", ""]);
+fn damage_keeps_the_pin_and_a_push_repairs_the_release() {
+    assert_eq!(guarantees(1, "release a, rot a"), ["a", "", ""]);
+    assert_eq!(guarantees(1, "release a, rot a, push a"), ["a", "a", ""]);
+    assert_eq!(guarantees(4, "release a, recover 1"), ["a", "", ""]);
+    assert_eq!(guarantees(3, "release a, recover 1"), ["a", "a", ""]);
 }
 
 #[test]
-fn the_bucket_keeps_what_an_older_state_does_not_know() {
+fn a_rollback_keeps_later_releases_archived() {
     let steps = "archive, release a, snapshot, release b, sync, rollback";
-    assert_eq!(promises(1, steps), ["a", "a", "ab"]);
+    assert_eq!(guarantees(1, steps), ["a", "a", "ab"]);
 }
 
 #[test]
-fn damage_in_the_bucket_excuses_only_the_releases_that_needed_those_bytes() {
+fn bucket_damage_ends_only_the_guarantees_of_affected_releases() {
     let steps = "archive, release a, release d, sync, flip libc, release b, sync";
-    assert_eq!(promises(1, steps), ["abd", "bd", "bd"]);
+    assert_eq!(guarantees(1, steps), ["abd", "bd", "bd"]);
 }
 
 /// Returns the builds that the strong key of release `a` may point to after the last step.

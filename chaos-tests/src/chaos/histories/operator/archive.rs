@@ -5,7 +5,7 @@ use std::{thread, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
 
-use super::{Operator, PATIENCE, disasters::Prefer};
+use super::{Operator, TIMEOUT, disasters::Prefer};
 use crate::{
     chaos::histories::{failure::Kind, model::Outcome, releases::Release},
     harness::wait::until,
@@ -22,7 +22,7 @@ const DISCARD: &str = "--discard-later-history";
 
 impl Operator {
     /// Returns the command-line arguments for the bucket: its URL and its options.
-    pub(super) fn bucket_words(&self) -> Vec<String> {
+    pub(super) fn bucket_args(&self) -> Vec<String> {
         [vec![self.bucket.url()], self.bucket.args()].concat()
     }
 
@@ -47,19 +47,19 @@ impl Operator {
     /// Runs `weir archive set`, with `--take-over` if `set` is `Some(true)`, and then
     /// `weir archive sync` if `syncs`.
     fn follow_advice(&self, mut set: Option<bool>, syncs: bool) -> Result<Outcome> {
-        let bucket = self.bucket_words();
+        let bucket = self.bucket_args();
         let bucket: Vec<_> = bucket.iter().map(String::as_str).collect();
         let grace = if self.model.has_short_grace {
             "1s"
         } else {
             "1d"
         };
-        let mut set_words = [&["archive", "set", "--grace", grace], &bucket[..]].concat();
+        let mut set_args = [&["archive", "set", "--grace", grace], &bucket[..]].concat();
         let (mut merges, mut last) = (0, String::new());
-        let has_failed = until("the archive", 2 * PATIENCE, || {
+        let has_failed = until("the archive", 2 * TIMEOUT, || {
             let response = match set {
-                Some(true) => self.run(&[&set_words[..], &["--take-over"]].concat())?,
-                Some(false) => self.run(&set_words)?,
+                Some(true) => self.run(&[&set_args[..], &["--take-over"]].concat())?,
+                Some(false) => self.run(&set_args)?,
                 None => self.run(&["archive", "sync"])?,
             };
             if response.is_success() {
@@ -89,12 +89,12 @@ impl Operator {
             // The operator discards history only if no intact backup can be merged. The model keeps
             // all its guarantees.
             let advises_discard = !advises_restore && last.contains(DISCARD);
-            if advises_discard && !set_words.contains(&DISCARD) {
-                set_words.push(DISCARD);
+            if advises_discard && !set_args.contains(&DISCARD) {
+                set_args.push(DISCARD);
                 set.get_or_insert(false);
             }
             let has_advice = advises_restore || advises_take_over || advises_discard;
-            Ok((!has_advice && set.is_none() && self.has_doubtful_refs()?).then_some(true))
+            Ok((!has_advice && set.is_none() && self.may_have_damage()?).then_some(true))
         });
         Ok(Outcome {
             has_failed: has_failed.with_context(|| last.trim().to_owned())?,
@@ -104,11 +104,11 @@ impl Operator {
     }
 
     pub(super) fn bring_back(&self, release: Release) -> Result<()> {
-        let (name, bucket) = (release.to_string(), self.bucket_words());
+        let (name, bucket) = (release.to_string(), self.bucket_args());
         let bucket: Vec<_> = bucket.iter().map(String::as_str).collect();
         let restore = || {
             if self.run(&["restore", "--help"])?.text.contains("--release") {
-                self.insist(&[&["restore", "--release", &name], &bucket[..]].concat())?;
+                self.run_until_success(&[&["restore", "--release", &name], &bucket[..]].concat())?;
             } else {
                 // Version 1.1 can only restore whole backups.
                 for (backup, _) in self.bucket.list("backups/")? {

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context, Result, anyhow};
 use weir_proto::cluster::RefRow;
 
-use super::{Operator, PATIENCE, merge_requests};
+use super::{Operator, TIMEOUT, merge_requests};
 use crate::{
     chaos::histories::{
         failure::Kind,
@@ -44,7 +44,7 @@ impl Operator {
         if has_merge_requests {
             fs::write(&path, fs::read_to_string(&path)? + merge_requests::ENTRY)?;
         }
-        self.insist(&["access", "set", &path])?;
+        self.run_until_success(&["access", "set", &path])?;
         self.wait_quorum()
     }
 
@@ -54,7 +54,7 @@ impl Operator {
         let pinned = cluster.pinned_bad_builds();
         // The token may have leaked at the start of the history.
         let since = format!("{}h", self.model.waited_hours + 24);
-        let response = eventually("the revert", PATIENCE, || {
+        let response = eventually("the revert", TIMEOUT, || {
             let response = self.run(&[
                 "revert",
                 "--by",
@@ -84,7 +84,7 @@ impl Operator {
     }
 
     pub(super) fn lift(&self) -> Result<()> {
-        self.insist(&["revert", "--by", LEAKED_IDENTITY, "--lift"])
+        self.run_until_success(&["revert", "--by", LEAKED_IDENTITY, "--lift"])
     }
 
     /// Lists the refs. Unlike a fetch, a listing does not renew leases.

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use weir_proto::cluster::RefRow;
 
 use super::{
-    Operator, PATIENCE,
+    Operator, TIMEOUT,
     builds::build_of,
     search::{Found, search},
 };
@@ -32,22 +32,22 @@ impl Operator {
                     .context(Kind::NotRestorable)?;
             }
         }
-        Ok((&self.model.cluster.whole | &self.model.archived).contains(&Release::BUILT))
+        Ok((&self.model.cluster.pullable | &self.model.archived).contains(&Release::BUILT))
     }
 
     pub(super) fn check(&mut self) -> Result<()> {
         for node in self.fleet.healthy() {
             self.fleet.insist_running(node)?;
         }
-        for release in &self.model.cluster.whole {
+        for release in &self.model.cluster.pullable {
             self.wait_pull(*release, self.model.cluster.build(*release), self.gateway())
                 .context(Kind::ReleaseLost)?;
         }
-        for release in &self.listed(|row| row.pin.is_some())? - &self.model.cluster.whole {
+        for release in &self.listed(|row| row.pin.is_some())? - &self.model.cluster.pullable {
             self.check_health(release).context(Kind::FalseHealth)?;
         }
         for file in &self.model.cluster.purges {
-            eventually("the erasure", PATIENCE, || self.ensure_on_no_disk(*file))
+            eventually("the erasure", TIMEOUT, || self.ensure_on_no_disk(*file))
                 .context(Kind::SecretOnDisk)?;
         }
         self.check_pins()
@@ -72,18 +72,18 @@ impl Operator {
         for release in &model.archived | &model.recoverable {
             // A listing that overlaps the rewrite of a pack may miss both the old and the new pack.
             let what = format!("the bytes of {release} in the bucket");
-            eventually(what, PATIENCE / 8, || self.ensure_in_bucket(release))
+            eventually(what, TIMEOUT / 8, || self.ensure_in_bucket(release))
                 .context(Kind::DeletedFromBucket)?;
         }
         for file in model.cluster.purges.iter().filter(|_| model.writes_bucket) {
-            eventually("the erasure", PATIENCE, || self.ensure_in_no_pack(*file))
+            eventually("the erasure", TIMEOUT, || self.ensure_in_no_pack(*file))
                 .context(Kind::SecretInBucket)?;
         }
         Ok(())
     }
 
     /// Fails unless a file is already erased everywhere. Call it after a purge has exited with 0.
-    pub(super) fn check_erased_at_once(&self, file: File) -> Result<()> {
+    pub(super) fn check_erased_now(&self, file: File) -> Result<()> {
         self.ensure_on_no_disk(file).context(Kind::SecretOnDisk)?;
         if !self.model.cluster.has_archive {
             return Ok(());
@@ -99,20 +99,21 @@ impl Operator {
 
     /// Returns `true` if there may be damage, which archive commands and purges are allowed to
     /// report.
-    pub(super) fn has_doubtful_refs(&self) -> Result<bool> {
+    pub(super) fn may_have_damage(&self) -> Result<bool> {
         let cluster = &self.model.cluster;
         // A guarantee covers a weak key only if it has the same build as the strong key.
-        let is_whole = |row: &RefRow| {
-            cluster.whole.iter().any(|it| {
+        let is_pullable = |row: &RefRow| {
+            cluster.pullable.iter().any(|it| {
                 row.uri.starts_with(&it.uri()) || build_of(*it, row) == Some(cluster.build(*it))
             })
         };
-        let is_doubtful = |row: &RefRow| (row.pin.is_some() || row.archive != 0) && !is_whole(row);
-        Ok(self.model.bucket_is_damaged || self.rows()?.iter().any(is_doubtful))
+        let may_be_damaged =
+            |row: &RefRow| (row.pin.is_some() || row.archive != 0) && !is_pullable(row);
+        Ok(self.model.bucket_is_damaged || self.rows()?.iter().any(may_be_damaged))
     }
 
     pub(super) fn wait_pull(&self, release: Release, build: Build, node: usize) -> Result<()> {
-        eventually(format!("a pull of {release}"), PATIENCE, || {
+        eventually(format!("a pull of {release}"), TIMEOUT, || {
             self.pull(release, build, node)
         })
     }
@@ -129,7 +130,7 @@ impl Operator {
     /// damaged. If a member is down, it may have the missing blob, so the commands must fail but
     /// need not name the release.
     fn check_health(&self, release: Release) -> Result<()> {
-        eventually(format!("status to name {release}"), PATIENCE, || {
+        eventually(format!("status to name {release}"), TIMEOUT, || {
             let build = self.model.cluster.build(release);
             let Err(miss) = self.pull(release, build, self.gateway()) else {
                 return Ok(());
@@ -137,11 +138,11 @@ impl Operator {
             let damaged = &self.fleet.status(self.gateway())?["damaged_refs"];
             let is_named = damaged.to_string().contains(&release.uri());
             ensure!(is_named || self.model.down.is_some(), "{miss:#}");
-            for words in [
+            for args in [
                 &["status", "--check"][..],
                 &["ref", "verify", &(release.uri() + "*")],
             ] {
-                let response = self.run(words)?;
+                let response = self.run(args)?;
                 ensure!(!response.is_success(), "{miss:#}, but: {}", response.text);
             }
             Ok(())
@@ -154,7 +155,7 @@ impl Operator {
     }
 
     pub(super) fn rows_of(&self, instance: &str) -> Result<Vec<RefRow>> {
-        let mut rows = eventually("the refs", PATIENCE, || self.fleet.refs(self.gateway()))?;
+        let mut rows = eventually("the refs", TIMEOUT, || self.fleet.refs(self.gateway()))?;
         rows.retain(|row| row.instance == instance);
         Ok(rows)
     }
@@ -182,7 +183,7 @@ impl Operator {
     }
 
     fn ensure_in_no_pack(&self, file: File) -> Result<()> {
-        none_found(file, &search(&self.download_packs()?, [file])?)
+        ensure_none_found(file, &search(&self.download_packs()?, [file])?)
     }
 
     fn ensure_on_no_disk(&self, file: File) -> Result<()> {
@@ -190,13 +191,13 @@ impl Operator {
             return Ok(());
         }
         for node in self.fleet.healthy() {
-            none_found(file, &search(&self.fleet.node(node).data(), [file])?)?;
+            ensure_none_found(file, &search(&self.fleet.node(node).data(), [file])?)?;
         }
         Ok(())
     }
 }
 
-fn none_found(file: File, found: &[Found]) -> Result<()> {
+fn ensure_none_found(file: File, found: &[Found]) -> Result<()> {
     found.first().map_or(Ok(()), |first| {
         let (count, all, path) = (found.len(), file.markers().len(), first.path.display());
         Err(anyhow!(

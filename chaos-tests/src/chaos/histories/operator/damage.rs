@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::FileExt};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 
-use super::{Operator, PATIENCE, search::search};
+use super::{Operator, TIMEOUT, search::search};
 use crate::{
     chaos::histories::{
         model::Outcome,
@@ -23,7 +23,7 @@ const MAGIC: &[u8] = b"weirpack\x01";
 const HEADER_BYTES: usize = 21;
 const ROW_BYTES: usize = 50;
 
-pub(super) enum Harm {
+pub(super) enum PackDamage {
     Flip,
     Truncate,
     Delete,
@@ -32,24 +32,24 @@ pub(super) enum Harm {
 impl Operator {
     /// Damages a pack that contains a small file, and reports the releases that may need the
     /// damaged data.
-    pub(super) fn damage_pack(&self, file: File, harm: Harm) -> Result<Outcome> {
+    pub(super) fn damage_pack(&self, file: File, damage: PackDamage) -> Result<Outcome> {
         let Some(found) = search(&self.download_packs()?, [file])?.pop() else {
             return Ok(Outcome::failed_if(true));
         };
         let name = found.path.file_name().context("a pack has a name")?;
         let (name, mut pack) = (format!("packs/{}", name.display()), fs::read(&found.path)?);
         let all: Releases = Release::all().collect();
-        let lost = match harm {
-            Harm::Flip => {
+        let lost = match damage {
+            PackDamage::Flip => {
                 pack[usize::try_from(found.offset + DAMAGE_OFFSET)?] ^= 1;
                 self.bucket.write(&name, &pack)?;
                 file.releases()
             }
-            Harm::Truncate => {
+            PackDamage::Truncate => {
                 self.bucket.write(&name, &pack[..pack.len() - 1])?;
-                needing_last_entry(&pack)?.unwrap_or(all)
+                releases_needing_last_entry(&pack)?.unwrap_or(all)
             }
-            Harm::Delete => {
+            PackDamage::Delete => {
                 self.bucket.delete(&name)?;
                 all
             }
@@ -63,7 +63,7 @@ impl Operator {
 
     pub(super) fn truncate_backup(&self) -> Result<()> {
         // The cluster may write a newer backup and delete the listed one.
-        let (name, backup) = eventually("the newest backup", PATIENCE, || {
+        let (name, backup) = eventually("the newest backup", TIMEOUT, || {
             let (name, _) = self.bucket.list("backups/")?.pop().context("no backup")?;
             let backup = self.bucket.read(&name)?;
             Ok((name, backup))
@@ -92,7 +92,7 @@ impl Operator {
 
 /// Returns the releases that need the last entry of a pack. Returns `None` if the entry is a chunk,
 /// a manifest or a blob from BuildStream, because their digests are not known here.
-fn needing_last_entry(pack: &[u8]) -> Result<Option<Releases>> {
+fn releases_needing_last_entry(pack: &[u8]) -> Result<Option<Releases>> {
     ensure!(pack.starts_with(MAGIC), "the pack has an unknown format");
     let rows = u32::from_be_bytes(pack[HEADER_BYTES - 4..HEADER_BYTES].try_into()?) as usize;
     let row = &pack[HEADER_BYTES + (rows - 1) * ROW_BYTES..][..ROW_BYTES];

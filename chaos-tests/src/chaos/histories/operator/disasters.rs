@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Operator, PATIENCE};
+use super::{Operator, TIMEOUT};
 use crate::{
     chaos::histories::{
         failure::Kind,
@@ -31,7 +31,7 @@ impl Operator {
         }
         for node in self.members.iter().map(|node| self.fleet.node(*node)) {
             // A system call that began before the pause may still rename a file.
-            eventually("a copy", PATIENCE, || {
+            eventually("a copy", TIMEOUT, || {
                 copy(&node.data(), &node.dir.join("snapshot"))
             })?;
         }
@@ -59,7 +59,7 @@ impl Operator {
 
     pub(super) fn back_up(&self) -> Result<()> {
         let new = self.path(&format!("backup-{}.json", self.steps));
-        self.insist(&["backup", &new.display().to_string(), "--require-quorum"])?;
+        self.run_until_success(&["backup", &new.display().to_string(), "--require-quorum"])?;
         Ok(fs::rename(new, self.backup_file())?)
     }
 
@@ -72,14 +72,21 @@ impl Operator {
 
     /// Runs `weir restore`, and returns the releases whose pins it reports as lost.
     pub(super) fn restore_from(&self, source: &[&str], prefer: Prefer) -> Result<Releases> {
-        eventually("the restore", PATIENCE, || {
-            let words = [&["restore"], source].concat();
-            let mut response = self.run(&words)?;
+        eventually("the restore", TIMEOUT, || {
+            let args = [&["restore"], source].concat();
+            let mut response = self.run(&args)?;
             for uri in Release::all().map(Release::uri) {
                 let advises_unpin = |line: &str| line.contains(&uri) && line.contains("ref unpin");
                 if prefer == Prefer::Backup && response.text.lines().any(advises_unpin) {
-                    self.insist(&["ref", "unpin", "--name", "*", &uri, "--allow-empty"])?;
-                    response = self.run(&words)?;
+                    self.run_until_success(&[
+                        "ref",
+                        "unpin",
+                        "--name",
+                        "*",
+                        &uri,
+                        "--allow-empty",
+                    ])?;
+                    response = self.run(&args)?;
                 }
             }
             let is_lost =
@@ -94,13 +101,13 @@ impl Operator {
 
     pub(super) fn recover(&mut self, position: usize) -> Result<()> {
         let survivor = self.members[position - 1];
-        self.leave_alone(survivor)?;
-        let mut words = self.fleet.with_config("recover", survivor);
-        words.push("--yes".into());
-        let mut response = self.run_on(survivor, &words)?;
+        self.kill_all_and_keep(survivor)?;
+        let mut args = self.fleet.with_config("recover", survivor);
+        args.push("--yes".into());
+        let mut response = self.run_on(survivor, &args)?;
         if !response.is_success() && response.text.contains("--force-lose") {
-            words.push("--force-lose".into());
-            response = self.run_on(survivor, &words)?;
+            args.push("--force-lose".into());
+            response = self.run_on(survivor, &args)?;
         }
         response.success().context(Kind::AdviceFails)?;
         self.start_nodes(&[survivor])
@@ -108,7 +115,7 @@ impl Operator {
 
     pub(super) fn reinit(&mut self, options: &[&str]) -> Result<()> {
         let first = self.members[0];
-        self.leave_alone(first)?;
+        self.kill_all_and_keep(first)?;
         let keep = ["--keep-blobs", "--setting", "initial_nodes=1"];
         self.fleet.init_with(first, &[&keep, options].concat())?;
         self.start_nodes(&[first])
@@ -117,7 +124,7 @@ impl Operator {
     pub(super) fn rejoin(&mut self) -> Result<()> {
         let node = self.outsiders.pop().context("no former member is left")?;
         let through = self.fleet.node(self.gateway()).admin.clone();
-        eventually("the join", PATIENCE, || {
+        eventually("the join", TIMEOUT, || {
             self.fleet
                 .join_with(node, &["--keep-blobs", "--node", &through])
         })?;
@@ -144,12 +151,12 @@ impl Operator {
 
     /// Starts a separate single-node cluster from the bucket, and returns its node.
     pub(super) fn start_from_bucket(&mut self) -> Result<usize> {
-        let (node, source) = (self.new_machine()?, self.bucket_words());
+        let (node, source) = (self.new_machine()?, self.bucket_args());
         let source = source.iter().map(String::as_str);
-        let words: Vec<_> = ["--restore"].into_iter().chain(source).collect();
+        let args: Vec<_> = ["--restore"].into_iter().chain(source).collect();
         // A collection may delete the backup between the listing and the download.
-        eventually("weir init --restore", PATIENCE, || {
-            self.fleet.init_with(node, &words)
+        eventually("weir init --restore", TIMEOUT, || {
+            self.fleet.init_with(node, &args)
         })
         .context(Kind::NotRestorable)?;
         self.fleet.set_member(node, false);
@@ -164,7 +171,7 @@ impl Operator {
     }
 
     /// Kills all members, and moves all but `survivor` to the outsiders.
-    fn leave_alone(&mut self, survivor: usize) -> Result<()> {
+    fn kill_all_and_keep(&mut self, survivor: usize) -> Result<()> {
         self.settle()?;
         self.wait_quorum()?;
         let running = self.fleet.healthy();

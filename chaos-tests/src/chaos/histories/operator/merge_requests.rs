@@ -4,7 +4,7 @@
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use super::{Operator, PATIENCE, builds::build_of};
+use super::{Operator, TIMEOUT, builds::build_of};
 use crate::{
     chaos::histories::{
         failure::Kind,
@@ -44,7 +44,7 @@ impl Operator {
             _ => step.merge_request().into_iter().map(|it| it.0).collect(),
         };
         for release in pulled {
-            eventually("a merge request's pull", PATIENCE, || {
+            eventually("a merge request's pull", TIMEOUT, || {
                 self.pull_as_merge_request(release)
             })
             .context(Kind::WrongBuild)?;

@@ -5,7 +5,7 @@
 
 use anyhow::{Context, Result};
 
-use super::{Operator, PATIENCE};
+use super::{Operator, TIMEOUT};
 use crate::harness::{fleet::Fleet, wait::eventually};
 
 impl Operator {
@@ -92,7 +92,7 @@ impl Operator {
     /// Waits until every running member has caught up with a leader.
     pub(super) fn wait_quorum(&self) -> Result<()> {
         for node in self.fleet.healthy() {
-            eventually("a quorum", PATIENCE, || self.fleet.refs(node))?;
+            eventually("a quorum", TIMEOUT, || self.fleet.refs(node))?;
         }
         Ok(())
     }

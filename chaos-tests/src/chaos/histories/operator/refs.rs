@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use super::{CAPACITY_BYTES, Operator, PATIENCE, Response, disasters::copy};
+use super::{CAPACITY_BYTES, Operator, Response, TIMEOUT, disasters::copy};
 use crate::{
     chaos::histories::{
         failure::Kind,
@@ -43,7 +43,7 @@ impl Operator {
             }
             pushed => pushed,
         };
-        eventually("the push", PATIENCE, push).context(Kind::UploadsRejected)
+        eventually("the push", TIMEOUT, push).context(Kind::UploadsRejected)
     }
 
     pub(super) fn pin(&self, release: Release) -> Result<Outcome> {
@@ -62,15 +62,15 @@ impl Operator {
 
     fn try_pin(&self, release: Release, must_succeed: bool) -> Result<Outcome> {
         let (uris, name) = (release.uri() + "*", release.to_string());
-        let words = ["ref", "pin", &uris, "--name", &name];
+        let args = ["ref", "pin", &uris, "--name", &name];
         match must_succeed {
-            true => self.insist(&words).map(|()| Outcome::default()),
-            false => Ok(Outcome::failed_if(!self.run(&words)?.is_success())),
+            true => self.run_until_success(&args).map(|()| Outcome::default()),
+            false => Ok(Outcome::failed_if(!self.run(&args)?.is_success())),
         }
     }
 
     pub(super) fn unpin(&self, release: Release) -> Result<()> {
-        self.insist(&[
+        self.run_until_success(&[
             "ref",
             "unpin",
             "--name",
@@ -106,7 +106,7 @@ impl Operator {
         let bytes = CAPACITY_BYTES * (self.members.len().max(3) + 1) / 3;
         for number in 0..bytes / FILLER_BYTES {
             let blob = sample((self.steps * 1_000 + number) as u64, FILLER_BYTES);
-            eventually("space for an upload", PATIENCE, || {
+            eventually("space for an upload", TIMEOUT, || {
                 Ok(client.upload(blob.clone())?)
             })
             .context(Kind::UploadsRejected)?;
@@ -120,15 +120,15 @@ impl Operator {
         let (model, path) = (&self.model, path.display().to_string());
         let is_blocked =
             model.down.is_some() || (model.cluster.has_archive && !model.writes_bucket);
-        let may_be_pending = is_blocked || self.has_doubtful_refs()?;
+        let may_be_pending = is_blocked || self.may_have_damage()?;
         let timeout = if may_be_pending { "3s" } else { "20s" };
-        let mut words = vec!["blob", "purge", &path, "--yes", "--timeout", timeout];
-        let response = eventually("the purge", PATIENCE, || {
-            let mut response = self.run(&words)?;
+        let mut args = vec!["blob", "purge", &path, "--yes", "--timeout", timeout];
+        let response = eventually("the purge", TIMEOUT, || {
+            let mut response = self.run(&args)?;
             if !response.is_success() && response.text.contains("--include-pinned") {
-                words.truncate(6);
-                words.push("--include-pinned");
-                response = self.run(&words)?;
+                args.truncate(6);
+                args.push("--include-pinned");
+                response = self.run(&args)?;
             }
             // Exit code 1 may also mean that the purge has taken effect, but the refs were not
             // checked.
@@ -139,19 +139,19 @@ impl Operator {
             Ok(response)
         })?;
         if response.is_success() {
-            self.check_erased_at_once(file)?;
+            self.check_erased_now(file)?;
         }
         Ok(Outcome::default())
     }
 
     pub(super) fn export(&self, release: Release) -> Result<()> {
         let dir = self.path(&format!("export-{release}"));
-        self.insist(&["ref", "export", &dir.display().to_string(), &release.uri()])
+        self.run_until_success(&["ref", "export", &dir.display().to_string(), &release.uri()])
     }
 
     pub(super) fn import(&self, release: Release) -> Result<Outcome> {
         let may_fail = !self.model.must_store(release, self.model.exports[&release]);
-        let response = eventually("the import", PATIENCE, || {
+        let response = eventually("the import", TIMEOUT, || {
             let response = self.run_import(&format!("export-{release}"))?;
             if !may_fail {
                 response.success()?;
@@ -181,7 +181,7 @@ impl Operator {
 
     fn check_import(&self, release: Release, response: &Response) -> Result<()> {
         let build = self.model.exports[&release];
-        if response.is_success() && !self.model.may_keep_out(release, build) {
+        if response.is_success() && !self.model.may_block_push(release, build) {
             self.wait_pull(release, build, self.gateway())
                 .context(Kind::FalseSuccess)?;
         }

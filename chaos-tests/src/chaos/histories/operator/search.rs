@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use super::{Operator, PATIENCE};
+use super::{Operator, TIMEOUT};
 use crate::{chaos::histories::releases::File, harness::wait::eventually};
 
 /// An occurrence of a marker.
@@ -24,7 +24,7 @@ impl Operator {
         let (root, dir) = (self.path("bucket"), self.path("bucket/packs"));
         fs::create_dir_all(&dir)?;
         // A collection may delete a pack between the listing and the download.
-        eventually("a copy of the packs", PATIENCE, || {
+        eventually("a copy of the packs", TIMEOUT, || {
             let packs = self.bucket.list("packs/")?;
             for entry in fs::read_dir(&dir)? {
                 let path = entry?.path();
