@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, ValueEnum};
 
-use super::{conclude, say, smoke, workers::repeat_while_inconclusive};
+use super::{conclude, print_line, smoke, workers::repeat_while_inconclusive};
 use crate::{
     chaos::{
         drill::{
@@ -54,14 +54,14 @@ pub(super) struct DrillArgs {
 /// Runs the cases sequentially. Returns `true` if all passed.
 pub(super) fn run(args: &DrillArgs) -> Result<bool> {
     let (cases, plans) = (args.cases()?, args.plans()?);
-    rig::available().map_err(|why| anyhow!("drills need networks and volumes: {why}"))?;
+    rig::available().map_err(|reason| anyhow!("drills need networks and volumes: {reason}"))?;
     builds::available()?;
     smoke::prepare()?;
     let start = Instant::now();
     let verdicts: Vec<Verdict> = if args.routes.is_some() {
-        let run = |plan| routes::run(plan, |outcome| say(outcome));
+        let run = |plan| routes::run(plan, |outcome| print_line(outcome));
         let outcomes: Vec<_> = plans.iter().flat_map(run).collect();
-        say(format!("\n{}", routes::Table(&outcomes)));
+        print_line(format!("\n{}", routes::Table(&outcomes)));
         let verdict = |outcome: &routes::Outcome| {
             // These cases have no time limits that contention widens.
             if outcome.has_passed() {
@@ -74,18 +74,18 @@ pub(super) fn run(args: &DrillArgs) -> Result<bool> {
     } else {
         let outcomes = cases.into_iter().map(|case| {
             repeat_while_inconclusive(drill::run(case), Outcome::verdict, |last| {
-                say(format!("repeating: {last}"));
+                print_line(format!("repeating: {last}"));
                 drill::run(case)
             })
         });
-        let outcomes: Vec<Outcome> = outcomes.inspect(|outcome| say(outcome)).collect();
-        say(format!("\n{}", Table(&outcomes)));
+        let outcomes: Vec<Outcome> = outcomes.inspect(|outcome| print_line(outcome)).collect();
+        print_line(format!("\n{}", Table(&outcomes)));
         outcomes.iter().map(Outcome::verdict).collect()
     };
     let count = |verdict| verdicts.iter().filter(|it| **it == verdict).count() as u64;
     let passed = count(Verdict::Passed);
     let (all, seconds) = (verdicts.len(), start.elapsed().as_secs());
-    say(format!("{passed} of {all} cases passed in {seconds} s"));
+    print_line(format!("{passed} of {all} cases passed in {seconds} s"));
     conclude(count(Verdict::Failed), count(Verdict::Inconclusive))
 }
 

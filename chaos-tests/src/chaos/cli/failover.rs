@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{
-    FailoverArgs, fresh_seed, have_all_passed, say, smoke, tell,
+    FailoverArgs, fresh_seed, have_all_passed, print_line, print_report, smoke,
     workers::{Task, run_all},
 };
 use crate::chaos::{run::Summary, scenario};
@@ -16,7 +16,7 @@ const SCENARIO: &str = "kill-leaders";
 pub(super) fn run(args: &FailoverArgs) -> Result<bool> {
     ensure!(args.kills > 0, "--kills must be at least 1");
     let seed = args.seed.map_or_else(fresh_seed, Ok)?;
-    say(format!(
+    print_line(format!(
         "chaos failover --kills {} --seed {seed}",
         args.kills
     ));
@@ -38,9 +38,9 @@ pub(super) fn run(args: &FailoverArgs) -> Result<bool> {
         },
         |report| {
             summary.add(&report);
-            tell(&report);
+            print_report(&report);
         },
     );
-    say(format!("\n{summary}"));
+    print_line(format!("\n{summary}"));
     have_all_passed(&summary)
 }

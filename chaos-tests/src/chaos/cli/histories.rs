@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use parking_lot::Mutex;
 
-use super::{fresh_seed, minutes, say, smoke};
+use super::{fresh_seed, minutes, print_line, smoke};
 use crate::{
     chaos::histories::{Failure, History, Kind, Played, generate, shrink},
     harness::{
@@ -68,7 +68,7 @@ pub(super) fn run(args: &HistoriesArgs) -> Result<bool> {
     let first_seed = args.seed.map_or_else(fresh_seed, Ok)?;
     if let Some(count) = args.list {
         for seed in (0..count).map(|it| first_seed.wrapping_add(it.into())) {
-            say(format!(
+            print_line(format!(
                 "seed {seed}: {}",
                 generate(seed, args.steps.into())
             ));
@@ -99,7 +99,7 @@ pub(super) fn run(args: &HistoriesArgs) -> Result<bool> {
             let played = played.with_context(|| history.replay_command())?;
             totals.lock().add(&name, &history, &played);
             match played.failure {
-                None => say(format!("{name}: passed")),
+                None => print_line(format!("{name}: passed")),
                 Some(failure) => args.report(&name, &history, &failure, storage.bucket()),
             }
         }
@@ -117,7 +117,7 @@ pub(super) fn run(args: &HistoriesArgs) -> Result<bool> {
 
 impl HistoriesArgs {
     fn report(&self, name: &str, history: &History, failure: &Failure, bucket: &Bucket) {
-        say(format!(
+        print_line(format!(
             "{name}: {failure}\n  again: {}",
             history.replay_command()
         ));
@@ -132,7 +132,7 @@ impl HistoriesArgs {
             let _ = fs::remove_dir_all(&again.kept);
             (again.kind == failure.kind).then_some(again.steps)
         });
-        say(format!(
+        print_line(format!(
             "{name}: {} shrunk: {}",
             failure.kind,
             shrunk.replay_command()
@@ -164,13 +164,13 @@ impl Totals {
             buildstream_pulls,
             ..
         } = self;
-        say(format!(
+        print_line(format!(
             "\n{passed} of {started} histories passed in {} s, with {steps} steps; BuildStream \
              pulled at the end of {buildstream_pulls}",
             elapsed.as_secs()
         ));
         for (kind, names) in &self.failures {
-            say(format!("{kind}: {}", names.join(", ")));
+            print_line(format!("{kind}: {}", names.join(", ")));
         }
     }
 }

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Maximum number of problems that a run prints. The run's directory contains all of them.
-const LISTED: usize = 5;
+const MAX_LISTED_PROBLEMS: usize = 5;
 
 /// Runs clusters of real `weir` processes under real faults and real clients,
 /// and checks that no guarantee is violated.
@@ -265,13 +265,13 @@ pub fn main() -> ExitCode {
 }
 
 /// Prints a line. Ignores write errors, so that a closed pipe does not stop a run.
-fn say(line: impl Display) {
+fn print_line(line: impl Display) {
     let _ = writeln!(io::stdout(), "{line}");
 }
 
 /// Returns `true` if this machine has the networks, volumes and disks that a scenario needs.
 /// Without them, every scenario would fall back to the same kills and pauses.
-fn can_be_had(scenario: &Scenario) -> Result<bool> {
+fn is_supported(scenario: &Scenario) -> Result<bool> {
     Ok(match scenario.needs()? {
         Needs::Processes => true,
         Needs::Testbed | Needs::HostNames | Needs::PipedLogs | Needs::Clocks => {
@@ -298,12 +298,12 @@ fn list() -> Result<bool> {
             Needs::Clocks => " (clocks)",
         };
         let Scenario { name, about, .. } = scenario;
-        say(format!("{name:22} {:>9}  {about}{needs}", rows.join(",")));
+        print_line(format!("{name:22} {:>9}  {about}{needs}", rows.join(",")));
     }
-    if let Err(why) = rig {
-        say(format!("networks and volumes are unavailable: {why}"));
-    } else if let Err(why) = rig::faultdisk::available() {
-        say(format!("failing disks are unavailable: {why}"));
+    if let Err(reason) = rig {
+        print_line(format!("networks and volumes are unavailable: {reason}"));
+    } else if let Err(reason) = rig::faultdisk::available() {
+        print_line(format!("failing disks are unavailable: {reason}"));
     }
     Ok(true)
 }
@@ -315,7 +315,7 @@ fn run_one(args: &RunArgs) -> Result<bool> {
         return rehearsal::run(args, file, scenario, seed);
     }
     let scenario = scenario.context("--scenario is required")?;
-    say(format!(
+    print_line(format!(
         "chaos run --scenario {} --seed {seed}",
         scenario.name
     ));
@@ -330,7 +330,7 @@ fn run_one(args: &RunArgs) -> Result<bool> {
     if let Some(file) = &args.report {
         report.save(file)?;
     }
-    tell(&report);
+    print_report(&report);
     let mut summary = Summary::default();
     summary.add(&report);
     have_all_passed(&summary)
@@ -352,32 +352,36 @@ fn conclude(failed: u64, inconclusive: u64) -> Result<bool> {
 }
 
 /// Prints the result of a run.
-fn tell(report: &Report) {
-    say(report);
-    let _ = write!(io::stdout(), "{}", report.first_problems(LISTED));
+fn print_report(report: &Report) {
+    print_line(report);
+    let _ = write!(
+        io::stdout(),
+        "{}",
+        report.first_problems(MAX_LISTED_PROBLEMS)
+    );
     if let Some(kept) = &report.kept {
-        say(format!("  everything is kept in {}", kept.display()));
+        print_line(format!("  everything is kept in {}", kept.display()));
     }
     if !report.has_passed() {
-        say(format!("  again: {}", report.reproduce()));
+        print_line(format!("  again: {}", report.reproduce()));
     }
 }
 
 fn run_cached(cache: &str, command: &[String], input: &Path, output: &Path) -> Result<bool> {
     let found = action::run(&BlockingClient::at(cache)?, command, input, output)?;
-    say(if found { "found" } else { "ran" });
+    print_line(if found { "found" } else { "ran" });
     Ok(true)
 }
 
 fn replay(dir: &Path) -> Result<bool> {
     let (lines, problems) = run::replay(dir)?;
     for line in lines {
-        say(line);
+        print_line(line);
     }
     for problem in &problems {
-        say(problem);
+        print_line(problem);
     }
-    say(if problems.is_empty() {
+    print_line(if problems.is_empty() {
         "no violations found"
     } else {
         "FAILED"
@@ -400,19 +404,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn the_command_line_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn an_inconclusive_run_is_no_pass_and_hides_no_failure() {
+    fn an_inconclusive_run_neither_passes_nor_hides_a_failure() {
         assert!(conclude(0, 0).unwrap());
         assert!(conclude(0, 1).is_err());
         assert!(!conclude(1, 1).unwrap());
     }
 
     #[test]
-    fn minutes_are_a_time() {
+    fn minutes_must_be_a_positive_number() {
         assert_eq!(minutes(1.5).unwrap(), Duration::from_secs(90));
         assert!(minutes(f64::NAN).is_err() && minutes(0.0).is_err());
     }

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 
 use super::{
-    MutantsArgs, say,
+    MutantsArgs, print_line,
     workers::{self, Task},
 };
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The package that contains the `weir` binary, which scenarios need.
-const NODE: &str = "weir-node";
+const NODE_PACKAGE: &str = "weir-node";
 
 /// Runs the mutants. Returns `true` if each was caught by all of its tests and scenarios.
 pub(super) fn run(args: &MutantsArgs) -> Result<bool> {
@@ -44,7 +44,7 @@ pub(super) fn run(args: &MutantsArgs) -> Result<bool> {
 
     let mut missed = BTreeSet::new();
     let mut note = |mutant: &Mutant, by: String, since: Instant, outcome: Result<()>| {
-        tell(mutant, &by, since, &outcome);
+        print_outcome(mutant, &by, since, &outcome);
         if outcome.is_err() {
             missed.insert(mutant.name.clone());
         }
@@ -67,12 +67,12 @@ pub(super) fn run(args: &MutantsArgs) -> Result<bool> {
 
     let (all, seconds) = (chosen.len(), start.elapsed().as_secs());
     let caught = all - missed.len();
-    say(format!(
+    print_line(format!(
         "{caught} of {all} mutants were caught, in {seconds} s"
     ));
     if !missed.is_empty() {
         let names: Vec<_> = missed.into_iter().collect();
-        say(format!("NOT caught: {}", names.join(",")));
+        print_line(format!("NOT caught: {}", names.join(",")));
     }
     Ok(caught == all)
 }
@@ -83,9 +83,9 @@ fn scenarios<'a>(chosen: &[&'a Mutant]) -> Vec<(&'a Mutant, &'a JudgedScenario)>
     let with_scenario = |mutant: &&'a Mutant| Some((*mutant, mutant.scenario.as_ref()?));
     let found: Vec<_> = chosen.iter().filter_map(with_scenario).collect();
     if !found.is_empty()
-        && let Err(why) = rig::available()
+        && let Err(reason) = rig::available()
     {
-        say(format!("{} scenarios are skipped: {why}", found.len()));
+        print_line(format!("{} scenarios are skipped: {reason}", found.len()));
         return Vec::new();
     }
     found
@@ -96,25 +96,25 @@ fn build(root: &Path, all: &[Mutant], chosen: &[&Mutant], with_weir: bool) -> Re
     let tests = chosen.iter().flat_map(|mutant| mutant.tests());
     let mut packages: BTreeSet<_> = tests.map(|test| test.package).collect();
     if with_weir {
-        packages.insert(NODE.into());
+        packages.insert(NODE_PACKAGE.into());
     }
-    let folder = program::target_dir()?.join("mutants");
-    let sources = folder.join("sources");
-    say(format!(
+    let dir = program::target_dir()?.join("mutants");
+    let sources = dir.join("sources");
+    print_line(format!(
         "building a copy of the sources with {} mutants: {}",
         all.len(),
         sources.display()
     ));
     copy::make(root, &sources, all)?;
-    Suites::build(&sources, &folder.join("build"), &packages)
+    Suites::build(&sources, &dir.join("build"), &packages)
 }
 
-fn tell(mutant: &Mutant, by: &str, since: Instant, outcome: &Result<()>) {
+fn print_outcome(mutant: &Mutant, by: &str, since: Instant, outcome: &Result<()>) {
     let Mutant { name, promise, .. } = mutant;
     let seconds = since.elapsed().as_secs_f64();
-    say(match outcome {
+    print_line(match outcome {
         Ok(()) => format!("P{promise} {name}: caught by {by} in {seconds:.1} s"),
-        Err(why) => format!("P{promise} {name}: NOT caught by {by}: {why:#}"),
+        Err(reason) => format!("P{promise} {name}: NOT caught by {by}: {reason:#}"),
     });
 }
 
@@ -125,7 +125,7 @@ fn chosen<'a>(mutants: &'a [Mutant], only: &[String]) -> Result<Vec<&'a Mutant>>
     }
     let find = |name: &String| {
         let found = mutants.iter().find(|mutant| mutant.name == *name);
-        found.with_context(|| format!("{} has no mutant {name:?}", table::FOLDER))
+        found.with_context(|| format!("{} has no mutant {name:?}", table::TABLE_DIR))
     };
     only.iter().map(find).collect()
 }
@@ -179,7 +179,7 @@ fn check_scenario(weir: &Path, mutant: &Mutant, wanted: &JudgedScenario) -> Resu
     let verdict = verdict(&report, is_reached, &wanted.judge);
     match (kept, &verdict) {
         (Some(kept), Ok(())) => fs::remove_dir_all(kept)?,
-        (Some(kept), Err(_)) => say(format!("everything is kept in {}", kept.display())),
+        (Some(kept), Err(_)) => print_line(format!("everything is kept in {}", kept.display())),
         (None, _) => {}
     }
     verdict.with_context(|| {
@@ -193,11 +193,11 @@ fn check_scenario(weir: &Path, mutant: &Mutant, wanted: &JudgedScenario) -> Resu
 fn verdict(report: &Report, is_reached: bool, judge: &str) -> Result<()> {
     let others = || report.first_problems(2);
     ensure!(is_reached, "no node reached the mutant\n{}", others());
-    let is_its = |problem: &String| {
-        let said = problem.strip_prefix(judge);
-        said.is_some_and(|said| said.starts_with(": "))
+    let is_from_checker = |problem: &String| {
+        let rest = problem.strip_prefix(judge);
+        rest.is_some_and(|rest| rest.starts_with(": "))
     };
-    let has_found = report.problems.iter().any(is_its);
+    let has_found = report.problems.iter().any(is_from_checker);
     ensure!(has_found, "{judge} found nothing\n{}", others());
     Ok(())
 }
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_judge_that_is_named_catches_a_mutant_and_only_if_it_was_reached() {
+    fn a_mutant_is_caught_only_if_it_is_reached_and_its_checker_fails() {
         let is_caught = |problem: &str, is_reached| {
             let report = Report {
                 problems: vec![problem.into()],

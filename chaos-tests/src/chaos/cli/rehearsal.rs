@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use super::{RunArgs, say};
+use super::{RunArgs, print_line};
 use crate::chaos::{
     run::{Target, TargetOptions},
     scenario::Scenario,
@@ -28,17 +28,20 @@ pub(super) fn run(
         dir: &dir,
     })?;
     let rehearsal = report.rehearsal.as_ref().context("nothing was measured")?;
-    say(format!("\n{rehearsal}"));
-    say(format!(
+    print_line(format!("\n{rehearsal}"));
+    print_line(format!(
         "report.json and timeline.svg are in {}",
         dir.display()
     ));
     match (scenario, report.has_passed()) {
-        (Some(_), _) => say(&report),
-        (None, true) => say(format!("passed, with seed {seed}")),
-        (None, false) => say(format!("FAILED, with seed {seed}")),
+        (Some(_), _) => print_line(&report),
+        (None, true) => print_line(format!("passed, with seed {seed}")),
+        (None, false) => print_line(format!("FAILED, with seed {seed}")),
     }
-    report.first_problems(usize::MAX).lines().for_each(say);
+    report
+        .first_problems(usize::MAX)
+        .lines()
+        .for_each(print_line);
     if let Some(file) = &args.report {
         report.save(file)?;
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::Result;
 
 use super::{
-    SmokeArgs, can_be_had, fresh_seed, have_all_passed, minutes, say, tell,
+    SmokeArgs, fresh_seed, have_all_passed, is_supported, minutes, print_line, print_report,
     workers::{Task, run_all},
 };
 use crate::{
@@ -18,11 +18,11 @@ use crate::{
 };
 
 /// The scenario that is run with a fresh seed.
-const FRESH: &str = "mixed-two";
+const FRESH_SEED_SCENARIO: &str = "mixed-two";
 
 /// Builds `weir` up front, so that concurrent runs do not each build it.
 pub(super) fn prepare() -> Result<()> {
-    say(format!("with {}", program::weir_for_all()?.display()));
+    print_line(format!("with {}", program::weir_for_all()?.display()));
     Ok(())
 }
 
@@ -38,7 +38,7 @@ pub(super) fn run(args: &SmokeArgs) -> Result<bool> {
     let mut tasks = Vec::new();
     for name in names {
         let scenario = scenario::find(name)?;
-        if can_be_had(scenario)? {
+        if is_supported(scenario)? {
             tasks.push(Task {
                 scenario,
                 seed: args.seed,
@@ -46,12 +46,12 @@ pub(super) fn run(args: &SmokeArgs) -> Result<bool> {
             });
         }
     }
-    if let Err(why) = rig {
+    if let Err(reason) = rig {
         let count = tasks.len();
-        say(format!("plain processes, {count} scenarios: {why}"));
+        print_line(format!("plain processes, {count} scenarios: {reason}"));
     }
     if args.only.is_empty() {
-        let scenario = scenario::find(FRESH)?;
+        let scenario = scenario::find(FRESH_SEED_SCENARIO)?;
         let seed = fresh_seed()?;
         tasks.insert(
             tasks.len().min(1),
@@ -77,26 +77,26 @@ pub(super) fn run(args: &SmokeArgs) -> Result<bool> {
             left.next()
         },
         |report| {
-            say(&report);
+            print_line(&report);
             summary.add(&report);
             if !report.has_passed() {
                 failed.push(report);
             }
         },
     );
-    say(format!("\n{summary}"));
+    print_line(format!("\n{summary}"));
     if !skipped.is_empty() {
         let names: Vec<_> = skipped.iter().map(|scenario| scenario.name).collect();
-        say(format!(
+        print_line(format!(
             "skipped because the time was up: {}",
             names.join(", ")
         ));
     }
     for report in &failed {
-        tell(report);
+        print_report(report);
     }
     let seconds = start.elapsed().as_secs();
     let passed = summary.runs - summary.failed_runs - summary.inconclusive_runs;
-    say(format!("{passed} of {all} passed in {seconds} s"));
+    print_line(format!("{passed} of {all} passed in {seconds} s"));
     have_all_passed(&summary)
 }

@@ -6,7 +6,7 @@ use anyhow::Result;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{
-    SoakArgs, can_be_had, fresh_seed, have_all_passed, minutes, say, smoke, tell,
+    SoakArgs, fresh_seed, have_all_passed, is_supported, minutes, print_line, print_report, smoke,
     workers::{Task, run_all},
 };
 use crate::{
@@ -22,27 +22,27 @@ use crate::{
 pub(super) fn run(args: &SoakArgs) -> Result<bool> {
     let limit = minutes(args.minutes)?;
     let seed = args.seed.map_or_else(fresh_seed, Ok)?;
-    say(format!(
+    print_line(format!(
         "chaos soak --minutes {} --seed {seed} --fetches-times {}",
         args.minutes, args.fetches.fetches_times
     ));
     smoke::prepare()?;
-    if let Err(why) = rig::available() {
-        say(format!("plain processes: {why}"));
-    } else if let Err(why) = rig::faultdisk::available() {
-        say(format!("failing disks are unavailable: {why}"));
+    if let Err(reason) = rig::available() {
+        print_line(format!("plain processes: {reason}"));
+    } else if let Err(reason) = rig::faultdisk::available() {
+        print_line(format!("failing disks are unavailable: {reason}"));
     }
     let builds = builds::available();
-    if let Err(why) = &builds {
-        say(format!("real builds are unavailable: {why:#}"));
+    if let Err(reason) = &builds {
+        print_line(format!("real builds are unavailable: {reason:#}"));
     }
-    let mut fitting: Vec<&'static Scenario> = Vec::new();
+    let mut supported: Vec<&'static Scenario> = Vec::new();
     for scenario in SCENARIOS {
         if scenario.work.builds && builds.is_err() {
             continue;
         }
-        if can_be_had(scenario)? {
-            fitting.push(scenario);
+        if is_supported(scenario)? {
+            supported.push(scenario);
         }
     }
     let start = Instant::now();
@@ -52,7 +52,7 @@ pub(super) fn run(args: &SoakArgs) -> Result<bool> {
         args.at_once,
         || {
             let task = Task {
-                scenario: fitting[rng.random_range(0..fitting.len())],
+                scenario: supported[rng.random_range(0..supported.len())],
                 seed: rng.random_range(0..1_000_000_000),
                 fetches_times: args.fetches.fetches_times,
             };
@@ -60,9 +60,9 @@ pub(super) fn run(args: &SoakArgs) -> Result<bool> {
         },
         |report| {
             summary.add(&report);
-            tell(&report);
+            print_report(&report);
         },
     );
-    say(format!("\n{summary}"));
+    print_line(format!("\n{summary}"));
     have_all_passed(&summary)
 }

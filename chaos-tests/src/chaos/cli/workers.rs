@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 
-use super::say;
+use super::print_line;
 use crate::{
     chaos::{
         run::{Report, Verdict, contention::MAX_REPEATS},
@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Time after which a run is killed.
-const RUN_LIMIT: Duration = Duration::from_secs(960);
+const RUN_TIMEOUT: Duration = Duration::from_secs(960);
 
 /// Number of output lines to show for a run that ended without a report.
 const TAIL_LINES: usize = 12;
@@ -40,37 +40,37 @@ pub(super) struct Task {
 /// Inconclusive runs are repeated at the end, one at a time, since the concurrent runs may have
 /// overloaded the machine themselves. If a run stays inconclusive, no further one is repeated.
 pub(super) fn run_all(
-    at_once: usize,
+    concurrency: usize,
     next: impl FnMut() -> Option<Task> + Send,
-    told: impl FnMut(Report) + Send,
+    on_report: impl FnMut(Report) + Send,
 ) {
-    let (next, told) = (Mutex::new(next), Mutex::new(told));
+    let (next, on_report) = (Mutex::new(next), Mutex::new(on_report));
     let inconclusive = Mutex::new(Vec::new());
     thread::scope(|scope| {
-        for _ in 0..at_once.max(1) {
+        for _ in 0..concurrency.max(1) {
             scope.spawn(|| {
                 while let Some(task) = take(&next) {
                     let report = run(task, |_| ());
                     if report.verdict() == Verdict::Inconclusive {
                         inconclusive.lock().push((task, report));
                     } else {
-                        told.lock()(report);
+                        on_report.lock()(report);
                     }
                 }
             });
         }
     });
-    let mut told = told.into_inner();
+    let mut on_report = on_report.into_inner();
     let mut is_overloaded = false;
     for (task, mut report) in inconclusive.into_inner() {
         if !is_overloaded {
             report = repeat_while_inconclusive(report, Report::verdict, |last| {
-                say(format!("repeating: {last}"));
+                print_line(format!("repeating: {last}"));
                 run(task, |_| ())
             });
             is_overloaded = report.verdict() == Verdict::Inconclusive;
         }
-        told(report);
+        on_report(report);
     }
 }
 
@@ -125,10 +125,10 @@ fn attempt(task: Task, prepare: impl FnOnce(&mut Command)) -> Result<Report> {
         .stderr(log);
     prepare(&mut command);
     // The processes that a run has started exit when the run does.
-    let status = wait_or_kill(command.spawn()?, RUN_LIMIT)?;
+    let status = wait_or_kill(command.spawn()?, RUN_TIMEOUT)?;
     let report = Report::load(&report).with_context(|| {
-        let said = tail(&output, TAIL_LINES);
-        format!("the run ended with {status} and left no report; its last output:\n{said}")
+        let last_lines = tail(&output, TAIL_LINES);
+        format!("the run ended with {status} and left no report; its last output:\n{last_lines}")
     })?;
     if let Some(kept) = &report.kept {
         fs::copy(&output, kept.join("output.log"))?;

@@ -14,10 +14,10 @@ use crate::{
 };
 
 /// Timeout of `weir client-config`.
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of builds during one fault.
-const BUILDS: u64 = 2;
+const MAX_BUILDS: u64 = 2;
 
 /// Simulated developers, who start with empty caches and build new elements.
 pub(super) struct Developers {
@@ -33,7 +33,7 @@ impl Developers {
     pub(super) fn prepare(fleet: &Fleet, bst: BuildStream) -> Result<Developers> {
         let mut configs = BTreeMap::new();
         for number in fleet.members() {
-            let config = fleet.weir(number, &["client-config", "--push"], COMMAND_LIMIT)?;
+            let config = fleet.weir(number, &["client-config", "--push"], COMMAND_TIMEOUT)?;
             ensure!(config.contains("push: true"), "no push in {config}");
             configs.insert(number, config);
         }
@@ -47,7 +47,7 @@ impl Developers {
         let developers = Developers {
             bst,
             configs,
-            projects: (0..BUILDS).map(project).collect::<Result<_>>()?,
+            projects: (0..MAX_BUILDS).map(project).collect::<Result<_>>()?,
         };
         let machine = developers.machine(fleet, "before", 0)?;
         let _inside = fleet.enter()?;
@@ -58,7 +58,7 @@ impl Developers {
 
     /// Returns `true` if this node has a configuration, which means that it existed before the
     /// fault.
-    pub(super) fn know(&self, number: usize) -> bool {
+    pub(super) fn has_config_for(&self, number: usize) -> bool {
         self.configs.contains_key(&number)
     }
 

@@ -27,13 +27,13 @@ use crate::{
 };
 
 /// Timeout of a whole case.
-const LIMIT: Duration = Duration::from_secs(900);
+const CASE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Interval between calls of [`Fault::tick`].
 const TICK: Duration = Duration::from_millis(250);
 
 /// Timeout, on an idle machine, for conditions that need at most an election.
-const PATIENCE: Duration = Duration::from_secs(15);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs a case on a new cluster.
 #[must_use]
@@ -41,11 +41,11 @@ pub fn run(case: Case) -> Outcome {
     let shared = Arc::new(Mutex::new(Outcome::new(case)));
     let result = shared.clone();
     let contention = Contention::watch();
-    let attempt = Trial::attempt(case.drill.fault, LIMIT, move |trial| {
+    let attempt = Trial::attempt(case.drill.fault, CASE_TIMEOUT, move |trial| {
         trial.step(case);
         let mut outcome = Outcome::new(case);
-        let course = Run::prepare(trial, &mut outcome).and_then(Run::execute);
-        outcome.note(Check::Recovery, course);
+        let executed = Run::prepare(trial, &mut outcome).and_then(Run::execute);
+        outcome.note(Check::Recovery, executed);
         if logs::any_says(trial.dir(), PANIC) {
             outcome.note::<()>(Check::Recovery, Err(anyhow!("a log has a panic")));
         }
@@ -83,7 +83,7 @@ impl<'a> Run<'a> {
         let cluster = Cluster::start(trial, case)?;
         let fleet = &cluster.fleet;
         let (probe, since) = (Probe::start(fleet)?, Instant::now());
-        eventually("service before the fault", patience(), || {
+        eventually("service before the fault", election_timeout(), || {
             probe.served(&fleet.members(), since)
         })?;
         let earlier = probe.acknowledged();
@@ -146,7 +146,7 @@ impl<'a> Run<'a> {
             self.check_service(probe, &serving, since);
         }
         if self.cluster.have_all_blobs(&serving) {
-            let read = eventually("reads during the fault", patience(), || {
+            let read = eventually("reads during the fault", election_timeout(), || {
                 service::read_back(&self.cluster.fleet, &serving, &self.earlier)
             });
             self.outcome.note(Check::Reads, read);
@@ -160,7 +160,7 @@ impl<'a> Run<'a> {
     /// Starts one build through a victim and one through another node. Skips nodes that are down.
     fn start_builds(&mut self, victims: &[usize]) -> Result<Vec<JoinHandle<Result<()>>>> {
         let mut running = self.cluster.running(&[])?;
-        running.retain(|number| self.developers.know(*number));
+        running.retain(|number| self.developers.has_config_for(*number));
         let victim = victims.iter().find(|number| running.contains(number));
         let other = running.iter().find(|number| Some(*number) != victim);
         let fleet = &self.cluster.fleet;
@@ -185,22 +185,26 @@ impl<'a> Run<'a> {
         let recovered = self.cluster.fleet.wait_members();
         self.outcome.note(Check::Recovery, recovered);
         let (fleet, since) = (&self.cluster.fleet, Instant::now());
-        let served = eventually("service through all nodes", patience(), || {
+        let served = eventually("service through all nodes", election_timeout(), || {
             probe.served(&members, since)
         });
         self.outcome.note(Check::Service, served);
 
         let acknowledged = probe.acknowledged();
-        let read = eventually("everything that was acknowledged", patience(), || {
-            service::read_back(fleet, &members, &self.earlier)?;
-            service::read_back_once(fleet, &members, &acknowledged)
-        });
+        let read = eventually(
+            "everything that was acknowledged",
+            election_timeout(),
+            || {
+                service::read_back(fleet, &members, &self.earlier)?;
+                service::read_back_once(fleet, &members, &acknowledged)
+            },
+        );
         self.outcome.note(Check::Reads, read);
         if self.outcome.stops == 0 {
             self.stop_in_healed_cluster(probe)?;
         }
         probe.stop();
-        let agreed = agreement::wait(&self.cluster.fleet, patience());
+        let agreed = agreement::wait(&self.cluster.fleet, election_timeout());
         self.outcome.note(Check::EqualState, agreed);
         Ok(())
     }
@@ -210,7 +214,7 @@ impl<'a> Run<'a> {
         // vacuous.
         let case = self.outcome.case;
         let is_redundant = case.nodes > 2 && case.volumes == Volumes::Equal;
-        let safe = eventually("the status to name a node", 4 * patience(), || {
+        let safe = eventually("the status to name a node", 4 * election_timeout(), || {
             let safe = safe_to_stop::choose(&mut self.cluster, &[], &mut self.rng)?;
             ensure!(safe.is_some() || !is_redundant, "none is safe to stop");
             Ok(safe)
@@ -246,7 +250,8 @@ impl<'a> Run<'a> {
         disabled: &[usize],
     ) -> Result<Option<usize>> {
         self.outcome.stops += 1;
-        let served = safe_to_stop::stop(&mut self.cluster, safe, disabled, probe, patience());
+        let served =
+            safe_to_stop::stop(&mut self.cluster, safe, disabled, probe, election_timeout());
         self.outcome.note(Check::SafeToStop, served);
         if !self.cluster.fleet.has_ended(safe)? {
             return Ok(Some(safe));
@@ -256,6 +261,6 @@ impl<'a> Run<'a> {
     }
 }
 
-fn patience() -> Duration {
-    PATIENCE.mul_f64(busy())
+fn election_timeout() -> Duration {
+    ELECTION_TIMEOUT.mul_f64(busy())
 }

@@ -13,7 +13,7 @@ use super::{
 use crate::harness::wait::{eventually, until};
 
 /// Time that a node has to exit after SIGTERM. After that, it is assumed to be blocked on its disk.
-const EXIT_LIMIT: Duration = Duration::from_secs(12);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Returns a random node that any running node reports as safe to stop. Prefers nodes that are not
 /// `disabled`, because stopping a node that is already out of service proves little.
@@ -25,14 +25,14 @@ pub(super) fn choose(
     let running = cluster.running(&[])?;
     let fleet = &cluster.fleet;
     let mut named = Vec::new();
-    for &asked in &running {
+    for &queried in &running {
         // Skip nodes that do not respond.
-        let Ok(status) = fleet.status(asked) else {
+        let Ok(status) = fleet.status(queried) else {
             continue;
         };
         let names = status["safe_to_stop"].as_array();
         let names = names.context("the status has no safe_to_stop")?;
-        let detail = json!({"by": fleet.node(asked).name, "nodes": names});
+        let detail = json!({"by": fleet.node(queried).name, "nodes": names});
         fleet.events().enter("safe to stop", detail);
         let is_named = |number: &&usize| names.contains(&json!(fleet.node(**number).name));
         named.extend(running.iter().filter(is_named));
@@ -54,7 +54,7 @@ pub(super) fn stop(
 ) -> Result<()> {
     let acknowledged = probe.acknowledged();
     cluster.fleet.terminate(stopped)?;
-    let _ = until("a node to exit", EXIT_LIMIT, || {
+    let _ = until("a node to exit", EXIT_TIMEOUT, || {
         Ok(cluster.fleet.has_ended(stopped)?.then_some(()))
     });
     let since = Instant::now();

@@ -30,12 +30,12 @@ const PAUSE: Duration = Duration::from_millis(200);
 const OVERTAKE_AFTER: Duration = Duration::from_millis(800);
 
 /// Timeout of one call.
-const CALL_LIMIT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 const BLOB_BYTES: usize = 1_000;
 
 /// Maximum number of refs that are read concurrently.
-const READERS: usize = 16;
+const MAX_CONCURRENT_READS: usize = 16;
 
 /// An acknowledged push of a new blob.
 #[derive(Clone, Debug)]
@@ -138,7 +138,7 @@ async fn push(node: usize, url: &str) -> Result<Pushed> {
     static PUSHES: AtomicU64 = AtomicU64::new(0);
     let serial = PUSHES.fetch_add(1, Ordering::Relaxed);
     let started = Instant::now();
-    let connection = Connection::at(node as u16, url, CALL_LIMIT)?;
+    let connection = Connection::at(node as u16, url, CALL_TIMEOUT)?;
     let bytes = random::bytes(!serial, BLOB_BYTES);
     let blob = connection.upload(bytes.into()).await?;
     let uri = format!("urn:chaos:probe:{serial}");
@@ -158,12 +158,15 @@ pub(super) fn read_back(fleet: &Fleet, nodes: &[usize], pushes: &[Pushed]) -> Re
     runtime::single_threaded()?.block_on(async {
         for &number in nodes {
             let node = fleet.node(number);
-            let connection = Connection::at(number as u16, &node.client, CALL_LIMIT)?;
+            let connection = Connection::at(number as u16, &node.client, CALL_TIMEOUT)?;
             let reads = stream::iter(pushes).map(async |push| {
                 let read = read(&connection, push).await;
                 read.with_context(|| format!("{} through {}", push.uri, node.name))
             });
-            reads.buffer_unordered(READERS).try_collect::<()>().await?;
+            reads
+                .buffer_unordered(MAX_CONCURRENT_READS)
+                .try_collect::<()>()
+                .await?;
         }
         Ok(())
     })
@@ -187,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_counts_also_if_the_first_pushes_succeed() {
+    fn an_outage_counts_even_if_the_first_pushes_succeed() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let gap = |times: &[u64]| longest_gap(at(10), times.iter().map(|time| at(*time)));

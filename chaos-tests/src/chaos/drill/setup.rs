@@ -27,7 +27,7 @@ const SEGMENT_BYTES: usize = 1 << 20;
 const BALLAST_BYTES: usize = 2 << 20;
 
 /// Timeout for filling the small volume.
-const FILL_LIMIT: Duration = Duration::from_secs(120);
+const FILL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The cluster of a case.
 pub(super) struct Cluster {
@@ -83,7 +83,7 @@ impl Cluster {
     pub(super) fn can_take_pushes(&self, nodes: &[usize]) -> bool {
         let votes = |number: &&usize| self.voters.contains(&self.fleet.node(**number).name);
         let is_majority = 2 * nodes.iter().filter(votes).count() > self.voters.len();
-        is_majority && self.with_room(nodes) >= WRITE_QUORUM
+        is_majority && self.count_with_free_space(nodes) >= WRITE_QUORUM
     }
 
     /// Returns `true` if the voters can elect a leader while one of them is down.
@@ -93,13 +93,13 @@ impl Cluster {
 
     /// Returns `true` if these nodes have a copy of every blob, regardless of its owners.
     pub(super) fn have_all_blobs(&self, nodes: &[usize]) -> bool {
-        self.with_room(nodes) + REPLICAS.min(self.nodes) > self.nodes
+        self.count_with_free_space(nodes) + REPLICAS.min(self.nodes) > self.nodes
     }
 
-    fn with_room(&self, nodes: &[usize]) -> usize {
-        let has_room =
+    fn count_with_free_space(&self, nodes: &[usize]) -> usize {
+        let has_free_space =
             |number: &&usize| Some(&self.fleet.node(**number).name) != self.full.as_ref();
-        nodes.iter().filter(has_room).count()
+        nodes.iter().filter(has_free_space).count()
     }
 }
 
@@ -113,7 +113,7 @@ fn fill(fleet: &Fleet, name: &str) -> Result<()> {
         seed += 1;
         client.upload(random::bytes(seed, bytes).into())
     };
-    eventually(format!("{name} to be full"), FILL_LIMIT, || {
+    eventually(format!("{name} to be full"), FILL_TIMEOUT, || {
         upload(BALLAST_BYTES)?;
         let status = fleet.status(0)?;
         let volume = &row(&status, name)["volume"];

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Life, PATIENCE, RESTARTED, STEADY, builds};
+use super::{CALL_TIMEOUT, Life, RESTARTED, STEADY, builds};
 use crate::harness::{
     fleet::{Fleet, row},
     wait::eventually,
@@ -39,7 +39,7 @@ impl Hits {
         let mut nights = 0;
         for night in (1..=life.night).rev().take(exact_lru) {
             let uri = builds::os(night).uri;
-            let is_hit = eventually("a lookup", PATIENCE, || match life.client.fetch(&uri) {
+            let is_hit = eventually("a lookup", CALL_TIMEOUT, || match life.client.fetch(&uri) {
                 Err(error) if error.is_absence() => Ok(false),
                 found => Ok(found.map(|_| true)?),
             })?;
@@ -103,7 +103,7 @@ pub(super) fn check(years: &[Costs]) -> Result<()> {
 }
 
 fn usage(life: &Life, name: &'static str) -> Result<u64> {
-    eventually(name, PATIENCE, || {
+    eventually(name, CALL_TIMEOUT, || {
         let status = life.fleet.status(STEADY)?;
         row(&status, &life.fleet.node(STEADY).name)["usage"][name]
             .as_u64()
@@ -116,14 +116,14 @@ fn start_read_bytes(fleet: &mut Fleet) -> Result<u64> {
     // Complete a scrub pass first, so that its reads do not count towards the startup.
     let name = &fleet.node(RESTARTED).name;
     let passes = row(&fleet.status(RESTARTED)?, name)["scrub"]["passes"].clone();
-    eventually("a scrub", PATIENCE, || fleet.scrub(RESTARTED))?;
+    eventually("a scrub", CALL_TIMEOUT, || fleet.scrub(RESTARTED))?;
     fleet.wait_status(RESTARTED, "the end of the scrub", |status| {
         let scrub = &row(status, name)["scrub"];
         scrub["passes"] != passes && scrub["running"] == false
     })?;
     fleet.stop(RESTARTED)?;
     fleet.start_all(&[RESTARTED])?;
-    eventually("the refs", PATIENCE, || fleet.refs(RESTARTED))?;
+    eventually("the refs", CALL_TIMEOUT, || fleet.refs(RESTARTED))?;
     let pid = fleet
         .node(RESTARTED)
         .pid()

@@ -42,7 +42,7 @@ mod tests {
     use crate::{chaos::mutants::table, harness::program};
 
     #[test]
-    fn a_copy_has_all_mutants_and_follows_the_sources() {
+    fn the_copy_contains_all_mutants_and_is_updated_incrementally() {
         let root = program::workspace();
         let mutants = table::load(root).unwrap();
         let dir = tempfile::tempdir().unwrap();

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use anyhow::{Result, ensure};
 
-use super::table::{FOLDER, Mutant, Test};
+use super::table::{Mutant, TABLE_DIR, Test};
 use crate::harness::sources::{
     self,
     edit::{self, Edit},
@@ -15,7 +15,7 @@ pub type Sources = BTreeMap<String, String>;
 
 /// Maximum number of other files that an error suggests. Text that occurs in more files is too
 /// common to show where the code has moved.
-const OTHERS: usize = 3;
+const MAX_SUGGESTED_FILES: usize = 3;
 
 /// Reads the Rust sources of the repository at `root`.
 pub fn read_sources(root: &Path) -> Result<Sources> {
@@ -28,10 +28,10 @@ pub fn read_sources(root: &Path) -> Result<Sources> {
 
 /// Fails, with instructions for a fix, if an edit or a test is not where the table says.
 pub fn check(mutants: &[Mutant], sources: &Sources) -> Result<()> {
-    let found = misfits(mutants, sources);
+    let found = mismatches(mutants, sources);
     ensure!(
         found.is_empty(),
-        "{FOLDER} does not fit the sources:\n{}\n\
+        "{TABLE_DIR} does not fit the sources:\n{}\n\
          `find` is a short text that occurs once in `file`, and `replace` is the same text with \
          the bug, behind crate::mutant(\"Name\"). Correct them for the code as it is now; then \
          see whether the test still catches the mutant:\n\
@@ -41,11 +41,11 @@ pub fn check(mutants: &[Mutant], sources: &Sources) -> Result<()> {
     Ok(())
 }
 
-fn misfits(mutants: &[Mutant], sources: &Sources) -> Vec<String> {
+fn mismatches(mutants: &[Mutant], sources: &Sources) -> Vec<String> {
     let mut found = Vec::new();
     for mutant in mutants {
-        let own = misfits_of(mutant, sources).into_iter();
-        found.extend(own.map(|why| format!("mutant {}: {why}", mutant.name)));
+        let own = mismatches_of(mutant, sources).into_iter();
+        found.extend(own.map(|reason| format!("mutant {}: {reason}", mutant.name)));
     }
     if found.is_empty() {
         // Each edit applies on its own, so check that the edits do not conflict.
@@ -58,7 +58,7 @@ fn misfits(mutants: &[Mutant], sources: &Sources) -> Vec<String> {
     found
 }
 
-fn misfits_of(mutant: &Mutant, sources: &Sources) -> Vec<String> {
+fn mismatches_of(mutant: &Mutant, sources: &Sources) -> Vec<String> {
     let mut found = Vec::new();
     let call = format!("crate::mutant({:?})", mutant.name);
     for edit in &mutant.edits {
@@ -84,24 +84,26 @@ fn misfits_of(mutant: &Mutant, sources: &Sources) -> Vec<String> {
 /// Returns the reason why an edit does not apply, if any. The reason lists other files that contain
 /// the edit's text, because code is moved more often than it is changed.
 fn misplaced(edit: &Edit, sources: &Sources) -> Option<String> {
-    let why = match sources.get(&edit.file) {
+    let reason = match sources.get(&edit.file) {
         Some(text) => edit.place(text).err()?,
         None => format!("there is no file {}", edit.file),
     };
     let others = sources.iter().filter(|(_, text)| edit.place(text).is_ok());
     let others: Vec<_> = others.map(|(other, _)| other.as_str()).collect();
     Some(match others.len() {
-        1..=OTHERS => format!("{why}; it occurs once in {}", others.join(" and in ")),
-        _ => format!("{why}; it was {:?}", edit.find),
+        1..=MAX_SUGGESTED_FILES => {
+            format!("{reason}; it occurs once in {}", others.join(" and in "))
+        }
+        _ => format!("{reason}; it was {:?}", edit.find),
     })
 }
 
 /// Returns `true` if a file of the test's module defines a function with the test's name.
 fn exists(test: &Test, sources: &Sources) -> bool {
-    let folder = test.folder();
+    let dir = test.dir();
     let root = match test.suite.as_str() {
-        "lib" => format!("{folder}/src"),
-        suite => format!("{folder}/tests/{suite}"),
+        "lib" => format!("{dir}/src"),
+        suite => format!("{dir}/tests/{suite}"),
     };
     let name = test.name.rsplit("::").next().unwrap_or_default();
     let function = format!("fn {name}(");
@@ -133,12 +135,12 @@ mod tests {
         fits.unwrap_or_else(|error| panic!("{error}"));
     }
 
-    fn said_of(mutant: &Mutant, files: &[(&str, &str)]) -> String {
+    fn errors_of(mutant: &Mutant, files: &[(&str, &str)]) -> String {
         let files = files.iter();
         let sources: Sources = files
             .map(|(file, text)| ((*file).into(), (*text).into()))
             .collect();
-        misfits(std::slice::from_ref(mutant), &sources).join("\n")
+        mismatches(std::slice::from_ref(mutant), &sources).join("\n")
     }
 
     #[test]
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misfit_is_named() {
+    fn changed_moved_or_renamed_code_is_reported_with_its_mutant() {
         let mutant: Mutant = toml::from_str(
             r#"
             name = "Early"
@@ -171,32 +173,32 @@ mod tests {
         )
         .unwrap();
         let (file, good) = ("cluster/src/quorum.rs", "if acks > 1 {}\nfn waits() {}");
-        assert_eq!(said_of(&mutant, &[(file, good)]), "");
+        assert_eq!(errors_of(&mutant, &[(file, good)]), "");
         let changed = "fn waits() {}";
         assert_eq!(
-            said_of(&mutant, &[(file, changed)]),
+            errors_of(&mutant, &[(file, changed)]),
             format!("mutant Early: `find` occurs 0 times in {file}; it was \"acks > 1\"")
         );
         assert_eq!(
-            said_of(&mutant, &[(file, changed), ("cluster/src/moved.rs", good)]),
+            errors_of(&mutant, &[(file, changed), ("cluster/src/moved.rs", good)]),
             format!(
                 "mutant Early: `find` occurs 0 times in {file}; \
                  it occurs once in cluster/src/moved.rs"
             )
         );
-        let said = said_of(&mutant, &[(file, &good.repeat(2))]);
-        assert!(said.contains("occurs 2 times"), "{said}");
-        let said = said_of(&mutant, &[(file, "if acks > 1 {}")]);
+        let errors = errors_of(&mutant, &[(file, &good.repeat(2))]);
+        assert!(errors.contains("occurs 2 times"), "{errors}");
+        let errors = errors_of(&mutant, &[(file, "if acks > 1 {}")]);
         assert!(
-            said.contains("no test quorum::tests::waits in lib of weir-cluster"),
-            "{said}"
+            errors.contains("no test quorum::tests::waits in lib of weir-cluster"),
+            "{errors}"
         );
         let mut renamed = mutant;
         renamed.name = "Late".into();
-        let said = said_of(&renamed, &[(file, good)]);
+        let errors = errors_of(&renamed, &[(file, good)]);
         assert!(
-            said.contains("does not call crate::mutant(\"Late\")"),
-            "{said}"
+            errors.contains("does not call crate::mutant(\"Late\")"),
+            "{errors}"
         );
     }
 }

@@ -36,10 +36,10 @@ mod tests {
     }
 
     #[test]
-    fn a_mutant_is_on_where_it_is_named_and_tells_that_it_was_reached() {
+    fn only_the_named_mutant_is_enabled_and_reports_being_reached() {
         let own = TestProgram {
             program: std::env::current_exe().unwrap(),
-            folder: env!("CARGO_MANIFEST_DIR").into(),
+            dir: env!("CARGO_MANIFEST_DIR").into(),
         };
         let probe = "chaos::mutants::tests::probe";
         let run = |name: &str| own.run(probe, &[(VARIABLE, name.into())]).unwrap();

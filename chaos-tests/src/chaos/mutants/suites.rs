@@ -15,7 +15,7 @@ use super::{VARIABLE, table::Test};
 use crate::harness::{process::wait_or_kill, program};
 
 /// Timeout of a test. Some mutants make a test hang.
-const LIMIT: Duration = Duration::from_secs(600);
+const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Environment variable for the number of seeds of the simulation.
 const SEEDS_VARIABLE: &str = "WEIR_SEEDS";
@@ -32,7 +32,7 @@ pub struct Suites {
 pub struct TestProgram {
     pub program: PathBuf,
     /// Directory of the program's package, in which cargo would run it.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
 }
 
 /// Result of a test.
@@ -115,16 +115,16 @@ impl Suites {
             }
             return Ok(());
         }
-        let folder = artifact.manifest_path.parent().context("no package")?;
-        let package = folder.file_name().context("no package")?;
+        let dir = artifact.manifest_path.parent().context("no package")?;
+        let package = dir.file_name().context("no package")?;
         let suite = match target.kind.iter().any(|kind| kind == "lib") {
             true => "lib".into(),
             false => target.name,
         };
         // Each package is named after its directory.
         let key = (format!("weir-{}", package.display()), suite);
-        let folder = folder.to_owned();
-        self.programs.insert(key, TestProgram { program, folder });
+        let dir = dir.to_owned();
+        self.programs.insert(key, TestProgram { program, dir });
         Ok(())
     }
 
@@ -171,11 +171,11 @@ fn variables(test: &Test, mutant: Option<&str>) -> Vec<(&'static str, String)> {
 impl TestProgram {
     /// Runs one test with these environment variables.
     pub fn run(&self, test: &str, variables: &[(&str, String)]) -> Result<Outcome> {
-        let dir = tempfile::tempdir()?;
-        let log = dir.path().join("output");
+        let log_dir = tempfile::tempdir()?;
+        let log = log_dir.path().join("output");
         let out = File::create(&log)?;
         let child = Command::new(&self.program)
-            .current_dir(&self.folder)
+            .current_dir(&self.dir)
             // Capture the output of passing tests too.
             .args(["--exact", test, "--nocapture"])
             .env_remove(VARIABLE)
@@ -188,7 +188,7 @@ impl TestProgram {
             .stderr(out)
             .spawn()
             .with_context(|| format!("cannot start {}", self.program.display()))?;
-        let status = wait_or_kill(child, LIMIT)?;
+        let status = wait_or_kill(child, TEST_TIMEOUT)?;
         let output = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
         ensure!(output.contains("running 1 test"), "there is no test {test}");
         let has_passed = output.contains("1 passed; 0 failed");

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use crate::harness::sources::edit::Edit;
 
 /// Directory of the table, relative to the repository root.
-pub const FOLDER: &str = "chaos-tests/mutants";
+pub const TABLE_DIR: &str = "chaos-tests/mutants";
 
 /// Package, suite and name of the seeded simulation test, which catches some mutants.
 const SIMULATION: (&str, &str, &str) = (
@@ -72,7 +72,7 @@ pub struct Test {
 impl Test {
     /// Returns the directory of the test's package, relative to the repository root.
     #[must_use]
-    pub fn folder(&self) -> String {
+    pub fn dir(&self) -> String {
         match self.package.trim_start_matches("weir-") {
             name @ ("cluster" | "node") => name.into(),
             name @ ("core" | "net" | "state" | "replication") => format!("cluster/{name}"),
@@ -114,7 +114,7 @@ impl Mutant {
 /// Reads the table of the repository at `root`.
 pub fn load(root: &Path) -> Result<Vec<Mutant>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(root.join(FOLDER))? {
+    for entry in fs::read_dir(root.join(TABLE_DIR))? {
         files.push(entry?.path());
     }
     files.sort();
@@ -139,7 +139,7 @@ mod tests {
     use crate::{chaos::scenario, harness::program};
 
     /// The checker names that prefix problems, except [`COURSE`](crate::chaos::run::COURSE).
-    const JUDGES: &[&str] = &[
+    const CHECKERS: &[&str] = &[
         "refs",
         "blobs",
         "artifacts",
@@ -156,12 +156,12 @@ mod tests {
     ];
 
     /// Minimum number of mutants for a meaningful measure of the tests.
-    const FEWEST: usize = 20;
+    const MIN_MUTANTS: usize = 20;
 
     #[test]
-    fn there_are_mutants_for_each_promise() {
+    fn there_are_mutants_for_each_guarantee() {
         let mutants = load(program::workspace()).unwrap();
-        assert!(mutants.len() >= FEWEST);
+        assert!(mutants.len() >= MIN_MUTANTS);
         let promises: BTreeSet<_> = mutants.iter().map(|mutant| mutant.promise).collect();
         // P14 has no mutants, because no single place in the code enforces it.
         assert_eq!(promises, (1..=13).collect());
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn each_scenario_and_judge_exists() {
+    fn each_scenario_and_checker_exists() {
         let mutants = load(program::workspace()).unwrap();
         let scenarios = mutants.iter().filter_map(|mutant| mutant.scenario.as_ref());
         let scenarios: Vec<_> = scenarios.collect();
@@ -178,7 +178,7 @@ mod tests {
         for JudgedScenario { name, judge, .. } in scenarios {
             assert!(scenario::find(name).is_ok(), "there is no scenario {name}");
             assert!(
-                JUDGES.contains(&judge.as_str()),
+                CHECKERS.contains(&judge.as_str()),
                 "there is no checker {judge}"
             );
         }

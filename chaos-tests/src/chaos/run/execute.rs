@@ -38,11 +38,11 @@ use crate::{
 
 /// Upper bound on the wait for the cluster to settle. The run must report the unsettled nodes
 /// before it is killed as hung.
-const SETTLED_MOST: Duration = Duration::from_secs(600);
+const MAX_SETTLE_TIME: Duration = Duration::from_secs(600);
 
 /// Amount of work before and after the faults, in seconds on an idle machine.
 const WARM_UP: f64 = 1.5;
-const AFTERWARDS: f64 = 1.0;
+const COOL_DOWN: f64 = 1.0;
 
 /// Time after the last fault in which nodes may still lack a quorum. A connection that the fault
 /// has broken silently is replaced only when its keepalive fails, after up to 10 s.
@@ -70,7 +70,7 @@ pub(super) struct RunSpec<'a> {
 }
 
 /// Input of the checkers, collected when the workloads have ended.
-struct Judged {
+struct CheckerInput {
     parts: Vec<WorkloadResult>,
     /// See [`WorkloadResults`].
     calls: meter::Report,
@@ -78,20 +78,20 @@ struct Judged {
     reading: Result<()>,
     clock: Clock,
     /// The interval from the first call to the end of the workloads.
-    course: Range<u64>,
+    work_interval: Range<u64>,
     /// The part of that interval in which faults were active.
     faults: Range<u64>,
     /// Resource usage between the rounds of faults, with its time.
     usage: Vec<(u64, Usage)>,
     /// `true` if the cluster has recovered.
-    is_whole: bool,
+    has_recovered: bool,
     /// Factor by which time limits are widened, because other programs took the processors.
     slack: f64,
 }
 
 /// Returns the time within which the cluster must settle.
 pub(super) fn settled_within(limits: Limits, slack: f64) -> Duration {
-    limits.settled.mul_f64(slack).min(SETTLED_MOST)
+    limits.settled.mul_f64(slack).min(MAX_SETTLE_TIME)
 }
 
 /// Results of a run, for further checks.
@@ -134,16 +134,16 @@ pub(super) fn execute(
     let begin = clock.now();
     let (mut faults, mut usage) = (0..0, Vec::new());
     let outcome = running
-        .go_on(spec.work, WARM_UP)
+        .wait_for_progress(spec.work, WARM_UP)
         .and_then(|()| {
             faults.start = clock.now();
-            let trouble = inject_rounds(cluster, spec, &running, &mut usage);
+            let injected = inject_rounds(cluster, spec, &running, &mut usage);
             faults.end = clock.now();
-            trouble
+            injected
         })
-        .and_then(|()| running.go_on(spec.work, AFTERWARDS));
-    let course = begin..clock.now();
-    let is_whole = outcome.is_ok();
+        .and_then(|()| running.wait_for_progress(spec.work, COOL_DOWN));
+    let work_interval = begin..clock.now();
+    let has_recovered = outcome.is_ok();
     note(report, COURSE, outcome);
     cluster.note("work ends", json!({}));
     let WorkloadResults {
@@ -156,27 +156,27 @@ pub(super) fn execute(
     let slack = contention.limit_factor();
     cluster.note("limits of time are wider by", json!(slack));
     let limit = settled_within(spec.limits, slack);
-    let is_settled = is_whole && settle(cluster, limit, report);
+    let is_settled = has_recovered && settle(cluster, limit, report);
     if let Some(built) = built {
         note(
             report,
             "builds",
-            pull_builds(cluster, spec, built, is_whole),
+            pull_builds(cluster, spec, built, has_recovered),
         );
     }
-    let judged = Judged {
+    let input = CheckerInput {
         parts,
         calls,
         reads,
         reading,
         clock,
-        course,
+        work_interval,
         faults,
         usage,
-        is_whole,
+        has_recovered,
         slack,
     };
-    let executed = judge_all(cluster, spec, judged, dir, report)?;
+    let executed = run_checkers(cluster, spec, input, dir, report)?;
     Ok(Executed {
         is_settled,
         ..executed
@@ -192,7 +192,7 @@ fn inject_rounds(
 ) -> Result<()> {
     cluster.inject_faults()?;
     while Duration::from_micros(running.clock.now()) < spec.lasting {
-        running.go_on(spec.work, BETWEEN_ROUNDS)?;
+        running.wait_for_progress(spec.work, BETWEEN_ROUNDS)?;
         usage.extend(cluster.usage().map(|now| (running.clock.now(), now)));
         cluster.inject_faults()?;
     }
@@ -204,12 +204,12 @@ fn pull_builds(
     cluster: &dyn ClusterUnderTest,
     spec: &RunSpec<'_>,
     built: Built,
-    is_whole: bool,
+    has_recovered: bool,
 ) -> Result<()> {
     let (project, done) = built?;
     let counts = json!({"built": done.trees.len(), "pulls that found nothing": done.missed});
     cluster.note("builds", counts);
-    if let Some(builders) = spec.builders.as_ref().filter(|_| is_whole) {
+    if let Some(builders) = spec.builders.as_ref().filter(|_| has_recovered) {
         let _inside = cluster.enter()?;
         done.pull_in_turn(builders, &project, &cluster.urls())?;
     }
@@ -235,25 +235,25 @@ fn settle(cluster: &dyn ClusterUnderTest, limit: Duration, report: &mut Report) 
     is_settled
 }
 
-fn judge_all(
+fn run_checkers(
     cluster: &dyn ClusterUnderTest,
     spec: &RunSpec<'_>,
-    judged: Judged,
+    input: CheckerInput,
     dir: &Path,
     report: &mut Report,
 ) -> Result<Executed> {
-    let Judged {
+    let CheckerInput {
         parts,
         calls,
         reads,
         reading,
         clock,
-        course,
+        work_interval,
         faults,
         usage,
-        is_whole,
+        has_recovered,
         slack,
-    } = judged;
+    } = input;
     let mut times = Vec::new();
     let doubt = Doubt::of(&cluster.cuts(clock));
     let degraded = faults.start..faults.end + (RECONNECT_MICROS as f64 * slack) as u64;
@@ -288,13 +288,13 @@ fn judge_all(
         report.acknowledged += entries.len() as u64;
         executed.promised.extend(ledger::blobs(&entries));
         let mut history = done.history;
-        let answered = history.iter().filter(|op| op.outcome == Outcome::Ok);
-        times.extend(answered.map(|op| (op.start, op.end)));
+        let succeeded = history.iter().filter(|op| op.outcome == Outcome::Ok);
+        times.extend(succeeded.map(|op| (op.start, op.end)));
         // The read-back is only guaranteed to succeed on a cluster that has recovered.
-        if is_whole {
+        if has_recovered {
             for read in [
                 read_back::all(cluster, spec.seed, &entries, clock, report),
-                read_back::whole_or_gone(cluster, &ended, clock, report),
+                read_back::complete_or_absent(cluster, &ended, clock, report),
             ] {
                 match read {
                     Ok(read) => history.extend(read),
@@ -317,11 +317,11 @@ fn judge_all(
     note(
         report,
         "availability",
-        available(&calls, limits, spec.is_calm),
+        check_availability(&calls, limits, spec.is_calm),
     );
-    if let Some(least) = limits.pace.filter(|_| is_whole) {
+    if let Some(min_pace) = limits.pace.filter(|_| has_recovered) {
         let ends: Vec<_> = times.iter().map(|(_, end)| *end).collect();
-        let kept = pace::check(&ends, &course, &faults, least);
+        let kept = pace::check(&ends, &work_interval, &faults, min_pace);
         note(report, "pace", kept);
     }
     Ok(executed)
@@ -329,13 +329,13 @@ fn judge_all(
 
 /// Checks the availability limits of the RPCs that were called. If `requires_all` is set, every
 /// call must also have succeeded.
-fn available(calls: &meter::Report, limits: Limits, each: bool) -> Result<()> {
+fn check_availability(calls: &meter::Report, limits: Limits, requires_all: bool) -> Result<()> {
     let limit = |rpc, longest: Option<Duration>| {
         let was_called = calls.over_all(rpc).is_some();
         let longest_gap = longest.filter(|_| was_called)?;
         Some(availability::Limit {
             rpc,
-            least_success: if each { 1.0 } else { 0.0 },
+            least_success: if requires_all { 1.0 } else { 0.0 },
             longest_gap,
             least_calls: 1,
         })
@@ -352,7 +352,7 @@ fn available(calls: &meter::Report, limits: Limits, each: bool) -> Result<()> {
     let all = [
         (Rpc::Read, limits.reads),
         (Rpc::BatchRead, limits.reads),
-        (Rpc::FetchBlob, limits.pushes.filter(|_| each)),
+        (Rpc::FetchBlob, limits.pushes.filter(|_| requires_all)),
         (Rpc::PushBlob, limits.pushes),
     ];
     let limits: Vec<_> = all

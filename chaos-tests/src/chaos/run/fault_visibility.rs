@@ -22,10 +22,10 @@ use crate::{
 
 /// Timeout for a report. A node notices that its volume is full only when it has to write, or when
 /// it compares its blobs with the Raft state.
-const LIMIT: Duration = Duration::from_secs(45);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Name of the event that is logged when a node does not report a fault.
-pub(super) const UNNAMED: &str = "did not name what is broken";
+pub(super) const NOT_REPORTED: &str = "did not name what is broken";
 
 /// Reported state of a member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -67,36 +67,37 @@ const TABLE: &[(&str, Reported)] = &[
 ];
 
 /// The faults in the table whose victims keep running without a majority.
-const APART: &[&str] = &["isolate", "leader-alone", "zone-away"];
+const ISOLATING_FAULTS: &[&str] = &["isolate", "leader-alone", "zone-away"];
 
 /// Expected reports in a step.
 #[derive(Debug, PartialEq, Eq)]
 struct Expected {
     /// States by member.
-    said: BTreeMap<usize, Reported>,
+    states: BTreeMap<usize, Reported>,
     /// Members that are cut off from the majority and have no other fault.
-    apart: BTreeSet<usize>,
+    isolated: BTreeSet<usize>,
 }
 
 /// Checks the reports of every reachable member against the table. Each of these members must serve
 /// reads and be ready. Returns `true` if all reports were as expected.
 pub(super) fn check(fleet: &mut Fleet, hits: &[Hit<'_>]) -> Result<bool> {
-    let Some(Expected { said, apart }) = expected(hits) else {
+    let Some(Expected { states, isolated }) = expected(hits) else {
         return Ok(true);
     };
-    if said.is_empty() {
+    if states.is_empty() {
         return Ok(true);
     }
     let members = fleet.members();
-    let is_away = |number: &usize| said.get(number) == Some(&Reported::Down);
+    let is_away = |number: &usize| states.get(number) == Some(&Reported::Down);
     let (away, left): (Vec<usize>, Vec<usize>) = members.iter().partition(|n| is_away(n));
     let no_quorum = Broken {
         no_quorum: true,
         ..Broken::default()
     };
     let names = |wanted: Reported| -> Vec<String> {
-        let such = said.iter().filter(|(_, said)| **said == wanted);
-        such.map(|(number, _)| fleet.node(*number).name.clone())
+        let matching = states.iter().filter(|(_, states)| **states == wanted);
+        matching
+            .map(|(number, _)| fleet.node(*number).name.clone())
             .collect()
     };
     // Without a majority, nodes are only expected to report the missing quorum.
@@ -110,26 +111,26 @@ pub(super) fn check(fleet: &mut Fleet, hits: &[Hit<'_>]) -> Result<bool> {
         false => no_quorum.clone(),
     };
     let left = left.into_iter().map(|number| (number, &broken));
-    let apart = apart.into_iter().map(|number| (number, &no_quorum));
-    for (number, broken) in left.chain(apart) {
-        if let Err(why) = asked(fleet, number, broken) {
-            let detail = json!({"node": fleet.node(number).name, "why": format!("{why:#}")});
-            fleet.events().enter(UNNAMED, detail);
+    let isolated = isolated.into_iter().map(|number| (number, &no_quorum));
+    for (number, broken) in left.chain(isolated) {
+        if let Err(reason) = wait_for_report(fleet, number, broken) {
+            let detail = json!({"node": fleet.node(number).name, "why": format!("{reason:#}")});
+            fleet.events().enter(NOT_REPORTED, detail);
             // Do not wait for the remaining nodes to time out too.
             return Ok(false);
         }
-        let told = json!({"node": fleet.node(number).name, "what": format!("{broken:?}")});
-        fleet.events().enter("named", told);
+        let reported = json!({"node": fleet.node(number).name, "what": format!("{broken:?}")});
+        fleet.events().enter("named", reported);
     }
     Ok(true)
 }
 
 /// Waits until a node reports everything in `broken`, in both its status and its metrics.
-fn asked(fleet: &Fleet, number: usize, broken: &Broken) -> Result<()> {
+fn wait_for_report(fleet: &Fleet, number: usize, broken: &Broken) -> Result<()> {
     let mut last = anyhow!("the node was not queried");
     let what = format!("{} to name {broken:?}", fleet.node(number).name);
-    let named = until(what, LIMIT, || {
-        let told = fleet.status(number).and_then(|status| {
+    let named = until(what, REPORT_TIMEOUT, || {
+        let reported = fleet.status(number).and_then(|status| {
             honesty::named(&status, broken)?;
             honesty::measured(&fleet.get(number, "/metrics")?.1, broken)?;
             let ready = fleet.get(number, "/readyz")?;
@@ -139,10 +140,10 @@ fn asked(fleet: &Fleet, number: usize, broken: &Broken) -> Result<()> {
                 false => Ok(()),
             }
         });
-        match told {
+        match reported {
             Ok(()) => Ok(Some(())),
-            Err(hidden) => {
-                last = hidden;
+            Err(error) => {
+                last = error;
                 Ok(None)
             }
         }
@@ -162,22 +163,22 @@ fn rejects_pushes(fleet: &Fleet, number: usize) -> Result<()> {
 /// Returns the expected reports, or `None` if a fault is not in the table. If two faults hit one
 /// member, the more severe state is expected.
 fn expected(hits: &[Hit<'_>]) -> Option<Expected> {
-    let mut said = BTreeMap::new();
-    let mut apart: BTreeSet<usize> = BTreeSet::new();
+    let mut states = BTreeMap::new();
+    let mut isolated: BTreeSet<usize> = BTreeSet::new();
     let mut otherwise: BTreeSet<usize> = BTreeSet::new();
     for hit in hits {
         let (_, kind) = TABLE.iter().find(|(fault, _)| *fault == hit.fault)?;
         for victim in hit.victims {
-            let worst = said.entry(*victim).or_insert(*kind);
+            let worst = states.entry(*victim).or_insert(*kind);
             *worst = (*worst).max(*kind);
         }
-        match APART.contains(&hit.fault) {
-            true => apart.extend(hit.victims),
+        match ISOLATING_FAULTS.contains(&hit.fault) {
+            true => isolated.extend(hit.victims),
             false => otherwise.extend(hit.victims),
         }
     }
-    apart.retain(|number| !otherwise.contains(number));
-    Some(Expected { said, apart })
+    isolated.retain(|number| !otherwise.contains(number));
+    Some(Expected { states, isolated })
 }
 
 #[cfg(test)]
@@ -186,13 +187,13 @@ mod tests {
     use crate::faults::nemesis;
 
     #[test]
-    fn the_table_knows_its_faults_and_the_worst_is_said() {
+    fn the_table_lists_known_faults_and_the_most_severe_state_is_expected() {
         for (number, (fault, _)) in TABLE.iter().enumerate() {
             nemesis::find(fault).unwrap();
             assert!(TABLE[..number].iter().all(|(other, _)| other != fault));
         }
         assert!(
-            APART
+            ISOLATING_FAULTS
                 .iter()
                 .all(|fault| TABLE.contains(&(fault, Reported::Down)))
         );
@@ -200,15 +201,15 @@ mod tests {
         let full = hit("disk-full", &[0, 1][..]);
         let worst = expected(&[hit("kill", &[1]), full]).unwrap();
         assert_eq!(
-            Vec::from_iter(worst.said),
+            Vec::from_iter(worst.states),
             [(0, Reported::Full), (1, Reported::Down)]
         );
-        assert!(worst.apart.is_empty());
+        assert!(worst.isolated.is_empty());
         assert_eq!(expected(&[full, hit("churn", &[3])]), None);
         let alone = hit("isolate", &[1, 2][..]);
         let expected = expected(&[alone, hit("pause", &[1])]).unwrap();
         assert_eq!(
-            Vec::from_iter(expected.apart),
+            Vec::from_iter(expected.isolated),
             [2],
             "a paused node cannot report"
         );

@@ -59,7 +59,7 @@ pub(super) fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict
             };
             degraded::excuse_misses(&mut history, excused);
             if let Some(lease) = terms.lease {
-                leave_unleased(&mut history, lease, |read| read.value == ABSENT);
+                drop_unleased_reads(&mut history, lease, |read| read.value == ABSENT);
             }
             match terms.linearizable {
                 true => linear::check(&history),
@@ -69,7 +69,7 @@ pub(super) fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict
         Kind::Results => {
             degraded::excuse_unacknowledged(&mut history);
             if let Some(lease) = terms.lease {
-                leave_unleased(&mut history, lease, |_| true);
+                drop_unleased_reads(&mut history, lease, |_| true);
             }
             linear::check(&history)
         }
@@ -79,7 +79,7 @@ pub(super) fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict
 
 /// Drops reads of keys whose lease had or might have expired, because their blobs may have been
 /// evicted. Eviction can cause misses for refs, and also stale responses for action results.
-fn leave_unleased(
+fn drop_unleased_reads(
     history: &mut Vec<Operation>,
     lease: u64,
     may_be_evicted: impl Fn(&Operation) -> bool,
@@ -93,8 +93,8 @@ fn leave_unleased(
     history.retain(|op| {
         // A push leases all blobs that it refers to.
         let holds = |push: &Operation| is_leased(push, op, Some(lease));
-        let is_meant = op.kind == Call::Read && may_be_evicted(op);
-        !is_meant || pushes.get(&op.key).is_some_and(|all| all.iter().any(holds))
+        let is_evictable_read = op.kind == Call::Read && may_be_evicted(op);
+        !is_evictable_read || pushes.get(&op.key).is_some_and(|all| all.iter().any(holds))
     });
 }
 
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ref_may_be_gone_when_its_lease_has_ended_and_not_before() {
+    fn a_ref_may_be_missing_only_after_its_lease_has_ended() {
         let write = Operation::done(Call::Write, 1, 10, 19);
         let miss = |start, end| Operation::done(Call::Read, ABSENT, start, end);
         let judged = |miss, lease| {

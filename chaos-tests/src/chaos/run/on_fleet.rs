@@ -45,10 +45,10 @@ use crate::{
 };
 
 /// Base timeout of a run. Twice the time for which the run repeats its faults is added to it.
-const LIMIT: Duration = Duration::from_secs(900);
+const RUN_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Interval between samples of resource usage.
-const WATCH_EVERY: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Number of pushes before a run that repeats its faults. They fill the log cache and the largest
 /// window of request ids, whose growth would otherwise look like a leak.
@@ -56,7 +56,7 @@ const EARLIER_PUSHES: usize = 140_000;
 
 /// Retention rules for clusters whose stores fill up. They retain a tenth of the synthetic
 /// artifacts and all artifacts of real builds; the rest can be evicted.
-const SOME_KEPT: &str = "\
+const RETENTION_RULES: &str = "\
 [[rule]]
 name = 'some'
 uri = '*1'
@@ -98,28 +98,28 @@ impl RunOptions {
 
 /// Runs a scenario, and returns its findings in the report. An error means that the scenario could
 /// not be run.
-pub fn run(orders: RunOptions) -> Result<Report> {
-    let RunOptions { scenario, seed, .. } = orders;
+pub fn run(run_options: RunOptions) -> Result<Report> {
+    let RunOptions { scenario, seed, .. } = run_options;
     if scenario.work.builds {
         builds::available()?;
     }
     let report = Arc::new(Mutex::new(Report {
         scenario: scenario.name.into(),
         seed,
-        fetches_times: orders.fetches_times,
-        minutes: orders.minutes,
+        fetches_times: run_options.fetches_times,
+        minutes: run_options.minutes,
         ..Report::default()
     }));
     let shared = report.clone();
     let (start, contention) = (Instant::now(), Contention::watch());
-    let limit = LIMIT + 2 * orders.lasting();
+    let limit = RUN_TIMEOUT + 2 * run_options.lasting();
     let outcome = Trial::attempt(scenario.name, limit, move |trial| {
-        if orders.keep {
+        if run_options.keep {
             trial.keep();
             lock(&shared).kept = Some(trial.dir().to_owned());
         }
         let mut own = lock(&shared).clone();
-        let executed = stage(trial, orders, &mut own);
+        let executed = run_in_trial(trial, run_options, &mut own);
         note(&mut own, COURSE, executed);
         let conclusion = conclusion(&own);
         *lock(&shared) = own;
@@ -144,23 +144,23 @@ fn lock(report: &Mutex<Report>) -> MutexGuard<'_, Report> {
     report.lock()
 }
 
-fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
-    let RunOptions { scenario, seed, .. } = orders;
+fn run_in_trial(trial: &Trial, run_options: RunOptions, report: &mut Report) -> Result<()> {
+    let RunOptions { scenario, seed, .. } = run_options;
     trial.step(report.reproduce());
     let mut options = scenario.fleet(seed)?;
-    if orders.minutes > 0 {
+    if run_options.minutes > 0 {
         options.earlier_pushes = EARLIER_PUSHES;
     }
     if options.clocks
-        && let Err(why) = clock::available()
+        && let Err(reason) = clock::available()
     {
-        trial.step(format!("clock faults are unavailable: {why}"));
+        trial.step(format!("clock faults are unavailable: {reason}"));
         options.clocks = false;
     }
     if options.volume.backing == Backing::FaultDisk
-        && let Err(why) = rig::faultdisk::available()
+        && let Err(reason) = rig::faultdisk::available()
     {
-        trial.step(format!("failing disks are unavailable: {why}"));
+        trial.step(format!("failing disks are unavailable: {reason}"));
         options.volume.backing = Backing::File;
     }
     let builders = match scenario.work.builds {
@@ -171,15 +171,15 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
         false => None,
     };
     let fleet = match rig::available() {
-        Ok(()) if !orders.loopback => Fleet::in_testbed(trial, options)?,
+        Ok(()) if !run_options.loopback => Fleet::in_testbed(trial, options)?,
         found => {
-            let why = found.err().unwrap_or_else(|| "as requested".into());
-            trial.step(format!("plain processes on loopback: {why}"));
+            let reason = found.err().unwrap_or_else(|| "as requested".into());
+            trial.step(format!("plain processes on loopback: {reason}"));
             Fleet::on_loopback(trial, options)?
         }
     };
     if fleet.may_fill() {
-        fleet.set_retention(SOME_KEPT)?;
+        fleet.set_retention(RETENTION_RULES)?;
     }
     let has_testbed = fleet.has_testbed();
     let mut cluster = OwnFleet {
@@ -188,16 +188,16 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
         seed,
         rounds: 0,
     };
-    let watch = bounds::Watch::start(WATCH_EVERY, cluster.fleet.pids())?;
+    let watch = bounds::Watch::start(SAMPLE_INTERVAL, cluster.fleet.pids())?;
     let spec = RunSpec {
         name: scenario.name,
         seed,
         work_seed: seed,
-        work: scenario.work.fetches_times(orders.fetches_times),
+        work: scenario.work.fetches_times(run_options.fetches_times),
         limits: scenario.limits,
         is_calm: scenario.is_calm(),
         lease: scenario.lease(),
-        lasting: orders.lasting(),
+        lasting: run_options.lasting(),
         builders,
     };
     let executed = execute(&mut cluster, &spec, trial.dir(), report)?;
@@ -213,11 +213,11 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
             cluster.fleet.wait_prepared_refs(node),
         );
     }
-    let taken = watch.finish();
-    report.figures.rss_peak_bytes = bounds::rss_peak(&taken);
-    note(report, "bounds", bounds::check(&taken, BOUNDS));
-    let explained = scenario.explained();
-    let logs = logs::check(trial.dir(), &explained);
+    let samples = watch.finish();
+    report.figures.rss_peak_bytes = bounds::rss_peak(&samples);
+    note(report, "bounds", bounds::check(&samples, BOUNDS));
+    let expected_errors = scenario.expected_errors();
+    let logs = logs::check(trial.dir(), &expected_errors);
     note(report, "logs", logs.map(drop));
     if has_testbed {
         let shown = logs::shown(trial.dir(), scenario.shown_by);
@@ -228,18 +228,18 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
         // Data that was buffered on a cut connection may have arrived in the meantime.
         let inside = cluster.enter()?;
         let limit = settled_within(scenario.limits, busy());
-        let anew = convergence::wait_anew(&cluster.admins(), limit);
+        let converged = convergence::wait_anew(&cluster.admins(), limit);
         drop(inside);
-        note(report, "convergence", anew);
+        note(report, "convergence", converged);
         let fleet = &mut cluster.fleet;
         match stopped_volumes::check(fleet, &executed.promised) {
             Ok(blobs) => report.figures.blobs_in_place = blobs as u64,
             Err(error) => note(report, "copies", Err(error)),
         }
-        let left = stopped_volumes::nothing_is_left_behind(fleet);
+        let left = stopped_volumes::check_no_leftovers(fleet);
         note(report, "leftovers", left);
         // Check the logs again, to include what the nodes logged during shutdown.
-        let logs = logs::check(trial.dir(), &explained);
+        let logs = logs::check(trial.dir(), &expected_errors);
         note(report, "logs at the end", logs.map(drop));
     }
     drop(cluster);
@@ -256,7 +256,7 @@ fn stage(trial: &Trial, orders: RunOptions, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-fn can_be_had(name: &str, fleet: &Fleet) -> bool {
+fn is_supported(name: &str, fleet: &Fleet) -> bool {
     // Without a testbed, these are the only faults apart from clock steps.
     let is_plain = ["kill", "kill-leader", "pause", "pause-leader"].contains(&name);
     let Ok(kind) = nemesis::find(name) else {
@@ -300,17 +300,17 @@ impl ClusterUnderTest for OwnFleet {
     }
 
     fn usage(&self) -> Option<Usage> {
-        let mut most = Usage::default();
+        let mut peak = Usage::default();
         for number in self.fleet.members() {
             let node = self.fleet.node(number);
             let now = bounds::sample(node.pid()?)?;
-            most.rss_bytes = most.rss_bytes.max(now.rss_bytes);
-            most.files = most.files.max(now.files);
-            most.threads = most.threads.max(now.threads);
+            peak.rss_bytes = peak.rss_bytes.max(now.rss_bytes);
+            peak.files = peak.files.max(now.files);
+            peak.threads = peak.threads.max(now.threads);
             let disk_bytes = levels::disk_bytes(&node.data_outside());
-            most.disk_bytes = most.disk_bytes.max(disk_bytes);
+            peak.disk_bytes = peak.disk_bytes.max(disk_bytes);
         }
-        Some(most)
+        Some(peak)
     }
 
     fn cuts(&self, clock: history::Clock) -> Vec<Cut> {
@@ -328,12 +328,12 @@ impl ClusterUnderTest for OwnFleet {
     }
 
     fn inject_faults(&mut self) -> Result<()> {
-        let has = |name: &str| can_be_had(name, &self.fleet);
+        let has = |name: &str| is_supported(name, &self.fleet);
         let seed = self.seed.wrapping_add(self.rounds);
         let script = self.scenario.script(seed, has)?;
         // A round represents a day, whose retention pass releases the replaced artifacts.
         if self.rounds > 0 && self.fleet.may_fill() {
-            let rules = format!("{SOME_KEPT}# round {}\n", self.rounds);
+            let rules = format!("{RETENTION_RULES}# round {}\n", self.rounds);
             self.fleet.set_retention(&rules)?;
         }
         self.rounds += 1;
@@ -342,10 +342,10 @@ impl ClusterUnderTest for OwnFleet {
         let limits = self.scenario.limits.times(busy());
         let mut last = Snapshot::take(&self.fleet)?;
         // After one missing report, do not wait for further reports.
-        let mut all_said = true;
+        let mut all_reported = true;
         let watch = |fleet: &mut Fleet, hits: &[Hit<'_>]| {
-            if all_said {
-                all_said = fault_visibility::check(fleet, hits)?;
+            if all_reported {
+                all_reported = fault_visibility::check(fleet, hits)?;
             }
             Ok(())
         };

@@ -15,14 +15,14 @@ use crate::{
 };
 
 /// Time for which temporary failures are retried.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum duration of a read-back. A lease that ends within this time may expire during it.
-const LONGEST: Duration = Duration::from_secs(30);
+const MAX_DURATION: Duration = Duration::from_secs(30);
 
 /// Approximate number of blobs that also get partial reads, one call each. The other blobs are read
 /// whole, in batches.
-const IN_PARTS: usize = 64;
+const PARTIALLY_READ_BLOBS: usize = 64;
 
 /// Removes and returns the entries whose lease has ended, or may end during the read-back. Without
 /// a lease, entries never expire.
@@ -30,7 +30,7 @@ pub(super) fn ended(entries: &mut Vec<Entry>, lease: Option<Duration>, clock: Cl
     let Some(lease) = lease else {
         return Vec::new();
     };
-    let until = clock.now() + LONGEST.as_micros() as u64;
+    let until = clock.now() + MAX_DURATION.as_micros() as u64;
     let has_ended = |entry: &mut Entry| entry.at + lease.as_micros() as u64 <= until;
     entries.extract_if(.., has_ended).collect()
 }
@@ -39,27 +39,27 @@ pub(super) fn ended(entries: &mut Vec<Entry>, lease: Option<Duration>, clock: Cl
 pub(super) fn all(
     cluster: &dyn ClusterUnderTest,
     seed: u64,
-    promised: &[Entry],
+    acknowledged: &[Entry],
     clock: Clock,
     report: &mut Report,
 ) -> Result<Vec<Operation>> {
     let _inside = cluster.enter()?;
-    let names = ledger::blobs(promised);
+    let names = ledger::blobs(acknowledged);
     let depth = durable::Depth {
         seed,
-        parts_every: names.len().div_ceil(IN_PARTS),
-        patience: PATIENCE,
+        parts_every: names.len().div_ceil(PARTIALLY_READ_BLOBS),
+        patience: RETRY_TIMEOUT,
     };
     match durable::check_within(cluster.clients().scope(), &cluster.urls(), &names, depth) {
         Ok(reads) => report.reads += reads as u64,
         Err(error) => note(report, "durable", Err(error)),
     }
-    walk(cluster, promised, clock, report)
+    walk(cluster, acknowledged, clock, report)
 }
 
 /// Fails unless each ref whose lease has [`ended`] is either complete or absent: once its blobs are
 /// evicted, the ref must be gone too. Returns the reads of the refs that still exist.
-pub(super) fn whole_or_gone(
+pub(super) fn complete_or_absent(
     cluster: &dyn ClusterUnderTest,
     ended: &[Entry],
     clock: Clock,
@@ -70,9 +70,9 @@ pub(super) fn whole_or_gone(
     }
     let _inside = cluster.enter()?;
     let mut read = walk(cluster, ended, clock, report)?;
-    let asked = read.len();
+    let total = read.len();
     read.retain(|read| read.value != ABSENT);
-    let counts = json!({"reads": asked, "whole": read.len()});
+    let counts = json!({"reads": total, "whole": read.len()});
     cluster.note("read after the leases", counts);
     Ok(read)
 }
@@ -85,7 +85,7 @@ fn walk(
     report: &mut Report,
 ) -> Result<Vec<Operation>> {
     let (nodes, urls) = (cluster.clients(), cluster.urls());
-    let read = complete::check_within(nodes.scope(), &urls, entries, clock, PATIENCE)?;
+    let read = complete::check_within(nodes.scope(), &urls, entries, clock, RETRY_TIMEOUT)?;
     report.reads += read.len() as u64;
     Ok(read)
 }
@@ -96,7 +96,7 @@ mod tests {
     use crate::workloads::load::{content::Digest, ledger::Acknowledged};
 
     #[test]
-    fn a_promise_ends_with_its_lease_or_never() {
+    fn entries_expire_only_if_there_is_a_lease() {
         let entry = |at| Entry {
             at,
             node: 0,
@@ -104,7 +104,10 @@ mod tests {
         };
         let clock = Clock::start();
         let second = Duration::from_secs(1);
-        let mut entries = vec![entry(0), entry(LONGEST.as_micros() as u64 + 60_000_000)];
+        let mut entries = vec![
+            entry(0),
+            entry(MAX_DURATION.as_micros() as u64 + 60_000_000),
+        ];
         assert_eq!(ended(&mut entries, None, clock), []);
         assert_eq!(ended(&mut entries, Some(second), clock), [entry(0)]);
         assert_eq!(entries.len(), 1);

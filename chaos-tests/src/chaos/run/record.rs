@@ -66,23 +66,20 @@ pub fn replay(dir: &Path) -> Result<(Vec<String>, Vec<String>)> {
 mod tests {
     use super::*;
     use crate::checkers::{
-        history::{ABSENT, Kind as Asked},
+        history::{ABSENT, Kind as Call},
         oracle::doubt::Doubt,
     };
 
-    fn operation(kind: Asked, start: u64, value: u64) -> Operation {
+    fn operation(kind: Call, start: u64, value: u64) -> Operation {
         Operation::done(kind, value, start, start + 5)
     }
 
     #[test]
-    fn a_kept_run_is_judged_again() {
-        let good = [
-            operation(Asked::Write, 10, 1),
-            operation(Asked::Read, 20, 1),
-        ];
+    fn a_saved_run_can_be_replayed_with_each_checker() {
+        let good = [operation(Call::Write, 10, 1), operation(Call::Read, 20, 1)];
         let lost = [
-            operation(Asked::Write, 10, 1),
-            operation(Asked::Read, 20, ABSENT),
+            operation(Call::Write, 10, 1),
+            operation(Call::Read, 20, ABSENT),
         ];
         let kinds = [Kind::Refs, Kind::Artifacts, Kind::Blobs, Kind::Presence];
         for linearizable in [false, true] {

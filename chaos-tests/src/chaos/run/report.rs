@@ -9,7 +9,7 @@ use super::{contention::describe_overload, target::Rehearsal};
 use crate::checkers::invariants::levels::Level;
 
 /// Maximum number of lines shown for one problem.
-const LINES: usize = 14;
+const MAX_PROBLEM_LINES: usize = 14;
 
 /// Report of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -153,15 +153,15 @@ impl Report {
 
     /// Formats the first `max_count` problems, each truncated to a few lines.
     #[must_use]
-    pub fn first_problems(&self, most: usize) -> String {
+    pub fn first_problems(&self, max_count: usize) -> String {
         let mut text = String::new();
-        for problem in self.problems.iter().take(most) {
-            for (number, line) in problem.lines().take(LINES).enumerate() {
+        for problem in self.problems.iter().take(max_count) {
+            for (number, line) in problem.lines().take(MAX_PROBLEM_LINES).enumerate() {
                 let mark = if number == 0 { "  - " } else { "    " };
                 text += &format!("{mark}{line}\n");
             }
         }
-        let more = self.problems.len().saturating_sub(most);
+        let more = self.problems.len().saturating_sub(max_count);
         if more > 0 {
             text += &format!("  and {more} more\n");
         }

@@ -10,7 +10,7 @@ use crate::{chaos::scenario::Limits, faults::nemesis::Step, harness::fleet::Flee
 
 /// Bytes that a node may fetch beyond those that it has gained. This allows for blobs that were
 /// counted but not yet durable when the power was cut.
-const DOUBTFUL_BYTES: u64 = 1 << 20;
+const REFETCH_TOLERANCE_BYTES: u64 = 1 << 20;
 
 /// The fault after which nodes return with all their durable data.
 const ZONE_LOSS: &str = "zone-loss";
@@ -68,7 +68,7 @@ impl Snapshot {
             let before = earlier.nodes.get(name)?;
             let gained = now.bytes.saturating_sub(before.bytes);
             let Held { bytes, fetched } = *now;
-            (fetched > gained + DOUBTFUL_BYTES).then(|| {
+            (fetched > gained + REFETCH_TOLERANCE_BYTES).then(|| {
                 format!(
                     "{name} fetched {fetched} bytes and holds {bytes}; it held {} before",
                     before.bytes
@@ -93,10 +93,10 @@ pub(super) fn judge(
     let after = Snapshot::take(fleet)?;
     let elections = after.term.saturating_sub(before.term);
     fleet.events().enter("elections", json!(elections));
-    if let Some(most) = limits.elections
-        && elections > most
+    if let Some(max_elections) = limits.elections
+        && elections > max_elections
     {
-        bail!("elections: {elections} in one step, and the limit is {most}");
+        bail!("elections: {elections} in one step, and the limit is {max_elections}");
     }
     if is_loss {
         let again = after.fetched_again(before);
@@ -114,19 +114,25 @@ pub(super) fn judge(
 mod tests {
     use super::*;
 
-    fn look(term: u64, bytes: u64, fetched: u64) -> Snapshot {
+    fn snapshot(term: u64, bytes: u64, fetched: u64) -> Snapshot {
         let repair = json!({"fetched_bytes": fetched});
         let node = json!({"name": "n1", "bytes": bytes, "repair": repair});
         Snapshot::of(&json!({"term": term, "nodes": [node]})).unwrap()
     }
 
     #[test]
-    fn what_was_there_already_is_not_to_be_fetched_again() {
-        let before = look(1, 10 << 20, 5 << 20);
-        assert_eq!(look(1, 12 << 20, 3 << 20).fetched_again(&before).len(), 0);
-        assert_eq!(look(1, 12 << 20, 8 << 20).fetched_again(&before).len(), 1);
+    fn fetching_data_that_a_node_already_had_is_detected() {
+        let before = snapshot(1, 10 << 20, 5 << 20);
+        assert_eq!(
+            snapshot(1, 12 << 20, 3 << 20).fetched_again(&before).len(),
+            0
+        );
+        assert_eq!(
+            snapshot(1, 12 << 20, 8 << 20).fetched_again(&before).len(),
+            1
+        );
         // The node has evicted blobs in the meantime.
-        assert_eq!(look(1, 9 << 20, 0).fetched_again(&before).len(), 0);
+        assert_eq!(snapshot(1, 9 << 20, 0).fetched_again(&before).len(), 0);
         let node = json!({"name": "n1", "bytes": 1, "uncompressed_bytes": 12 << 20,
             "repair": {"fetched_bytes": 3 << 20}});
         let compressed = Snapshot::of(&json!({"term": 1, "nodes": [node]})).unwrap();

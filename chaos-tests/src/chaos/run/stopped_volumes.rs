@@ -21,11 +21,11 @@ use crate::{
 };
 
 /// Maximum number of files that an error lists.
-const LISTED: usize = 8;
+const MAX_LISTED_FILES: usize = 8;
 
 /// Stops all nodes, and fails unless every acknowledged or stored blob is on its owners and nowhere
 /// else. The cluster must have settled, with no writes since. Returns the number of blobs.
-pub(super) fn check(fleet: &mut Fleet, promised: &[Digest]) -> Result<usize> {
+pub(super) fn check(fleet: &mut Fleet, acknowledged: &[Digest]) -> Result<usize> {
     let start = Instant::now();
     let members = fleet.members();
     let first = members.first().context("the cluster has no members")?;
@@ -45,7 +45,7 @@ pub(super) fn check(fleet: &mut Fleet, promised: &[Digest]) -> Result<usize> {
     // A chunked blob has no copies of its own. Its list record, table and chunks are checked as
     // blobs that some node holds, and the read-back has shown that none is missing everywhere.
     let is_whole = |blob: &&Digest| !all.contains(&blob.chunk_list());
-    let whole: Vec<Digest> = promised.iter().filter(is_whole).copied().collect();
+    let whole: Vec<Digest> = acknowledged.iter().filter(is_whole).copied().collect();
     all.extend(whole);
     let all: Vec<Digest> = all.into_iter().collect();
     let copies = replicas::check(&table.owners, &held, &all);
@@ -59,9 +59,9 @@ pub(super) fn check(fleet: &mut Fleet, promised: &[Digest]) -> Result<usize> {
 ///
 /// This protects P11 (bounded): otherwise, clients that disconnect during an upload would fill the
 /// volume of a long-running node.
-pub(super) fn nothing_is_left_behind(fleet: &Fleet) -> Result<()> {
+pub(super) fn check_no_leftovers(fleet: &Fleet) -> Result<()> {
     let files = fleet.unfinished(&fleet.members())?;
-    let listed = &files[..files.len().min(LISTED)];
+    let listed = &files[..files.len().min(MAX_LISTED_FILES)];
     ensure!(
         files.is_empty(),
         "{} uploads left a file behind: {listed:?}",
@@ -85,7 +85,7 @@ impl Table {
         };
         let rows = status["nodes"].as_array().context("no nodes")?;
         let (mut ids, mut places) = (BTreeMap::new(), BTreeMap::new());
-        let mut told = BTreeMap::new();
+        let mut reported = BTreeMap::new();
         for row in rows {
             let text = |name: &str| {
                 row[name]
@@ -104,12 +104,12 @@ impl Table {
                 weight: number(row, "weight")? as u32,
             };
             places.insert(id, place);
-            told.insert(id, number(row, "slots")?);
+            reported.insert(id, number(row, "slots")?);
         }
         let owners = Owners::of(number(status, "replicas")? as u32, &places);
         let counted = owners.counts();
-        if counted != told {
-            bail!("slots by node should be {counted:x?}, the status says {told:x?}");
+        if counted != reported {
+            bail!("slots by node should be {counted:x?}, the status says {reported:x?}");
         }
         Ok(Table { ids, owners })
     }
@@ -134,7 +134,7 @@ mod tests {
         use super::*;
 
         #[test]
-        fn owners_are_those_who_are_active_and_the_status_agrees() {
+        fn only_active_nodes_are_owners_and_slot_counts_must_match_the_status() {
             let table = Table::of(&status([16_384, 16_384, 0])).unwrap();
             assert_eq!(table.ids["n3"], 3);
             let mut owners = table.owners.of_hash(&[7; 32]).to_vec();

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_add_up() {
+    fn the_summary_totals_all_runs() {
         let mut summary = Summary::default();
         for thread in 1..=4_u64 {
             for run in 0..25 {
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!([at(0.5), at(0.99), at(1.0)], [74, 123, 124].map(Some));
         assert_eq!(percentile(&[], 0.5), None);
         let text = summary.to_string();
-        for said in [
+        for expected in [
             "100 runs of 4 scenarios",
             "4 of them failed",
             "200 faults of 1 kinds",
@@ -156,7 +156,7 @@ mod tests {
             "peak node memory 4 MiB",
             "100 leaders killed; next push: p50 74 ms, p99 123 ms, max 124 ms",
         ] {
-            assert!(text.contains(said), "{said:?} is not in {text}");
+            assert!(text.contains(expected), "{expected:?} is not in {text}");
         }
         assert!(!text.contains("longest read"), "{text}");
     }

@@ -38,7 +38,7 @@ pub use self::{
     outcome::{Period, Rehearsal},
 };
 use self::{
-    cluster::Cluster, commands::Shell, course::Course, interrupt::Interrupt, journal::Journal,
+    cluster::Cluster, commands::Shell, course::Runner, interrupt::Interrupt, journal::Journal,
     probe::Probe,
 };
 use super::{
@@ -103,36 +103,36 @@ impl Target {
             ..Report::default()
         };
         let [probe_scope, work_scope] = scopes.clone();
-        let mut course = Course {
+        let mut runner = Runner {
             target: self,
             cluster: &cluster,
             runtime: &runtime,
             journal: &journal,
             interrupt: &interrupt,
             shell,
-            probe: Probe::new(probe_scope, cluster.entrances(), nonce, journal.start()),
+            probe: Probe::new(probe_scope, cluster.probe_urls(), nonce, journal.start()),
             work_scope,
             faults: self.schedule(options.seed, options.scenario.is_some()),
             stages: Vec::new(),
             checked: read_back::Checked::default(),
         };
-        let begun = course.begin();
+        let begun = runner.begin();
         if begun.is_ok() {
             let outcome = match options.scenario {
-                None => course.inject_faults(),
+                None => runner.inject_faults(),
                 Some(scenario) => {
                     let spec = self.spec(scenario, options, nonce);
-                    execute(&mut course, &spec, dir, &mut report).map(drop)
+                    execute(&mut runner, &spec, dir, &mut report).map(drop)
                 }
             };
             note(&mut report, COURSE, outcome);
-            course.finish();
+            runner.finish();
         }
         let cleanup = runtime.block_on(cleanup::run(&cluster, &scopes));
         journal.say(&cleanup);
         begun.context("no fault was injected")?;
 
-        let samples = course.probe.samples();
+        let samples = runner.probe.samples();
         let rehearsal = Rehearsal {
             instance,
             route: cluster.route.as_ref().map(ToString::to_string),
@@ -140,11 +140,11 @@ impl Target {
             written_bytes: scopes.iter().map(Scope::written_bytes).sum(),
             interrupted: interrupt.is_set(),
             cleanup,
-            ..Rehearsal::measure(&course.stages, &samples, &course.checked)
+            ..Rehearsal::measure(&runner.stages, &samples, &runner.checked)
         };
-        rehearsal.enter_into(&mut report, &course.checked, self.max_outage_seconds);
+        rehearsal.add_to_report(&mut report, &runner.checked, self.max_outage_seconds);
         report.seconds = journal.start().elapsed().as_secs_f64();
-        let picture = picture::draw(&rehearsal, &samples, &course.checked);
+        let picture = picture::draw(&rehearsal, &samples, &runner.checked);
         let file = dir.join("timeline.svg");
         fs::write(&file, picture).with_context(|| format!("cannot write {}", file.display()))?;
         report.rehearsal = Some(rehearsal);

@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::fault_visibility::UNNAMED;
+use super::fault_visibility::NOT_REPORTED;
 use crate::{
     checkers::history::{Kind, Operation, Outcome},
     faults::nemesis::{BELIEVED, NOT_ALONE, TURNED_AWAY},
@@ -75,7 +75,7 @@ impl Timeline {
     }
 
     fn of(entries: impl Iterator<Item = Entry>) -> Timeline {
-        let mut done = Timeline::default();
+        let mut timeline = Timeline::default();
         let mut begin_ms = None;
         let mut awaited = Awaited::Nothing;
         for Entry {
@@ -90,7 +90,7 @@ impl Timeline {
                 WORK_BEGINS => begin_ms = Some(at_ms),
                 "inject" => {
                     let fault = detail["fault"].as_str().unwrap_or("unknown");
-                    *done.faults.entry(fault.to_owned()).or_default() += 1;
+                    *timeline.faults.entry(fault.to_owned()).or_default() += 1;
                     let of_leader = LEADER_KILLS.contains(&fault);
                     awaited = match fault {
                         // The real count is set by the "power cut" event, which lists the nodes.
@@ -106,7 +106,7 @@ impl Timeline {
                 "start" => match awaited {
                     Awaited::Starts(1) => {
                         awaited = Awaited::Nothing;
-                        done.restarts.extend(at);
+                        timeline.restarts.extend(at);
                     }
                     Awaited::Starts(left) => awaited = Awaited::Starts(left - 1),
                     _ => {}
@@ -114,30 +114,33 @@ impl Timeline {
                 "kill" => {
                     if let Awaited::Kill { of_leader } = awaited {
                         awaited = Awaited::Nothing;
-                        done.kills.extend(at);
-                        done.leader_kills.extend(at.filter(|_| of_leader));
+                        timeline.kills.extend(at);
+                        timeline.leader_kills.extend(at.filter(|_| of_leader));
                     }
                 }
                 "heal" if matches!(awaited, Awaited::Kill { .. }) => awaited = Awaited::Nothing,
                 found @ (NOT_ALONE | BELIEVED) => {
                     let (node, fault) = (&detail["node"], &detail["fault"]);
-                    done.problems
+                    timeline
+                        .problems
                         .push(format!("faults: node {node} {found} after {fault}"));
                 }
                 TURNED_AWAY => {
-                    let why = &detail["why"];
-                    done.problems
-                        .push(format!("availability: nodes {TURNED_AWAY}: {why}"));
+                    let reason = &detail["why"];
+                    timeline
+                        .problems
+                        .push(format!("availability: nodes {TURNED_AWAY}: {reason}"));
                 }
-                UNNAMED => {
-                    let (node, why) = (&detail["node"], &detail["why"]);
-                    done.problems
-                        .push(format!("honesty: node {node} {UNNAMED}: {why}"));
+                NOT_REPORTED => {
+                    let (node, reason) = (&detail["node"], &detail["why"]);
+                    timeline
+                        .problems
+                        .push(format!("honesty: node {node} {NOT_REPORTED}: {reason}"));
                 }
                 _ => {}
             }
         }
-        done
+        timeline
     }
 
     /// Returns, for each leader kill, the milliseconds until a push that started after the kill was
@@ -159,10 +162,10 @@ impl Timeline {
         let longest = |(index, kill): (usize, &u64)| {
             let next = self.kills.get(index + 1).copied().unwrap_or(u64::MAX);
             let soon = next.min(kill + READS_AFTER);
-            let met = reads
+            let affected = reads
                 .iter()
                 .filter(|read| read.end > *kill && read.start < soon);
-            met.map(|read| (read.end - read.start) / 1000).max()
+            affected.map(|read| (read.end - read.start) / 1000).max()
         };
         self.kills.iter().enumerate().filter_map(longest).collect()
     }
@@ -231,13 +234,13 @@ mod tests {
 {"at_ms":3500,"what":"start","detail":{"node":"n2"}}
 {"at_ms":3700,"what":"start","detail":{"node":"n3"}}
 {"at_ms":3800,"what":"ki"#;
-        let done = Timeline::of(lines.lines().filter_map(entry));
-        assert_eq!(done.faults["kill"], 1);
-        assert_eq!(done.faults["kill-leader"], 1);
-        assert_eq!(done.leader_kills, [1_100_000]);
+        let timeline = Timeline::of(lines.lines().filter_map(entry));
+        assert_eq!(timeline.faults["kill"], 1);
+        assert_eq!(timeline.faults["kill-leader"], 1);
+        assert_eq!(timeline.leader_kills, [1_100_000]);
         let judges = ["faults: ", "faults: ", "honesty: "];
-        assert_eq!(done.problems.len(), judges.len());
-        for (problem, judge) in done.problems.iter().zip(judges) {
+        assert_eq!(timeline.problems.len(), judges.len());
+        for (problem, judge) in timeline.problems.iter().zip(judges) {
             assert!(problem.starts_with(judge), "{problem}");
         }
         let push = |start, end, outcome| Operation {
@@ -249,17 +252,17 @@ mod tests {
             push(1_150_000, 1_300_000, Outcome::Unknown),
             push(1_200_000, 1_900_000, Outcome::Ok),
         ];
-        assert_eq!(done.failovers(&pushes), [800]);
-        assert_eq!((&done.kills[..], &done.restarts[..]), {
+        assert_eq!(timeline.failovers(&pushes), [800]);
+        assert_eq!((&timeline.kills[..], &timeline.restarts[..]), {
             (&[510_000, 1_100_000][..], &[2_500_000][..])
         });
-        assert_eq!(done.restarts(&pushes), [0; 0]);
+        assert_eq!(timeline.restarts(&pushes), [0; 0]);
         let later = push(2_400_000, 3_100_000, Outcome::Ok);
         let resumed = [&pushes[..], &[later]].concat();
-        assert_eq!(done.restarts(&resumed), [600]);
+        assert_eq!(timeline.restarts(&resumed), [600]);
         let is_within = |pushes: &[Operation], limit_ms| {
             let limit = Duration::from_millis(limit_ms);
-            done.check_restarts(pushes, limit).is_ok()
+            timeline.check_restarts(pushes, limit).is_ok()
         };
         assert!(is_within(&resumed, 600) && !is_within(&resumed, 599));
         assert!(!is_within(&pushes, 60_000), "no push followed the restart");
@@ -270,6 +273,6 @@ mod tests {
             (12_000_000, 20_000_000),
         ];
         let reads = reads.map(|(start, end)| push(start, end, Outcome::Ok));
-        assert_eq!(done.read_gaps(&reads), [400]);
+        assert_eq!(timeline.read_gaps(&reads), [400]);
     }
 }

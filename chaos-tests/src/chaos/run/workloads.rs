@@ -30,7 +30,7 @@ const ACTIONS: u32 = 12;
 const VALUES: u32 = 8;
 
 /// Percentage of pulls.
-const PULLS: usize = 60;
+const PULL_PERCENT: usize = 60;
 
 /// Number of digests in one presence query.
 const DIGESTS: usize = 200;
@@ -40,19 +40,19 @@ const DIGESTS: usize = 200;
 const READS_PER_SECOND: f64 = 30.0;
 
 /// Minimum number of clients in each workload.
-const CLIENTS: u32 = 8;
+const MIN_CLIENTS: u32 = 8;
 
 /// Approximate number of rounds that one client performs per second.
-const ROUNDS: f64 = 100.0;
+const ROUNDS_PER_CLIENT: f64 = 100.0;
 
 /// Timeout of one call. It exceeds the time that ref requests wait for an election.
-const CALL_LIMIT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for a workload to complete a few more operations, on an idle machine.
-const REACH_LIMIT: Duration = Duration::from_secs(60);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout of a build, which allows for a busy machine.
-const BUILD_LIMIT: Duration = Duration::from_secs(240);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The kind of a workload, which determines its checker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -129,9 +129,9 @@ impl RunningWorkloads {
             Ok(Options {
                 nodes: nodes.clone(),
                 seed: rng.random(),
-                clients: CLIENTS.max((per_second / ROUNDS) as u32),
+                clients: MIN_CLIENTS.max((per_second / ROUNDS_PER_CLIENT) as u32),
                 per_second,
-                call_limit: CALL_LIMIT,
+                call_limit: CALL_TIMEOUT,
                 clock,
                 ledger: Ledger::in_file(&dir.join(format!("acknowledged-{}", kind.name())))?,
                 meter: meter.clone(),
@@ -158,7 +158,7 @@ impl RunningWorkloads {
             let options = options(Kind::Artifacts, work.artifacts)?;
             let artifacts = Artifacts {
                 keys: ARTIFACTS,
-                pulls: PULLS,
+                pulls: PULL_PERCENT,
             };
             loads.push((Kind::Artifacts, Load::start(artifacts, options)?));
         }
@@ -186,7 +186,7 @@ impl RunningWorkloads {
                 seed,
                 clients: 1,
                 per_second: READS_PER_SECOND,
-                call_limit: CALL_LIMIT,
+                call_limit: CALL_TIMEOUT,
                 clock,
                 ledger: Ledger::default(),
                 meter: Meter::default(),
@@ -205,7 +205,7 @@ impl RunningWorkloads {
 
     /// Waits until each workload has done about as much additional work as it would do in `seconds`
     /// without faults.
-    pub(super) fn go_on(&self, work: Work, seconds: f64) -> Result<()> {
+    pub(super) fn wait_for_progress(&self, work: Work, seconds: f64) -> Result<()> {
         for (kind, load) in &self.loads {
             let rate = match kind {
                 Kind::Refs => work.refs,
@@ -216,11 +216,11 @@ impl RunningWorkloads {
             };
             // At most every third round adds nothing to the history.
             let more = (rate * seconds / 3.0).ceil() as usize;
-            let limit = REACH_LIMIT.mul_f64(busy());
+            let limit = PROGRESS_TIMEOUT.mul_f64(busy());
             load.reach(load.context().history.len() + more, limit)?;
         }
         if let Some((builds, _)) = &self.builds {
-            builds.more(1, BUILD_LIMIT)?;
+            builds.more(1, BUILD_TIMEOUT)?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     Limits, Plan, Reads, Scenario, Shape, Turn, Work,
-    plan::Plan::{Calm, Drawn, Turns},
+    plan::Plan::{Calm, Random, Turns},
 };
 
 const fn shape(nodes: usize, zones: usize) -> Shape {
@@ -14,7 +14,7 @@ const fn shape(nodes: usize, zones: usize) -> Shape {
         volume_bytes: 256 << 20,
         settings: &[],
         cluster: &[],
-        draws_replication: false,
+        has_random_replication: false,
         lease: None,
         refs: 0,
     }
@@ -24,22 +24,22 @@ const THREE: Shape = shape(3, 3);
 const FIVE: Shape = shape(5, 3);
 
 /// Five nodes in zones of unequal size, with replication settings chosen by the seed.
-const FIVE_DRAWN: Shape = Shape {
-    draws_replication: true,
+const FIVE_RANDOM: Shape = Shape {
+    has_random_replication: true,
     ..FIVE
 };
 
 /// Six nodes in zones of equal size, with replication settings chosen by the seed.
-const SIX_DRAWN: Shape = Shape {
+const SIX_RANDOM: Shape = Shape {
     nodes: 6,
-    ..FIVE_DRAWN
+    ..FIVE_RANDOM
 };
 
 /// Two zones, one of which has a single node.
 const TWO_ZONES: Shape = shape(3, 2);
 
 /// Volumes large enough for the data that an optimised build accepts while nodes are being checked.
-const ROOMY: Shape = Shape {
+const LARGE_VOLUMES: Shape = Shape {
     volume_bytes: 4 << 30,
     ..THREE
 };
@@ -47,7 +47,7 @@ const ROOMY: Shape = Shape {
 /// Nodes whose memory budget is smaller than what a thousand clients send at once.
 const CROWDED: Shape = Shape {
     settings: &["api.memory_bytes=16777216"],
-    ..ROOMY
+    ..LARGE_VOLUMES
 };
 
 /// Nodes that truncate the Raft log so often that a returning node needs a snapshot.
@@ -68,7 +68,7 @@ const CHUNKED: Shape = Shape {
 const MILLION_REFS: Shape = Shape {
     settings: &["raft.snapshot_entries=300"],
     refs: 1_000_000,
-    ..ROOMY
+    ..LARGE_VOLUMES
 };
 
 /// Stores that a run can fill, and leases that expire during the run.
@@ -270,7 +270,7 @@ const fn scenario(
 }
 
 /// Transient faults, which leave all copies in place.
-const PASSING: &[&str] = &[
+const TRANSIENT: &[&str] = &[
     "kill",
     "kill-leader",
     "stop",
@@ -298,7 +298,7 @@ const PASSING: &[&str] = &[
 
 /// Faults that every process survives, so that a leak would show. None cuts a node off from only
 /// its peers, because a pull in progress through that node could fail.
-const SURVIVED: &[&str] = &[
+const NON_FATAL: &[&str] = &[
     "pause",
     "pause-leader",
     "delay",
@@ -388,7 +388,7 @@ pub static SCENARIOS: &[Scenario] = &[
         "the volume of a running node disappears"),
     scenario("disk-full", &[14], (THREE, BLOBS, ONE), turns!(2: ["disk-full"] 2500),
         "another program fills a volume, and later frees the space"),
-    scenario("inodes-full", &[14], (ROOMY, LARGE, ONE), turns!(2: ["inodes-full"] 2000),
+    scenario("inodes-full", &[14], (LARGE_VOLUMES, LARGE, ONE), turns!(2: ["inodes-full"] 2000),
         "another program uses all inodes of a volume"),
     scenario("read-only", &[15], (THREE, BLOBS, ONE), turns!(2: ["read-only"] 2000),
         "a file system becomes read-only"),
@@ -397,9 +397,9 @@ pub static SCENARIOS: &[Scenario] = &[
         "one node is cut off, with and without its clients"),
     scenario("leader-alone", &[17], (FIVE, REFS, limits(12, 20)), turns!(2: ["leader-alone"] 3000),
         "the leader is cut off, and must stop responding as leader"),
-    scenario("halves", &[17], (FIVE_DRAWN, ALL, ANY), turns!(2: ["halves"] 3000),
+    scenario("halves", &[17], (FIVE_RANDOM, ALL, ANY), turns!(2: ["halves"] 3000),
         "the network splits into groups of two and three nodes"),
-    scenario("zone-away", &[17], (FIVE_DRAWN, ALL, ANY), turns!(2: ["zone-away"] 3000),
+    scenario("zone-away", &[17], (FIVE_RANDOM, ALL, ANY), turns!(2: ["zone-away"] 3000),
         "a zone is cut off"),
     scenario("one-way", &[18, 23], (FIVE, REFS, ANY.elections(3)), turns!(1: ["deaf"] 2000, ["mute"] 2000),
         "a node cannot receive packets, and then cannot send them"),
@@ -449,13 +449,13 @@ pub static SCENARIOS: &[Scenario] = &[
     scenario("old-image", &[29], (FIVE, REFS, LEADER), turns!(1: ["old-image"] 3000),
         "a volume is rolled back to an old image, and its node is rejected")
         .shown_by(&["this node may not participate in the cluster"]),
-    scenario("zone-loss", &[32], (FIVE_DRAWN, ALL, ANY), turns!(1: ["zone-loss"] 2500),
+    scenario("zone-loss", &[32], (FIVE_RANDOM, ALL, ANY), turns!(1: ["zone-loss"] 2500),
         "all machines of a zone lose power"),
     scenario("two-zones", &[1], (TWO_ZONES, ALL, limits(6, 8)), turns!(3: ["kill"] 9000),
         "nodes in two zones are killed, including the only node of one zone"),
     scenario("one-zone", &[1], (shape(3, 1), ALL, ONE), turns!(2: ["kill"] 1500),
         "nodes of a single zone are killed"),
-    scenario("zone-loss-twice", &[32], (SIX_DRAWN, ALL, ANY), turns!(2: ["zone-loss"] 2500),
+    scenario("zone-loss-twice", &[32], (SIX_RANDOM, ALL, ANY), turns!(2: ["zone-loss"] 2500),
         "one zone loses power, and another does after the cluster has recovered"),
 
     scenario("chunks", &[1, 8], (CHUNKED, LARGE, ANY), turns!(1: ["kill"] 16_000, ["power-cut-all"] 500),
@@ -467,7 +467,7 @@ pub static SCENARIOS: &[Scenario] = &[
 
     scenario("crowd", &[36], (CROWDED, ALL, ANY), turns!(2: ["crowd"] 1000),
         "a thousand uploads start at once, and each gets a response"),
-    scenario("few-files", &[35], (ROOMY, LARGE, ANY), turns!(2: ["starve-files"] 4000),
+    scenario("few-files", &[35], (LARGE_VOLUMES, LARGE, ANY), turns!(2: ["starve-files"] 4000),
         "a node runs out of file descriptors"),
     scenario("little-cpu", &[35], (THREE, ALL, ANY), turns!(1: ["starve-cpu"] 4000),
         "a node gets a tenth of a processor"),
@@ -478,19 +478,19 @@ pub static SCENARIOS: &[Scenario] = &[
         "full stores all lose power at once, and then continue to evict")
         .shown_by(&["evicted blobs"]),
 
-    scenario("build-farm", &[1, 6, 17], (FIVE_DRAWN, ARTIFACTS, ANY), turns!(1: ["kill"] 1500, ["power-cut"] 1500, ["isolate"] 1500),
+    scenario("build-farm", &[1, 6, 17], (FIVE_RANDOM, ARTIFACTS, ANY), turns!(1: ["kill"] 1500, ["power-cut"] 1500, ["isolate"] 1500),
         "artifacts are pushed and pulled through kills, cuts and partitions"),
     scenario("builds", &[1, 2, 17], (THREE, BUILDS, ANY), turns!(1: ["kill"] 8000, ["isolate"] 8000, ["kill-leader"] 8000),
         "real builds, none of which may fail, while nodes are killed and cut off"),
     scenario("builds-power", &[6], (THREE, BUILDS, ANY), turns!(1: ["power-cut"] 8000, ["power-cut-leader"] 8000),
         "real builds, none of which may fail, while machines lose power"),
-    scenario("mixed-two", &[39], (FIVE_DRAWN, ALL, ANY), Drawn { faults: PASSING, steps: 3, at_once: 2, hold_ms: 3000 },
+    scenario("mixed-two", &[39], (FIVE_RANDOM, ALL, ANY), Random { faults: TRANSIENT, steps: 3, at_once: 2, hold_ms: 3000 },
         "up to two random faults at a time"),
-    scenario("mixed-three", &[39], (FIVE_DRAWN, ALL, ANY), Drawn { faults: PASSING, steps: 4, at_once: 3, hold_ms: 5000 },
+    scenario("mixed-three", &[39], (FIVE_RANDOM, ALL, ANY), Random { faults: TRANSIENT, steps: 4, at_once: 3, hold_ms: 5000 },
         "up to three random faults at a time"),
-    scenario("mixed-linearizable", &[39], (FIVE, REFS, ANY), Drawn { faults: PASSING, steps: 4, at_once: 2, hold_ms: 3000 },
+    scenario("mixed-linearizable", &[39], (FIVE, REFS, ANY), Random { faults: TRANSIENT, steps: 4, at_once: 2, hold_ms: 3000 },
         "up to two random faults at a time; ref reads are linearizable"),
-    scenario("endurance", &[37, 39], (LASTING, EVERYDAY, ANY), Drawn { faults: SURVIVED, steps: 3, at_once: 1, hold_ms: 5000 },
+    scenario("endurance", &[37, 39], (LASTING, EVERYDAY, ANY), Random { faults: NON_FATAL, steps: 3, at_once: 1, hold_ms: 5000 },
         "real builds and other work on full stores, with random faults; for --minutes"),
 ];
 

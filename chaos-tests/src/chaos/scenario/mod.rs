@@ -66,7 +66,7 @@ pub struct Shape {
     pub cluster: &'static [&'static str],
     /// `true` if the seed chooses `replicas` and `write_quorum`. That suits faults that destroy no
     /// copy, and limits that allow outages.
-    pub draws_replication: bool,
+    pub has_random_replication: bool,
     /// Lease of blobs in seconds, if it is shorter than the default.
     pub lease: Option<u64>,
     /// Number of refs that the cluster starts with.
@@ -139,7 +139,7 @@ impl Limits {
             settled: self.settled.mul_f64(factor),
             elections: self
                 .elections
-                .map(|most| (most as f64 * factor).ceil() as u64),
+                .map(|max| (max as f64 * factor).ceil() as u64),
             slowest_push: self.slowest_push.map(|limit| limit.mul_f64(factor)),
             restart: self.restart.map(|limit| limit.mul_f64(factor)),
         }
@@ -147,9 +147,9 @@ impl Limits {
 
     /// Returns these limits with a maximum number of elections per step.
     #[must_use]
-    pub const fn elections(self, most: u64) -> Limits {
+    pub const fn elections(self, max: u64) -> Limits {
         Limits {
-            elections: Some(most),
+            elections: Some(max),
             ..self
         }
     }
@@ -204,11 +204,11 @@ impl Scenario {
 
     /// Returns the highest requirement among the scenario's faults.
     pub fn needs(&self) -> Result<Needs> {
-        let mut most = Needs::Processes;
+        let mut max = Needs::Processes;
         for name in self.plan.faults() {
-            most = most.max(nemesis::find(name)?.needs);
+            max = max.max(nemesis::find(name)?.needs);
         }
-        Ok(most)
+        Ok(max)
     }
 
     fn has_fault_with(&self, needs: Needs) -> Result<bool> {
@@ -267,21 +267,25 @@ impl Scenario {
             .extend(lease.map(|seconds| format!("lease={seconds}s")));
         let cluster = self.shape.cluster.iter().copied().map(String::from);
         options.cluster.extend(cluster);
-        if self.shape.draws_replication {
-            options.cluster.extend(drawn_replication(seed));
+        if self.shape.has_random_replication {
+            options.cluster.extend(random_replication(seed));
         }
         Ok(options)
     }
 
     /// Returns substrings of the logged errors that the scenario's faults are expected to cause.
     #[must_use]
-    pub fn explained(&self) -> Vec<&'static str> {
-        self.plan.faults().into_iter().flat_map(explains).collect()
+    pub fn expected_errors(&self) -> Vec<&'static str> {
+        self.plan
+            .faults()
+            .into_iter()
+            .flat_map(errors_caused_by)
+            .collect()
     }
 }
 
 /// Returns the replication settings of a seed. Odd seeds keep the defaults, which most clusters use.
-fn drawn_replication(seed: u64) -> Vec<String> {
+fn random_replication(seed: u64) -> Vec<String> {
     if !seed.is_multiple_of(2) {
         return Vec::new();
     }
@@ -295,7 +299,7 @@ fn drawn_replication(seed: u64) -> Vec<String> {
 }
 
 /// Returns substrings of the ERROR log messages that a fault is expected to cause.
-fn explains(fault: &'static str) -> Vec<&'static str> {
+fn errors_caused_by(fault: &'static str) -> Vec<&'static str> {
     // The underlying libraries also log errors when a disk fails.
     const FILES: &[&str] = &[
         "volume fenced",
@@ -336,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_scenario_can_be_found_by_its_own_name_and_orders_faults_that_exist() {
+    fn every_scenario_has_a_unique_name_and_uses_known_faults() {
         for scenario in SCENARIOS {
             assert!(std::ptr::eq(find(scenario.name).unwrap(), scenario));
             scenario.needs().unwrap();
@@ -347,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_follow_from_the_seed() {
+    fn the_seed_determines_the_faults() {
         for scenario in SCENARIOS {
             let script = |seed| scenario.script(seed, |_| true).unwrap();
             assert_eq!(script(7), script(7), "{}", scenario.name);
@@ -357,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn where_nothing_else_can_be_had_processes_are_killed_and_paused() {
+    fn unavailable_faults_fall_back_to_kills_and_pauses() {
         for scenario in SCENARIOS.iter().filter(|scenario| !scenario.is_calm()) {
             let has = |name: &str| name == "kill" || name == "pause";
             let script = scenario.script(7, has).unwrap();
@@ -368,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn the_selection_is_of_scenarios() {
+    fn each_smoke_scenario_exists_and_is_listed_once() {
         for name in SMOKE {
             find(name).unwrap();
             assert_eq!(SMOKE.iter().filter(|other| *other == name).count(), 1);
@@ -377,7 +381,7 @@ mod tests {
 
     /// Every group of faults that this test rig can inject has a scenario.
     #[test]
-    fn the_rows_of_the_matrix_are_covered() {
+    fn every_fault_group_has_a_scenario() {
         let mut rows: Vec<u8> = SCENARIOS
             .iter()
             .flat_map(|scenario| scenario.rows)

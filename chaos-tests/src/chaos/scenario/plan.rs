@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use crate::faults::nemesis::{Order, Script, Step};
 
 /// Substitutes for faults that this machine does not support.
-const ANYWHERE: [&str; 2] = ["kill", "pause"];
+const FALLBACK_FAULTS: [&str; 2] = ["kill", "pause"];
 
 /// Faults that are active at the same time.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ pub enum Plan {
         times: usize,
     },
     /// Faults chosen at random from the given list.
-    Drawn {
+    Random {
         faults: &'static [&'static str],
         steps: usize,
         at_once: usize,
@@ -46,17 +46,17 @@ impl Plan {
                 let all = turns.iter().flat_map(|turn| turn.faults);
                 all.copied().collect()
             }
-            Plan::Drawn { faults, .. } => faults.to_vec(),
+            Plan::Random { faults, .. } => faults.to_vec(),
         }
     }
 
     /// See [`Scenario::script`](super::Scenario::script).
     pub(super) fn script(&self, seed: u64, has: impl Fn(&str) -> bool) -> Result<Script> {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let fitting = |faults: &'static [&'static str]| -> Vec<&'static str> {
-            let mut fitting = faults.to_vec();
-            fitting.retain(|name| has(name));
-            fitting
+        let supported = |faults: &'static [&'static str]| -> Vec<&'static str> {
+            let mut supported = faults.to_vec();
+            supported.retain(|name| has(name));
+            supported
         };
         match *self {
             Plan::Calm { hold_ms } => Ok(Script {
@@ -69,9 +69,9 @@ impl Plan {
             Plan::Turns { turns, times } => {
                 let mut steps = Vec::new();
                 for turn in (0..times).flat_map(|_| turns) {
-                    let mut faults = fitting(turn.faults);
+                    let mut faults = supported(turn.faults);
                     if faults.is_empty() {
-                        faults.push(ANYWHERE[rng.random_range(0..ANYWHERE.len())]);
+                        faults.push(FALLBACK_FAULTS[rng.random_range(0..FALLBACK_FAULTS.len())]);
                     }
                     let orders = faults.into_iter().map(|fault| Order {
                         fault: fault.into(),
@@ -84,15 +84,15 @@ impl Plan {
                 }
                 Ok(Script { seed, steps })
             }
-            Plan::Drawn {
+            Plan::Random {
                 faults,
                 steps,
                 at_once,
                 hold_ms,
             } => {
-                let mut faults = fitting(faults);
+                let mut faults = supported(faults);
                 if faults.is_empty() {
-                    faults.extend(ANYWHERE);
+                    faults.extend(FALLBACK_FAULTS);
                 }
                 let hold = Duration::from_millis(hold_ms);
                 Script::draw(seed, steps, at_once, hold, &faults)

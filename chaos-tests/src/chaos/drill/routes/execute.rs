@@ -35,12 +35,12 @@ use crate::{
 };
 
 /// Timeout of a whole plan, including the time to build the next version.
-const LIMIT: Duration = Duration::from_secs(2400);
+const PLAN_TIMEOUT: Duration = Duration::from_secs(2400);
 
 /// Timeout for a build to start transferring its file.
-const START_LIMIT: Duration = Duration::from_secs(400);
+const START_TIMEOUT: Duration = Duration::from_secs(400);
 
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The events to run on one cluster.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ pub struct Plan {
 pub fn run(plan: &Plan, report: fn(&Outcome)) -> Vec<Outcome> {
     let outcomes = Arc::new(Mutex::new(Vec::new()));
     let (shared, own) = (outcomes.clone(), plan.clone());
-    let attempt = Trial::attempt("route-drill", LIMIT, move |trial| {
+    let attempt = Trial::attempt("route-drill", PLAN_TIMEOUT, move |trial| {
         run_events(trial, &own, |outcome| {
             report(&outcome);
             shared.lock().push(outcome);
@@ -107,17 +107,17 @@ fn run_events(trial: &Trial, plan: &Plan, mut record: impl FnMut(Outcome)) -> Re
         next,
     };
     drill.limit_rate()?;
-    let calm = Calm::measure(&mut builder, &drill, plan.client)?;
+    let baseline = Baseline::measure(&mut builder, &drill, plan.client)?;
     for &event in &plan.events {
         drill.prepare(event, &mut builder)?;
         trial.step(format!("{} {} {event}", plan.route, plan.client));
         let probe = Probe::start(drill.cluster)?;
-        let (builds, damage) = match event.is_planned() {
+        let (builds, fault) = match event.is_planned() {
             true => (drill.build_during_work(event, &mut builder)?, None),
             false => drill.build_during_fault(event, &mut builder)?,
         };
         let requests = probe.stop()?;
-        let delays = builds.iter().filter_map(|build| calm.delay(build));
+        let delays = builds.iter().filter_map(|build| baseline.delay(build));
         let errors = builds.iter().filter_map(|it| it.result.as_ref().err());
         record(Outcome {
             builds: builds.len(),
@@ -128,20 +128,20 @@ fn run_events(trial: &Trial, plan: &Plan, mut record: impl FnMut(Outcome)) -> Re
             ..Outcome::new(plan.route, plan.client, event)
         });
         if plan.events.last() != Some(&event) {
-            drill.heal(damage)?;
+            drill.heal(fault)?;
         }
     }
     Ok(())
 }
 
 /// Baseline durations of builds, measured without an event.
-struct Calm {
+struct Baseline {
     push: Duration,
     pull: Duration,
 }
 
-impl Calm {
-    fn measure(builder: &mut Builder<'_>, drill: &Drill<'_>, client: Client) -> Result<Calm> {
+impl Baseline {
+    fn measure(builder: &mut Builder<'_>, drill: &Drill<'_>, client: Client) -> Result<Baseline> {
         if client == Client::Bazel {
             // The first builds of a new Bazel server are slower.
             builder.transfers.push()?;
@@ -157,7 +157,7 @@ impl Calm {
         probe.stop()?;
         let times = format!("without an event: push {push:.1?}, pull {pull:.1?}");
         drill.cluster.fleet.trial().step(times);
-        Ok(Calm { push, pull })
+        Ok(Baseline { push, pull })
     }
 
     fn delay(&self, build: &Build) -> Option<Duration> {
@@ -169,7 +169,7 @@ impl Calm {
 }
 
 /// A fault that has yet to be healed.
-enum Damage {
+enum ActiveFault {
     Killed(usize),
     Silent(Layer),
 }
@@ -206,17 +206,17 @@ impl Drill<'_> {
         &mut self,
         event: Event,
         builder: &mut Builder<'_>,
-    ) -> Result<(Vec<Build>, Option<Damage>)> {
+    ) -> Result<(Vec<Build>, Option<ActiveFault>)> {
         let direction = match event {
             Event::KillPush | Event::SilentPush => Direction::Push,
             _ => Direction::Pull,
         };
-        let mut damage = None;
+        let mut fault = None;
         let build = builder.build(direction, |namespace| {
-            damage = Some(inject(&mut self.cluster.fleet, event, namespace));
+            fault = Some(inject(&mut self.cluster.fleet, event, namespace));
         });
-        let damage = damage.with_context(|| format!("no node was in use: {:?}", build.result))?;
-        Ok((vec![build], Some(damage?)))
+        let fault = fault.with_context(|| format!("no node was in use: {:?}", build.result))?;
+        Ok((vec![build], Some(fault?)))
     }
 
     /// Alternates between pushes and pulls, from before a planned event starts until it has ended.
@@ -235,7 +235,7 @@ impl Drill<'_> {
                 }
                 builds
             });
-            let started = transfer.recv_timeout(START_LIMIT);
+            let started = transfer.recv_timeout(START_TIMEOUT);
             let worked = started
                 .context("no node was in use")
                 .and_then(|()| self.work(event));
@@ -250,7 +250,7 @@ impl Drill<'_> {
         match event {
             Event::Upgrade => {
                 restart_each(fleet, self.next.as_deref())?;
-                fleet.weir(0, &["finalize"], COMMAND_LIMIT).map(drop)
+                fleet.weir(0, &["finalize"], COMMAND_TIMEOUT).map(drop)
             }
             Event::Join => self.join(),
             Event::Drain => {
@@ -277,11 +277,11 @@ impl Drill<'_> {
         self.cluster.fleet.wait_settled()
     }
 
-    fn heal(&mut self, damage: Option<Damage>) -> Result<()> {
+    fn heal(&mut self, fault: Option<ActiveFault>) -> Result<()> {
         let fleet = &mut self.cluster.fleet;
-        match damage {
-            Some(Damage::Killed(node)) => fleet.start_all(&[node])?,
-            Some(Damage::Silent(layer)) => fleet.testbed()?.switch().lift(layer),
+        match fault {
+            Some(ActiveFault::Killed(node)) => fleet.start_all(&[node])?,
+            Some(ActiveFault::Silent(layer)) => fleet.testbed()?.switch().lift(layer),
             None => {}
         }
         fleet.wait_settled()
@@ -290,18 +290,20 @@ impl Drill<'_> {
 
 /// Kills the node in this namespace, or cuts it off from every machine. The node is the only one in
 /// its zone.
-fn inject(fleet: &mut Fleet, event: Event, namespace: usize) -> Result<Damage> {
+fn inject(fleet: &mut Fleet, event: Event, namespace: usize) -> Result<ActiveFault> {
     let mut members = fleet.members().into_iter();
     let node = members.find(|node| fleet.namespace_number(*node).ok() == Some(namespace));
     let node = node.context("the busy machine is not a node")?;
     if matches!(event, Event::KillPush | Event::KillPull) {
         fleet.kill(node);
-        return Ok(Damage::Killed(node));
+        return Ok(ActiveFault::Killed(node));
     }
     let testbed = fleet.testbed()?;
     let pairs = (0..testbed.namespaces()).flat_map(|other| both(namespace, other));
     let cuts = pairs.map(|pair| (pair, Link::CUT));
-    Ok(Damage::Silent(testbed.switch().lay("silent zone", cuts)))
+    Ok(ActiveFault::Silent(
+        testbed.switch().lay("silent zone", cuts),
+    ))
 }
 
 /// Restarts each node as soon as it is safe to stop, with another program if one is given.

@@ -22,10 +22,10 @@ use crate::{
 };
 
 /// Pause between two rounds of four calls.
-const REST: Duration = Duration::from_millis(200);
+const ROUND_PAUSE: Duration = Duration::from_millis(200);
 
 /// Time after which a call counts as failed.
-const CALL_LIMIT: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(super) struct Requests {
@@ -50,7 +50,7 @@ impl Probe {
             while !flag.load(Ordering::Relaxed) {
                 runtime.block_on(async {
                     requests.round(&client).await;
-                    sleep(REST).await;
+                    sleep(ROUND_PAUSE).await;
                 });
             }
             requests
@@ -98,7 +98,7 @@ impl Requests {
         call: impl Fn() -> F,
     ) -> Option<T> {
         self.count += 1;
-        let attempt = async || match timeout(CALL_LIMIT, call()).await {
+        let attempt = async || match timeout(CALL_TIMEOUT, call()).await {
             Ok(result) => result.map_err(Into::into),
             Err(_) => Err(anyhow!("no response")),
         };
@@ -145,14 +145,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_meets_goaway_in_the_queue_is_not_lost() {
+    async fn a_request_still_queued_at_goaway_is_retried() {
         let (client, mut server) = duplex(1 << 16);
         let mut client = Some(TokioIo::new(client));
         let connector = tower::service_fn(move |_| ready(client.take().ok_or("one connection")));
-        let endpoint = Endpoint::from_static("http://cache.example").timeout(CALL_LIMIT);
+        let endpoint = Endpoint::from_static("http://cache.example").timeout(CALL_TIMEOUT);
         let channel = endpoint.connect_with_connector(connector).await.unwrap();
         // The client's tasks become idle, and then wake up together with the next call.
-        sleep(REST).await;
+        sleep(ROUND_PAUSE).await;
         server
             .write_all(&[SETTINGS, GOAWAY].concat())
             .await
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_that_a_server_cancels_is_lost() {
+    async fn a_request_that_the_server_cancels_counts_as_failed() {
         let refusal = Refusal::from(&Status::cancelled("operation was canceled"));
         assert_eq!(attempts_and_failures(refusal).await, (1, 1));
     }

@@ -26,7 +26,7 @@ use crate::workloads::{
 const URIS_PER_PUSH: usize = 64;
 
 /// Time for which one push is retried; the cluster may still be recovering from a fault.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -48,7 +48,7 @@ pub(super) async fn run(cluster: &Cluster, scopes: &[Scope; 2]) -> Cleanup {
     let (scope, uris) = (&scopes[0], Vec::from_iter(uris));
     let mut cleanup = Cleanup::default();
     if let Some(admin) = cluster.admins.first().filter(|_| !uris.is_empty())
-        && let Ok(Ok(removed)) = timeout(PATIENCE, remove(admin, scope.instance())).await
+        && let Ok(Ok(removed)) = timeout(RETRY_TIMEOUT, remove(admin, scope.instance())).await
         // If no ref was removed, the address may belong to another cluster.
         && removed > 0
     {
@@ -87,15 +87,15 @@ async fn expire(scope: &Scope, urls: &[String], uris: &[String]) -> Result<()> {
     let mut push = requests::push(uris, Digest::of(b""));
     // This time is in the past on any clock. Listings would show 0 as "never".
     push.expire_at.get_or_insert_default().seconds = 1;
-    let deadline = Instant::now() + PATIENCE;
-    let mut turn = 0;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    let mut attempt = 0;
     loop {
-        let connection = Connection::within(scope, 0, &urls[turn % urls.len()], CALL_TIMEOUT)?;
+        let connection = Connection::within(scope, 0, &urls[attempt % urls.len()], CALL_TIMEOUT)?;
         match connection.push_blob(push.clone()).await {
             Err(_) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
             outcome => return Ok(outcome?),
         }
-        turn += 1;
+        attempt += 1;
     }
 }
 

@@ -86,7 +86,7 @@ impl Cluster {
     }
 
     /// Returns the URLs that the probe calls: the route if there is one, and otherwise the nodes.
-    pub(super) fn entrances(&self) -> Vec<String> {
+    pub(super) fn probe_urls(&self) -> Vec<String> {
         match &self.route {
             Some(route) => vec![route.to_string()],
             None => self.node_urls(),
@@ -140,9 +140,9 @@ async fn reach(
 }
 
 async fn check_permission(dialer: &Dialer, instance: &str) -> Result<()> {
-    let asked = timeout(CALL_TIMEOUT, dialer.whoami(instance)).await;
-    let asked = asked.with_context(|| format!("{dialer} does not respond"))?;
-    let (identity, may) = asked.map_err(|error| anyhow!(printable(format!("{error:#}"))))?;
+    let response = timeout(CALL_TIMEOUT, dialer.whoami(instance)).await;
+    let response = response.with_context(|| format!("{dialer} does not respond"))?;
+    let (identity, may) = response.map_err(|error| anyhow!(printable(format!("{error:#}"))))?;
     ensure!(
         ["push", "admin"].contains(&&*may),
         "{identity} may {may} in the instance {instance} at {dialer}, but a rehearsal needs push \

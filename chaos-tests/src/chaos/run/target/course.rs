@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Undisturbed time before each fault, in which all clients connect.
-const CALM: Duration = Duration::from_secs(2);
+const PAUSE_BEFORE_FAULT: Duration = Duration::from_secs(2);
 
 /// Length of a run without faults.
 const WITHOUT_FAULTS: Duration = Duration::from_secs(5);
@@ -32,7 +32,7 @@ const WITHOUT_FAULTS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(500);
 
 /// Minimum timeout of the `healthy` command, even at the end of the wait.
-const HEALTH_COMMAND: Duration = Duration::from_secs(15);
+const MIN_HEALTH_COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The timestamps of one fault. The first stage has no fault, and marks the start of the probe.
 #[derive(Default)]
@@ -43,7 +43,7 @@ pub(super) struct Stage {
     pub(super) healthy_ms: Option<u64>,
 }
 
-pub(super) struct Course<'a> {
+pub(super) struct Runner<'a> {
     pub(super) target: &'a Target,
     pub(super) cluster: &'a Cluster,
     pub(super) runtime: &'a Runtime,
@@ -58,7 +58,7 @@ pub(super) struct Course<'a> {
     pub(super) checked: Checked,
 }
 
-impl Course<'_> {
+impl Runner<'_> {
     /// Waits for a healthy cluster, tries every address, and starts the probe.
     pub(super) fn begin(&mut self) -> Result<()> {
         self.settle(None)?;
@@ -95,13 +95,13 @@ impl Course<'_> {
         let first = self.probe.connect(&urls[0])?;
         for url in &urls {
             let written = self.probe.write_once(&self.probe.connect(url)?).await;
-            let written =
-                written.map_err(|why| anyhow!("cannot write through {url}: {}", printable(why)))?;
-            probe::read(&first, &written).await.map_err(|why| {
+            let written = written
+                .map_err(|reason| anyhow!("cannot write through {url}: {}", printable(reason)))?;
+            probe::read(&first, &written).await.map_err(|reason| {
                 anyhow!(
                     "a write through {url} cannot be read through {} ({}); are they one cluster?",
                     urls[0],
-                    printable(why)
+                    printable(reason)
                 )
             })?;
         }
@@ -138,19 +138,19 @@ impl Course<'_> {
         let timeout = self.target.settle_timeout();
         let deadline = Instant::now() + timeout;
         let mut is_announced = false;
-        while let Err(why) = self.check_health(healed_ms, deadline) {
+        while let Err(reason) = self.check_health(healed_ms, deadline) {
             self.pause(POLL)?;
-            let why = printable(format!("{why:#}"));
+            let reason = printable(format!("{reason:#}"));
             if Instant::now() >= deadline {
                 bail!(
-                    "the cluster is not healthy after {} s (settle_seconds): {why}",
+                    "the cluster is not healthy after {} s (settle_seconds): {reason}",
                     timeout.as_secs()
                 );
             }
             // This is expected after a fault. Before the first fault, it may indicate a mistake in
             // the target file.
             if healed_ms.is_none() && !is_announced {
-                self.journal.say(format!("not healthy yet: {why}"));
+                self.journal.say(format!("not healthy yet: {reason}"));
                 is_announced = true;
             }
         }
@@ -168,7 +168,8 @@ impl Course<'_> {
         })?;
         if let Some(command) = &self.target.healthy {
             let left = deadline.saturating_duration_since(Instant::now());
-            self.shell.run_at_most(command, left.max(HEALTH_COMMAND))?;
+            self.shell
+                .run_at_most(command, left.max(MIN_HEALTH_COMMAND_TIMEOUT))?;
         }
         let is_stopped = self.probe.scope().is_exhausted();
         ensure!(
@@ -194,7 +195,7 @@ impl Course<'_> {
     }
 }
 
-impl ClusterUnderTest for Course<'_> {
+impl ClusterUnderTest for Runner<'_> {
     fn clients(&self) -> Nodes {
         Nodes::new(self.urls()).within(self.work_scope.clone())
     }
@@ -231,7 +232,7 @@ impl ClusterUnderTest for Course<'_> {
                 self.read_back()?;
                 self.probe.reconnect();
             }
-            self.pause(CALM)?;
+            self.pause(PAUSE_BEFORE_FAULT)?;
             self.check_write_limit()?;
             self.run_fault(fault)?;
         }

@@ -9,17 +9,17 @@ use serde::Deserialize;
 use crate::chaos::scenario::Reads;
 
 /// Maximum size of a target file, far above what any list of nodes and faults needs.
-const FILE_BYTES: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Maximum of every duration in the file: one day.
-const SECONDS: f64 = 86_400.0;
+const MAX_SECONDS: f64 = 86_400.0;
 
 /// Allowed write limits. The probe takes over two hours to reach the largest, which is within the
 /// default lease.
 const WRITE_LIMIT_MIB: RangeInclusive<u64> = 1..=2048;
 
 /// Maximum number of rounds, because each fault has a row in the report and in the timeline.
-const ROUNDS: usize = 10_000;
+const MAX_ROUNDS: usize = 10_000;
 
 /// Number of random faults in a run with a scenario, unless the file sets `rounds`.
 const SCENARIO_ROUNDS: usize = 4;
@@ -175,8 +175,8 @@ impl Target {
         );
         let rounds = self.rounds.unwrap_or(self.faults.len());
         ensure!(
-            rounds <= ROUNDS,
-            "it has {rounds} rounds; the limit is {ROUNDS}"
+            rounds <= MAX_ROUNDS,
+            "it has {rounds} rounds; the limit is {MAX_ROUNDS}"
         );
         check_seconds("settle_seconds", self.settle_seconds, 0.0)?;
         check_seconds("command_seconds", self.command_seconds, 1.0)?;
@@ -202,9 +202,12 @@ impl From<ReadMode> for Reads {
 
 fn read(file: &Path) -> Result<String> {
     let mut bytes = Vec::new();
-    let mut limited = File::open(file)?.take(FILE_BYTES + 1);
+    let mut limited = File::open(file)?.take(MAX_FILE_BYTES + 1);
     limited.read_to_end(&mut bytes)?;
-    ensure!(bytes.len() as u64 <= FILE_BYTES, "it is larger than 1 MiB");
+    ensure!(
+        bytes.len() as u64 <= MAX_FILE_BYTES,
+        "it is larger than 1 MiB"
+    );
     let text = String::from_utf8(bytes).ok();
     let text = text.filter(|text| !text.contains('\0'));
     let text = text.context("it is not UTF-8; save the file as UTF-8")?;
@@ -212,10 +215,10 @@ fn read(file: &Path) -> Result<String> {
     Ok(text.replace("\r\n", "\n"))
 }
 
-fn check_seconds(key: &str, seconds: f64, least: f64) -> Result<()> {
+fn check_seconds(key: &str, seconds: f64, min: f64) -> Result<()> {
     ensure!(
-        (least..=SECONDS).contains(&seconds),
-        "{key} is {seconds}; expected {least} to {SECONDS}"
+        (min..=MAX_SECONDS).contains(&seconds),
+        "{key} is {seconds}; expected {min} to {MAX_SECONDS}"
     );
     Ok(())
 }
@@ -231,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_run_in_order_unless_rounds_are_drawn() {
+    fn faults_run_in_order_unless_random_rounds_are_requested() {
         let names = |head: &str, has_scenario| {
             let text = format!("{head}\n{NODE}{}{}", fault("a"), fault("b"));
             let target = Target::parse(&text).unwrap();

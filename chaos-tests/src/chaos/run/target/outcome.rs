@@ -108,7 +108,7 @@ impl Rehearsal {
     }
 
     /// Adds the totals and the violations to the report of the run.
-    pub(super) fn enter_into(
+    pub(super) fn add_to_report(
         &self,
         report: &mut Report,
         checked: &Checked,
@@ -125,7 +125,7 @@ impl Rehearsal {
                 "lost writes: {} of {} acknowledged writes are gone, such as {uri} ({})",
                 checked.lost.len(),
                 self.acknowledged_writes,
-                lost.why
+                lost.reason
             ));
         }
         if let Some(failure) = &checked.failure {
@@ -291,7 +291,7 @@ mod tests {
         let lost = Lost {
             period: 1,
             written_ms: 30,
-            why: String::new(),
+            reason: String::new(),
         };
         let checked = Checked {
             lost: [("urn:1".into(), lost)].into(),
@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(rows, expected);
 
         let mut report = Report::default();
-        rehearsal.enter_into(&mut report, &checked, Some(2.0));
+        rehearsal.add_to_report(&mut report, &checked, Some(2.0));
         let kinds = report
             .problems
             .iter()

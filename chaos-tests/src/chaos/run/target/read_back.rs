@@ -16,11 +16,11 @@ use super::{
 use crate::workloads::load::{connection::Connection, refusal::Refusal, verify};
 
 /// Number of concurrent reads, low enough not to disturb the cluster's users.
-const READERS: usize = 8;
+const MAX_CONCURRENT_READS: usize = 8;
 
 /// Time for which one read is retried while the cluster returns neither the data nor a definite
 /// miss.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Findings of all read-backs so far.
@@ -39,7 +39,7 @@ pub(super) struct Lost {
     /// Index of the period after which the write was first found missing.
     pub(super) period: usize,
     pub(super) written_ms: u64,
-    pub(super) why: String,
+    pub(super) reason: String,
 }
 
 impl Checked {
@@ -55,8 +55,8 @@ impl Checked {
         let mut writes = probe.written();
         writes.retain(|written| !self.lost.contains_key(&written.uri));
         let mut outcomes = stream::iter(writes.iter().zip(period..))
-            .map(async |(written, turn)| (written, read(&connections, turn, written).await))
-            .buffer_unordered(READERS);
+            .map(async |(written, index)| (written, read(&connections, index, written).await))
+            .buffer_unordered(MAX_CONCURRENT_READS);
         while let Some((written, outcome)) = outcomes.next().await {
             self.reads += 1;
             match outcome {
@@ -65,7 +65,7 @@ impl Checked {
                     let lost = Lost {
                         period,
                         written_ms: written.at_ms,
-                        why: printable(refusal),
+                        reason: printable(refusal),
                     };
                     self.lost.insert(written.uri.clone(), lost);
                 }
@@ -84,14 +84,14 @@ fn is_loss(refusal: &Refusal) -> bool {
 
 async fn read(
     connections: &[Connection],
-    mut turn: usize,
+    mut index: usize,
     written: &Written,
 ) -> Result<(), Refusal> {
     let start = Instant::now();
     loop {
-        match probe::read(&connections[turn % connections.len()], written).await {
-            Err(refusal) if !is_loss(&refusal) && start.elapsed() < PATIENCE => {
-                turn += 1;
+        match probe::read(&connections[index % connections.len()], written).await {
+            Err(refusal) if !is_loss(&refusal) && start.elapsed() < RETRY_TIMEOUT => {
+                index += 1;
                 sleep(RETRY_PAUSE).await;
             }
             outcome => return outcome,
