@@ -33,7 +33,7 @@ const CASE_TIMEOUT: Duration = Duration::from_secs(900);
 const TICK: Duration = Duration::from_millis(250);
 
 /// Timeout, on an idle machine, for conditions that need at most an election.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs a case on a new cluster.
 #[must_use]
@@ -83,7 +83,7 @@ impl<'a> Run<'a> {
         let cluster = Cluster::start(trial, case)?;
         let fleet = &cluster.fleet;
         let (probe, since) = (Probe::start(fleet)?, Instant::now());
-        eventually("service before the fault", election_timeout(), || {
+        eventually("service before the fault", wait_timeout(), || {
             probe.served(&fleet.members(), since)
         })?;
         let earlier = probe.acknowledged();
@@ -146,7 +146,7 @@ impl<'a> Run<'a> {
             self.check_service(probe, &serving, since);
         }
         if self.cluster.have_all_blobs(&serving) {
-            let read = eventually("reads during the fault", election_timeout(), || {
+            let read = eventually("reads during the fault", wait_timeout(), || {
                 service::read_back(&self.cluster.fleet, &serving, &self.earlier)
             });
             self.outcome.note(Check::Reads, read);
@@ -185,26 +185,22 @@ impl<'a> Run<'a> {
         let recovered = self.cluster.fleet.wait_members();
         self.outcome.note(Check::Recovery, recovered);
         let (fleet, since) = (&self.cluster.fleet, Instant::now());
-        let served = eventually("service through all nodes", election_timeout(), || {
+        let served = eventually("service through all nodes", wait_timeout(), || {
             probe.served(&members, since)
         });
         self.outcome.note(Check::Service, served);
 
         let acknowledged = probe.acknowledged();
-        let read = eventually(
-            "everything that was acknowledged",
-            election_timeout(),
-            || {
-                service::read_back(fleet, &members, &self.earlier)?;
-                service::read_back_once(fleet, &members, &acknowledged)
-            },
-        );
+        let read = eventually("everything that was acknowledged", wait_timeout(), || {
+            service::read_back(fleet, &members, &self.earlier)?;
+            service::read_back_once(fleet, &members, &acknowledged)
+        });
         self.outcome.note(Check::Reads, read);
         if self.outcome.stops == 0 {
             self.stop_in_healed_cluster(probe)?;
         }
         probe.stop();
-        let agreed = agreement::wait(&self.cluster.fleet, election_timeout());
+        let agreed = agreement::wait(&self.cluster.fleet, wait_timeout());
         self.outcome.note(Check::EqualState, agreed);
         Ok(())
     }
@@ -214,7 +210,7 @@ impl<'a> Run<'a> {
         // vacuous.
         let case = self.outcome.case;
         let is_redundant = case.nodes > 2 && case.volumes == Volumes::Equal;
-        let safe = eventually("the status to name a node", 4 * election_timeout(), || {
+        let safe = eventually("the status to name a node", 4 * wait_timeout(), || {
             let safe = safe_to_stop::choose(&mut self.cluster, &[], &mut self.rng)?;
             ensure!(safe.is_some() || !is_redundant, "none is safe to stop");
             Ok(safe)
@@ -250,8 +246,7 @@ impl<'a> Run<'a> {
         disabled: &[usize],
     ) -> Result<Option<usize>> {
         self.outcome.stops += 1;
-        let served =
-            safe_to_stop::stop(&mut self.cluster, safe, disabled, probe, election_timeout());
+        let served = safe_to_stop::stop(&mut self.cluster, safe, disabled, probe, wait_timeout());
         self.outcome.note(Check::SafeToStop, served);
         if !self.cluster.fleet.has_ended(safe)? {
             return Ok(Some(safe));
@@ -261,6 +256,6 @@ impl<'a> Run<'a> {
     }
 }
 
-fn election_timeout() -> Duration {
-    ELECTION_TIMEOUT.mul_f64(busy())
+fn wait_timeout() -> Duration {
+    WAIT_TIMEOUT.mul_f64(busy())
 }

@@ -4,7 +4,7 @@ use std::{thread, time::Duration};
 
 use anyhow::{Result, ensure};
 
-use super::{CALL_TIMEOUT, STEADY, command, set_archive};
+use super::{RETRY_TIMEOUT, STEADY, command, set_archive};
 use crate::{
     Trial,
     harness::{
@@ -62,7 +62,7 @@ impl ArchivingNode {
             .success(files.map(Into::into));
         build.push(&BlockingClient::of(self.fleet.node(STEADY))?)?;
         self.fleet.skip_time(HOUR / 6)?;
-        until("the build to be archived", 5 * CALL_TIMEOUT, || {
+        until("the build to be archived", 5 * RETRY_TIMEOUT, || {
             let archive = &self.fleet.status(STEADY)?["archive"];
             Ok(
                 (archive["archived_refs"] == version + 1 && archive["waiting_refs"] == 0)

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{CALL_TIMEOUT, Life, RESTARTED, STEADY, builds};
+use super::{Life, RESTARTED, RETRY_TIMEOUT, STEADY, builds};
 use crate::harness::{
     fleet::{Fleet, row},
     wait::eventually,
@@ -39,9 +39,11 @@ impl Hits {
         let mut nights = 0;
         for night in (1..=life.night).rev().take(exact_lru) {
             let uri = builds::os(night).uri;
-            let is_hit = eventually("a lookup", CALL_TIMEOUT, || match life.client.fetch(&uri) {
-                Err(error) if error.is_absence() => Ok(false),
-                found => Ok(found.map(|_| true)?),
+            let is_hit = eventually("a lookup", RETRY_TIMEOUT, || {
+                match life.client.fetch(&uri) {
+                    Err(error) if error.is_absence() => Ok(false),
+                    found => Ok(found.map(|_| true)?),
+                }
             })?;
             if !is_hit {
                 break;
@@ -103,7 +105,7 @@ pub(super) fn check(years: &[Costs]) -> Result<()> {
 }
 
 fn usage(life: &Life, name: &'static str) -> Result<u64> {
-    eventually(name, CALL_TIMEOUT, || {
+    eventually(name, RETRY_TIMEOUT, || {
         let status = life.fleet.status(STEADY)?;
         row(&status, &life.fleet.node(STEADY).name)["usage"][name]
             .as_u64()
@@ -116,14 +118,14 @@ fn start_read_bytes(fleet: &mut Fleet) -> Result<u64> {
     // Complete a scrub pass first, so that its reads do not count towards the startup.
     let name = &fleet.node(RESTARTED).name;
     let passes = row(&fleet.status(RESTARTED)?, name)["scrub"]["passes"].clone();
-    eventually("a scrub", CALL_TIMEOUT, || fleet.scrub(RESTARTED))?;
+    eventually("a scrub", RETRY_TIMEOUT, || fleet.scrub(RESTARTED))?;
     fleet.wait_status(RESTARTED, "the end of the scrub", |status| {
         let scrub = &row(status, name)["scrub"];
         scrub["passes"] != passes && scrub["running"] == false
     })?;
     fleet.stop(RESTARTED)?;
     fleet.start_all(&[RESTARTED])?;
-    eventually("the refs", CALL_TIMEOUT, || fleet.refs(RESTARTED))?;
+    eventually("the refs", RETRY_TIMEOUT, || fleet.refs(RESTARTED))?;
     let pid = fleet
         .node(RESTARTED)
         .pid()

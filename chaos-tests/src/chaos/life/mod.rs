@@ -39,7 +39,7 @@ const RESTARTED: usize = 1;
 const ABSENT: usize = 2;
 
 /// Time within which a call must succeed, including the election that follows a time step.
-const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Real time that a round of repair gets before the next time step interrupts it.
 const REPAIR_ROUND: Duration = Duration::from_secs(4);
@@ -95,7 +95,7 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
     life.nights(7)?;
     life.pull_releases(&life.fleet, &builder)?;
     for night in builds::releases(life.night) {
-        eventually("an SDK", CALL_TIMEOUT, || {
+        eventually("an SDK", RETRY_TIMEOUT, || {
             builds::sdk(night).pull(&life.client)
         })?;
     }
@@ -196,7 +196,7 @@ impl Life {
 
     /// Advances time a minute at a time until repair has finished and the cluster is healthy.
     fn settle(&self) -> Result<()> {
-        eventually("a healthy cluster", 3 * CALL_TIMEOUT, || {
+        eventually("a healthy cluster", 3 * RETRY_TIMEOUT, || {
             self.fleet.skip_time(HOUR / 60)?;
             eventually("the end of repair", REPAIR_ROUND, || {
                 let status = self.fleet.status(STEADY)?;
@@ -213,7 +213,7 @@ impl Life {
         self.night += 1;
         self.fleet.skip_time(DAY)?;
         self.ca.allow_renewal();
-        self.uploaded_bytes += eventually("a build", CALL_TIMEOUT, || {
+        self.uploaded_bytes += eventually("a build", RETRY_TIMEOUT, || {
             builds::push(&self.client, self.night)
         })?;
         if self.night.is_multiple_of(MONTH) {
@@ -237,11 +237,11 @@ impl Life {
                 fleet.skip_time(4 * HOUR)?;
                 self.ca.allow_renewal();
             }
-            eventually("a release", CALL_TIMEOUT, || {
+            eventually("a release", RETRY_TIMEOUT, || {
                 builds::os(night).pull(&client)
             })?;
         }
-        eventually("the first release", CALL_TIMEOUT, || {
+        eventually("the first release", RETRY_TIMEOUT, || {
             builder.pull(fleet.node(STEADY))
         })
     }
@@ -259,10 +259,10 @@ fn set_archive(fleet: &Fleet, bucket: &Bucket, more: &[&str]) -> Result<()> {
 
 /// Repeats a command until it succeeds, since an election may interrupt it.
 fn command(fleet: &Fleet, words: &[&str]) -> Result<()> {
-    eventually("a command", CALL_TIMEOUT, || try_command(fleet, words))
+    eventually("a command", RETRY_TIMEOUT, || try_command(fleet, words))
 }
 
 fn try_command(fleet: &Fleet, words: &[&str]) -> Result<()> {
     let words = [words, &["--node", &fleet.node(STEADY).admin]].concat();
-    fleet.weir(STEADY, &words, 5 * CALL_TIMEOUT).map(drop)
+    fleet.weir(STEADY, &words, 5 * RETRY_TIMEOUT).map(drop)
 }
