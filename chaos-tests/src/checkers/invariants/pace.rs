@@ -10,9 +10,9 @@ use anyhow::{Result, ensure};
 /// The minimum number of responses outside the faults for a meaningful baseline.
 const MIN_RESPONSES: usize = 30;
 
-/// Fails unless the throughput during `faults` is at least the fraction `min_ratio` of the throughput
-/// in the rest of `work`. `ends` holds the end times of successful requests. All times are
-/// microseconds on the history's clock.
+/// Fails unless the throughput during `faults` is at least the fraction `min_ratio` of the
+/// throughput in the rest of `work`. `ends` holds the end times of successful requests. All times
+/// are microseconds on the history's clock.
 pub fn check(ends: &[u64], work: &Range<u64>, faults: &Range<u64>, min_ratio: f64) -> Result<()> {
     let is_during = |end: &&u64| faults.contains(end);
     let during = ends.iter().filter(is_during).count();
