@@ -28,16 +28,16 @@ pub fn run(
     output: &Path,
 ) -> Result<bool> {
     let (program, words) = command.split_first().context("the command is empty")?;
-    let described = reapi::Command {
+    let command_blob = reapi::Command {
         arguments: command.to_vec(),
         output_paths: vec![OUTPUT.into()],
         ..Default::default()
     };
-    let described = Bytes::from(described.encode_to_vec());
+    let command_blob = Bytes::from(command_blob.encode_to_vec());
     let input_file = Entry::File(Digest::of(&fs::read(input)?));
     let root = encode_directory(&[("input", input_file)]);
     let action = reapi::Action {
-        command_digest: Some(Digest::of(&described).to_wire()),
+        command_digest: Some(Digest::of(&command_blob).to_wire()),
         input_root_digest: Some(Digest::of(&root).to_wire()),
         ..Default::default()
     };
@@ -50,11 +50,11 @@ pub fn run(
         fs::write(output, cache.read(digest)?)?;
         return Ok(true);
     }
-    let ran = Command::new(program).args(words).arg(input).output()?;
-    ensure!(ran.status.success(), "{command:?}: {ran:?}");
-    fs::write(output, &ran.stdout)?;
-    let digest = cache.upload(ran.stdout.into())?;
-    cache.upload(described)?;
+    let finished = Command::new(program).args(words).arg(input).output()?;
+    ensure!(finished.status.success(), "{command:?}: {finished:?}");
+    fs::write(output, &finished.stdout)?;
+    let digest = cache.upload(finished.stdout.into())?;
+    cache.upload(command_blob)?;
     let action = cache.upload(action)?;
     let result = reapi::ActionResult {
         output_files: vec![reapi::OutputFile {

@@ -32,20 +32,20 @@ const ELEMENTS: u32 = 3;
 
 /// Number of builds that the loop makes unless [more](Builds::more) is called. After that it only
 /// pulls, because the final check pulls every build from every node, which is slow.
-const FREE_BUILDS: usize = 5;
+const INITIAL_BUILDS: usize = 5;
 
 /// Timeout for a build to reach a node that has a quorum.
-const QUORUM_LIMIT: Duration = Duration::from_secs(120);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Timeout for installing BuildStream with pip.
-const INSTALL_LIMIT: Duration = Duration::from_secs(900);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Installs BuildStream. On failure, the error says what is missing on this machine.
 pub fn available() -> Result<()> {
     let install = |trial: &Trial| BuildStream::install(trial, Release::Two).map(drop);
-    Trial::attempt("buildstream", INSTALL_LIMIT, install).map_err(|(error, kept)| {
+    Trial::attempt("buildstream", INSTALL_TIMEOUT, install).map_err(|(error, trial_dir)| {
         // The trial's directory contains only pip's output.
-        let _ = fs::remove_dir_all(kept);
+        let _ = fs::remove_dir_all(trial_dir);
         error
     })
 }
@@ -115,7 +115,7 @@ impl Builds {
     ) -> Result<Builds> {
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),
-            budget: AtomicUsize::new(FREE_BUILDS),
+            budget: AtomicUsize::new(INITIAL_BUILDS),
             done: Mutex::default(),
         });
         let (inner, trial, bst) = (shared.clone(), trial.clone(), bst.clone());
@@ -132,7 +132,7 @@ impl Builds {
                     shared: inner,
                 };
                 let mut turn = 0;
-                while developers.take_turn(turn)? {
+                while developers.run_round(turn)? {
                     turn += 1;
                 }
                 Ok(developers.project)
@@ -149,10 +149,10 @@ impl Builds {
     }
 
     /// Waits until `count` more builds have been pushed. Fails if a build fails.
-    pub fn more(&self, count: usize, limit: Duration) -> Result<()> {
+    pub fn more(&self, count: usize, timeout: Duration) -> Result<()> {
         let wanted = self.done() + count;
         self.shared.budget.fetch_max(wanted, Ordering::Relaxed);
-        until(format!("{count} more builds"), limit, || {
+        until(format!("{count} more builds"), timeout, || {
             if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
                 bail!("a build failed");
             }
@@ -205,7 +205,7 @@ struct Developers {
 
 impl Developers {
     /// Runs one build and one pull. Returns `false` once the loop has been stopped.
-    fn take_turn(&self, turn: usize) -> Result<bool> {
+    fn run_round(&self, turn: usize) -> Result<bool> {
         let built = self.shared.done().trees.len();
         if built < self.shared.budget.load(Ordering::Relaxed) && !self.build(turn, built)? {
             return Ok(false);
@@ -237,9 +237,12 @@ impl Developers {
         self.project.change_to(variant as u64)?;
         self.builder
             .point_at(&Remotes::artifacts_listed_twice(&pass.url))?;
-        let queues = until("a build with the cache", QUORUM_LIMIT, || {
+        let queues = until("a build with the cache", QUORUM_TIMEOUT, || {
             let queues = self.builder.build(&self.project, "app.bst")?;
-            Ok((!self.has_partitions || !self.builder.met_no_quorum()?).then_some(queues))
+            Ok(
+                (!self.has_partitions || !self.builder.was_rejected_without_quorum()?)
+                    .then_some(queues),
+            )
         })?;
         if variant == 0 {
             queues.insist("Push", ELEMENTS, 0)?;

@@ -78,8 +78,8 @@ impl BusyCluster {
     }
 
     /// Returns a random one of these nodes, determined by the seed.
-    pub fn pick(&mut self, among: &[usize]) -> usize {
-        among[self.rng.random_range(0..among.len())]
+    pub fn pick(&mut self, nodes: &[usize]) -> usize {
+        nodes[self.rng.random_range(0..nodes.len())]
     }
 
     /// Returns the URL of a node's client port.

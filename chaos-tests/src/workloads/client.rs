@@ -22,13 +22,13 @@ use crate::{
 };
 
 /// Default timeout of a call. A push or a fetch may have to wait for an election.
-const CALL_LIMIT: Duration = Duration::from_secs(20);
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout of one upload of [`fill`].
-const FILL_LIMIT: Duration = Duration::from_secs(60);
+const FILL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of blobs that [`fill`] uploads. Tests use it only on small nodes.
-const MOST_BLOBS: u64 = 10_000;
+const MAX_FILL_BLOBS: u64 = 10_000;
 
 /// An expiry, in Unix seconds, that no test reaches.
 const YEAR_3000: i64 = 32_503_680_000;
@@ -47,7 +47,7 @@ impl BlockingClient {
 
     /// Returns a client of the port with this URL.
     pub fn at(url: &str) -> Result<BlockingClient> {
-        BlockingClient::with_timeout(url, CALL_LIMIT)
+        BlockingClient::with_timeout(url, CALL_TIMEOUT)
     }
 
     /// Returns a client of the port with this URL, whose calls have this timeout.
@@ -63,7 +63,7 @@ impl BlockingClient {
             limit_bytes: u64::MAX,
             expire_at: YEAR_3000,
         });
-        BlockingClient::within(&scope, &node.client, CALL_LIMIT)
+        BlockingClient::within(&scope, &node.client, CALL_TIMEOUT)
     }
 
     fn within(scope: &Scope, url: &str, timeout: Duration) -> Result<BlockingClient> {
@@ -91,37 +91,39 @@ impl BlockingClient {
     }
 
     /// Reads a blob of any size, and checks its digest.
-    pub fn download(&self, name: Digest) -> Answer<Bytes> {
-        self.runtime.block_on(verify::whole(&self.node, name))
+    pub fn download(&self, digest: Digest) -> Answer<Bytes> {
+        self.runtime.block_on(verify::whole(&self.node, digest))
     }
 
     /// Reads one blob with BatchReadBlobs, and checks its digest.
-    pub fn read(&self, name: Digest) -> Result<Bytes> {
-        let told = self.runtime.block_on(self.node.batch_read(&[name]))?;
-        let [data] = <[_; 1]>::try_from(told).expect("one response for one digest");
+    pub fn read(&self, digest: Digest) -> Result<Bytes> {
+        let response = self.runtime.block_on(self.node.batch_read(&[digest]))?;
+        let [data] = <[_; 1]>::try_from(response).expect("one response for one digest");
         let data = data?;
-        ensure!(Digest::of(&data) == name, "wrong bytes for {name}");
+        ensure!(Digest::of(&data) == digest, "wrong bytes for {digest}");
         Ok(data)
     }
 
     /// Reads all of these blobs.
-    pub fn read_all(&self, names: &[Digest]) -> Result<()> {
-        names.iter().try_for_each(|name| self.read(*name).map(drop))
+    pub fn read_all(&self, digests: &[Digest]) -> Result<()> {
+        digests
+            .iter()
+            .try_for_each(|digest| self.read(*digest).map(drop))
     }
 
     /// Returns the digests that the node reports as missing.
-    pub fn find_missing(&self, names: &[Digest]) -> Answer<Vec<Digest>> {
-        self.runtime.block_on(self.node.find_missing(names))
+    pub fn find_missing(&self, digests: &[Digest]) -> Answer<Vec<Digest>> {
+        self.runtime.block_on(self.node.find_missing(digests))
     }
 
     /// Points a ref at a blob.
-    pub fn push(&self, uri: &str, name: Digest) -> Answer<()> {
-        self.runtime.block_on(self.node.push(uri, name))
+    pub fn push(&self, uri: &str, digest: Digest) -> Answer<()> {
+        self.runtime.block_on(self.node.push(uri, digest))
     }
 
     /// Points a ref at a blob that depends on directory trees.
-    pub fn push_with_trees(&self, uri: &str, name: Digest, roots: &[Digest]) -> Answer<()> {
-        let request = requests::push_with_references(&[uri], name, &[], roots);
+    pub fn push_with_trees(&self, uri: &str, digest: Digest, roots: &[Digest]) -> Answer<()> {
+        let request = requests::push_with_references(&[uri], digest, &[], roots);
         self.push_as(request, None)
     }
 
@@ -137,8 +139,8 @@ impl BlockingClient {
     /// Returns the digest that a ref points to.
     pub fn fetch(&self, uri: &str) -> Answer<Digest> {
         let uris = [uri.to_owned()];
-        let told = self.runtime.block_on(self.node.fetch_blob(&uris))?;
-        Ok(told.1)
+        let response = self.runtime.block_on(self.node.fetch_blob(&uris))?;
+        Ok(response.1)
     }
 
     /// Sends the fetch without URIs that BuildStream uses to probe a server.
@@ -176,17 +178,17 @@ impl BlockingClient {
 /// Uploads blobs until the node rejects even a small one. Returns the number that it accepted.
 pub fn fill(url: &str, seed: u64) -> Result<u64> {
     single_threaded()?.block_on(async {
-        let node = Connection::at(0, url, FILL_LIMIT)?;
+        let node = Connection::at(0, url, FILL_TIMEOUT)?;
         let mut stored = 0;
         for size in [1 << 20, 32 << 10, 1 << 10, 64] {
             loop {
                 ensure!(
-                    stored < MOST_BLOBS,
+                    stored < MAX_FILL_BLOBS,
                     "{url} accepted {stored} blobs and is still not full"
                 );
                 let data = Bytes::from(random::bytes(seed + stored, size));
-                let answers = node.batch_update(&[(Digest::of(&data), data)]).await?;
-                match answers.into_iter().collect::<Result<(), _>>() {
+                let outcomes = node.batch_update(&[(Digest::of(&data), data)]).await?;
+                match outcomes.into_iter().collect::<Result<(), _>>() {
                     Ok(()) => stored += 1,
                     Err(refusal) if refusal.code == Code::ResourceExhausted => break,
                     Err(refusal) => return Err(refusal.into()),
@@ -201,7 +203,7 @@ pub fn fill(url: &str, seed: u64) -> Result<u64> {
 /// retries uploads that are rejected while leases prevent eviction.
 pub fn displace(url: &str, seed: u64, mib: u64) -> Result<()> {
     single_threaded()?.block_on(async {
-        let node = Connection::at(0, url, FILL_LIMIT)?;
+        let node = Connection::at(0, url, FILL_TIMEOUT)?;
         for number in 0..mib {
             let data = Bytes::from(random::bytes(seed << 32 | number, 1 << 20));
             let blob = [(Digest::of(&data), data)];

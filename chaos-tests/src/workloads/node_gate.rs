@@ -14,7 +14,7 @@ use anyhow::{Result, bail};
 use parking_lot::{Condvar, Mutex};
 
 /// Interval at which a waiting client checks if it should give up.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks which nodes clients may use, by the URL of their client port.
 #[derive(Default)]
@@ -54,8 +54,8 @@ impl Gate {
     }
 
     /// Closes a node to new clients, and waits until its current clients have finished.
-    pub fn close(&self, url: &str, limit: Duration) -> Result<()> {
-        let end = Instant::now() + limit;
+    pub fn close(&self, url: &str, timeout: Duration) -> Result<()> {
+        let end = Instant::now() + timeout;
         let mut nodes = self.nodes.lock();
         if let Some(entry) = nodes.get_mut(url) {
             entry.is_open = false;
@@ -63,7 +63,7 @@ impl Gate {
         while nodes.get(url).is_some_and(|entry| entry.users > 0) {
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                bail!("{url} was in use for {} s", limit.as_secs());
+                bail!("{url} was in use for {} s", timeout.as_secs());
             }
             self.changed.wait_for(&mut nodes, left);
         }
@@ -95,7 +95,7 @@ impl Gate {
                     url,
                 });
             }
-            self.changed.wait_for(&mut nodes, LOOK_INTERVAL);
+            self.changed.wait_for(&mut nodes, POLL_INTERVAL);
         }
     }
 }
@@ -116,7 +116,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_node_in_use_is_waited_for_and_one_that_is_closed_is_not_used() {
+    fn closing_waits_for_users_and_closed_nodes_are_skipped() {
         let gate = Gate::new(["a".to_owned(), "b".to_owned()]);
         let pass = gate.enter(0, || false).unwrap();
         assert_eq!(pass.url, "a");

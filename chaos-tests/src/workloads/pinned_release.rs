@@ -40,12 +40,12 @@ impl PinnedRelease {
         builder.build(&project, ELEMENT)?.insist("Push", 3, 0)?;
         let keys = trial.dir().join("keys");
         fs::write(&keys, builder.keys(&project, ELEMENT)?.join("\n"))?;
-        let said = ask(
+        let output = ask(
             fleet,
             0,
             &["ref", "pin", "--keys", &keys.display().to_string()],
         )?;
-        ensure!(said.contains("3 refs are pinned"), "{said}");
+        ensure!(output.contains("3 refs are pinned"), "{output}");
         Ok(Self {
             files: builder.checkout(&project, ELEMENT)?,
             bst,

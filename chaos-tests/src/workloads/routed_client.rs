@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Total timeout for connecting, divided among the addresses of a host name.
-const CONNECT_LIMIT: Duration = Duration::from_secs(6);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Interval and timeout of pings, as in the printed configurations.
 const KEEPALIVE: Duration = Duration::from_secs(10);
@@ -54,7 +54,7 @@ impl RoutedClient {
         let ca = Certificate::from_pem(fs::read(&cluster.ca)?);
         let endpoint = Endpoint::from_shared(cluster.url.clone())?
             .tls_config(ClientTlsConfig::new().ca_certificate(ca))?
-            .connect_timeout(CONNECT_LIMIT);
+            .connect_timeout(CONNECT_TIMEOUT);
         let connection = Connection::over(configure(endpoint).connect_lazy());
         Ok(RoutedClient {
             connection: connection.with_token(&cluster.token)?,

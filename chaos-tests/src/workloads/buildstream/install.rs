@@ -85,7 +85,7 @@ impl Release {
         }
     }
 
-    fn folder(self) -> &'static str {
+    fn directory_name(self) -> &'static str {
         match self {
             Release::OneFour => "buildstream-1.4.3",
             Release::One => "buildstream-1.6.9",
@@ -108,19 +108,20 @@ impl BuildStream {
     pub fn install(trial: &Trial, release: Release) -> Result<BuildStream> {
         check_machine()?;
         let packages = release.requirements();
-        let programs = pypi::programs(
-            trial,
-            release.folder(),
-            packages,
-            |environment| match release {
-                Release::OneFour => {
-                    install_old(trial, environment, packages)?;
-                    environment.python(OLD_COLLECTIONS)
-                }
-                Release::One => install_old(trial, environment, packages),
-                Release::Two => Ok(environment.install(packages, |_| {})?),
-            },
-        )?;
+        let programs =
+            pypi::programs(
+                trial,
+                release.directory_name(),
+                packages,
+                |environment| match release {
+                    Release::OneFour => {
+                        install_old(trial, environment, packages)?;
+                        environment.python(OLD_COLLECTIONS)
+                    }
+                    Release::One => install_old(trial, environment, packages),
+                    Release::Two => Ok(environment.install(packages, |_| {})?),
+                },
+            )?;
         Ok(BuildStream {
             release,
             bst: programs.join("bst"),
@@ -160,19 +161,20 @@ fn check_machine() -> Result<(), Missing> {
         require(program, package)?;
     }
     if is_dynamic(&require("busybox", "busybox-static")?) {
-        let why = "the sandbox needs a statically linked busybox: apt-get install busybox-static";
-        return Err(Missing(why.into()));
+        let reason =
+            "the sandbox needs a statically linked busybox: apt-get install busybox-static";
+        return Err(Missing(reason.into()));
     }
     let sandbox = Command::new(require("bwrap", "bubblewrap")?)
         .args(SANDBOX)
         .output();
-    let complaint = match sandbox {
+    let failure = match sandbox {
         Ok(output) if output.status.success() => None,
         Ok(output) => Some(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
         Err(error) => Some(error.to_string()),
     };
-    if let Some(why) = complaint {
-        return Err(Missing(format!("cannot create a sandbox: {why}")));
+    if let Some(reason) = failure {
+        return Err(Missing(format!("cannot create a sandbox: {reason}")));
     }
     let fuse = File::options().read(true).write(true).open("/dev/fuse");
     fuse.map_err(|error| Missing(format!("/dev/fuse cannot be used: {error}")))?;
@@ -184,7 +186,7 @@ fn is_dynamic(program: &Path) -> bool {
     Command::new("ldd")
         .arg(program)
         .output()
-        .is_ok_and(|answer| answer.status.success())
+        .is_ok_and(|ldd| ldd.status.success())
 }
 
 #[cfg(test)]
@@ -192,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_known_to_be_dynamic() {
+    fn a_dynamically_linked_program_is_detected() {
         let env = require("env", "coreutils").unwrap();
         assert!(is_dynamic(&env), "coreutils are linked to libc");
     }

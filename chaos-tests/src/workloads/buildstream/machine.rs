@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use super::{
     install::{BuildStream, Release},
     project::Project,
-    remotes::{Remotes, folders},
+    remotes::{Remotes, directory_settings},
 };
 use crate::{
     Trial,
@@ -18,7 +18,7 @@ use crate::{
 
 /// Timeout of one `bst` command. It normally takes seconds, and BuildStream's own timeouts add up
 /// to 20 s if a remote is down.
-const BST_LIMIT: Duration = Duration::from_secs(120);
+const BST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Elements that a command includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum Deps {
 }
 
 impl Deps {
-    fn word(self) -> &'static str {
+    fn as_arg(self) -> &'static str {
         match self {
             Deps::None => "none",
             Deps::All => "all",
@@ -108,7 +108,7 @@ impl Machine {
         let words = [
             "show",
             "--deps",
-            deps.word(),
+            deps.as_arg(),
             "--format",
             "%{full-key}",
             element,
@@ -121,7 +121,7 @@ impl Machine {
             .filter(is_key)
             .map(str::to_owned)
             .collect();
-        ensure!(keys.len() == expected(deps) as usize, "{}", shown.text);
+        ensure!(keys.len() == element_count(deps) as usize, "{}", shown.text);
         Ok(keys)
     }
 
@@ -136,7 +136,10 @@ impl Machine {
     /// Pastes `servers` into BuildStream 2's configuration as a user would, and keeps the local
     /// caches.
     pub fn paste(&self, servers: &str) -> Result<()> {
-        Ok(fs::write(self.config(), folders(&self.home) + servers)?)
+        Ok(fs::write(
+            self.config(),
+            directory_settings(&self.home) + servers,
+        )?)
     }
 
     /// Returns the total size of the blobs in BuildStream 2's local cache.
@@ -174,20 +177,20 @@ impl Machine {
     /// Like [`Self::pull`], but a missing artifact is not an error. Returns `true` if all artifacts
     /// were pulled.
     pub fn try_pull(&self, project: &Project, element: &str, deps: Deps) -> Result<bool> {
-        let words = ["artifact", "pull", "--deps", deps.word(), element];
+        let words = ["artifact", "pull", "--deps", deps.as_arg(), element];
         let queues = self.bst(project, &words)?;
         queues.insist_none_failed("Pull")?;
-        Ok(queues.insist("Pull", expected(deps), 0).is_ok())
+        Ok(queues.insist("Pull", element_count(deps), 0).is_ok())
     }
 
     fn artifact(&self, project: &Project, verb: &str, element: &str, deps: Deps) -> Result<()> {
-        let words = [verb, "--deps", deps.word(), element];
+        let words = [verb, "--deps", deps.as_arg(), element];
         let queues = match self.bst.release {
             Release::OneFour | Release::One => self.bst(project, &words)?,
             Release::Two => self.bst(project, &[&["artifact"], &words[..]].concat())?,
         };
         let name = if verb == "push" { "Push" } else { "Pull" };
-        queues.insist(name, expected(deps), 0)
+        queues.insist(name, element_count(deps), 0)
     }
 
     /// Returns the contents of an artifact. To test a pull, call [`Self::pull`] first, because
@@ -225,13 +228,13 @@ impl Machine {
     /// upstream.
     pub fn source_fetch(&self, project: &Project, element: &str) -> Result<()> {
         let queues = self.bst(project, &["source", "fetch", "--deps", "all", element])?;
-        queues.insist("Fetch", expected(Deps::All), 0)
+        queues.insist("Fetch", element_count(Deps::All), 0)
     }
 
     /// Pushes the sources of an element and its dependencies.
     pub fn source_push(&self, project: &Project, element: &str) -> Result<()> {
         let queues = self.bst(project, &["source", "push", "--deps", "all", element])?;
-        queues.insist("Src-push", expected(Deps::All), 0)
+        queues.insist("Src-push", element_count(Deps::All), 0)
     }
 
     /// Returns the sources of an element as they are staged for a build.
@@ -253,7 +256,7 @@ impl Machine {
 
     /// Returns `true` if the last command could not push because a node without a quorum rejected
     /// BuildStream's push probe.
-    pub fn met_no_quorum(&self) -> Result<bool> {
+    pub fn was_rejected_without_quorum(&self) -> Result<bool> {
         Ok(self
             .last_output()?
             .contains("this cache cannot accept pushes now"))
@@ -295,23 +298,23 @@ impl Machine {
             .args(words)
             .env("HOME", &self.home)
             .env("LC_ALL", "C.UTF-8");
-        for (name, folder) in [
+        for (name, subdirectory) in [
             ("XDG_CACHE_HOME", "xdg/cache"),
             ("XDG_CONFIG_HOME", "xdg/config"),
             ("XDG_DATA_HOME", "xdg/data"),
         ] {
-            command.env(name, self.home.join(folder));
+            command.env(name, self.home.join(subdirectory));
         }
         // bwrap and fusermount may be in directories that are not on an ordinary user's PATH.
         let path = env::var("PATH").unwrap_or_default();
         command.env("PATH", format!("{path}:/usr/sbin:/sbin:/usr/bin:/bin"));
         let log = self.log(number);
-        let text = run(&self.trial, &title, command, &log, BST_LIMIT)?;
+        let text = run(&self.trial, &title, command, &log, BST_TIMEOUT)?;
         Ok(Queues { title, text, log })
     }
 }
 
-fn expected(deps: Deps) -> u32 {
+fn element_count(deps: Deps) -> u32 {
     match deps {
         Deps::None => 1,
         Deps::All => 3,
@@ -330,7 +333,9 @@ impl Queues {
     /// Returns how many elements the queue `name` processed, and how many it skipped.
     pub fn counts(&self, name: &str) -> Result<[u64; 2]> {
         let line = self.line(name).unwrap_or_else(|| "0 0".into());
-        let mut numbers = line.split([' ', ',']).filter_map(|word| word.parse().ok());
+        let mut numbers = line
+            .split([' ', ','])
+            .filter_map(|as_arg| as_arg.parse().ok());
         match [numbers.next(), numbers.next()] {
             [Some(processed), Some(skipped)] => Ok([processed, skipped]),
             _ => bail!("{}: the {name} queue reports {line:?}", self.title),

@@ -50,7 +50,7 @@ const APPLETS: &[&str] = &[
 ];
 
 /// Timeout for creating one archive.
-const TAR_LIMIT: Duration = Duration::from_secs(60);
+const TAR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Origin of the files of `src.bst`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,8 +93,8 @@ impl Project {
             seed,
             dir: dir.to_owned(),
         };
-        for folder in ["elements", "files/base/bin", "files/src", "upstream"] {
-            fs::create_dir_all(dir.join(folder))?;
+        for directory in ["elements", "files/base/bin", "files/src", "upstream"] {
+            fs::create_dir_all(dir.join(directory))?;
         }
         let base = dir.join("files/base/bin");
         let busybox = require("busybox", "busybox-static")?;
@@ -115,11 +115,11 @@ impl Project {
     /// change the project: the committed archives depend on its cache key.
     pub fn write_small(dir: &Path) -> Result<Project> {
         for number in 0..20 {
-            let folder = dir.join(format!("files/{}", number % 4));
-            fs::create_dir_all(&folder)?;
+            let directory = dir.join(format!("files/{}", number % 4));
+            fs::create_dir_all(&directory)?;
             let repeats = if number == 0 { 700_000 } else { number * 50 };
             fs::write(
-                folder.join(format!("file-{number}")),
+                directory.join(format!("file-{number}")),
                 format!("{number} ").repeat(repeats),
             )?;
         }
@@ -218,18 +218,18 @@ impl Project {
             .arg("-cf")
             .arg(self.archive())
             .arg("src");
-        run(trial, "tar", tar, &trial.dir().join("tar.log"), TAR_LIMIT)?;
+        run(trial, "tar", tar, &trial.dir().join("tar.log"), TAR_TIMEOUT)?;
         Ok(())
     }
 
     fn write_sources(&self) -> Result<()> {
         let src = self.dir.join("files/src");
         for number in 0..SMALL_FILES {
-            let folder = src.join(format!("small/{}", number % 16));
-            fs::create_dir_all(&folder)?;
+            let directory = src.join(format!("small/{}", number % 16));
+            fs::create_dir_all(&directory)?;
             // Sizes range from 0 (the empty blob) to about 8 KB.
             let contents = bytes(self.seed.wrapping_add(number), number as usize * 20);
-            fs::write(folder.join(format!("file-{number}")), contents)?;
+            fs::write(directory.join(format!("file-{number}")), contents)?;
         }
         fs::write(src.join("large"), bytes(!self.seed, LARGE_BYTES))?;
         Ok(())

@@ -124,7 +124,7 @@ impl Remotes {
                 text
             }
             Release::Two => {
-                folders(home)
+                directory_settings(home)
                     + &section("artifacts", &self.artifacts)
                     + &section("source-caches", &self.sources)
             }
@@ -133,7 +133,7 @@ impl Remotes {
 }
 
 /// Returns the settings that put BuildStream 2's caches and logs under `home`.
-pub(super) fn folders(home: &Path) -> String {
+pub(super) fn directory_settings(home: &Path) -> String {
     let home = home.display();
     format!("cachedir: {home}/cache\nlogdir: {home}/logs\n")
 }

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// One push in this many is abandoned after its uploads, like that of a cancelled build.
-const VANISH_EVERY: usize = 20;
+const ABANDON_ONE_IN: usize = 20;
 
 /// Workload of artifacts.
 #[derive(Clone, Copy, Debug)]
@@ -95,12 +95,12 @@ impl ArtifactsClient {
         let built = Artifact::build(seed, key, value, &mut self.rng);
         let mut blobs = built.blobs;
         blobs.push(built.artifact.clone());
-        let names: Vec<Digest> = blobs.iter().map(|(name, _)| *name).collect();
-        let missing = node.find_missing(&names).await?;
-        blobs.retain(|(name, _)| missing.contains(name));
+        let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
+        let missing = node.find_missing(&digests).await?;
+        blobs.retain(|(digest, _)| missing.contains(digest));
         self.upload(node, &blobs).await?;
 
-        if self.rng.random_range(0..VANISH_EVERY) == 0 {
+        if self.rng.random_range(0..ABANDON_ONE_IN) == 0 {
             self.context.count("vanished");
             return Ok(());
         }
@@ -113,8 +113,8 @@ impl ArtifactsClient {
         let request =
             requests::push_with_references(&uris, built.artifact.0, &[built.log], &directories);
         let start = self.context.clock.now();
-        let answer = node.push_blob(request).await;
-        let outcome = answer.as_ref().err().map_or(Outcome::Ok, |e| e.outcome);
+        let response = node.push_blob(request).await;
+        let outcome = response.as_ref().err().map_or(Outcome::Ok, |e| e.outcome);
         self.context.record(PendingOperation {
             process: self.process,
             node: node.number,
@@ -125,7 +125,7 @@ impl ArtifactsClient {
             start,
             value,
         });
-        if let Err(refusal) = &answer
+        if let Err(refusal) = &response
             && refusal.is_absence()
         {
             let number = node.number;
@@ -133,10 +133,10 @@ impl ArtifactsClient {
                 "node {number} reports a blob as absent that it had accepted or reported as present: {refusal}"
             ));
         }
-        if answer.is_ok() {
+        if response.is_ok() {
             let at = self.context.clock.now();
-            for name in names {
-                self.context.ledger.blob(at, node.number, name);
+            for digest in digests {
+                self.context.ledger.blob(at, node.number, digest);
             }
             let blob = built.artifact.0;
             let what = Acknowledged::Ref {
@@ -147,7 +147,7 @@ impl ArtifactsClient {
             };
             self.context.acknowledge(node.number, what);
         }
-        answer
+        response
     }
 
     async fn upload(
@@ -157,19 +157,19 @@ impl ArtifactsClient {
     ) -> Result<(), Refusal> {
         let mut batch: Vec<(Digest, Bytes)> = Vec::new();
         let mut bytes = 0;
-        for (name, data) in blobs {
-            if name.size > SMALL_BYTES {
+        for (digest, data) in blobs {
+            if digest.size > SMALL_BYTES {
                 let number = self.rng.random::<u64>();
-                node.write(&upload_name(*name, number), data.clone(), 0)
+                node.write(&upload_name(*digest, number), data.clone(), 0)
                     .await?;
                 continue;
             }
-            if bytes + name.size > BATCH_BYTES {
+            if bytes + digest.size > BATCH_BYTES {
                 self.update(node, &std::mem::take(&mut batch)).await?;
                 bytes = 0;
             }
-            batch.push((*name, data.clone()));
-            bytes += name.size;
+            batch.push((*digest, data.clone()));
+            bytes += digest.size;
         }
         self.update(node, &batch).await
     }
@@ -191,7 +191,7 @@ impl ArtifactsClient {
 
     /// Fetches a ref, reads its closure, and records which write the ref came from.
     async fn fetch(&self, node: &Connection, key: u32, uris: &[String]) {
-        let mut told = PendingOperation {
+        let mut operation = PendingOperation {
             process: self.process,
             node: node.number,
             key,
@@ -207,27 +207,29 @@ impl ArtifactsClient {
             Ok(found) => found,
             Err(refusal) => {
                 if refusal.is_unconfirmed_miss() {
-                    told.value = UNCONFIRMED;
+                    operation.value = UNCONFIRMED;
                 } else if !refusal.is_absence() {
-                    told.outcome = refusal.outcome;
+                    operation.outcome = refusal.outcome;
                 }
-                self.context.record(told);
+                self.context.record(operation);
                 return;
             }
         };
         match closure::walk(node, blob).await {
             Ok(walked) => {
                 let Content {
-                    seed, key: named, ..
+                    seed,
+                    key: found_key,
+                    ..
                 } = walked.content;
-                if (seed, named) != (self.context.seed, key) {
+                if (seed, found_key) != (self.context.seed, key) {
                     self.context
                         .breach(format!("{uri} points to a blob of another key: {blob}"));
                     return;
                 }
-                told.value = walked.content.value;
-                told.uri = u8::from(uri.contains("/weak-"));
-                self.context.record_at(told, end);
+                operation.value = walked.content.value;
+                operation.uri = u8::from(uri.contains("/weak-"));
+                self.context.record_at(operation, end);
             }
             Err(refusal) if refusal.is_absence() || verify::is_wrong_bytes(&refusal) => {
                 self.context.breach(format!(

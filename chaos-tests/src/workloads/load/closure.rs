@@ -28,10 +28,10 @@ use crate::workloads::artifact_builder::{ArtifactBuilder, Entry};
 const MARK: &str = "artifact\n";
 
 /// Maximum size of a file that is not one of the large files.
-const FILE_BYTES: usize = 40_000;
+const MAX_FILE_BYTES: usize = 40_000;
 
 /// Of the files that are not shared, one in this many is large enough to need ByteStream.
-const LARGE_EVERY: usize = 8;
+const LARGE_ONE_IN: usize = 8;
 
 /// Number of files in each leaf directory.
 const FILES: u32 = 4;
@@ -58,10 +58,10 @@ impl Artifact {
             let files = (0..FILES).map(|index| {
                 // Most files are the same in all artifacts.
                 let value = if index == 0 { value } else { SHARED };
-                let length = match rng.random_range(0..LARGE_EVERY) {
+                let length = match rng.random_range(0..LARGE_ONE_IN) {
                     0 if value != SHARED => SMALL_BYTES + rng.random_range(0..1 << 20),
                     _ if value == SHARED => 100 + u64::from(index) * 1_000,
-                    _ => rng.random_range(0..FILE_BYTES) as u64,
+                    _ => rng.random_range(0..MAX_FILE_BYTES) as u64,
                 };
                 let content = Content {
                     seed: !seed,
@@ -103,7 +103,7 @@ impl Artifact {
 
 /// Result of a walk over a closure.
 #[derive(Debug)]
-pub struct Walked {
+pub struct Closure {
     /// Header of the ref's own blob.
     pub content: Content,
     /// The digests of all blobs that were read, starting with the ref's own blob.
@@ -112,13 +112,13 @@ pub struct Walked {
 
 /// Reads a ref's whole closure through one node. Fails at the first blob that cannot be read, with
 /// its digest in the error.
-pub async fn walk(node: &Connection, blob: Digest) -> Answer<Walked> {
+pub async fn walk(node: &Connection, blob: Digest) -> Answer<Closure> {
     let bytes = read(node, blob).await?;
     let content = Content::read_header(&bytes)
         .ok_or_else(|| Refusal::from(&Status::data_loss(format!("{blob} has no header"))))?;
     let mut blobs = vec![blob];
-    let Some((root, log)) = needs(&bytes) else {
-        return Ok(Walked { content, blobs });
+    let Some((root, log)) = dependencies(&bytes) else {
+        return Ok(Closure { content, blobs });
     };
     let mut level = vec![root];
     let mut files = vec![log];
@@ -132,19 +132,19 @@ pub async fn walk(node: &Connection, blob: Digest) -> Answer<Walked> {
                 )))
             })?;
             let below = directory.directories.iter().map(|node| &node.digest);
-            next.extend(names(below, &mut seen));
+            next.extend(unseen_digests(below, &mut seen));
             let here = directory.files.iter().map(|node| &node.digest);
-            files.extend(names(here, &mut seen));
+            files.extend(unseen_digests(here, &mut seen));
         }
         blobs.append(&mut level);
         level = next;
     }
     read_all(node, &files).await?;
     blobs.append(&mut files);
-    Ok(Walked { content, blobs })
+    Ok(Closure { content, blobs })
 }
 
-fn names<'a>(
+fn unseen_digests<'a>(
     digests: impl Iterator<Item = &'a Option<weir_proto::reapi::Digest>>,
     seen: &mut HashSet<Digest>,
 ) -> Vec<Digest> {
@@ -155,7 +155,7 @@ fn names<'a>(
 }
 
 /// Returns the root and the log of an artifact, or `None` for a blob without dependencies.
-fn needs(bytes: &[u8]) -> Option<(Digest, Digest)> {
+fn dependencies(bytes: &[u8]) -> Option<(Digest, Digest)> {
     let tail = std::str::from_utf8(bytes.get(HEADER_BYTES..)?).ok()?;
     let mut lines = tail.strip_prefix(MARK)?.lines();
     let mut name = |word: &str| {
@@ -190,10 +190,10 @@ async fn read_batch(node: &Connection, batch: &[Digest]) -> Answer<Vec<(Digest, 
     if batch.is_empty() {
         return Ok(Vec::new());
     }
-    let answers = node.batch_read(batch).await?;
+    let responses = node.batch_read(batch).await?;
     let mut all = Vec::with_capacity(batch.len());
-    for (name, answer) in batch.iter().zip(answers) {
-        let bytes = answer.map_err(|refusal| named(refusal, *name))?;
+    for (name, response) in batch.iter().zip(responses) {
+        let bytes = response.map_err(|refusal| with_digest(refusal, *name))?;
         verify::check(node, *name, &bytes)?;
         all.push((*name, bytes));
     }
@@ -202,10 +202,10 @@ async fn read_batch(node: &Connection, batch: &[Digest]) -> Answer<Vec<(Digest, 
 
 async fn read(node: &Connection, name: Digest) -> Answer<Bytes> {
     let read = verify::whole(node, name).await;
-    read.map_err(|refusal| named(refusal, name))
+    read.map_err(|refusal| with_digest(refusal, name))
 }
 
-fn named(refusal: Refusal, name: Digest) -> Refusal {
+fn with_digest(refusal: Refusal, name: Digest) -> Refusal {
     let message = format!("{name}: {}", refusal.message);
     Refusal { message, ..refusal }
 }
@@ -217,14 +217,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_artifact_names_what_it_needs() {
+    fn an_artifact_lists_its_dependencies() {
         let built = Artifact::build(5, 7, 9, &mut SmallRng::seed_from_u64(1));
         let (name, bytes) = &built.artifact;
         assert_eq!(Digest::of(bytes), *name);
         let content = Content::read_header(bytes).unwrap();
         assert_eq!((content.seed, content.key, content.value), (5, 7, 9));
         assert_eq!(content.length, name.size);
-        assert_eq!(needs(bytes), Some((built.root, built.log)));
+        assert_eq!(dependencies(bytes), Some((built.root, built.log)));
         let all: HashSet<Digest> = built.blobs.iter().map(|(name, _)| *name).collect();
         assert!(all.contains(&built.root) && all.contains(&built.log));
     }

@@ -47,7 +47,7 @@ pub const BATCH_BYTES: u64 = 3 << 20;
 pub const MESSAGE_BYTES: usize = 256 << 10;
 
 /// Timeout of an attempt to connect.
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval and timeout of keepalive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
@@ -97,7 +97,7 @@ pub fn channel(url: &str, limit: Duration) -> Result<Channel, tonic::transport::
 pub fn with_timeouts(endpoint: Endpoint, limit: Duration) -> Endpoint {
     endpoint
         .timeout(limit)
-        .connect_timeout(CONNECT_LIMIT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
 }
@@ -191,13 +191,13 @@ impl Connection {
             ..requests::batch_update(blobs)
         };
         let call = async { self.cas().batch_update_blobs(request).await };
-        let answers = self.measured(Rpc::BatchUpdate, call).await?.responses;
+        let replies = self.measured(Rpc::BatchUpdate, call).await?.responses;
         let outcome = |name: &Digest| {
             let wire = name.to_wire();
-            let told = answers
+            let reply = replies
                 .iter()
-                .find(|told| told.digest.as_ref() == Some(&wire));
-            match told.map(|told| told.status.as_ref()) {
+                .find(|reply| reply.digest.as_ref() == Some(&wire));
+            match reply.map(|reply| reply.status.as_ref()) {
                 // The response omits this blob, so it may or may not have been stored.
                 None => Err(Refusal::from(&Status::unknown(
                     "the response omits this blob",
@@ -219,19 +219,19 @@ impl Connection {
             ..requests::batch_read(names)
         };
         let call = async { self.cas().batch_read_blobs(request).await };
-        let answers = self.measured(Rpc::BatchRead, call).await?.responses;
+        let replies = self.measured(Rpc::BatchRead, call).await?.responses;
         let outcome = |name: &Digest| {
             let wire = name.to_wire();
-            let told = answers
+            let reply = replies
                 .iter()
-                .find(|told| told.digest.as_ref() == Some(&wire));
-            match told {
+                .find(|reply| reply.digest.as_ref() == Some(&wire));
+            match reply {
                 None => Err(Refusal::from(&Status::unknown(
                     "the response omits this blob",
                 ))),
-                Some(told) => match told.status.as_ref().filter(|status| status.code != 0) {
+                Some(reply) => match reply.status.as_ref().filter(|status| status.code != 0) {
                     Some(status) => Err(Refusal::of_blob(status.code, &status.message)),
-                    None => Ok(told.data.clone()),
+                    None => Ok(reply.data.clone()),
                 },
             }
         };
@@ -286,7 +286,7 @@ impl Connection {
     }
 
     /// Starts an upload, and aborts it after the first `bytes` bytes.
-    pub async fn begin_write(&self, upload: &str, data: Bytes, bytes: usize) {
+    pub async fn write_and_abort(&self, upload: &str, data: Bytes, bytes: usize) {
         if self.scope.admit_data(&data).is_err() {
             return;
         }
@@ -321,9 +321,9 @@ impl Connection {
             resource_name: self.scope.resource(upload),
         };
         let call = async { self.bytes().query_write_status(request).await };
-        let told = self.measured(Rpc::QueryWrite, call).await?;
-        let committed = u64::try_from(told.committed_size).unwrap_or_default();
-        Ok((committed, told.complete))
+        let reply = self.measured(Rpc::QueryWrite, call).await?;
+        let committed = u64::try_from(reply.committed_size).unwrap_or_default();
+        Ok((committed, reply.complete))
     }
 
     /// Calls FetchBlob. Returns the first URI that is found, and the digest that it points to.
@@ -334,10 +334,10 @@ impl Connection {
         };
         let call = async {
             let mut client = FetchClient::new(self.authorized());
-            let answer = client.fetch_blob(request).await?.into_inner();
-            let code = answer.status.as_ref().map_or(0, |status| status.code);
-            match answer.blob_digest.as_ref().and_then(Digest::from_wire) {
-                Some(name) if code == 0 => Ok(Response::new((answer.uri, name))),
+            let response = client.fetch_blob(request).await?.into_inner();
+            let code = response.status.as_ref().map_or(0, |status| status.code);
+            match response.blob_digest.as_ref().and_then(Digest::from_wire) {
+                Some(name) if code == 0 => Ok(Response::new((response.uri, name))),
                 _ => Err(Status::new(
                     tonic::Code::from_i32(code),
                     "status in the response body",
@@ -352,12 +352,12 @@ impl Connection {
     pub async fn push_blob(&self, mut request: PushBlobRequest) -> Answer<()> {
         self.scope.admit_push(&mut request);
         let call = async {
-            let answer = PushClient::new(self.authorized())
+            let response = PushClient::new(self.authorized())
                 .push_blob(request)
                 .await?;
-            match answer.metadata().get("weir-not-kept") {
-                Some(why) => Err(Status::resource_exhausted(format!("not kept: {why:?}"))),
-                None => Ok(answer),
+            match response.metadata().get("weir-not-kept") {
+                Some(reason) => Err(Status::resource_exhausted(format!("not kept: {reason:?}"))),
+                None => Ok(response),
             }
         };
         self.measured(Rpc::PushBlob, call).await.map(drop)
@@ -411,9 +411,9 @@ impl Connection {
             .uri(format!("/kv/chaos/{key}"))
             .body(Body::new(Full::new(body)))
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let answer = self.channel.clone().oneshot(request).await;
-        let answer = answer.map_err(|error| Status::from_error(error.into()))?;
-        let (head, body) = answer.into_parts();
+        let response = self.channel.clone().oneshot(request).await;
+        let response = response.map_err(|error| Status::from_error(error.into()))?;
+        let (head, body) = response.into_parts();
         Ok((head.status, body.collect().await?.to_bytes()))
     }
 
@@ -442,12 +442,15 @@ impl Connection {
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Answer<T> {
         let start = self.clock.now();
-        let answer = call.await;
-        let code = answer.as_ref().err().map_or(tonic::Code::Ok, Status::code);
+        let response = call.await;
+        let code = response
+            .as_ref()
+            .err()
+            .map_or(tonic::Code::Ok, Status::code);
         self.meter
             .add(rpc, self.number, start, self.clock.now(), code);
-        match answer {
-            Ok(answer) => Ok(answer.into_inner()),
+        match response {
+            Ok(response) => Ok(response.into_inner()),
             Err(status) => Err(Refusal::from(&status)),
         }
     }
@@ -486,7 +489,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_upload_is_cut_into_messages() {
+    fn an_upload_is_split_into_messages() {
         let data = Bytes::from(vec![7; 2 * MESSAGE_BYTES + 1]);
         let all = messages("up", data.clone(), 0);
         assert_eq!(all.len(), 3);

@@ -160,7 +160,7 @@ impl Content {
     /// Generates a range of the blob, truncated at the blob's end.
     #[must_use]
     pub fn part(&self, range: Range<u64>) -> Vec<u8> {
-        let own = self.mixed();
+        let own = self.fields_hash();
         let body = match self.length > FAMILY_ABOVE_BYTES {
             true => self.seed ^ u64::from(self.key % FAMILIES),
             false => own,
@@ -194,10 +194,10 @@ impl Content {
     }
 
     /// Returns a hash of all fields.
-    fn mixed(&self) -> u64 {
+    fn fields_hash(&self) -> u64 {
         let words = [u64::from(self.key), self.value, self.length];
-        words.iter().fold(self.seed, |mixed, word| {
-            SmallRng::seed_from_u64(mixed ^ word.rotate_left(17)).random()
+        words.iter().fold(self.seed, |fields_hash, word| {
+            SmallRng::seed_from_u64(fields_hash ^ word.rotate_left(17)).random()
         })
     }
 }
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_say_what_they_are() {
+    fn the_header_identifies_the_content() {
         for length in [64, 65, 4096, 4097, 100_000] {
             let bytes = content(length).bytes();
             assert_eq!(bytes.len() as u64, length);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_that_part_of_the_whole() {
+    fn a_range_matches_the_same_range_of_the_whole_blob() {
         let content = content(20_000);
         let bytes = content.bytes();
         for (from, to) in [
@@ -243,21 +243,21 @@ mod tests {
     }
 
     #[test]
-    fn no_two_are_the_same() {
+    fn every_field_changes_the_digest() {
         let other = |change: fn(&mut Content)| {
             let mut other = content(1000);
             change(&mut other);
             other.digest()
         };
-        let names = [
+        let digests = [
             content(1000).digest(),
             other(|c| c.seed += 1),
             other(|c| c.key += 1),
             other(|c| c.value += 1),
             other(|c| c.length += 1),
         ];
-        for (index, name) in names.iter().enumerate() {
-            assert!(!names[..index].contains(name));
+        for (index, name) in digests.iter().enumerate() {
+            assert!(!digests[..index].contains(name));
         }
     }
 
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn names_come_back_from_the_wire() {
+    fn digests_round_trip_through_the_wire_format() {
         let name = content(100).digest();
         assert_eq!(Digest::from_wire(&name.to_wire()), Some(name));
         assert_eq!(Digest::parse("zz", 1), None);

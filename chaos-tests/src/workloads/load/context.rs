@@ -19,7 +19,7 @@ use super::{
 use crate::checkers::history::{Clock, Kind, Operation, Outcome, Recorder};
 
 /// Maximum number of breaches that are stored. More would only obscure the first ones.
-const KEPT: usize = 1_000;
+const MAX_BREACHES: usize = 1_000;
 
 /// The nodes that clients send requests to, by number. Clones share one list, so nodes can be
 /// added, moved and removed while loads run.
@@ -131,11 +131,11 @@ impl LoadContext {
         self.node(*number, url)
     }
 
-    /// Returns a connection to a random node other than `but`, unless that is the only node.
-    pub fn other_node(&self, but: Option<u16>, rng: &mut SmallRng) -> Option<Connection> {
+    /// Returns a connection to a random node other than `except`, unless that is the only node.
+    pub fn other_node(&self, except: Option<u16>, rng: &mut SmallRng) -> Option<Connection> {
         let mut present = self.nodes.present();
         if present.len() > 1 {
-            present.retain(|(number, _)| Some(*number) != but);
+            present.retain(|(number, _)| Some(*number) != except);
         }
         let (number, url) = present.get(rng.random_range(0..present.len().max(1)))?;
         self.node(*number, url)
@@ -166,7 +166,7 @@ impl LoadContext {
     /// Records a breach: a single response that violates a guarantee.
     pub fn breach(&self, what: String) {
         let mut breaches = self.breaches.lock();
-        if breaches.len() < KEPT {
+        if breaches.len() < MAX_BREACHES {
             breaches.push(what);
         }
     }
@@ -189,23 +189,23 @@ impl LoadContext {
     }
 
     /// Records an operation that ends now.
-    pub(super) fn record(&self, told: PendingOperation) {
+    pub(super) fn record(&self, operation: PendingOperation) {
         let end = self.clock.now();
-        self.record_at(told, end);
+        self.record_at(operation, end);
     }
 
     /// Records an operation that ended at `end`.
-    pub(super) fn record_at(&self, told: PendingOperation, end: u64) {
+    pub(super) fn record_at(&self, operation: PendingOperation, end: u64) {
         self.history.record(Operation {
-            process: told.process,
-            key: told.key,
-            kind: told.kind,
-            outcome: told.outcome,
-            node: told.node,
-            uri: told.uri,
-            start: told.start,
+            process: operation.process,
+            key: operation.key,
+            kind: operation.kind,
+            outcome: operation.outcome,
+            node: operation.node,
+            uri: operation.uri,
+            start: operation.start,
             end,
-            value: told.value,
+            value: operation.value,
         });
     }
 

@@ -63,17 +63,17 @@ impl Ledger {
     }
 
     /// Records a blob, unless it is already in the ledger.
-    pub fn blob(&self, at: u64, node: u16, name: Digest) {
+    pub fn blob(&self, at: u64, node: u16, digest: Digest) {
         let mut inner = self.0.lock();
-        if inner.blobs.insert(name) {
-            let what = Acknowledged::Blob(name);
-            inner.enter(Entry { at, node, what });
+        if inner.blobs.insert(digest) {
+            let what = Acknowledged::Blob(digest);
+            inner.record(Entry { at, node, what });
         }
     }
 
     /// Records the push of a ref.
     pub fn push(&self, entry: Entry) {
-        self.0.lock().enter(entry);
+        self.0.lock().record(entry);
     }
 
     /// Returns the current number of entries.
@@ -110,14 +110,14 @@ impl Ledger {
 
     /// Returns the blob that an arbitrary `number` selects, or `None` if there is no blob yet.
     #[must_use]
-    pub fn some_blob(&self, number: u64) -> Option<Digest> {
+    pub fn pick_blob(&self, number: u64) -> Option<Digest> {
         let inner = self.0.lock();
         let count = inner.entries.len();
         let from = number.checked_rem(count as u64)? as usize;
         let entries = inner.entries[from..].iter().chain(&inner.entries[..from]);
         entries
             .filter_map(|entry| match entry.what {
-                Acknowledged::Blob(name) => Some(name),
+                Acknowledged::Blob(digest) => Some(digest),
                 Acknowledged::Ref { .. } => None,
             })
             .next()
@@ -125,11 +125,11 @@ impl Ledger {
 }
 
 impl Inner {
-    fn enter(&mut self, entry: Entry) {
+    fn record(&mut self, entry: Entry) {
         if let Some(file) = &mut self.file {
             let Entry { at, node, what } = &entry;
             let line = match what {
-                Acknowledged::Blob(name) => format!("{at} {node} blob {name}\n"),
+                Acknowledged::Blob(digest) => format!("{at} {node} blob {digest}\n"),
                 Acknowledged::Ref { uris, blob, .. } => {
                     format!("{at} {node} ref {blob} {}\n", uris.join(" "))
                 }
@@ -145,7 +145,7 @@ impl Inner {
 #[must_use]
 pub fn blobs(entries: &[Entry]) -> Vec<Digest> {
     let blob = |entry: &Entry| match entry.what {
-        Acknowledged::Blob(name) => Some(name),
+        Acknowledged::Blob(digest) => Some(digest),
         Acknowledged::Ref { .. } => None,
     };
     entries.iter().filter_map(blob).collect()
@@ -156,10 +156,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn its_length_names_what_was_acknowledged_by_then() {
+    fn an_earlier_length_selects_the_entries_acknowledged_by_then() {
         let dir = tempfile::tempdir().unwrap();
         let ledger = Ledger::in_file(&dir.path().join("ledger")).unwrap();
-        assert_eq!(ledger.some_blob(7), None);
+        assert_eq!(ledger.pick_blob(7), None);
         let (one, two) = (Digest::of(b"one"), Digest::of(b"two"));
         ledger.blob(1, 0, one);
         let length = ledger.len();
@@ -167,7 +167,7 @@ mod tests {
         ledger.blob(3, 0, one);
         assert_eq!(blobs(&ledger.first(length)), [one]);
         assert_eq!(blobs(&ledger.entries()), [one, two]);
-        assert_eq!(ledger.some_blob(3), Some(two));
+        assert_eq!(ledger.pick_blob(3), Some(two));
         let text = std::fs::read_to_string(dir.path().join("ledger")).unwrap();
         assert_eq!(text.lines().count(), 2);
     }

@@ -35,35 +35,35 @@ pub(super) enum Lie {
     /// All responses are correct.
     None,
     /// Some calls take effect but return UNAVAILABLE, which is allowed.
-    Unsure,
+    Indeterminate,
     /// Digests are not checked.
-    TakesForgeries,
+    AcceptsForgeries,
     /// Some reads return a blob with one byte changed.
     WrongByte,
     /// Partial reads start one byte late.
     WrongPart,
     /// Some uploads are acknowledged but not stored.
-    Forgets,
+    DropsUploads,
     /// Every blob is reported as present.
     AllPresent,
     /// Interrupted uploads are stored as if they were complete.
-    KeepsCuts,
+    StoresPartialUploads,
     /// All nodes except the one that accepted a push or update return the previous value.
-    OldRefs,
+    StaleReads,
     /// Some pushes change only the first of their URIs.
     TornUris,
     /// Some fetches miss a ref that exists.
     Misses,
     /// Some pushes and updates are rejected but take effect.
-    HappensAnyway,
+    AppliesRejected,
     /// Some refs point to the blob of another push.
-    MixesUp,
+    SwapsBlobs,
 }
 
 #[derive(Default)]
 struct State {
     blobs: HashMap<Digest, Bytes>,
-    parked: HashMap<String, Parked>,
+    partial: HashMap<String, PartialUpload>,
     /// For each URI: the current value, the previous value, and the node that accepted the last
     /// push.
     refs: HashMap<String, (Digest, Option<Digest>, usize)>,
@@ -75,7 +75,7 @@ struct State {
 
 /// An unfinished upload.
 #[derive(Default)]
-struct Parked {
+struct PartialUpload {
     data: Vec<u8>,
     /// Number of calls that have written to this upload. Only the latest may write, because
     /// messages of an earlier call can arrive after the client has resumed the upload.
@@ -83,7 +83,7 @@ struct Parked {
 }
 
 #[derive(Clone)]
-struct Liar {
+struct LyingServer {
     lie: Lie,
     node: usize,
     state: Arc<Mutex<State>>,
@@ -105,7 +105,7 @@ impl LyingServers {
         let state = Arc::new(Mutex::new(State::default()));
         let mut urls = Vec::new();
         for node in 0..3 {
-            let lying_server = Liar {
+            let lying_server = LyingServer {
                 lie,
                 node,
                 state: state.clone(),
@@ -134,21 +134,21 @@ impl LyingServers {
     }
 }
 
-impl Liar {
+impl LyingServer {
     /// Returns `true` on every seventh call, if the server is configured with this lie.
-    fn now_and_then(&self, lie: Lie, state: &mut State) -> bool {
+    fn should_lie(&self, lie: Lie, state: &mut State) -> bool {
         state.calls += 1;
         self.lie == lie && state.calls.is_multiple_of(7)
     }
 
     fn store(&self, state: &mut State, name: Digest, data: Bytes) -> Result<(), Status> {
-        if Digest::of(&data) != name && self.lie != Lie::TakesForgeries {
+        if Digest::of(&data) != name && self.lie != Lie::AcceptsForgeries {
             return Err(Status::invalid_argument("digest mismatch"));
         }
-        if !self.now_and_then(Lie::Forgets, state) {
+        if !self.should_lie(Lie::DropsUploads, state) {
             state.blobs.insert(name, data);
         }
-        if self.now_and_then(Lie::Unsure, state) {
+        if self.should_lie(Lie::Indeterminate, state) {
             return Err(Status::unavailable("unsure"));
         }
         Ok(())
@@ -160,7 +160,7 @@ impl Liar {
             None if name.size == 0 => Bytes::new(),
             None => return Err(Status::not_found("absent")),
         };
-        if !data.is_empty() && self.now_and_then(Lie::WrongByte, state) {
+        if !data.is_empty() && self.should_lie(Lie::WrongByte, state) {
             let mut wrong = data.to_vec();
             wrong[0] ^= 1;
             return Ok(wrong.into());
@@ -169,14 +169,14 @@ impl Liar {
     }
 }
 
-fn name_of(digest: Option<&reapi::Digest>) -> Result<Digest, Status> {
+fn parse_digest(digest: Option<&reapi::Digest>) -> Result<Digest, Status> {
     digest
         .and_then(Digest::from_wire)
         .ok_or_else(|| Status::invalid_argument("no digest"))
 }
 
 /// Parses the digest in the last two segments of a resource name.
-fn named(resource: &str) -> Result<Digest, Status> {
+fn parse_resource(resource: &str) -> Result<Digest, Status> {
     let mut segments = resource.rsplit('/');
     let size = segments.next().and_then(|size| size.parse().ok());
     let hash = segments.next();
@@ -185,7 +185,7 @@ fn named(resource: &str) -> Result<Digest, Status> {
         .ok_or_else(|| Status::invalid_argument("no resource"))
 }
 
-fn told(outcome: &Result<(), Status>) -> Option<rpc::Status> {
+fn to_rpc_status(outcome: &Result<(), Status>) -> Option<rpc::Status> {
     Some(match outcome {
         Ok(()) => rpc::Status::default(),
         Err(status) => rpc::Status {
@@ -196,10 +196,10 @@ fn told(outcome: &Result<(), Status>) -> Option<rpc::Status> {
     })
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl cas_server::ContentAddressableStorage for Liar {
+impl cas_server::ContentAddressableStorage for LyingServer {
     async fn find_missing_blobs(
         &self,
         request: Request<FindMissingBlobsRequest>,
@@ -207,9 +207,9 @@ impl cas_server::ContentAddressableStorage for Liar {
         let state = self.state.lock();
         let mut missing = request.into_inner().blob_digests;
         missing.retain(|digest| {
-            let name = name_of(Some(digest)).unwrap();
-            let there = name.size == 0 || state.blobs.contains_key(&name);
-            self.lie != Lie::AllPresent && !there
+            let name = parse_digest(Some(digest)).unwrap();
+            let is_present = name.size == 0 || state.blobs.contains_key(&name);
+            self.lie != Lie::AllPresent && !is_present
         });
         Ok(Response::new(FindMissingBlobsResponse {
             missing_blob_digests: missing,
@@ -223,11 +223,11 @@ impl cas_server::ContentAddressableStorage for Liar {
         let mut state = self.state.lock();
         let mut responses = Vec::new();
         for blob in request.into_inner().requests {
-            let name = name_of(blob.digest.as_ref())?;
+            let name = parse_digest(blob.digest.as_ref())?;
             let outcome = self.store(&mut state, name, blob.data);
             responses.push(batch_update_blobs_response::Response {
                 digest: blob.digest,
-                status: told(&outcome),
+                status: to_rpc_status(&outcome),
             });
         }
         Ok(Response::new(BatchUpdateBlobsResponse { responses }))
@@ -240,10 +240,10 @@ impl cas_server::ContentAddressableStorage for Liar {
         let mut state = self.state.lock();
         let mut responses = Vec::new();
         for digest in request.into_inner().digests {
-            let loaded = self.load(&mut state, name_of(Some(&digest))?);
+            let loaded = self.load(&mut state, parse_digest(Some(&digest))?);
             responses.push(batch_read_blobs_response::Response {
                 digest: Some(digest),
-                status: told(&loaded.as_ref().map(drop).map_err(Clone::clone)),
+                status: to_rpc_status(&loaded.as_ref().map(drop).map_err(Clone::clone)),
                 data: loaded.unwrap_or_default(),
                 ..Default::default()
             });
@@ -265,7 +265,7 @@ impl cas_server::ContentAddressableStorage for Liar {
         Err(Status::unimplemented("no workload calls it"))
     }
 
-    type GetTreeStream = Answers<GetTreeResponse>;
+    type GetTreeStream = ResponseStream<GetTreeResponse>;
 
     async fn get_tree(
         &self,
@@ -276,15 +276,18 @@ impl cas_server::ContentAddressableStorage for Liar {
 }
 
 #[tonic::async_trait]
-impl byte_stream_server::ByteStream for Liar {
-    type ReadStream = Answers<ReadResponse>;
+impl byte_stream_server::ByteStream for LyingServer {
+    type ReadStream = ResponseStream<ReadResponse>;
 
     async fn read(
         &self,
         request: Request<ReadRequest>,
     ) -> Result<Response<Self::ReadStream>, Status> {
         let request = request.into_inner();
-        let data = self.load(&mut self.state.lock(), named(&request.resource_name)?)?;
+        let data = self.load(
+            &mut self.state.lock(),
+            parse_resource(&request.resource_name)?,
+        )?;
         let late = usize::from(self.lie == Lie::WrongPart && request.read_limit > 0);
         let from = (request.read_offset as usize + late).min(data.len());
         let to = match request.read_limit as usize {
@@ -312,29 +315,29 @@ impl byte_stream_server::ByteStream for Liar {
             let mut state = self.state.lock();
             if upload.is_empty() {
                 upload = message.resource_name;
-                let parked = state.parked.entry(upload.clone()).or_default();
-                parked.data.truncate(message.write_offset as usize);
-                if parked.data.len() != message.write_offset as usize {
+                let partial = state.partial.entry(upload.clone()).or_default();
+                partial.data.truncate(message.write_offset as usize);
+                if partial.data.len() != message.write_offset as usize {
                     return Err(Status::invalid_argument("offset"));
                 }
-                parked.calls += 1;
-                call = parked.calls;
+                partial.calls += 1;
+                call = partial.calls;
             }
-            let parked = state.parked.get_mut(&upload);
-            let Some(parked) = parked.filter(|parked| parked.calls == call) else {
+            let partial = state.partial.get_mut(&upload);
+            let Some(partial) = partial.filter(|partial| partial.calls == call) else {
                 return Err(Status::aborted("another call has resumed this upload"));
             };
-            parked.data.extend_from_slice(&message.data);
-            let name = named(&upload)?;
+            partial.data.extend_from_slice(&message.data);
+            let name = parse_resource(&upload)?;
             if message.finish_write {
-                let data = std::mem::take(&mut parked.data);
-                state.parked.remove(&upload);
+                let data = std::mem::take(&mut partial.data);
+                state.partial.remove(&upload);
                 self.store(&mut state, name, data.into())?;
                 let committed_size = name.size as i64;
                 return Ok(Response::new(WriteResponse { committed_size }));
             }
-            if self.lie == Lie::KeepsCuts {
-                let data = parked.data.clone();
+            if self.lie == Lie::StoresPartialUploads {
+                let data = partial.data.clone();
                 state.blobs.insert(name, data.into());
             }
         }
@@ -346,25 +349,25 @@ impl byte_stream_server::ByteStream for Liar {
         request: Request<QueryWriteStatusRequest>,
     ) -> Result<Response<QueryWriteStatusResponse>, Status> {
         let state = self.state.lock();
-        let parked = state.parked.get(&request.into_inner().resource_name);
+        let partial = state.partial.get(&request.into_inner().resource_name);
         Ok(Response::new(QueryWriteStatusResponse {
-            committed_size: parked.map_or(0, |parked| parked.data.len()) as i64,
+            committed_size: partial.map_or(0, |partial| partial.data.len()) as i64,
             complete: false,
         }))
     }
 }
 
 #[tonic::async_trait]
-impl action_cache_server::ActionCache for Liar {
+impl action_cache_server::ActionCache for LyingServer {
     async fn get_action_result(
         &self,
         request: Request<GetActionResultRequest>,
     ) -> Result<Response<ActionResult>, Status> {
         let state = self.state.lock();
-        let action = name_of(request.into_inner().action_digest.as_ref())?;
+        let action = parse_digest(request.into_inner().action_digest.as_ref())?;
         let known = state.results.get(&action).cloned();
         let (result, before, node) = known.ok_or_else(|| Status::not_found("absent"))?;
-        let is_old = self.lie == Lie::OldRefs && node != self.node;
+        let is_old = self.lie == Lie::StaleReads && node != self.node;
         let result = before.filter(|_| is_old).unwrap_or(result);
         Ok(Response::new(result))
     }
@@ -375,15 +378,15 @@ impl action_cache_server::ActionCache for Liar {
     ) -> Result<Response<ActionResult>, Status> {
         let mut state = self.state.lock();
         let request = request.into_inner();
-        let action = name_of(request.action_digest.as_ref())?;
+        let action = parse_digest(request.action_digest.as_ref())?;
         let result = request.action_result.unwrap_or_default();
         let before = state.results.remove(&action).map(|(result, ..)| result);
         let known = (result.clone(), before, self.node);
         state.results.insert(action, known);
-        if self.now_and_then(Lie::HappensAnyway, &mut state) {
+        if self.should_lie(Lie::AppliesRejected, &mut state) {
             return Err(Status::resource_exhausted("a lie"));
         }
-        if self.now_and_then(Lie::Unsure, &mut state) {
+        if self.should_lie(Lie::Indeterminate, &mut state) {
             return Err(Status::unavailable("unsure"));
         }
         Ok(Response::new(result))
@@ -391,20 +394,20 @@ impl action_cache_server::ActionCache for Liar {
 }
 
 #[tonic::async_trait]
-impl fetch_server::Fetch for Liar {
+impl fetch_server::Fetch for LyingServer {
     async fn fetch_blob(
         &self,
         request: Request<FetchBlobRequest>,
     ) -> Result<Response<FetchBlobResponse>, Status> {
         let mut state = self.state.lock();
-        if self.now_and_then(Lie::Misses, &mut state) {
+        if self.should_lie(Lie::Misses, &mut state) {
             return Err(Status::not_found("a lie"));
         }
         for uri in request.into_inner().uris {
             let Some((name, before, node)) = state.refs.get(&uri).copied() else {
                 continue;
             };
-            let is_old = self.lie == Lie::OldRefs && node != self.node;
+            let is_old = self.lie == Lie::StaleReads && node != self.node;
             let name = before.filter(|_| is_old).unwrap_or(name);
             return Ok(Response::new(FetchBlobResponse {
                 uri,
@@ -424,32 +427,32 @@ impl fetch_server::Fetch for Liar {
 }
 
 #[tonic::async_trait]
-impl push_server::Push for Liar {
+impl push_server::Push for LyingServer {
     async fn push_blob(
         &self,
         request: Request<PushBlobRequest>,
     ) -> Result<Response<PushBlobResponse>, Status> {
         let mut state = self.state.lock();
         let request = request.into_inner();
-        let mut name = name_of(request.blob_digest.as_ref())?;
-        if !state.blobs.contains_key(&name) && self.lie != Lie::Forgets {
+        let mut name = parse_digest(request.blob_digest.as_ref())?;
+        if !state.blobs.contains_key(&name) && self.lie != Lie::DropsUploads {
             return Err(Status::not_found("its blob is absent"));
         }
-        let told = name;
-        if self.now_and_then(Lie::MixesUp, &mut state) {
+        let pushed = name;
+        if self.should_lie(Lie::SwapsBlobs, &mut state) {
             name = state.last_pushed.unwrap_or(name);
         }
-        state.last_pushed = Some(told);
-        let torn = self.now_and_then(Lie::TornUris, &mut state);
+        state.last_pushed = Some(pushed);
+        let torn = self.should_lie(Lie::TornUris, &mut state);
         let count = if torn { 1 } else { request.uris.len() };
         for uri in request.uris.into_iter().take(count) {
             let before = state.refs.get(&uri).map(|(name, ..)| *name);
             state.refs.insert(uri, (name, before, self.node));
         }
-        if self.now_and_then(Lie::HappensAnyway, &mut state) {
+        if self.should_lie(Lie::AppliesRejected, &mut state) {
             return Err(Status::resource_exhausted("a lie"));
         }
-        if self.now_and_then(Lie::Unsure, &mut state) {
+        if self.should_lie(Lie::Indeterminate, &mut state) {
             return Err(Status::unavailable("unsure"));
         }
         Ok(Response::new(PushBlobResponse {}))

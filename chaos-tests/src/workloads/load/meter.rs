@@ -14,7 +14,7 @@ use tonic::Code;
 pub const ANY_NODE: u16 = u16::MAX;
 
 /// Number of latency buckets per doubling. A percentile is at most 25% too high.
-const STEPS: u64 = 4;
+const BUCKETS_PER_DOUBLING: u64 = 4;
 
 /// The calls that workloads make.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -49,11 +49,11 @@ pub struct Row {
     /// Histogram of the latencies of successful calls.
     buckets: Vec<u64>,
     /// Start of the current outage, if a call has failed and none succeeded since.
-    out_since: Option<u64>,
+    outage_start: Option<u64>,
     /// End time of the last call.
     last: u64,
     /// End time of the last successful call.
-    last_answer: u64,
+    last_success: u64,
 }
 
 impl Row {
@@ -92,8 +92,8 @@ impl Row {
         match code {
             Code::Ok | Code::NotFound | Code::InvalidArgument | Code::OutOfRange => {
                 self.answered += 1;
-                self.last_answer = self.last_answer.max(end);
-                if let Some(since) = self.out_since.take() {
+                self.last_success = self.last_success.max(end);
+                if let Some(since) = self.outage_start.take() {
                     self.longest_gap = self.longest_gap.max(end.saturating_sub(since));
                 }
                 let bucket = bucket(end.saturating_sub(start)) as usize;
@@ -106,15 +106,16 @@ impl Row {
             code => {
                 *self.failed.entry(code as i32).or_default() += 1;
                 // Other calls may have succeeded while this one was hanging.
-                self.out_since.get_or_insert(start.max(self.last_answer));
+                self.outage_start
+                    .get_or_insert(start.max(self.last_success));
             }
         }
     }
 
     /// Returns a copy in which an ongoing outage counts up to the last call.
-    fn closed(&self) -> Row {
+    fn with_ongoing_outage(&self) -> Row {
         let mut row = self.clone();
-        if let Some(since) = row.out_since {
+        if let Some(since) = row.outage_start {
             row.longest_gap = row.longest_gap.max(row.last.saturating_sub(since));
         }
         row
@@ -124,13 +125,13 @@ impl Row {
 fn bucket(micros: u64) -> u64 {
     let micros = micros.max(1);
     let doubling = u64::from(micros.ilog2());
-    let step = ((micros - (1 << doubling)) * STEPS) >> doubling;
-    doubling * STEPS + step
+    let step = ((micros - (1 << doubling)) * BUCKETS_PER_DOUBLING) >> doubling;
+    doubling * BUCKETS_PER_DOUBLING + step
 }
 
 fn upper_bound(bucket: u64) -> u64 {
-    let base = 1_u64 << (bucket / STEPS);
-    base + (base * (bucket % STEPS + 1)).div_ceil(STEPS)
+    let base = 1_u64 << (bucket / BUCKETS_PER_DOUBLING);
+    base + (base * (bucket % BUCKETS_PER_DOUBLING + 1)).div_ceil(BUCKETS_PER_DOUBLING)
 }
 
 /// Statistics of all calls, by RPC and node. Clones share the same data.
@@ -156,7 +157,11 @@ impl Meter {
     #[must_use]
     pub fn report(&self) -> Report {
         let rows = self.0.lock();
-        Report(rows.iter().map(|(at, row)| (*at, row.closed())).collect())
+        Report(
+            rows.iter()
+                .map(|(at, row)| (*at, row.with_ongoing_outage()))
+                .collect(),
+        )
     }
 }
 
@@ -205,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latencies_are_at_most_a_quarter_high() {
+    fn latencies_are_overestimated_by_at_most_a_quarter() {
         for micros in [1, 2, 3, 5, 100, 1023, 1024, 1025, 999_999] {
             let bound = upper_bound(bucket(micros));
             assert!(bound >= micros, "{micros} in {bound}");

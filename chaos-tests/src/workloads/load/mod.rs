@@ -57,7 +57,7 @@ use crate::{
 };
 
 /// Maximum number of breaches that an error lists.
-const LISTED: usize = 8;
+const MAX_LISTED_BREACHES: usize = 8;
 
 /// Configuration of a load.
 #[derive(Clone)]
@@ -181,19 +181,19 @@ impl Load {
     }
 
     /// Waits until the history has at least this many operations.
-    pub fn reach(&self, operations: usize, limit: Duration) -> Result<()> {
+    pub fn reach(&self, operations: usize, timeout: Duration) -> Result<()> {
         let what = format!("{operations} operations of {}", self.name);
-        self.wait(what, limit, || self.context.history.len() >= operations)
+        self.wait(what, timeout, || self.context.history.len() >= operations)
     }
 
     /// Waits until at least this many ref pushes have been acknowledged.
-    pub fn reach_pushes(&self, pushes: usize, limit: Duration) -> Result<()> {
+    pub fn reach_pushes(&self, pushes: usize, timeout: Duration) -> Result<()> {
         let what = format!("{pushes} acknowledged pushes");
-        self.wait(what, limit, || self.context.ledger.refs() >= pushes)
+        self.wait(what, timeout, || self.context.ledger.refs() >= pushes)
     }
 
-    fn wait(&self, what: String, limit: Duration, is_reached: impl Fn() -> bool) -> Result<()> {
-        until(what, limit, || {
+    fn wait(&self, what: String, timeout: Duration, is_reached: impl Fn() -> bool) -> Result<()> {
+        until(what, timeout, || {
             if let Some(breach) = self.context.breaches().first() {
                 bail!("{}: {breach}", self.name);
             }
@@ -234,7 +234,12 @@ impl LoadResult {
         if self.breaches.is_empty() {
             return Ok(());
         }
-        let listed: Vec<_> = self.breaches.iter().take(LISTED).cloned().collect();
+        let listed: Vec<_> = self
+            .breaches
+            .iter()
+            .take(MAX_LISTED_BREACHES)
+            .cloned()
+            .collect();
         bail!("{} breaches\n{}", self.breaches.len(), listed.join("\n"))
     }
 }

@@ -20,14 +20,14 @@ use super::{
 use crate::checkers::history::{ABSENT, Kind, Outcome};
 
 /// Number of blobs in an upload.
-const BATCH: u32 = 16;
+const BATCH_SIZE: u32 = 16;
 
 /// Number of present blobs that are read after each response.
-const READ: usize = 4;
+const READS_PER_RESPONSE: usize = 4;
 
 /// Content values of the blobs that are uploaded, and of the blobs that never are.
-const THERE: u64 = 1;
-const NEVER: u64 = 2;
+const PRESENT: u64 = 1;
+const NEVER_UPLOADED: u64 = 2;
 
 /// Workload of FindMissingBlobs.
 #[derive(Clone)]
@@ -37,7 +37,7 @@ pub struct Presence {
     /// Ledger of another load, whose blobs are included in the requests.
     pub also: Option<Ledger>,
     /// Number of blobs whose upload has started.
-    begun: Arc<AtomicU32>,
+    started: Arc<AtomicU32>,
 }
 
 impl Presence {
@@ -46,7 +46,7 @@ impl Presence {
         Presence {
             digests,
             also,
-            begun: Arc::default(),
+            started: Arc::default(),
         }
     }
 }
@@ -81,7 +81,7 @@ impl Client for PresenceClient {
         if self.rng.random_range(0..8) == 0 {
             self.upload(&node).await;
         } else {
-            self.ask(&node).await;
+            self.query_presence(&node).await;
         }
     }
 }
@@ -89,92 +89,105 @@ impl Client for PresenceClient {
 impl PresenceClient {
     async fn upload(&mut self, node: &Connection) {
         let start = self.context.clock.now();
-        let first = self.workload.begun.fetch_add(BATCH, Ordering::Relaxed);
-        let blobs: Vec<(Digest, Bytes)> = (first..first + BATCH)
+        let first = self
+            .workload
+            .started
+            .fetch_add(BATCH_SIZE, Ordering::Relaxed);
+        let blobs: Vec<(Digest, Bytes)> = (first..first + BATCH_SIZE)
             .map(|key| {
-                let bytes = self.content(key, THERE).bytes();
+                let bytes = self.content(key, PRESENT).bytes();
                 (Digest::of(&bytes), bytes.into())
             })
             .collect();
-        let answers = node.batch_update(&blobs).await;
-        for (index, (name, _)) in blobs.iter().enumerate() {
-            let outcome = match &answers {
-                Ok(answers) => answers[index].as_ref().err().map(|refusal| refusal.outcome),
+        let outcomes = node.batch_update(&blobs).await;
+        for (index, (digest, _)) in blobs.iter().enumerate() {
+            let outcome = match &outcomes {
+                Ok(outcomes) => outcomes[index]
+                    .as_ref()
+                    .err()
+                    .map(|refusal| refusal.outcome),
                 Err(refusal) => Some(refusal.outcome),
             };
             let outcome = outcome.unwrap_or(Outcome::Ok);
             let key = first + index as u32;
             self.context
-                .record(self.told(node, key, Kind::Write, outcome, (start, THERE)));
+                .record(self.operation(node, key, Kind::Write, outcome, (start, PRESENT)));
             if outcome == Outcome::Ok {
                 self.context
                     .ledger
-                    .blob(self.context.clock.now(), node.number, *name);
+                    .blob(self.context.clock.now(), node.number, *digest);
             }
         }
     }
 
-    async fn ask(&mut self, node: &Connection) {
-        let begun = self.workload.begun.load(Ordering::Relaxed) as usize;
+    async fn query_presence(&mut self, node: &Connection) {
+        let started = self.workload.started.load(Ordering::Relaxed) as usize;
         // Only the blobs that this load uploads have a key.
-        let mut asked: Vec<(Option<u32>, Digest)> = Vec::with_capacity(self.workload.digests);
+        let mut queried: Vec<(Option<u32>, Digest)> = Vec::with_capacity(self.workload.digests);
         for _ in 0..self.workload.digests {
-            let also = self.workload.also.as_ref().filter(|_| asked.len() % 4 == 3);
-            let other = also.and_then(|also| also.some_blob(self.rng.random::<u64>()));
-            if let Some(name) = other {
-                asked.push((None, name));
-            } else if begun == 0 || self.rng.random_range(0..10) == 0 {
+            let also = self
+                .workload
+                .also
+                .as_ref()
+                .filter(|_| queried.len() % 4 == 3);
+            let other = also.and_then(|also| also.pick_blob(self.rng.random::<u64>()));
+            if let Some(digest) = other {
+                queried.push((None, digest));
+            } else if started == 0 || self.rng.random_range(0..10) == 0 {
                 let key = self.rng.random::<u32>();
-                asked.push((None, self.content(key, NEVER).digest()));
+                queried.push((None, self.content(key, NEVER_UPLOADED).digest()));
             } else {
-                let key = self.rng.random_range(0..begun) as u32;
-                asked.push((Some(key), self.content(key, THERE).digest()));
+                let key = self.rng.random_range(0..started) as u32;
+                queried.push((Some(key), self.content(key, PRESENT).digest()));
             }
         }
-        let names: Vec<Digest> = asked.iter().map(|(_, name)| *name).collect();
+        let names: Vec<Digest> = queried.iter().map(|(_, digest)| *digest).collect();
         let start = self.context.clock.now();
         let Ok(mut missing) = node.find_missing(&names).await else {
             return;
         };
         let end = self.context.clock.now();
         missing.sort_unstable();
-        let is_missing = |name: &Digest| missing.binary_search(name).is_ok();
-        for (key, name) in &asked {
-            let value = if is_missing(name) { ABSENT } else { THERE };
+        let is_missing = |digest: &Digest| missing.binary_search(digest).is_ok();
+        for (key, digest) in &queried {
+            let value = if is_missing(digest) { ABSENT } else { PRESENT };
             if let Some(key) = key {
-                if value == THERE {
+                if value == PRESENT {
                     // Reporting a blob as present is as binding as acknowledging it, because the
                     // client then skips the upload.
-                    self.context.ledger.blob(end, node.number, *name);
+                    self.context.ledger.blob(end, node.number, *digest);
                 }
-                let told = self.told(node, *key, Kind::Ask, Outcome::Ok, (start, value));
-                self.context.record_at(told, end);
+                let operation = self.operation(node, *key, Kind::Ask, Outcome::Ok, (start, value));
+                self.context.record_at(operation, end);
             }
         }
-        let present: Vec<Digest> = names.into_iter().filter(|name| !is_missing(name)).collect();
-        for _ in 0..READ.min(present.len()) {
-            let name = present[self.rng.random_range(0..present.len())];
-            self.read(name, node).await;
+        let present: Vec<Digest> = names
+            .into_iter()
+            .filter(|digest| !is_missing(digest))
+            .collect();
+        for _ in 0..READS_PER_RESPONSE.min(present.len()) {
+            let digest = present[self.rng.random_range(0..present.len())];
+            self.read(digest, node).await;
         }
     }
 
     /// Reads a blob that was reported as present, through a random node. Only a missing or corrupt
     /// blob is a breach, and an unavailable node is not.
-    async fn read(&mut self, name: Digest, asked: &Connection) {
+    async fn read(&mut self, digest: Digest, queried: &Connection) {
         let Some(node) = self.context.any_node(&mut self.rng) else {
             return;
         };
-        if let Err(refusal) = verify::whole(&node, name).await
+        if let Err(refusal) = verify::whole(&node, digest).await
             && (refusal.is_absence() || verify::is_wrong_bytes(&refusal))
         {
             self.context.breach(format!(
-                "node {} reported {name} as present, but node {} responds: {refusal}",
-                asked.number, node.number
+                "node {} reported {digest} as present, but node {} responds: {refusal}",
+                queried.number, node.number
             ));
         }
     }
 
-    fn told(
+    fn operation(
         &self,
         node: &Connection,
         key: u32,

@@ -19,10 +19,10 @@ use crate::{
 };
 
 /// One hit in this many reads its blob even though the blob's value is already known.
-const VERIFIED_EVERY: usize = 8;
+const VERIFY_ONE_IN: usize = 8;
 
 /// Maximum size of a ref's blob, excluding the header.
-const BLOB_BYTES: usize = 2_000;
+const MAX_BLOB_BYTES: usize = 2_000;
 
 /// Workload of refs.
 #[derive(Clone, Debug)]
@@ -100,20 +100,20 @@ impl RefsClient {
             seed: self.context.seed,
             key,
             value,
-            length: (HEADER_BYTES + self.rng.random_range(0..BLOB_BYTES)) as u64,
+            length: (HEADER_BYTES + self.rng.random_range(0..MAX_BLOB_BYTES)) as u64,
         };
-        let Ok(name) = node.upload(content.bytes().into()).await else {
+        let Ok(digest) = node.upload(content.bytes().into()).await else {
             return;
         };
         self.context
             .ledger
-            .blob(self.context.clock.now(), node.number, name);
-        self.workload.known.lock().insert(name, value);
+            .blob(self.context.clock.now(), node.number, digest);
+        self.workload.known.lock().insert(digest, value);
         let uris = Refs::uris(self.context.seed, key);
-        let request = requests::push(&uris, name);
+        let request = requests::push(&uris, digest);
         let start = self.context.clock.now();
-        let answer = node.push_blob(request).await;
-        let outcome = answer.as_ref().err().map_or(Outcome::Ok, |e| e.outcome);
+        let response = node.push_blob(request).await;
+        let outcome = response.as_ref().err().map_or(Outcome::Ok, |e| e.outcome);
         self.context.record(PendingOperation {
             process: self.process,
             node: node.number,
@@ -124,14 +124,14 @@ impl RefsClient {
             start,
             value,
         });
-        match answer {
+        match response {
             Ok(()) => self.context.acknowledge(
                 node.number,
                 Acknowledged::Ref {
                     key,
                     value,
                     uris,
-                    blob: name,
+                    blob: digest,
                 },
             ),
             Err(refusal) if refusal.is_absence() => self.context.breach(format!(
@@ -147,11 +147,11 @@ impl RefsClient {
         // Most fetches request one URI, as a pull does. The others request all, as BuildStream does
         // before a push.
         let first = self.rng.random_range(0..=uris.len());
-        let asked = match uris.get(first) {
+        let requested = match uris.get(first) {
             Some(uri) => vec![uri.clone()],
             None => uris.clone(),
         };
-        let mut told = PendingOperation {
+        let mut operation = PendingOperation {
             process: self.process,
             node: node.number,
             key,
@@ -161,38 +161,38 @@ impl RefsClient {
             start: self.context.clock.now(),
             value: ABSENT,
         };
-        match node.fetch_blob(&asked).await {
-            Ok((uri, name)) => {
+        match node.fetch_blob(&requested).await {
+            Ok((uri, digest)) => {
                 let end = self.context.clock.now();
                 let Some(index) = uris.iter().position(|known| *known == uri) else {
                     self.context
                         .breach(format!("{uri} was returned but not requested"));
                     return;
                 };
-                if let Some(value) = self.value_of(node, key, name).await {
-                    told.uri = index as u8;
-                    told.value = value;
-                    self.context.record_at(told, end);
+                if let Some(value) = self.value_of(node, key, digest).await {
+                    operation.uri = index as u8;
+                    operation.value = value;
+                    self.context.record_at(operation, end);
                 }
             }
             Err(refusal) => {
                 if refusal.is_unconfirmed_miss() {
-                    told.value = UNCONFIRMED;
+                    operation.value = UNCONFIRMED;
                 } else if !refusal.is_absence() {
-                    told.outcome = refusal.outcome;
+                    operation.outcome = refusal.outcome;
                 }
-                self.context.record(told);
+                self.context.record(operation);
             }
         }
     }
 
     /// Returns the value of the write that a fetch found, or `None` if it cannot be determined now.
-    async fn value_of(&mut self, node: &Connection, key: u32, name: Digest) -> Option<u64> {
-        let known = self.workload.known.lock().get(&name).copied();
-        if known.is_some() && self.rng.random_range(0..VERIFIED_EVERY) > 0 {
+    async fn value_of(&mut self, node: &Connection, key: u32, digest: Digest) -> Option<u64> {
+        let known = self.workload.known.lock().get(&digest).copied();
+        if known.is_some() && self.rng.random_range(0..VERIFY_ONE_IN) > 0 {
             return known;
         }
-        let bytes = match verify::whole(node, name).await {
+        let bytes = match verify::whole(node, digest).await {
             Ok(bytes) => bytes,
             Err(refusal) if refusal.is_absence() || verify::is_wrong_bytes(&refusal) => {
                 self.context
@@ -207,7 +207,7 @@ impl RefsClient {
             }
             other => {
                 self.context.breach(format!(
-                    "key {key} points to the wrong blob {name}: {other:?}"
+                    "key {key} points to the wrong blob {digest}: {other:?}"
                 ));
                 None
             }

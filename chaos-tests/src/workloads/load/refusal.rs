@@ -54,7 +54,7 @@ impl Refusal {
 /// Returns `true` if the status came from a node and not from the client library. The library
 /// reports a broken connection with the underlying error as the status's source.
 #[must_use]
-pub fn is_told(status: &Status) -> bool {
+pub fn is_from_server(status: &Status) -> bool {
     status.source().is_none()
 }
 
@@ -87,7 +87,7 @@ impl From<&Status> for Refusal {
                 | Code::Internal
         );
         Refusal {
-            outcome: if is_told(status) && !may_have_happened {
+            outcome: if is_from_server(status) && !may_have_happened {
                 Outcome::Failed
             } else {
                 Outcome::Unknown
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unconfirmed_miss_is_no_absence() {
+    fn an_unconfirmed_miss_does_not_count_as_absence() {
         let mut status = Status::not_found("");
         assert!(!Refusal::from(&status).is_unconfirmed_miss());
         let reason = "no_quorum".parse().unwrap();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_mean_what_is_promised() {
+    fn status_codes_map_to_the_guaranteed_outcomes() {
         for (status, expected) in [
             (Status::unavailable(""), Outcome::Unknown),
             (Status::deadline_exceeded(""), Outcome::Unknown),

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Percentage of lookups.
-const LOOKUPS: usize = 70;
+const LOOKUP_PERCENT: usize = 70;
 
 /// Workload of the action cache and the key-value cache.
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +64,7 @@ impl Client for ResultsClient {
         };
         let keys = self.workload.actions + self.workload.values;
         let key = self.rng.random_range(0..keys.max(1));
-        let mut told = PendingOperation {
+        let mut operation = PendingOperation {
             process: self.process,
             node: node.number,
             key,
@@ -74,19 +74,19 @@ impl Client for ResultsClient {
             start: self.context.clock.now(),
             value: ABSENT,
         };
-        if self.rng.random_range(0..100) < LOOKUPS {
+        if self.rng.random_range(0..100) < LOOKUP_PERCENT {
             match self.look_up(&node, key).await {
-                Some(value) => told.value = value,
+                Some(value) => operation.value = value,
                 // A cache may miss whenever it is uncertain, so a miss proves nothing.
-                None => told.outcome = Outcome::Failed,
+                None => operation.outcome = Outcome::Failed,
             }
         } else {
             self.updates += 1;
-            told.kind = Kind::Write;
-            told.value = unique(self.process, self.updates);
-            told.outcome = self.update(&node, key, told.value).await;
+            operation.kind = Kind::Write;
+            operation.value = unique(self.process, self.updates);
+            operation.outcome = self.update(&node, key, operation.value).await;
         }
-        self.context.record(told);
+        self.context.record(operation);
     }
 }
 
@@ -122,11 +122,13 @@ impl ResultsClient {
 
     async fn update(&self, node: &Connection, key: u32, value: u64) -> Outcome {
         let value = Bytes::copy_from_slice(&value.to_be_bytes());
-        let answer = match self.value_key(key) {
+        let response = match self.value_key(key) {
             Some(key) => node.put_value(&key, value).await,
             None => self.update_result(node, key, value).await,
         };
-        answer.err().map_or(Outcome::Ok, |refusal| refusal.outcome)
+        response
+            .err()
+            .map_or(Outcome::Ok, |refusal| refusal.outcome)
     }
 
     async fn update_result(&self, node: &Connection, key: u32, value: Bytes) -> Answer<()> {

@@ -18,14 +18,14 @@ use super::{
 use crate::checkers::history::{Kind, Outcome};
 
 /// Pause before each retry except the first.
-const REST: Duration = Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Timeout of a read with all its retries, in microseconds. It ensures that a run ends.
-const PATIENCE: u64 = 60_000_000;
+const READ_TIMEOUT_MICROS: u64 = 60_000_000;
 
 /// Maximum number of random blobs to try when looking for one that is small enough for a short
 /// call.
-const LOOKS: usize = 8;
+const MAX_CANDIDATES: usize = 8;
 
 /// Workload of reads with retries.
 #[derive(Clone)]
@@ -58,26 +58,28 @@ pub struct RetryingReadsClient {
 
 impl Client for RetryingReadsClient {
     async fn round(&mut self) {
-        let Some(name) = self.some_small() else {
+        let Some(digest) = self.pick_small_blob() else {
             return;
         };
         let start = self.context.clock.now();
-        let mut asked = None;
+        let mut last_node = None;
         for calls in 1_u64.. {
-            let Some(node) = self.context.other_node(asked, &mut self.rng) else {
+            let Some(node) = self.context.other_node(last_node, &mut self.rng) else {
                 return;
             };
-            asked = Some(node.number);
-            let outcome = match verify::whole(&node, name).await {
+            last_node = Some(node.number);
+            let outcome = match verify::whole(&node, digest).await {
                 Ok(_) => Outcome::Ok,
                 Err(refusal) if refusal.is_absence() => return,
                 Err(refusal) if verify::is_wrong_bytes(&refusal) => {
                     return self.context.breach(refusal.message);
                 }
-                Err(refusal) if self.context.clock.now() > start + PATIENCE => refusal.outcome,
+                Err(refusal) if self.context.clock.now() > start + READ_TIMEOUT_MICROS => {
+                    refusal.outcome
+                }
                 Err(_) if calls == 1 => continue,
                 Err(_) => {
-                    tokio::time::sleep(REST).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                     continue;
                 }
             };
@@ -96,11 +98,11 @@ impl Client for RetryingReadsClient {
 }
 
 impl RetryingReadsClient {
-    fn some_small(&mut self) -> Option<Digest> {
-        let mut drawn = (0..LOOKS).map_while(|_| {
+    fn pick_small_blob(&mut self) -> Option<Digest> {
+        let mut candidates = (0..MAX_CANDIDATES).map_while(|_| {
             let number = self.rng.random::<u64>();
-            self.promised.some_blob(number)
+            self.promised.pick_blob(number)
         });
-        drawn.find(|name| (1..=verify::SMALL_BYTES).contains(&name.size))
+        candidates.find(|digest| (1..=verify::SMALL_BYTES).contains(&digest.size))
     }
 }

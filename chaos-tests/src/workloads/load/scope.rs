@@ -85,15 +85,15 @@ impl Scope {
     pub(super) fn dial(
         &self,
         url: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(Channel, Authorization), tonic::transport::Error> {
         let mut dialers = self.0.iter().flat_map(|it| &it.terms.dialers);
         Ok(match dialers.find(|dialer| dialer.to_string() == url) {
             Some(dialer) => (
-                dialer.channel(|endpoint| connection::with_timeouts(endpoint, limit)),
+                dialer.channel(|endpoint| connection::with_timeouts(endpoint, timeout)),
                 dialer.authorization(),
             ),
-            None => (connection::channel(url, limit)?, Authorization::default()),
+            None => (connection::channel(url, timeout)?, Authorization::default()),
         })
     }
 

@@ -21,22 +21,22 @@ pub fn is_wrong_bytes(refusal: &Refusal) -> bool {
 }
 
 /// Reads and verifies a whole blob. [`is_wrong_bytes`] recognizes a failed verification.
-pub async fn whole(node: &Connection, name: Digest) -> Answer<Bytes> {
-    let bytes = if name.size <= SMALL_BYTES {
-        let mut answers = node.batch_read(&[name]).await?;
-        match answers.pop() {
-            Some(answer) => answer?,
+pub async fn whole(node: &Connection, digest: Digest) -> Answer<Bytes> {
+    let bytes = if digest.size <= SMALL_BYTES {
+        let mut outcomes = node.batch_read(&[digest]).await?;
+        match outcomes.pop() {
+            Some(outcome) => outcome?,
             None => Bytes::new(),
         }
     } else {
-        node.read(name, 0, 0).await?.into()
+        node.read(digest, 0, 0).await?.into()
     };
-    check(node, name, &bytes).map(|()| bytes)
+    check(node, digest, &bytes).map(|()| bytes)
 }
 
 /// Reads a whole blob with ByteStream, whatever its size, and checks it like `whole`.
-pub async fn streamed(node: &Connection, name: Digest) -> Answer<()> {
-    check(node, name, &node.read(name, 0, 0).await?)
+pub async fn streamed(node: &Connection, digest: Digest) -> Answer<()> {
+    check(node, digest, &node.read(digest, 0, 0).await?)
 }
 
 /// Fetches a ref, and fails with DATA_LOSS if it points at another blob than `expected`.
@@ -45,27 +45,27 @@ pub async fn ref_target(node: &Connection, uri: &str, expected: Digest) -> Answe
     if found == expected {
         return Ok(());
     }
-    Err(wrong(format!(
+    Err(data_loss_error(format!(
         "the ref points to {found} instead of {expected}"
     )))
 }
 
 /// Fails unless the bytes match the digest.
-pub fn check(node: &Connection, name: Digest, bytes: &[u8]) -> Answer<()> {
-    if Digest::of(bytes) == name {
+pub fn check(node: &Connection, digest: Digest, bytes: &[u8]) -> Answer<()> {
+    if Digest::of(bytes) == digest {
         return Ok(());
     }
     let count = bytes.len();
     let number = node.number;
-    Err(wrong(format!(
-        "node {number} sent {count} bytes that do not match {name}"
+    Err(data_loss_error(format!(
+        "node {number} sent {count} bytes that do not match {digest}"
     )))
 }
 
 /// Reads a range of a blob, and fails unless its bytes equal `expected`.
 pub async fn part(
     node: &Connection,
-    name: Digest,
+    digest: Digest,
     range: Range<u64>,
     expected: &[u8],
 ) -> Answer<()> {
@@ -74,17 +74,17 @@ pub async fn part(
     if limit == 0 {
         return Ok(());
     }
-    let bytes = node.read(name, range.start, limit).await?;
+    let bytes = node.read(digest, range.start, limit).await?;
     if bytes != expected {
         let number = node.number;
         let count = bytes.len();
-        return Err(wrong(format!(
-            "node {number} sent {count} bytes that do not match the range {range:?} of {name}"
+        return Err(data_loss_error(format!(
+            "node {number} sent {count} bytes that do not match the range {range:?} of {digest}"
         )));
     }
     Ok(())
 }
 
-fn wrong(text: String) -> Refusal {
+fn data_loss_error(text: String) -> Refusal {
     Refusal::from(&Status::data_loss(text))
 }

@@ -6,7 +6,7 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 
 use super::{
-    COMMAND_LIMIT, Tool,
+    COMMAND_TIMEOUT, Tool,
     machine::{Machine, write_token},
     table::{BUILDS, FAILS, HIT, NOT_APPLICABLE, Table},
     team::{Role, Team},
@@ -127,7 +127,7 @@ fn build_while_renewing(
     let (output, token) = thread::scope(|scope| {
         let running = &mut *runner;
         let build = scope.spawn(move || running.try_script(SLOW_INPUT, &script));
-        let renewed = eventually("the build to start", 5 * COMMAND_LIMIT, || {
+        let renewed = eventually("the build to start", 5 * COMMAND_TIMEOUT, || {
             says(&fs::read_to_string(&log)?, signal)
         })
         .and_then(|()| team.replace_token(Role::Ci))

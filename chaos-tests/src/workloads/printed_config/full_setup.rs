@@ -6,7 +6,7 @@ use std::{fs, thread};
 use anyhow::{Result, ensure};
 
 use super::{
-    COMMAND_LIMIT, Tool,
+    COMMAND_TIMEOUT, Tool,
     team::{Role, Team},
 };
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
 pub fn check_full_setup(trial: &Trial) -> Result<()> {
     let tool = Tool::buildstream_with_recc(trial)?;
     let mut team = Team::start(trial, &tool, 200)?;
-    let weir = |team: &Team<'_>, words: &[&str]| team.cluster.fleet.weir(1, words, COMMAND_LIMIT);
+    let weir = |team: &Team<'_>, words: &[&str]| team.cluster.fleet.weir(1, words, COMMAND_TIMEOUT);
     let rules = write_file(
         trial,
         "retention.toml",
@@ -38,7 +38,7 @@ pub fn check_full_setup(trial: &Trial) -> Result<()> {
     let log = ci.next_log();
     let (first, printed) = thread::scope(|scope| {
         let build = scope.spawn(move || ci.build_with_log("first"));
-        eventually("the remote build", 5 * COMMAND_LIMIT, || {
+        eventually("the remote build", 5 * COMMAND_TIMEOUT, || {
             says(&fs::read_to_string(&log)?, "Waiting for the remote build")
         })?;
         team.cluster.fleet.kill(0);

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Timeout that only catches hangs. Gradle takes about a minute to compile its scripts.
-const BUILD_LIMIT: Duration = Duration::from_secs(400);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Runs a script in the workspace of the directory `$1`, after mounting that directory on `$2`.
 const MOUNT_AND_RUN: &str = r#"mount --bind "$1" "$2"; cd "$2/home/workspace"; exec sh -ec "$3""#;
@@ -170,9 +170,11 @@ impl<'a> Machine<'a> {
 
     /// Like [`Self::try_build`], with the caller's own steps.
     pub(super) fn try_script(&self, input: &str, script: &str) -> Result<Option<Vec<u8>>> {
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         match self.output_of(input, script) {
-            Err(error) if begun.elapsed() >= BUILD_LIMIT => Err(error.context("the build hangs")),
+            Err(error) if started.elapsed() >= BUILD_TIMEOUT => {
+                Err(error.context("the build hangs"))
+            }
             Err(error) => {
                 self.trial.step(format!("{error:#}"));
                 Ok(None)
@@ -236,7 +238,7 @@ impl<'a> Machine<'a> {
         let log = self.next_log();
         self.runs.set(self.runs.get() + 1);
         let _inside = self.network.as_ref().map(|it| it.enter()).transpose()?;
-        run(&self.trial, self.tool.name, shell, &log, BUILD_LIMIT)
+        run(&self.trial, self.tool.name, shell, &log, BUILD_TIMEOUT)
     }
 
     /// Returns the home directory as the scripts of every machine see it.

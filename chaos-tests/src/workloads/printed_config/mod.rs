@@ -36,7 +36,7 @@ use crate::{
     workloads::client::fill,
 };
 
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Access rules with which anyone may pull and only CI may push.
 const RULES: &str = "[[rule]]\nwho = ['token:ci', 'certificate:ci']\nmay = 'push'\n\
@@ -151,7 +151,7 @@ impl Cache {
         fs::write(&file, self.weir(&["access"])? + RULES)?;
         let file = file.to_str().context("the path is not UTF-8")?;
         let words = ["access", "set", file, "--node", &self.fleet.node(0).admin];
-        self.fleet.weir(0, &words, COMMAND_LIMIT).map(drop)
+        self.fleet.weir(0, &words, COMMAND_TIMEOUT).map(drop)
     }
 
     /// Returns a new machine, configured with the output of `weir client-config TOOL OPTIONS`.

@@ -16,7 +16,7 @@ use crate::{
     workloads::load::content::Digest,
 };
 
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Checks that a developer gets the result that CI pushed through a route, and that no tool warns.
 pub fn check_route(cluster: &RoutedCluster, tool: &Tool) -> Result<()> {
@@ -133,7 +133,7 @@ fn machine<'a>(
 ) -> Result<Machine<'a>> {
     let url = &cluster.url;
     let words = ["client-config", tool.name, role, "--json", "--url", url];
-    let json = cluster.fleet.weir(0, &words, COMMAND_LIMIT)?;
+    let json = cluster.fleet.weir(0, &words, COMMAND_TIMEOUT)?;
     let printed: Printed = serde_json::from_str(&json).context(json)?;
     let access = Access {
         fleet: &cluster.fleet,

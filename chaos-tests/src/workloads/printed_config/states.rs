@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Timeout that only catches hangs. It includes the installation.
-const LIMIT: Duration = Duration::from_secs(2_400);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(2_400);
 
 /// The capacity of each node, which is small so that the node fills quickly.
 const CAPACITY_MIB: u64 = 24;
@@ -45,7 +45,7 @@ const TABLE: Table<8> = Table {
 /// Checks the rows of both tables whose first cell is `name`. A wrong output or a hang is always an
 /// error.
 pub fn check_states(trial: &'static str, name: &'static str, install: fn(&Trial) -> Result<Tool>) {
-    Trial::run(trial, LIMIT, move |trial| {
+    Trial::run(trial, TRIAL_TIMEOUT, move |trial| {
         let tool = install(trial)?;
         let mut team = Team::start(trial, &tool, CAPACITY_MIB)?;
         daily_use::check_row(&mut team, name, &tool)?;
@@ -59,7 +59,7 @@ pub fn check_cache_states(
     name: &'static str,
     install: fn(&Trial) -> Result<Tool>,
 ) {
-    Trial::run(trial, LIMIT, move |trial| {
+    Trial::run(trial, TRIAL_TIMEOUT, move |trial| {
         let tool = install(trial)?;
         check_row(Team::start(trial, &tool, CAPACITY_MIB)?, name, &tool)
     });
@@ -130,7 +130,7 @@ impl Run<'_> {
         self.team.cluster.fleet.wait_members()?;
 
         for size in [1 << 20, 128 << 10, 16 << 10, 2 << 10, 256, 32] {
-            eventually("a full cache", super::COMMAND_LIMIT, || {
+            eventually("a full cache", super::COMMAND_TIMEOUT, || {
                 while self.team.upload(size)? {}
                 Ok(())
             })?;
@@ -143,8 +143,8 @@ impl Run<'_> {
 
     fn wait_for_quorum(&self) -> Result<()> {
         let fleet = &self.team.cluster.fleet;
-        eventually("a quorum", super::COMMAND_LIMIT, || {
-            fleet.weir(1, &["ref", "list"], super::COMMAND_LIMIT)
+        eventually("a quorum", super::COMMAND_TIMEOUT, || {
+            fleet.weir(1, &["ref", "list"], super::COMMAND_TIMEOUT)
         })
         .map(drop)
     }

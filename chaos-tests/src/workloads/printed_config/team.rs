@@ -5,7 +5,7 @@ use std::mem;
 use anyhow::{Context, Result, ensure};
 
 use super::{
-    COMMAND_LIMIT, Tool,
+    COMMAND_TIMEOUT, Tool,
     machine::{Access, Machine, Printed},
 };
 use crate::{
@@ -57,7 +57,7 @@ impl<'a> Team<'a> {
         };
         let cluster = RoutedCluster::start(trial, Route::Dns, &setup)?;
 
-        let weir = |words: &[&str]| cluster.fleet.weir(0, words, COMMAND_LIMIT);
+        let weir = |words: &[&str]| cluster.fleet.weir(0, words, COMMAND_TIMEOUT);
         let pull_token = create_token(&cluster, "developer", "--may=pull")?;
         let push_token = create_token(&cluster, "runner", "--may=push")?;
         // The printed configuration caches sources only if anonymous clients cannot pull.
@@ -113,7 +113,7 @@ impl<'a> Team<'a> {
         for node in self.cluster.fleet.members() {
             let route = format!("::{}:", node_host_name(node));
             let options = ["--connect-to", &route, "--oauth2-bearer", &old, "-I"];
-            eventually("the old token to be rejected", COMMAND_LIMIT, || {
+            eventually("the old token to be rejected", COMMAND_TIMEOUT, || {
                 says(&self.cluster.curl("/kv/team/absent", &options)?, " 401")
             })?;
         }
@@ -185,7 +185,7 @@ impl<'a> Team<'a> {
 
 fn create_token(cluster: &RoutedCluster, name: &str, option: &str) -> Result<String> {
     let words = ["client-token", "create", name, option];
-    let created = cluster.fleet.weir(0, &words, COMMAND_LIMIT)?;
+    let created = cluster.fleet.weir(0, &words, COMMAND_TIMEOUT)?;
     let token = created.lines().find(|it| !it.contains(' '));
     Ok(token.context("no token")?.to_owned())
 }

@@ -21,10 +21,10 @@ use super::{
 use crate::checkers::history::{Kind, Outcome};
 
 /// Maximum number of blobs in a batch.
-const BATCH: usize = 8;
+const MAX_BATCH_SIZE: usize = 8;
 
 /// The value of every blob in the history. A blob is immutable, so one value is enough.
-const THERE: u64 = 1;
+const PRESENT: u64 = 1;
 
 /// Workload of blobs.
 #[derive(Clone, Debug)]
@@ -51,24 +51,24 @@ impl Blobs {
         }
     }
 
-    fn enter(&self, content: Content, name: Digest) -> u32 {
+    fn register(&self, content: Content, digest: Digest) -> u32 {
         let mut known = self.known.lock();
         let next = known.contents.len() as u32;
-        let key = *known.keys.entry(name).or_insert(next);
+        let key = *known.keys.entry(digest).or_insert(next);
         if key == next {
-            known.contents.push((content, name));
+            known.contents.push((content, digest));
         }
         key
     }
 
-    fn some(&self, rng: &mut SmallRng) -> Option<(u32, Content, Digest)> {
+    fn pick_random(&self, rng: &mut SmallRng) -> Option<(u32, Content, Digest)> {
         let known = self.known.lock();
         if known.contents.is_empty() {
             return None;
         }
         let key = rng.random_range(0..known.contents.len());
-        let (content, name) = known.contents[key];
-        Some((key as u32, content, name))
+        let (content, digest) = known.contents[key];
+        Some((key as u32, content, digest))
     }
 }
 
@@ -82,7 +82,7 @@ impl Workload for Blobs {
             workload: self.clone(),
             context,
             process,
-            made: 0,
+            generated: 0,
         }
     }
 }
@@ -92,15 +92,15 @@ pub struct BlobsClient {
     workload: Blobs,
     context: Arc<LoadContext>,
     process: u32,
-    made: u32,
+    generated: u32,
     rng: SmallRng,
 }
 
 /// A blob about to be uploaded.
-struct Made {
+struct PendingBlob {
     start: u64,
     key: u32,
-    name: Digest,
+    digest: Digest,
     data: Bytes,
 }
 
@@ -112,7 +112,7 @@ impl Client for BlobsClient {
         match self.rng.random_range(0..100) {
             0..40 => self.upload_new(&node).await,
             40..50 => self.upload_again(&node).await,
-            50..57 => self.upload_in_two(&node).await,
+            50..57 => self.upload_interrupted(&node).await,
             57..63 => self.forge(&node).await,
             _ => self.read(&node).await,
         }
@@ -120,79 +120,85 @@ impl Client for BlobsClient {
 }
 
 impl BlobsClient {
-    async fn batch(&mut self, node: &Connection, batch: Vec<Made>) {
+    async fn batch(&mut self, node: &Connection, batch: Vec<PendingBlob>) {
         let blobs: Vec<(Digest, Bytes)> = batch
             .iter()
-            .map(|made| (made.name, made.data.clone()))
+            .map(|pending| (pending.digest, pending.data.clone()))
             .collect();
         match node.batch_update(&blobs).await {
-            Ok(answers) => {
-                for (made, answer) in batch.iter().zip(&answers) {
-                    self.note(node, made, answer);
+            Ok(responses) => {
+                for (pending, response) in batch.iter().zip(&responses) {
+                    self.record_upload(node, pending, response);
                 }
             }
             Err(refusal) => {
-                for made in &batch {
-                    self.note(node, made, &Err(refusal.clone()));
+                for pending in &batch {
+                    self.record_upload(node, pending, &Err(refusal.clone()));
                 }
             }
         }
     }
 
-    async fn stream(&mut self, node: &Connection, made: Made) {
-        let upload = upload_name(made.name, self.rng.random::<u64>());
-        let answer = node.write(&upload, made.data.clone(), 0).await;
-        self.note(node, &made, &answer);
+    async fn stream(&mut self, node: &Connection, pending: PendingBlob) {
+        let upload = upload_name(pending.digest, self.rng.random::<u64>());
+        let response = node.write(&upload, pending.data.clone(), 0).await;
+        self.record_upload(node, &pending, &response);
     }
 
     /// Records the outcome of an upload.
-    fn note(&self, node: &Connection, made: &Made, answer: &Answer<()>) {
-        let outcome = match answer {
+    fn record_upload(&self, node: &Connection, pending: &PendingBlob, response: &Answer<()>) {
+        let outcome = match response {
             Ok(()) => Outcome::Ok,
             // Nodes with free space may have stored a copy.
             Err(refusal) if refusal.code == Code::ResourceExhausted => Outcome::Unknown,
             Err(refusal) => refusal.outcome,
         };
-        self.record(node, made.key, Kind::Write, outcome, (made.start, THERE));
-        match answer {
+        self.record(
+            node,
+            pending.key,
+            Kind::Write,
+            outcome,
+            (pending.start, PRESENT),
+        );
+        match response {
             Ok(()) => {
                 let now = self.context.clock.now();
-                self.context.ledger.blob(now, node.number, made.name);
+                self.context.ledger.blob(now, node.number, pending.digest);
             }
-            Err(refusal) => self.refused(node, made, refusal),
+            Err(refusal) => self.check_rejection(node, pending, refusal),
         }
     }
 
     /// Records a breach if a valid upload was rejected, unless the node is full or no longer knows
     /// the upload that was resumed.
-    fn refused(&self, node: &Connection, made: &Made, refusal: &Refusal) {
+    fn check_rejection(&self, node: &Connection, pending: &PendingBlob, refusal: &Refusal) {
         let resumed = refusal.code == Code::InvalidArgument && refusal.message.contains("offset");
         let allowed = resumed || refusal.code == Code::ResourceExhausted;
         if refusal.outcome == Outcome::Failed && !allowed {
-            let (number, name) = (node.number, made.name);
+            let (number, digest) = (node.number, pending.digest);
             self.context
-                .breach(format!("node {number} rejected {name}: {refusal}"));
+                .breach(format!("node {number} rejected {digest}: {refusal}"));
         }
     }
 
-    fn make(&mut self, length: u64) -> Made {
+    fn make(&mut self, length: u64) -> PendingBlob {
         // Read the clock before other clients can see the blob.
         let start = self.context.clock.now();
-        let (content, name, data) = self.content(length);
-        Made {
+        let (content, digest, data) = self.content(length);
+        PendingBlob {
             start,
-            key: self.workload.enter(content, name),
-            name,
+            key: self.workload.register(content, digest),
+            digest,
             data,
         }
     }
 
     fn content(&mut self, length: u64) -> (Content, Digest, Bytes) {
-        self.made += 1;
+        self.generated += 1;
         let content = Content {
             seed: self.context.seed,
-            key: self.made,
-            value: unique(self.process, self.made),
+            key: self.generated,
+            value: unique(self.process, self.generated),
             length,
         };
         let bytes = content.bytes();
@@ -200,7 +206,7 @@ impl BlobsClient {
     }
 
     /// Returns a random length from 0 to `max_bytes`. Each power of two is equally likely.
-    fn some_length(&mut self) -> u64 {
+    fn random_length(&mut self) -> u64 {
         let doublings = self.workload.max_bytes.ilog2() as usize + 1;
         match self.rng.random_range(0..=doublings) {
             0 => 0,

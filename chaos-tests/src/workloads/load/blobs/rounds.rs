@@ -3,7 +3,7 @@
 use rand::Rng;
 use tonic::Code;
 
-use super::{BATCH, BlobsClient, Made, THERE};
+use super::{BlobsClient, MAX_BATCH_SIZE, PRESENT, PendingBlob};
 use crate::{
     checkers::history::{ABSENT, Kind, Outcome},
     workloads::load::{
@@ -15,14 +15,14 @@ use crate::{
 
 impl BlobsClient {
     pub(super) async fn upload_new(&mut self, node: &Connection) {
-        let length = self.some_length();
+        let length = self.random_length();
         let first = self.make(length);
         if length > SMALL_BYTES {
             return self.stream(node, first).await;
         }
         let mut batch = vec![first];
-        for _ in 0..self.rng.random_range(0..BATCH) {
-            let length = self.some_length().min(SMALL_BYTES);
+        for _ in 0..self.rng.random_range(0..MAX_BATCH_SIZE) {
+            let length = self.random_length().min(SMALL_BYTES);
             batch.push(self.make(length));
         }
         self.batch(node, batch).await;
@@ -30,56 +30,57 @@ impl BlobsClient {
 
     /// Repeats the upload of a blob that is already stored or is being uploaded.
     pub(super) async fn upload_again(&mut self, node: &Connection) {
-        let Some((key, content, name)) = self.workload.some(&mut self.rng) else {
+        let Some((key, content, digest)) = self.workload.pick_random(&mut self.rng) else {
             return;
         };
-        let made = Made {
+        let blob = PendingBlob {
             start: self.context.clock.now(),
             key,
-            name,
+            digest,
             data: content.bytes().into(),
         };
-        if name.size > SMALL_BYTES || self.rng.random_bool(0.5) {
-            self.stream(node, made).await;
+        if digest.size > SMALL_BYTES || self.rng.random_bool(0.5) {
+            self.stream(node, blob).await;
         } else {
-            self.batch(node, vec![made]).await;
+            self.batch(node, vec![blob]).await;
         }
     }
 
     /// Interrupts an upload at a random offset. Two in three such uploads are resumed from the size
     /// that the node reports as committed. The others are abandoned.
-    pub(super) async fn upload_in_two(&mut self, node: &Connection) {
+    pub(super) async fn upload_interrupted(&mut self, node: &Connection) {
         let length = self.rng.random_range(1..=self.workload.max_bytes);
-        let made = self.make(length);
-        let upload = upload_name(made.name, self.rng.random::<u64>());
-        let half = self.rng.random_range(0..made.data.len());
-        node.begin_write(&upload, made.data.clone(), half).await;
+        let blob = self.make(length);
+        let upload = upload_name(blob.digest, self.rng.random::<u64>());
+        let abort_at = self.rng.random_range(0..blob.data.len());
+        node.write_and_abort(&upload, blob.data.clone(), abort_at)
+            .await;
         if self.rng.random_range(0..3) == 0 {
             self.context.count("cut");
             return;
         }
         let from = match node.query_write(&upload).await {
             Ok((committed, _)) if committed > length => {
-                let name = made.name;
+                let digest = blob.digest;
                 self.context.breach(format!(
-                    "the node reports {committed} committed bytes of {name}"
+                    "the node reports {committed} committed bytes of {digest}"
                 ));
                 0
             }
             Ok((committed, _)) => committed,
             Err(_) => 0,
         };
-        let answer = node.write(&upload, made.data.clone(), from).await;
-        if from > 0 && answer.is_ok() {
+        let response = node.write(&upload, blob.data.clone(), from).await;
+        if from > 0 && response.is_ok() {
             self.context.count("resumed");
         }
-        self.note(node, &made, &answer);
+        self.record_upload(node, &blob, &response);
     }
 
     /// Uploads bytes under a digest with the wrong hash or the wrong size.
     pub(super) async fn forge(&mut self, node: &Connection) {
         let length = HEADER_BYTES as u64 + self.rng.random_range(0..2 * SMALL_BYTES);
-        let (content, name, data) = self.content(length);
+        let (content, digest, data) = self.content(length);
         // No client ever uploads this content.
         let other = Content {
             key: !content.key,
@@ -88,22 +89,22 @@ impl BlobsClient {
         let forged = match self.rng.random_range(0..3) {
             0 => other.digest(),
             1 => Digest {
-                size: name.size + 1,
-                ..name
+                size: digest.size + 1,
+                ..digest
             },
             _ => Digest {
-                size: name.size - 1,
-                ..name
+                size: digest.size - 1,
+                ..digest
             },
         };
-        let answer = if self.rng.random_bool(0.5) {
+        let response = if self.rng.random_bool(0.5) {
             let batch = node.batch_update(&[(forged, data)]).await;
-            batch.and_then(|mut answers| answers.pop().unwrap_or(Ok(())))
+            batch.and_then(|mut responses| responses.pop().unwrap_or(Ok(())))
         } else {
             let upload = upload_name(forged, self.rng.random::<u64>());
             node.write(&upload, data, 0).await
         };
-        match &answer {
+        match &response {
             Ok(()) => self.context.breach(format!(
                 "node {} accepted {length} bytes for {forged}",
                 node.number
@@ -129,21 +130,21 @@ impl BlobsClient {
     }
 
     pub(super) async fn read(&mut self, node: &Connection) {
-        let Some((key, content, name)) = self.workload.some(&mut self.rng) else {
+        let Some((key, content, digest)) = self.workload.pick_random(&mut self.rng) else {
             return;
         };
         let start = self.context.clock.now();
-        let answer = if self.rng.random_bool(0.5) || name.size == 0 {
-            verify::whole(node, name).await.map(drop)
+        let response = if self.rng.random_bool(0.5) || digest.size == 0 {
+            verify::whole(node, digest).await.map(drop)
         } else {
-            let from = self.rng.random_range(0..name.size);
-            let count = self.rng.random_range(1..=name.size - from);
+            let from = self.rng.random_range(0..digest.size);
+            let count = self.rng.random_range(1..=digest.size - from);
             let range = from..from + count;
             let expected = content.part(range.clone());
-            verify::part(node, name, range, &expected).await
+            verify::part(node, digest, range, &expected).await
         };
-        let (outcome, value) = match &answer {
-            Ok(()) => (Outcome::Ok, THERE),
+        let (outcome, value) = match &response {
+            Ok(()) => (Outcome::Ok, PRESENT),
             Err(refusal) if refusal.is_absence() => (Outcome::Ok, ABSENT),
             Err(refusal) => {
                 if verify::is_wrong_bytes(refusal) {
