@@ -21,16 +21,16 @@ use crate::{
 };
 
 /// Timeout of a few calls to one node.
-const CALLS_LIMIT: Duration = Duration::from_secs(20);
+const CALLS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a change is retried, to outlast an election.
-const CHANGE_LIMIT: Duration = Duration::from_secs(60);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Fleet {
     /// Returns a node's applied state, one item per entry: refs with their revisions and pins,
     /// settings, access rules and retention rules. The node first catches up with the leader.
     pub fn applied_state(&self, number: usize) -> Result<BTreeSet<String>> {
-        let mut state = self.with_admin(number, CALLS_LIMIT, async |mut admin| {
+        let mut state = self.with_admin(number, CALLS_TIMEOUT, async |mut admin| {
             let rows = admin.list_refs(RefFilter::default()).await?.into_inner();
             let rows = rows.map_ok(|row| format!("ref {}: {row:?}", row.uri));
             let mut state: BTreeSet<String> = rows.try_collect().await?;
@@ -48,7 +48,7 @@ impl Fleet {
 
     /// Returns all refs, after the node has caught up with the leader.
     pub fn refs(&self, number: usize) -> Result<Vec<RefRow>> {
-        self.with_admin(number, CALLS_LIMIT, async |mut admin| {
+        self.with_admin(number, CALLS_TIMEOUT, async |mut admin| {
             let rows = admin.list_refs(RefFilter::default()).await?.into_inner();
             Ok(rows.try_collect().await?)
         })
@@ -73,8 +73,8 @@ impl Fleet {
         };
         let settings = vec![format!("scrub.every={}d", 100 + serial)];
         let text = format!("# {uri}\n[[rule]]\nwho = \"anyone\"\nmay = \"admin\"\n");
-        eventually("a change of the state", CHANGE_LIMIT, || {
-            self.with_admin(number, CALLS_LIMIT, async |mut admin| {
+        eventually("a change of the state", CHANGE_TIMEOUT, || {
+            self.with_admin(number, CALLS_TIMEOUT, async |mut admin| {
                 let mut client = PushClient::new(client.connect().await?);
                 client.push_blob(push.clone()).await?;
                 let pinned = admin.pin_refs(pin.clone()).await?.into_inner();
@@ -94,12 +94,12 @@ impl Fleet {
     pub fn with_admin<T>(
         &self,
         number: usize,
-        limit: Duration,
+        timeout: Duration,
         calls: impl AsyncFnOnce(AdminClient<Channel>) -> Result<T>,
     ) -> Result<T> {
         let node = self.node(number);
         let calls = async { calls(AdminClient::connect(node.own_admin.clone()).await?).await };
-        let done = self.call(number, limit, calls)?;
+        let done = self.call(number, timeout, calls)?;
         done.ok_or_else(|| anyhow!("{} does not respond", node.name))?
     }
 }

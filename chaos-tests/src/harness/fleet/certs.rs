@@ -8,7 +8,7 @@ use tonic::transport::{Certificate, ClientTlsConfig};
 use super::Fleet;
 use crate::harness::process;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Fleet {
     /// Returns the path of a file in the directory of the fleet's CA, such as `ca.pem`.
@@ -22,11 +22,11 @@ impl Fleet {
         command.arg("certs").args(words).arg("--dir");
         command.arg(self.dir().join("certs"));
         let log = self.dir().join("certs.log");
-        process::run(&self.trial, "weir certs", command, &log, LIMIT)
+        process::run(&self.trial, "weir certs", command, &log, TIMEOUT)
     }
 
     /// Makes one certificate for all nodes, and configures them to use it.
-    pub(super) fn begin_certificates(&mut self) -> Result<()> {
+    pub(super) fn set_up_certificates(&mut self) -> Result<()> {
         self.certs(&["server", "localhost", "127.0.0.1"])?;
         for (key, file) in [("certificate", "localhost.pem"), ("client_ca", "ca.pem")] {
             let setting = format!("tls.{key}={}", self.certificate(file).display());

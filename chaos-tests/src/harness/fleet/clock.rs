@@ -67,7 +67,7 @@ pub(super) fn set(node: &Node, seconds: i64) -> Result<()> {
 }
 
 /// Preloads libfaketime into a command.
-pub(super) fn under(command: &mut Command, node: &Node) -> Result<()> {
+pub(super) fn preload(command: &mut Command, node: &Node) -> Result<()> {
     command
         .env("LD_PRELOAD", library()?)
         .env("FAKETIME_TIMESTAMP_FILE", node.clock())

@@ -17,11 +17,11 @@ impl Fleet {
         &self,
         number: usize,
         words: &[impl AsRef<str>],
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<String> {
         let begun = self.begin_weir(number, words)?;
         let words = begun.words.clone();
-        let (status, text) = begun.end(limit)?;
+        let (status, text) = begun.end(timeout)?;
         ensure!(status.success(), "weir {words}: {status}: {text}");
         Ok(text)
     }
@@ -32,16 +32,16 @@ impl Fleet {
         &self,
         number: usize,
         words: &[impl AsRef<str>],
-        why: &str,
-        limit: Duration,
+        reason: &str,
+        timeout: Duration,
     ) -> Result<()> {
-        let (status, text) = self.begin_weir(number, words)?.end(limit)?;
+        let (status, text) = self.begin_weir(number, words)?.end(timeout)?;
         ensure!(
             !status.success(),
             "the command unexpectedly succeeded: {text}"
         );
-        let says = text.to_lowercase().contains(&why.to_lowercase());
-        ensure!(says, "the output does not contain {why:?}: {text}");
+        let has_reason = text.to_lowercase().contains(&reason.to_lowercase());
+        ensure!(has_reason, "the output does not contain {reason:?}: {text}");
         Ok(())
     }
 
@@ -51,9 +51,9 @@ impl Fleet {
         let node = self.node(number);
         // The event log omits the settings that all commands of this fleet share.
         let is_own = |word: &&&str| !(word.starts_with("--set") || self.has_setting(word));
-        let said: Vec<_> = words.iter().filter(is_own).collect();
+        let logged: Vec<_> = words.iter().filter(is_own).collect();
         self.events
-            .enter("weir", json!({"at": node.name, "words": said}));
+            .enter("weir", json!({"at": node.name, "words": logged}));
         let mut command = Command::new(self.program(number));
         command.args(&words);
         if let Some(time) = &self.options.time {
@@ -90,8 +90,8 @@ impl Begun {
     }
 
     /// Waits for the command to exit, and returns its exit status and output.
-    pub fn end(mut self, limit: Duration) -> Result<(ExitStatus, String)> {
-        let status = self.process.wait(limit)?;
+    pub fn end(mut self, timeout: Duration) -> Result<(ExitStatus, String)> {
+        let status = self.process.wait(timeout)?;
         Ok((status, self.process.output()))
     }
 }

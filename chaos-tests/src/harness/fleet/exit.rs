@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{Fleet, lifecycle::STOP_LIMIT};
+use super::{Fleet, lifecycle::STOP_TIMEOUT};
 use crate::harness::trial::tail;
 
 /// Number of lines at the end of a log that contain the reason for an exit.
@@ -58,7 +58,7 @@ impl Fleet {
     /// Waits for a [terminated](Self::terminate) node to exit, and starts it again.
     pub fn start_after_exit(&mut self, number: usize) -> Result<()> {
         if let Some(process) = &mut self.nodes[number].process {
-            process.wait(STOP_LIMIT)?;
+            process.wait(STOP_TIMEOUT)?;
         }
         self.revive(number)
     }

@@ -18,10 +18,10 @@ use crate::{
 };
 
 /// Timeout for a node to exit after a signal to stop.
-pub(super) const STOP_LIMIT: Duration = Duration::from_secs(45);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Timeout for a rejected node to exit after it was started. It queries the other nodes first.
-const REFUSAL_LIMIT: Duration = Duration::from_secs(90);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Fleet {
     /// Starts a node on its data directory. Does not wait until it serves, because some tests
@@ -32,7 +32,7 @@ impl Fleet {
         let node = &mut self.nodes[number];
         ensure!(node.process.is_none(), "{} is already started", node.name);
         if clocks {
-            clock::under(&mut serve, node)?;
+            clock::preload(&mut serve, node)?;
         }
         let process = node
             .namespace
@@ -92,8 +92,8 @@ impl Fleet {
         let before = fs::metadata(&log).map_or(0, |log| log.len());
         self.start_node(number)?;
         let node = &mut self.nodes[number];
-        let mut process = running(&mut node.process, &node.name)?;
-        let status = process.wait(REFUSAL_LIMIT)?;
+        let mut process = take_process(&mut node.process, &node.name)?;
+        let status = process.wait(REJECTION_TIMEOUT)?;
         ensure!(status.code() == Some(1), "{status}\n{}", process.tail());
         let logged = fs::read(&log)?;
         let logged = logged.get(before as usize..).unwrap_or_default();
@@ -152,12 +152,12 @@ impl Fleet {
         for number in numbers {
             let node = &mut self.nodes[*number];
             self.events.enter("stop", json!({"node": node.name}));
-            let mut process = running(&mut node.process, &node.name)?;
-            process.signal_handled(signal, STOP_LIMIT)?;
+            let mut process = take_process(&mut node.process, &node.name)?;
+            process.signal_handled(signal, STOP_TIMEOUT)?;
             ending.push((node.name.clone(), process));
         }
         for (name, mut process) in ending {
-            let status = process.wait(STOP_LIMIT)?;
+            let status = process.wait(STOP_TIMEOUT)?;
             let tail = process.tail();
             ensure!(status.success(), "{name} ended with {status}\n{tail}");
         }
@@ -209,7 +209,7 @@ impl Fleet {
         let volumes = nodes.iter().map(|node| node.volume());
         let volumes = volumes.collect::<Result<Vec<_>>>()?;
         self.events.enter("power cut", json!({"nodes": names}));
-        let mut told = Vec::new();
+        let mut reports = Vec::new();
         let ordered = Instant::now();
         for (node, volume) in numbers.iter().zip(volumes) {
             match keep {
@@ -217,7 +217,7 @@ impl Fleet {
                 // Each disk gets a different seed.
                 Some((keep, seed)) => {
                     let seed = seed.wrapping_add(*node as u64);
-                    told.push(volume.cut_keeping(keep, seed)?);
+                    reports.push(volume.cut_keeping(keep, seed)?);
                 }
             }
         }
@@ -229,8 +229,8 @@ impl Fleet {
                 done: Instant::now(),
             });
         }
-        if !told.is_empty() {
-            let detail = json!({"keep": keep, "disks": told});
+        if !reports.is_empty() {
+            let detail = json!({"keep": keep, "disks": reports});
             self.events.enter("torn", detail);
         }
         for number in numbers {
@@ -361,7 +361,7 @@ impl Fleet {
     }
 }
 
-fn running(process: &mut Option<Process>, name: &str) -> Result<Process> {
+fn take_process(process: &mut Option<Process>, name: &str) -> Result<Process> {
     process
         .take()
         .ok_or_else(|| anyhow!("{name} is not running"))

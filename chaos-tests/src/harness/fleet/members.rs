@@ -10,16 +10,16 @@ use anyhow::{Result, anyhow};
 use super::Fleet;
 
 /// Timeout of commands that do not wait for blobs to move.
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout of commands that wait for blobs to move. It exceeds their own timeout.
-const MOVE_LIMIT: Duration = Duration::from_secs(330);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(330);
 
 /// How long a command is retried. This is longer than an election or a restart.
-const PATIENCE: Duration = Duration::from_secs(40);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Pause between two rounds of retries.
-const REST: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl Fleet {
     /// Runs `weir init`, which creates the cluster on this node.
@@ -34,7 +34,7 @@ impl Fleet {
         for setting in &self.options.cluster {
             words.extend(["--setting".into(), setting.clone()]);
         }
-        self.weir(number, &words, COMMAND_LIMIT)?;
+        self.weir(number, &words, COMMAND_TIMEOUT)?;
         self.set_member(number, true);
         Ok(())
     }
@@ -43,7 +43,7 @@ impl Fleet {
     pub fn join_with(&mut self, number: usize, arguments: &[&str]) -> Result<()> {
         let mut words = self.with_config("join", number);
         words.extend(arguments.iter().copied().map(String::from));
-        self.weir(number, &words, COMMAND_LIMIT)?;
+        self.weir(number, &words, COMMAND_TIMEOUT)?;
         self.set_member(number, true);
         Ok(())
     }
@@ -51,13 +51,13 @@ impl Fleet {
     /// Runs `weir join` through a healthy member. The node's data directory must be empty. The node
     /// replaces any member with the same name.
     pub fn join(&mut self, number: usize) -> Result<()> {
-        self.through_any(Some(number), |fleet, through| {
+        self.retry_on_members(Some(number), |fleet, through| {
             if fleet.options.secure {
                 return fleet.join_by_token(number, through);
             }
             let mut words = fleet.with_config("join", number);
             words.extend(["--node".into(), fleet.node(through).admin.clone()]);
-            fleet.weir(number, &words, COMMAND_LIMIT)
+            fleet.weir(number, &words, COMMAND_TIMEOUT)
         })?;
         self.set_member(number, true);
         Ok(())
@@ -73,7 +73,7 @@ impl Fleet {
 
     /// Runs `weir settings set` through any member.
     pub fn set(&self, setting: &str) -> Result<()> {
-        self.ask(None, &["settings", "set", setting], MOVE_LIMIT)
+        self.run_on_member(None, &["settings", "set", setting], MOVE_TIMEOUT)
     }
 
     /// Replaces the retention rules with `weir retention set`.
@@ -81,7 +81,7 @@ impl Fleet {
         let file = self.trial().dir().join("retention.toml");
         fs::write(&file, rules)?;
         let file = file.display().to_string();
-        self.ask(None, &["retention", "set", &file], MOVE_LIMIT)
+        self.run_on_member(None, &["retention", "set", &file], MOVE_TIMEOUT)
     }
 
     /// Sets these rules with a new comment, because only a changed document starts a retention
@@ -94,20 +94,20 @@ impl Fleet {
     pub fn scrub(&self, number: usize) -> Result<()> {
         let node = self.node(number);
         let words = ["scrub", &node.name, "--now", "--node", &node.own_admin];
-        self.weir(number, &words, COMMAND_LIMIT).map(drop)
+        self.weir(number, &words, COMMAND_TIMEOUT).map(drop)
     }
 
     /// Runs `weir node drain`, and waits until other nodes have all of this node's blobs.
     pub fn drain(&mut self, number: usize) -> Result<()> {
         let name = self.node(number).name.clone();
         let words = ["node", "drain", &name, "--wait", "--timeout", "300s"];
-        self.ask(Some(number), &words, MOVE_LIMIT)
+        self.run_on_member(Some(number), &words, MOVE_TIMEOUT)
     }
 
     /// Runs `weir node remove` for a drained node. Its process is not stopped.
     pub fn remove(&mut self, number: usize) -> Result<()> {
         let name = self.node(number).name.clone();
-        self.ask_to_remove(number, &["node", "remove", &name])?;
+        self.run_removal(number, &["node", "remove", &name])?;
         self.set_member(number, false);
         Ok(())
     }
@@ -115,7 +115,7 @@ impl Fleet {
     /// Runs `weir node remove --dead` for a stopped node. Blobs that only this node held are lost.
     pub fn remove_dead(&mut self, number: usize) -> Result<()> {
         let name = self.node(number).name.clone();
-        self.ask_to_remove(number, &["node", "remove", &name, "--dead"])?;
+        self.run_removal(number, &["node", "remove", &name, "--dead"])?;
         self.set_member(number, false);
         Ok(())
     }
@@ -130,41 +130,46 @@ impl Fleet {
         self.wait_serving(number)
     }
 
-    /// Like [`ask`](Self::ask), for removals. An attempt that appeared to fail may still have
+    /// Like [`run_on_member`](Self::run_on_member), for removals. An attempt that appeared to fail may still have
     /// removed the member, so an unknown member counts as success.
-    fn ask_to_remove(&self, about: usize, words: &[&str]) -> Result<()> {
-        self.through_any(Some(about), |fleet, asked| {
-            let admin = fleet.node(asked).own_admin.clone();
+    fn run_removal(&self, except: usize, words: &[&str]) -> Result<()> {
+        self.retry_on_members(Some(except), |fleet, member| {
+            let admin = fleet.node(member).own_admin.clone();
             let words = [words, &["--node", &admin]].concat();
-            match fleet.weir(asked, &words, COMMAND_LIMIT) {
+            match fleet.weir(member, &words, COMMAND_TIMEOUT) {
                 Err(error) if error.to_string().contains("no member is named") => Ok(String::new()),
                 other => other,
             }
         })
     }
 
-    /// Runs a command through any member except `about`, in that member's namespace.
-    fn ask(&self, about: Option<usize>, words: &[&str], limit: Duration) -> Result<()> {
-        self.through_any(about, |fleet, asked| {
-            let admin = fleet.node(asked).own_admin.clone();
-            fleet.weir(asked, &[words, &["--node", &admin]].concat(), limit)
+    /// Runs a command through any member other than `except`, in that member's namespace.
+    fn run_on_member(
+        &self,
+        except: Option<usize>,
+        words: &[&str],
+        timeout: Duration,
+    ) -> Result<()> {
+        self.retry_on_members(except, |fleet, member| {
+            let admin = fleet.node(member).own_admin.clone();
+            fleet.weir(member, &[words, &["--node", &admin]].concat(), timeout)
         })
     }
 
-    /// Tries a command through each healthy member except `about`, until it succeeds. A member may
+    /// Tries a command through each healthy member other than `except`, until it succeeds. A member may
     /// be partitioned, or the cluster may briefly have no leader.
-    fn through_any(
+    fn retry_on_members(
         &self,
-        about: Option<usize>,
-        order: impl Fn(&Fleet, usize) -> Result<String>,
+        except: Option<usize>,
+        attempt: impl Fn(&Fleet, usize) -> Result<String>,
     ) -> Result<()> {
         let start = Instant::now();
         let mut last = anyhow!("no other member is running");
         loop {
             let others = self.healthy().into_iter();
-            let others = others.filter(|other| Some(*other) != about);
+            let others = others.filter(|other| Some(*other) != except);
             for other in others {
-                match order(self, other) {
+                match attempt(self, other) {
                     Ok(_) => return Ok(()),
                     // A usage error would recur on every retry.
                     Err(error) if error.to_string().contains("exit status: 2") => {
@@ -173,10 +178,10 @@ impl Fleet {
                     Err(error) => last = error,
                 }
             }
-            if start.elapsed() > PATIENCE {
+            if start.elapsed() > RETRY_TIMEOUT {
                 return Err(last);
             }
-            thread::sleep(REST);
+            thread::sleep(RETRY_PAUSE);
         }
     }
 

@@ -103,8 +103,8 @@ impl Fleet {
     pub fn start(trial: &Trial, options: Options) -> Result<Fleet> {
         match crate::faults::rig::available() {
             Ok(()) => Fleet::in_testbed(trial, options),
-            Err(why) => {
-                trial.step(format!("on loopback: {why}"));
+            Err(reason) => {
+                trial.step(format!("on loopback: {reason}"));
                 Fleet::on_loopback(trial, options)
             }
         }
@@ -112,21 +112,21 @@ impl Fleet {
 
     /// Starts a fleet in a new testbed, and waits until all nodes serve.
     pub fn in_testbed(trial: &Trial, options: Options) -> Result<Fleet> {
-        let events = record(trial, &options)?;
+        let events = create_event_log(trial, &options)?;
         let mut testbed = Testbed::new(trial, options.seed, events.clone())?;
         if options.host_names || options.secure {
             testbed.start_name_server()?;
         }
-        Fleet::found(trial, options, events, Some(testbed))
+        Fleet::bootstrap(trial, options, events, Some(testbed))
     }
 
     /// Starts a fleet on loopback, and waits until all nodes serve.
     pub fn on_loopback(trial: &Trial, options: Options) -> Result<Fleet> {
-        let events = record(trial, &options)?;
-        Fleet::found(trial, options, events, None)
+        let events = create_event_log(trial, &options)?;
+        Fleet::bootstrap(trial, options, events, None)
     }
 
-    fn found(
+    fn bootstrap(
         trial: &Trial,
         options: Options,
         events: EventLog,
@@ -154,14 +154,14 @@ impl Fleet {
             options,
         };
         if fleet.options.tls {
-            fleet.begin_certificates()?;
+            fleet.set_up_certificates()?;
         }
         for number in 0..fleet.options.nodes {
             fleet.make()?;
             if number == 0 {
                 fleet.init(0)?;
                 fleet.start_node(0)?;
-                fleet.wait_founded()?;
+                fleet.wait_bootstrapped()?;
                 if fleet.options.refs > 0 {
                     fleet.prepare_refs()?;
                 }
@@ -184,7 +184,7 @@ impl Fleet {
 
     /// Waits until other nodes can join the first one. It also serves clients by then, unless the
     /// cluster waits for more nodes before its first epoch.
-    fn wait_founded(&mut self) -> Result<()> {
+    fn wait_bootstrapped(&mut self) -> Result<()> {
         let waits = |setting: &String| setting.starts_with("initial_nodes=");
         if self.options.cluster.iter().any(waits) {
             self.wait_status(0, "a leader", |status| status["leader"].is_string())?;
@@ -280,10 +280,10 @@ impl Fleet {
     pub fn check_logs(&self, secret: &str) -> Result<()> {
         for node in self.nodes.iter().filter(|node| node.is_member) {
             let log = fs::read_to_string(node.log())?;
-            let told = [secret, "PRIVATE KEY"]
+            let has_secret = [secret, "PRIVATE KEY"]
                 .iter()
                 .any(|word| log.contains(word));
-            ensure!(!told, "{} contains a secret", node.log().display());
+            ensure!(!has_secret, "{} contains a secret", node.log().display());
         }
         Ok(())
     }
@@ -302,9 +302,9 @@ impl Fleet {
         })
     }
 
-    fn numbers(&self, fits: impl Fn(&Node) -> bool) -> Vec<usize> {
+    fn numbers(&self, predicate: impl Fn(&Node) -> bool) -> Vec<usize> {
         let all = self.nodes.iter().enumerate();
-        all.filter(|(_, node)| fits(node))
+        all.filter(|(_, node)| predicate(node))
             .map(|(number, _)| number)
             .collect()
     }
@@ -416,7 +416,7 @@ impl Fleet {
 }
 
 /// Creates the event log in the fleet's directory.
-fn record(trial: &Trial, options: &Options) -> Result<EventLog> {
+fn create_event_log(trial: &Trial, options: &Options) -> Result<EventLog> {
     let dir = trial.dir().join(options.folder);
     fs::create_dir_all(&dir)?;
     EventLog::new(trial, &dir.join("events.jsonl"))

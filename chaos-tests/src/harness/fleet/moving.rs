@@ -11,21 +11,22 @@ impl Fleet {
     pub fn move_node(&mut self, number: usize) -> Result<()> {
         let mut elsewhere = Node::on_loopback("", "", Default::default(), self.plain.clone())?;
         self.nodes[number].swap_addresses(&mut elsewhere);
-        self.moved(number)
+        self.apply_addresses(number)
     }
 
     /// Exchanges the ports of two nodes.
     pub fn exchange_ports(&mut self, one: usize, two: usize) -> Result<()> {
         let [first, second] = self.nodes.get_disjoint_mut([one, two])?;
         first.swap_addresses(second);
-        self.moved(one).and_then(|()| self.moved(two))
+        self.apply_addresses(one)
+            .and_then(|()| self.apply_addresses(two))
     }
 
     /// Makes other nodes reach a node through `address`, such as that of a proxy. The node keeps
     /// listening on its own peer port.
     pub fn advertise_peer(&mut self, number: usize, address: SocketAddr) -> Result<()> {
         self.nodes[number].advertise_peer(address.to_string());
-        self.moved(number)
+        self.apply_addresses(number)
     }
 
     /// Adds `section.key=value` to the configuration of every node, from its next start on.
@@ -33,7 +34,7 @@ impl Fleet {
         self.options.settings.push(setting);
     }
 
-    fn moved(&mut self, number: usize) -> Result<()> {
+    fn apply_addresses(&mut self, number: usize) -> Result<()> {
         let node = &self.nodes[number];
         ensure!(!node.is_running(), "{} is still running", node.name);
         node.write_config()?;

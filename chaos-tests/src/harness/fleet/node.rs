@@ -30,7 +30,7 @@ pub struct Node {
     /// Listening addresses of the client, peer and admin ports.
     listen: [String; 3],
     /// Advertised addresses of the same three ports.
-    known: [String; 3],
+    advertised: [String; 3],
     /// The node's host name, if it issues its own certificate and rejects plain-text pushes.
     tls_name: Option<String>,
     // The field order matters: the process must be dropped before the resources that it uses.
@@ -63,9 +63,9 @@ impl Node {
         let address = testbed.address(number);
         // Listen on all addresses, because a namespace's address can change while its node runs.
         let bind = PORTS.map(|port| format!("0.0.0.0:{port}"));
-        let known = PORTS.map(|port| format!("{address}:{port}"));
+        let advertised = PORTS.map(|port| format!("{address}:{port}"));
         let namespace = testbed.namespace(number).clone();
-        let mut node = Node::new(name, zone, dir, namespace, bind, known);
+        let mut node = Node::new(name, zone, dir, namespace, bind, advertised);
         node.namespace_number = Some(number);
         node.volume = Some(volume);
         node
@@ -77,8 +77,15 @@ impl Node {
         dir: PathBuf,
         namespace: Arc<Namespace>,
     ) -> Result<Node> {
-        let known = ports::free()?.map(|address| address.to_string());
-        Ok(Node::new(name, zone, dir, namespace, known.clone(), known))
+        let advertised = ports::free()?.map(|address| address.to_string());
+        Ok(Node::new(
+            name,
+            zone,
+            dir,
+            namespace,
+            advertised.clone(),
+            advertised,
+        ))
     }
 
     fn new(
@@ -87,18 +94,18 @@ impl Node {
         dir: PathBuf,
         namespace: Arc<Namespace>,
         listen: [String; 3],
-        known: [String; 3],
+        advertised: [String; 3],
     ) -> Node {
         Node {
             name: name.into(),
             zone: zone.into(),
-            client: format!("http://{}", known[0]),
-            admin: format!("http://{}", known[2]),
+            client: format!("http://{}", advertised[0]),
+            admin: format!("http://{}", advertised[2]),
             own_client: format!("http://{}", listen[0].replace("0.0.0.0", "127.0.0.1")),
             own_admin: format!("http://{}", listen[2].replace("0.0.0.0", "127.0.0.1")),
             dir,
             listen,
-            known,
+            advertised,
             tls_name: None,
             process: None,
             log_pipe: None,
@@ -124,8 +131,8 @@ impl Node {
 
     /// Configures the node as the deployment guide does, under this host name.
     pub(super) fn secure(&mut self, host_name: String) {
-        self.known[0] = format!("{host_name}:{}", PORTS[0]);
-        self.client = format!("https://{}", self.known[0]);
+        self.advertised[0] = format!("{host_name}:{}", PORTS[0]);
+        self.client = format!("https://{}", self.advertised[0]);
         self.listen[2] = format!("127.0.0.1:{}", PORTS[2]);
         self.tls_name = Some(host_name);
     }
@@ -133,12 +140,12 @@ impl Node {
     /// Advertises a host name to other nodes instead of an address.
     pub(super) fn advertise_host_name(&mut self) -> Result<()> {
         let number = self.namespace_number.context("host names need a testbed")?;
-        self.known[1] = format!("{}:{}", host_name(number), PORTS[1]);
+        self.advertised[1] = format!("{}:{}", host_name(number), PORTS[1]);
         Ok(())
     }
 
     pub(super) fn advertise_peer(&mut self, address: String) {
-        self.known[1] = address;
+        self.advertised[1] = address;
     }
 
     /// Returns the pipe of the node's standard error; see [`Options::piped_logs`](super::Options).
@@ -149,7 +156,7 @@ impl Node {
 
     /// Returns the advertised address of the peer port.
     pub fn peer(&self) -> &str {
-        &self.known[1]
+        &self.advertised[1]
     }
 
     /// Returns the data directory as the node sees it.
@@ -221,7 +228,7 @@ impl Node {
         std::mem::swap(&mut self.own_client, &mut other.own_client);
         std::mem::swap(&mut self.own_admin, &mut other.own_admin);
         std::mem::swap(&mut self.listen, &mut other.listen);
-        std::mem::swap(&mut self.known, &mut other.known);
+        std::mem::swap(&mut self.advertised, &mut other.advertised);
     }
 
     pub(super) fn clock(&self) -> PathBuf {
@@ -241,7 +248,7 @@ impl Node {
             self.zone,
             self.data(),
         );
-        for (section, addresses) in [("listen", &self.listen), ("advertise", &self.known)] {
+        for (section, addresses) in [("listen", &self.listen), ("advertise", &self.advertised)] {
             let [client, peer, admin] = addresses;
             text +=
                 &format!("[{section}]\nclient = {client:?}\npeer = {peer:?}\nadmin = {admin:?}\n");

@@ -34,7 +34,7 @@ const ARRAY_OF_ONE: u8 = 0x91;
 const ARRAY_16: u8 = 0xdc;
 
 /// Timeout that only catches hangs.
-const LIMIT: Duration = Duration::from_secs(1_800);
+const TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// Returns the URI of a prepared ref. All such URIs have the same length, and sort by number.
 #[must_use]
@@ -82,7 +82,7 @@ impl Fleet {
         let client = BlockingClient::of(self.node(number))?;
         let refs = self.options.refs;
         for uri in (0..refs).rev().step_by(refs / 100 + 1).map(prepared_uri) {
-            let found = until(&uri, LIMIT, || match client.fetch(&uri) {
+            let found = until(&uri, TIMEOUT, || match client.fetch(&uri) {
                 Err(refusal) if refusal.is_absence() => Err(refusal.into()),
                 answer => Ok(answer.ok()),
             })?;

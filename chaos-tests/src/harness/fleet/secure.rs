@@ -10,7 +10,7 @@ use super::Fleet;
 /// The name that clients use, which is in the certificate of every node.
 pub const CLUSTER_NAME: &str = "cache.example";
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the host name of the node with this number.
 #[must_use]
@@ -21,21 +21,21 @@ pub fn node_host_name(number: usize) -> String {
 impl Fleet {
     /// Returns the cluster's CA certificate in PEM format.
     pub fn cluster_ca(&self) -> Result<String> {
-        self.weir(0, &["client-config", "--print-ca"], LIMIT)
+        self.weir(0, &["client-config", "--print-ca"], TIMEOUT)
     }
 
     /// Returns the token that allows pushes.
     pub fn push_token(&self) -> Result<String> {
         let config = self.node(0).config().display().to_string();
-        token_in(&self.weir(0, &["push-token", "--config", &config], LIMIT)?)
+        token_in(&self.weir(0, &["push-token", "--config", &config], TIMEOUT)?)
     }
 
     /// Joins with a token that a member creates.
     pub(crate) fn join_by_token(&self, number: usize, through: usize) -> Result<String> {
-        let token = token_in(&self.weir(through, &["token", "create"], LIMIT)?)?;
+        let token = token_in(&self.weir(through, &["token", "create"], TIMEOUT)?)?;
         let mut words = self.with_config("join", number);
         words.push(token);
-        self.weir(number, &words, LIMIT)
+        self.weir(number, &words, TIMEOUT)
     }
 }
 

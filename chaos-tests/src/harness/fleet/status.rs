@@ -23,29 +23,29 @@ use crate::{
 };
 
 /// Timeout of a health check.
-const PROBE_LIMIT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout of a call to an admin port. The node itself waits two seconds for unresponsive peers.
-const ANSWER_LIMIT: Duration = Duration::from_secs(8);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Timeout for a node to serve, or for a leader to be known, after a start or a fault. It allows
 /// for a debug build on a busy machine.
-const SERVE_LIMIT: Duration = Duration::from_secs(90);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Timeout until every blob is on its owners and nowhere else.
-const SETTLE_LIMIT: Duration = Duration::from_secs(240);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(240);
 
 impl Fleet {
     /// Returns the cluster status as a node sees it, requested from the node's own namespace.
     pub fn status(&self, number: usize) -> Result<Value> {
         let admin = self.node(number).own_admin.clone();
-        let ask = async {
+        let query = async {
             let mut client = AdminClient::connect(admin).await?;
-            let answer = client.status(StatusRequest {}).await?;
-            Ok::<_, anyhow::Error>(answer.into_inner().json)
+            let reply = client.status(StatusRequest {}).await?;
+            Ok::<_, anyhow::Error>(reply.into_inner().json)
         };
         let json = self
-            .call(number, ANSWER_LIMIT, ask)?
+            .call(number, RESPONSE_TIMEOUT, query)?
             .with_context(|| format!("{} does not respond", self.node(number).name))??;
         Ok(serde_json::from_str(&json)?)
     }
@@ -60,19 +60,19 @@ impl Fleet {
     /// Requests a page from a node's admin port, in the node's own namespace. Returns the status
     /// code and the body.
     pub fn get(&self, number: usize, path: &str) -> Result<(u16, String)> {
-        let _inside = self.beside(number)?;
+        let _inside = self.enter_namespace_of(number)?;
         let admin = &self.node(number).own_admin;
         let address = admin
             .strip_prefix("http://")
             .context("the admin URL is not plain HTTP")?;
         let mut stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         // With HTTP/1.0, the response is not chunked and ends when the connection closes.
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let parted = answer.split_once("\r\n\r\n");
-        let (head, body) = parted.with_context(|| format!("no response to {path}: {answer:?}"))?;
+        let mut reply = String::new();
+        stream.read_to_string(&mut reply)?;
+        let parts = reply.split_once("\r\n\r\n");
+        let (head, body) = parts.with_context(|| format!("no response to {path}: {reply:?}"))?;
         let code = head
             .split_whitespace()
             .nth(1)
@@ -102,7 +102,7 @@ impl Fleet {
             let request = GetCapabilitiesRequest::default();
             client.get_capabilities(request).await.ok()
         };
-        Ok(self.call(number, PROBE_LIMIT, probe)?.flatten().is_some())
+        Ok(self.call(number, PROBE_TIMEOUT, probe)?.flatten().is_some())
     }
 
     /// Returns `true` if BuildStream would push through a node. At startup, BuildStream sends a
@@ -113,7 +113,7 @@ impl Fleet {
             let mut client = PushClient::new(endpoint.connect().await?);
             anyhow::Ok(client.push_blob(PushBlobRequest::default()).await)
         };
-        let response = self.call(number, ANSWER_LIMIT, probe)?;
+        let response = self.call(number, RESPONSE_TIMEOUT, probe)?;
         let response = response.context("no response to the push probe")??;
         Ok(response.is_err_and(|status| status.code() == Code::InvalidArgument))
     }
@@ -143,7 +143,7 @@ impl Fleet {
     /// Waits until a node serves clients.
     pub fn wait_serving(&mut self, number: usize) -> Result<()> {
         let name = self.node(number).name.clone();
-        until(format!("{name} to serve"), SERVE_LIMIT, || {
+        until(format!("{name} to serve"), SERVE_TIMEOUT, || {
             self.insist_running(number)?;
             Ok(self.serves(number)?.then_some(()))
         })
@@ -159,12 +159,12 @@ impl Fleet {
 
     /// Waits until some member knows a leader, and returns its number.
     pub fn wait_leader(&self) -> Result<usize> {
-        until("a leader", SERVE_LIMIT, || self.leader())
+        until("a leader", SERVE_TIMEOUT, || self.leader())
     }
 
     /// Like [`wait_leader`](Self::wait_leader), but waits for a leader other than `not`.
     pub fn wait_other_leader(&self, not: usize) -> Result<usize> {
-        until("another leader", SERVE_LIMIT, || {
+        until("another leader", SERVE_TIMEOUT, || {
             Ok(self.leader()?.filter(|leader| *leader != not))
         })
     }
@@ -180,13 +180,13 @@ impl Fleet {
         &self,
         number: usize,
         what: &str,
-        fits: impl Fn(&Value) -> bool,
+        predicate: impl Fn(&Value) -> bool,
     ) -> Result<Value> {
         let mut last = String::new();
         let what = format!("{} to see {what}", self.node(number).name);
-        let waited = until(what, SERVE_LIMIT, || {
+        let waited = until(what, SERVE_TIMEOUT, || {
             match self.status(number) {
-                Ok(status) if fits(&status) => return Ok(Some(status)),
+                Ok(status) if predicate(&status) => return Ok(Some(status)),
                 Ok(status) => last = status.to_string(),
                 Err(error) => last = format!("{error:#}"),
             }
@@ -199,8 +199,8 @@ impl Fleet {
     /// the full number of voters.
     pub fn wait_members(&mut self) -> Result<()> {
         let may_fill = self.may_fill();
-        self.wait_seen("all members", |status, members| {
-            unready(status, members, may_fill)
+        self.wait_on_all_members("all members", |status, members| {
+            not_ready_reason(status, members, may_fill)
         })
     }
 
@@ -208,15 +208,15 @@ impl Fleet {
     /// every blob is on its owners and nowhere else.
     pub fn wait_settled(&mut self) -> Result<()> {
         let may_fill = self.may_fill();
-        self.wait_seen("everything settled", |status, members| {
-            unready(status, members, may_fill).or_else(|| unsettled(status))
+        self.wait_on_all_members("everything settled", |status, members| {
+            not_ready_reason(status, members, may_fill).or_else(|| unsettled_reason(status))
         })
     }
 
-    fn wait_seen(
+    fn wait_on_all_members(
         &mut self,
         what: &str,
-        lacks: impl Fn(&Value, &[&str]) -> Option<String>,
+        find_problem: impl Fn(&Value, &[&str]) -> Option<String>,
     ) -> Result<()> {
         let members = self.members();
         let names = members.iter().map(|number| self.node(*number).name.clone());
@@ -226,13 +226,13 @@ impl Fleet {
         for number in members {
             let mut last = String::new();
             let what = format!("{} to see {what}", self.node(number).name);
-            until(what, SETTLE_LIMIT, || {
+            until(what, SETTLE_TIMEOUT, || {
                 self.insist_running(number)?;
                 match self.status(number) {
                     Err(error) => last = format!("{error:#}"),
-                    Ok(status) => match lacks(&status, &names) {
+                    Ok(status) => match find_problem(&status, &names) {
                         None => return Ok(Some(())),
-                        Some(why) => last = why,
+                        Some(reason) => last = reason,
                     },
                 }
                 Ok(None)
@@ -243,10 +243,10 @@ impl Fleet {
     }
 
     /// Moves the calling thread into the namespace of a node, for calls to it.
-    fn beside(&self, number: usize) -> Result<Option<NetworkGuard>> {
+    fn enter_namespace_of(&self, number: usize) -> Result<Option<NetworkGuard>> {
         let node = self.node(number);
-        let is_apart = node.namespace_number.is_some();
-        is_apart.then(|| node.namespace.enter()).transpose()
+        let has_namespace = node.namespace_number.is_some();
+        has_namespace.then(|| node.namespace.enter()).transpose()
     }
 
     pub(super) fn call<F: Future>(
@@ -255,7 +255,7 @@ impl Fleet {
         limit: Duration,
         call: F,
     ) -> Result<Option<F::Output>> {
-        let _inside = self.beside(number)?;
+        let _inside = self.enter_namespace_of(number)?;
         // The runtime uses only this thread, so its sockets are created in the node's namespace.
         let runtime = single_threaded()?;
         let timed = async { tokio::time::timeout(limit, call).await };
@@ -279,7 +279,7 @@ pub fn row<'a>(status: &'a Value, name: &str) -> &'a Value {
 }
 
 /// Returns the first reason why the cluster is not ready, if any. Blob placement is not checked.
-fn unready(status: &Value, members: &[&str], may_fill: bool) -> Option<String> {
+fn not_ready_reason(status: &Value, members: &[&str], may_fill: bool) -> Option<String> {
     let rows = rows(status);
     let mut found: Vec<&str> = rows.iter().filter_map(|row| row["name"].as_str()).collect();
     found.sort_unstable();
@@ -289,10 +289,10 @@ fn unready(status: &Value, members: &[&str], may_fill: bool) -> Option<String> {
     if status["leader"].is_null() {
         return Some("there is no leader".into());
     }
-    let is_well = |volume: &Value| volume == "ok" || (may_fill && volume == "refusing");
+    let is_healthy = |volume: &Value| volume == "ok" || (may_fill && volume == "refusing");
     if let Some(row) = rows
         .iter()
-        .find(|row| row["state"] != "active" || !is_well(&row["volume"]))
+        .find(|row| row["state"] != "active" || !is_healthy(&row["volume"]))
     {
         let (name, state, volume) = (&row["name"], &row["state"], &row["volume"]);
         return Some(format!("{name} is {state}, its volume {volume}"));
@@ -304,7 +304,7 @@ fn unready(status: &Value, members: &[&str], may_fill: bool) -> Option<String> {
 }
 
 /// Returns the first sign that blobs are missing or misplaced, if any.
-fn unsettled(status: &Value) -> Option<String> {
+fn unsettled_reason(status: &Value) -> Option<String> {
     for key in ["under_replicated", "older_epochs"] {
         if status[key] != 0 {
             return Some(format!("{key} is {}", status[key]));
@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_is_missing_or_under_way_is_not_settled() {
+    fn any_problem_or_pending_repair_means_not_settled() {
         let node = |name: &str, role: &str| {
             json!({"name": name, "state": "active", "volume": "ok", "role": role, "repair": {
                 "settled": true, "settled_epoch": 3, "lacking_blobs": 0, "surplus_blobs": 0}})
@@ -340,11 +340,13 @@ mod tests {
         let whole = json!({"leader": "n3", "epoch": 3, "under_replicated": 0,
             "older_epochs": 0, "nodes": nodes});
         let members = ["n1", "n2", "n3"];
-        let lacks = |status: &Value| unready(status, &members, false).or_else(|| unsettled(status));
-        assert_eq!(lacks(&whole), None);
+        let find_problem = |status: &Value| {
+            not_ready_reason(status, &members, false).or_else(|| unsettled_reason(status))
+        };
+        assert_eq!(find_problem(&whole), None);
         assert_eq!(row(&whole, "n1")["state"], "active");
         assert!(row(&whole, "n4").is_null());
-        assert!(unready(&whole, &["n1", "n2"], false).is_some());
+        assert!(not_ready_reason(&whole, &["n1", "n2"], false).is_some());
         for (place, value) in [
             ("/leader", Value::Null),
             ("/under_replicated", json!(7)),
@@ -360,7 +362,7 @@ mod tests {
         ] {
             let mut other = whole.clone();
             *other.pointer_mut(place).unwrap() = value;
-            assert!(lacks(&other).is_some(), "{place}");
+            assert!(find_problem(&other).is_some(), "{place}");
         }
     }
 }

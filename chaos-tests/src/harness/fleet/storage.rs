@@ -8,7 +8,7 @@ use super::Fleet;
 use crate::{harness::wait::until, workloads::load::content::Digest};
 
 /// Timeout for an idle node to compress everything, on a busy machine.
-const COMPRESSION_LIMIT: Duration = Duration::from_secs(300);
+const COMPRESSION_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Fleet {
     /// Returns the sum of a node's series with this name whose labels contain `label`. Fails if
@@ -44,7 +44,7 @@ impl Fleet {
     /// Waits until compression saves more than `bytes` bytes on a node.
     pub fn wait_saved(&self, number: usize, bytes: u64) -> Result<()> {
         let what = format!("{} to save {bytes} bytes", self.node(number).name);
-        until(what, COMPRESSION_LIMIT, || {
+        until(what, COMPRESSION_TIMEOUT, || {
             Ok((self.saved_bytes(number)? > bytes).then_some(()))
         })
     }
@@ -53,7 +53,7 @@ impl Fleet {
     pub fn wait_compressed(&self) -> Result<()> {
         for number in self.healthy() {
             let what = format!("{} to compress its blobs", self.node(number).name);
-            until(what, COMPRESSION_LIMIT, || {
+            until(what, COMPRESSION_TIMEOUT, || {
                 let [backlog] = self.own_fields(number, ["uncompressed_backlog_bytes"])?;
                 Ok((backlog == 0).then_some(()))
             })?;

@@ -10,10 +10,10 @@ use super::Fleet;
 use crate::workloads::load::content::Digest;
 
 /// Timeout for reading a whole volume with a debug build.
-const READ_LIMIT: Duration = Duration::from_secs(120);
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Directory of unfinished uploads of large blobs, relative to a data directory.
-const UNFINISHED: &str = "blobs/tmp";
+const UPLOADS_DIR: &str = "blobs/tmp";
 
 /// A row of `weir fsck --list --json`.
 #[derive(Deserialize)]
@@ -37,7 +37,7 @@ impl Fleet {
     /// Like [`fsck`](Self::fsck), and returns the blobs of each node.
     pub fn blobs(&self, numbers: &[usize]) -> Result<Vec<Vec<Digest>>> {
         let listings = self.read_volumes(numbers, &["--list", "--json"])?;
-        listings.iter().map(|text| listed(text)).collect()
+        listings.iter().map(|text| parse_listing(text)).collect()
     }
 
     /// Returns the files of unfinished uploads on these nodes. A node that is running or was killed
@@ -45,12 +45,12 @@ impl Fleet {
     pub fn unfinished(&self, numbers: &[usize]) -> Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for number in numbers {
-            let folder = self.node(*number).data_outside().join(UNFINISHED);
+            let directory = self.node(*number).data_outside().join(UPLOADS_DIR);
             let read = || -> io::Result<Vec<PathBuf>> {
-                let entries = fs::read_dir(&folder)?;
+                let entries = fs::read_dir(&directory)?;
                 entries.map(|entry| Ok(entry?.path())).collect()
             };
-            files.extend(read().with_context(|| format!("cannot list {}", folder.display()))?);
+            files.extend(read().with_context(|| format!("cannot list {}", directory.display()))?);
         }
         Ok(files)
     }
@@ -66,7 +66,7 @@ impl Fleet {
         let begun: Vec<_> = begun.collect::<Result<_>>()?;
         let texts = begun.into_iter().map(|(number, begun)| {
             let node = self.node(number);
-            let (status, text) = begun.end(READ_LIMIT)?;
+            let (status, text) = begun.end(READ_TIMEOUT)?;
             match status.success() || node.is_rotten {
                 true => Ok(text),
                 false => Err(anyhow!("the volume of {}: {status}: {text}", node.name)),
@@ -76,7 +76,7 @@ impl Fleet {
     }
 }
 
-fn listed(text: &str) -> Result<Vec<Digest>> {
+fn parse_listing(text: &str) -> Result<Vec<Digest>> {
     let listing: Listing = serde_json::from_str(text).context("invalid blob listing")?;
     let name = |row: &Row| {
         let name = Digest::parse(&row.hash, row.size);
@@ -90,17 +90,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_is_read_to_the_last_blob_or_not_at_all() {
+    fn a_truncated_or_malformed_listing_is_rejected() {
         let name = Digest::of(b"x");
         let row = format!("{{\"hash\":\"{}\",\"size\":1,\"where\":\"w\"}}", name.hex());
         let text = format!("{{\"damaged\":0,\"blobs\":[{row}]}}");
-        assert_eq!(listed(&text).unwrap(), [name]);
+        assert_eq!(parse_listing(&text).unwrap(), [name]);
         for bad in [
             &text[..text.len() - 1],
             "{}",
             "{\"blobs\":[{\"hash\":\"7\",\"size\":1}]}",
         ] {
-            assert!(listed(bad).is_err(), "{bad}");
+            assert!(parse_listing(bad).is_err(), "{bad}");
         }
     }
 }
