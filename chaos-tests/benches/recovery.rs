@@ -34,7 +34,9 @@ fn main() {
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 1)?;
         let remotes = Remotes::artifacts(&fleet.node(2).client);
         let builder = Machine::new(trial, &bst, "builder", &remotes)?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
         let reader = Machine::new(trial, &bst, "reader", &remotes)?;
         fleet.wait_settled()?;
         fleet.kill_all(&[0, 1])?;

@@ -35,9 +35,9 @@ use weir_chaos_tests::{
     },
     workloads::load::{
         self, Client, Load, LoadContext, Nodes, Workload,
+        call_error::CallError,
         connection::{BATCH_BYTES, Connection},
         content::Digest,
-        refusal::Refusal,
         verify,
     },
 };
@@ -319,7 +319,11 @@ impl Client for ForegroundClient {
 }
 
 /// Uploads one blob of `len` bytes for each seed.
-async fn upload(node: &Connection, seeds: std::ops::Range<u64>, len: usize) -> Result<(), Refusal> {
+async fn upload(
+    node: &Connection,
+    seeds: std::ops::Range<u64>,
+    len: usize,
+) -> Result<(), CallError> {
     let blobs = seeds.map(|seed| {
         let data = Bytes::from(random::bytes(seed, len));
         (Digest::of(&data), data)

@@ -15,7 +15,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         runtime::single_threaded,
-        support::ask,
+        support::run_weir,
         wait::until,
     },
     workloads::{
@@ -46,7 +46,7 @@ pub(super) fn measure(trial: &Trial, elements: usize, files: usize) -> Result<()
         content::push_many(&node, elements).await?;
         content::push_large(&node, files).await
     })?;
-    ask(
+    run_weir(
         &fleet,
         0,
         &["ref", "pin", "--project", "os", "--name", "4.2"],

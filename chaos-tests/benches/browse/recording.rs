@@ -44,9 +44,9 @@ enum Call {
 }
 
 pub(super) fn measure(trial: &Trial) -> Result<()> {
-    let start = |folder| {
+    let start = |directory| {
         let options = Options {
-            folder,
+            directory,
             ..one_node(false)
         };
         Fleet::on_loopback(trial, options)

@@ -218,7 +218,7 @@ impl<'a> Peer<'a> {
         let log = self.directory.0.join(format!("{name}.log"));
         let mut process = self.parent.spawn(self.trial, name, &command, &log)?;
         until(format!("{name} to listen"), START_TIMEOUT, || {
-            process.still_runs()?;
+            process.ensure_still_running()?;
             Ok(TcpStream::connect(socket).ok())
         })?;
         self.logs.push(log);

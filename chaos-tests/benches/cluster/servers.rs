@@ -121,7 +121,7 @@ impl Weir<'_> {
         let mut options = Options {
             nodes,
             tls: self.tls,
-            folder: self.directory,
+            directory: self.directory,
             program: Some(self.program.into()),
             ..Options::plain()
         };

@@ -58,7 +58,7 @@ impl ImportedTree {
         self.builder.point_at(remotes)?;
         let words = ["artifact", "push", &self.name];
         let queues = self.builder.bst(&self.project, &words)?;
-        queues.insist("Push", 1, 0)
+        queues.ensure_counts("Push", 1, 0)
     }
 
     /// Pulls the artifact, and calls `stop_clock` before checking and deleting the download.

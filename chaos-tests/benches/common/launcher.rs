@@ -11,7 +11,7 @@ use weir_chaos_tests::{
 
 use super::client::Address;
 
-/// Running nodes on loopback. Clusters that run at the same time need different `Options::folder`s.
+/// Running nodes on loopback. Concurrent clusters each need their own `Options::directory`.
 pub(crate) struct Cluster {
     // Fields are dropped in order, so the processes end before their files are deleted.
     pub(crate) fleet: Fleet,
@@ -20,14 +20,14 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn start(trial: &Trial, options: Options) -> Result<Self> {
-        let directory = Directory::new(trial, options.folder)?;
+        let directory = Directory::new(trial, options.directory)?;
         let fleet = Fleet::on_loopback(trial, options)?;
         Ok(Self { fleet, directory })
     }
 
     /// Starts a cluster that is created with these arguments of `weir init`.
     pub(crate) fn restore(trial: &Trial, options: Options, arguments: &[&str]) -> Result<Self> {
-        let directory = Directory::new(trial, options.folder)?;
+        let directory = Directory::new(trial, options.directory)?;
         let fleet = Fleet::restored(trial, options, arguments)?;
         Ok(Self { fleet, directory })
     }

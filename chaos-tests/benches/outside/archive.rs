@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use weir_chaos_tests::{
     faults::http_proxy::HttpProxy,
-    harness::{object_storage::ObjectStorage, support::ask},
+    harness::{object_storage::ObjectStorage, support::run_weir},
 };
 
 use super::{
@@ -57,13 +57,13 @@ fn archive(
     let (url, endpoint) = (storage.url(), proxy.url());
     let credentials = storage.credentials_file().display().to_string();
     let bucket = ["--endpoint", &endpoint, "--credentials", &credentials];
-    ask(fleet, 0, &[&["archive", "set", &url], &bucket[..]].concat())?;
+    run_weir(fleet, 0, &[&["archive", "set", &url], &bucket[..]].concat())?;
     let sync = ["archive", "sync", "--node", &fleet.node(0).admin];
     fleet.weir(0, &sync, TIMEOUT)?;
     proxy.take_requests();
 
     let start = Instant::now();
-    ask(fleet, 0, &["ref", "pin", "*"])?;
+    run_weir(fleet, 0, &["ref", "pin", "*"])?;
     fleet.weir(0, &sync, TIMEOUT)?;
     let seconds = start.elapsed().as_secs_f64();
 

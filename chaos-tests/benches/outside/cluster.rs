@@ -55,7 +55,7 @@ impl Setup<'_> {
     fn options(self) -> Options {
         let mut options = Options {
             nodes: self.nodes,
-            folder: DIRECTORY,
+            directory: DIRECTORY,
             ..Options::plain()
         };
         let memory = |mib: u64| format!("api.memory_bytes={}", mib << 20);

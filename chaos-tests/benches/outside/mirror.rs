@@ -5,7 +5,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, one_node, report},
+        support::{one_node, report, run_weir},
         wait::until,
     },
 };
@@ -23,7 +23,7 @@ pub(super) struct Upstream<'a> {
 impl<'a> Upstream<'a> {
     pub(super) fn start(trial: &Trial, tree: &'a ImportedTree) -> Result<Self> {
         let options = Options {
-            folder: "upstream",
+            directory: "upstream",
             ..one_node(false)
         };
         let mut cluster = Cluster::start(trial, options)?;
@@ -50,7 +50,7 @@ impl<'a> Upstream<'a> {
         let direct = pull_seconds(self.tree, url)?;
         let measured = setup.start()?;
         let mirror = &measured.cluster;
-        ask(&mirror.fleet, 0, &["upstream", "add", "up", url])?;
+        run_weir(&mirror.fleet, 0, &["upstream", "add", "up", url])?;
         let first = pull_seconds(self.tree, mirror.url())?;
         until("the mirror to publish the ref", TIMEOUT, || {
             Ok(mirror.fleet.refs(0)?.pop())

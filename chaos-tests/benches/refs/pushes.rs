@@ -132,7 +132,7 @@ fn wait_active(fleet: &mut Fleet, node: usize) -> Result<()> {
     fleet.wait_prepared_refs(node)?;
     let name = fleet.node(node).name.clone();
     until(format!("{name} to be active"), JOIN_TIMEOUT, || {
-        fleet.insist_running(node)?;
+        fleet.ensure_running(node)?;
         let is_active = fleet.status(node).is_ok_and(|status| {
             row(&status, &name)["state"] == "active" && !status["leader"].is_null()
         });
@@ -146,7 +146,7 @@ fn time_until_serving(fleet: &mut Fleet, node: usize) -> Result<Duration> {
     let began = Instant::now();
     fleet.start_node(node)?;
     until("a blob", JOIN_TIMEOUT, || {
-        fleet.insist_running(node)?;
+        fleet.ensure_running(node)?;
         Ok(BlockingClient::of(fleet.node(node))?.read(digest).ok())
     })?;
     Ok(began.elapsed())

@@ -11,7 +11,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options, PREPARED_BLOB, prepared_uri},
         runtime::single_threaded,
-        support::{ask, write_rules_with_token},
+        support::{run_weir, write_rules_with_token},
     },
     workloads::{
         client::BlockingClient,
@@ -48,7 +48,7 @@ pub(super) fn run(trial: &Trial, refs: usize, args: &RevertArgs) -> Result<()> {
         .settings
         .push(format!("raft.snapshot_entries={entries}"));
     let fleet = Fleet::on_loopback(trial, options)?;
-    ask(
+    run_weir(
         &fleet,
         0,
         &["access", "set", &write_rules_with_token(trial, TOKEN)?],

@@ -78,7 +78,7 @@ impl Node {
 
 fn options() -> Options {
     Options {
-        folder: DIRECTORY,
+        directory: DIRECTORY,
         ..one_node(true)
     }
 }

@@ -20,7 +20,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::ObjectStorage,
-        support::{ask, one_node},
+        support::{one_node, run_weir},
     },
     workloads::{client::BlockingClient, load::content::Digest},
 };
@@ -64,7 +64,7 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
     let upstream = Fleet::on_loopback(
         trial,
         Options {
-            folder: "upstream",
+            directory: "upstream",
             ..one_node(false)
         },
     )?;
@@ -81,7 +81,7 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
             storage.with_new_prefix(),
         );
         let fleet = &node.cluster.fleet;
-        ask(
+        run_weir(
             fleet,
             0,
             &["upstream", "add", "up", &upstream.node(0).client],
@@ -91,7 +91,7 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
             bucket.args(),
         ]
         .concat();
-        ask(fleet, 0, &Vec::from_iter(set.iter().map(String::as_str)))?;
+        run_weir(fleet, 0, &Vec::from_iter(set.iter().map(String::as_str)))?;
 
         let (completed, mirrored) = (Arc::default(), Arc::default());
         let (mut greedy, mut slow) = (Crowd::default(), Crowd::default());
@@ -123,7 +123,7 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
             ensure!(Instant::now() < end + CALL_TIMEOUT, "nothing was archived");
             thread::sleep(time / 8);
             if !fleet.refs(0)?.is_empty() {
-                ask(fleet, 0, &["ref", "pin", "*"])?;
+                run_weir(fleet, 0, &["ref", "pin", "*"])?;
                 let sync = ["archive", "sync", "--node", &fleet.node(0).admin];
                 fleet.weir(0, &sync, 5 * CALL_TIMEOUT)?;
             }

@@ -38,7 +38,7 @@ impl Sides {
         self.trial.step(format!("{side:?}, {nodes} node(s)"));
         let options = Options {
             nodes,
-            folder: "fleet",
+            directory: "fleet",
             program: Some(self.programs[side as usize].clone()),
             ..Options::plain()
         };

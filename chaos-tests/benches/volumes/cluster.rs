@@ -109,7 +109,7 @@ impl Cluster {
         let elapsed = started.elapsed();
         let mut usages = Vec::new();
         for volume in &self.volumes {
-            usages.push(volume.told()?.usage);
+            usages.push(volume.disk_status()?.usage);
             volume.lift()?;
         }
         self.fleet

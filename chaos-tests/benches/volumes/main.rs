@@ -19,7 +19,7 @@ use weir_chaos_tests::{
         Namespace,
         faultdisk::{self, Device},
     },
-    harness::support::ask,
+    harness::support::run_weir,
     workloads::client::BlockingClient,
 };
 
@@ -178,7 +178,7 @@ impl Bench {
     fn scrub(&mut self) -> Result<()> {
         let bytes = self.cluster.stored_bytes(0)?;
         self.cluster.measure("Scrub", Device::CLOUD, |fleet| {
-            ask(fleet, 0, &["scrub", "--now", "--wait"]).map(|_| Some(bytes))
+            run_weir(fleet, 0, &["scrub", "--now", "--wait"]).map(|_| Some(bytes))
         })
     }
 

@@ -40,7 +40,7 @@ pub enum Kind {
     Ask,
 }
 
-/// Effect of an operation, as far as its client can know it (promise P12).
+/// Effect of an operation, as far as its client can know it (guarantee P12).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {

@@ -28,7 +28,7 @@ impl Casd {
         let log = dir.with_extension("log");
         let mut process = Process::spawn(trial, "buildbox-casd", command, &log)?;
         until("buildbox-casd to listen", START_TIMEOUT, || {
-            process.still_runs()?;
+            process.ensure_still_running()?;
             Ok(TcpStream::connect(socket).ok())
         })?;
         Ok(Self {

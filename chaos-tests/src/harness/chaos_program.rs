@@ -15,7 +15,7 @@ use crate::{faults::rig, workloads::builds};
 /// Runs `chaos`. Returns whether it succeeded, and all its output.
 pub fn run(arguments: &[&str]) -> (bool, String) {
     // By itself `chaos` would build `weir` with other features, and most dependencies with it.
-    let weir = program::weir_for_all().expect("weir can be built");
+    let weir = program::weir_before_trials().expect("weir can be built");
     let output = Command::new(program::chaos().expect("cargo has built chaos"))
         .env(PROGRAM_VARIABLE, weir)
         .args(arguments)

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::{
     Trial,
     harness::{
-        installed::{self, DOWNLOAD_LIMIT, install_error},
+        installed::{self, DOWNLOAD_TIMEOUT, install_error},
         process::run,
         tools::{Missing, find},
     },
@@ -28,14 +28,14 @@ pub struct Environment<'a> {
 }
 
 /// Returns the prefix of an environment with these packages. If it does not exist yet, this
-/// creates it and calls `finish`; see [`installed::folder`].
+/// creates it and calls `finish`; see [`installed::directory`].
 pub fn environment(
     trial: &Trial,
     name: &str,
     packages: &[&str],
     finish: impl FnOnce(&Environment<'_>) -> Result<()>,
 ) -> Result<PathBuf> {
-    installed::folder(trial, name, packages, |prefix| {
+    installed::directory(trial, name, packages, |prefix| {
         let log = trial.dir().join(format!("{name}-install.log"));
         let environment = Environment { trial, prefix, log };
         environment.install("create", packages)?;
@@ -50,7 +50,7 @@ impl Environment<'_> {
         let mut search = micromamba()?;
         search.args(["search", "--json", package]).args(CHANNEL);
         let log = self.log.with_extension("json");
-        let found = run(self.trial, "micromamba", search, &log, DOWNLOAD_LIMIT);
+        let found = run(self.trial, "micromamba", search, &log, DOWNLOAD_TIMEOUT);
         let found = found.map_err(|error| install_error(&[package], &error))?;
         let found: Value = serde_json::from_str(&found).context("micromamba search")?;
         let url = found["result"]["pkgs"][0]["url"].as_str();
@@ -62,7 +62,7 @@ impl Environment<'_> {
     pub fn add_from_pypi(&self, package: &str) -> Result<()> {
         let mut pip = Command::new(self.prefix.join("bin/pip"));
         pip.args(["install", "--quiet", package]);
-        let installed = run(self.trial, "pip install", pip, &self.log, DOWNLOAD_LIMIT);
+        let installed = run(self.trial, "pip install", pip, &self.log, DOWNLOAD_TIMEOUT);
         installed.map_err(|error| install_error(&[package], &error))?;
         Ok(())
     }
@@ -71,7 +71,13 @@ impl Environment<'_> {
         let mut command = micromamba()?;
         command.args([verb, "--yes", "--prefix"]).arg(self.prefix);
         command.args(CHANNEL).args(packages);
-        let installed = run(self.trial, "micromamba", command, &self.log, DOWNLOAD_LIMIT);
+        let installed = run(
+            self.trial,
+            "micromamba",
+            command,
+            &self.log,
+            DOWNLOAD_TIMEOUT,
+        );
         installed.map_err(|error| install_error(packages, &error))?;
         Ok(())
     }

@@ -83,7 +83,7 @@ impl DevCluster {
         let mut dev = Process::spawn(&self.trial, "weir dev", command, &log)?;
         let what = format!("{} to be written", ready.display());
         let file = until(what, READY_TIMEOUT, || {
-            dev.still_runs()?;
+            dev.ensure_still_running()?;
             Ok(fs::read(&ready).ok())
         });
         let file = file.map_err(|error| anyhow!("{error:#}\n{}", dev.tail()))?;

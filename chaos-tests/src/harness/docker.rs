@@ -112,7 +112,7 @@ impl Docker {
         let mut daemon = self.daemon.lock();
         let daemon = daemon.insert(started);
         until("the Docker engine to respond", START_TIMEOUT, || {
-            daemon.still_runs()?;
+            daemon.ensure_still_running()?;
             Ok(self.run(&["info"], START_TIMEOUT).ok().map(drop))
         })
     }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Timeout for downloading and unpacking up to 400 MB.
-pub(crate) const DOWNLOAD_LIMIT: Duration = Duration::from_secs(400);
+pub(crate) const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Returns the path of a directory with these packages. If they are not installed yet, calls `make`
 /// with that path to install them.
@@ -28,7 +28,7 @@ pub(crate) const DOWNLOAD_LIMIT: Duration = Duration::from_secs(400);
 /// If a prerequisite is missing, the error is a one-line [`Missing`]. If two test processes call
 /// this concurrently, the second waits for the first. An interrupted installation restarts from
 /// scratch.
-pub fn folder(
+pub fn directory(
     trial: &Trial,
     name: &str,
     packages: &[&str],
@@ -60,7 +60,7 @@ pub fn folder(
 /// Installs packages from npm, and returns the directory of their programs.
 pub fn from_npm(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf> {
     let npm = require("npm", "npm")?;
-    let dir = folder(trial, name, packages, |dir| {
+    let dir = directory(trial, name, packages, |dir| {
         fs::create_dir(dir)?;
         let mut install = Command::new(npm);
         install
@@ -68,7 +68,7 @@ pub fn from_npm(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf>
             .arg(dir)
             .args(packages);
         let log = trial.dir().join(format!("{name}-install.log"));
-        let installed = run(trial, "npm install", install, &log, DOWNLOAD_LIMIT);
+        let installed = run(trial, "npm install", install, &log, DOWNLOAD_TIMEOUT);
         installed
             .map(drop)
             .map_err(|error| install_error(packages, &error).into())
@@ -86,7 +86,7 @@ pub fn from_maven(
 ) -> Result<PathBuf> {
     const COPY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy";
     let maven = require("mvn", "maven")?;
-    folder(trial, name, &[artifact], |dir| {
+    directory(trial, name, &[artifact], |dir| {
         fs::create_dir(dir)?;
         let (mut copy, repository) = (Command::new(maven), dir.join("maven"));
         copy.args(["--batch-mode", "--quiet", "--strict-checksums", COPY])
@@ -95,7 +95,7 @@ pub fn from_maven(
             .arg(format!("-Dmaven.repo.local={}", repository.display()))
             .current_dir(dir);
         let log = trial.dir().join(format!("{name}-install.log"));
-        let copied = run(trial, "mvn", copy, &log, DOWNLOAD_LIMIT);
+        let copied = run(trial, "mvn", copy, &log, DOWNLOAD_TIMEOUT);
         copied.map_err(|error| install_error(&[artifact], &error))?;
         fs::remove_dir_all(repository)?;
         finish(dir)
@@ -110,13 +110,13 @@ pub fn from_debian(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathB
         apt-get download "$@" $missing
         for package in *.deb; do dpkg-deb --extract "$package" .; done
         rm ./*.deb"#;
-    folder(trial, name, packages, |dir| {
+    directory(trial, name, packages, |dir| {
         fs::create_dir(dir)?;
         let mut unpack = Command::new("sh");
         unpack.args(["-ec", UNPACK, "sh"]).args(packages);
         unpack.current_dir(dir);
         let log = trial.dir().join(format!("{name}-install.log"));
-        let unpacked = run(trial, "apt-get download", unpack, &log, DOWNLOAD_LIMIT);
+        let unpacked = run(trial, "apt-get download", unpack, &log, DOWNLOAD_TIMEOUT);
         unpacked.map_err(|error| install_error(packages, &error))?;
         Ok(())
     })
@@ -125,7 +125,7 @@ pub fn from_debian(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathB
 /// Unpacks a program of Debian unstable, and returns a directory from which it runs on this
 /// machine.
 pub fn from_debian_sid(trial: &Trial, package: &str, program: &str) -> Result<PathBuf> {
-    let dir = folder(trial, &format!("sid-{program}"), &[package], |dir| {
+    let dir = directory(trial, &format!("sid-{program}"), &[package], |dir| {
         fs::create_dir(dir)?;
         let mut unpack = Command::new("bash");
         unpack
@@ -138,7 +138,7 @@ pub fn from_debian_sid(trial: &Trial, package: &str, program: &str) -> Result<Pa
             ])
             .current_dir(dir);
         let log = trial.dir().join(format!("{program}-install.log"));
-        let unpacked = run(trial, "apt-get", unpack, &log, DOWNLOAD_LIMIT);
+        let unpacked = run(trial, "apt-get", unpack, &log, DOWNLOAD_TIMEOUT);
         unpacked.map_err(|error| install_error(&[package], &error))?;
         Ok(())
     })?;

@@ -124,7 +124,7 @@ impl ObjectStorage {
         // The very first write is exempt from the delay after a start, so it proves nothing.
         for _ in 0..2 {
             until("the S3 server to accept writes", START_TIMEOUT, || {
-                self.running()?.still_runs()?;
+                self.running()?.ensure_still_running()?;
                 // This fails if the bucket exists. Any other cause also fails the write below.
                 let _ = self.request("", &["--request", "PUT"]);
                 let write = ["--request", "PUT", "--data", "ready"];

@@ -121,7 +121,7 @@ impl Pebble {
     }
 
     /// Makes [`root`](Self::root) the only trusted system root in this namespace.
-    pub fn become_public(&self) -> Result<()> {
+    pub fn trust_as_system_root(&self) -> Result<()> {
         let store = self.dir.join("system");
         fs::create_dir(&store)?;
         fs::copy(self.root(), store.join("ca-certificates.crt"))?;

@@ -135,7 +135,7 @@ impl Process {
 
     /// Fails if the process has exited or one of its threads has panicked, so that a wait can end
     /// early. After an exit, the error includes the end of the log.
-    pub fn still_runs(&mut self) -> Result<()> {
+    pub fn ensure_still_running(&mut self) -> Result<()> {
         if let Some(status) = self.status()? {
             bail!("{} ended early: {status}\n{}", self.name, self.tail());
         }

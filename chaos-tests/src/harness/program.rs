@@ -44,7 +44,7 @@ pub fn select(program: &Path) -> Result<()> {
 }
 
 /// Like [`weir`], but for use before any trial, to pass the path to child programs.
-pub fn weir_for_all() -> Result<PathBuf> {
+pub fn weir_before_trials() -> Result<PathBuf> {
     let (sender, receiver) = mpsc::channel();
     let limit = BUILD_TIMEOUT + Duration::from_secs(60);
     let built = Trial::attempt("weir", limit, move |trial| Ok(sender.send(weir(trial)?)?));

@@ -11,7 +11,7 @@ use anyhow::Result;
 use crate::{
     Trial,
     harness::{
-        installed::{self, DOWNLOAD_LIMIT, install_error},
+        installed::{self, DOWNLOAD_TIMEOUT, install_error},
         process::run,
         tools::Missing,
     },
@@ -28,15 +28,15 @@ pub struct Environment<'a> {
 }
 
 /// Returns the `bin` directory of an environment with these packages. If they are not installed
-/// yet, calls `make` to install them; see [`installed::folder`].
+/// yet, calls `make` to install them; see [`installed::directory`].
 pub fn programs(
     trial: &Trial,
-    folder: &str,
+    directory: &str,
     packages: &[&str],
     make: impl FnOnce(&Environment<'_>) -> Result<()>,
 ) -> Result<PathBuf> {
-    let dir = installed::folder(trial, folder, packages, |dir| {
-        let log = trial.dir().join(format!("{folder}-install.log"));
+    let dir = installed::directory(trial, directory, packages, |dir| {
+        let log = trial.dir().join(format!("{directory}-install.log"));
         let environment = Environment { trial, dir, log };
         environment.create()?;
         make(&environment)
@@ -76,7 +76,7 @@ impl Environment<'_> {
         let mut pip = Command::new(self.dir.join("bin/pip"));
         pip.args(["install", "--quiet"]).args(packages);
         change(&mut pip);
-        let installed = run(self.trial, "pip install", pip, &self.log, DOWNLOAD_LIMIT);
+        let installed = run(self.trial, "pip install", pip, &self.log, DOWNLOAD_TIMEOUT);
         installed
             .map(drop)
             .map_err(|error| install_error(packages, &error))

@@ -43,7 +43,7 @@ pub fn in_a_testbed(
 }
 
 /// Runs a `weir` command against the admin port of a node, and returns its output.
-pub fn ask(fleet: &Fleet, node: usize, words: &[&str]) -> Result<String> {
+pub fn run_weir(fleet: &Fleet, node: usize, words: &[&str]) -> Result<String> {
     let words = [words, &["--node", &fleet.node(node).admin]].concat();
     fleet.weir(node, &words, COMMAND_TIMEOUT)
 }
@@ -53,15 +53,15 @@ pub fn sample(seed: u64, len: usize) -> Bytes {
     random::bytes(seed, len).into()
 }
 
-/// Like [`ask`], for a command that must fail with this reason.
-pub fn refused(fleet: &Fleet, node: usize, words: &[&str], reason: &str) -> Result<()> {
+/// Like [`run_weir`], for a command that must fail with this reason.
+pub fn weir_fails(fleet: &Fleet, node: usize, words: &[&str], reason: &str) -> Result<()> {
     let words = [words, &["--node", &fleet.node(node).admin]].concat();
-    fleet.weir_refused(node, &words, reason, COMMAND_TIMEOUT)
+    fleet.weir_rejected(node, &words, reason, COMMAND_TIMEOUT)
 }
 
 /// Returns the JSON documents that a command prints, one per line.
 pub fn documents(fleet: &Fleet, words: &[&str]) -> Result<Vec<Value>> {
-    let printed = ask(fleet, 0, &[words, &["--json"]].concat())?;
+    let printed = run_weir(fleet, 0, &[words, &["--json"]].concat())?;
     let lines = printed.lines().filter(|line| line.starts_with('{'));
     Ok(lines.map(serde_json::from_str).collect::<Result<_, _>>()?)
 }
@@ -70,7 +70,7 @@ pub fn documents(fleet: &Fleet, words: &[&str]) -> Result<Vec<Value>> {
 /// notes.
 pub fn report(fleet: &Fleet, node: usize, words: &[&str]) -> Result<(ExitStatus, Value)> {
     let words = [words, &["--json", "--node", &fleet.node(node).admin]].concat();
-    let (status, printed) = fleet.begin_weir(node, &words)?.end(COMMAND_TIMEOUT)?;
+    let (status, printed) = fleet.spawn_weir(node, &words)?.end(COMMAND_TIMEOUT)?;
     let lines = printed.lines();
     let json: String = lines
         .skip_while(|line| !line.starts_with(['{', '[']))
@@ -205,7 +205,7 @@ pub fn contains(bytes: &[u8], secret: &[u8]) -> bool {
 }
 
 /// Fails unless `text` contains `what`.
-pub fn says(text: &str, what: &str) -> Result<()> {
+pub fn ensure_contains(text: &str, what: &str) -> Result<()> {
     ensure!(text.contains(what), "{what:?} is not in: {text}");
     Ok(())
 }

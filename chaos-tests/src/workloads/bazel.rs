@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{
     Trial,
-    harness::{conda, installed::DOWNLOAD_LIMIT, process::run},
+    harness::{conda, installed::DOWNLOAD_TIMEOUT, process::run},
 };
 
 /// Programs that Bazel unpacks from its own executable. conda cannot relocate them, so their
@@ -85,7 +85,7 @@ fn prepare(trial: &Trial, prefix: &Path, version: Version) -> Result<()> {
     unpack.args(["--batch", "version"]);
     unpack.current_dir(&workspace).env("HOME", &home);
     let log = home.with_extension("log");
-    run(trial, "bazel version", unpack, &log, DOWNLOAD_LIMIT)?;
+    run(trial, "bazel version", unpack, &log, DOWNLOAD_TIMEOUT)?;
     for name in UNPACKED_PROGRAMS {
         let program = offline.join("install").join(name);
         if program.exists() {

@@ -245,11 +245,11 @@ impl Developers {
             )
         })?;
         if variant == 0 {
-            queues.insist("Push", ELEMENTS, 0)?;
+            queues.ensure_counts("Push", ELEMENTS, 0)?;
         } else {
             // Unchanged artifacts are already cached, but may be pushed again while their blobs
             // move between nodes. The counts therefore vary.
-            queues.insist_none_failed("Push")?;
+            queues.ensure_none_failed("Push")?;
         }
         let built = self.builder.checkout(&self.project, "app.bst")?;
         self.shared.done().trees.push(built);

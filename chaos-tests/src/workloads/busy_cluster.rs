@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use crate::{
     Trial,
-    checkers::{invariants::promises, tree},
+    checkers::{invariants::acknowledged, tree},
     harness::fleet::{self, Fleet},
     workloads::{
         builds::{BuildResults, Builds},
@@ -141,7 +141,7 @@ impl BusyCluster {
         fleet.wait_settled()?;
         for number in fleet.members() {
             let node = fleet.node(number);
-            promises::check(&pushed, &node.client)?;
+            acknowledged::check(&pushed, &node.client)?;
             pull_all(&trial, &bst, &project, &built, &node.name, &node.client)?;
         }
         Ok(())

@@ -12,7 +12,7 @@ use crate::{
     harness::{fleet::Node, random, runtime::single_threaded},
     workloads::{
         load::{
-            connection::{Answer, Connection},
+            connection::{CallResult, Connection},
             content::Digest,
             scope::{Scope, Terms},
             verify,
@@ -81,17 +81,17 @@ impl BlockingClient {
     }
 
     /// Uploads one blob of at most 3 MiB.
-    pub fn upload(&self, data: Bytes) -> Answer<Digest> {
+    pub fn upload(&self, data: Bytes) -> CallResult<Digest> {
         self.runtime.block_on(self.node.upload(data))
     }
 
     /// Uploads a blob of any size as a stream.
-    pub fn write(&self, data: Bytes) -> Answer<Digest> {
+    pub fn write(&self, data: Bytes) -> CallResult<Digest> {
         self.runtime.block_on(self.node.upload_streamed(data))
     }
 
     /// Reads a blob of any size, and checks its digest.
-    pub fn download(&self, digest: Digest) -> Answer<Bytes> {
+    pub fn download(&self, digest: Digest) -> CallResult<Bytes> {
         self.runtime.block_on(verify::whole(&self.node, digest))
     }
 
@@ -112,23 +112,23 @@ impl BlockingClient {
     }
 
     /// Returns the digests that the node reports as missing.
-    pub fn find_missing(&self, digests: &[Digest]) -> Answer<Vec<Digest>> {
+    pub fn find_missing(&self, digests: &[Digest]) -> CallResult<Vec<Digest>> {
         self.runtime.block_on(self.node.find_missing(digests))
     }
 
     /// Points a ref at a blob.
-    pub fn push(&self, uri: &str, digest: Digest) -> Answer<()> {
+    pub fn push(&self, uri: &str, digest: Digest) -> CallResult<()> {
         self.runtime.block_on(self.node.push(uri, digest))
     }
 
     /// Points a ref at a blob that depends on directory trees.
-    pub fn push_with_trees(&self, uri: &str, digest: Digest, roots: &[Digest]) -> Answer<()> {
+    pub fn push_with_trees(&self, uri: &str, digest: Digest, roots: &[Digest]) -> CallResult<()> {
         let request = requests::push_with_references(&[uri], digest, &[], roots);
         self.push_as(request, None)
     }
 
     /// Sends a push, with a client token if one is given.
-    pub fn push_as(&self, request: PushBlobRequest, token: Option<&str>) -> Answer<()> {
+    pub fn push_as(&self, request: PushBlobRequest, token: Option<&str>) -> CallResult<()> {
         let mut node = self.node.clone();
         if let Some(token) = token {
             node = node.with_token(token).expect("a token is printable ASCII");
@@ -137,39 +137,39 @@ impl BlockingClient {
     }
 
     /// Returns the digest that a ref points to.
-    pub fn fetch(&self, uri: &str) -> Answer<Digest> {
+    pub fn fetch(&self, uri: &str) -> CallResult<Digest> {
         let uris = [uri.to_owned()];
         let response = self.runtime.block_on(self.node.fetch_blob(&uris))?;
         Ok(response.1)
     }
 
     /// Sends the fetch without URIs that BuildStream uses to probe a server.
-    pub fn probe(&self) -> Answer<()> {
+    pub fn probe(&self) -> CallResult<()> {
         self.runtime.block_on(self.node.fetch_blob(&[])).map(drop)
     }
 
     /// Returns the result of an action, or `None` on a miss.
-    pub fn result(&self, action: Digest) -> Answer<Option<ActionResult>> {
+    pub fn result(&self, action: Digest) -> CallResult<Option<ActionResult>> {
         let request = requests::get_result(action);
         match self.runtime.block_on(self.node.get_result(request)) {
             Ok(result) => Ok(Some(result)),
-            Err(refusal) if refusal.is_absence() => Ok(None),
-            Err(refusal) => Err(refusal),
+            Err(rejection) if rejection.is_absence() => Ok(None),
+            Err(rejection) => Err(rejection),
         }
     }
 
     /// Returns the value of a key in the key-value cache. A miss is NOT_FOUND.
-    pub fn get_value(&self, key: &str) -> Answer<Bytes> {
+    pub fn get_value(&self, key: &str) -> CallResult<Bytes> {
         self.runtime.block_on(self.node.get_value(key))
     }
 
     /// Writes the value of a key in the key-value cache.
-    pub fn put_value(&self, key: &str, value: Bytes) -> Answer<()> {
+    pub fn put_value(&self, key: &str, value: Bytes) -> CallResult<()> {
         self.runtime.block_on(self.node.put_value(key, value))
     }
 
     /// Stores the result of an action.
-    pub fn store_result(&self, action: Digest, result: ActionResult) -> Answer<()> {
+    pub fn store_result(&self, action: Digest, result: ActionResult) -> CallResult<()> {
         let request = requests::update_result(action, result);
         self.runtime.block_on(self.node.update_result(request))
     }
@@ -190,8 +190,8 @@ pub fn fill(url: &str, seed: u64) -> Result<u64> {
                 let outcomes = node.batch_update(&[(Digest::of(&data), data)]).await?;
                 match outcomes.into_iter().collect::<Result<(), _>>() {
                     Ok(()) => stored += 1,
-                    Err(refusal) if refusal.code == Code::ResourceExhausted => break,
-                    Err(refusal) => return Err(refusal.into()),
+                    Err(rejection) if rejection.code == Code::ResourceExhausted => break,
+                    Err(rejection) => return Err(rejection.into()),
                 }
             }
         }
@@ -208,10 +208,10 @@ pub fn displace(url: &str, seed: u64, mib: u64) -> Result<()> {
             let data = Bytes::from(random::bytes(seed << 32 | number, 1 << 20));
             let blob = [(Digest::of(&data), data)];
             let mut tries = 0;
-            while let Some(Err(refusal)) = node.batch_update(&blob).await?.pop() {
+            while let Some(Err(rejection)) = node.batch_update(&blob).await?.pop() {
                 tries += 1;
-                if refusal.code != Code::ResourceExhausted || tries > 120 {
-                    return Err(refusal.into());
+                if rejection.code != Code::ResourceExhausted || tries > 120 {
+                    return Err(rejection.into());
                 }
                 tokio::time::sleep(Duration::from_millis(250)).await;
             }

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use crate::{
     checkers::tree::{self, Tree},
-    harness::{fleet::Fleet, support::ask},
+    harness::{fleet::Fleet, support::run_weir},
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
@@ -37,10 +37,12 @@ impl PinnedRelease {
         if sources == SourceKind::Archive {
             builder.source_track(&project, "src.bst")?;
         }
-        builder.build(&project, ELEMENT)?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, ELEMENT)?
+            .ensure_counts("Push", 3, 0)?;
         let keys = trial.dir().join("keys");
         fs::write(&keys, builder.keys(&project, ELEMENT)?.join("\n"))?;
-        let output = ask(
+        let output = run_weir(
             fleet,
             0,
             &["ref", "pin", "--keys", &keys.display().to_string()],
@@ -61,7 +63,7 @@ impl PinnedRelease {
         let reader = Machine::new(fleet.trial(), &self.bst, &name, &remotes)?;
         reader.pull(&self.project, ELEMENT, Deps::All)?;
         tree::same(&self.files, &reader.checkout(&self.project, ELEMENT)?)?;
-        let pinned = ask(fleet, node, &["ref", "list", "--pinned", "--project", "*"])?;
+        let pinned = run_weir(fleet, node, &["ref", "list", "--pinned", "--project", "*"])?;
         ensure!(pinned.lines().any(|line| line == "3 refs"), "{pinned}");
         Ok(())
     }

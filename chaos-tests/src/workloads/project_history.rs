@@ -10,7 +10,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 
 use crate::{
-    harness::{fleet::Fleet, support::ask},
+    harness::{fleet::Fleet, support::run_weir},
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
 
@@ -71,7 +71,7 @@ impl ProjectHistory {
         this.write("stamp", "", "", STAMP)?;
         this.write("broken", "", "", BROKEN)?;
         builder.bst(project, &["build", "image.bst", "stamp.bst"])?;
-        ask(
+        run_weir(
             fleet,
             0,
             &[

@@ -103,7 +103,7 @@ mod long {
 
             let own = Some(Credentials::Token(token));
             let ci = Machine::new(trial, &bst, "ci", &tls_remotes(&fleet, own))?;
-            ci.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+            ci.build(&project, "app.bst")?.ensure_counts("Push", 3, 0)?;
             let guest = Machine::new(trial, &bst, "guest", &tls_remotes(&fleet, None))?;
             guest.pull(&project, "app.bst", Deps::All)?;
 
@@ -114,9 +114,9 @@ mod long {
             };
             let error = format!("{error:#}");
             let mut lines = error.lines();
-            let says =
+            let ensure_contains =
                 lines.any(|line| line.contains("Failed to upload blob") && line.ends_with(": 7"));
-            ensure!(says, "{error}");
+            ensure!(ensure_contains, "{error}");
 
             // With this rule the push succeeds, but the cluster stores nothing.
             set_rules(&fleet, &format!("{EVERYBODY_PULLS}denied = 'skip'\n"))?;
@@ -152,8 +152,8 @@ mod long {
             let data = sample(1, 1_000);
             let uploaded = until("casd to respond", STEP_TIMEOUT, || {
                 match client.upload(data.clone()) {
-                    Err(refusal) if refusal.code == Code::Unavailable => Ok(None),
-                    answer => Ok(Some(answer)),
+                    Err(rejection) if rejection.code == Code::Unavailable => Ok(None),
+                    response => Ok(Some(response)),
                 }
             });
             uploaded??;

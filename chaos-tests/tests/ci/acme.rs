@@ -24,7 +24,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         pebble::{DIRECTORY, Pebble},
-        support::{ask, contains, is_on_disk, refused, says},
+        support::{contains, ensure_contains, is_on_disk, run_weir, weir_fails},
         wait::eventually,
     },
 };
@@ -52,18 +52,18 @@ fn nodes_renew_one_certificate_while_a_node_is_down() {
 
         fleet.kill(2);
         eventually("the failure in the status", STEP_TIMEOUT, || {
-            let status = ask(&fleet, 0, &["status"])?;
-            says(
+            let status = run_weir(&fleet, 0, &["status"])?;
+            ensure_contains(
                 &status,
                 &format!("must reach a client port at {DOMAIN}:443"),
             )?;
-            says(&fleet.get(1, "/metrics")?.1, "weir_acme_ok 0")
+            ensure_contains(&fleet.get(1, "/metrics")?.1, "weir_acme_ok 0")
         })?;
-        refused(&fleet, 1, &["ready", "--certificate"], DOMAIN)?;
+        weir_fails(&fleet, 1, &["ready", "--certificate"], DOMAIN)?;
         let rotated = [1, 2, 0].map(address).to_vec();
         pebble.names.set_addresses(DOMAIN, rotated);
         wait_shared(&pebble, &[0, 1], Some(&second))?;
-        ask(&fleet, 0, &["ready", "--certificate", "--wait", "60s"])?;
+        run_weir(&fleet, 0, &["ready", "--certificate", "--wait", "60s"])?;
         connection.request()?;
 
         fleet.start_node(2)?;
@@ -87,7 +87,7 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
         let first = wait_shared(&pebble, &[0, 1], None)?;
         let keys = eventually("the saved keys", STEP_TIMEOUT, || saved_keys(&fleet, 1))?;
         check_no_leak(&fleet, &keys)?;
-        let bazel = ask(
+        let bazel = run_weir(
             &fleet,
             0,
             &[
@@ -109,7 +109,7 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
         ensure!(pebble.issued() == 1, "{} issued", pebble.issued());
 
         eventually("a rotation", STEP_TIMEOUT, || {
-            ask(&fleet, 0, &["cluster-ca", "rotate"])
+            run_weir(&fleet, 0, &["cluster-ca", "rotate"])
         })?;
         wait_shared(&pebble, &[0, 1], Some(&first))?;
         eventually("new keys", STEP_TIMEOUT, || {
@@ -126,8 +126,8 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
                 let log = fs::read_to_string(node.log())?;
                 let successes =
                     Vec::from_iter(log.lines().filter(|it| !it.contains("cannot"))).concat();
-                says(&successes, "the former ACME account is deactivated")?;
-                says(&successes, "the former certificate is revoked")?;
+                ensure_contains(&successes, "the former ACME account is deactivated")?;
+                ensure_contains(&successes, "the former certificate is revoked")?;
             }
             Ok(())
         })
@@ -153,12 +153,12 @@ fn clients_trust_every_node_while_the_domain_changes() {
             for node in [0, 1] {
                 fleet.stop(node)?;
                 fleet.start_node(node)?;
-                ask(&fleet, node, &["ready", "--wait", "100s"])?;
+                run_weir(&fleet, node, &["ready", "--wait", "100s"])?;
                 connect(node)?;
-                ask(&fleet, node, &["ready", "--certificate", "--wait", "100s"])?;
+                run_weir(&fleet, node, &["ready", "--certificate", "--wait", "100s"])?;
                 (0..2).try_for_each(connect)?;
                 eventually("the rollout in the status", STEP_TIMEOUT, || {
-                    let status = ask(&fleet, node, &["status"])?;
+                    let status = run_weir(&fleet, node, &["status"])?;
                     ensure!(
                         status.contains("acme.domains differs") == (node == 0),
                         "{status}"
@@ -197,9 +197,9 @@ fn the_certificate_file_is_served_until_the_ca_issues_a_certificate() {
         pebble.names.set_addresses(DOMAIN, vec![address(1)]);
         fleet.start_node(0)?;
         eventually("the failure in the status", STEP_TIMEOUT, || {
-            let status = ask(&fleet, 0, &["status"])?;
-            says(&status, "must reach a client port")?;
-            says(&status, "tls.certificate is served meanwhile")
+            let status = run_weir(&fleet, 0, &["status"])?;
+            ensure_contains(&status, "must reach a client port")?;
+            ensure_contains(&status, "tls.certificate is served meanwhile")
         })?;
         ensure!(Client::connect(&pebble, 0)?.certificate()? == first);
         pebble.names.set_addresses(DOMAIN, vec![address(0)]);
@@ -236,7 +236,7 @@ fn start(trial: &Trial, pebble: &Pebble, nodes: usize) -> Result<Fleet> {
             _ => fleet.join(node)?,
         }
         fleet.start_node(node)?;
-        ask(&fleet, node, &["ready", "--certificate", "--wait", "100s"])?;
+        run_weir(&fleet, node, &["ready", "--certificate", "--wait", "100s"])?;
     }
     Ok(fleet)
 }
@@ -270,10 +270,10 @@ fn saved_keys(fleet: &Fleet, node: usize) -> Result<[String; 2]> {
 fn check_no_leak(fleet: &Fleet, keys: &[String]) -> Result<()> {
     let path = |name: &str| fleet.trial().dir().join(name).display().to_string();
     let (backup, support) = (path("backup.json"), path("support.tar.gz"));
-    ask(fleet, 0, &["backup", &backup])?;
+    run_weir(fleet, 0, &["backup", &backup])?;
     let [config, log] =
         [fleet.node(0).config(), fleet.node(0).log()].map(|it| it.display().to_string());
-    ask(
+    run_weir(
         fleet,
         0,
         &[

@@ -45,7 +45,7 @@ impl Machine {
             .arg(dir.join("casd"));
         let mut casd = Process::spawn(trial, "casd", casd, &dir.join("casd.log"))?;
         until("casd to listen", STEP_TIMEOUT, || {
-            casd.still_runs()?;
+            casd.ensure_still_running()?;
             Ok(std::net::TcpStream::connect(address).ok())
         })?;
         Ok(Machine {

@@ -7,7 +7,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         stepped_time::{DAY, HOUR, MemoryBucket, SteppedTime},
-        support::{ask, sample, says},
+        support::{ensure_contains, run_weir, sample},
         wait::eventually,
     },
     workloads::{client::BlockingClient, synthetic_artifact::SyntheticArtifact},
@@ -62,7 +62,8 @@ fn a_restore_across_a_missing_increment_fails_and_suspends_collection() {
         let with_bucket = |words: &[&'static str]| [words, &bucket_args].concat();
         let names_it = |error: Option<anyhow::Error>| {
             let text = format!("{:#}", error.context("the command succeeded")?);
-            says(&text, &increment).and(says(&text, "--discard-later-history"))
+            ensure_contains(&text, &increment)
+                .and(ensure_contains(&text, "--discard-later-history"))
         };
         let mut new = Fleet::on_loopback(trial, options)?;
         new.make()?;
@@ -80,12 +81,12 @@ fn a_restore_across_a_missing_increment_fails_and_suspends_collection() {
             with_bucket(&["archive", "set", "--take-over"]),
             with_bucket(&["restore"]),
         );
-        names_it(ask(&new, 0, &restore).err())?;
-        names_it(ask(&new, 0, &take_over).err())?;
+        names_it(run_weir(&new, 0, &restore).err())?;
+        names_it(run_weir(&new, 0, &take_over).err())?;
 
         bucket.write(&increment, &content)?;
-        ask(&new, 0, &restore)?;
-        ask(&new, 0, &take_over)?;
+        run_weir(&new, 0, &restore)?;
+        run_weir(&new, 0, &take_over)?;
         second.pull(&client)
     });
 }
@@ -108,17 +109,17 @@ fn a_grace_period_must_also_end_by_the_clock_of_the_bucket() {
             bucket.args(),
         ]
         .concat();
-        ask(&fleet, 0, &Vec::from_iter(set.iter().map(String::as_str)))?;
+        run_weir(&fleet, 0, &Vec::from_iter(set.iter().map(String::as_str)))?;
         let packs_after_sync = || {
             eventually("a collection", HOUR / 60, || {
-                ask(&fleet, 0, &["archive", "sync"])
+                run_weir(&fleet, 0, &["archive", "sync"])
             })?;
             anyhow::Ok(bucket.list("packs/")?.len())
         };
         SyntheticArtifact::new("urn:release", [sample(1, 1_000)])
             .push(&BlockingClient::of(fleet.node(0))?)?;
         for verb in ["pin", "unpin"] {
-            ask(&fleet, 0, &["ref", verb, "urn:release"])?;
+            run_weir(&fleet, 0, &["ref", verb, "urn:release"])?;
             ensure!(packs_after_sync()? == 1);
         }
         fleet.skip_time(365 * DAY)?;

@@ -11,7 +11,8 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         object_storage::SharedStorage,
         support::{
-            ask, one_node, put_and_get, refused, report, says, write_file, write_rules_with_token,
+            ensure_contains, one_node, put_and_get, report, run_weir, weir_fails, write_file,
+            write_rules_with_token,
         },
     },
 };
@@ -23,23 +24,23 @@ const RETENTION: &str = "[[retention.rule]]\nname = 'month'\nkeep = '30d'\n";
 
 fn apply(fleet: &Fleet, document: &str, flags: &[&str]) -> Result<String> {
     let file = write_file(fleet.trial(), "cluster.toml", document)?;
-    ask(fleet, 0, &[&["apply", &file], flags].concat())
+    run_weir(fleet, 0, &[&["apply", &file], flags].concat())
 }
 
 fn current(fleet: &Fleet) -> Result<String> {
-    ask(fleet, 0, &["apply", "--print"])
+    run_weir(fleet, 0, &["apply", "--print"])
 }
 
 fn ensure_rejected(fleet: &Fleet, document: &str, reason: &str) -> Result<()> {
     let before = current(fleet)?;
     let file = write_file(fleet.trial(), "cluster.toml", document)?;
-    refused(fleet, 0, &["apply", &file], reason)?;
+    weir_fails(fleet, 0, &["apply", &file], reason)?;
     ensure!(current(fleet)? == before, "a part was applied: {document}");
     Ok(())
 }
 
 fn ensure_unchanged(fleet: &Fleet, document: &str) -> Result<()> {
-    says(&apply(fleet, document, &["--json"])?, r#""applied":false"#)
+    ensure_contains(&apply(fleet, document, &["--json"])?, r#""applied":false"#)
 }
 
 #[test]
@@ -47,7 +48,7 @@ fn a_document_is_applied_only_if_it_is_valid_and_its_risks_are_confirmed() {
     Trial::run("apply", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         ensure_unchanged(&fleet, &current(&fleet)?)?;
-        ask(
+        run_weir(
             &fleet,
             0,
             &["access", "set", &write_rules_with_token(trial, "ci")?],
@@ -69,14 +70,14 @@ fn a_document_is_applied_only_if_it_is_valid_and_its_risks_are_confirmed() {
         let oversized = format!("{whole}upstream_token_file = '/{}'", "a".repeat(40_000));
         ensure_rejected(&fleet, &oversized, "exceed")?;
         let before = current(&fleet)?;
-        says(
+        ensure_contains(
             &apply(&fleet, &whole, &["--dry-run", "--yes"])?,
             "+ lease = 6h",
         )?;
         ensure!(current(&fleet)? == before);
 
         trial.step("the document, repeatedly");
-        says(&apply(&fleet, &whole, &[])?, "access rules: changed")?;
+        ensure_contains(&apply(&fleet, &whole, &[])?, "access rules: changed")?;
         ensure!(put_and_get(&fleet, "ci")? == [200, 200]);
         let printed = current(&fleet)?;
         ensure!(
@@ -115,7 +116,7 @@ fn a_document_is_applied_only_if_it_is_valid_and_its_risks_are_confirmed() {
             !printed.contains("sdk") && !printed.contains("month"),
             "{printed}"
         );
-        says(&printed, "token:ci")
+        ensure_contains(&printed, "token:ci")
     });
 }
 
@@ -135,7 +136,7 @@ fn an_old_document_restores_the_keys_of_an_issuer_only_if_that_is_confirmed() {
             keys("1")
         );
         apply(&fleet, &document, &[])?;
-        ask(
+        run_weir(
             &fleet,
             0,
             &[
@@ -174,7 +175,7 @@ fn nothing_is_applied_if_the_bucket_fails_or_a_change_is_concurrent() {
             &document.replace(&keys, "/missing.ini"),
             "/missing.ini",
         )?;
-        says(
+        ensure_contains(
             &apply(&fleet, &document, &["--dry-run"])?,
             "archive: would change",
         )?;
@@ -195,17 +196,17 @@ fn nothing_is_applied_if_the_bucket_fails_or_a_change_is_concurrent() {
             None
         });
         let file = write_file(trial, "slow.toml", &document)?;
-        let slow = fleet.begin_weir(0, &["apply", &file, "--node", &fleet.node(0).admin])?;
+        let slow = fleet.spawn_weir(0, &["apply", &file, "--node", &fleet.node(0).admin])?;
         arrived.recv_timeout(TIMEOUT)?;
         apply(&fleet, "settings.lease = '9h'", &[])?;
         drop(release);
-        says(&slow.end(TIMEOUT)?.1, "nothing was applied")?;
+        ensure_contains(&slow.end(TIMEOUT)?.1, "nothing was applied")?;
 
         trial.step("a working bucket");
         let printed = apply(&fleet, &document, &[])?;
         let (_, status) = report(&fleet, 0, &["archive", "status"])?;
-        says(&printed, status["fingerprint"].as_str().context("no key")?)?;
-        says(&printed, "retention rules: changed")?;
+        ensure_contains(&printed, status["fingerprint"].as_str().context("no key")?)?;
+        ensure_contains(&printed, "retention rules: changed")?;
         ensure_unchanged(&fleet, &format!("{document}scrub = '1GiB'"))?;
         ensure_unchanged(&fleet, &current(&fleet)?)?;
         ensure_rejected(&fleet, &format!("{document}grace = '1d'"), "shorter grace")
@@ -216,16 +217,16 @@ fn nothing_is_applied_if_the_bucket_fails_or_a_change_is_concurrent() {
 fn a_rules_file_revives_no_token_even_in_a_restored_cluster() {
     Trial::run("apply-revoked", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        let run = |words: &[&str]| ask(&fleet, 0, words);
+        let run = |words: &[&str]| run_weir(&fleet, 0, words);
         let file = |token| write_rules_with_token(trial, token);
-        says(
+        ensure_contains(
             &run(&["access", "set", &file("leaver")?, "--dry-run"])?,
             "would change",
         )?;
-        says(&run(&["access", "set", &file("leaver")?])?, "are changed")?;
+        ensure_contains(&run(&["access", "set", &file("leaver")?])?, "are changed")?;
         run(&["client-token", "revoke", "leaver"])?;
         run(&["access", "set", &file("leaked")?])?;
-        says(
+        ensure_contains(
             &run(&["access", "set", &file("leaked")?])?,
             "nothing changes",
         )?;
@@ -240,14 +241,14 @@ fn a_rules_file_revives_no_token_even_in_a_restored_cluster() {
         let backup = trial.dir().join("backup.json").display().to_string();
         run(&["backup", &backup])?;
         let options = Options {
-            folder: "restored",
+            directory: "restored",
             ..one_node(false)
         };
         let restored = Fleet::restored(trial, options, &["--restore", &backup])?;
         for fleet in [&fleet, &restored] {
             for token in ["leaver", "leaked"] {
                 let reason = format!("revoked or replaced: {token}");
-                refused(fleet, 0, &["access", "set", &file(token)?], &reason)?;
+                weir_fails(fleet, 0, &["access", "set", &file(token)?], &reason)?;
                 ensure!(put_and_get(fleet, token)? == [401, 401]);
             }
         }

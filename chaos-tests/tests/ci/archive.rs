@@ -20,7 +20,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::Bucket,
-        support::{ask, one_node, report, sample},
+        support::{one_node, report, run_weir, sample},
         wait::eventually,
     },
     workloads::{client::BlockingClient, synthetic_artifact::SyntheticArtifact},
@@ -36,16 +36,16 @@ fn set_archive(fleet: &Fleet, bucket: &Bucket, flags: &[&str]) -> Result<()> {
     let mut words = vec!["archive", "set", &url];
     words.extend(args.iter().map(String::as_str));
     words.extend(flags);
-    ask(fleet, 0, &words).map(drop)
+    run_weir(fleet, 0, &words).map(drop)
 }
 
 fn sync(fleet: &Fleet) -> Result<()> {
-    ask(fleet, 0, &["archive", "sync"]).map(drop)
+    run_weir(fleet, 0, &["archive", "sync"]).map(drop)
 }
 
 fn push_and_pin(fleet: &Fleet, artifact: &SyntheticArtifact) -> Result<()> {
     artifact.push(&BlockingClient::of(fleet.node(0))?)?;
-    ask(fleet, 0, &["ref", "pin", &artifact.uri]).map(drop)
+    run_weir(fleet, 0, &["ref", "pin", &artifact.uri]).map(drop)
 }
 
 /// Returns `true` if the artifact is archived. Fails if its ref does not exist.
@@ -111,7 +111,7 @@ fn restore_one_node(trial: &Trial, bucket: &Bucket) -> Result<Fleet> {
     let mut words = vec!["--restore", &url];
     words.extend(args.iter().map(String::as_str));
     let options = Options {
-        folder: "restored",
+        directory: "restored",
         ..one_node(false)
     };
     Fleet::restored(trial, options, &words)

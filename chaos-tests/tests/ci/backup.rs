@@ -21,12 +21,12 @@ use weir_chaos_tests::{
         object_storage::ObjectStorage,
         process::run,
         program,
-        support::{ask, one_node, sample, says},
+        support::{ensure_contains, one_node, run_weir, sample},
         wait::until,
     },
     workloads::{
         client::BlockingClient,
-        load::{content::Digest, refusal::Refusal},
+        load::{call_error::CallError, content::Digest},
         pinned_release::PinnedRelease,
     },
 };
@@ -50,7 +50,7 @@ fn ids(fleet: &Fleet) -> Result<BTreeSet<String>> {
 }
 
 /// Runs a command with the URL and the options of a bucket.
-fn ask_with_bucket(
+fn weir_with_bucket(
     fleet: &Fleet,
     bucket: &ObjectStorage,
     command: &[&str],
@@ -58,7 +58,7 @@ fn ask_with_bucket(
 ) -> Result<String> {
     let (url, args) = (bucket.url(), bucket.args());
     let args: Vec<_> = args.iter().map(String::as_str).collect();
-    ask(fleet, 0, &[command, &[&url], &args, flags].concat())
+    run_weir(fleet, 0, &[command, &[&url], &args, flags].concat())
 }
 
 /// Runs a shell command in which `$0` is `weir`, and returns its output.
@@ -77,32 +77,32 @@ fn a_backup_without_a_quorum_restores_a_cluster_that_enforces_access_rules_from_
         fleet.set("refs.patience=1s")?;
         let release = PinnedRelease::push(&fleet)?;
         let purged = Digest::of(b"a made-up secret").to_string();
-        ask(&fleet, 0, &["blob", "purge", &purged, "--yes"])?;
+        run_weir(&fleet, 0, &["blob", "purge", &purged, "--yes"])?;
         let rules = trial.dir().join("rules.toml");
         fs::write(&rules, "[[rule]]\nwho = \"anyone\"\nmay = \"pull\"\n")?;
-        ask(&fleet, 2, &["access", "set", &rules.display().to_string()])?;
+        run_weir(&fleet, 2, &["access", "set", &rules.display().to_string()])?;
         fleet.wait_settled()?;
         fleet.kill_all(&[0, 1])?;
         until(
             "the status to name the next command",
             COMMAND_TIMEOUT,
-            || Ok(says(&ask(&fleet, 2, &["status"])?, "weir recover").ok()),
+            || Ok(ensure_contains(&run_weir(&fleet, 2, &["status"])?, "weir recover").ok()),
         )?;
 
         let admin = fleet.node(2).admin.clone();
         let list = ["ref", "list", "--node", &admin];
-        fleet.weir_refused(2, &list, "add --stale", COMMAND_TIMEOUT)?;
-        says(
-            &ask(&fleet, 2, &["ref", "list", "--pinned", "--stale"])?,
+        fleet.weir_rejected(2, &list, "add --stale", COMMAND_TIMEOUT)?;
+        ensure_contains(
+            &run_weir(&fleet, 2, &["ref", "list", "--pinned", "--stale"])?,
             "3 refs",
         )?;
         let archive = trial.dir().join("archive").display().to_string();
         let export = ["ref", "export", &archive, "--pinned", "--stale"];
-        says(&ask(&fleet, 2, &export)?, "3 refs,")?;
+        ensure_contains(&run_weir(&fleet, 2, &export)?, "3 refs,")?;
         let strict = ["backup", "-", "--require-quorum", "--node", &admin];
-        fleet.weir_refused(2, &strict, "weir recover", COMMAND_TIMEOUT)?;
+        fleet.weir_rejected(2, &strict, "weir recover", COMMAND_TIMEOUT)?;
         let printed = shell(trial, &format!("$0 backup - --node {admin} > running.json"))?;
-        says(&printed, "It may be missing changes after its newest push")?;
+        ensure_contains(&printed, "It may be missing changes after its newest push")?;
 
         fleet.kill(2);
         let data = fleet.node(2).data().display().to_string();
@@ -124,12 +124,12 @@ fn a_backup_without_a_quorum_restores_a_cluster_that_enforces_access_rules_from_
             "a failed restore moved the node's state aside"
         );
         let mailed = "{ printf '\\357\\273\\277'; sed 's/$/\\r/' running.json; }";
-        says(&shell(trial, &format!("{mailed} | {init}"))?, "(3 pinned)")?;
+        ensure_contains(&shell(trial, &format!("{mailed} | {init}"))?, "(3 pinned)")?;
 
         fleet.start_node(2)?;
         let first = until("the first response", COMMAND_TIMEOUT, || {
             let upload = BlockingClient::of(fleet.node(2)).map(|it| it.upload(sample(1, 100)));
-            let is_response = |it: &Result<_, Refusal>| {
+            let is_response = |it: &Result<_, CallError>| {
                 it.as_ref()
                     .err()
                     .is_none_or(|it| it.code != Code::Unavailable)
@@ -142,7 +142,7 @@ fn a_backup_without_a_quorum_restores_a_cluster_that_enforces_access_rules_from_
             "the restored cluster accepted an anonymous upload"
         );
         fleet.wait_status(2, "an epoch", |status| status["epoch"] != 0)?;
-        says(&ask(&fleet, 2, &["blob", "purges"])?, &purged[..64])?;
+        ensure_contains(&run_weir(&fleet, 2, &["blob", "purges"])?, &purged[..64])?;
         release.pull(&fleet, 2)
     });
 }
@@ -155,24 +155,27 @@ fn restored_pins_replace_later_pushes_and_conflicts_are_reported() {
         let (released, rebuilt) = (client.upload(sample(1, 99))?, client.upload(sample(2, 99))?);
         let uris = ["urn:same", "urn:rebuilt", "urn:repinned"];
         uris.iter().try_for_each(|uri| client.push(uri, released))?;
-        ask(&fleet, 0, &["ref", "pin", "*"])?;
+        run_weir(&fleet, 0, &["ref", "pin", "*"])?;
         let file = trial.dir().join("backup.json").display().to_string();
-        ask(&fleet, 0, &["backup", &file])?;
+        run_weir(&fleet, 0, &["backup", &file])?;
 
-        ask(&fleet, 0, &["ref", "unpin", "*"])?;
+        run_weir(&fleet, 0, &["ref", "unpin", "*"])?;
         for (uri, digest) in uris.iter().zip([released, rebuilt, rebuilt]) {
             client.push(uri, digest)?;
         }
-        ask(&fleet, 0, &["ref", "pin", "urn:repinned"])?;
+        run_weir(&fleet, 0, &["ref", "pin", "urn:repinned"])?;
         let restore = ["restore", &file, "--node", &fleet.node(0).admin];
         let lost = "urn:repinned: it is pinned with other content";
-        fleet.weir_refused(0, &restore, lost, COMMAND_TIMEOUT)?;
-        says(&ask(&fleet, 0, &["ref", "list", "--pinned"])?, "3 refs")?;
+        fleet.weir_rejected(0, &restore, lost, COMMAND_TIMEOUT)?;
+        ensure_contains(
+            &run_weir(&fleet, 0, &["ref", "list", "--pinned"])?,
+            "3 refs",
+        )?;
         for (uri, digest) in uris.iter().zip([released, released, rebuilt]) {
             ensure!(client.fetch(uri)? == digest, "{uri} has other content");
         }
 
-        ask(&fleet, 0, &["ref", "unpin", "urn:repinned"])?;
+        run_weir(&fleet, 0, &["ref", "unpin", "urn:repinned"])?;
         let admin = &fleet.node(0).admin;
         shell(trial, &format!("$0 restore - --node {admin} < {file}"))?;
         ensure!(client.fetch("urn:repinned")? == released);
@@ -254,8 +257,8 @@ mod long {
             fleet.kill_all(&[0, 1, 2])?;
             for number in 0..NODES {
                 let data = fleet.node(number).data();
-                for folder in ["raft", "state"] {
-                    fs::remove_dir_all(data.join(folder))?;
+                for directory in ["raft", "state"] {
+                    fs::remove_dir_all(data.join(directory))?;
                 }
             }
             let ca = fleet.node(0).data().join("ca.pem");
@@ -283,7 +286,7 @@ mod long {
             let damaged = trial.dir().join("damaged.json").display().to_string();
             fs::write(&damaged, text.replacen("urn:backup:7", "urn:backup:8", 1))?;
             let words = ["restore", &damaged, "--node", &admin];
-            fleet.weir_refused(0, &words, "it is damaged", COMMAND_TIMEOUT)?;
+            fleet.weir_rejected(0, &words, "it is damaged", COMMAND_TIMEOUT)?;
 
             let printed = weir(&fleet, &["restore", &file])?;
             ensure!(

@@ -12,7 +12,10 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         process::run,
-        support::{ask, documents, one_node, put_and_get, refused, says, set_rules, write_file},
+        support::{
+            documents, ensure_contains, one_node, put_and_get, run_weir, set_rules, weir_fails,
+            write_file,
+        },
         tools::require,
         wait::{eventually, until},
     },
@@ -36,16 +39,16 @@ fn commands_inspect_artifacts_and_builds_stay_listed_after_a_restart() {
             "[[rule]]\nwho = 'anyone'\ninstance = 'other'\nmay = 'pull'\n",
         )?;
         let words = ["ref", "files", "image.bst", "--node", &fleet.node(0).client];
-        let (status, printed) = fleet.begin_weir(0, &words)?.end(STEP_TIMEOUT)?;
+        let (status, printed) = fleet.spawn_weir(0, &words)?.end(STEP_TIMEOUT)?;
         ensure!(!status.success(), "{printed}");
-        says(&printed, "permission to pull")?;
+        ensure_contains(&printed, "permission to pull")?;
         ensure!(put_and_get(&fleet, "wrong")? == [401; 2]);
         let build = fleet.get(
             0,
             "/ui/build?instance=kv/test&identity=rejected&address=127.0.0.1",
         )?;
-        says(&build.1, "401 Unauthorized")?;
-        says(
+        ensure_contains(&build.1, "401 Unauthorized")?;
+        ensure_contains(
             &build.1,
             "/kv/test/key</code></td><td><span class=\"tag\">denied",
         )
@@ -75,9 +78,9 @@ fn the_connect_page_offers_the_ca_that_verifies_the_node() {
         let page = format!("{url}/ui/connect?tool=bazel");
         ensure!(curl(trial, &[&page]).is_err(), "trusted without the CA");
         let page = curl(trial, &["--cacert", &ca, &page])?;
-        says(&page, "href=\"ca.pem\"")?;
-        says(&page, "--tls_certificate=.weir/ca.pem")?;
-        says(&page, &url.replace("https://", "--remote_cache=grpcs://"))
+        ensure_contains(&page, "href=\"ca.pem\"")?;
+        ensure_contains(&page, "--tls_certificate=.weir/ca.pem")?;
+        ensure_contains(&page, &url.replace("https://", "--remote_cache=grpcs://"))
     });
 }
 
@@ -94,9 +97,9 @@ fn without_browsing_only_the_admin_port_has_pages() {
             ensure!(denied.is_err(), "{page} on the client port: {denied:?}");
         }
         let words = ["ref", "files", "app.bst"];
-        refused(&fleet, 0, &words, "no artifact matches")?;
+        weir_fails(&fleet, 0, &words, "no artifact matches")?;
         let words = [&words[..], &["--node", client]].concat();
-        fleet.weir_refused(0, &words, "api.browsing = false", STEP_TIMEOUT)
+        fleet.weir_rejected(0, &words, "api.browsing = false", STEP_TIMEOUT)
     });
 }
 
@@ -120,7 +123,7 @@ fn list_and_download(fleet: &Fleet, history: &ProjectHistory) -> Result<()> {
         let words = [&["ref"], words, &["--node", &fleet.node(2).client]].concat();
         fleet.weir(2, &words, STEP_TIMEOUT)
     };
-    says(
+    ensure_contains(
         &on_client_port(&["files", "libs/zlib.bst"])?,
         "usr/lib/libz.so -> libz.so.1",
     )?;
@@ -129,11 +132,11 @@ fn list_and_download(fleet: &Fleet, history: &ProjectHistory) -> Result<()> {
         files[0]["path"] == HOSTILE_FILE && files[3]["executable"] == true,
         "{files:?}"
     );
-    says(
+    ensure_contains(
         &on_client_port(&["log", "tools/curl.bst"])?,
         "\nwarning <script>",
     )?;
-    says(
+    ensure_contains(
         &on_client_port(&["log", "broken.bst"])?,
         "undefined reference",
     )?;
@@ -153,17 +156,17 @@ fn list_and_download(fleet: &Fleet, history: &ProjectHistory) -> Result<()> {
     )?;
     let built = history.builder.checkout(&history.project, "image.bst")?;
     tree::same(&built, &tree::read(&unpacked)?)?;
-    says(
+    ensure_contains(
         &on_client_port(&["get", "image.bst", "etc/os-release"])?,
         "NAME=os",
     )?;
-    refused(
+    weir_fails(
         fleet,
         0,
         &["ref", "get", "image.bst", "etc/../etc"],
         "no file or directory",
     )?;
-    refused(
+    weir_fails(
         fleet,
         0,
         &["ref", "files", "absent.bst"],
@@ -172,9 +175,9 @@ fn list_and_download(fleet: &Fleet, history: &ProjectHistory) -> Result<()> {
 }
 
 fn explain_the_rebuild(fleet: &Fleet) -> Result<()> {
-    let text = ask(fleet, 1, &["ref", "diff", "image.bst"])?;
-    says(&text, "First cause: libs/zlib.bst, through tools/curl.bst")?;
-    says(&text, r#"variable cflags: "-O2" → "-O3""#)?;
+    let text = run_weir(fleet, 1, &["ref", "diff", "image.bst"])?;
+    ensure_contains(&text, "First cause: libs/zlib.bst, through tools/curl.bst")?;
+    ensure_contains(&text, r#"variable cflags: "-O2" → "-O3""#)?;
     let document: Value = documents(fleet, &["ref", "diff", "image.bst"])?.remove(0);
     ensure!(
         document["first_causes"] == json!(["libs/zlib.bst"]),
@@ -183,7 +186,7 @@ fn explain_the_rebuild(fleet: &Fleet) -> Result<()> {
     let files =
         json!([{ "path": "usr/bin/curl", "change": "changed", "summary": "85 B, executable" }]);
     ensure!(document["files"] == files, "{document}");
-    refused(fleet, 0, &["ref", "diff", "base.bst"], "oldest")
+    weir_fails(fleet, 0, &["ref", "diff", "base.bst"], "oldest")
 }
 
 fn remember_builds(fleet: &mut Fleet) -> Result<()> {
@@ -195,13 +198,13 @@ fn remember_builds(fleet: &mut Fleet) -> Result<()> {
         builds(fleet, 0)?
     );
     fleet.stop(2)?;
-    says(&builds(fleet, 0)?, "no response from n3")?;
+    ensure_contains(&builds(fleet, 0)?, "no response from n3")?;
     fleet.start_all(&[2])?;
     until("the builds of the restarted node", STEP_TIMEOUT, || {
         Ok((builds(fleet, 1)?.matches("./build?").count() == before).then_some(()))
     })?;
     // The other nodes reconnect to the restarted node at different times.
     eventually("the findings of the restarted node", STEP_TIMEOUT, || {
-        says(&fleet.get(0, "/ui/rebuilds")?.1, "os/stamp")
+        ensure_contains(&fleet.get(0, "/ui/rebuilds")?.1, "os/stamp")
     })
 }

@@ -10,7 +10,7 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         process::run,
         round_robin::{RoundRobin, listed_builds},
-        support::says,
+        support::ensure_contains,
         tools::require,
         wait::eventually,
     },
@@ -26,8 +26,8 @@ fn the_builds_page_matches_the_counts_of_buildstream_and_ccache() {
         let fleet = Fleet::on_loopback(trial, Options::plain())?;
         let balancer = RoundRobin::start(&fleet)?;
         let mut expected = build_with_buildstream(trial, &balancer.url)?;
-        says(&fleet.get(0, "/ui/builds")?.1, "BuildStream: ")?;
-        says(&fleet.get(0, "/ui/")?.1, "BuildStream: ")?;
+        ensure_contains(&fleet.get(0, "/ui/builds")?.1, "BuildStream: ")?;
+        ensure_contains(&fleet.get(0, "/ui/")?.1, "BuildStream: ")?;
         // There are three hits and three misses. A miss counts twice if its two keys reach two nodes.
         fleet.wait_status(0, "the hit rate of elements", |status| {
             status["last_hour"]["hits"] == 3

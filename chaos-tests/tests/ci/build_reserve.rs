@@ -9,7 +9,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, documents, refused, sample, says},
+        support::{documents, ensure_contains, run_weir, sample, weir_fails},
         wait::eventually,
     },
     workloads::{
@@ -48,9 +48,9 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
             version(number).push(&client)?;
             version(number).pull(&client)?;
             if number == 0 {
-                ask(&fleet, 0, &["ref", "pin", &version(0).uri])?;
+                run_weir(&fleet, 0, &["ref", "pin", &version(0).uri])?;
             }
-            statuses += &ask(&fleet, 0, &["status"])?;
+            statuses += &run_weir(&fleet, 0, &["status"])?;
         }
         let [warned, degraded] =
             ["% of the", "cached but not retained"].map(|it| statuses.find(it));
@@ -67,13 +67,13 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
         fleet.kill(1);
         fleet.start_all(&[1])?;
         fleet.wait_members()?;
-        refused(
+        weir_fails(
             &fleet,
             1,
             &["ref", "pin", &version(13).uri],
             "build_reserve",
         )?;
-        ask(
+        run_weir(
             &fleet,
             1,
             &["ref", "pin", &version(0).uri, "--name", "again"],
@@ -100,9 +100,9 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
         trial.step("more space admits a few more pins, and not the whole selection");
         fleet.set("build_reserve=50%")?;
         eventually("a pin", STEP_TIMEOUT, || {
-            ask(&fleet, 0, &["ref", "pin", &version(13).uri])
+            run_weir(&fleet, 0, &["ref", "pin", &version(13).uri])
         })?;
-        refused(&fleet, 0, &["ref", "pin", "*"], "build_reserve")?;
+        weir_fails(&fleet, 0, &["ref", "pin", "*"], "build_reserve")?;
 
         displace(&fleet.node(0).client, 1, 20)?;
         (0..retained)
@@ -112,7 +112,10 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
         trial.step("a push at the limit is retained once there is space");
         fleet.set("build_reserve=60%")?;
         eventually("the limit", STEP_TIMEOUT, || {
-            says(&ask(&fleet, 0, &["status"])?, "cached but not retained")
+            ensure_contains(
+                &run_weir(&fleet, 0, &["status"])?,
+                "cached but not retained",
+            )
         })?;
         let late = Element::named("late").success([sample(21, 100_000)]);
         late.push(&client)?;
@@ -122,7 +125,10 @@ fn pushes_and_pins_beyond_the_limit_leave_space_for_uploads() {
         };
         ensure!(is_flagged()?);
         eventually("the status of a follower to name it", STEP_TIMEOUT, || {
-            says(&ask(&fleet, 2, &["status"])?, "pushed beyond the limit")
+            ensure_contains(
+                &run_weir(&fleet, 2, &["status"])?,
+                "pushed beyond the limit",
+            )
         })?;
         fleet.set("build_reserve=off")?;
         eventually("the ref to be retained", STEP_TIMEOUT, || {

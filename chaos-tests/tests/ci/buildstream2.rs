@@ -51,7 +51,7 @@ fn a_full_cache_does_not_fail_a_build() {
         let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(&url))?;
         builder
             .build(&project, "app.bst")?
-            .insist_none_failed("Push")?;
+            .ensure_none_failed("Push")?;
         let response = fleet.status(0)?;
         let row = &response["nodes"][0];
         ensure!(row["volume"] == "refusing", "{row}");
@@ -62,7 +62,7 @@ fn a_full_cache_does_not_fail_a_build() {
         fleet.start_all(&[0])?;
         project.change()?;
         let again = builder.build(&project, "app.bst")?;
-        again.insist_none_failed("Push")
+        again.ensure_none_failed("Push")
     });
 }
 
@@ -104,8 +104,8 @@ fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
             for seed in 0..4 {
                 let data = Bytes::from(random::bytes(seed, 40 << 20));
                 let name = format!("uploads/u/blobs/{}/{}", Digest::of(&data).hex(), data.len());
-                if let Err(refusal) = node.write(&name, data, 0).await {
-                    return anyhow::Ok(Some(refusal.code));
+                if let Err(rejection) = node.write(&name, data, 0).await {
+                    return anyhow::Ok(Some(rejection.code));
                 }
             }
             Ok(None)
@@ -142,7 +142,9 @@ mod long {
             builder.source_track(&project, "src.bst")?;
             builder.source_fetch(&project, "app.bst")?;
             builder.source_push(&project, "app.bst")?;
-            builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+            builder
+                .build(&project, "app.bst")?
+                .ensure_counts("Push", 3, 0)?;
             let sources = builder.source_checkout(&project, "src.bst")?;
             let built = builder.checkout(&project, "app.bst")?;
 
@@ -187,7 +189,9 @@ mod long {
             project.change()?;
             builder.point_at(&Remotes::artifacts(&two))?;
             // The unchanged base is skipped, because it was pushed to the node that is now dead.
-            builder.build(&project, "app.bst")?.insist("Push", 2, 1)?;
+            builder
+                .build(&project, "app.bst")?
+                .ensure_counts("Push", 2, 1)?;
             let changed = builder.checkout(&project, "app.bst")?;
             assert!(
                 tree::same(&built, &changed).is_err(),

@@ -17,7 +17,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, refused, sample},
+        support::{run_weir, sample, weir_fails},
         wait::until,
     },
     workloads::{
@@ -106,11 +106,11 @@ fn the_volume_of_a_removed_node_is_useless_after_a_rotation() {
     Trial::run("ca-removed", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let old = common_ca(&fleet)?;
-        let token = ask(&fleet, 0, &["token", "create"])?;
+        let token = run_weir(&fleet, 0, &["token", "create"])?;
         fleet.kill(2);
         let has_leader = |status: &serde_json::Value| status["leader"].is_string();
         fleet.wait_status(0, "a leader", has_leader)?;
-        refused(&fleet, 0, &ROTATE, "weir node remove --dead")?;
+        weir_fails(&fleet, 0, &ROTATE, "weir node remove --dead")?;
         ensure!(common_ca(&fleet)? == old);
         fleet.remove_dead(2)?;
         fleet.wait_settled()?;
@@ -118,7 +118,7 @@ fn the_volume_of_a_removed_node_is_useless_after_a_rotation() {
         trial.step("an upload spans the rotation");
         let upload = SlowUpload::begin(&fleet.node(1).client, 1)?;
         let words = [&ROTATE[..], &["--node", &fleet.node(0).admin]].concat();
-        let rotation = fleet.begin_weir(0, &words)?;
+        let rotation = fleet.spawn_weir(0, &words)?;
         wait_draining(&fleet)?;
         upload.finish()?;
         let (status, printed) = rotation.end(STEP_TIMEOUT)?;
@@ -128,7 +128,7 @@ fn the_volume_of_a_removed_node_is_useless_after_a_rotation() {
         let key = new.split("PRIVATE KEY-----\n").nth(1);
         let key = key.and_then(|key| key.lines().nth(1)).context("no key")?;
         let backup = trial.dir().join("backup.json").display().to_string();
-        ask(&fleet, 0, &["backup", &backup])?;
+        run_weir(&fleet, 0, &["backup", &backup])?;
         let files = files_with(trial.dir(), key)?;
         ensure!(files == [0, 1].map(|n| ca_file(&fleet, n)), "{files:?}");
 
@@ -136,7 +136,7 @@ fn the_volume_of_a_removed_node_is_useless_after_a_rotation() {
         let late = fleet.make()?;
         let mut join = fleet.with_config("join", late);
         join.push(token.trim().into());
-        fleet.weir_refused(late, &join, "was revoked", STEP_TIMEOUT)?;
+        fleet.weir_rejected(late, &join, "was revoked", STEP_TIMEOUT)?;
         fleet.join(late)?;
         ensure!(common_ca(&fleet)? == new);
         fs::copy(ca_file(&fleet, 2), ca_file(&fleet, late))?;
@@ -170,7 +170,7 @@ mod long {
             let digest = BlockingClient::of(fleet.node(0))?.upload(sample(1, 1_000))?;
             let words = [&ROTATE[..], &["--node", &fleet.node(0).admin]].concat();
             let upload = SlowUpload::begin(&fleet.node(1).client, 2)?;
-            let rotation = fleet.begin_weir(0, &words)?;
+            let rotation = fleet.spawn_weir(0, &words)?;
             wait_draining(&fleet)?;
 
             trial.step("all nodes are killed");
@@ -180,7 +180,7 @@ mod long {
             ensure!(!status.success() && printed.contains("again"), "{printed}");
             fleet.start_all(&[0, 1, 2])?;
             fleet.wait_status(1, "phase use", |status| status["ca_rotation"] == "use")?;
-            let printed = ask(&fleet, 1, &["status"])?;
+            let printed = run_weir(&fleet, 1, &["status"])?;
             ensure!(printed.contains("unfinished (phase use)"), "{printed}");
 
             trial.step("a node joins, and another leaves with the new CA");
@@ -189,7 +189,7 @@ mod long {
             fleet.kill(0);
             fleet.remove_dead(0)?;
             fleet.wait_members()?;
-            let printed = ask(&fleet, 1, &ROTATE)?;
+            let printed = run_weir(&fleet, 1, &ROTATE)?;
             ensure!(printed.contains("interrupted rotation"), "{printed}");
             let (new, leaked) = (common_ca(&fleet)?, fs::read_to_string(ca_file(&fleet, 0))?);
             let serial = leaked.lines().nth(1).context("no certificate")?;

@@ -9,7 +9,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, documents, in_a_testbed, sample},
+        support::{documents, in_a_testbed, run_weir, sample},
         wait::{eventually, until},
     },
     workloads::{client::BlockingClient, load::content::Digest},
@@ -86,13 +86,13 @@ fn a_purge_by_time_depends_on_no_clock_of_a_writer_or_of_the_operator() {
             }
             Ok(count)
         };
-        ask(&fleet, 0, &["ac", "purge", "--until", "1h", "--yes"])?;
+        run_weir(&fleet, 0, &["ac", "purge", "--until", "1h", "--yes"])?;
         ensure!(served()? == 6, "a purge of old writes removed new ones");
-        ask(&fleet, 0, &["ac", "purge", "--since", "1h", "--yes"])?;
+        run_weir(&fleet, 0, &["ac", "purge", "--since", "1h", "--yes"])?;
         ensure!(served()? == 0, "a purge has missed recent writes");
 
         client.push("urn:recent", client.upload(sample(2, 100))?)?;
-        ask(&fleet, 0, &["ref", "rm", "--since", "1h"])?;
+        run_weir(&fleet, 0, &["ref", "rm", "--since", "1h"])?;
         ensure!(
             fleet.refs(0)?.is_empty(),
             "a removal has missed a recent push"

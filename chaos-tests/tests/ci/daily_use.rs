@@ -22,7 +22,7 @@ use weir_chaos_tests::{
         fleet::Fleet,
         process::wait_or_kill,
         program,
-        support::{ask, one_node},
+        support::{one_node, run_weir},
     },
 };
 
@@ -45,9 +45,9 @@ impl CommandOutput {
 
     /// Fails unless the command exited with `code` and printed `text` to stdout or stderr.
     fn ensure_exit(&self, code: i32, text: &str) -> Result<()> {
-        let says = self.out.contains(text) || self.err.contains(text);
+        let ensure_contains = self.out.contains(text) || self.err.contains(text);
         ensure!(
-            self.code == Some(code) && says,
+            self.code == Some(code) && ensure_contains,
             "expected {code} and {text:?}: {self:?}"
         );
         Ok(())
@@ -98,7 +98,7 @@ fn secured_node(trial: &Trial, settings: &[&str]) -> Result<Fleet> {
                  [[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
     let file = trial.dir().join("access.toml");
     fs::write(&file, format!("{tokens}\n{rules}"))?;
-    ask(&fleet, 0, &["access", "set", &file.to_string_lossy()])?;
+    run_weir(&fleet, 0, &["access", "set", &file.to_string_lossy()])?;
     Ok(fleet)
 }
 

@@ -8,7 +8,7 @@ use weir_chaos_tests::{
     checkers::tree,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, refused},
+        support::{run_weir, weir_fails},
         wait::until,
     },
     workloads::{
@@ -24,7 +24,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns a machine with the configuration that `weir client-config` prints on the first node.
 fn machine(fleet: &Fleet, bst: &BuildStream, name: &str) -> Result<Machine> {
     let machine = Machine::new(fleet.trial(), bst, name, &Remotes::none())?;
-    machine.paste(&ask(fleet, 0, &["client-config"])?)?;
+    machine.paste(&run_weir(fleet, 0, &["client-config"])?)?;
     Ok(machine)
 }
 
@@ -42,7 +42,9 @@ fn a_build_succeeds_without_a_write_quorum_of_volumes() {
         let remotes = Remotes::everything(&fleet.node(0).client);
         let builder = Machine::new(trial, &bst, "builder", &remotes)?;
         fleet.kill(1);
-        builder.build(&project, "app.bst")?.insist("Build", 3, 0)
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Build", 3, 0)
     });
 }
 
@@ -64,7 +66,9 @@ fn a_full_cache_fails_no_build_with_the_printed_configuration() {
         fill(&fleet.node(0).client, 4203)?;
         let builder = machine(&fleet, &bst, "builder")?;
         builder.source_track(&project, "src.bst")?;
-        builder.build(&project, "app.bst")?.insist("Build", 3, 0)
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Build", 3, 0)
     });
 }
 
@@ -83,25 +87,31 @@ mod long {
                 machine(&fleet, &bst, "builder")?,
                 machine(&fleet, &bst, "reader")?,
             );
-            builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+            builder
+                .build(&project, "app.bst")?
+                .ensure_counts("Push", 3, 0)?;
             let built = builder.checkout(&project, "app.bst")?;
             fleet.wait_settled()?;
-            ask(&fleet, 0, &["ready", "--quorum"])?;
+            run_weir(&fleet, 0, &["ready", "--quorum"])?;
             // Without ACME, the command fails instead of waiting.
             let certificate = ["ready", "--certificate", "--wait", "1h"];
-            refused(&fleet, 0, &certificate, "has no acme.domains")?;
+            weir_fails(&fleet, 0, &certificate, "has no acme.domains")?;
 
             fleet.kill_all(&[1, 2])?;
             fleet.stop(0)?;
             fleet.start_node(0)?;
-            ask(&fleet, 0, &["ready", "--wait", "60s"])?;
+            run_weir(&fleet, 0, &["ready", "--wait", "60s"])?;
             ensure!(fleet.get(0, "/readyz/quorum")?.0 == 503);
-            ensure!(ask(&fleet, 0, &["ready", "--quorum"]).is_err());
+            ensure!(run_weir(&fleet, 0, &["ready", "--quorum"]).is_err());
 
-            reader.build(&project, "app.bst")?.insist("Pull", 1, 0)?;
+            reader
+                .build(&project, "app.bst")?
+                .ensure_counts("Pull", 1, 0)?;
             tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
             project.change()?;
-            reader.build(&project, "app.bst")?.insist("Build", 2, 1)?;
+            reader
+                .build(&project, "app.bst")?
+                .ensure_counts("Build", 2, 1)?;
             let log = fs::read_to_string(trial.dir().join("machines/reader/bst-1.log"))?;
             ensure!(log.contains("this cache cannot accept pushes now"), "{log}");
             let (_, metrics) = fleet.get(0, "/metrics")?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weir_chaos_tests::{
     Trial,
-    checkers::invariants::promises,
+    checkers::invariants::acknowledged,
     harness::{dev::DevCluster, wait::until},
     workloads::{
         buildstream::{BuildStream, Machine, Project, Release, Remotes, SourceKind},
@@ -36,7 +36,7 @@ mod long {
                 let machine = Machine::new(trial, &bst, name, &Remotes::none())?;
                 machine.paste(&config)?;
                 let queues = machine.bst(&project, &["build", "--deps", "all", "app.bst"])?;
-                queues.insist(queue, 3, 0)?;
+                queues.ensure_counts(queue, 3, 0)?;
             }
             Ok(())
         });
@@ -59,7 +59,7 @@ mod long {
                 cluster.start_again()?;
                 trial.step(format!("looking for {} pushes", done.ledger.refs()));
                 for url in cluster.urls() {
-                    promises::check(&done, &url)?;
+                    acknowledged::check(&done, &url)?;
                 }
             }
             Ok(())

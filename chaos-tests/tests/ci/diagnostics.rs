@@ -40,7 +40,7 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
             &fleet,
             &["tail", "--all", "--method", "Fetch", "-n", "1", "--json"],
         );
-        let tail = fleet.begin_weir(0, &words)?;
+        let tail = fleet.spawn_weir(0, &words)?;
         let tail = thread::spawn(|| tail.end(STEP_TIMEOUT));
         let client = BlockingClient::of(fleet.node(2))?;
         until("a request to be shown", STEP_TIMEOUT, || {
@@ -68,7 +68,7 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
             fleet.kill_all(killed.as_slice())?;
             until(format!("exit code {code}"), STEP_TIMEOUT, || {
                 let check =
-                    fleet.begin_weir(0, &with_first_node(&fleet, &["status", "--check"]))?;
+                    fleet.spawn_weir(0, &with_first_node(&fleet, &["status", "--check"]))?;
                 Ok((check.end(STEP_TIMEOUT)?.0.code() == Some(code)).then_some(()))
             })?;
         }

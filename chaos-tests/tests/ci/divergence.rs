@@ -11,7 +11,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options, clock},
         skip::skip,
-        support::{ask, copy_dir, sample, says},
+        support::{copy_dir, ensure_contains, run_weir, sample},
         wait::until,
     },
     workloads::client::BlockingClient,
@@ -74,7 +74,7 @@ fn a_single_node_without_its_raft_directory_says_what_to_do() {
         push(&fleet, 0, "urn:kept")?;
         fleet.stop(0)?;
         fs::remove_dir_all(fleet.node(0).data().join("raft"))?;
-        says(&fleet.start_refused(0)?, "weir recover")
+        ensure_contains(&fleet.start_rejected(0)?, "weir recover")
     });
 }
 
@@ -112,14 +112,14 @@ fn a_node_whose_clock_is_a_year_ahead_does_not_expire_a_pin() {
         let fleet = start_settled(trial, options)?;
         let uri = "urn:release";
         push(&fleet, 0, uri)?;
-        ask(&fleet, 0, &["ref", "pin", uri, "--until", "90d"])?;
+        run_weir(&fleet, 0, &["ref", "pin", uri, "--until", "90d"])?;
         let wrong = (fleet.wait_leader()? + 1) % 3;
         fleet.step_clock(wrong, 365 * 86_400)?;
         let client = BlockingClient::of(fleet.node(wrong))?;
         let pinned = client.fetch(uri)?;
         client.push(uri, client.upload(sample(1, 100))?)?;
         // The command may fail, because it reports that it has skipped a pinned ref.
-        let _ = ask(&fleet, wrong, &["ref", "rm", uri]);
+        let _ = run_weir(&fleet, wrong, &["ref", "rm", uri]);
         ensure!(client.fetch(uri)? == pinned, "the pinned ref was replaced");
         Ok(())
     });
@@ -148,7 +148,7 @@ mod long {
             push(&fleet, 0, "urn:after")?;
             let rules = trial.dir().join("rules.toml");
             fs::write(&rules, "[[rule]]\nwho = \"anyone\"\nmay = \"pull\"\n")?;
-            ask(&fleet, 0, &["access", "set", &rules.display().to_string()])?;
+            run_weir(&fleet, 0, &["access", "set", &rules.display().to_string()])?;
 
             fleet.start_all(&[2])?;
             wait_found(&fleet, 2, "urn:after")?;
@@ -168,7 +168,7 @@ mod long {
             fleet.stop(2)?;
             fleet.start_all(&[2])?;
             until("a change without the first node", STEP_TIMEOUT, || {
-                Ok(ask(&fleet, 2, &["settings", "set", "lease=7h"]).ok())
+                Ok(run_weir(&fleet, 2, &["settings", "set", "lease=7h"]).ok())
             })?;
             Ok(())
         });
@@ -190,7 +190,7 @@ mod long {
             fleet.kill(0);
             fleet.start_node(0)?;
             fleet.start_all(&[2])?;
-            let change = ask(&fleet, 2, &["settings", "set", "lease=7h"]);
+            let change = run_weir(&fleet, 2, &["settings", "set", "lease=7h"]);
             ensure!(change.is_err(), "a node without a log elected a leader");
             fleet.start_all(&[1])?;
             (0..3).try_for_each(|number| wait_found(&fleet, number, "urn:acknowledged"))?;
@@ -212,11 +212,11 @@ mod long {
             wait_found(&fleet, victim, "urn:seen-by-all")?;
             fleet.kill(victim);
             restore(&fleet, victim, &saved)?;
-            says(&fleet.start_refused(victim)?, "is an older copy")?;
+            ensure_contains(&fleet.start_rejected(victim)?, "is an older copy")?;
             // Only the leader knew that the copy is outdated.
             fleet.kill(leader);
             fleet.start_node(victim)?;
-            let change = ask(&fleet, behind, &["settings", "set", "lease=7h"]);
+            let change = run_weir(&fleet, behind, &["settings", "set", "lease=7h"]);
             ensure!(change.is_err(), "the older copy elected a leader");
             fleet.start_all(&[leader])?;
             wait_found(&fleet, victim, "urn:seen-by-all")

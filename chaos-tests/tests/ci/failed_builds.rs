@@ -9,7 +9,7 @@ use weir_chaos_tests::{
     checkers::tree,
     harness::{
         fleet::Fleet,
-        support::{ask, documents, one_node, refused, sample, says, set_rules},
+        support::{documents, ensure_contains, one_node, run_weir, sample, set_rules, weir_fails},
     },
     workloads::{
         buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
@@ -59,7 +59,7 @@ fn a_late_failure_does_not_replace_a_success() {
 
         site.machine("developer")?
             .build(project, APP)?
-            .insist("Build", 0, 1)?;
+            .ensure_counts("Build", 0, 1)?;
         ensure!(
             site.failed_refs()? == 0,
             "the failure replaced the success under a key"
@@ -93,7 +93,7 @@ fn cache_and_heal(trial: &Trial, mode: &str) -> Result<()> {
         site.failed_refs()? == 2,
         "the failure is not under both keys"
     );
-    refused(&site.fleet, 0, &["ref", "pin", "--element", APP], "failed")?;
+    weir_fails(&site.fleet, 0, &["ref", "pin", "--element", APP], "failed")?;
 
     // This machine could build the element, so the failure and its log come from the cache.
     site.build_fails(&runner, mode)?;
@@ -109,7 +109,7 @@ fn cache_and_heal(trial: &Trial, mode: &str) -> Result<()> {
     let developer = site.machine("developer")?;
     developer
         .bst(project, &[mode, "build", APP])?
-        .insist("Build", 0, 1)
+        .ensure_counts("Build", 0, 1)
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn a_pin_by_element_does_not_pin_the_weak_key() {
         let site = Site::start(trial)?;
         let (project, runner) = (&site.project, site.machine("runner")?);
         runner.build(project, APP)?;
-        ask(
+        run_weir(
             &site.fleet,
             0,
             &["ref", "pin", "--element", APP, "--name", "first"],
@@ -139,7 +139,7 @@ fn a_pin_by_element_does_not_pin_the_weak_key() {
         ];
         site.machine("developer")?.bst(project, &words)?;
         tree::same(&newest, &tree::read(&dir)?)?;
-        ask(&site.fleet, 0, &["ref", "verify", "--pin", "first"]).map(drop)
+        run_weir(&site.fleet, 0, &["ref", "verify", "--pin", "first"]).map(drop)
     });
 }
 
@@ -153,7 +153,7 @@ fn only_build_trees_publish_sources_and_the_printed_configuration_has_none() {
         let element = format!("{APP_ELEMENT}sources:\n- kind: local\n  path: files/app\n");
         fs::write(site.project.dir.join("elements").join(APP), element)?;
         set_rules(&site.fleet, "[[rule]]\nwho = 'anyone'\nmay = 'pull'")?;
-        let printed = ask(&site.fleet, 0, &["client-config", "--push"])?;
+        let printed = run_weir(&site.fleet, 0, &["client-config", "--push"])?;
         set_rules(&site.fleet, "[[rule]]\nwho = 'anyone'\nmay = 'push'")?;
 
         let client = BlockingClient::of(site.fleet.node(0))?;
@@ -167,7 +167,7 @@ fn only_build_trees_publish_sources_and_the_printed_configuration_has_none() {
                 "{listed:?}"
             );
             ensure!(client.read(Digest::of(&secret)).is_ok() == parts.is_array());
-            ask(&site.fleet, 0, &["ref", "rm", "--element", APP])
+            run_weir(&site.fleet, 0, &["ref", "rm", "--element", APP])
         };
         let (good, faulty) = (site.machine("good")?, site.faulty_machine()?);
         good.build(&site.project, APP)?;
@@ -220,7 +220,7 @@ impl Site {
     fn build_fails(&self, machine: &Machine, mode: &str) -> Result<()> {
         let built = machine.bst(&self.project, &[mode, "build", APP]);
         ensure!(built.is_err(), "the build succeeded unexpectedly");
-        says(&machine.last_output()?, FAILURE_LOG)
+        ensure_contains(&machine.last_output()?, FAILURE_LOG)
     }
 
     fn failed_refs(&self) -> Result<usize> {

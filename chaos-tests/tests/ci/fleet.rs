@@ -76,7 +76,7 @@ mod long {
             let layer = fleet
                 .testbed()?
                 .switch()
-                .lay("alone", cuts.map(|pair| (pair, Link::CUT)));
+                .add_layer("alone", cuts.map(|pair| (pair, Link::CUT)));
             until("a leader on the other side", STEP_TIMEOUT, || {
                 let other = (third + 1) % 3;
                 let status = fleet.status(other)?;

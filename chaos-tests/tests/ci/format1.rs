@@ -17,7 +17,7 @@ use weir_chaos_tests::{
         archives::{LIVES, SNAPSHOT_ENTRIES, content, pack, refs, unpack},
         fleet::{Fleet, Options, row},
         program,
-        support::ask,
+        support::run_weir,
         wait::until,
     },
     workloads::{
@@ -51,7 +51,7 @@ fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
         let data = fleet.node(node).data();
         unpack(trial, &archive, &data)?;
         let fsck = ["fsck", &data.to_string_lossy()].map(str::to_owned);
-        fleet.weir_refused(node, &fsck, "migrates it", COMMAND_TIMEOUT)?;
+        fleet.weir_rejected(node, &fsck, "migrates it", COMMAND_TIMEOUT)?;
 
         let log = fleet.node(node).log();
         for phase in [
@@ -64,7 +64,7 @@ fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
             let before = fs::read(&log).unwrap_or_default().len();
             fleet.start_node(node)?;
             until(phase, COMMAND_TIMEOUT, || {
-                fleet.insist_running(node)?;
+                fleet.ensure_running(node)?;
                 let logged = fs::read(&log)?;
                 let logged = String::from_utf8_lossy(&logged[before..]);
                 // The previous kill may have come after this phase.
@@ -103,11 +103,11 @@ fn a_cluster_is_migrated_whose_nodes_stopped_at_different_positions() {
         let data = NODES.map(|node| fleet.node(node).data_outside());
 
         fleet.fill(0, Some(8 << 20))?;
-        let log = fleet.start_refused(0)?;
+        let log = fleet.start_rejected(0)?;
         ensure!(log.contains("of free space"), "{log}");
-        fleet.relieve(0)?;
+        fleet.remove_ballast(0)?;
         let before = tree::read(&data[1].join("blobs"))?;
-        let log = fleet.start_refused(1)?;
+        let log = fleet.start_rejected(1)?;
         ensure!(log.contains("need a common CA"), "{log}");
         tree::same(&before, &tree::read(&data[1].join("blobs"))?)?;
         for dir in &data {
@@ -149,10 +149,10 @@ fn writer(archive: &Path) -> Option<PathBuf> {
     given.filter(|_| !archive.exists())
 }
 
-fn options(folder: &'static str, program: Option<PathBuf>) -> Options {
+fn options(directory: &'static str, program: Option<PathBuf>) -> Options {
     Options {
         nodes: 0,
-        folder,
+        directory,
         program,
         ..Options::default()
     }
@@ -190,14 +190,14 @@ impl Artifact {
         let built = self
             .machine(fleet, 0, "builder")?
             .build(&self.project, ELEMENT)?;
-        built.insist("Push", 1, 0)
+        built.ensure_counts("Push", 1, 0)
     }
 
     fn pin_and_pull(&self, fleet: &Fleet, node: usize) -> Result<()> {
         until("`weir finalize`", COMMAND_TIMEOUT, || {
-            Ok(ask(fleet, node, &["finalize"]).ok())
+            Ok(run_weir(fleet, node, &["finalize"]).ok())
         })?;
-        let printed = ask(fleet, node, &["ref", "pin", "--element", ELEMENT])?;
+        let printed = run_weir(fleet, node, &["ref", "pin", "--element", ELEMENT])?;
         ensure!(printed.contains("pinned"), "{printed}");
         let machine = self.machine(fleet, node, "puller")?;
         machine.pull(&self.project, ELEMENT, Deps::None)?;
@@ -224,7 +224,7 @@ fn check(fleet: &Fleet, node: usize) -> Result<()> {
     for (uri, blob) in LIVES.into_iter().flat_map(refs) {
         ensure!(client.read(client.fetch(&uri)?)? == blob, "{uri}");
     }
-    let settings = ask(fleet, node, &["settings"])?;
+    let settings = run_weir(fleet, node, &["settings"])?;
     ensure!(settings.contains("7h"), "{settings}");
     Ok(())
 }
@@ -290,12 +290,12 @@ fn write_cluster(
         fleet.erase(3)?;
         fleet.join(3)?;
     }
-    ask(&fleet, 0, &["node", "drain", "n4"])?;
+    run_weir(&fleet, 0, &["node", "drain", "n4"])?;
     fleet.remove_dead(3)?;
     fleet.stop(2)?;
     fleet.set("lease=7h")?;
     fill(&fleet, killed)?;
-    ask(&fleet, 0, &["node", "set", "n1", "--weight", "2"])?;
+    run_weir(&fleet, 0, &["node", "set", "n1", "--weight", "2"])?;
     fleet.kill_all(&[0, 1])?;
     for (node, archive) in archives.iter().enumerate() {
         pack(trial, &fleet.node(node).data_outside(), archive)?;

@@ -6,10 +6,10 @@ use std::{fs, time::Duration};
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    checkers::invariants::promises,
+    checkers::invariants::acknowledged,
     harness::{
         fleet::{Fleet, Options, row},
-        support::{copy_dir, says},
+        support::{copy_dir, ensure_contains},
         wait::until,
     },
     workloads::load::{Load, LoadResult},
@@ -45,7 +45,7 @@ fn push(trial: &Trial, fleet: &Fleet, through: &[usize], seed: u64) -> Result<Lo
 fn ensure_served(fleet: &Fleet, nodes: &[usize], loads: &[&LoadResult]) -> Result<()> {
     for number in nodes {
         for done in loads {
-            promises::check(done, &fleet.node(*number).client)?;
+            acknowledged::check(done, &fleet.node(*number).client)?;
         }
     }
     Ok(())
@@ -67,7 +67,7 @@ mod long {
             let mut join = fleet.with_config("join", 1);
             join.extend(["--node".into(), fleet.node(0).admin.clone()]);
             let ensure_rejected = |fleet: &Fleet, words: &[String], reason| {
-                fleet.weir_refused(1, words, reason, STEP_TIMEOUT)
+                fleet.weir_rejected(1, words, reason, STEP_TIMEOUT)
             };
             ensure_rejected(&fleet, &init, "already holds node")?;
             ensure_rejected(&fleet, &serve, "in use by another process")?;
@@ -91,7 +91,7 @@ mod long {
             fleet.wait_settled()?;
             let after = push(trial, &fleet, &[0, 1], 6003)?;
             for _ in 0..2 {
-                says(&fleet.start_refused(2)?, "was removed from the cluster")?;
+                ensure_contains(&fleet.start_rejected(2)?, "was removed from the cluster")?;
             }
             let status = fleet.status(0)?;
             ensure!(row(&status, "n3").is_null(), "n3 is back: {status}");
@@ -125,13 +125,13 @@ mod long {
             fs::rename(&data, &new)?;
             fs::rename(&old, &data)?;
 
-            let printed = fleet.start_refused(victim)?;
-            says(&printed, "is an older copy")?;
-            says(&printed, "weir join")?;
+            let printed = fleet.start_rejected(victim)?;
+            ensure_contains(&printed, "is an older copy")?;
+            ensure_contains(&printed, "weir join")?;
             // The copy is also rejected when only one other node runs, with which it could form a
             // majority.
             fleet.kill(1);
-            says(&fleet.start_refused(victim)?, "is an older copy")?;
+            ensure_contains(&fleet.start_rejected(victim)?, "is an older copy")?;
             fleet.start_all(&[1])?;
             let third = push(trial, &fleet, &[1, 2], 6006)?;
             ensure_served(&fleet, &[1, 2], &[&first, &second, &third])?;
@@ -152,7 +152,7 @@ mod long {
         Trial::run("identity-swap", TIMEOUT, |trial| {
             let mut one = three_nodes(trial)?;
             let other = Options {
-                folder: "other",
+                directory: "other",
                 ..Options::plain()
             };
             let mut two = Fleet::on_loopback(trial, other)?;
@@ -174,7 +174,7 @@ mod long {
                 },
             )?;
             two.wait_settled()?;
-            promises::check_absent(&ours_later, &two.node(2).client)?;
+            acknowledged::check_absent(&ours_later, &two.node(2).client)?;
             one.start_all(&[2])?;
             one.wait_settled()?;
             let theirs_later = push(trial, &two, &[0, 1, 2], 6010)?;
@@ -182,10 +182,10 @@ mod long {
             ensure_served(&two, &[0, 1, 2], &[&theirs, &theirs_later])?;
             for index in 0..3 {
                 for done in [&ours, &ours_later] {
-                    promises::check_absent(done, &two.node(index).client)?;
+                    acknowledged::check_absent(done, &two.node(index).client)?;
                 }
                 for done in [&theirs, &theirs_later] {
-                    promises::check_absent(done, &one.node(index).client)?;
+                    acknowledged::check_absent(done, &one.node(index).client)?;
                 }
             }
             Ok(())

@@ -57,7 +57,7 @@ fn put(dir: &Path, data: &[u8]) -> Result<Digest> {
 /// Runs `weir import`, and returns its exit code and what it printed.
 fn import(fleet: &Fleet, dir: &Path, flags: &[&str]) -> Result<(Option<i32>, String)> {
     let words = ["import", &dir.display().to_string(), &fleet.node(0).client];
-    let begun = fleet.begin_weir(0, &[&words, flags].concat())?;
+    let begun = fleet.spawn_weir(0, &[&words, flags].concat())?;
     let (status, printed) = begun.end(COMMAND_TIMEOUT)?;
     Ok((status.code(), printed))
 }

@@ -11,7 +11,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         random,
-        support::{ask, documents},
+        support::{documents, run_weir},
         wait::until,
     },
     workloads::{
@@ -99,13 +99,13 @@ mod long {
             let builder = machine("builder", &fleet.node(0).client)?;
             builder
                 .build(&project, "image-0.bst")?
-                .insist("Push", 1, 0)?;
+                .ensure_counts("Push", 1, 0)?;
             let pin = ["ref", "pin", "--element", "image-0.bst", "--name", "1.0"];
-            ask(&fleet, 0, &pin)?;
+            run_weir(&fleet, 0, &pin)?;
             let one_by_one = ["--pushers", "1", "build", "all.bst"];
             builder
                 .bst(&project, &one_by_one)?
-                .insist("Push", NIGHTS as u32, 1)?;
+                .ensure_counts("Push", NIGHTS as u32, 1)?;
             builder.remove()?;
             fleet.wait_settled()?;
 
@@ -129,7 +129,7 @@ mod long {
             fleet.wait_other_leader(0)?;
             let reader = machine("reader", &fleet.node(added).client)?;
             let pulled = reader.bst(&project, &["artifact", "pull", "--deps", "all", "all.bst"])?;
-            pulled.insist("Pull", NIGHTS as u32 + 1, 0)?;
+            pulled.ensure_counts("Pull", NIGHTS as u32 + 1, 0)?;
             verify(&reader, "all.bst", &nights)?;
             reader.remove()?;
             fleet.start_all(&[0])?;

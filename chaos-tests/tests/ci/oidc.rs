@@ -14,7 +14,7 @@ use weir_chaos_tests::{
         oidc_issuer::Issuer,
         process::{self, Process},
         program,
-        support::{ask, one_node, put_and_get, set_rules},
+        support::{one_node, put_and_get, run_weir, set_rules},
         wait::until,
     },
 };
@@ -103,7 +103,7 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
         fleet.start_all(&[0])?;
         ensure!(put_and_get(&fleet, &rotated)? == [200, 200]);
         until("the outage in the status", STEP_TIMEOUT, || {
-            let status = ask(&fleet, 0, &["status"])?;
+            let status = run_weir(&fleet, 0, &["status"])?;
             Ok(status
                 .contains("last known keys: cannot fetch")
                 .then_some(()))
@@ -132,9 +132,12 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
         issuer.state.lock().lifetimes = vec![-120];
         ensure!(put_and_get(&fleet, &token()?)? == [401, 200]);
 
-        let (rules, file) = (ask(&fleet, 0, &["access"])?, trial.dir().join("typo.toml"));
+        let (rules, file) = (
+            run_weir(&fleet, 0, &["access"])?,
+            trial.dir().join("typo.toml"),
+        );
         fs::write(&file, rules.replace("/keys", "/kyes"))?;
-        let printed = ask(&fleet, 0, &["access", "set", &file.to_string_lossy()])?;
+        let printed = run_weir(&fleet, 0, &["access", "set", &file.to_string_lossy()])?;
         ensure!(
             printed.contains("warning: jwt \"gitlab\": cannot fetch keys from"),
             "{printed}"

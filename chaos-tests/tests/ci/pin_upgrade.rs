@@ -19,7 +19,7 @@ use weir_chaos_tests::{
         archives::{pack, unpack},
         fleet::{Fleet, Options},
         program,
-        support::{ask, documents, one_node, refused, write_file, write_rules_with_token},
+        support::{documents, one_node, run_weir, weir_fails, write_file, write_rules_with_token},
         wait::eventually,
     },
     workloads::{
@@ -85,7 +85,7 @@ fn pins_of_version_11_migrate_and_its_failures_are_recognised() {
         ensure_success_stays(&fleet)?;
 
         eventually("the upgrade", COMMAND_TIMEOUT, || {
-            ask(&fleet, 0, &["finalize"])
+            run_weir(&fleet, 0, &["finalize"])
         })?;
         // This must not depend on the background task that inspects the stored refs.
         ensure_success_stays(&fleet)?;
@@ -120,13 +120,13 @@ fn replace_failures(fleet: &Fleet) -> Result<()> {
     };
     ensure_failures(&["failure", "pinned-failure"])?;
     let verify = ["ref", "verify", "--pin", "1.0"];
-    refused(fleet, 0, &verify, "pinned-failure")?;
-    refused(fleet, 0, &["ref", "pin", "--element", "failure"], "failed")?;
+    weir_fails(fleet, 0, &verify, "pinned-failure")?;
+    weir_fails(fleet, 0, &["ref", "pin", "--element", "failure"], "failed")?;
     success("failure").push(&client)?;
     success("pinned-failure").push(&client)?;
     ensure_failures(&["pinned-failure"])?;
 
-    ask(
+    run_weir(
         fleet,
         0,
         &[
@@ -140,20 +140,20 @@ fn replace_failures(fleet: &Fleet) -> Result<()> {
     )?;
     success("pinned-failure").push(&client)?;
     ensure_failures(&[])?;
-    ask(fleet, 0, &verify).map(drop)
+    run_weir(fleet, 0, &verify).map(drop)
 }
 
 /// Writes the archive with an old program, and returns that program's listing of the pins.
 fn record(trial: &Trial, old: PathBuf, archive: &Path) -> Result<Value> {
     let mut options = Options {
         program: Some(old),
-        folder: "old",
+        directory: "old",
         ..one_node(false)
     };
     // Some pins are then in a snapshot, and others only in the log.
     options.settings.push("raft.snapshot_entries=20".into());
     let mut fleet = Fleet::on_loopback(trial, options)?;
-    ask(
+    run_weir(
         &fleet,
         0,
         &["access", "set", &write_rules_with_token(trial, "ci")?],

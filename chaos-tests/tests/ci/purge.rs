@@ -9,7 +9,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, sample},
+        support::{run_weir, sample},
         wait::until,
     },
     workloads::client::BlockingClient,
@@ -24,7 +24,7 @@ fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let secret = sample(1, 500);
         let digest = BlockingClient::of(fleet.node(0))?.upload(secret.clone())?;
-        let printed = ask(&fleet, 1, &["blob", "purge", &digest.hex(), "--yes"])?;
+        let printed = run_weir(&fleet, 1, &["blob", "purge", &digest.hex(), "--yes"])?;
         ensure!(printed.matches(": erased").count() == 3, "{printed}");
 
         fleet.kill_all(&[0, 1, 2])?;
@@ -35,7 +35,7 @@ fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
             Ok(client.upload(secret.clone()).ok())
         })?;
         ensure!(client.read(digest).is_err());
-        let printed = ask(&fleet, 0, &["blob", "purges"])?;
+        let printed = run_weir(&fleet, 0, &["blob", "purges"])?;
         ensure!(
             printed.contains(&digest.hex()) && printed.contains("no majority"),
             "{printed}"
@@ -43,19 +43,19 @@ fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
 
         fleet.start_all(&[1, 2])?;
         fleet.wait_leader()?;
-        ask(&fleet, 0, &["blob", "unpurge", &digest.to_string()])?;
+        run_weir(&fleet, 0, &["blob", "unpurge", &digest.to_string()])?;
         until("an upload that is stored", STEP_TIMEOUT, || {
             let stored = client.upload(secret.clone()).ok();
             Ok(stored.and_then(|digest| client.read(digest).ok()))
         })?;
 
         let is_pending = |fleet: &Fleet| {
-            anyhow::Ok(ask(fleet, 0, &["status"])?.contains("not erased yet on n3:"))
+            anyhow::Ok(run_weir(fleet, 0, &["status"])?.contains("not erased yet on n3:"))
         };
         fleet.kill(2);
         fleet.wait_other_leader(2)?;
         let (blob, admin) = (digest.hex(), fleet.node(0).admin.clone());
-        let _purge = fleet.begin_weir(0, &["blob", "purge", &blob, "--yes", "--node", &admin])?;
+        let _purge = fleet.spawn_weir(0, &["blob", "purge", &blob, "--yes", "--node", &admin])?;
         until("the pending purge in the status", STEP_TIMEOUT, || {
             Ok(is_pending(&fleet)?.then_some(()))
         })?;

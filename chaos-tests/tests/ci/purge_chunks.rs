@@ -13,7 +13,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         runtime::single_threaded,
-        support::{ask, documents, is_on_disk, sample, says},
+        support::{documents, ensure_contains, is_on_disk, run_weir, sample},
         wait::until,
     },
     workloads::load::{
@@ -93,10 +93,10 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
         ensure!(erased > 0 && shared > 0, "{erased} erased, {shared} shared");
         let (hash, admin) = (Digest::of(&leaky).hex(), fleet.node(0).admin.clone());
         let purge = ["blob", "purge", &hash, "--yes", "--node", &admin];
-        let (status, printed) = fleet.begin_weir(0, &purge)?.end(STEP_TIMEOUT)?;
+        let (status, printed) = fleet.spawn_weir(0, &purge)?.end(STEP_TIMEOUT)?;
         ensure!(status.code() == Some(3), "{status}: {printed}");
-        says(&printed, &format!("{}: pending", fleet.node(2).name))?;
-        says(
+        ensure_contains(&printed, &format!("{}: pending", fleet.node(2).name))?;
+        ensure_contains(
             &printed,
             &format!("shared with {}", Digest::of(&release).hex()),
         )?;
@@ -114,7 +114,7 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
         fleet.start_all(&[1, 2])?;
         fleet.wait_leader()?;
         until("the erasure on all nodes", STEP_TIMEOUT, || {
-            let printed = ask(&fleet, 0, &["blob", "purges"])?;
+            let printed = run_weir(&fleet, 0, &["blob", "purges"])?;
             Ok(printed.contains("erased on all nodes").then_some(()))
         })?;
         fleet.wait_settled()?;
@@ -165,7 +165,7 @@ fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
         upload(&fleet, 0, &leaky)?;
         let chunk = first_chunk(&fleet, &leaky)?;
         let hash = Digest::of(&leaky).hex();
-        ask(&fleet, 0, &["blob", "purge", &hash, "--yes"])?;
+        run_weir(&fleet, 0, &["blob", "purge", &hash, "--yes"])?;
 
         for is_recovered in [false, true] {
             trial.step(format!("a node joins and fails; recovery: {is_recovered}"));
@@ -223,14 +223,14 @@ fn chunking_resumes_soon_after_the_node_that_runs_a_purge_dies() {
             };
             let before = searches(&fleet)?;
             let purge =
-                fleet.begin_weir(2, &["blob", "purge", &hash, "--yes", "--node", &admin])?;
+                fleet.spawn_weir(2, &["blob", "purge", &hash, "--yes", "--node", &admin])?;
             until("the search", STEP_TIMEOUT, || {
                 Ok((searches(&fleet)? > before).then_some(()))
             })?;
             fleet.kill(2);
             drop(purge);
             fleet.wait_other_leader(2)?;
-            if !ask(&fleet, 0, &["blob", "purges", "--json"])?.contains(&hash) {
+            if !run_weir(&fleet, 0, &["blob", "purges", "--json"])?.contains(&hash) {
                 return Ok(Some(()));
             }
             fleet.start_node(2)?;

@@ -16,7 +16,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, copy_dir, sample, says},
+        support::{copy_dir, ensure_contains, run_weir, sample},
         wait::until,
     },
     workloads::{client::BlockingClient, load::content::Digest, pinned_release::PinnedRelease},
@@ -39,7 +39,7 @@ fn recover(fleet: &Fleet, node: usize, options: &[&str]) -> Result<String> {
 }
 
 fn ensure_rejected(fleet: &Fleet, node: usize, options: &[&str], reason: &str) -> Result<()> {
-    fleet.weir_refused(
+    fleet.weir_rejected(
         node,
         &recover_args(fleet, node, options),
         reason,
@@ -99,7 +99,7 @@ fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejo
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let rules = trial.dir().join("rules.toml");
         fs::write(&rules, RULES)?;
-        ask(&fleet, 0, &["access", "set", &rules.display().to_string()])?;
+        run_weir(&fleet, 0, &["access", "set", &rules.display().to_string()])?;
         fleet.set("lease=7h")?;
         let release = PinnedRelease::push(&fleet)?;
         fleet.wait_settled()?;
@@ -111,7 +111,7 @@ fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejo
         let data = fleet.node(2).data();
         let before = contents(&data)?;
         let plan = recover(&fleet, 2, &[])?;
-        says(&plan, "(3 pinned), settings, access rules")?;
+        ensure_contains(&plan, "(3 pinned), settings, access rules")?;
         ensure!(contents(&data)? == before, "a dry run changed files");
         let kept = || {
             Ok::<_, anyhow::Error>((
@@ -120,28 +120,28 @@ fn one_survivor_of_three_serves_the_release_and_old_members_stop_until_they_rejo
             ))
         };
         let before = kept()?;
-        says(
+        ensure_contains(
             &recover(&fleet, 2, &["--yes"])?,
             "is the first node of cluster",
         )?;
-        says(&recover(&fleet, 2, &["--yes"])?, "is recovered already")?;
+        ensure_contains(&recover(&fleet, 2, &["--yes"])?, "is recovered already")?;
         ensure!(kept()? == before, "blobs or the CA have changed");
         fleet.start_all(&[2])?;
         release.pull(&fleet, 2)?;
         push(&fleet, 2, 0..1)?;
-        says(&ask(&fleet, 2, &["access"])?, "may = \"push\"")?;
-        says(&ask(&fleet, 2, &["settings", "--json"])?, "\"7h\"")?;
+        ensure_contains(&run_weir(&fleet, 2, &["access"])?, "may = \"push\"")?;
+        ensure_contains(&run_weir(&fleet, 2, &["settings", "--json"])?, "\"7h\"")?;
 
         // Nodes 0 and 1 together are a majority of the old cluster.
         fleet.start_node(0)?;
-        says(&fleet.start_refused(1)?, "weir join --keep-blobs")?;
+        ensure_contains(&fleet.start_rejected(1)?, "weir join --keep-blobs")?;
         until("the other old member to stop", STEP_TIMEOUT, || {
             Ok(fleet.has_ended(0)?.then_some(()))
         })?;
         fleet.kill(0);
         ensure_rejected(&fleet, 0, &["--yes"], "has recovered the cluster already")?;
         fleet.stop(2)?;
-        says(&fleet.start_refused(0)?, "was recovered on another node")?;
+        ensure_contains(&fleet.start_rejected(0)?, "was recovered on another node")?;
         fleet.start_all(&[2])?;
 
         rejoin(&mut fleet, 0, 2)?;
@@ -189,8 +189,8 @@ fn a_single_node_recovers_from_damaged_and_from_deleted_raft_files() {
             fs::remove_dir_all(&data)?;
             copy_dir(&intact, &data)?;
             apply_damage()?;
-            says(&fleet.start_refused(0)?, "weir recover")?;
-            says(
+            ensure_contains(&fleet.start_rejected(0)?, "weir recover")?;
+            ensure_contains(
                 &recover(&fleet, 0, &["--yes"])?,
                 &format!("Keeps: {kept} refs"),
             )?;
@@ -220,19 +220,19 @@ mod long {
             push(&fleet, 0, 0..40)?;
             fleet.stop(older)?;
             until("a pin", STEP_TIMEOUT, || {
-                Ok(ask(&fleet, newer, &["ref", "pin", "*"]).ok())
+                Ok(run_weir(&fleet, newer, &["ref", "pin", "*"]).ok())
             })?;
             fleet.kill_all(&large)?;
             until("the leader to be forgotten", STEP_TIMEOUT, || {
-                Ok(says(&ask(&fleet, newer, &["status"])?, "weir recover").ok())
+                Ok(ensure_contains(&run_weir(&fleet, newer, &["status"])?, "weir recover").ok())
             })?;
 
-            says(&recover(&fleet, older, &[])?, "n4 has a newer state")?;
+            ensure_contains(&recover(&fleet, older, &[])?, "n4 has a newer state")?;
             ensure_rejected(&fleet, older, &["--yes"], "add --force-lose")?;
             fleet.stop(newer)?;
             ensure_rejected(&fleet, newer, &["--yes"], "name it with --survivor")?;
             ensure_rejected(&fleet, newer, &["--survivor", "n9"], "no member is named")?;
-            says(
+            ensure_contains(
                 &recover(&fleet, newer, &["--survivor", "n2", "--yes"])?,
                 "(40 pinned)",
             )?;
@@ -246,8 +246,8 @@ mod long {
             rejoin(&mut fleet, older, newer)?;
             wait_served(&fleet, newer, 0..40)?;
             push(&fleet, older, 40..41)?;
-            says(
-                &ask(&fleet, older, &["ref", "list", "--pinned"])?,
+            ensure_contains(
+                &run_weir(&fleet, older, &["ref", "list", "--pinned"])?,
                 "40 refs",
             )
         });
@@ -274,7 +274,7 @@ mod long {
             ] {
                 fs::remove_dir_all(&data)?;
                 copy_dir(&intact, &data)?;
-                let running = fleet.begin_weir(1, &recover_args(&fleet, 1, &["--yes"]))?;
+                let running = fleet.spawn_weir(1, &recover_args(&fleet, 1, &["--yes"]))?;
                 // The loop does not sleep, because each stage lasts a few milliseconds. Only `left`
                 // is permanent.
                 let began = Instant::now();
@@ -286,9 +286,9 @@ mod long {
                     thread::yield_now();
                 }
                 drop(running);
-                says(&recover(&fleet, 1, &["--yes"])?, "weir serve")?;
+                ensure_contains(&recover(&fleet, 1, &["--yes"])?, "weir serve")?;
                 let backup = ["backup", "-", "--data", &data.display().to_string()];
-                says(
+                ensure_contains(
                     &fleet.weir(1, &backup, STEP_TIMEOUT)?,
                     "30 refs were written",
                 )?;

@@ -8,7 +8,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::Fleet,
-        support::{ask, one_node, sample, write_file, write_rules_with_token},
+        support::{one_node, run_weir, sample, write_file, write_rules_with_token},
         wait::until,
     },
     workloads::{
@@ -30,7 +30,7 @@ fn a_replaced_value_is_evicted_last_and_a_restored_one_never() {
         (options.cluster, options.may_fill) = (vec!["lease=5s".into()], true);
         let fleet = Fleet::on_loopback(trial, options)?;
         let (client, url) = (BlockingClient::of(fleet.node(0))?, &fleet.node(0).client);
-        ask(
+        run_weir(
             &fleet,
             0,
             &["access", "set", &write_rules_with_token(trial, "bad")?],
@@ -54,7 +54,7 @@ fn a_replaced_value_is_evicted_last_and_a_restored_one_never() {
             .read(&client)
             .context("the old value was evicted before newer garbage")?;
 
-        ask(
+        run_weir(
             &fleet,
             0,
             &["revert", "--by", "token:bad", "--since", "1h", "--yes"],
@@ -71,7 +71,7 @@ fn a_replaced_value_is_evicted_last_and_a_restored_one_never() {
 /// Sets a rule that retains everything, under a new name, and waits for the pass that follows.
 fn run_retention_pass(fleet: &Fleet, number: u32) -> Result<()> {
     let rules = format!("[[rule]]\nname = 'all-{number}'\nkeep = 'forever'\n");
-    ask(
+    run_weir(
         fleet,
         0,
         &[

@@ -139,7 +139,7 @@ fn damaged_copies_are_never_sent_and_are_repaired_from_other_replicas() {
         // The node now serves all four blobs without its peers.
         fleet.kill_all(&[1, 2])?;
         client.read_all(&names)?;
-        fleet.insist_running(0)
+        fleet.ensure_running(0)
     });
 }
 
@@ -166,7 +166,7 @@ fn ensure_refs_served(fleet: &Fleet, nodes: &[usize], refs: &[(String, Digest)])
                 STEP_TIMEOUT,
                 || match client.fetch(uri) {
                     Ok(found) => Ok(Some(found)),
-                    Err(refusal) if refusal.is_absence() => bail!("{uri} is gone: {refusal}"),
+                    Err(rejection) if rejection.is_absence() => bail!("{uri} is gone: {rejection}"),
                     Err(_) => Ok(None),
                 },
             )?;
@@ -177,8 +177,8 @@ fn ensure_refs_served(fleet: &Fleet, nodes: &[usize], refs: &[(String, Digest)])
 }
 
 /// Returns the sorted files with this suffix in a directory of the first node.
-fn files(fleet: &Fleet, folder: &str, suffix: &str) -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(fleet.node(0).data().join(folder))?;
+fn files(fleet: &Fleet, directory: &str, suffix: &str) -> Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(fleet.node(0).data().join(directory))?;
     let files = entries.map(|entry| Ok(entry?.path()));
     let mut files = files.collect::<Result<Vec<_>>>()?;
     files.retain(|file| file.to_string_lossy().ends_with(suffix));
@@ -222,7 +222,7 @@ fn a_damaged_journal_or_vote_stops_the_node_with_recovery_instructions() {
             let (segment, at) = payload(&fleet, kind)?;
             flip(&segment, at)?;
             let before = fs::read(&segment)?;
-            let printed = fleet.start_refused(0)?;
+            let printed = fleet.start_rejected(0)?;
             let name = segment.file_name().unwrap_or_default().to_string_lossy();
             for part in [
                 &*name,
@@ -246,7 +246,7 @@ fn a_damaged_journal_or_vote_stops_the_node_with_recovery_instructions() {
         // The test now follows the advice in the error message.
         let (segment, at) = payload(&fleet, ENTRY)?;
         flip(&segment, at)?;
-        fleet.start_refused(0)?;
+        fleet.start_rejected(0)?;
         fleet.erase(0)?;
         fleet.join(0)?;
         restart_first_node(&mut fleet)?;
@@ -284,7 +284,7 @@ mod long {
                 fs::write(&file, bytes)?;
                 restart_first_node(&mut fleet)?;
                 ensure_refs_served(&fleet, &[0], &refs)?;
-                fleet.insist_running(0)?;
+                fleet.ensure_running(0)?;
                 refs.extend(push_refs(&fleet, 100 * round, 2)?);
             }
             ensure_refs_served(&fleet, &[0, 1, 2], &refs)
@@ -325,7 +325,7 @@ mod long {
                         fleet.status(1).is_ok_and(is_up) && fleet.status(0).is_ok_and(leads);
                     Ok((fleet.has_ended(0)? || is_back).then_some(()))
                 })?;
-                if let Err(ended) = fleet.insist_running(0) {
+                if let Err(ended) = fleet.ensure_running(0) {
                     let printed = ended.to_string();
                     ensure!(!printed.contains("exit status: 0"), "{printed}");
                     let name = file.file_name().unwrap_or_default().to_string_lossy();

@@ -11,7 +11,7 @@ use weir_chaos_tests::{
         process, program,
         routes::{Route, RoutedCluster, Setup},
         runtime::single_threaded,
-        support::{sample, says},
+        support::{ensure_contains, sample},
         wait::eventually,
     },
     workloads::routed_client::{Pauses, RoutedClient},
@@ -163,7 +163,7 @@ fn doctor_passes(cluster: &RoutedCluster) -> Result<()> {
     doctor.arg(&cluster.ca).env("WEIR_TOKEN", &cluster.token);
     let log = trial.dir().join("doctor.log");
     let printed = process::run(trial, "weir doctor", doctor, &log, STEP_TIMEOUT)?;
-    says(&printed, "works from here")
+    ensure_contains(&printed, "works from here")
 }
 
 fn pages_know_the_address(cluster: &RoutedCluster) -> Result<()> {
@@ -172,11 +172,11 @@ fn pages_know_the_address(cluster: &RoutedCluster) -> Result<()> {
         let page = cluster.curl("/ui/connect", &["--fail", version])?;
         // A browser omits the default port.
         let url = cluster.url.trim_end_matches(":443");
-        says(&page, &format!("url: {url}"))?;
+        ensure_contains(&page, &format!("url: {url}"))?;
         let options = [version, "--include", "--data-urlencode", &token];
         let login = cluster.curl("/ui/login", &options)?.to_lowercase();
         let cookie = login.lines().find(|line| line.starts_with("set-cookie:"));
-        says(cookie.context("no cookie")?, "; secure")?;
+        ensure_contains(cookie.context("no cookie")?, "; secure")?;
     }
     Ok(())
 }
@@ -191,7 +191,7 @@ fn guests_see_only_their_builds(cluster: &mut RoutedCluster) -> Result<()> {
         cluster.curl("/kv/ccache/key", &[])?;
         eventually("the build to appear", STEP_TIMEOUT, || {
             let page = cluster.curl("/ui/builds", &["--fail"])?;
-            says(&page, BUILD_LINK).and(says(&page, &address.to_string()))
+            ensure_contains(&page, BUILD_LINK).and(ensure_contains(&page, &address.to_string()))
         })?;
     }
     let _inside = other.namespace.enter()?;

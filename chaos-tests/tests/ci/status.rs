@@ -30,7 +30,7 @@ fn a_broken_link_between_two_nodes_shows_on_the_third() {
             fleet.namespace_number(ends[1])?,
         );
         let cuts = rig::testbed::both(one, other).map(|pair| (pair, Link::CUT));
-        let layer = fleet.testbed()?.switch().lay("link", cuts);
+        let layer = fleet.testbed()?.switch().add_layer("link", cuts);
         fleet.wait_status(
             third,
             "that only the two ends of the link are safe to stop",

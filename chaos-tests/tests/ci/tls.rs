@@ -25,12 +25,12 @@ fn uploads_from_other_machines_need_tls() {
         let _network = fleet.enter()?;
         let client = BlockingClient::of(fleet.node(0))?;
         let digest = sample(1, 1_000);
-        let refusal = client
+        let rejection = client
             .upload(digest)
             .expect_err("an unencrypted upload was accepted");
-        ensure!(refusal.code == Code::PermissionDenied, "{refusal}");
-        let says = refusal.message.contains("tls.allow_insecure_push");
-        ensure!(says, "{refusal}");
+        ensure!(rejection.code == Code::PermissionDenied, "{rejection}");
+        let ensure_contains = rejection.message.contains("tls.allow_insecure_push");
+        ensure!(ensure_contains, "{rejection}");
         // Reads do not need TLS.
         let absent = client
             .fetch("urn:test:unknown")

@@ -14,7 +14,8 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         random,
         support::{
-            ask, one_node, refused, report, sample, says, set_rules, tls_remotes, write_file,
+            ensure_contains, one_node, report, run_weir, sample, set_rules, tls_remotes,
+            weir_fails, write_file,
         },
         wait::{eventually, until},
     },
@@ -50,8 +51,8 @@ fn a_junction_that_was_built_through_a_mirror_outlives_the_upstream() {
 
         let builder = puller(&mirror, 0, &bst, "builder")?;
         let queues = builder.bst(&project, &["build", "--deps", "all", "product.bst"])?;
-        queues.insist("Pull", 3, 1)?;
-        queues.insist("Build", 1, 3)?;
+        queues.ensure_counts("Pull", 3, 1)?;
+        queues.ensure_counts("Build", 1, 3)?;
         wait_mirrored(&mirror, &sdk.keys)?;
         builder.point_at(&Remotes::artifacts(&mirror.node(0).client))?;
         builder.push(&project, "product.bst", Deps::None)?;
@@ -63,7 +64,7 @@ fn a_junction_that_was_built_through_a_mirror_outlives_the_upstream() {
         let pull_everything = |node, name| {
             let reader = puller(&mirror, node, &bst, name)?;
             let pull = ["artifact", "pull", "--deps", "all", "product.bst"];
-            reader.bst(&project, &pull)?.insist("Pull", 4, 0)?;
+            reader.bst(&project, &pull)?.ensure_counts("Pull", 4, 0)?;
             anyhow::Ok(reader)
         };
         let requests = total(&mirror, "blob_requests")?;
@@ -147,14 +148,16 @@ fn artifacts_that_were_pulled_or_pinned_from_buildbox_casd_outlive_it() {
             "artifacts:\n  servers:\n  - url: {url}\n    instance-name: os\n"
         ))?;
         let pull = ["artifact", "pull", "--deps", "all", "app.bst"];
-        named.bst(&sdk.project, &pull)?.insist("Pull", 3, 0)?;
+        named
+            .bst(&sdk.project, &pull)?
+            .ensure_counts("Pull", 3, 0)?;
 
         trial.step("another mirror pins the keys without a pull");
         let pinned = single_node(trial, "pinned", false)?;
         add_upstream(&pinned, &casd.url, &[])?;
         let file = write_file(trial, "keys", &sdk.keys.join("\n"))?;
         let pin = ["ref", "pin", "--name", "1.0", "--keys", &file];
-        refused(&pinned, 0, &pin, "only by its name")?;
+        weir_fails(&pinned, 0, &pin, "only by its name")?;
         // Only the last key is given with its element. Its artifact names the other elements.
         fs::write(&file, sdk.keys.join("\n") + " app.bst")?;
         let uri = mirror.refs(0)?.remove(0).uri;
@@ -162,13 +165,13 @@ fn artifacts_that_were_pulled_or_pinned_from_buildbox_casd_outlive_it() {
             .rsplit([':', '/'])
             .nth(2)
             .context("the URI has no project")?;
-        says(
-            &ask(&pinned, 0, &[&pin[..], &["--project", project]].concat())?,
+        ensure_contains(
+            &run_weir(&pinned, 0, &[&pin[..], &["--project", project]].concat())?,
             "3 artifacts were copied",
         )?;
 
         drop(casd);
-        says(&ask(&pinned, 0, &pin)?, "3 refs are pinned")?;
+        ensure_contains(&run_weir(&pinned, 0, &pin)?, "3 refs are pinned")?;
         for (fleet, name) in [(&mirror, "clean"), (&pinned, "release")] {
             let reader = puller(fleet, 0, &bst, name)?;
             reader.pull(&sdk.project, "app.bst", Deps::All)?;
@@ -202,7 +205,9 @@ fn a_mirror_reads_separate_index_and_storage_servers_with_tls_and_its_own_token(
             authorities += &fs::read_to_string(fleet.certificate("ca.pem"))?;
         }
         let builder = Machine::new(trial, &bst, "builder", &remotes)?;
-        builder.build(&project, IMAGE)?.insist("Push", 1, 0)?;
+        builder
+            .build(&project, IMAGE)?
+            .ensure_counts("Push", 1, 0)?;
 
         let mirror = single_node(trial, "mirror", false)?;
         let ca = write_file(trial, "authorities.pem", &authorities)?;
@@ -222,7 +227,7 @@ fn a_mirror_reads_separate_index_and_storage_servers_with_tls_and_its_own_token(
         tree::same(&built, &reader.checkout(&project, IMAGE)?)?;
         wait_mirrored(&mirror, &[builder.key(&project, IMAGE)?])?;
 
-        let backup = ask(&mirror, 0, &["backup", "-"])?;
+        let backup = run_weir(&mirror, 0, &["backup", "-"])?;
         ensure!(!backup.contains(TOKEN), "the token is in the backup");
         mirror.check_logs(TOKEN)
     });
@@ -238,7 +243,7 @@ fn a_frozen_upstream_is_a_miss_and_the_build_succeeds() {
         artifact.push(&BlockingClient::of(origin.node(0))?)?;
         let mirror = single_node(trial, "mirror", false)?;
         let url = &origin.node(0).client;
-        ask(
+        run_weir(
             &mirror,
             0,
             &["upstream", "add", NAME, url, "--lookup-timeout", "1s"],
@@ -257,14 +262,14 @@ fn a_frozen_upstream_is_a_miss_and_the_build_succeeds() {
         );
         let remotes = Remotes::artifacts(&mirror.node(0).client);
         let queues = Machine::new(trial, &bst, "builder", &remotes)?.build(&project, IMAGE)?;
-        queues.insist("Pull", 0, 1)?;
-        queues.insist("Build", 1, 0)?;
-        queues.insist("Push", 1, 0)?;
+        queues.ensure_counts("Pull", 0, 1)?;
+        queues.ensure_counts("Build", 1, 0)?;
+        queues.ensure_counts("Push", 1, 0)?;
 
         origin.resume(0)?;
         // The mirror notices the recovery without any client request.
         eventually("the upstream to be up", 2 * STEP_TIMEOUT, || {
-            says(
+            ensure_contains(
                 &mirror.get(0, "/metrics")?.1,
                 "weir_upstream_up{upstream=\"origin\"} 1",
             )
@@ -287,13 +292,13 @@ fn upstreams_are_restored_from_a_backup() {
         let list = |fleet: &Fleet| anyhow::Ok(report(fleet, 0, &["upstream", "list"])?.1);
         let before = list(&mirror)?;
         let file = trial.dir().join("backup.json").display().to_string();
-        ask(&mirror, 0, &["backup", &file])?;
+        run_weir(&mirror, 0, &["backup", &file])?;
 
         trial.step("into a running cluster");
-        ask(&mirror, 0, &["upstream", "remove", NAME])?;
+        run_weir(&mirror, 0, &["upstream", "remove", NAME])?;
         let fetched = BlockingClient::of(mirror.node(0))?.fetch(&artifact.uri);
         ensure!(fetched.is_err(), "a removed upstream is still queried");
-        ask(&mirror, 0, &["restore", &file])?;
+        run_weir(&mirror, 0, &["restore", &file])?;
         ensure!(list(&mirror)? == before, "{} was {before}", list(&mirror)?);
 
         trial.step("into a new cluster");
@@ -321,7 +326,9 @@ impl Sdk {
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Archive, 4_801)?;
         let publisher = Machine::new(trial, bst, "publisher", &Remotes::artifacts(url))?;
         publisher.source_track(&project, "src.bst")?;
-        publisher.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        publisher
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
         project.unpublish()?;
         fs::remove_dir_all(dir.join("files/src"))?;
         Ok(Self {
@@ -337,11 +344,11 @@ fn image_project(trial: &Trial, seed: u64) -> Result<Project> {
     Project::write_images(&trial.dir().join("project"), &images)
 }
 
-fn single_node(trial: &Trial, folder: &'static str, tls: bool) -> Result<Fleet> {
+fn single_node(trial: &Trial, directory: &'static str, tls: bool) -> Result<Fleet> {
     Fleet::on_loopback(
         trial,
         Options {
-            folder,
+            directory,
             ..one_node(tls)
         },
     )
@@ -350,7 +357,7 @@ fn single_node(trial: &Trial, folder: &'static str, tls: bool) -> Result<Fleet> 
 /// Adds the upstream with a timeout that a busy machine does not reach.
 fn add_upstream(mirror: &Fleet, url: &str, flags: &[&str]) -> Result<()> {
     let add = ["upstream", "add", NAME, url, "--lookup-timeout", "15s"];
-    ask(mirror, 0, &[&add, flags].concat())?;
+    run_weir(mirror, 0, &[&add, flags].concat())?;
     // A read makes each node catch up with the leader.
     mirror
         .members()

@@ -50,8 +50,8 @@ fn upload_until_rejected(client: &BlockingClient, seed: u64, len: usize) -> Resu
     loop {
         match client.upload(sample(seed + stored.len() as u64, len)) {
             Ok(digest) => stored.push(digest),
-            Err(refusal) if refusal.code == Code::ResourceExhausted => return Ok(stored),
-            Err(refusal) => return Err(refusal.into()),
+            Err(rejection) if rejection.code == Code::ResourceExhausted => return Ok(stored),
+            Err(rejection) => return Err(rejection.into()),
         }
         ensure!(stored.len() < 100, "a full volume accepted 100 uploads");
     }
@@ -81,7 +81,7 @@ fn retry_upload(client: &BlockingClient, seed: u64, len: usize) -> Result<Digest
 
 fn ensure_absent(client: &BlockingClient, uri: &str) -> Result<()> {
     match client.fetch(uri) {
-        Err(refusal) if refusal.is_absence() => Ok(()),
+        Err(rejection) if rejection.is_absence() => Ok(()),
         other => bail!("{uri}: {other:?}"),
     }
 }
@@ -135,9 +135,9 @@ fn check_full_volume(fleet: &mut Fleet) -> Result<()> {
     client.read_all(&stored)?;
     ensure!(client.fetch("urn:test:first")? == first);
     ensure_absent(&client, "urn:test:unknown")?;
-    fleet.insist_running(0)?;
+    fleet.ensure_running(0)?;
 
-    fleet.relieve(0)?;
+    fleet.remove_ballast(0)?;
     stored.push(retry_upload(&client, 500, 60_000)?);
     stored.push(retry_upload(&client, 501, 2 << 20)?);
     client.push("urn:test:second", stored[0])?;
@@ -164,13 +164,13 @@ fn a_volume_without_free_inodes_rejects_uploads_until_it_has_inodes_again() {
         let mut stored = upload_until_rejected(&client, 200, 60_000)?;
         stored.push(first);
         client.read_all(&stored)?;
-        fleet.insist_running(0)?;
+        fleet.ensure_running(0)?;
         ensure!(fleet.status(0)?.to_string().contains("no inodes"));
         fleet.kill(0);
         fleet.start_all(&[0])?;
         retry("a read after the restart", || client.read_all(&stored))?;
 
-        fleet.relieve(0)?;
+        fleet.remove_ballast(0)?;
         stored.push(retry_upload(&client, 500, 2 << 20)?);
         stored.push(retry_upload(&client, 501, 60_000)?);
         client.read_all(&stored)
@@ -211,7 +211,7 @@ fn a_node_with_a_full_volume_starts_votes_and_serves_requests() {
             ensure!(client.fetch("urn:test:first")? == first);
             ensure_absent(&client, "urn:test:unknown")?;
             client.read_all(&[first, stored])?;
-            fleet.insist_running(0)
+            fleet.ensure_running(0)
         },
     );
 }
@@ -277,8 +277,11 @@ fn a_volume_that_turns_read_only_is_fenced_and_its_node_is_a_gateway() {
             STEP_TIMEOUT,
             || {
                 let push = client.push("urn:test:refused", stored[2]);
-                let says = |error: String| error.contains("raft on this node has stopped");
-                Ok(push.is_err_and(|error| says(error.message)).then_some(()))
+                let ensure_contains =
+                    |error: String| error.contains("raft on this node has stopped");
+                Ok(push
+                    .is_err_and(|error| ensure_contains(error.message))
+                    .then_some(()))
             },
         )?;
         for number in 1..3 {
@@ -293,7 +296,7 @@ fn a_volume_that_turns_read_only_is_fenced_and_its_node_is_a_gateway() {
         for number in 0..3 {
             BlockingClient::of(fleet.node(number))?.read_all(&stored)?;
         }
-        fleet.insist_running(0)
+        fleet.ensure_running(0)
     });
 }
 
@@ -329,7 +332,7 @@ fn a_volume_that_vanishes_is_noticed_and_nothing_is_written_in_its_place() {
         empty("once it was stopped")?;
 
         // The node does not create a new data directory at the empty mount point.
-        let printed = fleet.start_refused(0)?;
+        let printed = fleet.start_rejected(0)?;
         ensure!(printed.contains("holds no node"), "{printed}");
         empty("once it was started again")
     });

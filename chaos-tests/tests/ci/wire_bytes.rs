@@ -93,7 +93,7 @@ fn buildstream_pulls_fewer_bytes_from_a_gzip_port_and_over_a_high_latency_link()
         let builder = Machine::new(trial, &bst, "builder", &remotes)?;
         builder
             .build(&project, "log.bst")?
-            .insist_none_failed("Push")?;
+            .ensure_none_failed("Push")?;
         let built = builder.checkout(&project, "log.bst")?;
 
         let pull = |name: &str, port: SocketAddr, delay_ms| -> Result<usize> {
@@ -125,7 +125,7 @@ fn buildstream_pulls_fewer_bytes_from_a_gzip_port_and_over_a_high_latency_link()
 fn export_and_import_transfer_compressed_bytes() {
     Trial::run("export-zstd", TIMEOUT, |trial| {
         let elsewhere = Options {
-            folder: "elsewhere",
+            directory: "elsewhere",
             ..one_node(false)
         };
         let from = Fleet::on_loopback(trial, one_node(false))?;

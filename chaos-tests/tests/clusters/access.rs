@@ -13,7 +13,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::Fleet,
         ports,
-        support::{ask, one_node, put_and_get, sample, set_rules},
+        support::{one_node, put_and_get, run_weir, sample, set_rules},
     },
     workloads::client::BlockingClient,
 };
@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 fn client_tokens_are_created_listed_rotated_and_revoked_by_commands() {
     Trial::run("rights-tokens", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        let run = |line: &str| ask(&fleet, 0, &Vec::from_iter(line.split(' ')));
+        let run = |line: &str| run_weir(&fleet, 0, &Vec::from_iter(line.split(' ')));
         let json = |line: &str| {
             anyhow::Ok(serde_json::from_str::<Value>(&run(&format!(
                 "{line} --json"
@@ -69,12 +69,12 @@ fn a_stale_copy_of_the_rules_is_rejected_however_it_was_edited() {
         let file = trial.dir().join("rules.toml");
         let set = |command: &str, text: &str| {
             fs::write(&file, text)?;
-            ask(&fleet, 0, &[command, "set", &file.to_string_lossy()])
+            run_weir(&fleet, 0, &[command, "set", &file.to_string_lossy()])
         };
         let pulls = "[[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
         for (command, rules) in [("access", pulls), ("retention", "# no rules\n")] {
             set(command, rules)?;
-            let copy = ask(&fleet, 0, &[command])?;
+            let copy = run_weir(&fleet, 0, &[command])?;
             let edited = format!("# mine\n{copy}");
             set(command, &edited)?;
             ensure!(set(command, &edited)?.contains("nothing changes"));
@@ -87,7 +87,7 @@ fn a_stale_copy_of_the_rules_is_rejected_however_it_was_edited() {
                 );
             }
         }
-        ask(&fleet, 0, &["access", "token", "colleague"])?;
+        run_weir(&fleet, 0, &["access", "token", "colleague"])?;
         set(
             "access",
             &format!("[[token]]\nname = 'own'\nsha256 = '{:064}'", 1),

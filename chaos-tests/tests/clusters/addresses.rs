@@ -26,7 +26,7 @@ fn the_address_of_another_node_is_rejected_and_a_wrong_address_can_be_corrected(
         words.extend(["--node".into(), fleet.node(0).admin.clone()]);
         let wrong = format!("advertise.peer={}", fleet.node(0).peer());
         words.extend(["--set".into(), wrong]);
-        fleet.weir_refused(new, &words, "leads to another node", STEP_TIMEOUT)?;
+        fleet.weir_rejected(new, &words, "leads to another node", STEP_TIMEOUT)?;
 
         // The node joins with one address and starts on another, so the cluster has a wrong one.
         fleet.join(new)?;

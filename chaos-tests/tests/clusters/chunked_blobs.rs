@@ -19,7 +19,7 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         random,
         runtime::single_threaded,
-        support::{ask, one_node, sample, says, write_file},
+        support::{ensure_contains, one_node, run_weir, sample, write_file},
         wait::{eventually, until},
     },
     workloads::{
@@ -45,12 +45,15 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const THRESHOLD: usize = 2 << 20;
 const LARGE: usize = THRESHOLD + 77;
 
-fn low_threshold(folder: &'static str) -> Options {
+fn low_threshold(directory: &'static str) -> Options {
     let mut options = one_node(false);
     let threshold = format!("api.chunk_above_bytes={THRESHOLD}");
     options.settings.push(threshold);
     options.settings.push("api.compression=true".into());
-    Options { folder, ..options }
+    Options {
+        directory,
+        ..options
+    }
 }
 
 fn large(seed: u64) -> (Digest, Bytes) {
@@ -214,7 +217,7 @@ mod slow {
             let mut fleet = Fleet::on_loopback(trial, low_threshold(""))?;
             let rules = "[[instance]]\nname = 'secret'\ncas = 'isolated'\n";
             let rules = write_file(trial, "access.toml", rules)?;
-            ask(&fleet, 0, &["access", "set", &rules])?;
+            run_weir(&fleet, 0, &["access", "set", &rules])?;
             let (digest, data) = large(1);
             single_threaded()?.block_on(async {
                 let node = Connection::at(0, &fleet.node(0).client, STEP_TIMEOUT)?;
@@ -254,8 +257,8 @@ mod slow {
             let client = BlockingClient::of(fleet.node(0))?;
             client.push("urn:image", client.write(data)?)?;
             let archive = trial.dir().join("archive").display().to_string();
-            let exported = ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
-            says(&exported, "1 refs,")?;
+            let exported = run_weir(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
+            ensure_contains(&exported, "1 refs,")?;
 
             let mut destination = Fleet::on_loopback(trial, low_threshold("elsewhere"))?;
             let imported = destination.weir(
@@ -263,7 +266,7 @@ mod slow {
                 &["import", &archive, &destination.node(0).client],
                 STEP_TIMEOUT,
             )?;
-            says(&imported, "1 of 1 refs are set")?;
+            ensure_contains(&imported, "1 of 1 refs are set")?;
             let client = BlockingClient::of(destination.node(0))?;
             ensure!(client.fetch("urn:image")? == digest);
             client.download(digest)?;

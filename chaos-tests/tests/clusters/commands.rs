@@ -25,7 +25,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options, row},
         program,
-        support::{sample, says},
+        support::{ensure_contains, sample},
         wait::until,
     },
     workloads::{
@@ -81,7 +81,7 @@ impl<'a> Operator<'a> {
     fn rejects(&self, words: &[&str], reason: &str) -> Result<()> {
         let words = self.with_node(words);
         self.fleet
-            .weir_refused(self.at, &words, reason, COMMAND_TIMEOUT)
+            .weir_rejected(self.at, &words, reason, COMMAND_TIMEOUT)
             .with_context(|| words.join(" "))
     }
 
@@ -110,7 +110,7 @@ fn a_join_with_an_unreadable_token_keeps_the_node_in_its_cluster() {
             let mut words = fleet.with_config("join", node);
             words.push("--keep-blobs".into());
             words.extend(more.iter().copied().map(String::from));
-            fleet.weir_refused(node, &words, reason, COMMAND_TIMEOUT)?;
+            fleet.weir_rejected(node, &words, reason, COMMAND_TIMEOUT)?;
             ensure!(
                 identity.exists(),
                 "the node left its cluster despite the error: {reason}"
@@ -129,7 +129,7 @@ fn check_config_reports_every_error_and_prints_every_default() {
         let check = fleet.with_config("check-config", node);
         let printed = fleet.weir(node, &check, COMMAND_TIMEOUT)?;
         for section in ["[node]", "[listen]", "[store]", "[raft]", "[api]", "[log]"] {
-            says(&printed, section)?;
+            ensure_contains(&printed, section)?;
         }
         let invalid = "[node]\nname = 1\n[raft]\nheartbeat_ms = 5\n[stor]\n";
         fs::write(&file, invalid)?;
@@ -138,7 +138,7 @@ fn check_config_reports_every_error_and_prints_every_default() {
             "weir.toml:5: stor",
             "raft.heartbeat_ms",
         ] {
-            fleet.weir_refused(node, &check, error, COMMAND_TIMEOUT)?;
+            fleet.weir_rejected(node, &check, error, COMMAND_TIMEOUT)?;
         }
         Ok(())
     });
@@ -153,7 +153,7 @@ fn a_directory_name_that_is_not_utf8_is_rejected() {
             .output()?;
         let text = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.code() == Some(1), "{text}");
-        says(&text, "is not UTF-8")
+        ensure_contains(&text, "is not UTF-8")
     });
 }
 
@@ -171,14 +171,14 @@ fn a_drained_node_leaves_and_nothing_is_lost() {
         // The node that the command queries restarts while the command waits for the drain.
         let queried = fleet.node(2).admin.clone();
         let drain = ["node", "drain", "n2", "--wait", "--timeout", "5m"];
-        let draining = fleet.begin_weir(2, &[&drain[..], &["--node", &queried]].concat())?;
+        let draining = fleet.spawn_weir(2, &[&drain[..], &["--node", &queried]].concat())?;
         let is_draining = |status: &Value| row(status, "n2")["status"] == "draining";
         fleet.wait_status(0, "n2 draining", is_draining)?;
         fleet.stop(2)?;
         fleet.start_node(2)?;
         let (status, output) = draining.end(TIMEOUT)?;
         ensure!(status.success(), "{status}: {output}");
-        says(&output, "is confirmed elsewhere")?;
+        ensure_contains(&output, "is confirmed elsewhere")?;
 
         let is_settled = |status: &Value| row(status, "n2")["repair"]["settled"] == true;
         let status = fleet.wait_status(0, "n2 settled", is_settled)?;
@@ -186,7 +186,7 @@ fn a_drained_node_leaves_and_nothing_is_lost() {
         ensure!(row(&status, "n2")["epochs"] == json!([]), "{status}");
         let operator = Operator::of(&fleet);
         let removed = operator.run(&["node", "remove", "n2"])?;
-        says(&removed, "n2 was removed")?;
+        ensure_contains(&removed, "n2 was removed")?;
         operator.rejects(&["node", "remove", "n2"], "no member is named")?;
         until("the removed node to exit", COMMAND_TIMEOUT, || {
             Ok(fleet.has_ended(1)?.then_some(()))
@@ -278,11 +278,11 @@ mod slow {
                 ),
                 (serve.clone(), "run `weir init --secure`"),
             ] {
-                fleet.weir_refused(node, &words, reason, COMMAND_TIMEOUT)?;
+                fleet.weir_rejected(node, &words, reason, COMMAND_TIMEOUT)?;
             }
             fleet.init(node)?;
             let rejects = |fleet: &Fleet, words: &[String], reason| {
-                fleet.weir_refused(node, words, reason, COMMAND_TIMEOUT)
+                fleet.weir_rejected(node, words, reason, COMMAND_TIMEOUT)
             };
             rejects(&fleet, &init, "start it with `weir serve`")?;
             fleet.start_node(node)?;
@@ -293,9 +293,9 @@ mod slow {
                 "a one-node cluster is degraded"
             );
             let (client, admin) = (&fleet.node(node).client, &fleet.node(node).admin);
-            let ask = |node: &str| ["status", "--node", node].map(String::from);
-            rejects(&fleet, &ask(client), "not the admin address")?;
-            let bare = ask(admin.trim_start_matches("http://"));
+            let run_weir = |node: &str| ["status", "--node", node].map(String::from);
+            rejects(&fleet, &run_weir(client), "not the admin address")?;
+            let bare = run_weir(admin.trim_start_matches("http://"));
             fleet.weir(node, &bare, COMMAND_TIMEOUT)?;
             rejects(&fleet, &serve, "in use by another process")?;
             let data = fleet.node(node).data();
@@ -307,7 +307,7 @@ mod slow {
                 let words = [&[&*fsck[0], &*fsck[1]], more].concat();
                 fleet.weir(node, &words, COMMAND_TIMEOUT)
             };
-            says(&check(&[])?, "0 damaged")?;
+            ensure_contains(&check(&[])?, "0 damaged")?;
             let listed: Value = serde_json::from_str(&check(&["--list", "--json"])?)?;
             ensure!(listed["damaged"] == 0 && listed["blobs"] == json!([]));
             // The content of this file does not match the digest in its name.
@@ -318,11 +318,11 @@ mod slow {
                 "no blob",
             )?;
             let damaged = check(&[]).expect_err("a blob is damaged");
-            says(&damaged.to_string(), "exit status: 3")?;
+            ensure_contains(&damaged.to_string(), "exit status: 3")?;
             check(&["--repair"])?;
             check(&[])?;
             let nothing = fleet.weir(node, &["fsck", "/nowhere"], COMMAND_TIMEOUT);
-            says(
+            ensure_contains(
                 &nothing.expect_err("no store").to_string(),
                 "exit status: 1",
             )?;
@@ -341,7 +341,7 @@ mod slow {
             let operator = Operator::of(&fleet);
             let listed = operator.document(&["node", "list"])?;
             ensure!(listed[2]["name"] == "n3" && listed[2]["slots"] == 16_384);
-            says(&operator.run(&["node", "list"])?, "REPAIR")?;
+            ensure_contains(&operator.run(&["node", "list"])?, "REPAIR")?;
 
             let plan = operator.document(&["plan", "join", "--zone", "d"])?;
             let (moved, ideal) = (plan["moved"].as_u64(), plan["ideal"].as_u64());
@@ -350,17 +350,17 @@ mod slow {
             );
             ensure!(plan["copies_after"] == 3, "{plan}");
             let plan = operator.run(&["plan", "drain", "n2"])?;
-            says(&plan, "copies of each blob: 3 now, 2 then")?;
-            says(&operator.run(&["plan"])?, "nothing moves")?;
+            ensure_contains(&plan, "copies of each blob: 3 now, 2 then")?;
+            ensure_contains(&operator.run(&["plan"])?, "nothing moves")?;
             operator.rejects(&["plan", "drain", "zonk"], "there are n1, n2, n3")?;
             let too_many = ["plan", "settings", "replicas=99"];
             operator.rejects(&too_many, "expected a number from 1 to 9")?;
 
             let change = ["settings", "set", "lease=1h", "repair.rate=20MiB"];
-            says(&operator.run(&change)?, "lease: 3h -> 1h")?;
+            ensure_contains(&operator.run(&change)?, "lease: 3h -> 1h")?;
             let settings = operator.document(&["settings"])?;
             ensure!(settings["repair.rate"] == "20MiB", "{settings}");
-            says(
+            ensure_contains(
                 &operator.run(&["settings"])?,
                 "repair.rate             20MiB",
             )?;
@@ -375,8 +375,8 @@ mod slow {
 
             let (code, page) = fleet.get(0, "/metrics")?;
             ensure!(code == 200);
-            says(&page, "\nweir_epoch 1\n")?;
-            says(&page, "weir_members{state=\"active\"} 3")?;
+            ensure_contains(&page, "\nweir_epoch 1\n")?;
+            ensure_contains(&page, "weir_members{state=\"active\"} 3")?;
             ensure!(fleet.get(0, "/readyz")?.0 == 200);
 
             // Every node reports the same status for a healthy cluster.
@@ -398,7 +398,7 @@ mod slow {
                 row(status, "n1")["state"] == "down" && !leader.is_null() && leader != "n1"
             })?;
             ensure!(status["under_replicated"] == 16_384, "{status}");
-            says(&status["weaker"][0].to_string(), "n1 is down")
+            ensure_contains(&status["weaker"][0].to_string(), "n1 is down")
         });
     }
 
@@ -428,7 +428,7 @@ mod slow {
                 join.extend(["--set", setting]);
                 operator.rejects(&join, reason)?;
                 let serve = fleet.with_config("serve", duplicate);
-                fleet.weir_refused(
+                fleet.weir_rejected(
                     duplicate,
                     &serve,
                     "run `weir init --secure`",
@@ -459,7 +459,7 @@ mod slow {
             ensure!(row(&degraded, "n2")["state"] == "down", "{degraded}");
             let operator = Operator::of(&fleet);
             let removed = operator.run(&["node", "remove", "--dead", "n2"])?;
-            says(&removed, "n2 was removed")?;
+            ensure_contains(&removed, "n2 was removed")?;
             let status = fleet.wait_status(0, "no n2", |status| row(status, "n2").is_null())?;
             ensure!(status["nodes"].as_array().map(Vec::len) == Some(2));
             ensure!(
@@ -484,7 +484,7 @@ mod slow {
             // `systemctl reload` sends this signal even if the node has nothing to reload.
             fleet.reload(0)?;
             fleet.wait_serving(0)?;
-            fleet.insist_running(0)
+            fleet.ensure_running(0)
         });
     }
 }

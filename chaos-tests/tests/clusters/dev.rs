@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use weir_chaos_tests::{
     Trial,
-    checkers::invariants::promises,
+    checkers::invariants::acknowledged,
     harness::{dev::DevCluster, process::is_running, wait::until},
     workloads::load::Load,
 };
@@ -50,7 +50,7 @@ mod slow {
                 format!("weir dev to report that {name} died"),
                 STEP_TIMEOUT,
                 || {
-                    dev.still_runs()?;
+                    dev.ensure_still_running()?;
                     let report = format!("{name} exited by signal 9");
                     Ok(dev.output().contains(&report).then_some(()))
                 },
@@ -58,7 +58,7 @@ mod slow {
             let urls = cluster.urls();
             let load = Load::push_each_once(urls[..1].to_vec(), 5001)?;
             load.reach_pushes(5, STEP_TIMEOUT)?;
-            promises::check(&load.finish()?, &urls[2])
+            acknowledged::check(&load.finish()?, &urls[2])
         });
     }
 }

@@ -7,7 +7,9 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::Fleet,
-        support::{ask, documents, one_node, put_and_get, refused, sample, says},
+        support::{
+            documents, ensure_contains, one_node, put_and_get, run_weir, sample, weir_fails,
+        },
     },
     workloads::client::BlockingClient,
 };
@@ -20,15 +22,15 @@ fn unpinning_and_revoking_change_nothing_in_a_dry_run() {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(fleet.node(0))?;
         client.push("urn:release", client.upload(sample(1, 99))?)?;
-        let run = |line: &str| ask(&fleet, 0, &Vec::from_iter(line.split(' ')));
+        let run = |line: &str| run_weir(&fleet, 0, &Vec::from_iter(line.split(' ')));
 
         run("ref pin urn:release --name 1.0")?;
-        says(
+        ensure_contains(
             &run("ref unpin --name 1.0 -n")?,
             "1 ref would not be pinned",
         )?;
-        says(&run("ref unpin --name 1.0 --yes")?, "1 ref is not pinned")?;
-        refused(
+        ensure_contains(&run("ref unpin --name 1.0 --yes")?, "1 ref is not pinned")?;
+        weir_fails(
             &fleet,
             0,
             &["ref", "unpin", "--name", "1.0", "-n"],
@@ -46,7 +48,7 @@ fn unpinning_and_revoking_change_nothing_in_a_dry_run() {
         ];
         let created = documents(&fleet, &create)?.remove(0);
         let token = created["token"].as_str().unwrap_or_default();
-        says(
+        ensure_contains(
             &run("client-token revoke ci --dry-run")?,
             "would be revoked",
         )?;
@@ -67,7 +69,7 @@ fn unpinning_and_revoking_change_nothing_in_a_dry_run() {
         ensure!(fs::read(certs.join("crl.pem"))? != list);
 
         let invitation = run("join-token create")?;
-        says(&run("join-token revoke --dry-run")?, "would be revoked")?;
+        ensure_contains(&run("join-token revoke --dry-run")?, "would be revoked")?;
         let node = fleet.make()?;
         fleet.join_with(node, &[invitation.trim()])
     });

@@ -54,7 +54,7 @@ fn restart_after(fleet: &mut Fleet, prepare: &str) -> Result<Process> {
     }
     let mut node = Process::spawn(trial, "node", shell, &trial.dir().join("node.log"))?;
     until("the node to be ready", STEP_TIMEOUT, || {
-        node.still_runs()?;
+        node.ensure_still_running()?;
         Ok(matches!(fleet.get(0, "/readyz"), Ok((200, _))).then_some(()))
     })?;
     Ok(node)
@@ -118,7 +118,7 @@ mod slow {
             let fsck = |options: &[&str], code: i32, expected: &str| -> Result<()> {
                 let data = data.display().to_string();
                 let words = [&["fsck", &data], options].concat();
-                let (status, text) = fleet.begin_weir(0, &words)?.end(STEP_TIMEOUT)?;
+                let (status, text) = fleet.spawn_weir(0, &words)?.end(STEP_TIMEOUT)?;
                 let is_right = status.code() == Some(code) && text.contains(expected);
                 ensure!(is_right, "{words:?}: {status}: {text}");
                 Ok(())

@@ -12,7 +12,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         runtime::single_threaded,
-        support::{ask, one_node, refused, sample},
+        support::{one_node, run_weir, sample, weir_fails},
     },
     workloads::{
         artifact_builder::{Entry, encode_directory},
@@ -48,7 +48,7 @@ fn import(fleet: &Fleet, archive: &str) -> Result<Value> {
 
 fn destination_options() -> Options {
     Options {
-        folder: "elsewhere",
+        directory: "elsewhere",
         ..one_node(false)
     }
 }
@@ -101,7 +101,7 @@ mod slow {
             // A directory with this name makes every export fail before it completes.
             fs::create_dir_all(dir.join("refs.part"))?;
             for _ in 0..2 {
-                ensure!(ask(&fleet, 0, &["ref", "export", &archive, "urn:*"]).is_err());
+                ensure!(run_weir(&fleet, 0, &["ref", "export", &archive, "urn:*"]).is_err());
                 let list = dir.join("refs.jsonl");
                 ensure!(list.exists(), "no refs are listed");
                 fs::write(&list, fs::read_to_string(&list)? + "{\"kind")?;
@@ -118,7 +118,7 @@ mod slow {
             let destination = Fleet::on_loopback(trial, destination_options())?;
             let rules = trial.dir().join("access.toml");
             fs::write(&rules, "[[instance]]\nname = 'secret'\ncas = 'isolated'\n")?;
-            ask(
+            run_weir(
                 &destination,
                 0,
                 &["access", "set", &rules.display().to_string()],
@@ -126,9 +126,9 @@ mod slow {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
             push(&fleet, "", DigestFunction::Sha256, 100)?;
             push(&fleet, "secret", DigestFunction::Sha256, 200)?;
-            ask(&fleet, 0, &["ref", "pin", "urn:100"])?;
+            run_weir(&fleet, 0, &["ref", "pin", "urn:100"])?;
             let archive = trial.dir().join("archive").display().to_string();
-            ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
+            run_weir(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
 
             let (blobs, away) = (format!("{archive}/cas"), trial.dir().join("away"));
             fs::rename(&blobs, &away)?;
@@ -158,7 +158,7 @@ mod slow {
                 push(&fleet, "", function, len + (1 << 20))?;
             }
             let archive = trial.dir().join("archive").display().to_string();
-            ask(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
+            run_weir(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
             let destination = Fleet::on_loopback(trial, destination_options())?;
             let output = import(&destination, &archive)?;
             ensure!(output["refs"] == 4 && output["refs_set"] == 4, "{output}");
@@ -173,11 +173,11 @@ mod slow {
             push(&fleet, "", DigestFunction::Sha256, 100)?;
             let archive = trial.dir().join("archive").display().to_string();
             let export = ["ref", "export", &archive, "urn:*"];
-            ask(&fleet, 0, &export)?;
+            run_weir(&fleet, 0, &export)?;
             let hash = Digest::of(&sample(1, 100)).hex();
             let file = format!("{archive}/cas/objects/{}/{}", &hash[..2], &hash[2..]);
             fs::write(&file, sample(2, 100))?;
-            ask(&fleet, 0, &export)?;
+            run_weir(&fleet, 0, &export)?;
             ensure!(
                 fs::read(&file)? == sample(1, 100),
                 "the file is still damaged"
@@ -206,15 +206,15 @@ mod slow {
             client.push_with_trees(&uri, artifact, &[files])?;
             let archive = trial.dir().join("archive").display().to_string();
             let export = ["ref", "export", &archive, "urn:*"];
-            refused(&fleet, 0, &export, &Digest::of(&file).hex())?;
+            weir_fails(&fleet, 0, &export, &Digest::of(&file).hex())?;
             let listed = fs::read_to_string(format!("{archive}/refs.jsonl"))?;
             ensure!(listed.is_empty(), "{listed}");
             for command in ["pin", "verify"] {
-                refused(&fleet, 0, &["ref", command, &uri], &Digest::of(&file).hex())?;
+                weir_fails(&fleet, 0, &["ref", command, &uri], &Digest::of(&file).hex())?;
             }
 
             client.upload(file.clone())?;
-            ask(&fleet, 0, &export)?;
+            run_weir(&fleet, 0, &export)?;
             let destination = Fleet::on_loopback(trial, destination_options())?;
             let output = import(&destination, &archive)?;
             ensure!(output["partial_refs"] == 1, "{output}");

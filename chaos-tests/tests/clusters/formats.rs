@@ -20,7 +20,7 @@ use weir_chaos_tests::{
         },
         fleet::{Fleet, Options},
         program,
-        support::{ask, one_node},
+        support::{one_node, run_weir},
         wait::until,
     },
     workloads::{client::BlockingClient, load::content::Digest},
@@ -58,7 +58,7 @@ fn archive(trial: &Trial) -> Result<PathBuf> {
     let mut fleet = Fleet::on_loopback(trial, options)?;
     let rules = trial.dir().join("access.toml");
     fs::write(&rules, ACCESS)?;
-    ask(&fleet, 0, &["access", "set", &rules.to_string_lossy()])?;
+    run_weir(&fleet, 0, &["access", "set", &rules.to_string_lossy()])?;
     fleet.set("lease=7h")?;
     fleet.set_retention(RETENTION)?;
     let [stopped, killed] = LIVES;
@@ -92,7 +92,7 @@ fn fill(fleet: &Fleet, life: &str) -> Result<()> {
     client.store_result(action, result)?;
     client.put_value(life, content(life, 100_000))?;
     let uri = format!("urn:formats:{life}:0");
-    ask(fleet, 0, &["ref", "pin", &uri, "--note", "a release"]).map(drop)
+    run_weir(fleet, 0, &["ref", "pin", &uri, "--note", "a release"]).map(drop)
 }
 
 /// Starts a node on an archive, and checks everything that [`archive`] has written.
@@ -131,7 +131,7 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
         (&["ref", "show", "urn:formats:stopped:0"], "a release"),
         (&["ref", "show", "urn:formats:killed:0"], "a release"),
     ] {
-        let output = ask(fleet, node, words)?;
+        let output = run_weir(fleet, node, words)?;
         ensure!(output.contains(expected), "weir {words:?}: {output}");
     }
     // The node would wait for this client's connection before it stops.
@@ -146,12 +146,12 @@ mod slow {
     #[test]
     fn data_directories_of_all_versions_are_opened() {
         Trial::run("formats", TIMEOUT, |trial| {
-            let folder = program::workspace().join("chaos-tests/data-directories");
-            let own = folder.join(format!("{}.tar.gz", env!("CARGO_PKG_VERSION")));
+            let directory = program::workspace().join("chaos-tests/data-directories");
+            let own = directory.join(format!("{}.tar.gz", env!("CARGO_PKG_VERSION")));
             let fresh = archive(trial)?;
             let wanted = env::var(WRITE_VARIABLE).map(|name| match &*name {
                 "1" => own.clone(),
-                commit => folder.join(format!("{commit}.tar.gz")),
+                commit => directory.join(format!("{commit}.tar.gz")),
             });
             if let Some(file) = wanted.ok().filter(|file| !file.exists()) {
                 fs::copy(&fresh, file)?;
@@ -163,12 +163,12 @@ mod slow {
             );
             let options = Options {
                 nodes: 0,
-                folder: "readers",
+                directory: "readers",
                 ..Options::plain()
             };
             let mut readers = Fleet::on_loopback(trial, options)?;
             check(&mut readers, &fresh)?;
-            for entry in fs::read_dir(&folder)? {
+            for entry in fs::read_dir(&directory)? {
                 let path = entry?.path();
                 if path.is_file() {
                     check(&mut readers, &path)?;

@@ -14,7 +14,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::Fleet,
         runtime::single_threaded,
-        support::{ask, documents, one_node, refused, says, write_file},
+        support::{documents, ensure_contains, one_node, run_weir, weir_fails, write_file},
         wait::until,
     },
     workloads::{
@@ -51,7 +51,7 @@ impl Site {
             format!("[[token]]\nname = '{name}'\nsha256 = '{hash}'\n")
         });
         let rules = tokens.concat() + "[[rule]]\nwho = 'anyone'\nmay = 'push'\n";
-        ask(
+        run_weir(
             &fleet,
             0,
             &["access", "set", &write_file(trial, "rules", &rules)?],
@@ -86,7 +86,7 @@ impl Site {
     }
 
     fn run(&self, line: &str) -> Result<String> {
-        ask(&self.fleet, 0, &words(line))
+        run_weir(&self.fleet, 0, &words(line))
     }
 
     /// Runs a command on the client port.
@@ -153,7 +153,7 @@ fn changes_by_handlers_streams_and_spawned_tasks_record_their_caller_and_no_secr
             !all.contains(&secret(&secret("bad"))) && !all.contains(&purged),
             "{all}"
         );
-        says(&site.run("history --by bad")?, "--by token:bad")
+        ensure_contains(&site.run("history --by bad")?, "--by token:bad")
     });
 }
 
@@ -170,7 +170,7 @@ fn a_replaced_value_is_downloaded_by_the_id_of_its_entry() {
             let get = format!("ref get @{} --output {}", entry["id"], file.display());
             site.run_as("good", &get)?;
             ensure!(fs::read_to_string(&file)? == content);
-            refused(
+            weir_fails(
                 &site.fleet,
                 0,
                 &words(&format!("{get} --instance other")),
@@ -191,15 +191,15 @@ fn commands_select_identities_as_access_rules_do_and_say_if_nothing_matches() {
         ensure!(site.json("ref list --by anyone")?.len() == 1);
         ensure!(site.json("ac list --by anyone")?.len() == 1);
         site.run("ref unpin --name 1.0 --owner anyone")?;
-        says(
+        ensure_contains(
             &site.run("ac purge --by token:typo --yes")?,
             "no result or value matched",
         )?;
-        says(
+        ensure_contains(
             &site.run("revert --by token:typo --since 1h --yes")?,
             "nothing matches",
         )?;
-        says(
+        ensure_contains(
             &site.run("revert --by token:typo --lift")?,
             "no block matches",
         )

@@ -35,7 +35,7 @@ fn ensure_join_is_rejected(
 ) -> Result<()> {
     let mut words = fleet.with_config("join", number);
     words.extend(arguments.iter().copied().map(String::from));
-    fleet.weir_refused(number, &words, reason, COMMAND_TIMEOUT)?;
+    fleet.weir_rejected(number, &words, reason, COMMAND_TIMEOUT)?;
     ensure!(!fleet.node(number).data().join("node.json").exists());
     let status = fleet.status(0)?;
     let known = status["nodes"].as_array().map(Vec::len);

@@ -18,7 +18,7 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         process::Process,
         program,
-        support::{ask, one_node, sample, write_file},
+        support::{one_node, run_weir, sample, write_file},
         wait::eventually,
     },
     workloads::client::BlockingClient,
@@ -84,7 +84,7 @@ async fn tunnel(
 
 fn outside_cluster(trial: &Trial) -> Result<(Fleet, TunnelProxy)> {
     let options = Options {
-        folder: "outside",
+        directory: "outside",
         ..one_node(false)
     };
     let outside = Fleet::on_loopback(trial, options)?;
@@ -110,7 +110,7 @@ fn a_node_reaches_upstreams_origins_and_buckets_through_its_proxy() {
         );
 
         let file = sample(1, 100_000);
-        ask(
+        run_weir(
             &inside,
             0,
             &["settings", "set", "downloads.allow=http://origin.test"],
@@ -123,7 +123,7 @@ fn a_node_reaches_upstreams_origins_and_buckets_through_its_proxy() {
 
         let artifact = sample(2, 100_000);
         far.push("urn:outside", far.upload(artifact.clone())?)?;
-        ask(
+        run_weir(
             &inside,
             0,
             &["upstream", "add", "far", "http://upstream.test:1"],
@@ -140,7 +140,7 @@ fn a_node_reaches_upstreams_origins_and_buckets_through_its_proxy() {
             "[default]\naws_access_key_id=a\naws_secret_access_key=b\n",
         )?;
         let endpoint = ["--endpoint", "http://bucket.test:2", "--credentials", &keys];
-        let set = ask(
+        let set = run_weir(
             &inside,
             0,
             &[&["archive", "set", "s3://weir"], &endpoint[..]].concat(),

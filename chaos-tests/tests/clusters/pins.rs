@@ -11,7 +11,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, documents, one_node, refused, sample, says, write_file},
+        support::{documents, ensure_contains, one_node, run_weir, sample, weir_fails, write_file},
         wait::until,
     },
     workloads::{
@@ -41,7 +41,7 @@ mod slow {
             let release =
                 SyntheticArtifact::new("urn:release", [sample(1, 99), sample(2, 2 << 20)]);
             release.push(&BlockingClient::of(fleet.node(0))?)?;
-            ask(&fleet, 0, &["ref", "pin", &release.uri, "--name", "1.0"])?;
+            run_weir(&fleet, 0, &["ref", "pin", &release.uri, "--name", "1.0"])?;
             let wait_for = |fleet: &Fleet, copies: u64| {
                 until(format!("{copies} copies"), STEP_TIMEOUT, || {
                     let verify = ["ref", "verify", "--pin", "1.0", "--read", "--stale"];
@@ -56,7 +56,7 @@ mod slow {
             wait_for(&fleet, 3)?;
             fleet.kill_all(&[2])?;
             wait_for(&fleet, 2)?;
-            refused(
+            weir_fails(
                 &fleet,
                 0,
                 &["ref", "verify", "--pin", "2.0", "--stale"],
@@ -79,7 +79,7 @@ mod slow {
              [[rule]]\nwho = ['token:ci', 'certificate:ci']\nmay = 'push'\n\
              [[rule]]\nwho = 'anyone'\nmay = 'pull'\n"
             );
-            ask(
+            run_weir(
                 &fleet,
                 0,
                 &["access", "set", &write_file(trial, "rules", &rules)?],
@@ -93,10 +93,10 @@ mod slow {
             let unpin = [&["ref", "unpin", "--name", "4.2"][..], &node].concat();
             let by_token = ["--token-file", &token];
             let by_certificate = ["--cert", &cert, "--key", &key];
-            fleet.weir_refused(0, &pin, "may not push", STEP_TIMEOUT)?;
+            fleet.weir_rejected(0, &pin, "may not push", STEP_TIMEOUT)?;
             fleet.weir(0, &[&pin[..], &by_token].concat(), STEP_TIMEOUT)?;
             let foreign = [&unpin[..], &by_certificate].concat();
-            fleet.weir_refused(0, &foreign, "no pin \"4.2\" that you may", STEP_TIMEOUT)?;
+            fleet.weir_rejected(0, &foreign, "no pin \"4.2\" that you may", STEP_TIMEOUT)?;
             fleet.weir(0, &[&pin[..], &by_certificate].concat(), STEP_TIMEOUT)?;
             fleet.weir(0, &[&unpin[..], &by_token].concat(), STEP_TIMEOUT)?;
             let pins = documents(&fleet, &["ref", "pins", "--pin", "4.2"])?;
@@ -123,7 +123,7 @@ mod slow {
                 "token = [{{ name = 'ci', sha256 = '{hash}' }}]\n\
                  rule = [{{ who = 'token:ci', may = 'push', pinned_bytes = '1MB' }}]\n"
             );
-            ask(
+            run_weir(
                 &fleet,
                 0,
                 &["access", "set", &write_file(trial, "rules", &rules)?],
@@ -144,13 +144,13 @@ mod slow {
             };
             fleet.weir(0, &as_ci("pin", "urn:a", "1.0"), STEP_TIMEOUT)?;
             fleet.weir(0, &as_ci("pin", "urn:same-as-a", "1.0"), STEP_TIMEOUT)?;
-            fleet.weir_refused(
+            fleet.weir_rejected(
                 0,
                 &as_ci("pin", "urn:b", "2.0"),
                 "(pinned_bytes)",
                 STEP_TIMEOUT,
             )?;
-            ask(
+            run_weir(
                 &fleet,
                 0,
                 &["ref", "pin", "urn:b", "--name", "of-operators"],
@@ -168,14 +168,14 @@ mod slow {
             let fleet = with_refs(trial, &["urn:base"])?;
             let end =
                 || anyhow::Ok(documents(&fleet, &["ref", "list"])?[0]["pin"]["until"].clone());
-            ask(&fleet, 0, &["ref", "pin", "*", "--note", "4.2"])?;
+            run_weir(&fleet, 0, &["ref", "pin", "*", "--note", "4.2"])?;
             let shorter = ["ref", "pin", "*", "--until", "2999-01-01"];
-            let output = ask(&fleet, 0, &shorter)?;
+            let output = run_weir(&fleet, 0, &shorter)?;
             ensure!(end()?.is_null(), "the pin was shortened");
-            says(&output, "0 refs are pinned until")?;
-            says(&output, "1 ref stays pinned forever: 4.2")?;
-            let output = ask(&fleet, 0, &[&shorter[..], &["--force"]].concat())?;
-            says(&output, "1 ref is pinned until 2999-01-01T00:00:00Z")?;
+            ensure_contains(&output, "0 refs are pinned until")?;
+            ensure_contains(&output, "1 ref stays pinned forever: 4.2")?;
+            let output = run_weir(&fleet, 0, &[&shorter[..], &["--force"]].concat())?;
+            ensure_contains(&output, "1 ref is pinned until 2999-01-01T00:00:00Z")?;
             ensure!(end()? == "2999-01-01T00:00:00Z");
             Ok(())
         });
@@ -198,37 +198,40 @@ mod slow {
                 (&["ref", "unpin", "urn:none"], "no ref matches"),
                 (&["ref", "unpin", "--name", "4.2"], "there is no pin"),
             ] {
-                refused(&fleet, 0, words, reason)?;
-                ask(&fleet, 0, &[words, &["--allow-empty"]].concat())?;
+                weir_fails(&fleet, 0, words, reason)?;
+                run_weir(&fleet, 0, &[words, &["--allow-empty"]].concat())?;
             }
             let past = ["ref", "pin", "*", "--until", "2021-01-01"];
-            refused(&fleet, 0, &past, "in the past")?;
+            weir_fails(&fleet, 0, &past, "in the past")?;
 
             let keys = "\u{feff}# release\r\n\x1b[33m3710ab12\x1b[0m base.bst\r\n";
             let keys = write_file(trial, "keys", keys)?;
             let pin = [
                 "ref", "pin", "--keys", &keys, "--name", "4.2", "--until", "6m",
             ];
-            says(&ask(&fleet, 0, &pin)?, "6m means 6 minutes")?;
+            ensure_contains(&run_weir(&fleet, 0, &pin)?, "6m means 6 minutes")?;
             let unpin = ["ref", "unpin", "--keys", &keys];
-            refused(&fleet, 0, &unpin, "select one with --name")?;
-            says(&ask(&fleet, 0, &["ref", "ls", "--pinned"])?, "as 4.2 until")?;
+            weir_fails(&fleet, 0, &unpin, "select one with --name")?;
+            ensure_contains(
+                &run_weir(&fleet, 0, &["ref", "ls", "--pinned"])?,
+                "as 4.2 until",
+            )?;
             let pinned = documents(&fleet, &["ref", "list", "--pin", "4.2"])?;
             ensure!(pinned[0]["kept_by"] == json!(["pins"]), "{pinned:?}");
 
-            let dry_run = ask(&fleet, 0, &["ref", "remove", "urn:other", "--dry-run"])?;
-            says(&dry_run, "1 ref would be removed")?;
-            says(&ask(&fleet, 0, &["ref", "list"])?, "2 refs")?;
+            let dry_run = run_weir(&fleet, 0, &["ref", "remove", "urn:other", "--dry-run"])?;
+            ensure_contains(&dry_run, "1 ref would be removed")?;
+            ensure_contains(&run_weir(&fleet, 0, &["ref", "list"])?, "2 refs")?;
 
             let rules = "[[rule]]\nname = 'everything'\ninstance = '*'\nkeep = '6m'\n";
-            let plan = ask(
+            let plan = run_weir(
                 &fleet,
                 0,
                 &["retention", "plan", &write_file(trial, "rules", rules)?],
             )?;
             ["leave it out", "6 minutes", "\"everything\" keeps nothing"]
                 .into_iter()
-                .try_for_each(|warning| says(&plan, warning))
+                .try_for_each(|warning| ensure_contains(&plan, warning))
         });
     }
 
@@ -236,8 +239,8 @@ mod slow {
     fn a_backup_keeps_every_pin() {
         Trial::run("pins-backup", TIMEOUT, |trial| {
             let mut fleet = with_refs(trial, &["urn:base", "urn:app"])?;
-            ask(&fleet, 0, &["ref", "pin", "urn:app", "--note", "audit"])?;
-            ask(&fleet, 0, &["ref", "pin", "*", "--name", "4.2"])?;
+            run_weir(&fleet, 0, &["ref", "pin", "urn:app", "--note", "audit"])?;
+            run_weir(&fleet, 0, &["ref", "pin", "*", "--name", "4.2"])?;
             let of_client = ["ref", "pin", "urn:base", "--name", "4.3", "--until", "30d"];
             let of_client = [&of_client[..], &["--node", &fleet.node(0).client]].concat();
             fleet.weir(0, &of_client, STEP_TIMEOUT)?;
@@ -253,8 +256,8 @@ mod slow {
             ensure!(exported[0]["new_refs"] == 1, "{exported:?}");
             let file = trial.dir().join("backup.json").display().to_string();
             ensure!(documents(&fleet, &["backup", &file])?[0]["pinned_refs"] == 2);
-            ask(&fleet, 0, &["ref", "unpin", "--name", "*"])?;
-            ask(&fleet, 0, &["ref", "rm", "urn:base"])?;
+            run_weir(&fleet, 0, &["ref", "unpin", "--name", "*"])?;
+            run_weir(&fleet, 0, &["ref", "rm", "urn:base"])?;
             let restored = documents(&fleet, &["restore", &file])?;
             ensure!(restored[0]["restored"] == 1, "{restored:?}");
             ensure!(documents(&fleet, &["ref", "pins"])? == pins);
@@ -262,7 +265,7 @@ mod slow {
             fleet.stop(0)?;
             let mut init = fleet.with_config("init", 0);
             init.extend(["--keep-blobs", "--restore", &file].map(String::from));
-            says(&fleet.weir(0, &init, STEP_TIMEOUT)?, "(2 pinned)")?;
+            ensure_contains(&fleet.weir(0, &init, STEP_TIMEOUT)?, "(2 pinned)")?;
             fleet.start_node(0)?;
             until("the pins of the backup", STEP_TIMEOUT, || {
                 Ok(documents(&fleet, &["ref", "pins"])

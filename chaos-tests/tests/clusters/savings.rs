@@ -14,7 +14,7 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         random,
         runtime::single_threaded,
-        support::{ask, says, write_file},
+        support::{ensure_contains, run_weir, write_file},
     },
     workloads::{
         client::BlockingClient,
@@ -82,9 +82,9 @@ mod slow {
             let data = &status["data"];
             ensure!(number(data, "chunked_upload_bytes") == IMAGES * IMAGE_BYTES);
             ensure!(number(data, "chunked_upload_new_bytes") <= IMAGES * IMAGE_BYTES - shared);
-            let text = ask(&fleet, 1, &["status"])?;
-            says(&text, "compression saves")?;
-            says(&text, " in refs")?;
+            let text = run_weir(&fleet, 1, &["status"])?;
+            ensure_contains(&text, "compression saves")?;
+            ensure_contains(&text, " in refs")?;
 
             let (_, metrics) = fleet.get(1, "/metrics")?;
             for kind in ["compression_saved", "deduplication_saved"] {
@@ -92,13 +92,13 @@ mod slow {
                 let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
                 ensure!(value.context(kind)?.parse::<u64>()? > 0, "{kind}");
             }
-            says(&fleet.get(1, "/")?.1, "in the blobs of refs, counted at")?;
+            ensure_contains(&fleet.get(1, "/")?.1, "in the blobs of refs, counted at")?;
             let (_, found) = fleet.get(1, &format!("/search?q={last}"))?;
-            says(&found, " chunks, 0 missing")?;
+            ensure_contains(&found, " chunks, 0 missing")?;
 
             let rules = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
             let rules = write_file(trial, "retention.toml", rules)?;
-            let plan = ask(&fleet, 1, &["retention", "plan", &rules, "--json"])?;
+            let plan = run_weir(&fleet, 1, &["retention", "plan", &rules, "--json"])?;
             // Progress messages precede the JSON document.
             let document = &plan[plan.find('{').context("no document")?..];
             let plan: Value = serde_json::from_str(document)?;

@@ -9,7 +9,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::Fleet,
-        support::{ask, one_node},
+        support::{one_node, run_weir},
         wait::until,
     },
 };
@@ -44,7 +44,7 @@ mod slow {
             fs::write(&file, "damaged")?;
             let failed = wait_for_task(&fleet, "tls-reload", |task| task["failing"] == true)?;
             ensure!(failed["failures"] == 1, "{failed}");
-            let table = ask(&fleet, 0, &["status", "--tasks"])?;
+            let table = run_weir(&fleet, 0, &["status", "--tasks"])?;
             let row = table.lines().find(|row| row.starts_with("tls-reload"));
             ensure!(
                 row.is_some_and(|row| row.contains("localhost.pem")),

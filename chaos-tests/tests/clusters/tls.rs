@@ -33,7 +33,7 @@ fn commands_that_cannot_connect_say_what_to_do() {
     Trial::run("tls-commands", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(true))?;
         let rejects =
-            |words: &[&str], reason: &str| fleet.weir_refused(0, words, reason, STEP_TIMEOUT);
+            |words: &[&str], reason: &str| fleet.weir_rejected(0, words, reason, STEP_TIMEOUT);
         let client = fleet.node(0).client.as_str();
         let plain = client.replace("https://", "http://");
         rejects(&["whoami", plain.as_str()], "use https://")?;

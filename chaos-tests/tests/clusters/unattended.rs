@@ -12,7 +12,7 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         process::Process,
         program,
-        support::{ask, one_node, refused, says, write_file},
+        support::{ensure_contains, one_node, run_weir, weir_fails, write_file},
         wait::eventually,
     },
 };
@@ -33,10 +33,10 @@ fn serve(trial: &Trial, fleet: &Fleet, number: usize, options: &[&str]) -> Resul
 /// Waits until `weir ready`, `weir status` and the log all give this reason.
 fn wait_for_reason(fleet: &Fleet, number: usize, node: &Process, reason: &str) -> Result<()> {
     eventually(reason, STEP_TIMEOUT, || {
-        refused(fleet, number, &["ready"], reason)
+        weir_fails(fleet, number, &["ready"], reason)
     })?;
-    refused(fleet, number, &["status"], reason)?;
-    says(&node.output(), reason)
+    weir_fails(fleet, number, &["status"], reason)?;
+    ensure_contains(&node.output(), reason)
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn a_node_waits_for_its_volume_and_creates_nothing_beneath_it() {
         let (data, volume) = (fleet.node(0).data(), trial.dir().join("volume"));
         let mark = trial.dir().join("mark").display().to_string();
         let first = serve(trial, &fleet, 0, &["--mark", &mark])?;
-        ask(&fleet, 0, &READY)?;
+        run_weir(&fleet, 0, &READY)?;
         drop(first);
         for options in [&["--mark", &mark][..], &["--mark", &mark, "--create"]] {
             fs::rename(&data, &volume)?;
@@ -56,7 +56,7 @@ fn a_node_waits_for_its_volume_and_creates_nothing_beneath_it() {
             wait_for_reason(&fleet, 0, &node, "waiting for the volume")?;
             // This fails unless the directory is still empty.
             fs::rename(&volume, &data)?;
-            ask(&fleet, 0, &READY)?;
+            run_weir(&fleet, 0, &READY)?;
         }
         Ok(())
     });
@@ -81,12 +81,12 @@ fn a_corrected_zone_is_reported_with_the_command_that_applies_it() {
         let node = serve(trial, &fleet, 0, &["--set", "node.zone=corrected"])?;
         let command = "weir node set n1 --zone corrected";
         eventually("the notice", STEP_TIMEOUT, || {
-            says(&ask(&fleet, 0, &["status"])?, command)?;
-            says(&node.output(), "node.zone (WEIR_NODE__ZONE) is corrected")
+            ensure_contains(&run_weir(&fleet, 0, &["status"])?, command)?;
+            ensure_contains(&node.output(), "node.zone (WEIR_NODE__ZONE) is corrected")
         })?;
-        ask(&fleet, 0, &Vec::from_iter(command.split(' ').skip(1)))?;
+        run_weir(&fleet, 0, &Vec::from_iter(command.split(' ').skip(1)))?;
         eventually("the end of the notice", STEP_TIMEOUT, || {
-            let status = ask(&fleet, 0, &["status"])?;
+            let status = run_weir(&fleet, 0, &["status"])?;
             ensure!(!status.contains(command), "{status}");
             Ok(())
         })
@@ -98,10 +98,10 @@ fn safe_to_stop_fails_at_once_if_waiting_cannot_help() {
     Trial::run("unattended-safe", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let check = ["ready", "--safe-to-stop", "--wait", "1d"];
-        refused(&fleet, 0, &check, "it is the only node. Waiting does not")?;
+        weir_fails(&fleet, 0, &check, "it is the only node. Waiting does not")?;
         let second = fleet.make()?;
         fleet.join(second)?;
-        refused(&fleet, 0, &check, "need all 2 nodes. Waiting does not")
+        weir_fails(&fleet, 0, &check, "need all 2 nodes. Waiting does not")
     });
 }
 
@@ -114,7 +114,10 @@ mod slow {
         Trial::run("unattended-token", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
             fleet.wait_settled()?;
-            let (new, token) = (fleet.make()?, ask(&fleet, 0, &["join-token", "create"])?);
+            let (new, token) = (
+                fleet.make()?,
+                run_weir(&fleet, 0, &["join-token", "create"])?,
+            );
             let token = token.lines().find(|line| line.contains('@')).unwrap_or("");
             let options = [
                 "--join-only",
@@ -126,7 +129,7 @@ mod slow {
             let node = serve(trial, &fleet, new, &options)?;
             wait_for_reason(&fleet, new, &node, "is taken by a node that is running")?;
             fleet.stop(2)?;
-            eventually("the join", STEP_TIMEOUT, || ask(&fleet, new, &READY))?;
+            eventually("the join", STEP_TIMEOUT, || run_weir(&fleet, new, &READY))?;
             let log = node.output();
             ensure!(!log.contains("weir init"), "{log}");
             Ok(())
@@ -165,7 +168,7 @@ mod slow {
             wait_for_reason(&fleet, new, &node, "leads to another node")?;
             let log = node.output();
             ensure!(!log.contains("advertise.peer"), "{log}");
-            node.still_runs()
+            node.ensure_still_running()
         });
     }
 
@@ -198,7 +201,7 @@ mod slow {
             let first = serve(trial, &fleet, 0, &slow)?;
             let _second = serve(trial, &fleet, 1, &slow)?;
             eventually("the first node's log", STEP_TIMEOUT, || {
-                says(
+                ensure_contains(
                     &first.output(),
                     "waiting for a majority of the nodes to start",
                 )

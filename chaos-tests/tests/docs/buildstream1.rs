@@ -10,7 +10,7 @@ mod long {
     use anyhow::{Context, Result};
     use weir_chaos_tests::{
         Trial,
-        harness::support::says,
+        harness::support::ensure_contains,
         workloads::buildstream::{
             ArtifactServer, BuildStream, Machine, Project, Release, Remotes, SourceKind,
         },
@@ -41,7 +41,9 @@ mod long {
         let project = Project::write(trial, &dir, Release::One, SourceKind::Local, 1003)?;
         let server = ArtifactServer::start(trial, new, &home.join("artifacts"))?;
         let builder = Machine::new(trial, new, "builder", &Remotes::artifacts(&server.url))?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
 
         let guide = read_page(GUIDE)?.blocks;
         let one_machine = guide
@@ -67,7 +69,7 @@ mod long {
                 bst.bst.display()
             );
             let output = runner.run(WORKSTATION, &script)?;
-            says(&Vec::from_iter(output.split_whitespace()).join(" "), queue)
+            ensure_contains(&Vec::from_iter(output.split_whitespace()).join(" "), queue)
         };
         for (variant, (pusher, puller)) in (1..).zip([(old, new), (new, old)]) {
             bst(pusher, "pull --deps all app.bst", "Pull Queue: processed 3")?;

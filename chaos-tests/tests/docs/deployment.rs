@@ -74,7 +74,7 @@ pub(crate) fn with_machines(
         Some(engine) => Pebble::start_in(trial, engine.namespace(), CERTIFICATE_LIFETIME)?,
         None => Pebble::start(trial, CERTIFICATE_LIFETIME)?,
     };
-    pebble.become_public()?;
+    pebble.trust_as_system_root()?;
     let _network = pebble.enter()?;
     let mut storage = ObjectStorage::spawn(trial)?;
     let runner = Runner::new(

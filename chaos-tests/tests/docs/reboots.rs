@@ -86,7 +86,7 @@ fn a_node_returns_after_a_reboot_in_each_order_in_docker() {
             trial.step(format!("reboot {number}: {order:?}"));
             let returned = machine.reboot(number, order);
             for node in &mut machine.other_nodes {
-                node.still_runs()?;
+                node.ensure_still_running()?;
             }
             returned.with_context(|| {
                 let log = docker.run(&["logs", "--tail", "30", "weir"], COMMAND_TIMEOUT);

@@ -2,7 +2,7 @@
 //! second one unnoticed. None of their options is silently ignored on a used volume.
 
 use anyhow::Result;
-use weir_chaos_tests::{Trial, harness::support::says};
+use weir_chaos_tests::{Trial, harness::support::ensure_contains};
 
 use crate::{
     TIMEOUT,
@@ -16,7 +16,9 @@ fn check(runner: &Runner<Deployment>, script: &str, expected: &[&str]) -> Result
         await() { until weir status | grep -q -e "$1"; do sleep 0.2; done; weir status; }"#;
     runner.trial.step(script);
     let output = runner.run(WORKSTATION, &format!("{functions}\n{script}"))?;
-    expected.iter().try_for_each(|text| says(&output, text))
+    expected
+        .iter()
+        .try_for_each(|text| ensure_contains(&output, text))
 }
 
 #[test]

@@ -14,7 +14,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         process::run,
-        support::{ask, set_rules},
+        support::{run_weir, set_rules},
     },
     workloads::{
         bazel::{self, Version},
@@ -62,7 +62,7 @@ fn a_developer_clicks_through_artifacts_builds_and_space() {
         run_bazel(&fleet, &bazel, 0)?;
         run_bazel(&fleet, &bazel, 1)?;
         // Remove an artifact, so that the next build misses it.
-        ask(&fleet, 0, &["ref", "rm", "--element", "broken.bst"])?;
+        run_weir(&fleet, 0, &["ref", "rm", "--element", "broken.bst"])?;
         history.builder.forget()?;
         ensure!(
             history

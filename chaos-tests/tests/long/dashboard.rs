@@ -10,7 +10,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, sample},
+        support::{run_weir, sample},
     },
     workloads::{client::BlockingClient, load::content::Digest},
 };
@@ -40,18 +40,18 @@ fn an_operator_clicks_through_the_dashboard() {
         ensure!(
             client
                 .fetch("urn:never")
-                .is_err_and(|refusal| refusal.is_absence())
+                .is_err_and(|rejection| rejection.is_absence())
         );
         client.store_result(action, ActionResult::default())?;
-        ask(
+        run_weir(
             &fleet,
             0,
             &["ref", "pin", ARTIFACT, "--note", "release 4.2"],
         )?;
-        ask(&fleet, 0, &["ref", "rm", "urn:gone"])?;
+        run_weir(&fleet, 0, &["ref", "rm", "urn:gone"])?;
         fleet.set_retention("[[rule]]\nname = 'releases'\nkeep = 'forever'\n")?;
         browse(&fleet, "healthy")?;
-        ensure!(ask(&fleet, 0, &["status"])?.contains("hit rate 1h 75 %"));
+        ensure!(run_weir(&fleet, 0, &["status"])?.contains("hit rate 1h 75 %"));
 
         fleet.stop(0)?;
         fleet.start_all(&[0])?;

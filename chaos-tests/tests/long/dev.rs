@@ -22,7 +22,9 @@ fn artifacts_survive_a_restart_on_the_same_directory() {
         let mut cluster = DevCluster::start(trial)?;
         let first = Remotes::artifacts(&cluster.nodes()[0].client);
         let builder = Machine::new(trial, &bst, "builder", &first)?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
         let built = builder.checkout(&project, "app.bst")?;
 
         cluster.stop()?;

@@ -15,7 +15,7 @@ use weir_chaos_tests::{
         ports,
         process::{Process, run},
         program,
-        support::{ask, one_node, put_and_get, says, set_rules, write_file},
+        support::{ensure_contains, one_node, put_and_get, run_weir, set_rules, write_file},
         tools::require,
         wait::eventually,
     },
@@ -52,14 +52,14 @@ fn the_example_of_the_manual_works_with_keycloak() {
         let page = |outcome: Result<String, String>| outcome.err().unwrap_or_default();
 
         trial.step("a new realm has no scope for groups");
-        says(&page(sign_in(trial, url, "developer")?), "invalid_scope")?;
-        says(&manual, "`invalid_scope`")?;
+        ensure_contains(&page(sign_in(trial, url, "developer")?), "invalid_scope")?;
+        ensure_contains(&manual, "`invalid_scope`")?;
 
         trial.step("the scope and its mapper");
         keycloak.add_scope()?;
         // Keycloak's first responses can take longer than a node waits for them.
         eventually("the rejection of a stranger", STEP_TIMEOUT, || {
-            says(
+            ensure_contains(
                 &page(sign_in(trial, url, "stranger")?),
                 "no access rule lets",
             )
@@ -69,7 +69,7 @@ fn the_example_of_the_manual_works_with_keycloak() {
                 sign_in(trial, url, account)?.map_err(anyhow::Error::msg)
             })?;
             ensure!(put_and_get(&fleet, &token)? == [403, 404]);
-            ask(
+            run_weir(
                 &fleet,
                 0,
                 &["client-token", "revoke", &format!("{account}@example.com")],

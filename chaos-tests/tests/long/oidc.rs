@@ -76,7 +76,7 @@ fn buildstream_pushes_after_its_first_token_has_expired() {
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, 2009)?;
         for element in ["base.bst", "src.bst"] {
-            job.build(&project, element)?.insist("Push", 1, 0)?;
+            job.build(&project, element)?.ensure_counts("Push", 1, 0)?;
         }
         let app = dir.join("elements/app.bst");
         let quick = fs::read_to_string(&app)?;
@@ -84,7 +84,7 @@ fn buildstream_pushes_after_its_first_token_has_expired() {
         ensure!(slow != quick);
         fs::write(app, slow)?;
         issuer.state.lock().lifetimes = vec![45, 300];
-        job.build(&project, "app.bst")?.insist_none_failed("Push")?;
+        job.build(&project, "app.bst")?.ensure_none_failed("Push")?;
         job.forget()?;
         job.pull(&project, "app.bst", Deps::All)
     });

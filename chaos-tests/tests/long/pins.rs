@@ -10,7 +10,7 @@ use weir_chaos_tests::{
     checkers::tree,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, documents, one_node, says, write_file},
+        support::{documents, ensure_contains, one_node, run_weir, write_file},
         wait::until,
     },
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
@@ -46,18 +46,18 @@ fn a_release_stays_complete_after_later_releases_are_unpinned() {
             project.change_to(variant)?;
             builder
                 .build(&project, ELEMENT)?
-                .insist_none_failed("Push")?;
+                .ensure_none_failed("Push")?;
             let keys = write_file(trial, name, &builder.keys(&project, ELEMENT)?.join("\n"))?;
             let pin = ["ref", "pin", "--keys", &keys, "--name", name];
             let pin = [&pin[..], &["--until", until, "--node", url]].concat();
-            says(&fleet.weir(0, &pin, STEP_TIMEOUT)?, "3 refs are pinned")
+            ensure_contains(&fleet.weir(0, &pin, STEP_TIMEOUT)?, "3 refs are pinned")
         };
         release(1, "4.2", "forever")?;
         let released = builder.checkout(&project, ELEMENT)?;
         release(2, "4.3", "10s")?;
         release(3, "4.4", "30d")?;
-        let unpinned = ask(&fleet, 0, &["ref", "unpin", "--name", "4.4"])?;
-        says(&unpinned, "1 ref is still pinned as 4.2")?;
+        let unpinned = run_weir(&fleet, 0, &["ref", "unpin", "--name", "4.4"])?;
+        ensure_contains(&unpinned, "1 ref is still pinned as 4.2")?;
         until("the pin of 4.3 to expire", STEP_TIMEOUT, || {
             let pinned = documents(&fleet, &["ref", "list", "--pinned"])?;
             Ok((pinned.len() == 3).then_some(()))

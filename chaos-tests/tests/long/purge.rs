@@ -17,7 +17,7 @@ use weir_chaos_tests::{
     checkers::tree,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, sample},
+        support::{run_weir, sample},
         wait::until,
     },
     workloads::{
@@ -68,13 +68,13 @@ fn a_leaked_secret_is_erased_from_every_disk() {
         let build_and_pin = |fleet: &Fleet, keys_from: usize| {
             builder
                 .build(&project, "app.bst")?
-                .insist_none_failed("Push")?;
+                .ensure_none_failed("Push")?;
             let keys = trial.dir().join("keys");
             fs::write(
                 &keys,
                 builder.keys(&project, "app.bst")?[keys_from..].join("\n"),
             )?;
-            ask(
+            run_weir(
                 fleet,
                 0,
                 &["ref", "pin", "--keys", &keys.display().to_string()],
@@ -112,10 +112,10 @@ fn a_leaked_secret_is_erased_from_every_disk() {
             output.contains("/app/") && output.contains("/src/") && !output.contains("/base/"),
             "{output}"
         );
-        fleet.weir_refused(0, &purge(&["--yes"]), "--include-pinned", STEP_TIMEOUT)?;
+        fleet.weir_rejected(0, &purge(&["--yes"]), "--include-pinned", STEP_TIMEOUT)?;
         ensure!(client.read(Digest::of(&short))? == short);
         let (status, output) = fleet
-            .begin_weir(0, &purge(&["--yes", "--include-pinned"]))?
+            .spawn_weir(0, &purge(&["--yes", "--include-pinned"]))?
             .end(STEP_TIMEOUT)?;
         trial.step(&output);
         let pending = format!("{}: pending", fleet.node(2).name);
@@ -131,13 +131,13 @@ fn a_leaked_secret_is_erased_from_every_disk() {
         ensure!(
             client
                 .get_value("leak")
-                .is_err_and(|refusal| refusal.is_absence())
+                .is_err_and(|rejection| rejection.is_absence())
         );
 
         trial.step("the node returns");
         fleet.start_node(2)?;
         until("the erasure on all nodes", STEP_TIMEOUT, || {
-            let output = ask(&fleet, 0, &["blob", "purges"])?;
+            let output = run_weir(&fleet, 0, &["blob", "purges"])?;
             Ok((output.matches("erased on all nodes").count() == 2).then_some(()))
         })?;
 
@@ -150,7 +150,7 @@ fn a_leaked_secret_is_erased_from_every_disk() {
         paths.iter().try_for_each(fs::remove_file)?;
         reader.pull(&project, "app.bst", Deps::All)?;
         tree::same(&released, &reader.checkout(&project, "app.bst")?)?;
-        ask(&fleet, 0, &["scrub", "--now", "--wait"])?;
+        run_weir(&fleet, 0, &["scrub", "--now", "--wait"])?;
         fleet.wait_settled()?;
         fleet.stop_all(&[0, 1, 2])?;
         // A search for the marker would miss a compressed copy.

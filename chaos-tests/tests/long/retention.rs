@@ -60,8 +60,8 @@ fn a_full_node_evicts_earlier_values_of_a_retained_ref() {
         loop {
             match client.upload(blob(pushes)) {
                 Ok(digest) => client.push("urn:nightly", digest)?,
-                Err(refusal) if refusal.code == Code::ResourceExhausted => break,
-                Err(refusal) => bail!(refusal),
+                Err(rejection) if rejection.code == Code::ResourceExhausted => break,
+                Err(rejection) => bail!(rejection),
             }
             pushes += 1;
         }
@@ -97,7 +97,9 @@ fn a_pinned_release_survives_eviction_by_later_builds() {
         let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(&one))?;
         let builder = builder.with_build_trees();
         project.change_to(1)?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
         let released = builder.checkout(&project, "app.bst")?;
         let keys = trial.dir().join("keys");
         fs::write(&keys, builder.keys(&project, "app.bst")?.join("\n"))?;
@@ -108,7 +110,7 @@ fn a_pinned_release_survives_eviction_by_later_builds() {
         project.change_to(2)?;
         builder
             .build(&project, "app.bst")?
-            .insist_none_failed("Push")?;
+            .ensure_none_failed("Push")?;
         // A retention pass scans all refs. Only one of the pinned refs is an app.
         let rules = trial.dir().join("retention.toml");
         fs::write(
@@ -143,7 +145,7 @@ fn a_pinned_release_survives_eviction_by_later_builds() {
         ensure!(again.contains("0 refs, 0 blobs"), "{again}");
         let elsewhere = Options {
             nodes: 1,
-            folder: "elsewhere",
+            directory: "elsewhere",
             ..Options::plain()
         };
         let elsewhere = Fleet::on_loopback(trial, elsewhere)?;
@@ -169,7 +171,7 @@ fn a_pinned_release_survives_eviction_by_later_builds() {
         ensure!(gone.contains("evicted to free space"), "{gone}");
         other
             .build(&project, "app.bst")?
-            .insist_none_failed("Push")?;
+            .ensure_none_failed("Push")?;
         let shown = weir(&["ref", "show", "--element", "app.bst", "--pinned"])?;
         ensure!(shown.contains("forever: release 1"), "{shown}");
         Ok(())

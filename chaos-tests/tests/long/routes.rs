@@ -12,13 +12,13 @@ use weir_chaos_tests::{
         program,
         routes::{Host, Route, RoutedCluster, Setup},
         runtime::single_threaded,
-        support::{sample, says},
+        support::{ensure_contains, sample},
         tools::require,
         wait::eventually,
     },
     workloads::{
         bazel::Version,
-        load::refusal::Refusal,
+        load::call_error::CallError,
         printed_config::{Tool, Transfers, check_route},
         routed_client::{Pauses, RoutedClient},
     },
@@ -79,7 +79,9 @@ fn a_full_cache_fails_no_build(trial: &Trial, route: Route) -> Result<()> {
         for seed in 100..400 {
             let data = sample(seed, 256 << 10);
             if let Err(error) = client.write(&data, Pauses::default()).await {
-                let code = error.downcast_ref::<Refusal>().map(|refusal| refusal.code);
+                let code = error
+                    .downcast_ref::<CallError>()
+                    .map(|rejection| rejection.code);
                 ensure!(code == Some(tonic::Code::ResourceExhausted), "{error:#}");
                 return Ok(());
             }
@@ -91,7 +93,7 @@ fn a_full_cache_fails_no_build(trial: &Trial, route: Route) -> Result<()> {
     // BuildStream reports a push either way.
     transfers.build()?;
     let miss = transfers.pull().err().context("the cache was not full")?;
-    says(&miss.to_string(), "the build did not pull")
+    ensure_contains(&miss.to_string(), "the build did not pull")
 }
 
 /// The client does not retry. It pauses for longer than the timeouts that detect an unresponsive
@@ -212,7 +214,7 @@ fn the_compose_load_balancer_finds_its_nodes_and_fails_over() {
         let (host, log) = (cluster.add_host()?, trial.dir().join("haproxy.log"));
         let balancer = host.namespace.spawn(trial, "haproxy", &haproxy, &log)?;
         eventually("HAProxy to start", STEP_TIMEOUT, || {
-            says(&balancer.output(), "could not resolve address 'c'")
+            ensure_contains(&balancer.output(), "could not resolve address 'c'")
         })?;
         let testbed = cluster.fleet.testbed()?;
         let names = testbed.name_server()?;

@@ -11,7 +11,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options, row},
-        support::{ask, sample},
+        support::{run_weir, sample},
         wait::until,
     },
     workloads::{client::BlockingClient, load::content::Digest},
@@ -47,7 +47,7 @@ fn under_replicated_is_zero_only_when_the_copies_of_a_removed_node_are_restored(
             if fleet.status(0)?["under_replicated"] == 0 {
                 return Ok(Some(()));
             }
-            let text = ask(&fleet, 0, &["status"])?;
+            let text = run_weir(&fleet, 0, &["status"])?;
             ensure!(!text.contains(" 0 B left"), "{text}");
             Ok(None)
         })?;
@@ -95,7 +95,7 @@ fn the_large_node_is_not_safe_to_stop_when_the_small_ones_have_evicted() {
         })?;
         let safe = status["safe_to_stop"].to_string();
         ensure!(!safe.contains("n1"), "{status}");
-        let text = ask(&fleet, 1, &["status"])?;
+        let text = run_weir(&fleet, 1, &["status"])?;
         ensure!(text.starts_with("weir  degraded"), "{text}");
         ensure!(
             text.contains("n1 keeps what is evicted on n2, n3"),

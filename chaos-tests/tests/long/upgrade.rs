@@ -10,7 +10,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         last_release, next_version, program, random,
-        support::{ask, one_node},
+        support::{one_node, run_weir},
         wait::until,
     },
     workloads::{
@@ -66,7 +66,7 @@ fn ensure_rejected(cluster: &BusyCluster, words: &[&str], reason: &str) -> Resul
     let words = [words, &["--node", &admin]].concat();
     cluster
         .fleet
-        .weir_refused(0, &words, reason, COMMAND_TIMEOUT)
+        .weir_rejected(0, &words, reason, COMMAND_TIMEOUT)
 }
 
 /// Upgrades node by node, rolls back, upgrades again, and finalizes. A new format may be used only
@@ -191,7 +191,7 @@ fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_i
 
         trial.step("a new cluster gets its blobs later, and compresses all of them meanwhile");
         let options = Options {
-            folder: "new",
+            directory: "new",
             ..one_node(false)
         };
         let new = Fleet::on_loopback(trial, options)?;
@@ -212,7 +212,7 @@ fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_i
         restart(&mut fleet, Some(&present))?;
         let files = fleet.node(0).data().join("blobs/files");
         let before = disk_bytes(&files);
-        ask(&fleet, 0, &["finalize"])?;
+        run_weir(&fleet, 0, &["finalize"])?;
         until("old files to shrink", SAFE_TO_STOP_TIMEOUT, || {
             Ok((disk_bytes(&files) < before * 2 / 3).then_some(()))
         })?;
@@ -230,7 +230,7 @@ fn check_old_binary_is_rejected(cluster: &mut BusyCluster, newer: &Path) -> Resu
     cluster.gate.close(&client, BUILD_LIMIT)?;
     cluster.fleet.stop(1)?;
     cluster.fleet.set_program(1, None);
-    let log = cluster.fleet.start_refused(1)?;
+    let log = cluster.fleet.start_rejected(1)?;
     ensure!(log.contains("start a newer one"), "{log}");
     cluster.fleet.set_program(1, Some(newer));
     cluster.fleet.start_all(&[1])?;

@@ -175,7 +175,7 @@ fn check_scenario(weir: &Path, mutant: &Mutant, wanted: &JudgedScenario) -> Resu
         command.env(PROGRAM_VARIABLE, weir).env(VARIABLE, name);
     });
     let kept = report.kept.as_deref();
-    let is_reached = kept.is_some_and(|kept| logs::any_says(kept, &reached(name)));
+    let is_reached = kept.is_some_and(|kept| logs::any_log_contains(kept, &reached(name)));
     let verdict = verdict(&report, is_reached, &wanted.judge);
     match (kept, &verdict) {
         (Some(kept), Ok(())) => fs::remove_dir_all(kept)?,

@@ -22,7 +22,7 @@ const FRESH_SEED_SCENARIO: &str = "mixed-two";
 
 /// Builds `weir` up front, so that concurrent runs do not each build it.
 pub(super) fn prepare() -> Result<()> {
-    print_line(format!("with {}", program::weir_for_all()?.display()));
+    print_line(format!("with {}", program::weir_before_trials()?.display()));
     Ok(())
 }
 

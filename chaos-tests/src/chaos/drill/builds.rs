@@ -52,7 +52,7 @@ impl Developers {
         let machine = developers.machine(fleet, "before", 0)?;
         let _inside = fleet.enter()?;
         let queues = machine.build(&developers.projects[0], "base.bst")?;
-        queues.insist("Push", 1, 0)?;
+        queues.ensure_counts("Push", 1, 0)?;
         Ok(developers)
     }
 

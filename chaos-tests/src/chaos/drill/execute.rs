@@ -46,7 +46,7 @@ pub fn run(case: Case) -> Outcome {
         let mut outcome = Outcome::new(case);
         let executed = Run::prepare(trial, &mut outcome).and_then(Run::execute);
         outcome.note(Check::Recovery, executed);
-        if logs::any_says(trial.dir(), PANIC) {
+        if logs::any_log_contains(trial.dir(), PANIC) {
             outcome.note::<()>(Check::Recovery, Err(anyhow!("a log has a panic")));
         }
         *result.lock() = outcome.clone();

@@ -227,7 +227,7 @@ impl Operator {
 
     /// Runs a command on the machine of a node.
     fn run_on(&self, node: usize, args: &[impl AsRef<str>]) -> Result<Response> {
-        let (status, text) = self.fleet.begin_weir(node, args)?.end(COMMAND_TIMEOUT)?;
+        let (status, text) = self.fleet.spawn_weir(node, args)?.end(COMMAND_TIMEOUT)?;
         Ok(Response {
             code: status.code(),
             text,

@@ -34,13 +34,13 @@ pub struct ArchivingNode {
 }
 
 impl ArchivingNode {
-    pub fn start(trial: &Trial, folder: &'static str, refs: usize) -> Result<Self> {
+    pub fn start(trial: &Trial, directory: &'static str, refs: usize) -> Result<Self> {
         let time = SteppedTime::new(trial)?;
         let bucket = MemoryBucket::start(&time)?;
         let mut options = Options {
             nodes: 1,
             refs,
-            folder,
+            directory,
             time: Some(time),
             ..Options::plain()
         };

@@ -105,7 +105,7 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
     trial.step("all volumes are lost");
     let options = Options {
         nodes: 1,
-        folder: "restored",
+        directory: "restored",
         time: Some(time),
         ..Options::plain()
     };

@@ -4,7 +4,7 @@ use anyhow::Result;
 use serde_json::Value;
 
 use crate::{
-    checkers::{history::Clock, invariants::levels::Usage, oracle::doubt::Cut},
+    checkers::{history::Clock, invariants::levels::Usage, oracle::unreliable::Cut},
     faults::rig::namespace::NetworkGuard,
     workloads::load::Nodes,
 };

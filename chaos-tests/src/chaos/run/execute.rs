@@ -24,7 +24,7 @@ use crate::{
             levels::{self, Usage},
             pace,
         },
-        oracle::doubt::Doubt,
+        oracle::unreliable::UnreliableSpans,
     },
     workloads::{
         builds::Builders,
@@ -102,7 +102,7 @@ pub(super) struct Executed {
     /// Blob reads that were retried until they got a response.
     pub(super) reads: Vec<Operation>,
     /// Acknowledged blobs.
-    pub(super) promised: Vec<Digest>,
+    pub(super) acknowledged_blobs: Vec<Digest>,
     /// `true` if every node has reported full replication, based on a comparison with its peers
     /// that it made after the last write.
     pub(super) is_settled: bool,
@@ -228,7 +228,7 @@ fn settle(cluster: &dyn ClusterUnderTest, limit: Duration, report: &mut Report) 
         if cluster.is_rotten() {
             convergence::wait_verified(&admins, limit)?;
         }
-        convergence::wait_anew(&admins, limit)
+        convergence::wait_after_new_comparison(&admins, limit)
     });
     let is_settled = settled.is_ok();
     note(report, "convergence", settled);
@@ -255,10 +255,10 @@ fn run_checkers(
         slack,
     } = input;
     let mut times = Vec::new();
-    let doubt = Doubt::of(&cluster.cuts(clock));
+    let unreliable = UnreliableSpans::of(&cluster.cuts(clock));
     let degraded = faults.start..faults.end + (RECONNECT_MICROS as f64 * slack) as u64;
     let degraded = Vec::from_iter((!spec.is_calm).then_some(degraded));
-    let terms = Terms::new(spec.work.reads, degraded, doubt, spec.lease);
+    let terms = Terms::new(spec.work.reads, degraded, unreliable, spec.lease);
     note(report, "reading", reading);
     let kinds = parts.iter().map(|part| part.kind).collect();
     Record {
@@ -276,9 +276,9 @@ fn run_checkers(
     cluster.note("calls", json!(calls.summary().to_string()));
     for WorkloadResult { kind, done } in parts {
         let name = kind.name();
-        note(report, name, done.insist());
+        note(report, name, done.ensure_passed());
         let mut entries = done.ledger.entries();
-        entries.retain(|entry| !terms.doubt.covers(entry.at));
+        entries.retain(|entry| !terms.unreliable.covers(entry.at));
         let ended = read_back::ended(&mut entries, spec.lease, clock);
         let counts = json!({
             "load": name, "operations": done.history.len(), "acknowledged": entries.len(),
@@ -286,7 +286,7 @@ fn run_checkers(
         });
         cluster.note("done", counts);
         report.acknowledged += entries.len() as u64;
-        executed.promised.extend(ledger::blobs(&entries));
+        executed.acknowledged_blobs.extend(ledger::blobs(&entries));
         let mut history = done.history;
         let succeeded = history.iter().filter(|op| op.outcome == Outcome::Ok);
         times.extend(succeeded.map(|op| (op.start, op.end)));
@@ -305,7 +305,7 @@ fn run_checkers(
         record::save_history(dir, kind, &history)?;
         let verdict = judge(kind, &terms, &history);
         report.operations += verdict.operations as u64;
-        note(report, name, verdict.insist());
+        note(report, name, verdict.ensure_passed());
         if matches!(kind, Kind::Refs | Kind::Artifacts) {
             report.ref_operations += verdict.operations as u64;
             executed.pushes.extend(history);
@@ -335,9 +335,9 @@ fn check_availability(calls: &meter::Report, limits: Limits, requires_all: bool)
         let longest_gap = longest.filter(|_| was_called)?;
         Some(availability::Limit {
             rpc,
-            least_success: if requires_all { 1.0 } else { 0.0 },
+            min_success_rate: if requires_all { 1.0 } else { 0.0 },
             longest_gap,
-            least_calls: 1,
+            min_requests: 1,
         })
     };
     if let Some(longest) = limits.slowest_push

@@ -131,8 +131,8 @@ fn wait_for_report(fleet: &Fleet, number: usize, broken: &Broken) -> Result<()> 
     let what = format!("{} to name {broken:?}", fleet.node(number).name);
     let named = until(what, REPORT_TIMEOUT, || {
         let reported = fleet.status(number).and_then(|status| {
-            honesty::named(&status, broken)?;
-            honesty::measured(&fleet.get(number, "/metrics")?.1, broken)?;
+            honesty::check_status(&status, broken)?;
+            honesty::check_metrics(&fleet.get(number, "/metrics")?.1, broken)?;
             let ready = fleet.get(number, "/readyz")?;
             ensure!(ready.0 == 200, "/readyz is {ready:?}");
             match broken.no_quorum {

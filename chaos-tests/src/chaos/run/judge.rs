@@ -9,7 +9,9 @@ use crate::{
     chaos::scenario::Reads,
     checkers::{
         history::{ABSENT, Kind as Call, Operation, Outcome},
-        oracle::{Verdict, available, blobs, degraded, doubt::Doubt, is_leased, linear},
+        oracle::{
+            Verdict, available, blobs, degraded, is_leased, linear, unreliable::UnreliableSpans,
+        },
     },
 };
 
@@ -21,7 +23,7 @@ pub(super) struct Terms {
     /// `true` if no fault was injected.
     pub(super) undisturbed: bool,
     /// The responses that the checkers must ignore.
-    pub(super) doubt: Doubt,
+    pub(super) unreliable: UnreliableSpans,
     /// Lease of blobs and refs in microseconds. `None` means that they never expire.
     #[serde(default)]
     pub(super) lease: Option<u64>,
@@ -34,14 +36,14 @@ impl Terms {
     pub(super) fn new(
         reads: Reads,
         faults: Vec<Range<u64>>,
-        doubt: Doubt,
+        unreliable: UnreliableSpans,
         lease: Option<Duration>,
     ) -> Terms {
         Terms {
             linearizable: reads == Reads::Linearizable,
             undisturbed: faults.is_empty(),
             faults,
-            doubt,
+            unreliable,
             lease: lease.map(|lease| lease.as_micros() as u64),
         }
     }
@@ -49,7 +51,7 @@ impl Terms {
 
 /// Checks the history of one workload.
 pub(super) fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict {
-    let mut history = terms.doubt.leave(history);
+    let mut history = terms.unreliable.discount(history);
     match kind {
         Kind::Refs | Kind::Artifacts => {
             let excused = if terms.linearizable {
@@ -107,9 +109,14 @@ mod tests {
         let write = Operation::done(Call::Write, 1, 10, 19);
         let miss = |start, end| Operation::done(Call::Read, ABSENT, start, end);
         let judged = |miss, lease| {
-            let terms = Terms::new(Reads::Available, Vec::new(), Doubt::default(), lease);
+            let terms = Terms::new(
+                Reads::Available,
+                Vec::new(),
+                UnreliableSpans::default(),
+                lease,
+            );
             let verdict = judge(Kind::Refs, &terms, &[write, miss]);
-            verdict.insist().is_ok()
+            verdict.ensure_passed().is_ok()
         };
         let lease = Some(Duration::from_micros(100));
         assert!(!judged(miss(20, 29), lease));

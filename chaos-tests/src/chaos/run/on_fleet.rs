@@ -30,7 +30,7 @@ use crate::{
             levels::{self, Usage},
             logs,
         },
-        oracle::doubt::Cut,
+        oracle::unreliable::Cut,
     },
     faults::{
         nemesis::{self, Hit, Needs},
@@ -220,7 +220,7 @@ fn run_in_trial(trial: &Trial, run_options: RunOptions, report: &mut Report) -> 
     let logs = logs::check(trial.dir(), &expected_errors);
     note(report, "logs", logs.map(drop));
     if has_testbed {
-        let shown = logs::shown(trial.dir(), scenario.shown_by);
+        let shown = logs::ensure_logged(trial.dir(), scenario.shown_by);
         note(report, "what it is about", shown);
     }
     // Skip scenarios with eviction, because each owner evicts blobs independently.
@@ -228,11 +228,11 @@ fn run_in_trial(trial: &Trial, run_options: RunOptions, report: &mut Report) -> 
         // Data that was buffered on a cut connection may have arrived in the meantime.
         let inside = cluster.enter()?;
         let limit = settled_within(scenario.limits, busy());
-        let converged = convergence::wait_anew(&cluster.admins(), limit);
+        let converged = convergence::wait_after_new_comparison(&cluster.admins(), limit);
         drop(inside);
         note(report, "convergence", converged);
         let fleet = &mut cluster.fleet;
-        match stopped_volumes::check(fleet, &executed.promised) {
+        match stopped_volumes::check(fleet, &executed.acknowledged_blobs) {
             Ok(blobs) => report.figures.blobs_in_place = blobs as u64,
             Err(error) => note(report, "copies", Err(error)),
         }

@@ -47,8 +47,8 @@ pub(super) fn all(
     let names = ledger::blobs(acknowledged);
     let depth = durable::Depth {
         seed,
-        parts_every: names.len().div_ceil(PARTIALLY_READ_BLOBS),
-        patience: RETRY_TIMEOUT,
+        range_read_interval: names.len().div_ceil(PARTIALLY_READ_BLOBS),
+        retry_timeout: RETRY_TIMEOUT,
     };
     match durable::check_within(cluster.clients().scope(), &cluster.urls(), &names, depth) {
         Ok(reads) => report.reads += reads as u64,

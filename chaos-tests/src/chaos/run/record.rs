@@ -55,7 +55,7 @@ pub fn replay(dir: &Path) -> Result<(Vec<String>, Vec<String>)> {
         let verdict = judge(kind, &record.terms, &history);
         let (name, operations, keys) = (kind.name(), verdict.operations, verdict.keys);
         lines.push(format!("{name}: {operations} operations on {keys} keys"));
-        if let Err(error) = verdict.insist() {
+        if let Err(error) = verdict.ensure_passed() {
             problems.push(format!("{name}: {error:#}"));
         }
     }
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
     use crate::checkers::{
         history::{ABSENT, Kind as Call},
-        oracle::doubt::Doubt,
+        oracle::unreliable::UnreliableSpans,
     };
 
     fn operation(kind: Call, start: u64, value: u64) -> Operation {
@@ -91,7 +91,7 @@ mod tests {
                     terms: Terms {
                         linearizable,
                         undisturbed: true,
-                        doubt: Doubt::default(),
+                        unreliable: UnreliableSpans::default(),
                         lease: None,
                         faults: Vec::new(),
                     },

@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::fault_visibility::NOT_REPORTED;
 use crate::{
     checkers::history::{Kind, Operation, Outcome},
-    faults::nemesis::{BELIEVED, NOT_ALONE, TURNED_AWAY},
+    faults::nemesis::{CROWD_FAILED, NEEDED_RESTART, STALE_NODE_ACCEPTED},
 };
 
 /// Event at which the clock of the histories was started.
@@ -119,17 +119,17 @@ impl Timeline {
                     }
                 }
                 "heal" if matches!(awaited, Awaited::Kill { .. }) => awaited = Awaited::Nothing,
-                found @ (NOT_ALONE | BELIEVED) => {
+                found @ (NEEDED_RESTART | STALE_NODE_ACCEPTED) => {
                     let (node, fault) = (&detail["node"], &detail["fault"]);
                     timeline
                         .problems
                         .push(format!("faults: node {node} {found} after {fault}"));
                 }
-                TURNED_AWAY => {
+                CROWD_FAILED => {
                     let reason = &detail["why"];
                     timeline
                         .problems
-                        .push(format!("availability: nodes {TURNED_AWAY}: {reason}"));
+                        .push(format!("availability: nodes {CROWD_FAILED}: {reason}"));
                 }
                 NOT_REPORTED => {
                     let (node, reason) = (&detail["node"], &detail["why"]);

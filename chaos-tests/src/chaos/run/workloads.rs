@@ -139,7 +139,7 @@ impl RunningWorkloads {
         };
         let mut loads = Vec::new();
         let mut uploads = None;
-        let mut promised = None;
+        let mut acknowledged_blobs = None;
         if work.refs > 0.0 {
             let options = options(Kind::Refs, work.refs)?;
             loads.push((
@@ -150,7 +150,7 @@ impl RunningWorkloads {
         if work.blobs > 0.0 {
             let options = options(Kind::Blobs, work.blobs)?;
             uploads = Some(options.ledger.clone());
-            promised = Some(options.ledger.clone());
+            acknowledged_blobs = Some(options.ledger.clone());
             let blobs = Blobs::new(work.blob_bytes);
             loads.push((Kind::Blobs, Load::start(blobs, options)?));
         }
@@ -180,7 +180,7 @@ impl RunningWorkloads {
             .builds
             .then(|| start_builds(builders, nodes.clone(), seed))
             .transpose()?;
-        let start_reading = |promised: Ledger| {
+        let start_reading = |acknowledged_blobs: Ledger| {
             let options = Options {
                 nodes,
                 seed,
@@ -191,9 +191,9 @@ impl RunningWorkloads {
                 ledger: Ledger::default(),
                 meter: Meter::default(),
             };
-            Load::start(RetryingReads { promised }, options)
+            Load::start(RetryingReads { acknowledged_blobs }, options)
         };
-        let reading = promised.map(start_reading).transpose()?;
+        let reading = acknowledged_blobs.map(start_reading).transpose()?;
         Ok(RunningWorkloads {
             loads,
             builds,
@@ -238,12 +238,12 @@ impl RunningWorkloads {
             Ok(WorkloadResult { kind, done })
         });
         let parts = parts.collect::<Result<_>>()?;
-        let insist = reading.as_ref().map_or(Ok(()), LoadResult::insist);
+        let ensure_counts = reading.as_ref().map_or(Ok(()), LoadResult::ensure_passed);
         Ok(WorkloadResults {
             parts,
             calls: self.meter.report(),
             reads: reading.map_or_else(Vec::new, |done| done.history),
-            reading: insist,
+            reading: ensure_counts,
             built,
         })
     }

@@ -14,11 +14,11 @@ use crate::workloads::load::meter::{Report, Rpc};
 pub struct Limit {
     pub rpc: Rpc,
     /// The minimum fraction of requests that succeed, not counting those that were shed.
-    pub least_success: f64,
+    pub min_success_rate: f64,
     /// The maximum time from the start of a failed request until the next successful response.
     pub longest_gap: Duration,
     /// The minimum number of requests for a meaningful result.
-    pub least_calls: u64,
+    pub min_requests: u64,
 }
 
 /// Fails if a limit is exceeded.
@@ -30,14 +30,14 @@ pub fn check(report: &Report, limits: &[Limit]) -> Result<()> {
             faults.push(format!("{rpc:?} was never called"));
             continue;
         };
-        if row.calls() < limit.least_calls {
+        if row.calls() < limit.min_requests {
             faults.push(format!("{rpc:?} was called only {} times", row.calls()));
         }
-        if row.success() < limit.least_success {
+        if row.success() < limit.min_success_rate {
             faults.push(format!(
                 "{rpc:?}: the success rate was {:.4}, expected at least {:.4}",
                 row.success(),
-                limit.least_success
+                limit.min_success_rate
             ));
         }
         let gap = Duration::from_micros(row.longest_gap);
@@ -72,9 +72,9 @@ mod tests {
         let report = meter.report();
         let good = Limit {
             rpc: Rpc::Read,
-            least_success: 0.99,
+            min_success_rate: 0.99,
             longest_gap: Duration::from_secs(2),
-            least_calls: 100,
+            min_requests: 100,
         };
         check(&report, &[good]).unwrap();
         let gap = Duration::from_secs(1);
@@ -84,7 +84,7 @@ mod tests {
                 ..good
             },
             Limit {
-                least_success: 0.999,
+                min_success_rate: 0.999,
                 ..good
             },
             Limit {
@@ -92,7 +92,7 @@ mod tests {
                 ..good
             },
             Limit {
-                least_calls: 200,
+                min_requests: 200,
                 ..good
             },
         ] {

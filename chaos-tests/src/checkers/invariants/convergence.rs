@@ -105,7 +105,7 @@ pub fn wait(admins: &[String], limit: Duration) -> Result<()> {
 
 /// Waits until the status of every node describes a healthy cluster, based on repair comparisons
 /// that started after this call. Older comparisons may have missed the clients' last writes.
-pub fn wait_anew(admins: &[String], limit: Duration) -> Result<()> {
+pub fn wait_after_new_comparison(admins: &[String], limit: Duration) -> Result<()> {
     let started = request_comparison(admins, limit)?;
     let what = "to settle after a new repair comparison";
     wait_for_status(admins, what, limit, |status, requested_at| {

@@ -41,9 +41,9 @@ pub struct Depth {
     /// The seed for choosing ranges.
     pub seed: u64,
     /// Ranges are read from one in this many blobs; 1 means from every blob.
-    pub parts_every: usize,
+    pub range_read_interval: usize,
     /// How long each request is retried while it fails with a transient error.
-    pub patience: Duration,
+    pub retry_timeout: Duration,
 }
 
 /// Fails unless every node serves every blob. Returns the number of reads.
@@ -140,14 +140,14 @@ async fn check_group(node: &Connection, group: &[Digest], depth: Depth) -> (usiz
         let batched = batch.next().and_then(Result::ok);
         let whole = match batched.filter(|bytes| Digest::of(bytes) == *name) {
             Some(bytes) => Ok(bytes),
-            None => with_retries(depth.patience, || verify::whole(node, *name)).await,
+            None => with_retries(depth.retry_timeout, || verify::whole(node, *name)).await,
         };
         let outcome = match whole {
             Ok(whole) => check_ranges(node, *name, &whole, depth, &mut reads).await,
-            Err(refusal) => Err(refusal),
+            Err(rejection) => Err(rejection),
         };
-        if let Err(refusal) = outcome {
-            lost.push(format!("{name}: {refusal}"));
+        if let Err(rejection) = outcome {
+            lost.push(format!("{name}: {rejection}"));
         }
     }
     (reads, lost)
@@ -159,13 +159,13 @@ async fn check_ranges(
     whole: &Bytes,
     depth: Depth,
     reads: &mut usize,
-) -> crate::workloads::load::connection::Answer<()> {
+) -> crate::workloads::load::connection::CallResult<()> {
     let first = name
         .hash
         .iter()
         .fold(0_u64, |first, byte| first.rotate_left(8) ^ u64::from(*byte));
     let mut rng = SmallRng::seed_from_u64(depth.seed ^ first);
-    if whole.is_empty() || rng.random_range(0..depth.parts_every.max(1)) > 0 {
+    if whole.is_empty() || rng.random_range(0..depth.range_read_interval.max(1)) > 0 {
         return Ok(());
     }
     for _ in 0..RANGES_PER_BLOB {
@@ -174,7 +174,7 @@ async fn check_ranges(
         let range = from as u64..to as u64;
         let expected = &whole[from..to];
         *reads += 1;
-        with_retries(depth.patience, || {
+        with_retries(depth.retry_timeout, || {
             verify::part(node, name, range.clone(), expected)
         })
         .await?;

@@ -25,7 +25,7 @@ pub struct Broken {
 }
 
 /// Fails unless a status reports every fault in `broken`.
-pub fn named(status: &Value, broken: &Broken) -> Result<()> {
+pub fn check_status(status: &Value, broken: &Broken) -> Result<()> {
     let warnings = texts(status, "weaker");
     let has_warning_for = |name: &str| warnings.iter().any(|text| text.contains(name));
     let row = |name: &str| {
@@ -89,7 +89,7 @@ pub fn named(status: &Value, broken: &Broken) -> Result<()> {
 
 /// Fails unless the metrics of a node report a degraded guarantee, and at least as many members
 /// down as `broken` lists.
-pub fn measured(metrics: &str, broken: &Broken) -> Result<()> {
+pub fn check_metrics(metrics: &str, broken: &Broken) -> Result<()> {
     let sum = |series: &str| -> f64 {
         let values = metrics.lines().filter_map(|line| {
             let (name, value) = line.rsplit_once(' ')?;
@@ -112,7 +112,9 @@ pub fn measured(metrics: &str, broken: &Broken) -> Result<()> {
 /// Waits until each node in `admins` reports every fault in `broken`.
 pub fn wait(admins: &[String], broken: &Broken, limit: Duration) -> Result<()> {
     let what = "to report the injected faults";
-    wait_for_status(admins, what, limit, |status, _| named(status, broken))
+    wait_for_status(admins, what, limit, |status, _| {
+        check_status(status, broken)
+    })
 }
 
 #[cfg(test)]
@@ -150,12 +152,12 @@ mod tests {
             no_quorum: true,
             ..Broken::default()
         };
-        named(&status, &down("n2")).unwrap();
-        named(&status, &fenced("n3")).unwrap();
-        named(&status, &full("n4")).unwrap();
+        check_status(&status, &down("n2")).unwrap();
+        check_status(&status, &fenced("n3")).unwrap();
+        check_status(&status, &full("n4")).unwrap();
         let mut endless = status.clone();
         endless["promises"] = json!([{ "promise": "P2", "what": "n2 down", "until": "" }]);
-        assert!(named(&endless, &down("n2")).is_err());
+        assert!(check_status(&endless, &down("n2")).is_err());
         for unreported in [
             down("n1"),
             down("n9"),
@@ -164,7 +166,10 @@ mod tests {
             full("n3"),
             no_quorum,
         ] {
-            assert!(named(&status, &unreported).is_err(), "{unreported:?}");
+            assert!(
+                check_status(&status, &unreported).is_err(),
+                "{unreported:?}"
+            );
         }
     }
 
@@ -176,9 +181,9 @@ mod tests {
         };
         let metrics = "# TYPE weir_members gauge\nweir_members{state=\"down\"} 1\n\
             weir_promise_weaker{promise=\"P1\"} 0\nweir_promise_weaker{promise=\"P2\"} 2\n";
-        measured(metrics, &broken(1)).unwrap();
-        assert!(measured(metrics, &broken(2)).is_err());
-        assert!(measured(&metrics.replace("\"} 2", "\"} 0"), &broken(0)).is_err());
-        assert!(measured("", &broken(0)).is_err());
+        check_metrics(metrics, &broken(1)).unwrap();
+        assert!(check_metrics(metrics, &broken(2)).is_err());
+        assert!(check_metrics(&metrics.replace("\"} 2", "\"} 0"), &broken(0)).is_err());
+        assert!(check_metrics("", &broken(0)).is_err());
     }
 }

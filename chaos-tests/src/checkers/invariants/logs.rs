@@ -63,7 +63,7 @@ pub fn check(dir: &Path, explained: &[&str]) -> Result<usize> {
 
 /// Fails unless each text appears in a `*.log` file below a directory. This shows that the run
 /// exercised what it is meant to test.
-pub fn shown(dir: &Path, texts: &[&str]) -> Result<()> {
+pub fn ensure_logged(dir: &Path, texts: &[&str]) -> Result<()> {
     let mut left: Vec<&str> = texts.to_vec();
     for log in find_logs(dir, MAX_DEPTH) {
         let bytes = fs::read(log)?;
@@ -80,7 +80,7 @@ pub fn shown(dir: &Path, texts: &[&str]) -> Result<()> {
 /// Returns `true` if any `*.log` file below a directory contains the text. Unreadable files are
 /// skipped.
 #[must_use]
-pub fn any_says(dir: &Path, text: &str) -> bool {
+pub fn any_log_contains(dir: &Path, text: &str) -> bool {
     find_logs(dir, MAX_DEPTH).iter().any(|log| {
         let bytes = fs::read(log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).contains(text)
@@ -130,8 +130,8 @@ thread 'main' panicked at node/src/main.rs:1:1:
         fs::write(dir.path().join("n1/weir.log"), "fine\n").unwrap();
         fs::write(dir.path().join("n1/other"), LOG).unwrap();
         assert_eq!(check(dir.path(), &[]).unwrap(), 1);
-        assert!(shown(dir.path(), &["fine"]).is_ok());
-        assert!(shown(dir.path(), &["fine", "only a word"]).is_err());
+        assert!(ensure_logged(dir.path(), &["fine"]).is_ok());
+        assert!(ensure_logged(dir.path(), &["fine", "only a word"]).is_err());
         fs::write(dir.path().join("n1/weir.log"), LOG).unwrap();
         let error = check(dir.path(), &[]).unwrap_err().to_string();
         assert!(

@@ -1,10 +1,10 @@
 //! Invariants: guarantees that are checked on a cluster after the faults, and in some cases during
-//! them. Each file checks one invariant and names the promises that it comes from.
+//! them. Each file checks one invariant and names the guarantees that it comes from.
 //!
 //! ```text
 //!  durable        P1, P2, P3   acknowledged blobs are read back from every node
 //!  complete       P7           the closure of a visible ref is present
-//!  promises       P1, P6, P7   both of the above, for one load through one node
+//!  acknowledged   P1, P6, P7   both of the above, for one load through one node
 //!  replicas       P2           every blob is on exactly its owners
 //!  availability   P4, P8       longest outage, and success rate of requests
 //!  pace           P1, P3       throughput while one node is slow
@@ -19,6 +19,7 @@
 //! Checks that query nodes have their own timeout, retry transient errors, and report what they
 //! were waiting for.
 
+pub mod acknowledged;
 pub mod agreement;
 pub mod availability;
 pub mod bounds;
@@ -29,7 +30,6 @@ pub mod honesty;
 pub mod levels;
 pub mod logs;
 pub mod pace;
-pub mod promises;
 pub mod replicas;
 
 use std::{
@@ -47,9 +47,9 @@ use crate::{
     harness::{runtime::single_threaded, wait::until},
     workloads::load::{
         Scope,
-        connection::{self, Answer, Connection},
+        call_error::CallError,
+        connection::{self, CallResult, Connection},
         content::Digest,
-        refusal::Refusal,
     },
 };
 
@@ -75,14 +75,14 @@ fn node(scope: &Scope, number: usize, url: &str, clock: Clock) -> Result<Connect
 
 /// Retries a request while its outcome is unknown, until `limit` has passed. This is safe because
 /// checks only read.
-async fn with_retries<T, F: Future<Output = Answer<T>>>(
+async fn with_retries<T, F: Future<Output = CallResult<T>>>(
     limit: Duration,
     mut call: impl FnMut() -> F,
-) -> Answer<T> {
+) -> CallResult<T> {
     let start = Instant::now();
     loop {
         match call().await {
-            Err(Refusal {
+            Err(CallError {
                 outcome: Outcome::Unknown,
                 ..
             }) if start.elapsed() < limit => tokio::time::sleep(RETRY_INTERVAL).await,
@@ -154,7 +154,7 @@ pub fn present(url: &str, names: &[Digest]) -> Result<Vec<Digest>> {
     single_threaded()?.block_on(async {
         let node = node(&Scope::default(), 0, url, Clock::start())?;
         let missing = node.find_missing(names).await;
-        let missing = missing.map_err(|refusal| anyhow!("{url}: {refusal}"))?;
+        let missing = missing.map_err(|rejection| anyhow!("{url}: {rejection}"))?;
         let is_present = |name: &&Digest| !missing.contains(name);
         Ok(names.iter().filter(is_present).copied().collect())
     })

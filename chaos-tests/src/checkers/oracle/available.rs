@@ -1,4 +1,4 @@
-//! Checks refs under `refs.reads = "available"` (promise P4): a hit may be stale if the responding
+//! Checks refs under `refs.reads = "available"` (guarantee P4): a hit may be stale if the responding
 //! node lags behind, but a majority confirms a miss.
 //!
 //! - A hit returns a value whose push started before the response and did not fail.
@@ -89,7 +89,7 @@ mod tests {
 
     fn check(history: &[Operation], good: bool) {
         let verdict = super::check(history);
-        assert_eq!(verdict.insist().is_ok(), good, "{verdict:?}");
+        assert_eq!(verdict.ensure_passed().is_ok(), good, "{verdict:?}");
     }
 
     #[test]

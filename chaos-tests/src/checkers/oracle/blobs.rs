@@ -1,4 +1,4 @@
-//! Checks blobs (promises P1, P6 and P12): a blob that was acknowledged or reported as present must
+//! Checks blobs (guarantees P1, P6 and P12): a blob that was acknowledged or reported as present must
 //! be found from then on.
 //!
 //! If FindMissingBlobs reports a blob as missing, the blob is not necessarily lost. While an owner
@@ -83,7 +83,7 @@ fn violated(rule: &'static str, impossible: Operation, because: Vec<Operation>) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::oracle::simulated::{ask, hit, miss, write};
+    use crate::checkers::oracle::simulated::{hit, miss, query, write};
 
     fn check(history: &[Operation], rule: Option<&str>) {
         let verdict = super::check(history, true, None);
@@ -93,12 +93,12 @@ mod tests {
 
     #[test]
     fn an_acknowledged_or_present_blob_must_stay_present() {
-        check(&[write(1, 0, 9), hit(1, 10, 19), ask(1, 20, 29)], None);
+        check(&[write(1, 0, 9), hit(1, 10, 19), query(1, 20, 29)], None);
         check(&[miss(0, 9), write(1, 5, 15), miss(6, 14)], None);
         check(&[write(1, 0, 9), miss(10, 19)], Some(LOST));
-        check(&[write(1, 0, 9), ask(0, 10, 19)], Some(LOST));
+        check(&[write(1, 0, 9), query(0, 10, 19)], Some(LOST));
         check(
-            &[write(1, 0, 9).unknown(), ask(1, 10, 19), miss(20, 29)],
+            &[write(1, 0, 9).unknown(), query(1, 10, 19), miss(20, 29)],
             Some(LOST),
         );
         // The outcome is unknown, so the blob may appear and disappear.
@@ -112,17 +112,21 @@ mod tests {
 
     #[test]
     fn a_blob_may_be_reported_missing_during_a_fault() {
-        let history = [write(1, 0, 9), ask(0, 10, 19), hit(1, 20, 29)];
-        assert!(super::check(&history, false, None).insist().is_ok());
+        let history = [write(1, 0, 9), query(0, 10, 19), hit(1, 20, 29)];
+        assert!(super::check(&history, false, None).ensure_passed().is_ok());
         check(&history, Some(LOST));
     }
 
     #[test]
     fn a_guarantee_expires_with_its_lease_unless_renewed() {
-        let lost = |history: &[Operation]| super::check(history, true, Some(50)).insist().is_err();
+        let lost = |history: &[Operation]| {
+            super::check(history, true, Some(50))
+                .ensure_passed()
+                .is_err()
+        };
         assert!(lost(&[write(1, 0, 9), miss(40, 50)]));
         assert!(!lost(&[write(1, 0, 9), miss(40, 51)]));
-        assert!(lost(&[write(1, 0, 9), ask(1, 30, 39), miss(71, 80)]));
+        assert!(lost(&[write(1, 0, 9), query(1, 30, 39), miss(71, 80)]));
         assert!(!lost(&[write(1, 0, 9), hit(1, 30, 39), miss(71, 80)]));
     }
 

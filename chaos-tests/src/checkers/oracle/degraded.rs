@@ -44,7 +44,7 @@ mod tests {
         let passes = |read| {
             let mut history = vec![write(1, 0, 9), read];
             excuse_misses(&mut history, &[100..200, 500..600]);
-            available::check(&history).insist().is_ok()
+            available::check(&history).ensure_passed().is_ok()
         };
         assert!(passes(hit(UNCONFIRMED, 90, 110)));
         assert!(passes(hit(UNCONFIRMED, 590, 610)));
@@ -58,7 +58,7 @@ mod tests {
         let passes = |update, seen| {
             let mut history = vec![write(1, 0, 9), update, seen, hit(1, 50, 59)];
             excuse_unacknowledged(&mut history);
-            linear::check(&history).insist().is_ok()
+            linear::check(&history).ensure_passed().is_ok()
         };
         assert!(passes(write(2, 20, 29).unknown(), hit(2, 30, 39)));
         assert!(!passes(write(2, 20, 29), hit(2, 30, 39)));

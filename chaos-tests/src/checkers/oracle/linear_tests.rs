@@ -12,7 +12,7 @@ use crate::checkers::oracle::simulated::{
 
 fn assert_all_methods_agree(history: &[Operation], good: bool, what: &str) {
     let verdict = check(history);
-    assert_eq!(verdict.insist().is_ok(), good, "{what}: {verdict:?}");
+    assert_eq!(verdict.ensure_passed().is_ok(), good, "{what}: {verdict:?}");
     // The search must reach the same verdict, even if `check` has used sorting.
     let mut sorted = relevant_operations(history);
     sorted.sort_by_key(|op| op.start);
@@ -267,7 +267,7 @@ mod long {
         };
         let mut history = simulate(shape, &mut SmallRng::seed_from_u64(1));
         let start = Instant::now();
-        check(&history).insist().unwrap();
+        check(&history).ensure_passed().unwrap();
         let took = start.elapsed();
         // A closed stderr is no reason to fail a test.
         let _ = writeln!(io::stderr(), "{} operations in {took:?}", history.len());

@@ -6,7 +6,7 @@
 //!             ──► available  the weaker guarantee of `refs.reads = "available"`
 //!             ──► blobs      acknowledged and present blobs are found
 //!  faults     ──► degraded   responses that only a degraded cluster may give
-//!  power cuts ──► doubt      responses that a power cut makes unreliable
+//!  power cuts ──► unreliable the responses that a power cut makes unreliable
 //!  members    ──► placement  the owners of each slot
 //! ```
 //!
@@ -16,12 +16,12 @@
 pub mod available;
 pub mod blobs;
 pub mod degraded;
-pub mod doubt;
 mod frontier;
 pub mod linear;
 pub mod placement;
 #[cfg(test)]
 mod simulated;
+pub mod unreliable;
 mod zones;
 
 use std::fmt;
@@ -76,7 +76,7 @@ pub struct Verdict {
 
 impl Verdict {
     /// Fails if there are violations or undecided keys. The error explains the first violations.
-    pub fn insist(&self) -> Result<()> {
+    pub fn ensure_passed(&self) -> Result<()> {
         if let Some(count) = Some(self.violations.len()).filter(|count| *count > 0) {
             let listed: Vec<_> = self
                 .violations

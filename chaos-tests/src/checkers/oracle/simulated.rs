@@ -28,7 +28,7 @@ pub(super) fn miss(start: u64, end: u64) -> Operation {
     operation(Kind::Read, ABSENT, start, end)
 }
 
-pub(super) fn ask(value: u64, start: u64, end: u64) -> Operation {
+pub(super) fn query(value: u64, start: u64, end: u64) -> Operation {
     operation(Kind::Ask, value, start, end)
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use rand::{SeedableRng, rngs::SmallRng};
 use serde_json::json;
 
-use super::{Fault, Target, refusal::OLDER_COPY};
+use super::{Fault, Target, rejection::OLDER_COPY};
 use crate::harness::{fleet::Fleet, wait::until};
 
 /// Timeout for the original to detect its clone and exit.

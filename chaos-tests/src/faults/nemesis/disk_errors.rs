@@ -119,7 +119,7 @@ impl Fault for DiskErrors {
         };
         let present_blobs = present_blobs(fleet, victim, &files)?;
         let recovers = self.access != Access::Read && self.rng.random_bool(0.5);
-        let before = fleet.node(victim).volume()?.told()?.refused;
+        let before = fleet.node(victim).volume()?.disk_status()?.refused;
         self.injection = Some(Injection {
             victim,
             files,
@@ -148,7 +148,7 @@ impl Fault for DiskErrors {
             && passed > 0.5
         {
             injection.recovers = false;
-            fleet.lift_disk(injection.victim)?;
+            fleet.clear_disk_faults(injection.victim)?;
         }
         Ok(())
     }
@@ -160,7 +160,7 @@ impl Fault for DiskErrors {
         let outcome = wait_for_disk_error(fleet, &injection)
             .and_then(|()| self.ensure_fenced_once(fleet, &injection));
         let victim = injection.victim;
-        fleet.lift_disk(victim)?;
+        fleet.clear_disk_faults(victim)?;
         if self.access != Access::Read {
             fleet.recover_volume(victim)?;
             fleet.start_node(victim)?;
@@ -218,8 +218,8 @@ fn present_blobs(fleet: &Fleet, victim: usize, files: &[PathBuf]) -> Result<Vec<
 fn ensure_served_from_replicas(fleet: &Fleet, victim: usize, names: &[Digest]) -> Result<()> {
     let depth = durable::Depth {
         seed: 0,
-        parts_every: 1,
-        patience: RETRY_TIMEOUT,
+        range_read_interval: 1,
+        retry_timeout: RETRY_TIMEOUT,
     };
     let _inside = fleet.enter()?;
     let node = fleet.node(victim);
@@ -240,11 +240,11 @@ fn wait_for_disk_error(fleet: &Fleet, injection: &Injection) -> Result<()> {
     let node = fleet.node(injection.victim);
     let volume = node.volume()?;
     let outcome = until("a disk access to fail", DISK_ERROR_TIMEOUT, || {
-        let refused = volume.told()?.refused - injection.before;
-        Ok((refused > 0).then_some(refused))
+        let rejected = volume.disk_status()?.refused - injection.before;
+        Ok((rejected > 0).then_some(rejected))
     });
-    let refused = outcome.with_context(|| format!("files {:?}", injection.files))?;
-    let detail = json!({"node": node.name, "refused": refused});
+    let rejected = outcome.with_context(|| format!("files {:?}", injection.files))?;
+    let detail = json!({"node": node.name, "refused": rejected});
     fleet.events().enter("met", detail);
     let is_served = fleet.serves(injection.victim)?;
     ensure!(

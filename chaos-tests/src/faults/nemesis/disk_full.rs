@@ -6,7 +6,7 @@ use anyhow::Result;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use serde_json::{Value, json};
 
-use super::{Fault, NOT_ALONE, Target};
+use super::{Fault, NEEDED_RESTART, Target};
 use crate::harness::{
     fleet::{Fleet, row},
     wait::until,
@@ -60,7 +60,7 @@ impl Fault for DiskFull {
         let Some(victim) = self.victim else {
             return Ok(());
         };
-        fleet.relieve(victim)?;
+        fleet.remove_ballast(victim)?;
         // Healing the other faults of the step may need this node for a quorum.
         fleet.revive(victim)
     }
@@ -78,7 +78,7 @@ impl Fault for DiskFull {
             });
             if recovered.is_err() {
                 let detail = json!({"node": fleet.node(victim).name, "fault": if self.inodes { "inodes-full" } else { "disk-full" }});
-                fleet.events().enter(NOT_ALONE, detail);
+                fleet.events().enter(NEEDED_RESTART, detail);
             }
             // A node is allowed to exit when it cannot write.
             if recovered.is_err() || fleet.has_ended(victim)? {

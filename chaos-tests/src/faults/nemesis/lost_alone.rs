@@ -62,5 +62,5 @@ pub(super) fn cut_off(fleet: &Fleet, apart: &[usize]) -> Result<Layer> {
     };
     let cuts = between(&namespaces(apart)?, &namespaces(&others)?);
     let links = cuts.into_iter().map(|pair| (pair, Link::CUT));
-    Ok(fleet.testbed()?.switch().lay("cut off", links))
+    Ok(fleet.testbed()?.switch().add_layer("cut off", links))
 }

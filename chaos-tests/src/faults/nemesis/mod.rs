@@ -34,7 +34,7 @@ mod old_image;
 mod partition;
 mod power_cut;
 mod raft_deleted;
-mod refusal;
+mod rejection;
 mod removed_unaware;
 mod restored;
 mod rot;
@@ -78,16 +78,16 @@ use self::{
     zone_loss::ZoneLoss,
 };
 pub use self::{
-    crowd::{TURNED_AWAY, upload_at_once},
+    crowd::{CROWD_FAILED, upload_at_once},
     script::{Hit, Order, Script, Step},
 };
 use crate::{faults::rig::faultdisk::Access, harness::fleet::Fleet};
 
 /// The event that is logged when a node did not recover by itself and had to be restarted.
-pub const NOT_ALONE: &str = "did not come back by itself";
+pub const NEEDED_RESTART: &str = "did not come back by itself";
 
 /// The event that is logged when the cluster accepts a node that is not, or is no longer, a member.
-pub const BELIEVED: &str = "was believed";
+pub const STALE_NODE_ACCEPTED: &str = "was believed";
 
 /// A fault that can be injected into a fleet and healed.
 pub trait Fault: Send {

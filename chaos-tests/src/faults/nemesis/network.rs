@@ -84,7 +84,7 @@ impl Fault for Network {
         }
         let what = format!("{:?}", self.impairment);
         let links = pairs.into_iter().map(|pair| (pair, link));
-        self.layer = Some(fleet.testbed()?.switch().lay(&what, links));
+        self.layer = Some(fleet.testbed()?.switch().add_layer(&what, links));
         Ok(())
     }
 

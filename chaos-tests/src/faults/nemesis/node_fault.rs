@@ -3,7 +3,7 @@
 use anyhow::Result;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
-use super::{Fault, Target, refusal::expect_rejection};
+use super::{Fault, Target, rejection::expect_rejection};
 use crate::{faults::rig::faultdisk::Slow, harness::fleet::Fleet};
 
 /// Range of a slow disk's sync latency, in milliseconds.
@@ -65,7 +65,7 @@ pub(super) const SLOW_DISK: Actions = Actions {
         };
         fleet.slow_disk(victim, slow)
     },
-    heal: Fleet::lift_disk,
+    heal: Fleet::clear_disk_faults,
 };
 
 /// Steps a node's wall clock. Healed by stepping it back.

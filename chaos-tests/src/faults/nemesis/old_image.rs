@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::Result;
 use rand::{SeedableRng, rngs::SmallRng};
 
-use super::{Fault, Target, refusal::expect_rejection};
+use super::{Fault, Target, rejection::expect_rejection};
 use crate::harness::{fleet::Fleet, wait::until};
 
 /// Timeout for a node to start, and for the cluster to record the start.

@@ -112,7 +112,7 @@ impl Fault for Partition {
         }
         let what = format!("{:?}", self.shape);
         let links = cuts.into_iter().map(|pair| (pair, Link::CUT));
-        self.layer = Some(fleet.testbed()?.switch().lay(&what, links));
+        self.layer = Some(fleet.testbed()?.switch().add_layer(&what, links));
         Ok(())
     }
 

@@ -64,10 +64,13 @@ impl Fault for PowerCut {
         let volume = fleet.node(self.victims[0]).volume()?;
         // A timeout only means that there are no unsynced writes to lose.
         let _ = until("writes that are not synced", UNSYNCED_TIMEOUT, || {
-            Ok((volume.told()?.unsynced_bytes > 0).then_some(()))
+            Ok((volume.disk_status()?.unsynced_bytes > 0).then_some(()))
         });
         let cut = fleet.power_cut(&self.victims, Some((keep, seed)));
-        let lifted = self.victims.iter().map(|number| fleet.lift_disk(*number));
+        let lifted = self
+            .victims
+            .iter()
+            .map(|number| fleet.clear_disk_faults(*number));
         cut.and(lifted.collect())
     }
 

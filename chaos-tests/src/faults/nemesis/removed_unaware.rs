@@ -3,7 +3,7 @@
 use anyhow::Result;
 use rand::{SeedableRng, rngs::SmallRng};
 
-use super::{Fault, Target, lost_alone::cut_off, refusal::expect_rejection};
+use super::{Fault, Target, lost_alone::cut_off, rejection::expect_rejection};
 use crate::{faults::rig::switch::Layer, harness::fleet::Fleet};
 
 /// Isolates a node, and removes it as dead. When the partition heals, the node must learn of its

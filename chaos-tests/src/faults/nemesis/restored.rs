@@ -5,7 +5,7 @@ use std::{fs, thread, time::Duration};
 use anyhow::{Result, ensure};
 use rand::{SeedableRng, rngs::SmallRng};
 
-use super::{Fault, refusal::OLDER_COPY, target::shuffled};
+use super::{Fault, rejection::OLDER_COPY, target::shuffled};
 use crate::harness::fleet::Fleet;
 
 /// Idle time before the last snapshot, so that its node can flush the applied state to disk.

@@ -121,8 +121,8 @@ mod tests {
         let log = dir.path().join("some.log");
         let pipe = LogPipe::new(&log).unwrap();
         pipe.block().unwrap();
-        let refused = pipe.reader.lock().pipe.write(b"x").unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::WouldBlock);
+        let error = pipe.reader.lock().pipe.write(b"x").unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::WouldBlock);
         let mut writer = pipe.command(Path::new("sh"));
         let mut writer = writer.args(["-c", "echo line >&2"]).spawn().unwrap();
         pipe.unblock();

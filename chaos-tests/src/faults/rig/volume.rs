@@ -112,7 +112,7 @@ impl Volume {
     }
 
     /// Returns `true` if the volume is mounted and writable, as far as this handle knows.
-    pub fn is_well(&self) -> bool {
+    pub fn is_writable(&self) -> bool {
         self.is_mounted && !self.is_aborted.get()
     }
 
@@ -168,7 +168,7 @@ impl Volume {
     }
 
     /// Makes the volume read-only while files are open, as a disk error does. Heal it with
-    /// [`unmount`](Self::unmount), [`mend`](Self::mend) and [`mount`](Self::mount).
+    /// [`unmount`](Self::unmount), [`repair_file_system`](Self::repair_file_system) and [`mount`](Self::mount).
     pub fn read_only(&self) -> Result<()> {
         self.is_aborted.set(true);
         self.namespace
@@ -180,7 +180,7 @@ impl Volume {
     /// mounted file system.
     pub fn grow(&mut self, bytes: u64) -> Result<()> {
         ensure!(bytes >= self.spec.bytes, "a volume cannot shrink");
-        self.mend()?;
+        self.repair_file_system()?;
         File::options()
             .write(true)
             .open(&self.image)?
@@ -201,7 +201,7 @@ impl Volume {
     }
 
     /// Repairs the file system, which must be unmounted.
-    pub fn mend(&self) -> Result<()> {
+    pub fn repair_file_system(&self) -> Result<()> {
         self.ensure_unmounted()?;
         // Exit code 1 means that errors were corrected.
         let script = "fsck.ext4 -f -y \"$0\" >/dev/null || [ $? = 1 ]";

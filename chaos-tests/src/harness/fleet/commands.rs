@@ -19,7 +19,7 @@ impl Fleet {
         words: &[impl AsRef<str>],
         timeout: Duration,
     ) -> Result<String> {
-        let begun = self.begin_weir(number, words)?;
+        let begun = self.spawn_weir(number, words)?;
         let words = begun.words.clone();
         let (status, text) = begun.end(timeout)?;
         ensure!(status.success(), "weir {words}: {status}: {text}");
@@ -28,14 +28,14 @@ impl Fleet {
 
     /// Runs a `weir` command that must fail, and checks that its output contains this reason,
     /// ignoring case.
-    pub fn weir_refused(
+    pub fn weir_rejected(
         &self,
         number: usize,
         words: &[impl AsRef<str>],
         reason: &str,
         timeout: Duration,
     ) -> Result<()> {
-        let (status, text) = self.begin_weir(number, words)?.end(timeout)?;
+        let (status, text) = self.spawn_weir(number, words)?.end(timeout)?;
         ensure!(
             !status.success(),
             "the command unexpectedly succeeded: {text}"
@@ -46,7 +46,7 @@ impl Fleet {
     }
 
     /// Like [`weir`](Self::weir), but does not wait for the command to exit.
-    pub fn begin_weir(&self, number: usize, words: &[impl AsRef<str>]) -> Result<Begun> {
+    pub fn spawn_weir(&self, number: usize, words: &[impl AsRef<str>]) -> Result<RunningCommand> {
         let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
         let node = self.node(number);
         // The event log omits the settings that all commands of this fleet share.
@@ -65,7 +65,7 @@ impl Fleet {
         let count = self.commands.get() + 1;
         self.commands.set(count);
         let log = self.dir().join(format!("weir-{count}.log"));
-        Ok(Begun {
+        Ok(RunningCommand {
             process: node.namespace.spawn(&self.trial, "weir", &command, &log)?,
             words: words.join(" "),
         })
@@ -79,12 +79,12 @@ impl Fleet {
 }
 
 /// A running `weir` command.
-pub struct Begun {
+pub struct RunningCommand {
     process: Process,
     words: String,
 }
 
-impl Begun {
+impl RunningCommand {
     pub fn has_ended(&mut self) -> Result<bool> {
         Ok(self.process.status()?.is_some())
     }

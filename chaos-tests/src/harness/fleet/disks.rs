@@ -8,7 +8,7 @@ use crate::faults::rig::faultdisk::{Failure, Slow};
 
 impl Fleet {
     /// Makes accesses to the disk of a running node fail, until
-    /// [`lift_disk`](Self::lift_disk).
+    /// [`clear_disk_faults`](Self::clear_disk_faults).
     pub fn fail_disk(&mut self, number: usize, failures: &[Failure]) -> Result<()> {
         let node = &self.nodes[number];
         let detail = json!({"node": node.name, "failures": failures});
@@ -16,7 +16,7 @@ impl Fleet {
         node.volume()?.fail(failures)
     }
 
-    /// Slows the disk of a running node down, until [`lift_disk`](Self::lift_disk).
+    /// Slows the disk of a running node down, until [`clear_disk_faults`](Self::clear_disk_faults).
     pub fn slow_disk(&mut self, number: usize, slow: Slow) -> Result<()> {
         let node = &self.nodes[number];
         let detail = json!({"node": node.name, "slow": slow});
@@ -26,12 +26,12 @@ impl Fleet {
 
     /// Ends all disk faults of a node. If a write has failed, the volume must still be
     /// [recovered](Self::recover_volume).
-    pub fn lift_disk(&mut self, number: usize) -> Result<()> {
+    pub fn clear_disk_faults(&mut self, number: usize) -> Result<()> {
         let node = &self.nodes[number];
         let volume = node.volume()?;
-        let told = volume.told()?;
+        let status = volume.disk_status()?;
         volume.lift()?;
-        let detail = json!({"node": node.name, "was_asked": told});
+        let detail = json!({"node": node.name, "was_asked": status});
         self.events.enter("disk is good", detail);
         Ok(())
     }

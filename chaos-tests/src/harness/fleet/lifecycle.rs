@@ -87,7 +87,7 @@ impl Fleet {
 
     /// Starts a node that must not run. Fails unless it exits with code 1, and returns what it
     /// logged.
-    pub fn start_refused(&mut self, number: usize) -> Result<String> {
+    pub fn start_rejected(&mut self, number: usize) -> Result<String> {
         let log = self.node(number).log();
         let before = fs::metadata(&log).map_or(0, |log| log.len());
         self.start_node(number)?;
@@ -269,9 +269,9 @@ impl Fleet {
         self.kill(number);
         let volume = self.nodes[number].volume_mut()?;
         volume.unmount()?;
-        volume.mend()?;
+        volume.repair_file_system()?;
         volume.mount()?;
-        volume.relieve()
+        volume.remove_ballast()
     }
 
     /// Stops a node gracefully and copies its volume to a file.
@@ -337,17 +337,17 @@ impl Fleet {
     }
 
     /// Frees the space or inodes that [`fill`](Self::fill) used.
-    pub fn relieve(&mut self, number: usize) -> Result<()> {
+    pub fn remove_ballast(&mut self, number: usize) -> Result<()> {
         let node = &self.nodes[number];
         self.events.enter("relieved", json!({"node": node.name}));
-        node.volume()?.relieve()
+        node.volume()?.remove_ballast()
     }
 
     /// Fails unless a node is running. If it has exited, the error includes the end of its log.
-    pub fn insist_running(&mut self, number: usize) -> Result<()> {
+    pub fn ensure_running(&mut self, number: usize) -> Result<()> {
         let node = &mut self.nodes[number];
         match &mut node.process {
-            Some(process) => process.still_runs(),
+            Some(process) => process.ensure_still_running(),
             None => bail!("{} was not started", node.name),
         }
     }

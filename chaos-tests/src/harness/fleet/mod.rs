@@ -51,7 +51,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 pub use self::{
-    commands::Begun,
+    commands::RunningCommand,
     exit::Exit,
     node::Node,
     options::Options,
@@ -258,7 +258,7 @@ impl Fleet {
     /// Returns the fleet's directory, which holds configurations, logs, records and, on loopback,
     /// the data.
     fn dir(&self) -> PathBuf {
-        self.trial.dir().join(self.options.folder)
+        self.trial.dir().join(self.options.directory)
     }
 
     /// Returns the power cuts so far, oldest first.
@@ -297,8 +297,11 @@ impl Fleet {
     /// volume.
     pub fn healthy(&self) -> Vec<usize> {
         self.numbers(|node| {
-            let is_well = node.volume.as_ref().is_none_or(|volume| volume.is_well());
-            node.is_member && node.process.is_some() && !node.is_paused && is_well
+            let is_writable = node
+                .volume
+                .as_ref()
+                .is_none_or(|volume| volume.is_writable());
+            node.is_member && node.process.is_some() && !node.is_paused && is_writable
         })
     }
 
@@ -417,7 +420,7 @@ impl Fleet {
 
 /// Creates the event log in the fleet's directory.
 fn create_event_log(trial: &Trial, options: &Options) -> Result<EventLog> {
-    let dir = trial.dir().join(options.folder);
+    let dir = trial.dir().join(options.directory);
     fs::create_dir_all(&dir)?;
     EventLog::new(trial, &dir.join("events.jsonl"))
 }

@@ -43,7 +43,7 @@ pub struct Options {
     /// Seed for network faults.
     pub seed: u64,
     /// The fleet's subdirectory in the trial's directory. Each fleet of a trial needs its own.
-    pub folder: &'static str,
+    pub directory: &'static str,
     /// A `weir` executable to use instead of the one built from these sources.
     pub program: Option<PathBuf>,
 }
@@ -74,7 +74,7 @@ impl Default for Options {
             clocks: false,
             time: None,
             seed: 1,
-            folder: "",
+            directory: "",
             program: None,
         }
     }

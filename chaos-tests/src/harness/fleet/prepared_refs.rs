@@ -83,8 +83,8 @@ impl Fleet {
         let refs = self.options.refs;
         for uri in (0..refs).rev().step_by(refs / 100 + 1).map(prepared_uri) {
             let found = until(&uri, TIMEOUT, || match client.fetch(&uri) {
-                Err(refusal) if refusal.is_absence() => Err(refusal.into()),
-                answer => Ok(answer.ok()),
+                Err(rejection) if rejection.is_absence() => Err(rejection.into()),
+                response => Ok(response.ok()),
             })?;
             ensure!(
                 found == Digest::of(&PREPARED_BLOB),

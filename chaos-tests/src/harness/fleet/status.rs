@@ -144,7 +144,7 @@ impl Fleet {
     pub fn wait_serving(&mut self, number: usize) -> Result<()> {
         let name = self.node(number).name.clone();
         until(format!("{name} to serve"), SERVE_TIMEOUT, || {
-            self.insist_running(number)?;
+            self.ensure_running(number)?;
             Ok(self.serves(number)?.then_some(()))
         })
     }
@@ -227,7 +227,7 @@ impl Fleet {
             let mut last = String::new();
             let what = format!("{} to see {what}", self.node(number).name);
             until(what, SETTLE_TIMEOUT, || {
-                self.insist_running(number)?;
+                self.ensure_running(number)?;
                 match self.status(number) {
                     Err(error) => last = format!("{error:#}"),
                     Ok(status) => match find_problem(&status, &names) {

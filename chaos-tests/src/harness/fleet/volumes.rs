@@ -60,7 +60,7 @@ impl Fleet {
         let begun = numbers.iter().map(|number| {
             let data = self.node(*number).data().display().to_string();
             let words = [&["fsck", &data], options].concat();
-            Ok((*number, self.begin_weir(*number, &words)?))
+            Ok((*number, self.spawn_weir(*number, &words)?))
         });
         // Start all commands before waiting for any, so that they run in parallel.
         let begun: Vec<_> = begun.collect::<Result<_>>()?;

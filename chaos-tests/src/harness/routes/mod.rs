@@ -219,7 +219,7 @@ impl RoutedCluster {
         };
         let pairs = servers.into_iter().flat_map(|to| both(host.number, to));
         let switch = self.fleet.testbed()?.switch();
-        let _permanent = switch.lay("client link", pairs.map(|pair| (pair, link)));
+        let _permanent = switch.add_layer("client link", pairs.map(|pair| (pair, link)));
         Ok(())
     }
 

@@ -33,7 +33,7 @@ impl ArtifactServer {
         let log = trial.dir().join(format!("{NAME}.log"));
         let mut process = Process::spawn(trial, NAME, command, &log)?;
         wait::until(NAME, START_TIMEOUT, || {
-            process.still_runs()?;
+            process.ensure_still_running()?;
             Ok(TcpStream::connect(address).ok())
         })?;
         Ok(Self {

@@ -179,8 +179,8 @@ impl Machine {
     pub fn try_pull(&self, project: &Project, element: &str, deps: Deps) -> Result<bool> {
         let words = ["artifact", "pull", "--deps", deps.as_arg(), element];
         let queues = self.bst(project, &words)?;
-        queues.insist_none_failed("Pull")?;
-        Ok(queues.insist("Pull", element_count(deps), 0).is_ok())
+        queues.ensure_none_failed("Pull")?;
+        Ok(queues.ensure_counts("Pull", element_count(deps), 0).is_ok())
     }
 
     fn artifact(&self, project: &Project, verb: &str, element: &str, deps: Deps) -> Result<()> {
@@ -190,7 +190,7 @@ impl Machine {
             Release::Two => self.bst(project, &[&["artifact"], &words[..]].concat())?,
         };
         let name = if verb == "push" { "Push" } else { "Pull" };
-        queues.insist(name, element_count(deps), 0)
+        queues.ensure_counts(name, element_count(deps), 0)
     }
 
     /// Returns the contents of an artifact. To test a pull, call [`Self::pull`] first, because
@@ -228,13 +228,13 @@ impl Machine {
     /// upstream.
     pub fn source_fetch(&self, project: &Project, element: &str) -> Result<()> {
         let queues = self.bst(project, &["source", "fetch", "--deps", "all", element])?;
-        queues.insist("Fetch", element_count(Deps::All), 0)
+        queues.ensure_counts("Fetch", element_count(Deps::All), 0)
     }
 
     /// Pushes the sources of an element and its dependencies.
     pub fn source_push(&self, project: &Project, element: &str) -> Result<()> {
         let queues = self.bst(project, &["source", "push", "--deps", "all", element])?;
-        queues.insist("Src-push", element_count(Deps::All), 0)
+        queues.ensure_counts("Src-push", element_count(Deps::All), 0)
     }
 
     /// Returns the sources of an element as they are staged for a build.
@@ -344,7 +344,7 @@ impl Queues {
 
     /// Fails unless the queue `name` has exactly these counts and no failures. A push skips what
     /// the server already has.
-    pub fn insist(&self, name: &str, processed: u32, skipped: u32) -> Result<()> {
+    pub fn ensure_counts(&self, name: &str, processed: u32, skipped: u32) -> Result<()> {
         let line = self.line(name).unwrap_or_else(|| "nothing".into());
         let wanted = format!("processed {processed}, skipped {skipped}, failed 0");
         if line != wanted {
@@ -358,7 +358,7 @@ impl Queues {
     }
 
     /// Fails if the queue `name` reports a failed element.
-    pub fn insist_none_failed(&self, name: &str) -> Result<()> {
+    pub fn ensure_none_failed(&self, name: &str) -> Result<()> {
         let line = self.line(name).unwrap_or_else(|| "nothing".into());
         if !line.ends_with(", failed 0") {
             bail!(

@@ -11,12 +11,12 @@ use rand::{Rng, rngs::SmallRng};
 
 use super::{
     Client, LoadContext, Workload,
+    call_error::CallError,
     closure::{self, Artifact},
     connection::{BATCH_BYTES, Connection, upload_name},
     content::{Content, Digest},
     context::{PendingOperation, rng, unique},
     ledger::Acknowledged,
-    refusal::Refusal,
     verify::{self, SMALL_BYTES},
 };
 use crate::{
@@ -89,7 +89,7 @@ impl Client for ArtifactsClient {
 }
 
 impl ArtifactsClient {
-    async fn push(&mut self, node: &Connection, key: u32) -> Result<(), Refusal> {
+    async fn push(&mut self, node: &Connection, key: u32) -> Result<(), CallError> {
         self.builds += 1;
         let (seed, value) = (self.context.seed, unique(self.process, self.builds));
         let built = Artifact::build(seed, key, value, &mut self.rng);
@@ -125,12 +125,12 @@ impl ArtifactsClient {
             start,
             value,
         });
-        if let Err(refusal) = &response
-            && refusal.is_absence()
+        if let Err(rejection) = &response
+            && rejection.is_absence()
         {
             let number = node.number;
             self.context.breach(format!(
-                "node {number} reports a blob as absent that it had accepted or reported as present: {refusal}"
+                "node {number} reports a blob as absent that it had accepted or reported as present: {rejection}"
             ));
         }
         if response.is_ok() {
@@ -154,7 +154,7 @@ impl ArtifactsClient {
         &mut self,
         node: &Connection,
         blobs: &[(Digest, Bytes)],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CallError> {
         let mut batch: Vec<(Digest, Bytes)> = Vec::new();
         let mut bytes = 0;
         for (digest, data) in blobs {
@@ -174,7 +174,7 @@ impl ArtifactsClient {
         self.update(node, &batch).await
     }
 
-    async fn update(&self, node: &Connection, batch: &[(Digest, Bytes)]) -> Result<(), Refusal> {
+    async fn update(&self, node: &Connection, batch: &[(Digest, Bytes)]) -> Result<(), CallError> {
         if batch.is_empty() {
             return Ok(());
         }
@@ -205,11 +205,11 @@ impl ArtifactsClient {
         let end = self.context.clock.now();
         let (uri, blob) = match found {
             Ok(found) => found,
-            Err(refusal) => {
-                if refusal.is_unconfirmed_miss() {
+            Err(rejection) => {
+                if rejection.is_unconfirmed_miss() {
                     operation.value = UNCONFIRMED;
-                } else if !refusal.is_absence() {
-                    operation.outcome = refusal.outcome;
+                } else if !rejection.is_absence() {
+                    operation.outcome = rejection.outcome;
                 }
                 self.context.record(operation);
                 return;
@@ -231,9 +231,9 @@ impl ArtifactsClient {
                 operation.uri = u8::from(uri.contains("/weak-"));
                 self.context.record_at(operation, end);
             }
-            Err(refusal) if refusal.is_absence() || verify::is_wrong_bytes(&refusal) => {
+            Err(rejection) if rejection.is_absence() || verify::is_wrong_bytes(&rejection) => {
                 self.context.breach(format!(
-                    "{uri} was found, but its closure is incomplete or corrupt: {refusal}"
+                    "{uri} was found, but its closure is incomplete or corrupt: {rejection}"
                 ));
             }
             Err(_) => {}

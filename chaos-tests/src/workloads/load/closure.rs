@@ -18,9 +18,9 @@ use tonic::Status;
 use weir_proto::reapi::Directory;
 
 use super::{
-    connection::{Answer, BATCH_BYTES, Connection},
+    call_error::CallError,
+    connection::{BATCH_BYTES, CallResult, Connection},
     content::{Content, Digest, HEADER_BYTES},
-    refusal::Refusal,
     verify::{self, SMALL_BYTES},
 };
 use crate::workloads::artifact_builder::{ArtifactBuilder, Entry};
@@ -112,10 +112,10 @@ pub struct Closure {
 
 /// Reads a ref's whole closure through one node. Fails at the first blob that cannot be read, with
 /// its digest in the error.
-pub async fn walk(node: &Connection, blob: Digest) -> Answer<Closure> {
+pub async fn walk(node: &Connection, blob: Digest) -> CallResult<Closure> {
     let bytes = read(node, blob).await?;
     let content = Content::read_header(&bytes)
-        .ok_or_else(|| Refusal::from(&Status::data_loss(format!("{blob} has no header"))))?;
+        .ok_or_else(|| CallError::from(&Status::data_loss(format!("{blob} has no header"))))?;
     let mut blobs = vec![blob];
     let Some((root, log)) = dependencies(&bytes) else {
         return Ok(Closure { content, blobs });
@@ -127,7 +127,7 @@ pub async fn walk(node: &Connection, blob: Digest) -> Answer<Closure> {
         let mut next = Vec::new();
         for (name, bytes) in read_all(node, &level).await? {
             let directory = Directory::decode(bytes).map_err(|error| {
-                Refusal::from(&Status::data_loss(format!(
+                CallError::from(&Status::data_loss(format!(
                     "{name} is not a Directory: {error}"
                 )))
             })?;
@@ -166,7 +166,7 @@ fn dependencies(bytes: &[u8]) -> Option<(Digest, Digest)> {
 }
 
 /// Reads blobs, combining the small ones into as few batches as possible.
-async fn read_all(node: &Connection, wanted: &[Digest]) -> Answer<Vec<(Digest, Bytes)>> {
+async fn read_all(node: &Connection, wanted: &[Digest]) -> CallResult<Vec<(Digest, Bytes)>> {
     let mut all = Vec::with_capacity(wanted.len());
     let mut batch: Vec<Digest> = Vec::new();
     let mut bytes = 0;
@@ -186,28 +186,31 @@ async fn read_all(node: &Connection, wanted: &[Digest]) -> Answer<Vec<(Digest, B
     Ok(all)
 }
 
-async fn read_batch(node: &Connection, batch: &[Digest]) -> Answer<Vec<(Digest, Bytes)>> {
+async fn read_batch(node: &Connection, batch: &[Digest]) -> CallResult<Vec<(Digest, Bytes)>> {
     if batch.is_empty() {
         return Ok(Vec::new());
     }
     let responses = node.batch_read(batch).await?;
     let mut all = Vec::with_capacity(batch.len());
     for (name, response) in batch.iter().zip(responses) {
-        let bytes = response.map_err(|refusal| with_digest(refusal, *name))?;
+        let bytes = response.map_err(|rejection| with_digest(rejection, *name))?;
         verify::check(node, *name, &bytes)?;
         all.push((*name, bytes));
     }
     Ok(all)
 }
 
-async fn read(node: &Connection, name: Digest) -> Answer<Bytes> {
+async fn read(node: &Connection, name: Digest) -> CallResult<Bytes> {
     let read = verify::whole(node, name).await;
-    read.map_err(|refusal| with_digest(refusal, name))
+    read.map_err(|rejection| with_digest(rejection, name))
 }
 
-fn with_digest(refusal: Refusal, name: Digest) -> Refusal {
-    let message = format!("{name}: {}", refusal.message);
-    Refusal { message, ..refusal }
+fn with_digest(rejection: CallError, name: Digest) -> CallError {
+    let message = format!("{name}: {}", rejection.message);
+    CallError {
+        message,
+        ..rejection
+    }
 }
 
 #[cfg(test)]

@@ -33,9 +33,9 @@ use weir_proto::{
 };
 
 use super::{
+    call_error::CallError,
     content::Digest,
     meter::{Meter, Rpc},
-    refusal::Refusal,
     scope::Scope,
 };
 use crate::{checkers::history::Clock, workloads::requests};
@@ -86,7 +86,7 @@ impl Interceptor for Credentials {
 type Authorized = InterceptedService<Channel, Credentials>;
 
 /// Result of a call.
-pub type Answer<T> = Result<T, Refusal>;
+pub type CallResult<T> = Result<T, CallError>;
 
 /// Returns a channel that connects on first use.
 pub fn channel(url: &str, limit: Duration) -> Result<Channel, tonic::transport::Error> {
@@ -148,15 +148,15 @@ impl Connection {
     }
 
     /// Uploads one blob of at most 3 MiB with BatchUpdateBlobs, and returns its digest.
-    pub async fn upload(&self, data: Bytes) -> Answer<Digest> {
+    pub async fn upload(&self, data: Bytes) -> CallResult<Digest> {
         let digest = Digest::of(&data);
         let outcomes = self.batch_update(&[(digest, data)]).await?;
-        outcomes.into_iter().collect::<Answer<()>>()?;
+        outcomes.into_iter().collect::<CallResult<()>>()?;
         Ok(digest)
     }
 
     /// Uploads one blob of any size with ByteStream, and returns its digest.
-    pub async fn upload_streamed(&self, data: Bytes) -> Answer<Digest> {
+    pub async fn upload_streamed(&self, data: Bytes) -> CallResult<Digest> {
         let digest = Digest::of(&data);
         let upload = upload_name(digest, rand::random());
         self.write(&upload, data, 0).await?;
@@ -164,12 +164,12 @@ impl Connection {
     }
 
     /// Points a ref at a blob that depends on no others.
-    pub async fn push(&self, uri: &str, blob: Digest) -> Answer<()> {
+    pub async fn push(&self, uri: &str, blob: Digest) -> CallResult<()> {
         self.push_blob(requests::push(&[uri], blob)).await
     }
 
     /// Calls FindMissingBlobs, and returns the digests that the node reports as missing.
-    pub async fn find_missing(&self, names: &[Digest]) -> Answer<Vec<Digest>> {
+    pub async fn find_missing(&self, names: &[Digest]) -> CallResult<Vec<Digest>> {
         let request = FindMissingBlobsRequest {
             instance_name: self.scope.instance().into(),
             ..requests::find_missing(names)
@@ -181,7 +181,7 @@ impl Connection {
     }
 
     /// Uploads blobs with one BatchUpdateBlobs call. Returns an outcome for each blob, in order.
-    pub async fn batch_update(&self, blobs: &[(Digest, Bytes)]) -> Answer<Vec<Answer<()>>> {
+    pub async fn batch_update(&self, blobs: &[(Digest, Bytes)]) -> CallResult<Vec<CallResult<()>>> {
         for (name, _) in blobs {
             self.scope.admit_blob(*name)?;
         }
@@ -199,11 +199,11 @@ impl Connection {
                 .find(|reply| reply.digest.as_ref() == Some(&wire));
             match reply.map(|reply| reply.status.as_ref()) {
                 // The response omits this blob, so it may or may not have been stored.
-                None => Err(Refusal::from(&Status::unknown(
+                None => Err(CallError::from(&Status::unknown(
                     "the response omits this blob",
                 ))),
                 Some(Some(status)) if status.code != 0 => {
-                    Err(Refusal::of_blob(status.code, &status.message))
+                    Err(CallError::of_blob(status.code, &status.message))
                 }
                 Some(_) => Ok(()),
             }
@@ -213,7 +213,7 @@ impl Connection {
 
     /// Reads blobs with one BatchReadBlobs call. Returns the bytes or an error for each blob, in
     /// order.
-    pub async fn batch_read(&self, names: &[Digest]) -> Answer<Vec<Answer<Bytes>>> {
+    pub async fn batch_read(&self, names: &[Digest]) -> CallResult<Vec<CallResult<Bytes>>> {
         let request = BatchReadBlobsRequest {
             instance_name: self.scope.instance().into(),
             ..requests::batch_read(names)
@@ -226,11 +226,11 @@ impl Connection {
                 .iter()
                 .find(|reply| reply.digest.as_ref() == Some(&wire));
             match reply {
-                None => Err(Refusal::from(&Status::unknown(
+                None => Err(CallError::from(&Status::unknown(
                     "the response omits this blob",
                 ))),
                 Some(reply) => match reply.status.as_ref().filter(|status| status.code != 0) {
-                    Some(status) => Err(Refusal::of_blob(status.code, &status.message)),
+                    Some(status) => Err(CallError::of_blob(status.code, &status.message)),
                     None => Ok(reply.data.clone()),
                 },
             }
@@ -239,7 +239,7 @@ impl Connection {
     }
 
     /// Reads a range of a blob with ByteStream. A limit of 0 reads to the end.
-    pub async fn read(&self, name: Digest, offset: u64, limit: u64) -> Answer<Vec<u8>> {
+    pub async fn read(&self, name: Digest, offset: u64, limit: u64) -> CallResult<Vec<u8>> {
         let request = ReadRequest {
             resource_name: self.scope.resource(&format!("blobs/{name}")),
             read_offset: offset as i64,
@@ -261,7 +261,7 @@ impl Connection {
 
     /// Uploads a blob with ByteStream under the resource name `upload`, starting at the offset
     /// `from`. Fails unless `committed_size` is the blob's size.
-    pub async fn write(&self, upload: &str, data: Bytes, from: u64) -> Answer<()> {
+    pub async fn write(&self, upload: &str, data: Bytes, from: u64) -> CallResult<()> {
         let size = data.len() as u64;
         self.scope.admit_data(&data)?;
         let messages = messages(&self.scope.resource(upload), data, from);
@@ -275,12 +275,12 @@ impl Connection {
         &self,
         messages: impl Stream<Item = WriteRequest> + Send + 'static,
         size: u64,
-    ) -> Answer<()> {
+    ) -> CallResult<()> {
         let call = async { self.bytes().write(messages).await };
         let committed = self.measured(Rpc::Write, call).await?.committed_size;
         if committed != size as i64 {
             let text = format!("committed_size is {committed}, not {size}");
-            return Err(Refusal::from(&Status::data_loss(text)));
+            return Err(CallError::from(&Status::data_loss(text)));
         }
         Ok(())
     }
@@ -316,7 +316,7 @@ impl Connection {
     }
 
     /// Returns the committed size of an upload, and whether the upload is complete.
-    pub async fn query_write(&self, upload: &str) -> Answer<(u64, bool)> {
+    pub async fn query_write(&self, upload: &str) -> CallResult<(u64, bool)> {
         let request = QueryWriteStatusRequest {
             resource_name: self.scope.resource(upload),
         };
@@ -327,7 +327,7 @@ impl Connection {
     }
 
     /// Calls FetchBlob. Returns the first URI that is found, and the digest that it points to.
-    pub async fn fetch_blob(&self, uris: &[String]) -> Answer<(String, Digest)> {
+    pub async fn fetch_blob(&self, uris: &[String]) -> CallResult<(String, Digest)> {
         let request = FetchBlobRequest {
             instance_name: self.scope.instance().into(),
             ..requests::fetch(uris)
@@ -349,7 +349,7 @@ impl Connection {
 
     /// Points all URIs of the request at its blob with PushBlob. A push that the node acknowledges
     /// but drops, for example because it is full, is returned as RESOURCE_EXHAUSTED.
-    pub async fn push_blob(&self, mut request: PushBlobRequest) -> Answer<()> {
+    pub async fn push_blob(&self, mut request: PushBlobRequest) -> CallResult<()> {
         self.scope.admit_push(&mut request);
         let call = async {
             let response = PushClient::new(self.authorized())
@@ -364,19 +364,19 @@ impl Connection {
     }
 
     /// Calls GetActionResult.
-    pub async fn get_result(&self, request: GetActionResultRequest) -> Answer<ActionResult> {
+    pub async fn get_result(&self, request: GetActionResultRequest) -> CallResult<ActionResult> {
         let call = async { self.results().get_action_result(request).await };
         self.measured(Rpc::GetResult, call).await
     }
 
     /// Calls UpdateActionResult.
-    pub async fn update_result(&self, request: UpdateActionResultRequest) -> Answer<()> {
+    pub async fn update_result(&self, request: UpdateActionResultRequest) -> CallResult<()> {
         let call = async { self.results().update_action_result(request).await };
         self.measured(Rpc::UpdateResult, call).await.map(drop)
     }
 
     /// Returns the value of a key in the key-value cache. A miss is NOT_FOUND.
-    pub async fn get_value(&self, key: &str) -> Answer<Bytes> {
+    pub async fn get_value(&self, key: &str) -> CallResult<Bytes> {
         let call = async {
             match self.request(Method::GET, key, Bytes::new()).await? {
                 (StatusCode::OK, value) => Ok(Response::new(value)),
@@ -389,7 +389,7 @@ impl Connection {
 
     /// Writes the value of a key in the key-value cache. A value that the cluster reports as
     /// dropped may still be stored on some node.
-    pub async fn put_value(&self, key: &str, value: Bytes) -> Answer<()> {
+    pub async fn put_value(&self, key: &str, value: Bytes) -> CallResult<()> {
         let call = async {
             match self.request(Method::PUT, key, value).await? {
                 (StatusCode::OK, _) => Ok(Response::new(())),
@@ -440,7 +440,7 @@ impl Connection {
         &self,
         rpc: Rpc,
         call: impl Future<Output = Result<Response<T>, Status>>,
-    ) -> Answer<T> {
+    ) -> CallResult<T> {
         let start = self.clock.now();
         let response = call.await;
         let code = response
@@ -451,7 +451,7 @@ impl Connection {
             .add(rpc, self.number, start, self.clock.now(), code);
         match response {
             Ok(response) => Ok(response.into_inner()),
-            Err(status) => Err(Refusal::from(&status)),
+            Err(status) => Err(CallError::from(&status)),
         }
     }
 }

@@ -34,15 +34,15 @@ fn found<W: Workload>(
     // A breach ends the wait early. `insist` reports it below.
     let _ = load.reach(operations, TIMEOUT);
     let done: LoadResult = load.finish().unwrap();
-    let verdict = checker(&done.history).insist();
+    let verdict = checker(&done.history).ensure_passed();
     let depth = durable::Depth {
         seed,
-        parts_every: 4,
-        patience: Duration::ZERO,
+        range_read_interval: 4,
+        retry_timeout: Duration::ZERO,
     };
     let digests = ledger::blobs(&done.ledger.entries());
     let durable = durable::check(&servers.urls[..1], &digests, depth).map(drop);
-    let wrong = [done.insist(), verdict, durable];
+    let wrong = [done.ensure_passed(), verdict, durable];
     let texts = wrong.iter().filter_map(|wrong| wrong.as_ref().err());
     texts
         .map(|error| format!("{error:#}"))

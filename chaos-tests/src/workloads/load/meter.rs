@@ -37,7 +37,7 @@ pub enum Rpc {
 #[derive(Clone, Debug, Default)]
 pub struct Row {
     /// Number of successful calls, including NOT_FOUND and rejections of invalid input.
-    pub answered: u64,
+    pub succeeded: u64,
     /// Number of calls that were rejected with RESOURCE_EXHAUSTED.
     pub shed: u64,
     /// Number of failed calls, by status code.
@@ -60,7 +60,7 @@ impl Row {
     /// Returns the total number of calls.
     #[must_use]
     pub fn calls(&self) -> u64 {
-        self.answered + self.shed + self.failed.values().sum::<u64>()
+        self.succeeded + self.shed + self.failed.values().sum::<u64>()
     }
 
     /// Returns the success rate of the calls that were not shed, or 1 if there were none.
@@ -68,7 +68,7 @@ impl Row {
     pub fn success(&self) -> f64 {
         match self.calls() - self.shed {
             0 => 1.0,
-            calls => self.answered as f64 / calls as f64,
+            calls => self.succeeded as f64 / calls as f64,
         }
     }
 
@@ -76,7 +76,7 @@ impl Row {
     /// completed.
     #[must_use]
     pub fn latency(&self, share: f64) -> u64 {
-        let wanted = (self.answered as f64 * share).ceil() as u64;
+        let wanted = (self.succeeded as f64 * share).ceil() as u64;
         let mut counted = 0;
         for (bucket, count) in self.buckets.iter().enumerate() {
             counted += count;
@@ -91,7 +91,7 @@ impl Row {
         self.last = self.last.max(end);
         match code {
             Code::Ok | Code::NotFound | Code::InvalidArgument | Code::OutOfRange => {
-                self.answered += 1;
+                self.succeeded += 1;
                 self.last_success = self.last_success.max(end);
                 if let Some(since) = self.outage_start.take() {
                     self.longest_gap = self.longest_gap.max(end.saturating_sub(since));
@@ -194,7 +194,7 @@ impl fmt::Display for Report {
             writeln!(
                 f,
                 "{rpc:?} at {node}: {} answered, {} shed,{codes} p50 {} us, p99 {} us, gap {} ms",
-                row.answered,
+                row.succeeded,
                 row.shed,
                 row.latency(0.5),
                 row.latency(0.99),
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!(gap(ANY_NODE), 4_500);
         let report = meter.report();
         let row = &report.0[&(Rpc::PushBlob, 0)];
-        assert_eq!((row.answered, row.shed, row.calls()), (3, 1, 6));
+        assert_eq!((row.succeeded, row.shed, row.calls()), (3, 1, 6));
         assert!((row.success() - 0.6).abs() < 1e-9);
     }
 }

@@ -19,6 +19,7 @@
 
 mod artifacts;
 mod blobs;
+pub mod call_error;
 pub mod closure;
 pub mod connection;
 pub mod content;
@@ -31,7 +32,6 @@ mod lying_server;
 pub mod meter;
 mod presence;
 mod refs;
-pub mod refusal;
 mod results;
 mod retrying_reads;
 pub mod scope;
@@ -230,7 +230,7 @@ impl Drop for Load {
 
 impl LoadResult {
     /// Fails with a list of the breaches, if there are any.
-    pub fn insist(&self) -> Result<()> {
+    pub fn ensure_passed(&self) -> Result<()> {
         if self.breaches.is_empty() {
             return Ok(());
         }

@@ -105,8 +105,8 @@ impl PresenceClient {
                 Ok(outcomes) => outcomes[index]
                     .as_ref()
                     .err()
-                    .map(|refusal| refusal.outcome),
-                Err(refusal) => Some(refusal.outcome),
+                    .map(|rejection| rejection.outcome),
+                Err(rejection) => Some(rejection.outcome),
             };
             let outcome = outcome.unwrap_or(Outcome::Ok);
             let key = first + index as u32;
@@ -177,11 +177,11 @@ impl PresenceClient {
         let Some(node) = self.context.any_node(&mut self.rng) else {
             return;
         };
-        if let Err(refusal) = verify::whole(&node, digest).await
-            && (refusal.is_absence() || verify::is_wrong_bytes(&refusal))
+        if let Err(rejection) = verify::whole(&node, digest).await
+            && (rejection.is_absence() || verify::is_wrong_bytes(&rejection))
         {
             self.context.breach(format!(
-                "node {} reported {digest} as present, but node {} responds: {refusal}",
+                "node {} reported {digest} as present, but node {} responds: {rejection}",
                 queried.number, node.number
             ));
         }

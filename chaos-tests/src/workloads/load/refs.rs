@@ -134,8 +134,8 @@ impl RefsClient {
                     blob: digest,
                 },
             ),
-            Err(refusal) if refusal.is_absence() => self.context.breach(format!(
-                "node {} reports a blob as absent that it had acknowledged: {refusal}",
+            Err(rejection) if rejection.is_absence() => self.context.breach(format!(
+                "node {} reports a blob as absent that it had acknowledged: {rejection}",
                 node.number
             )),
             Err(_) => {}
@@ -175,11 +175,11 @@ impl RefsClient {
                     self.context.record_at(operation, end);
                 }
             }
-            Err(refusal) => {
-                if refusal.is_unconfirmed_miss() {
+            Err(rejection) => {
+                if rejection.is_unconfirmed_miss() {
                     operation.value = UNCONFIRMED;
-                } else if !refusal.is_absence() {
-                    operation.outcome = refusal.outcome;
+                } else if !rejection.is_absence() {
+                    operation.outcome = rejection.outcome;
                 }
                 self.context.record(operation);
             }
@@ -194,9 +194,10 @@ impl RefsClient {
         }
         let bytes = match verify::whole(node, digest).await {
             Ok(bytes) => bytes,
-            Err(refusal) if refusal.is_absence() || verify::is_wrong_bytes(&refusal) => {
-                self.context
-                    .breach(format!("key {key} was found, but not its blob: {refusal}"));
+            Err(rejection) if rejection.is_absence() || verify::is_wrong_bytes(&rejection) => {
+                self.context.breach(format!(
+                    "key {key} was found, but not its blob: {rejection}"
+                ));
                 return known;
             }
             Err(_) => return known,

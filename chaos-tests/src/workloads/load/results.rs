@@ -12,7 +12,7 @@ use weir_proto::reapi::ActionResult;
 
 use super::{
     Client, LoadContext, Workload,
-    connection::{Answer, Connection},
+    connection::{CallResult, Connection},
     content::Digest,
     context::{PendingOperation, rng, unique},
 };
@@ -128,10 +128,10 @@ impl ResultsClient {
         };
         response
             .err()
-            .map_or(Outcome::Ok, |refusal| refusal.outcome)
+            .map_or(Outcome::Ok, |rejection| rejection.outcome)
     }
 
-    async fn update_result(&self, node: &Connection, key: u32, value: Bytes) -> Answer<()> {
+    async fn update_result(&self, node: &Connection, key: u32, value: Bytes) -> CallResult<()> {
         let result = ActionResult {
             stdout_raw: value,
             ..Default::default()

@@ -31,7 +31,7 @@ const MAX_CANDIDATES: usize = 8;
 #[derive(Clone)]
 pub struct RetryingReads {
     /// Ledger of the blobs that are read.
-    pub promised: Ledger,
+    pub acknowledged_blobs: Ledger,
 }
 
 impl Workload for RetryingReads {
@@ -41,7 +41,7 @@ impl Workload for RetryingReads {
     fn client(&self, process: u32, context: Arc<LoadContext>) -> RetryingReadsClient {
         RetryingReadsClient {
             rng: rng(context.seed, process),
-            promised: self.promised.clone(),
+            acknowledged_blobs: self.acknowledged_blobs.clone(),
             context,
             process,
         }
@@ -50,7 +50,7 @@ impl Workload for RetryingReads {
 
 /// Client of the workload of reads with retries.
 pub struct RetryingReadsClient {
-    promised: Ledger,
+    acknowledged_blobs: Ledger,
     context: Arc<LoadContext>,
     process: u32,
     rng: SmallRng,
@@ -70,12 +70,12 @@ impl Client for RetryingReadsClient {
             last_node = Some(node.number);
             let outcome = match verify::whole(&node, digest).await {
                 Ok(_) => Outcome::Ok,
-                Err(refusal) if refusal.is_absence() => return,
-                Err(refusal) if verify::is_wrong_bytes(&refusal) => {
-                    return self.context.breach(refusal.message);
+                Err(rejection) if rejection.is_absence() => return,
+                Err(rejection) if verify::is_wrong_bytes(&rejection) => {
+                    return self.context.breach(rejection.message);
                 }
-                Err(refusal) if self.context.clock.now() > start + READ_TIMEOUT_MICROS => {
-                    refusal.outcome
+                Err(rejection) if self.context.clock.now() > start + READ_TIMEOUT_MICROS => {
+                    rejection.outcome
                 }
                 Err(_) if calls == 1 => continue,
                 Err(_) => {
@@ -101,7 +101,7 @@ impl RetryingReadsClient {
     fn pick_small_blob(&mut self) -> Option<Digest> {
         let mut candidates = (0..MAX_CANDIDATES).map_while(|_| {
             let number = self.rng.random::<u64>();
-            self.promised.pick_blob(number)
+            self.acknowledged_blobs.pick_blob(number)
         });
         candidates.find(|digest| (1..=verify::SMALL_BYTES).contains(&digest.size))
     }

@@ -13,9 +13,9 @@ use weir_node::cli::{Authorization, Dialer};
 use weir_proto::asset::PushBlobRequest;
 
 use super::{
-    connection::{self, Answer},
+    call_error::CallError,
+    connection::{self, CallResult},
     content::Digest,
-    refusal::Refusal,
 };
 
 /// The default is for a test's own cluster: no credentials, the empty instance, and no limits.
@@ -107,7 +107,7 @@ impl Scope {
 
     /// Counts a blob against the limit before it is sent, or rejects it. Each blob counts only
     /// once.
-    pub fn admit_blob(&self, blob: Digest) -> Answer<()> {
+    pub fn admit_blob(&self, blob: Digest) -> CallResult<()> {
         let Some(confined) = &self.0 else {
             return Ok(());
         };
@@ -118,7 +118,7 @@ impl Scope {
         if written.bytes + blob.size > confined.terms.limit_bytes {
             written.is_exhausted = true;
             let status = Status::unavailable("the write limit is reached");
-            return Err(Refusal::from(&status));
+            return Err(CallError::from(&status));
         }
         written.blobs.insert(blob);
         written.bytes += blob.size;
@@ -126,7 +126,7 @@ impl Scope {
     }
 
     /// Like [`admit_blob`](Self::admit_blob). The data is hashed only in a confined scope.
-    pub(super) fn admit_data(&self, data: &[u8]) -> Answer<()> {
+    pub(super) fn admit_data(&self, data: &[u8]) -> CallResult<()> {
         match self.0 {
             Some(_) => self.admit_blob(Digest::of(data)),
             None => Ok(()),

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use tonic::{Code, Status};
 
 use super::{
-    connection::{Answer, Connection},
+    call_error::CallError,
+    connection::{CallResult, Connection},
     content::Digest,
-    refusal::Refusal,
 };
 
 /// Blobs up to this size are read with BatchReadBlobs, and larger ones with ByteStream.
@@ -16,12 +16,12 @@ pub const SMALL_BYTES: u64 = 64 << 10;
 
 /// Returns `true` if the error reports wrong bytes, as the checks in this module do.
 #[must_use]
-pub fn is_wrong_bytes(refusal: &Refusal) -> bool {
-    refusal.code == Code::DataLoss
+pub fn is_wrong_bytes(rejection: &CallError) -> bool {
+    rejection.code == Code::DataLoss
 }
 
 /// Reads and verifies a whole blob. [`is_wrong_bytes`] recognizes a failed verification.
-pub async fn whole(node: &Connection, digest: Digest) -> Answer<Bytes> {
+pub async fn whole(node: &Connection, digest: Digest) -> CallResult<Bytes> {
     let bytes = if digest.size <= SMALL_BYTES {
         let mut outcomes = node.batch_read(&[digest]).await?;
         match outcomes.pop() {
@@ -35,12 +35,12 @@ pub async fn whole(node: &Connection, digest: Digest) -> Answer<Bytes> {
 }
 
 /// Reads a whole blob with ByteStream, whatever its size, and checks it like `whole`.
-pub async fn streamed(node: &Connection, digest: Digest) -> Answer<()> {
+pub async fn streamed(node: &Connection, digest: Digest) -> CallResult<()> {
     check(node, digest, &node.read(digest, 0, 0).await?)
 }
 
 /// Fetches a ref, and fails with DATA_LOSS if it points at another blob than `expected`.
-pub async fn ref_target(node: &Connection, uri: &str, expected: Digest) -> Answer<()> {
+pub async fn ref_target(node: &Connection, uri: &str, expected: Digest) -> CallResult<()> {
     let (_, found) = node.fetch_blob(&[uri.to_owned()]).await?;
     if found == expected {
         return Ok(());
@@ -51,7 +51,7 @@ pub async fn ref_target(node: &Connection, uri: &str, expected: Digest) -> Answe
 }
 
 /// Fails unless the bytes match the digest.
-pub fn check(node: &Connection, digest: Digest, bytes: &[u8]) -> Answer<()> {
+pub fn check(node: &Connection, digest: Digest, bytes: &[u8]) -> CallResult<()> {
     if Digest::of(bytes) == digest {
         return Ok(());
     }
@@ -68,7 +68,7 @@ pub async fn part(
     digest: Digest,
     range: Range<u64>,
     expected: &[u8],
-) -> Answer<()> {
+) -> CallResult<()> {
     let limit = range.end - range.start;
     // A limit of 0 would read to the end of the blob.
     if limit == 0 {
@@ -85,6 +85,6 @@ pub async fn part(
     Ok(())
 }
 
-fn data_loss_error(text: String) -> Refusal {
-    Refusal::from(&Status::data_loss(text))
+fn data_loss_error(text: String) -> CallError {
+    CallError::from(&Status::data_loss(text))
 }

@@ -12,7 +12,7 @@ use super::{
     team::{Role, Team},
     tool::{Renewal, SIGNING_KEY, SLOW_INPUT},
 };
-use crate::harness::{support::says, wait::eventually};
+use crate::harness::{support::ensure_contains, wait::eventually};
 
 const TABLE: Table<7> = Table {
     heading: "## What each tool does in daily use",
@@ -128,7 +128,7 @@ fn build_while_renewing(
         let running = &mut *runner;
         let build = scope.spawn(move || running.try_script(SLOW_INPUT, &script));
         let renewed = eventually("the build to start", 5 * COMMAND_TIMEOUT, || {
-            says(&fs::read_to_string(&log)?, signal)
+            ensure_contains(&fs::read_to_string(&log)?, signal)
         })
         .and_then(|()| team.replace_token(Role::Ci))
         .and_then(|token| write_token(&file, &token).map(|()| token));

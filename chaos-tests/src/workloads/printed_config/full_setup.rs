@@ -12,7 +12,7 @@ use super::{
 use crate::{
     Trial,
     harness::{
-        support::{says, write_file},
+        support::{ensure_contains, write_file},
         wait::eventually,
     },
 };
@@ -39,13 +39,13 @@ pub fn check_full_setup(trial: &Trial) -> Result<()> {
     let (first, printed) = thread::scope(|scope| {
         let build = scope.spawn(move || ci.build_with_log("first"));
         eventually("the remote build", 5 * COMMAND_TIMEOUT, || {
-            says(&fs::read_to_string(&log)?, "Waiting for the remote build")
+            ensure_contains(&fs::read_to_string(&log)?, "Waiting for the remote build")
         })?;
         team.cluster.fleet.kill(0);
         build.join().expect("the build does not panic")
     })?;
-    says(&printed, "Src-push Queue: processed 2")?;
-    says(&weir(&team, &["status"])?, "cached but not retained")?;
+    ensure_contains(&printed, "Src-push Queue: processed 2")?;
+    ensure_contains(&weir(&team, &["status"])?, "cached but not retained")?;
 
     let ci = team.machine(Role::Ci)?;
     ensure!(ci.build_with_log("second")?.0 == first, "recc got no hit");

@@ -123,7 +123,7 @@ impl Run<'_> {
         let cuts = (0..testbed.namespaces())
             .flat_map(|it| both(first, it))
             .map(|it| (it, Link::CUT));
-        let silence = testbed.switch().lay("silent node", cuts);
+        let silence = testbed.switch().add_layer("silent node", cuts);
         let silent = self.in_both_roles("silent")?;
         self.team.cluster.fleet.testbed()?.switch().lift(silence);
         self.team.cluster.fleet.start_all(&[0])?;

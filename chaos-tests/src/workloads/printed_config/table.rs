@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 
 use super::team::Team;
-use crate::harness::support::says;
+use crate::harness::support::ensure_contains;
 
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/clients.md");
 
@@ -45,7 +45,7 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
                 "the manual should have: {row}"
             );
             if stated != best && stated != NOT_APPLICABLE {
-                says(&team.ci.config, caveat)?;
+                ensure_contains(&team.ci.config, caveat)?;
             }
         }
         Ok(())

@@ -14,7 +14,7 @@ use crate::{
         fleet::node_host_name,
         random,
         routes::{Host, Route, RoutedCluster, Setup},
-        support::{says, write_file},
+        support::{ensure_contains, write_file},
         wait::eventually,
     },
     workloads::load::content::Digest,
@@ -114,7 +114,7 @@ impl<'a> Team<'a> {
             let route = format!("::{}:", node_host_name(node));
             let options = ["--connect-to", &route, "--oauth2-bearer", &old, "-I"];
             eventually("the old token to be rejected", COMMAND_TIMEOUT, || {
-                says(&self.cluster.curl("/kv/team/absent", &options)?, " 401")
+                ensure_contains(&self.cluster.curl("/kv/team/absent", &options)?, " 401")
             })?;
         }
         Ok(token.clone())

@@ -15,7 +15,7 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         object_storage::{Bucket, SharedStorage},
         program,
-        support::{ask, sample, says},
+        support::{ensure_contains, run_weir, sample},
         wait::eventually,
     },
     workloads::{client::BlockingClient, synthetic_artifact::SyntheticArtifact},
@@ -66,7 +66,7 @@ fn a_truncated_listing_is_not_treated_as_complete() {
         proxy.intercept(move |request| list_in_version_1(&bucket, request));
         let fleet = match restore_one_node(trial, &proxied) {
             Ok(fleet) => fleet,
-            Err(error) => return says(&format!("{error:#}"), "ListObjectsV2"),
+            Err(error) => return ensure_contains(&format!("{error:#}"), "ListObjectsV2"),
         };
         let client = BlockingClient::of(fleet.node(0))?;
         for release in &releases {
@@ -139,7 +139,7 @@ fn status_names_a_node_that_cannot_read_the_bucket() {
             "--credentials",
             "/proc/self/cwd/bucket.ini",
         ];
-        ask(
+        run_weir(
             &fleet,
             0,
             &[&["archive", "set", &url], &options[..]].concat(),
@@ -152,7 +152,7 @@ fn status_names_a_node_that_cannot_read_the_bucket() {
         fleet.start_all(&[follower])?;
         let (name, other) = (&fleet.node(follower).name, (follower + 1) % 3);
         eventually("status to name the node", STEP_TIMEOUT, || {
-            let status = ask(&fleet, other, &["status"])?;
+            let status = run_weir(&fleet, other, &["status"])?;
             let names_it = |line: &str| line.contains(name) && line.contains("bucket");
             ensure!(
                 status.contains("degraded") && status.lines().any(names_it),
@@ -163,7 +163,7 @@ fn status_names_a_node_that_cannot_read_the_bucket() {
 
         fs::copy(bucket.credentials_file(), keys(&fleet, follower))?;
         eventually("a healthy cluster", STEP_TIMEOUT, || {
-            ask(&fleet, other, &["status", "--check"])
+            run_weir(&fleet, other, &["status", "--check"])
         })?;
         Ok(())
     });

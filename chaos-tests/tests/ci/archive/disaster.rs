@@ -7,7 +7,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::{Bucket, ObjectStorage, SharedStorage},
-        support::{ask, report, sample, says},
+        support::{ensure_contains, report, run_weir, sample},
     },
     workloads::{
         buildstream::SourceKind, pinned_release::PinnedRelease,
@@ -39,9 +39,12 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
         let objects = bucket.list("")?;
         let fleet = restore(trial, &bucket)?;
         // These commands read from the bucket, because no node has the blobs yet.
-        says(&ask(&fleet, 1, &["ref", "files", "app.bst"])?, "out/sums")?;
-        says(
-            &ask(&fleet, 1, &["ref", "get", "app.bst", "out/sums"])?,
+        ensure_contains(
+            &run_weir(&fleet, 1, &["ref", "files", "app.bst"])?,
+            "out/sums",
+        )?;
+        ensure_contains(
+            &run_weir(&fleet, 1, &["ref", "get", "app.bst", "out/sums"])?,
             "/src/large",
         )?;
         release.pull(&fleet, 2)?;
@@ -51,7 +54,7 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
         let next = SyntheticArtifact::new("urn:release:next", [sample(1, 10_000)]);
         push_and_pin(&fleet, &next)?;
         ensure!(sync(&fleet).is_err(), "a foreign archive was synced");
-        says(&status(&fleet)?["error"].to_string(), "--take-over")?;
+        ensure_contains(&status(&fleet)?["error"].to_string(), "--take-over")?;
         // The options of the archive can be changed without a take-over.
         set_archive(&fleet, &bucket, &[])?;
         ensure!(
@@ -87,7 +90,7 @@ fn an_archive_without_a_backup_is_taken_over_as_the_errors_advise() {
         for advised in ["--take-over", "--discard-later-history"] {
             let error = set_archive(&fleet, bucket, &flags).err();
             let error = format!("{:#}", error.context("the archive was set")?);
-            says(&error, &format!("add {advised}"))?;
+            ensure_contains(&error, &format!("add {advised}"))?;
             ensure!(!error.contains("weir restore"), "{error}");
             flags.push(advised);
         }
@@ -110,14 +113,14 @@ fn an_archive_with_only_damaged_backups_is_taken_over_as_the_errors_advise() {
         let fleet = Fleet::on_loopback(trial, single_node("new"))?;
         let error = set_archive(&fleet, bucket, &[]).err();
         let error = format!("{:#}", error.context("the archive was set")?);
-        says(&error, "weir restore")?;
+        ensure_contains(&error, "weir restore")?;
         let (url, args) = (bucket.url(), bucket.args());
         let mut words = vec!["restore", &url];
         words.extend(args.iter().map(String::as_str));
-        let error = ask(&fleet, 0, &words).err();
+        let error = run_weir(&fleet, 0, &words).err();
         let error = format!("{:#}", error.context("a damaged backup was restored")?);
         let flags = ["--take-over", "--discard-later-history"];
-        says(&error, &format!("add {}", flags.join(" and ")))?;
+        ensure_contains(&error, &format!("add {}", flags.join(" and ")))?;
         set_archive(&fleet, bucket, &flags)?;
         push_and_pin(&fleet, &release)?;
         wait_archived(&fleet, &release)?;
@@ -127,10 +130,10 @@ fn an_archive_with_only_damaged_backups_is_taken_over_as_the_errors_advise() {
     });
 }
 
-fn single_node(folder: &'static str) -> Options {
+fn single_node(directory: &'static str) -> Options {
     Options {
         nodes: 1,
-        folder,
+        directory,
         ..Options::plain()
     }
 }
@@ -151,7 +154,7 @@ fn archive_and_lose_the_cluster(trial: &Trial, bucket: &Bucket) -> Result<Synthe
 fn restore(trial: &Trial, bucket: &ObjectStorage) -> Result<Fleet> {
     let options = Options {
         nodes: 0,
-        folder: "restored",
+        directory: "restored",
         ..Options::plain()
     };
     let mut fleet = Fleet::on_loopback(trial, options)?;

@@ -8,7 +8,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::ObjectStorage,
-        support::{ask, sample},
+        support::{run_weir, sample},
         wait::{eventually, until},
     },
     workloads::{
@@ -94,7 +94,7 @@ fn archived_closures_are_evicted_and_copied_back_on_demand() {
             dormant.missing_files(&one)? > 0,
             "the release is already back on disk"
         );
-        ask(&fleet, 0, &["archive", "remove"])?;
+        run_weir(&fleet, 0, &["archive", "remove"])?;
         bucket.kill();
         dormant.pull(&two)?;
         image.pull(&one)

@@ -7,7 +7,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::{Bucket, SharedStorage},
-        support::{ask, one_node, refused, report, says},
+        support::{ensure_contains, one_node, report, run_weir, weir_fails},
     },
     workloads::load::content::Digest,
 };
@@ -55,23 +55,23 @@ fn restores_check_backups_before_and_after_a_take_over() {
             &["--release", "urn:forged"],
         ] {
             let words = [&["restore", &forged_url], &args[..], flags].concat();
-            refused(&old, 0, &words, "it has no signature")?;
+            weir_fails(&old, 0, &words, "it has no signature")?;
         }
-        refused(&old, 0, &["archive", "verify", "--quick"], &forged)?;
+        weir_fails(&old, 0, &["archive", "verify", "--quick"], &forged)?;
         ensure!(status(&old)?["altered_backups"] == json!([forged]));
         report(&old, 0, &["archive", "verify", "--repair"])?;
         ensure_intact(&old)?;
         let file = trial.dir().join("backup.json").display().to_string();
-        ask(&old, 0, &["backup", &file])?;
-        ask(&old, 0, &["restore", &file, "--fingerprint", &first])?;
+        run_weir(&old, 0, &["backup", &file])?;
+        run_weir(&old, 0, &["restore", &file, "--fingerprint", &first])?;
         drop(old);
 
-        let init = |folder, url: &str| {
+        let init = |directory, url: &str| {
             let words = [&["--restore", url, "--fingerprint", &first], &args[..]].concat();
             Fleet::restored(
                 trial,
                 Options {
-                    folder,
+                    directory,
                     ..one_node(false)
                 },
                 &words,
@@ -80,7 +80,7 @@ fn restores_check_backups_before_and_after_a_take_over() {
         let error = init("forged", &forged_url)
             .err()
             .context("a forged backup was restored")?;
-        says(&format!("{error:#}"), "it has no signature")?;
+        ensure_contains(&format!("{error:#}"), "it has no signature")?;
         let (new, inherited) = (init("new", &url)?, format!("{url}/{}", newest(bucket)?));
         set_archive(&new, bucket, &["--take-over"])?;
         sync(&new)?;
@@ -88,13 +88,13 @@ fn restores_check_backups_before_and_after_a_take_over() {
         let restore = |url, fingerprint| {
             [&["restore", url, "--fingerprint", fingerprint], &args[..]].concat()
         };
-        refused(
+        weir_fails(
             &new,
             0,
             &restore(&url, &first),
             "To use the newest acceptable backup",
         )?;
-        refused(
+        weir_fails(
             &new,
             0,
             &["restore", &file, "--fingerprint", &second],

@@ -9,7 +9,9 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::{ObjectStorage, SECRET_KEY, write_credentials},
-        support::{ask, contains, is_on_disk, one_node, refused, report, sample, says},
+        support::{
+            contains, ensure_contains, is_on_disk, one_node, report, run_weir, sample, weir_fails,
+        },
         wait::until,
     },
     workloads::{load::content::Digest, synthetic_artifact::SyntheticArtifact},
@@ -28,7 +30,7 @@ fn the_bucket_is_cleaned_and_repaired_and_its_key_stays_secret() {
     Trial::run("archive-maintenance", TIMEOUT, |trial| {
         let mut bucket = ObjectStorage::spawn(trial)?;
         let mut options = Options {
-            folder: DIRECTORY,
+            directory: DIRECTORY,
             ..one_node(false)
         };
         let settings = ["log.filter=debug", "store.segment_bytes=1048576"];
@@ -55,7 +57,7 @@ fn reject_wrong_credentials(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()>
     let (url, args) = (bucket.url(), bucket.args_with(&file));
     let mut words = vec!["archive", "set", &url];
     words.extend(args.iter().map(String::as_str));
-    refused(fleet, 0, &words, "the secret key is wrong")?;
+    weir_fails(fleet, 0, &words, "the secret key is wrong")?;
     ensure!(fleet.status(0)?["archive"].is_null(), "the archive is set");
     Ok(())
 }
@@ -85,7 +87,7 @@ fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
         "--node",
         admin,
     ];
-    let (exit, printed) = fleet.begin_weir(0, &purge)?.end(STEP_TIMEOUT)?;
+    let (exit, printed) = fleet.spawn_weir(0, &purge)?.end(STEP_TIMEOUT)?;
     // Exit code 3 means that the erasure is pending.
     ensure!(matches!(exit.code(), Some(0 | 3)), "{exit}: {printed}");
     wait_status(fleet, "the erasure in the bucket", |status| {
@@ -108,7 +110,7 @@ fn collect_an_unpinned_release(fleet: &Fleet, bucket: &ObjectStorage) -> Result<
     let (old, current) = (release("urn:old", 3), release("urn:current", 4));
     archive(fleet, &old)?;
     archive(fleet, &current)?;
-    ask(fleet, 0, &["ref", "unpin", &old.uri])?;
+    run_weir(fleet, 0, &["ref", "unpin", &old.uri])?;
     // The first sync retires the pack, and the second could delete it.
     sync(fleet)?;
     sync(fleet)?;
@@ -150,7 +152,7 @@ fn heal_damaged_packs(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
         .step("a deleted pack is found, and written again by a sync");
     let deleted = release("urn:deleted", 5);
     bucket.delete(&archive_in_own_pack(&deleted)?)?;
-    says(&findings()?["incomplete"].to_string(), &deleted.uri)?;
+    ensure_contains(&findings()?["incomplete"].to_string(), &deleted.uri)?;
     sync(fleet)?;
     ensure!(
         pack_with(bucket, &deleted.files[0])?.is_some(),
@@ -166,7 +168,7 @@ fn heal_damaged_packs(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
     let middle = pack.len() / 2;
     pack[middle] ^= 1;
     bucket.write(&name, &pack)?;
-    says(&findings()?["damaged"].to_string(), &name)?;
+    ensure_contains(&findings()?["damaged"].to_string(), &name)?;
     report(fleet, 0, &["archive", "verify", "--repair"])?;
     sync(fleet)?;
     ensure!(
@@ -181,7 +183,7 @@ fn search_for_the_secret_key(fleet: &mut Fleet, bucket: &ObjectStorage) -> Resul
     let secret = SECRET_KEY.as_bytes();
     // The output of these commands is saved in the cluster's directory.
     for command in [&["backup", "-"][..], &["status"], &["archive", "status"]] {
-        ask(fleet, 0, command)?;
+        run_weir(fleet, 0, command)?;
     }
     fleet.stop(0)?;
     let directory = fleet.trial().dir().join(DIRECTORY);

@@ -8,7 +8,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::SharedStorage,
-        support::{ask, one_node, says},
+        support::{ensure_contains, one_node, run_weir},
         wait::{eventually, until},
     },
 };
@@ -42,7 +42,7 @@ fn archive_set_names_the_request_that_fails_and_leaves_nothing_behind() {
         for (cause, status, fails) in cases {
             proxy.intercept(move |it| fails(it).then(|| s3_error(status, "Test")));
             let error = set_archive(&fleet, &proxied, &[]).err().context(cause)?;
-            says(&format!("{error:#}"), cause)?;
+            ensure_contains(&format!("{error:#}"), cause)?;
             let left = bucket.list("")?;
             ensure!(left.is_empty(), "{cause}: {left:?}");
         }
@@ -111,15 +111,15 @@ fn status_names_a_follower_that_starts_without_the_permission_to_write_backups()
         fleet.start_all(&[follower])?;
         let words = [&fleet.node(follower).name, "cannot write backups", "denied"];
         eventually("status to name the node", STEP_TIMEOUT, || {
-            let status = ask(&fleet, leader, &["status"])?;
+            let status = run_weir(&fleet, leader, &["status"])?;
             let names_it = |line: &str| words.iter().all(|word| line.contains(word));
             ensure!(status.lines().any(names_it), "{status}");
-            says(&status, "degraded")
+            ensure_contains(&status, "degraded")
         })?;
 
         proxy.intercept(|_| None);
         eventually("a healthy cluster", STEP_TIMEOUT, || {
-            ask(&fleet, leader, &["status", "--check"])
+            run_weir(&fleet, leader, &["status", "--check"])
         })?;
         let left = bucket.list("backups/probe")?;
         ensure!(left.is_empty(), "{left:?}");

@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use weir_chaos_tests::{
     harness::{
         object_storage::{Bucket, SharedStorage},
-        support::{ask, says},
+        support::{ensure_contains, run_weir},
         wait::{eventually, until},
     },
     workloads::load::content::Digest,
@@ -47,7 +47,7 @@ fn a_bucket_that_denies_deletions_is_not_flooded_with_backups() {
         let fleet = cluster_with(trial, &proxied, &[&old])?;
         set_archive(&fleet, &proxied, &["--grace", "1s"])?;
         let (pack, _) = bucket.list("packs/")?.pop().context("no pack")?;
-        ask(&fleet, 0, &["ref", "unpin", &old.uri])?;
+        run_weir(&fleet, 0, &["ref", "unpin", &old.uri])?;
         until("a denied deletion of the pack", STEP_TIMEOUT, || {
             sync(&fleet)?;
             let mut requests = proxy.take_requests().into_iter();
@@ -84,9 +84,9 @@ fn a_purge_stays_pending_and_names_a_locked_pack_until_its_version_is_deleted() 
             let timeout = format!("--timeout={seconds}s");
             seconds *= 2;
             let words = [&purge[..], &[timeout.as_str()]].concat();
-            let (exit, printed) = fleet.begin_weir(0, &words)?.end(STEP_TIMEOUT)?;
+            let (exit, printed) = fleet.spawn_weir(0, &words)?.end(STEP_TIMEOUT)?;
             assert_eq!(exit.code(), Some(3), "{printed}");
-            says(&printed, &pack)
+            ensure_contains(&printed, &pack)
         })?;
         ensure!(
             status(&fleet)?["purge_pending"] == true,

@@ -10,7 +10,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::SharedStorage,
-        support::{ask, one_node, refused, report, sample, says},
+        support::{ensure_contains, one_node, report, run_weir, sample, weir_fails},
     },
     workloads::{client::BlockingClient, load::content::Digest},
 };
@@ -35,7 +35,7 @@ fn rewritten(text: &str, edit: impl FnOnce(&mut Vec<Value>)) -> Result<String> {
 
 fn another_node() -> Options {
     Options {
-        folder: "new",
+        directory: "new",
         ..one_node(false)
     }
 }
@@ -51,7 +51,7 @@ fn releases_blocks_and_history_are_restored_from_a_file() {
         for uri in ["urn:a", "urn:b", "urn:bad"] {
             client.push(uri, target)?;
         }
-        ask(&fleet, 0, &["backup", &first])?;
+        run_weir(&fleet, 0, &["backup", &first])?;
         let text = rewritten(&fs::read_to_string(&first)?, |lines| {
             lines[1]["releases"] = json!([[0, RELEASES]]);
             lines[2]["releases"] = json!([[0, 2], [300, 310]]);
@@ -59,49 +59,52 @@ fn releases_blocks_and_history_are_restored_from_a_file() {
             lines.splice(1..1, (0..RELEASES).map(release));
         })?;
         fs::write(&first, text)?;
-        ask(
+        run_weir(
             &fleet,
             0,
             &["revert", "--by", "anonymous", "--since", "1h", "--yes"],
         )?;
-        refused(&fleet, 0, &["restore", &first], "is blocked")?;
+        weir_fails(&fleet, 0, &["restore", &first], "is blocked")?;
         ensure!(fleet.refs(0)?.is_empty(), "a blocked value is back");
-        ask(&fleet, 0, &["backup", &second])?;
-        ask(&fleet, 0, &["revert", "--by", "anonymous", "--lift"])?;
+        run_weir(&fleet, 0, &["backup", &second])?;
+        run_weir(&fleet, 0, &["revert", "--by", "anonymous", "--lift"])?;
 
         client.push("urn:b", target)?;
-        ask(&fleet, 0, &["ref", "pin", "urn:b", "--name", "r1"])?;
+        run_weir(&fleet, 0, &["ref", "pin", "urn:b", "--name", "r1"])?;
         for _ in 0..2 {
-            ask(&fleet, 0, &["restore", &first])?;
+            run_weir(&fleet, 0, &["restore", &first])?;
         }
         let pins = |fleet: &Fleet| {
             anyhow::Ok(Vec::from_iter(
                 fleet.refs(0)?.into_iter().map(|row| row.pins),
             ))
         };
-        ask(&fleet, 0, &["ref", "rm", "urn:bad"])?;
+        run_weir(&fleet, 0, &["ref", "rm", "urn:bad"])?;
         let restored = pins(&fleet)?;
         ensure!(restored.iter().map(Vec::len).eq([RELEASES, 12]));
         ensure!(restored[1][1].until == 0, "a pin was shortened");
         ensure!(report(&fleet, 0, &["restore", &second])?.1["restored_blocks"] == 3);
 
-        ask(&fleet, 0, &["backup", &second])?;
-        let history = ask(&fleet, 0, &["history", "urn:bad", "--json"])?;
+        run_weir(&fleet, 0, &["backup", &second])?;
+        let history = run_weir(&fleet, 0, &["history", "urn:bad", "--json"])?;
         fleet.stop(0)?;
         let data = fleet.node(0).data().display().to_string();
-        ask(&fleet, 0, &["backup", "--data", &data, &stopped])?;
-        for (folder, file) in [("online", &second), ("offline", &stopped)] {
+        run_weir(&fleet, 0, &["backup", "--data", &data, &stopped])?;
+        for (directory, file) in [("online", &second), ("offline", &stopped)] {
             ensure!(fs::read_to_string(file)?.matches("\"r300\"").count() == 1);
             let options = Options {
-                folder,
+                directory,
                 ..one_node(false)
             };
             let new = Fleet::restored(trial, options, &["--restore", file])?;
             ensure!(pins(&new)? == restored, "the pins differ");
-            says(&ask(&new, 0, &["history", "urn:bad", "--json"])?, &history)?;
+            ensure_contains(
+                &run_weir(&new, 0, &["history", "urn:bad", "--json"])?,
+                &history,
+            )?;
             let client = BlockingClient::of(new.node(0))?;
             let pushed = client.push("urn:bad", client.upload(sample(1, 100))?);
-            says(&format!("{pushed:?}"), "is blocked")?;
+            ensure_contains(&format!("{pushed:?}"), "is blocked")?;
             ensure!(client.fetch("urn:bad").is_err(), "the block is lost");
         }
         Ok(())
@@ -128,17 +131,17 @@ fn a_release_that_a_failure_replaced_is_restored_from_old_format_backups() {
         let (success, failure) = (b"\x10\x01", b"\x1a\x06failed");
         let old = Fleet::on_loopback(trial, one_node(false))?;
         old.set_retention("[[rule]]\nname = 'r'\nkeep = 'forever'\narchive = true\n")?;
-        ask(&old, 0, &[&["archive", "set"], &bucket_args[..]].concat())?;
+        run_weir(&old, 0, &[&["archive", "set"], &bucket_args[..]].concat())?;
         let good = push(&old, success)?;
-        ask(&old, 0, &["archive", "sync"])?;
-        ask(&old, 0, &["ref", "rm", &uri])?;
+        run_weir(&old, 0, &["archive", "sync"])?;
+        run_weir(&old, 0, &["ref", "rm", &uri])?;
         push(&old, failure)?;
-        ask(
+        run_weir(
             &old,
             0,
             &["ref", "pin", &uri, "--note", "1.0", "--allow-failed"],
         )?;
-        ask(&old, 0, &["archive", "sync"])?;
+        run_weir(&old, 0, &["archive", "sync"])?;
         drop(old);
         for (name, _) in bucket.list("backups/")? {
             let text = String::from_utf8(zstd::decode_all(&*bucket.read(&name)?)?)?;
@@ -159,17 +162,17 @@ fn a_release_that_a_failure_replaced_is_restored_from_old_format_backups() {
             [&["restore"], &bucket_args[..]].concat(),
         );
         for name in [&uri, "1.0"] {
-            ask(&new, 0, &["ref", "rm", &uri, "--allow-empty"])?;
+            run_weir(&new, 0, &["ref", "rm", &uri, "--allow-empty"])?;
             push(&new, failure)?;
             let words = [&restore[..], &["--release", name]].concat();
-            says(&ask(&new, 0, &words)?, "using an older value")?;
+            ensure_contains(&run_weir(&new, 0, &words)?, "using an older value")?;
             ensure!(client.fetch(&uri)? == good, "{name} is still the failure");
         }
-        ask(&new, 0, &["ref", "unpin", &uri])?;
-        refused(&new, 0, &restore, "it is a failed build")?;
+        run_weir(&new, 0, &["ref", "unpin", &uri])?;
+        weir_fails(&new, 0, &restore, "it is a failed build")?;
         ensure!(client.fetch(&uri)? == good, "the failure is back");
         // A value that a restore skips does not count as later history.
-        ask(
+        run_weir(
             &new,
             0,
             &[&["archive", "set", "--take-over"], &bucket_args[..]].concat(),

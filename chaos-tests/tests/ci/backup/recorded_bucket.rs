@@ -17,13 +17,13 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         object_storage::ObjectStorage,
         program,
-        support::{ask, one_node, says},
+        support::{ensure_contains, one_node, run_weir},
         wait::until,
     },
     workloads::{client::BlockingClient, synthetic_artifact::SyntheticArtifact},
 };
 
-use super::ask_with_bucket;
+use super::weir_with_bucket;
 
 /// Timeouts that only a hang reaches.
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -68,8 +68,8 @@ fn releases() -> [SyntheticArtifact; 3] {
 fn archive(fleet: &Fleet, release: &SyntheticArtifact) -> Result<()> {
     release.push(&BlockingClient::of(fleet.node(0))?)?;
     let uri = &release.uri;
-    ask(fleet, 0, &["ref", "pin", uri, "--name", uri])?;
-    ask(fleet, 0, &["archive", "sync"]).map(drop)
+    run_weir(fleet, 0, &["ref", "pin", uri, "--name", uri])?;
+    run_weir(fleet, 0, &["archive", "sync"]).map(drop)
 }
 
 fn record(trial: &Trial, bucket: &ObjectStorage, file: &Path) -> Result<()> {
@@ -77,7 +77,7 @@ fn record(trial: &Trial, bucket: &ObjectStorage, file: &Path) -> Result<()> {
     let threshold = format!("api.chunk_above_bytes={CHUNK_ABOVE_BYTES}");
     options.settings.push(threshold);
     let mut fleet = Fleet::on_loopback(trial, options)?;
-    ask_with_bucket(&fleet, bucket, &["archive", "set"], &[])?;
+    weir_with_bucket(&fleet, bucket, &["archive", "set"], &[])?;
     releases().iter().try_for_each(|it| archive(&fleet, it))?;
     fleet.stop(0)?;
     let objects = trial.dir().join("objects");
@@ -105,18 +105,18 @@ fn check(trial: &Trial, bucket: &ObjectStorage, file: &Path) -> Result<()> {
     let [first, second, third] = releases();
     let fleet = restore_and_pull(trial, bucket, &[&first, &second, &third])?;
     let take_over = ["--take-over", "--grace", "1s"];
-    ask_with_bucket(&fleet, bucket, &["archive", "set"], &take_over)?;
+    weir_with_bucket(&fleet, bucket, &["archive", "set"], &take_over)?;
     let next = SyntheticArtifact::new("urn:next", [content("next", 100), first.files[1].clone()]);
     archive(&fleet, &next)?;
     let uri = &second.uri;
-    ask(&fleet, 0, &["ref", "unpin", uri, "--name", uri])?;
+    run_weir(&fleet, 0, &["ref", "unpin", uri, "--name", uri])?;
     until("a recorded pack to be collected", STEP_TIMEOUT, || {
-        ask(&fleet, 0, &["archive", "sync"])?;
+        run_weir(&fleet, 0, &["archive", "sync"])?;
         let packs = bucket.list("packs/")?;
         let is_gone = recorded_packs.iter().any(|pack| !packs.contains(pack));
         Ok(is_gone.then_some(()))
     })?;
-    ask(&fleet, 0, &["archive", "verify"])?;
+    run_weir(&fleet, 0, &["archive", "verify"])?;
     remove(fleet)?;
     remove(restore_and_pull(trial, bucket, &[&first, &third, &next])?)
 }
@@ -131,15 +131,15 @@ fn restore_and_pull(
     let mut words = vec!["--restore", &url];
     words.extend(args.iter().map(String::as_str));
     let options = Options {
-        folder: RESTORED,
+        directory: RESTORED,
         ..one_node(false)
     };
     let fleet = Fleet::restored(trial, options, &words)?;
     let client = BlockingClient::of(fleet.node(0))?;
     for release in releases {
         release.pull(&client)?;
-        let pinned = ask(&fleet, 0, &["ref", "list", "--pin", &release.uri])?;
-        says(&pinned, &release.uri)?;
+        let pinned = run_weir(&fleet, 0, &["ref", "list", "--pin", &release.uri])?;
+        ensure_contains(&pinned, &release.uri)?;
     }
     Ok(fleet)
 }

@@ -8,12 +8,12 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         object_storage::ObjectStorage,
-        support::{ask, one_node, refused, report, sample, says},
+        support::{ensure_contains, one_node, report, run_weir, sample, weir_fails},
     },
     workloads::{client::BlockingClient, synthetic_artifact::SyntheticArtifact},
 };
 
-use super::{TIMEOUT, ask_with_bucket};
+use super::{TIMEOUT, weir_with_bucket};
 
 /// Timeout that only a hang reaches. It includes the installation of the S3 server.
 pub(super) const BUCKET_TIMEOUT: Duration = Duration::from_secs(900);
@@ -40,22 +40,22 @@ fn restoring_a_release_from_a_file_restores_only_its_refs_and_pin() {
             ("urn:both", "2.0"),
             ("urn:second", "2.0"),
         ] {
-            ask(&fleet, 0, &["ref", "pin", uri, "--name", name])?;
+            run_weir(&fleet, 0, &["ref", "pin", uri, "--name", name])?;
         }
         fleet.set("lease=7h")?;
         let file = trial.dir().join("backup.json").display().to_string();
-        ask(&fleet, 0, &["backup", &file])?;
-        ask(&fleet, 0, &["ref", "unpin", "*", "--name", "*"])?;
-        ask(&fleet, 0, &["ref", "rm", "*"])?;
+        run_weir(&fleet, 0, &["backup", &file])?;
+        run_weir(&fleet, 0, &["ref", "unpin", "*", "--name", "*"])?;
+        run_weir(&fleet, 0, &["ref", "rm", "*"])?;
         fleet.set("lease=9h")?;
 
         for unknown in ["3.0", "urn:unpinned"] {
             let restore = ["restore", &file, "--release", unknown];
-            refused(&fleet, 0, &restore, "these pins: 1.0, 2.0")?;
+            weir_fails(&fleet, 0, &restore, "these pins: 1.0, 2.0")?;
         }
-        ask(&fleet, 0, &["restore", &file, "--release", "1.0"])?;
+        run_weir(&fleet, 0, &["restore", &file, "--release", "1.0"])?;
         ensure!(pins(&fleet)? == ["urn:both 1.0"], "{:?}", pins(&fleet)?);
-        says(&ask(&fleet, 0, &["settings"])?, "9h")
+        ensure_contains(&run_weir(&fleet, 0, &["settings"])?, "9h")
     });
 }
 
@@ -68,13 +68,13 @@ fn a_release_is_restored_from_the_backups_in_a_bucket() {
             "[[rule]]\nname = 'r'\nuri = 'urn:ruled'\nkeep = '9d'\narchive = true\n",
         )?;
         bucket.wait_ready()?;
-        ask_with_bucket(&old, &bucket, &["archive", "set"], &[])?;
+        weir_with_bucket(&old, &bucket, &["archive", "set"], &[])?;
         let client = BlockingClient::of(old.node(0))?;
         let artifact = |uri, seed| SyntheticArtifact::new(uri, [sample(seed, 1_000)]);
         // The cluster prunes its backups, so the test saves them and writes them back afterwards.
         let mut saved = Vec::new();
         let mut sync = || {
-            ask(&old, 0, &["archive", "sync"])?;
+            run_weir(&old, 0, &["archive", "sync"])?;
             for (name, _) in bucket.list("backups/")? {
                 saved.extend(bucket.read(&name).map(|bytes| (name, bytes)));
             }
@@ -82,9 +82,9 @@ fn a_release_is_restored_from_the_backups_in_a_bucket() {
         };
         let release = |artifact: &SyntheticArtifact| {
             artifact.push(&client)?;
-            ask(&old, 0, &["ref", "pin", &artifact.uri, "--name", "1.0"])
+            run_weir(&old, 0, &["ref", "pin", &artifact.uri, "--name", "1.0"])
         };
-        let unpin = || ask(&old, 0, &["ref", "unpin", "*", "--name", "1.0"]);
+        let unpin = || run_weir(&old, 0, &["ref", "unpin", "*", "--name", "1.0"]);
         let (library, ruled) = (artifact("urn:library", 1), artifact("urn:ruled", 2));
         ruled.push(&client)?;
         release(&library)?;
@@ -105,15 +105,15 @@ fn a_release_is_restored_from_the_backups_in_a_bucket() {
         bucket.write(damaged, b"damaged")?;
 
         let options = Options {
-            folder: "new",
+            directory: "new",
             ..one_node(false)
         };
         let new = Fleet::on_loopback(trial, options)?;
-        let restore = |name| ask_with_bucket(&new, &bucket, &["restore"], &["--release", name]);
-        says(&restore("1.0")?, &format!("warning: skipping {damaged}"))?;
+        let restore = |name| weir_with_bucket(&new, &bucket, &["restore"], &["--release", name]);
+        ensure_contains(&restore("1.0")?, &format!("warning: skipping {damaged}"))?;
         let expected = ["urn:app 1.0", "urn:library 1.0"];
         ensure!(pins(&new)? == expected, "{:?}", pins(&new)?);
-        says(&restore("urn:ruled")?, "1 ref was restored")?;
+        ensure_contains(&restore("urn:ruled")?, "1 ref was restored")?;
         let client = BlockingClient::of(new.node(0))?;
         for artifact in [&library, &corrected, &ruled] {
             artifact.pull(&client)?;

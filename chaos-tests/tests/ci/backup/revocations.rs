@@ -6,7 +6,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, one_node, put_and_get, report, sample, says, write_file},
+        support::{ensure_contains, one_node, put_and_get, report, run_weir, sample, write_file},
     },
     workloads::{client::BlockingClient, load::content::Digest},
 };
@@ -17,7 +17,7 @@ const CANNOT_KNOW: &str = "cannot know of purges and revocations";
 
 /// Creates a token, and returns its secret.
 fn create_token(fleet: &Fleet, words: &[&str]) -> Result<String> {
-    let printed = ask(fleet, 0, &[&["access", "token", "create"], words].concat())?;
+    let printed = run_weir(fleet, 0, &[&["access", "token", "create"], words].concat())?;
     let secret = printed.split_whitespace().max_by_key(|word| word.len());
     Ok(secret.context("no token was printed")?.to_owned())
 }
@@ -30,7 +30,7 @@ fn add_first_rule(fleet: &Fleet, rule: &str) -> Result<()> {
         "rules",
         &format!("[[rule]]\n{rule}\n{rules}"),
     )?;
-    ask(fleet, 0, &["access", "set", &file]).map(drop)
+    run_weir(fleet, 0, &["access", "set", &file]).map(drop)
 }
 
 #[test]
@@ -42,19 +42,19 @@ fn a_restore_names_the_revocations_that_it_undoes_and_the_tokens_that_it_revokes
         create_token(&fleet, &["unchanged"])?;
         add_first_rule(&fleet, "who = 'certificate:*'\nmay = 'push'")?;
         let file = trial.dir().join("backup.json").display().to_string();
-        ask(&fleet, 0, &["backup", &file])?;
+        run_weir(&fleet, 0, &["backup", &file])?;
         let revoke = || {
-            ask(&fleet, 0, &["access", "token", "revoke", "leaked"])?;
+            run_weir(&fleet, 0, &["access", "token", "revoke", "leaked"])?;
             create_token(&fleet, &["rotated", "--replace"])?;
             create_token(&fleet, &["successor"])?;
             add_first_rule(&fleet, "who = 'certificate:stolen'\nmay = 'nothing'")
         };
 
         revoke()?;
-        let printed = ask(&fleet, 0, &["restore", &file])?;
-        says(&printed, "does not have them: rotated, successor")?;
-        says(&printed, "revoked or replaced: leaked, rotated")?;
-        says(&printed, "certificate:stolen may push")?;
+        let printed = run_weir(&fleet, 0, &["restore", &file])?;
+        ensure_contains(&printed, "does not have them: rotated, successor")?;
+        ensure_contains(&printed, "revoked or replaced: leaked, rotated")?;
+        ensure_contains(&printed, "certificate:stolen may push")?;
         ensure!(!printed.contains(CANNOT_KNOW), "{printed}");
         ensure!(put_and_get(&fleet, &leaked)? == [200, 200]);
 
@@ -84,31 +84,31 @@ fn a_new_cluster_applies_or_lists_the_purges_of_a_backup_and_warns_about_later_o
         client.push("urn:nightly", client.upload(sample(1, 100))?)?;
         let secret = sample(2, 100);
         let hash = Digest::of(&secret).hex();
-        ask(&old, 0, &["blob", "purge", &hash, "--yes"])?;
+        run_weir(&old, 0, &["blob", "purge", &hash, "--yes"])?;
         let backup = |name: &str| {
             let file = trial.dir().join(name).display().to_string();
-            ask(&old, 0, &["backup", &file]).map(|_| file)
+            run_weir(&old, 0, &["backup", &file]).map(|_| file)
         };
         let unpinned = backup("unpinned.json")?;
-        ask(&old, 0, &["ref", "pin", "urn:nightly"])?;
+        run_weir(&old, 0, &["ref", "pin", "urn:nightly"])?;
         let pinned = backup("pinned.json")?;
 
         trial.step("a restore into a running cluster");
-        let options = |folder, nodes| Options {
-            folder,
+        let options = |directory, nodes| Options {
+            directory,
             nodes,
             ..Options::plain()
         };
         let merged = Fleet::on_loopback(trial, options("merged", 1))?;
-        let printed = ask(&merged, 0, &["restore", &unpinned])?;
-        says(&printed, &format!("weir blob purge {hash}"))?;
-        says(&printed, CANNOT_KNOW)?;
-        says(&printed, "The blobs of 1 unpinned ref were not checked")?;
+        let printed = run_weir(&merged, 0, &["restore", &unpinned])?;
+        ensure_contains(&printed, &format!("weir blob purge {hash}"))?;
+        ensure_contains(&printed, CANNOT_KNOW)?;
+        ensure_contains(&printed, "The blobs of 1 unpinned ref were not checked")?;
         let (exit, done) = report(&merged, 0, &["restore", &pinned])?;
         ensure!(exit.code() == Some(1), "{exit}: {done}");
-        says(&done["lost_pins"].to_string(), "urn:nightly")?;
-        says(&done["missing_purges"].to_string(), &hash)?;
-        says(&done["unknown_history"].to_string(), CANNOT_KNOW)?;
+        ensure_contains(&done["lost_pins"].to_string(), "urn:nightly")?;
+        ensure_contains(&done["missing_purges"].to_string(), &hash)?;
+        ensure_contains(&done["unknown_history"].to_string(), CANNOT_KNOW)?;
 
         trial.step("a cluster that begins with the backup");
         let mut founded = Fleet::on_loopback(trial, options("founded", 0))?;
@@ -125,11 +125,11 @@ fn a_new_cluster_applies_or_lists_the_purges_of_a_backup_and_warns_about_later_o
             "1 pinned ref is",
             "no access rules, so",
         ] {
-            says(&printed, expected)?;
+            ensure_contains(&printed, expected)?;
         }
         let printed = init(&["--restore", &pinned, "--json"])?;
-        says(&printed, "\"unarchived_pins\":1")?;
-        says(&printed, CANNOT_KNOW)?;
+        ensure_contains(&printed, "\"unarchived_pins\":1")?;
+        ensure_contains(&printed, CANNOT_KNOW)?;
         let restored = Fleet::restored(trial, options("restored", 1), &["--restore", &unpinned])?;
         let client = BlockingClient::of(restored.node(0))?;
         client.read(client.upload(sample(3, 100))?)?;
@@ -149,9 +149,9 @@ fn a_recovery_warns_that_later_purges_are_unknown() {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         fleet.kill_all(&[0, 1, 2])?;
         let mut words = fleet.with_config("recover", 0);
-        says(&fleet.weir(0, &words, COMMAND_TIMEOUT)?, CANNOT_KNOW)?;
+        ensure_contains(&fleet.weir(0, &words, COMMAND_TIMEOUT)?, CANNOT_KNOW)?;
         words.push("--json".into());
-        says(
+        ensure_contains(
             &fleet.weir(0, &words, COMMAND_TIMEOUT)?,
             "\"unknown_history\"",
         )

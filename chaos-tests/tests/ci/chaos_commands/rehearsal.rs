@@ -135,7 +135,7 @@ fn an_interrupted_run_heals_and_cleans_up(cluster: &mut SecureCluster) -> Result
     let mut run = Run::start(cluster, &target, CREDENTIALS)?;
     let frozen = cluster.file("frozen");
     until("the fault", TIMEOUT, || {
-        run.0.still_runs()?;
+        run.0.ensure_still_running()?;
         Ok(frozen.exists().then_some(()))
     })?;
     run.0.signal(Signal::INT)?;

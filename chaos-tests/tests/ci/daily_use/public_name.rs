@@ -16,7 +16,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         ports, program,
-        support::{one_node, says},
+        support::{ensure_contains, one_node},
         tools::{Missing, require},
     },
 };
@@ -48,7 +48,7 @@ fn the_client_port_serves_operators_only_with_the_setting_and_credentials() {
             &*format!("--cookie weir_token={token}"),
         );
         run("status --token-file admin.token")?.ensure_exit(1, "listen.public_admin")?;
-        says(&get(bearer, "/metrics")?, "listen.public_admin")?;
+        ensure_contains(&get(bearer, "/metrics")?, "listen.public_admin")?;
 
         fleet.kill(0);
         fleet.configure(PUBLIC_ADMIN.into());
@@ -102,7 +102,7 @@ fn the_client_port_serves_operators_only_with_the_setting_and_credentials() {
                 "grpc-status: 16",
             ),
         ] {
-            says(&get(options, path)?, text)?;
+            ensure_contains(&get(options, path)?, text)?;
         }
         let status = get("", "/status")?;
         ensure!(
@@ -136,7 +136,7 @@ fn commands_work_through_a_name_with_unusable_addresses() {
         let foreign = Fleet::on_loopback(
             trial,
             Options {
-                folder: "foreign",
+                directory: "foreign",
                 ..one_node(true)
             },
         )?;

@@ -49,7 +49,7 @@ fn applied_state_lost_on_a_full_volume_is_rebuilt_without_a_restart() {
             while !failed()? && began.elapsed() < 3 * SLED_FLUSH_INTERVAL {
                 thread::sleep(Duration::from_millis(20));
             }
-            fleet.relieve(0)?;
+            fleet.remove_ballast(0)?;
             if failed()? {
                 break;
             }
@@ -63,7 +63,7 @@ fn applied_state_lost_on_a_full_volume_is_rebuilt_without_a_restart() {
         }
         let log = fs::read_to_string(&log)?;
         ensure!(log.contains("applied state is rebuilt"), "{log}");
-        fleet.insist_running(0)?;
+        fleet.ensure_running(0)?;
         fleet.wait_members()
     });
 }

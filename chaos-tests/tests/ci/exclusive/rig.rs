@@ -124,7 +124,7 @@ fn the_switch_delays_each_direction_by_its_own_rule() {
             jitter: 20 * MS,
             ..Link::default()
         };
-        let layer = testbed.switch().lay("slow", [((1, 2), slow)]);
+        let layer = testbed.switch().add_layer("slow", [((1, 2), slow)]);
         for (_, took) in datagrams(testbed, 1, 2, 50, MS)? {
             ensure!(
                 took >= 50 * MS,
@@ -154,7 +154,7 @@ fn the_switch_drops_and_duplicates_packets_at_the_configured_rates() {
             duplicate: 0.2,
             ..Link::default()
         };
-        let _layer = testbed.switch().lay("bad", [((1, 2), link)]);
+        let _layer = testbed.switch().add_layer("bad", [((1, 2), link)]);
         let arrived = datagrams(testbed, 1, 2, 1000, Duration::from_micros(200))?;
         let mut numbers: Vec<u32> = arrived.iter().map(|(number, _)| *number).collect();
         numbers.sort_unstable();
@@ -179,7 +179,7 @@ fn the_switch_reorders_packets_without_dropping_any() {
             reorder: 0.25,
             ..Link::default()
         };
-        let _layer = testbed.switch().lay("mixed", [((1, 2), link)]);
+        let _layer = testbed.switch().add_layer("mixed", [((1, 2), link)]);
         let arrived = datagrams(testbed, 1, 2, 500, Duration::from_micros(300))?;
         ensure!(arrived.len() == 500, "{} of 500 arrived", arrived.len());
         let backwards = arrived.windows(2).filter(|two| two[0].0 > two[1].0).count();
@@ -191,7 +191,7 @@ fn the_switch_reorders_packets_without_dropping_any() {
 #[test]
 fn a_one_way_cut_does_not_affect_the_other_direction() {
     in_a_testbed("rig-one-way", |_, testbed| {
-        let layer = testbed.switch().lay("one way", [((1, 2), Link::CUT)]);
+        let layer = testbed.switch().add_layer("one way", [((1, 2), Link::CUT)]);
         let there = datagrams(testbed, 1, 2, 100, MS)?;
         ensure!(
             there.is_empty(),
@@ -217,7 +217,7 @@ fn the_switch_caps_the_rate() {
             rate: Some(8_000_000),
             ..Link::default()
         };
-        let _layer = testbed.switch().lay("narrow", [((1, 2), link)]);
+        let _layer = testbed.switch().add_layer("narrow", [((1, 2), link)]);
         let capped = transfer(testbed, 1, 2, 2 << 20)?;
         trial.step(format!("2 MiB in {capped:?} at 8 Mbit/s"));
         ensure!(
@@ -244,15 +244,15 @@ fn swapped_addresses_reach_the_other_namespace() {
         };
         serve(testbed.namespace(1), b"one")?;
         serve(testbed.namespace(2), b"two")?;
-        let ask = |testbed: &Testbed, address| -> Result<String> {
+        let run_weir = |testbed: &Testbed, address| -> Result<String> {
             let _inside = testbed.enter()?;
             let mut printed = String::new();
             TcpStream::connect((address, PORT))?.read_to_string(&mut printed)?;
             Ok(printed)
         };
-        ensure!(ask(testbed, one)? == "one" && ask(testbed, two)? == "two");
+        ensure!(run_weir(testbed, one)? == "one" && run_weir(testbed, two)? == "two");
         testbed.swap_addresses(1, 2)?;
-        ensure!(ask(testbed, one)? == "two" && ask(testbed, two)? == "one");
+        ensure!(run_weir(testbed, one)? == "two" && run_weir(testbed, two)? == "one");
         ensure!(testbed.address(1) == two);
         Ok(())
     });
@@ -298,12 +298,12 @@ fn every_volume_fault_takes_effect() {
         volume.fill(0)?;
         let full = fs::write(mount.join("more"), vec![1; 1 << 20]).unwrap_err();
         ensure!(full.kind() == io::ErrorKind::StorageFull, "{full}");
-        volume.relieve()?;
+        volume.remove_ballast()?;
         fs::write(mount.join("more"), vec![1; 1 << 20])?;
         volume.fill_inodes()?;
         let full = fs::write(mount.join("another"), "").unwrap_err();
         ensure!(full.kind() == io::ErrorKind::StorageFull, "{full}");
-        volume.relieve()?;
+        volume.remove_ballast()?;
         volume.unmount()?;
         volume.grow(64 << 20)?;
         volume.mount()?;
@@ -316,13 +316,10 @@ fn every_volume_fault_takes_effect() {
 
         trial.step("read-only");
         volume.read_only()?;
-        let refused = fs::write(mount.join("more"), "x").unwrap_err();
-        ensure!(
-            refused.kind() == io::ErrorKind::ReadOnlyFilesystem,
-            "{refused}"
-        );
+        let error = fs::write(mount.join("more"), "x").unwrap_err();
+        ensure!(error.kind() == io::ErrorKind::ReadOnlyFilesystem, "{error}");
         volume.unmount()?;
-        volume.mend()?;
+        volume.repair_file_system()?;
         volume.mount()?;
         fs::write(mount.join("more"), "x")?;
 
@@ -382,12 +379,12 @@ fn a_faultdisk_preserves_synced_data_and_injects_the_requested_faults() {
             // This starts the writeback of the file without flushing the disk.
             volume.uncache(Path::new(&lost))?;
             until("writes that are not synced", TIMEOUT, || {
-                Ok((volume.told()?.unsynced_bytes > 0).then_some(()))
+                Ok((volume.disk_status()?.unsynced_bytes > 0).then_some(()))
             })?;
-            let told = volume.cut_keeping(keep, round.into())?;
-            trial.step(format!("{keep:?}: {told:?}"));
-            cut_bytes += told.cut_bytes;
-            kept_bytes += told.kept_bytes;
+            let status = volume.cut_keeping(keep, round.into())?;
+            trial.step(format!("{keep:?}: {status:?}"));
+            cut_bytes += status.cut_bytes;
+            kept_bytes += status.kept_bytes;
             ensure!(
                 fs::write(mount.join("late"), "x").is_err(),
                 "a write succeeded after the power cut"
@@ -398,7 +395,7 @@ fn a_faultdisk_preserves_synced_data_and_injects_the_requested_faults() {
             let found = fs::read(mount.join(&kept))?;
             ensure!(found == [round; 100_000], "a cut lost {kept}");
             if keep == Keep::Nothing {
-                ensure!(told.kept_bytes == 0 && !mount.join(&lost).exists());
+                ensure!(status.kept_bytes == 0 && !mount.join(&lost).exists());
             }
             volume.unmount()?;
             volume.check()?;
@@ -422,10 +419,10 @@ fn a_faultdisk_preserves_synced_data_and_injects_the_requested_faults() {
             .collect();
         volume.fail(&failures)?;
         volume.uncache(bad)?;
-        let refused = fs::read(mount.join(bad)).unwrap_err();
-        ensure!(refused.raw_os_error() == Some(5), "{refused}");
-        ensure!(volume.told()?.refused > 0);
-        ensure!(fs::read(&good)?.len() == 100_000 && volume.is_well());
+        let error = fs::read(mount.join(bad)).unwrap_err();
+        ensure!(error.raw_os_error() == Some(5), "{error}");
+        ensure!(volume.disk_status()?.refused > 0);
+        ensure!(fs::read(&good)?.len() == 100_000 && volume.is_writable());
         volume.lift()?;
         ensure!(fs::read(mount.join(bad))? == [0; 100_000]);
 
@@ -451,14 +448,14 @@ fn a_faultdisk_preserves_synced_data_and_injects_the_requested_faults() {
         volume.fail(&[Failure::everywhere(Access::Sync, Some(1))])?;
         std::os::unix::fs::FileExt::write_all_at(&over, &[2; 8192], 0)?;
         ensure!(over.sync_data().is_err(), "a failed flush was not reported");
-        ensure!(!volume.is_well());
+        ensure!(!volume.is_writable());
         // The kernel may report success for the next sync, although the disk has lost the data.
         let again = over.sync_data();
         trial.step(format!("the next sync: {again:?}"));
         drop(over);
         volume.lift()?;
         volume.unmount()?;
-        volume.mend()?;
+        volume.repair_file_system()?;
         volume.mount()?;
         ensure!(fs::read(mount.join("over"))? == [1; 8192]);
 
@@ -467,7 +464,7 @@ fn a_faultdisk_preserves_synced_data_and_injects_the_requested_faults() {
         ensure!(write_synced(&mount, "never", b"x").is_err());
         volume.lift()?;
         volume.unmount()?;
-        volume.mend()?;
+        volume.repair_file_system()?;
         volume.mount()?;
         Ok(write_synced(&mount, "again", b"x")?)
     });

@@ -10,7 +10,7 @@ use weir_chaos_tests::{
     harness::{
         casd::Casd,
         fleet::{Fleet, Options},
-        support::{one_node, says},
+        support::{ensure_contains, one_node},
     },
     workloads::buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
 };
@@ -40,13 +40,13 @@ fn buildstream_pulls_what_was_imported_from_casd_and_from_a_local_cache() {
         let import_and_pull = |name: &'static str, source: String| {
             trial.step(format!("import of {source}"));
             let options = Options {
-                folder: name,
+                directory: name,
                 ..one_node(false)
             };
             let fleet = Fleet::on_loopback(trial, options)?;
             let (code, printed) = import(&fleet, &trial.dir().join(source), &["--json"])?;
             ensure!(code == Some(0), "{printed}");
-            says(&printed, "\"damaged\":0")?;
+            ensure_contains(&printed, "\"damaged\":0")?;
             let remotes = Remotes::everything(&fleet.node(0).client);
             let reader = Machine::new(trial, &bst, name, &remotes)?;
             tree::same(&sources, &reader.source_checkout(&project, "src.bst")?)?;

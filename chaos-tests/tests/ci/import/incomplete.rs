@@ -9,7 +9,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, one_node, sample, says, write_file},
+        support::{ensure_contains, one_node, run_weir, sample, write_file},
     },
     workloads::{
         artifact_builder::{ArtifactMessage, Entry, encode_directory},
@@ -24,7 +24,7 @@ use super::{TIMEOUT, import, object, put, write};
 fn ensure_fails(fleet: &Fleet, dir: &Path, reason: &str) -> Result<()> {
     let (code, printed) = import(fleet, dir, &[])?;
     ensure!(code == Some(1), "{code:?}: {printed}");
-    says(&printed, reason)
+    ensure_contains(&printed, reason)
 }
 
 fn uris(fleet: &Fleet) -> Result<Vec<String>> {
@@ -41,9 +41,9 @@ fn a_ref_of_an_export_is_not_set_while_a_file_is_missing_or_damaged() {
             artifact.push(&BlockingClient::of(old.node(0))?)?;
         }
         let dir = trial.dir().join("export");
-        ask(&old, 0, &["ref", "export", &dir.to_string_lossy(), "*"])?;
+        run_weir(&old, 0, &["ref", "export", &dir.to_string_lossy(), "*"])?;
         let options = Options {
-            folder: "new",
+            directory: "new",
             ..one_node(false)
         };
         let new = Fleet::on_loopback(trial, options)?;
@@ -82,7 +82,7 @@ fn only_complete_artifacts_of_a_local_cache_that_the_cluster_keeps_count_as_impo
         trial.step("blobs alone");
         let (code, printed) = import(&fleet, &dir, &["--blobs-only"])?;
         ensure!(code == Some(0), "{printed}");
-        says(&printed, "Only blobs were imported")?;
+        ensure_contains(&printed, "Only blobs were imported")?;
 
         trial.step("a directory and a log were evicted");
         for evicted in [&files[..], log] {
@@ -93,7 +93,7 @@ fn only_complete_artifacts_of_a_local_cache_that_the_cluster_keeps_count_as_impo
         trial.step("the cluster acknowledges pushes and drops them");
         let set_rule = |rule: &str| {
             let rules = write_file(trial, "rules", &format!("[[rule]]\nwho = 'anyone'\n{rule}"))?;
-            ask(&fleet, 0, &["access", "set", &rules])
+            run_weir(&fleet, 0, &["access", "set", &rules])
         };
         set_rule("may = 'store'\ndenied = 'skip'")?;
         ensure_fails(&fleet, &dir, "has not kept the push")?;
@@ -102,7 +102,7 @@ fn only_complete_artifacts_of_a_local_cache_that_the_cluster_keeps_count_as_impo
         set_rule("may = 'push'")?;
         let (code, printed) = import(&fleet, &dir, &[])?;
         ensure!(code == Some(0), "{printed}");
-        says(&printed, "1 refs were built from a workspace")?;
+        ensure_contains(&printed, "1 refs were built from a workspace")?;
         let set = uris(&fleet)?;
         ensure!(set.len() == 1 && set[0].ends_with("/app/0a1b"), "{set:?}");
 

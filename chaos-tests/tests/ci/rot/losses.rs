@@ -6,7 +6,7 @@
 use std::os::unix::fs::{MetadataExt, chown};
 
 use weir_chaos_tests::{
-    harness::support::{ask, one_node, says},
+    harness::support::{ensure_contains, one_node, run_weir},
     workloads::synthetic_artifact::SyntheticArtifact,
 };
 
@@ -25,7 +25,7 @@ fn check_reported(
     let blob = sample(1, len);
     let release = SyntheticArtifact::new("urn:release", [blob.clone()]);
     release.push(&BlockingClient::of(fleet.node(0))?)?;
-    ask(&fleet, 0, &["ref", "pin", &release.uri, "--name", "1.0"])?;
+    run_weir(&fleet, 0, &["ref", "pin", &release.uri, "--name", "1.0"])?;
     fleet.wait_status(0, "the end of the pin's pass", |status| {
         status["retention_pass_pending"] == false
     })?;
@@ -37,7 +37,7 @@ fn check_reported(
     fleet.wait_status(0, "the damaged release", |status| {
         status["damaged_refs"][0]["uri"] == "urn:release"
     })?;
-    says(&ask(&fleet, 0, &["status"])?, "weir  degraded")?;
+    ensure_contains(&run_weir(&fleet, 0, &["status"])?, "weir  degraded")?;
     Ok(fs::read_to_string(fleet.node(0).log())?)
 }
 
@@ -48,7 +48,7 @@ fn a_file_that_is_missing_after_a_clean_stop_is_reported() {
             fleet.stop(0)?;
             Ok(fs::remove_file(file)?)
         })?;
-        says(&log, "the volume has lost stored blobs")
+        ensure_contains(&log, "the volume has lost stored blobs")
     });
 }
 
@@ -59,7 +59,7 @@ fn a_record_that_looks_unfinished_after_a_crash_is_reported() {
             fleet.kill(0);
             flip(file, at + 9)
         })?;
-        says(&log, "dropped invalid records")
+        ensure_contains(&log, "dropped invalid records")
     });
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use weir_chaos_tests::{
     harness::{
         object_storage::SharedStorage,
-        support::{ask, one_node, refused, report},
+        support::{one_node, report, run_weir, weir_fails},
     },
     workloads::synthetic_artifact::SyntheticArtifact,
 };
@@ -48,7 +48,7 @@ fn damaged_copies_are_found_on_every_node_and_distinguished_from_an_outage() {
             let blob = sample(seed, len);
             let digest = client.write(blob.clone())?;
             client.push(uri, digest)?;
-            ask(fleet, 0, &["ref", "pin", uri])?;
+            run_weir(fleet, 0, &["ref", "pin", uri])?;
             client.download(digest)?;
             until("three copies", STEP_TIMEOUT, || {
                 Ok((verify(fleet, uri, 0, "ok")?["copies"] == 3).then_some(()))
@@ -90,11 +90,11 @@ fn damage_in_the_bucket_is_found_right_after_a_successful_check() {
         let (url, args) = (bucket.url(), bucket.args());
         let mut words = vec!["archive", "set", &url];
         words.extend(args.iter().map(String::as_str));
-        ask(&fleet, 0, &words)?;
+        run_weir(&fleet, 0, &words)?;
         let release = SyntheticArtifact::new("urn:release", [sample(1, 50_000)]);
         release.push(&BlockingClient::of(fleet.node(0))?)?;
-        ask(&fleet, 0, &["ref", "pin", &release.uri])?;
-        ask(&fleet, 0, &["archive", "sync"])?;
+        run_weir(&fleet, 0, &["ref", "pin", &release.uri])?;
+        run_weir(&fleet, 0, &["archive", "sync"])?;
         verify(&fleet, &release.uri, 0, "ok")?;
 
         let largest = bucket.list("")?.into_iter().max_by_key(|(_, size)| *size);
@@ -118,9 +118,9 @@ fn a_failed_build_passes_verification_only_with_a_flag() {
         let artifact = Bytes::from_static(b"\x1a\x06failed\x2a\x040a1b");
         client.push(uri, client.upload(artifact)?)?;
         verify(&fleet, uri, 1, "failed")?;
-        refused(&fleet, 0, &["ref", "verify", "urn:*"], uri)?;
+        weir_fails(&fleet, 0, &["ref", "verify", "urn:*"], uri)?;
         for flag in ["--allow-failed", "--failed"] {
-            ask(&fleet, 0, &["ref", "verify", uri, flag])?;
+            run_weir(&fleet, 0, &["ref", "verify", uri, flag])?;
         }
         Ok(())
     });

@@ -8,7 +8,7 @@ use serde_json::json;
 use weir_chaos_tests::{
     Trial,
     harness::{
-        support::{ask, sample, says, write_file},
+        support::{ensure_contains, run_weir, sample, write_file},
         wait::eventually,
     },
     workloads::{load::content::Digest, synthetic_artifact::Element},
@@ -46,7 +46,7 @@ fn developers_and_visitors_explain_the_misses_of_their_instances() {
         }
         let action = Digest::of(b"action").hex();
         runner(1)?.put(&format!("/firmware/ac/{action}"), "\x2a\x04main")?;
-        ask(
+        run_weir(
             &fleet,
             0,
             &[
@@ -59,8 +59,8 @@ fn developers_and_visitors_explain_the_misses_of_their_instances() {
                 "confidential",
             ],
         )?;
-        ask(&fleet, 0, &["ref", "rm", &removed])?;
-        ask(
+        run_weir(&fleet, 0, &["ref", "rm", &removed])?;
+        run_weir(
             &fleet,
             0,
             &["revert", "--by", "runner:ci:2", "--since", "1h", "--yes"],
@@ -82,11 +82,11 @@ fn developers_and_visitors_explain_the_misses_of_their_instances() {
         let visitor = Visitor::of(&fleet, 0)?.with_token(&token);
         // The explanations also cover the fallback of the build's instance.
         let instance = "firmware/mr/22/7";
-        says(
+        ensure_contains(
             &developer(&["ac", "explain", &action, "--instance", instance])?,
             "a hit",
         )?;
-        says(
+        ensure_contains(
             &developer(&["ref", "explain", &kept, "--instance", instance])?,
             "4.2",
         )?;
@@ -107,17 +107,17 @@ fn developers_and_visitors_explain_the_misses_of_their_instances() {
                     "/ui/{}",
                     link.unwrap_or_default().replace("&amp;", "&")
                 ))?;
-                says(page.body(), "reverted").map(|()| page.into_body())
+                ensure_contains(page.body(), "reverted").map(|()| page.into_body())
             })?;
             ensure!(!page.contains("never pushed"), "{page}");
-            says(&page, "an operator removed it")?;
+            ensure_contains(&page, "an operator removed it")?;
             for (uri, reason) in [
                 (&removed, "an operator removed it"),
                 (&reverted, "reverted"),
             ] {
                 let explained =
                     developer(&["ref", "explain", uri, "--instance", instance, "--json"])?;
-                says(&explained, &format!("\"why\":\"{reason}\""))?;
+                ensure_contains(&explained, &format!("\"why\":\"{reason}\""))?;
                 let history = developer(&[
                     "history",
                     uri,
@@ -127,20 +127,20 @@ fn developers_and_visitors_explain_the_misses_of_their_instances() {
                     "firmware",
                     "--json",
                 ])?;
-                says(&history, &format!("\"reason\":\"{reason}\""))?;
+                ensure_contains(&history, &format!("\"reason\":\"{reason}\""))?;
             }
             if has_log {
                 fs::remove_file(fleet.node(0).data().join("removed/new.jsonl"))?;
             }
         }
 
-        says(&developer(&["ref", "list"])?, "secret")?;
+        ensure_contains(&developer(&["ref", "list"])?, "secret")?;
         for words in [
             &["ref", "explain", "*", "--json"][..],
             &["history", "--json"],
         ] {
             let printed = run(&[], words)?;
-            says(&printed, &reverted).and(says(&printed, "4.2"))?;
+            ensure_contains(&printed, &reverted).and(ensure_contains(&printed, "4.2"))?;
             for private in ["firmware", "secret", "confidential", "127.0.0.1"] {
                 ensure!(!printed.contains(private), "{private}: {printed}");
             }

@@ -7,7 +7,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::Fleet,
-        support::{ask, documents, one_node, refused, sample, says, set_rules},
+        support::{documents, ensure_contains, one_node, run_weir, sample, set_rules, weir_fails},
     },
     workloads::{
         client::BlockingClient,
@@ -98,16 +98,16 @@ fn releases_leave_out_merge_requests_and_usage_counts_them_as_one() {
         let command = |verb, instance| ["ref", verb, &uri, "--instance", instance];
         app(1).failure().push(&request)?;
         for (verb, instance) in [("pin", "os"), ("verify", "os"), ("pin", "")] {
-            refused(&fleet, 0, &command(verb, instance), "no ref matches")?;
+            weir_fails(&fleet, 0, &command(verb, instance), "no ref matches")?;
         }
         build(1, 0).push(&main)?;
-        ask(&fleet, 0, &command("pin", "os"))?;
-        ask(&fleet, 0, &command("verify", "os"))?;
+        run_weir(&fleet, 0, &command("pin", "os"))?;
+        run_weir(&fleet, 0, &command("verify", "os"))?;
         ensure!(instances(&fleet, &["--pinned"])? == json!(["os"]));
         build(1, 7).push(&request)?;
-        ask(&fleet, 0, &command("pin", "os/mr"))?;
+        run_weir(&fleet, 0, &command("pin", "os/mr"))?;
         ensure!(instances(&fleet, &["--pinned"])? == json!(["os", "os/mr/7"]));
-        ask(&fleet, 0, &command("unpin", "os"))?;
+        run_weir(&fleet, 0, &command("unpin", "os"))?;
         ensure!(instances(&fleet, &["--pinned"])? == json!([]));
 
         for author in 100..170 {
@@ -141,10 +141,10 @@ fn a_revert_removes_and_blocks_an_artifact_in_every_instance() {
         // A healthy runner has pulled the artifact, and pushes it to other instances before and
         // after the revert.
         bad.push(&request)?;
-        says(&ask(&fleet, 0, &REVERT)?, "in os/mr/7")?;
+        ensure_contains(&run_weir(&fleet, 0, &REVERT)?, "in os/mr/7")?;
         for client in [&main, &request, &release] {
             let dropped = bad.push(client).err().map(|it| it.to_string());
-            says(&dropped.unwrap_or_default(), "blocked")?;
+            ensure_contains(&dropped.unwrap_or_default(), "blocked")?;
         }
         ensure!(instances(&fleet, &[&uri])? == json!([]));
         ensure_weak(&request, &good, "after the revert")?;
@@ -158,7 +158,7 @@ fn a_revert_removes_and_blocks_an_artifact_in_every_instance() {
         );
         bad.push(&request)?;
         // Repeating the revert does not undo what others have done since the blocks were lifted.
-        ask(&fleet, 0, &REVERT)?;
+        run_weir(&fleet, 0, &REVERT)?;
         bad.pull(&request)
     });
 }
@@ -175,7 +175,7 @@ fn a_revert_spares_what_another_writer_had_pushed_first() {
         let source = SyntheticArtifact::new("urn:source", [sample(1, 100)]);
         source.offer(&request, Some(FAULTY))?;
         source.push(&main)?;
-        ask(&fleet, 0, &REVERT)?;
+        run_weir(&fleet, 0, &REVERT)?;
         ensure!(instances(&fleet, &[])? == json!(["os", "os", "os"]));
         good.push(&release)?;
         good.pull(&request).and(source.pull(&main))

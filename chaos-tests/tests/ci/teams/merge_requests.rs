@@ -10,7 +10,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         oidc_issuer::Issuer,
-        support::{ask, documents, one_node, refused, sample, says, set_rules},
+        support::{documents, ensure_contains, one_node, run_weir, sample, set_rules, weir_fails},
         wait::eventually,
     },
     workloads::{load::content::Digest, requests},
@@ -107,13 +107,13 @@ fn lookups_fall_back_but_writes_and_pins_do_not() {
             ),
         ] {
             request.put(&here, "\x2a\x04mine")?;
-            says(request.get(&here)?.body(), "mine")?;
+            ensure_contains(request.get(&here)?.body(), "mine")?;
             ensure!(main.get(&there)?.status() == 404);
             ensure!(request.put(&there, "\x2a\x04evil").is_err());
             // Values are ordered by the second of their write.
             eventually("main's entry", STEP_TIMEOUT, || {
                 main.put(&there, "\x2a\x04main")?;
-                says(request.get(&here)?.body(), "main")
+                ensure_contains(request.get(&here)?.body(), "main")
             })?;
             // Main's success of an action stays, whereas the later of two values is served.
             request.put(&here, "\x2a\x04next")?;
@@ -122,15 +122,15 @@ fn lookups_fall_back_but_writes_and_pins_do_not() {
             } else {
                 "next"
             };
-            says(request.get(&here)?.body(), expected)
-                .and(says(main.get(&there)?.body(), "main"))?;
+            ensure_contains(request.get(&here)?.body(), expected)
+                .and(ensure_contains(main.get(&there)?.body(), "main"))?;
         }
         // Main's result begins with the exit code 1.
         let action = format!("ac/{}", Digest::of(b"fails").hex());
         main.put(&format!("/os/{action}"), "\x20\x01\x2a\x04main")?;
-        says(request.get(&format!("/os/mr/7/{action}"))?.body(), "main")?;
+        ensure_contains(request.get(&format!("/os/mr/7/{action}"))?.body(), "main")?;
         request.put(&format!("/os/mr/7/{action}"), "\x2a\x04mine")?;
-        says(request.get(&format!("/os/mr/7/{action}"))?.body(), "mine")?;
+        ensure_contains(request.get(&format!("/os/mr/7/{action}"))?.body(), "mine")?;
 
         request.send("DELETE /kv/os~mr~7/key", "")?;
         ensure!(
@@ -140,7 +140,7 @@ fn lookups_fall_back_but_writes_and_pins_do_not() {
         ensure!(outsider.get("/kv/os~mr~8/key")?.status() == 404);
 
         for command in ["pin", "verify"] {
-            refused(
+            weir_fails(
                 &fleet,
                 0,
                 &["ref", command, "urn:main", "--instance", "os/mr/7"],
@@ -168,11 +168,11 @@ fn one_faulty_runner_is_reverted() {
             runner.push("os", "urn:app", &sample(number, 100))?;
             runner.put(&format!("/kv/os/{number}"), "value")?;
         }
-        says(
-            &ask(&fleet, 0, &["history", "urn:app"])?,
+        ensure_contains(
+            &run_weir(&fleet, 0, &["history", "urn:app"])?,
             "(job:ci:77, runner:ci:2)",
         )?;
-        ask(
+        run_weir(
             &fleet,
             0,
             &["revert", "--by", "runner:ci:2", "--since", "1h", "--yes"],

@@ -11,7 +11,7 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         program,
-        support::{ask, says},
+        support::{ensure_contains, run_weir},
         wait::{eventually, until},
     },
     workloads::{load::content::Digest, requests},
@@ -297,7 +297,7 @@ fn every_kind_of_caller_has_its_permissions_on_every_route() {
             ),
             ("admin token", token("admin --may admin")?, Admin, Admin),
         ];
-        ask(&fleet, 0, &["client-token", "revoke", "gone"])?;
+        run_weir(&fleet, 0, &["client-token", "revoke", "gone"])?;
         until("the expiry", STEP_TIMEOUT, || {
             Ok((expired.get("/kv/own/a")?.status() == 401).then_some(()))
         })?;
@@ -343,7 +343,7 @@ fn the_name_of_an_instance_is_hidden_from_callers_who_may_not_pull_from_it() {
         ]
         .concat();
         ensure!(job.call("/build.bazel.remote.asset.v1.Push/PushBlob", &push)? == Code::Ok);
-        ask(
+        run_weir(
             &fleet,
             0,
             &[
@@ -356,7 +356,7 @@ fn the_name_of_an_instance_is_hidden_from_callers_who_may_not_pull_from_it() {
                 "1.0",
             ],
         )?;
-        ask(
+        run_weir(
             &fleet,
             0,
             &["settings", "set", "refs.index_only=skunk/index"],
@@ -370,9 +370,9 @@ fn the_name_of_an_instance_is_hidden_from_callers_who_may_not_pull_from_it() {
         let file = trial.dir().join("rules.toml").display().to_string();
         fs::write(&file, trusting(&fleet, &provider) + &rules)?;
         for more in [&["--dry-run"][..], &[]] {
-            let printed = ask(&fleet, 0, &[&["access", "set", &file], more].concat())?;
-            says(&printed, "effect: anyone gains pull (had nothing)")?;
-            says(
+            let printed = run_weir(&fleet, 0, &[&["access", "set", &file], more].concat())?;
+            ensure_contains(&printed, "effect: anyone gains pull (had nothing)")?;
+            ensure_contains(
                 &printed,
                 "1 pinned refs in instance \"skunk\" become hidden from all clients; their releases: 1.0",
             )?;
@@ -386,9 +386,10 @@ fn the_name_of_an_instance_is_hidden_from_callers_who_may_not_pull_from_it() {
         );
         eventually("the hidden pin and the usage", STEP_TIMEOUT, || {
             let status = admin.get("/status")?.into_body();
-            says(&status, "urn:skunk is pinned").and(says(&status, r#""name":"skunk""#))
+            ensure_contains(&status, "urn:skunk is pinned")
+                .and(ensure_contains(&status, r#""name":"skunk""#))
         })?;
-        says(admin.get("/metrics")?.body(), "skunk-branch")?;
+        ensure_contains(admin.get("/metrics")?.body(), "skunk-branch")?;
         for (_, _, route) in rows()
             .into_iter()
             .filter(|it| (it.1 <= Pull || it.0 == InstanceOrViewer) && !it.2.contains('@'))

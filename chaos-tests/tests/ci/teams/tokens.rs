@@ -8,7 +8,10 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         oidc_issuer::Issuer,
         stepped_time::{DAY, SteppedTime},
-        support::{ask, one_node, put_and_get, refused, report, says, set_rules, write_file},
+        support::{
+            ensure_contains, one_node, put_and_get, report, run_weir, set_rules, weir_fails,
+            write_file,
+        },
         wait::eventually,
     },
 };
@@ -43,7 +46,7 @@ fn a_person_signs_in_through_any_node_until_revoked() {
             ("&iss=https://other.example", "another issuer"),
             ("&error=access_denied", "reports access_denied"),
         ] {
-            says(
+            ensure_contains(
                 &page(sign_in(&fleet, &provider, |it| format!("{it}{suffix}"))?),
                 reason,
             )?;
@@ -62,7 +65,7 @@ fn a_person_signs_in_through_any_node_until_revoked() {
             ("email", json!("g".repeat(20_000)), "claims exceed 16 KiB"),
         ] {
             provider.state.lock().claims[claim] = value;
-            says(&page(sign_in(&fleet, &provider, str::to_owned)?), reason)?;
+            ensure_contains(&page(sign_in(&fleet, &provider, str::to_owned)?), reason)?;
             provider.state.lock().claims = claims.clone();
         }
         let renewal = Visitor::of(&fleet, 0)?
@@ -75,15 +78,15 @@ fn a_person_signs_in_through_any_node_until_revoked() {
         fleet.start_all(&[0, 1, 2])?;
         fleet.wait_settled()?;
         ensure!(put_and_get(&fleet, &tokens[0])? == [200, 200]);
-        says(
+        ensure_contains(
             &page(sign_in(&fleet, &provider, str::to_owned)?),
             "cannot sign in now",
         )?;
-        says(
-            &ask(&fleet, 1, &["access", "explain", "person:staff:1001"])?,
+        ensure_contains(
+            &run_weir(&fleet, 1, &["access", "explain", "person:staff:1001"])?,
             "may push: rule 2",
         )?;
-        ask(&fleet, 0, &["client-token", "revoke", "dev@example.com"])?;
+        run_weir(&fleet, 0, &["client-token", "revoke", "dev@example.com"])?;
         for token in &tokens {
             ensure!(put_and_get(&fleet, token)? == [401, 401]);
             fleet.check_logs(token)?;
@@ -104,7 +107,7 @@ fn a_token_omits_unused_groups_but_a_later_rule_on_groups_still_restricts_it() {
             );
             format!("{}\nrule = [{first}{last}]", trusting(&fleet, &provider))
         };
-        let run = |words: &[&str]| ask(&fleet, 0, words);
+        let run = |words: &[&str]| run_weir(&fleet, 0, words);
         let token_of = |subject: &str, last_group: &str| {
             let groups = (1..400).map(|it| format!("acme/department-{it:03}/product-line/team"));
             provider.state.lock().claims = json!({
@@ -122,7 +125,7 @@ fn a_token_omits_unused_groups_but_a_later_rule_on_groups_still_restricts_it() {
             "{listed}"
         );
         let claim = format!("{DEVELOPER}=acme");
-        says(
+        ensure_contains(
             &run(&["access", "explain", "person:staff:7", "--claim", &claim])?,
             "may push",
         )?;
@@ -130,7 +133,7 @@ fn a_token_omits_unused_groups_but_a_later_rule_on_groups_still_restricts_it() {
         trial.step("a rule lets a group only pull");
         let rule = "{ who = 'person:staff:*', claims = { groups = 'temps' }, may = 'pull' }, ";
         let file = write_file(trial, "new.toml", &document(rule))?;
-        says(
+        ensure_contains(
             &run(&["access", "set", &file])?,
             "until they sign in again, some people lose push",
         )?;
@@ -143,12 +146,12 @@ fn a_token_omits_unused_groups_but_a_later_rule_on_groups_still_restricts_it() {
         let denial = Visitor::of(&fleet, 0)?
             .with_token(&employee)
             .send("PUT /kv/test/key", "value")?;
-        says(denial.body(), "sign in again")?;
-        says(
+        ensure_contains(denial.body(), "sign in again")?;
+        ensure_contains(
             &run(&["access", "explain", "person:staff:employee"])?,
             "must sign in again",
         )?;
-        says(
+        ensure_contains(
             &run(&["client-token", "list"])?,
             "pull until the next sign-in (rule 1)",
         )?;
@@ -178,7 +181,7 @@ fn concurrently_created_tokens_share_a_rule_and_are_restored() {
             let (may, node) = (["push", "pull"][number % 2], &fleet.node(number % 3).admin);
             let line =
                 format!("client-token create t{number} --may {may} --others nothing --node {node}");
-            commands.push(fleet.begin_weir(0, &Vec::from_iter(line.split(' ')))?);
+            commands.push(fleet.spawn_weir(0, &Vec::from_iter(line.split(' ')))?);
         }
         let mut tokens = Vec::new();
         for command in commands {
@@ -186,13 +189,13 @@ fn concurrently_created_tokens_share_a_rule_and_are_restored() {
             ensure!(status.success(), "{printed}");
             tokens.extend(printed.lines().last().map(str::to_owned));
         }
-        let rules = ask(&fleet, 0, &["access"])?;
+        let rules = run_weir(&fleet, 0, &["access"])?;
         ensure!(rules.matches("[[").count() == 3, "{rules}");
         ensure!(
             put_and_get(&fleet, &tokens[0])? == [200, 200]
                 && put_and_get(&fleet, &tokens[1])? == [403, 200]
         );
-        refused(
+        weir_fails(
             &fleet,
             0,
             &["client-token", "create", "t0"],
@@ -200,8 +203,8 @@ fn concurrently_created_tokens_share_a_rule_and_are_restored() {
         )?;
 
         let backup = trial.dir().join("backup.json").display().to_string();
-        ask(&fleet, 0, &["backup", &backup])?;
-        ask(&fleet, 0, &["client-token", "revoke", "t0"])?;
+        run_weir(&fleet, 0, &["backup", &backup])?;
+        run_weir(&fleet, 0, &["client-token", "revoke", "t0"])?;
         let later = create_token(&fleet, 0, "t100 --may push")?;
         let (_, restored) = report(&fleet, 0, &["restore", &backup])?;
         ensure!(
@@ -235,12 +238,12 @@ fn the_status_warns_before_a_token_in_use_expires() {
             ensure!(listed[0]["last_used_at"].is_string() && listed[1]["last_used_at"].is_null());
             Ok(())
         })?;
-        let status = || ask(&fleet, 0, &["status"]);
+        let status = || run_weir(&fleet, 0, &["status"]);
         ensure!(!status()?.contains("token:"));
 
         fleet.skip_time(21 * DAY)?;
         eventually("the warning", STEP_TIMEOUT, || {
-            says(&status()?, "token:ci expires at")
+            ensure_contains(&status()?, "token:ci expires at")
         })?;
         ensure!(!status()?.contains("token:unused"));
         let renewal = [
@@ -254,13 +257,13 @@ fn the_status_warns_before_a_token_in_use_expires() {
             &token,
         ];
         eventually("a leader", STEP_TIMEOUT, || {
-            refused(&fleet, 0, &renewal, "cannot extend its own life")
+            weir_fails(&fleet, 0, &renewal, "cannot extend its own life")
         })?;
 
         fleet.skip_time(10 * DAY)?;
         ensure!(put_and_get(&fleet, &token)? == [401, 200]);
         eventually("the report", STEP_TIMEOUT, || {
-            says(&status()?, "token:ci expired at")
+            ensure_contains(&status()?, "token:ci expired at")
         })?;
         let token = create_token(&fleet, 0, "ci --replace")?;
         ensure!(put_and_get(&fleet, &token)? == [200, 200] && !status()?.contains("token:"));

@@ -17,7 +17,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options, row},
         program,
-        support::ask,
+        support::run_weir,
         wait::until,
     },
     workloads::client::BlockingClient,
@@ -247,12 +247,12 @@ fn filled_node(trial: &Trial) -> Result<Fleet> {
         Ok(client.upload(Bytes::from_static(b"surface")).ok())
     })?;
     client.push(URI, blob)?;
-    if ask(&fleet, 0, &["ref", "pin", URI, "--note", "a release"]).is_ok() {
+    if run_weir(&fleet, 0, &["ref", "pin", URI, "--note", "a release"]).is_ok() {
         client.store_result(blob, ActionResult::default())?;
         client.put_value("space/key", Bytes::from_static(b"value"))?;
         fleet.set_retention("[[rule]]\nname = \"releases\"\nkeep_last = 3\n")?;
         until("a retention pass", COMMAND_TIMEOUT, || {
-            Ok(ask(&fleet, 0, &["retention", "usage"])?
+            Ok(run_weir(&fleet, 0, &["retention", "usage"])?
                 .contains("releases")
                 .then_some(()))
         })?;

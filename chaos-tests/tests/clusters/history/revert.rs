@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weir_chaos_tests::{
     Trial,
-    harness::support::{put_and_get, refused, says},
+    harness::support::{ensure_contains, put_and_get, weir_fails},
 };
 
 use super::{Site, TIMEOUT, secret, words};
@@ -63,9 +63,9 @@ fn only_the_current_changes_of_the_writer_are_undone_and_blocked_until_lifted() 
         ensure!(site.json("ac list")?.len() == 1);
 
         site.run("ref rm urn:replaced")?;
-        says(&site.run(REVERT)?, "nothing matches")?;
+        ensure_contains(&site.run(REVERT)?, "nothing matches")?;
         ensure!(site.json("revert --by token:bad --lift --dry-run")?.len() == 6);
-        says(
+        ensure_contains(
             &site.run("revert --by token:bad --lift")?,
             "6 blocks were lifted",
         )?;
@@ -109,9 +109,9 @@ fn pins_return_to_their_state_before_the_leak_also_after_an_interruption() {
         for name in names {
             site.expect(&format!("urn:{name}"), Some("a"))?;
         }
-        says(&site.run(&revert)?, "nothing matches")?;
+        ensure_contains(&site.run(&revert)?, "nothing matches")?;
         site.run("ref unpin --name *ed")?;
-        says(&site.run(&revert)?, "nothing matches")
+        ensure_contains(&site.run(&revert)?, "nothing matches")
     });
 }
 
@@ -125,7 +125,7 @@ fn a_ref_that_somebody_else_pinned_is_skipped_and_an_incomplete_one_is_not_resto
         }
         site.run("ref pin urn:pinned --name 1.0")?;
         site.run(&format!("blob purge {} --yes", secret("purged")))?;
-        refused(
+        weir_fails(
             &site.fleet,
             0,
             &words(REVERT),

@@ -76,7 +76,7 @@ impl ControlPlane {
         fs::write(tools.kubeconfig(), kubeconfig.to_string())?;
         tools.run(&format!("chmod 600 {dir}/kubeconfig"))?;
         until("the API server", START_TIMEOUT, || {
-            api_server.still_runs()?;
+            api_server.ensure_still_running()?;
             Ok(tools.output("kubectl get --raw /readyz").ok())
         })?;
 

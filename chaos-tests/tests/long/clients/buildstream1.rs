@@ -9,7 +9,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         last_release, program,
-        support::{ask, one_node, refused, says},
+        support::{ensure_contains, one_node, run_weir, weir_fails},
     },
     workloads::buildstream::{
         ArtifactServer, BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind,
@@ -34,31 +34,46 @@ fn artifacts_pushed_to_one_node_are_pulled_from_another() {
         let [one, two, three] = [0, 1, 2].map(|node| fleet.node(node).client.clone());
 
         let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(&one))?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
         let built = builder.checkout(&project, "app.bst")?;
 
         let reader = Machine::new(trial, &bst, "reader", &Remotes::artifacts(&three))?;
         reader.pull(&project, "app.bst", Deps::All)?;
         tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
 
-        says(&ask(&fleet, 1, &["ref", "files", "app.bst"])?, "out/sums")?;
-        says(&ask(&fleet, 1, &["ref", "log", "app.bst"])?, "sha256sum")?;
+        ensure_contains(
+            &run_weir(&fleet, 1, &["ref", "files", "app.bst"])?,
+            "out/sums",
+        )?;
+        ensure_contains(
+            &run_weir(&fleet, 1, &["ref", "log", "app.bst"])?,
+            "sha256sum",
+        )?;
 
         project.change()?;
-        reader.build(&project, "src.bst")?.insist("Push", 1, 0)?;
+        reader
+            .build(&project, "src.bst")?
+            .ensure_counts("Push", 1, 0)?;
         let changed = reader.checkout(&project, "src.bst")?;
-        says(&ask(&fleet, 1, &["ref", "diff", "src.bst"])?, "src/changed")?;
+        ensure_contains(
+            &run_weir(&fleet, 1, &["ref", "diff", "src.bst"])?,
+            "src/changed",
+        )?;
         let third = Machine::new(trial, &bst, "third", &Remotes::artifacts(&two))?;
         third.pull(&project, "src.bst", Deps::None)?;
         tree::same(&changed, &third.checkout(&project, "src.bst")?)?;
 
-        reader.build(&project, "app.bst")?.insist("Push", 1, 0)?;
-        let explained = ask(&fleet, 1, &["ref", "diff", "app.bst"])?;
-        says(&explained, "First cause: src.bst")?;
+        reader
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 1, 0)?;
+        let explained = run_weir(&fleet, 1, &["ref", "diff", "app.bst"])?;
+        ensure_contains(&explained, "First cause: src.bst")?;
         // The two artifacts have a strong key each, and their shared weak key is not pinned.
-        let pinned = ask(&fleet, 1, &["ref", "pin", "--element", "app.bst"])?;
-        says(&pinned, "2 refs are pinned")?;
-        says(&fleet.get(1, "/ui/find?q=app.bst")?.1, "./element?")
+        let pinned = run_weir(&fleet, 1, &["ref", "pin", "--element", "app.bst"])?;
+        ensure_contains(&pinned, "2 refs are pinned")?;
+        ensure_contains(&fleet.get(1, "/ui/find?q=app.bst")?.1, "./element?")
     });
 }
 
@@ -75,7 +90,9 @@ fn imported_artifacts_are_hits_for_all_buildstream_1_versions() {
         let artifacts = trial.dir().join("artifacts");
         let server = ArtifactServer::start(trial, &old, &artifacts)?;
         let builder = Machine::new(trial, &old, "builder", &Remotes::artifacts(&server.url))?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
         let built = builder.checkout(&project, "app.bst")?;
 
         let options = Options {
@@ -88,7 +105,7 @@ fn imported_artifacts_are_hits_for_all_buildstream_1_versions() {
         // That release accepts the old server as an upstream, which must not prevent the upgraded
         // node from starting.
         let add = ["upstream", "add", "stored", &server.url, "--no-check"];
-        ask(&fleet, 0, &add)?;
+        run_weir(&fleet, 0, &add)?;
         fleet.stop(0)?;
         fleet.set_program(0, Some(&program::weir(trial)?));
         fleet.start_node(0)?;
@@ -103,14 +120,14 @@ fn imported_artifacts_are_hits_for_all_buildstream_1_versions() {
             tree::same(&built, &reader.checkout(&project, "app.bst")?)?;
         }
         let urn = "urn:fdc:buildstream.build:2020:v1:sample/app/*";
-        ask(&fleet, 0, &["ref", "rm", urn])?;
+        run_weir(&fleet, 0, &["ref", "rm", urn])?;
         for reader in &readers {
             reader.forget()?;
             let queues = reader.bst(&project, &["pull", "--deps", "all", "app.bst"])?;
-            queues.insist("Pull", 2, 1)?;
+            queues.ensure_counts("Pull", 2, 1)?;
         }
 
         let add = ["upstream", "add", "old", &server.url];
-        refused(&fleet, 0, &add, "it can give no hits")
+        weir_fails(&fleet, 0, &add, "it can give no hits")
     });
 }

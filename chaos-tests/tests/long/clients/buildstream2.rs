@@ -31,11 +31,15 @@ fn two_zones_serve_builds_without_the_smaller_one() {
         let mut fleet = Fleet::on_loopback(trial, options)?;
         let [one, three] = [0, 2].map(|node| fleet.node(node).client.clone());
         let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(&one))?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
 
         fleet.kill(1);
         project.change()?;
-        builder.build(&project, "app.bst")?.insist("Push", 2, 1)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 2, 1)?;
         let built = builder.checkout(&project, "app.bst")?;
         let reader = Machine::new(trial, &bst, "reader", &Remotes::artifacts(&three))?;
         reader.pull(&project, "app.bst", Deps::All)?;
@@ -63,7 +67,9 @@ fn index_and_storage_may_be_different_nodes() {
         };
 
         let builder = Machine::new(trial, &bst, "builder", &split(0, 1))?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
         let built = builder.checkout(&project, "app.bst")?;
 
         let reader = Machine::new(trial, &bst, "reader", &split(2, 0))?;
@@ -79,10 +85,10 @@ fn index_and_storage_may_be_different_clusters() {
     Trial::run("bst2-two-clusters", TIMEOUT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let project = Project::for_trial(trial, SourceKind::Local, 2006)?;
-        let start = |folder| {
+        let start = |directory| {
             let options = Options {
                 nodes: 1,
-                folder,
+                directory,
                 ..Options::plain()
             };
             Fleet::on_loopback(trial, options)

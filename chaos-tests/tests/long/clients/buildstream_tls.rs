@@ -32,7 +32,9 @@ fn buildstream_pushes_and_pulls_over_tls() {
         let own = Credentials::Certificate(certificate, key);
 
         let builder = Machine::new(trial, &bst, "builder", &tls_remotes(&fleet, Some(own)))?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
         let built = builder.checkout(&project, "app.bst")?;
         let reader = Machine::new(trial, &bst, "reader", &tls_remotes(&fleet, None))?;
         reader.pull(&project, "app.bst", Deps::All)?;

@@ -88,7 +88,7 @@ impl<'a> Machine<'a> {
                 let log = machine.dir.join("server.log");
                 let mut server = Process::spawn(trial, "sccache", server, &log)?;
                 until("sccache to listen", STEP_TIMEOUT, || {
-                    server.still_runs()?;
+                    server.ensure_still_running()?;
                     Ok(std::net::TcpStream::connect(address).ok())
                 })?;
                 machine._server = Some(server);

@@ -189,7 +189,7 @@ fn floods_and_incomplete_requests_do_not_block_other_clients() {
         let digest = client.upload(sample(1, 1 << 10))?;
 
         let encrypted = Options {
-            folder: "encrypted",
+            directory: "encrypted",
             ..one_node(true)
         };
         let encrypted = Fleet::on_loopback(trial, encrypted)?;

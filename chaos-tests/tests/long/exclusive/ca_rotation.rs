@@ -16,7 +16,7 @@ use weir_chaos_tests::{
     checkers::tree,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, refused, sample},
+        support::{run_weir, sample, weir_fails},
     },
     workloads::{
         buildstream::{
@@ -70,7 +70,7 @@ fn builds_continue_through_rotations_and_clients_move_to_the_new_ca() {
         let url = fleet.node(0).client.replace("http://", "https://");
         let print_ca = |fleet: &Fleet, name: &str| {
             let file = trial.dir().join(name);
-            fs::write(&file, ask(fleet, 0, &["client-config", "--print-ca"])?)?;
+            fs::write(&file, run_weir(fleet, 0, &["client-config", "--print-ca"])?)?;
             anyhow::Ok(file.display().to_string())
         };
         let machine = |name: &str, ca: &str| {
@@ -85,11 +85,13 @@ fn builds_continue_through_rotations_and_clients_move_to_the_new_ca() {
         };
         let old = print_ca(&fleet, "old.pem")?;
         let builder = machine("builder", &old)?;
-        builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+        builder
+            .build(&project, "app.bst")?
+            .ensure_counts("Push", 3, 0)?;
         let released = builder.checkout(&project, "app.bst")?;
         let keys = trial.dir().join("keys").display().to_string();
         fs::write(&keys, builder.keys(&project, "app.bst")?.join("\n"))?;
-        ask(&fleet, 1, &["ref", "pin", "--keys", &keys])?;
+        run_weir(&fleet, 1, &["ref", "pin", "--keys", &keys])?;
         let pull = |name: &str, ca: &str| {
             let reader = machine(name, ca)?;
             reader.pull(&project, "app.bst", Deps::All)?;
@@ -98,16 +100,16 @@ fn builds_continue_through_rotations_and_clients_move_to_the_new_ca() {
 
         trial.step("two rotations");
         for node in [1, 0] {
-            let output = under_load(&fleet.node(2).client, || ask(&fleet, node, &ROTATE))?;
+            let output = under_load(&fleet.node(2).client, || run_weir(&fleet, node, &ROTATE))?;
             ensure!(output.contains("weir cluster-ca switch"), "{output}");
             ensure!(!output.contains("Closing connections"), "{output}");
         }
         restart(&mut fleet)?;
         pull("unchanged", &old)?;
-        ensure!(ask(&fleet, 1, &["status"])?.contains("a former cluster CA"));
+        ensure!(run_weir(&fleet, 1, &["status"])?.contains("a former cluster CA"));
 
         trial.step("clients move");
-        refused(
+        weir_fails(
             &fleet,
             1,
             &["certs", "switch", &old],
@@ -116,13 +118,13 @@ fn builds_continue_through_rotations_and_clients_move_to_the_new_ca() {
         let both = print_ca(&fleet, "both.pem")?;
         let whoami = |ca| ["whoami", &url, "--ca", ca];
         fleet.weir(0, &whoami(&both), STEP_TIMEOUT)?;
-        ask(&fleet, 1, &["certs", "switch", &both])?;
-        fleet.weir_refused(0, &whoami(&old), "not trusted", STEP_TIMEOUT)?;
+        run_weir(&fleet, 1, &["certs", "switch", &both])?;
+        fleet.weir_rejected(0, &whoami(&old), "not trusted", STEP_TIMEOUT)?;
         pull("moved", &both)?;
         let new = print_ca(&fleet, "new.pem")?;
         fleet.weir(0, &whoami(&new), STEP_TIMEOUT)?;
         ensure!(fs::read_to_string(&new)?.matches("BEGIN").count() == 1);
-        ensure!(!ask(&fleet, 1, &["status"])?.contains("cluster CA"));
+        ensure!(!run_weir(&fleet, 1, &["status"])?.contains("cluster CA"));
         fleet.check_logs("# clients")
     });
 }

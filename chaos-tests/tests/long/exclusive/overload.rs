@@ -31,7 +31,9 @@ fn overload_does_not_fail_a_build() {
         let builder = Machine::new(trial, &bst, "builder", &Remotes::artifacts(&urls[0]))?;
         let reader = Machine::new(trial, &bst, "reader", &Remotes::artifacts(&urls[2]))?;
         let building = std::thread::spawn(move || {
-            builder.build(&project, "app.bst")?.insist("Push", 3, 0)?;
+            builder
+                .build(&project, "app.bst")?
+                .ensure_counts("Push", 3, 0)?;
             reader.pull(&project, "app.bst", Deps::All)?;
             let built = builder.checkout(&project, "app.bst")?;
             tree::same(&built, &reader.checkout(&project, "app.bst")?)

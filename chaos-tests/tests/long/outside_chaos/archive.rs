@@ -16,9 +16,9 @@ use weir_chaos_tests::{
     Trial,
     faults::http_proxy::{HttpProxy, Request, Trap},
     harness::{
-        fleet::{Begun, Fleet, Options},
+        fleet::{Fleet, Options, RunningCommand},
         object_storage::ObjectStorage,
-        support::{ask, report},
+        support::{report, run_weir},
         wait::{eventually, until},
     },
 };
@@ -123,7 +123,7 @@ struct Scenario {
     proxy: HttpProxy,
     storage: ObjectStorage,
     /// The running `weir archive sync`.
-    sync: Option<Begun>,
+    sync: Option<RunningCommand>,
     /// Number of releases so far.
     releases: u64,
     pinned: BTreeSet<u64>,
@@ -152,7 +152,7 @@ impl Scenario {
         let bucket = this.bucket_arguments();
         let bucket = bucket.each_ref().map(String::as_str);
         let set = [&["archive", "set"], &bucket[..], &["--grace", "1s"]].concat();
-        ask(&this.fleet, 0, &set)?;
+        run_weir(&this.fleet, 0, &set)?;
         // The first step needs archived releases to unpin.
         for _ in 0..2 {
             this.change_releases()?;
@@ -239,10 +239,14 @@ impl Scenario {
             if is_done() {
                 return Ok(Some(()));
             }
-            if self.sync.as_mut().map_or(Ok(true), Begun::has_ended)? {
+            if self
+                .sync
+                .as_mut()
+                .map_or(Ok(true), RunningCommand::has_ended)?
+            {
                 let node = self.fleet.healthy()[0];
                 let sync = ["archive", "sync", "--node", &self.fleet.node(node).admin];
-                self.sync = Some(self.fleet.begin_weir(node, &sync)?);
+                self.sync = Some(self.fleet.spawn_weir(node, &sync)?);
             }
             Ok(None)
         })
@@ -339,7 +343,7 @@ impl Scenario {
     /// Retries an idempotent command until it succeeds, because a fault can cause a late election.
     fn command(&self, words: &[&str]) -> Result<()> {
         let what = format!("weir {}", words.join(" "));
-        eventually(what, TIMEOUT, || ask(&self.fleet, 0, words)).map(drop)
+        eventually(what, TIMEOUT, || run_weir(&self.fleet, 0, words)).map(drop)
     }
 
     fn release(&self, number: u64) -> Artifact {
@@ -348,9 +352,9 @@ impl Scenario {
     }
 }
 
-fn options(folder: &'static str) -> Options {
+fn options(directory: &'static str) -> Options {
     let mut options = Options {
-        folder,
+        directory,
         ..Options::plain()
     };
     options.settings.push(MEMORY.into());

@@ -8,7 +8,7 @@ use weir_chaos_tests::{
         artifact_builder::{ArtifactBuilder, ArtifactMessage, Entry},
         client::BlockingClient,
         load::{
-            connection::{Answer, Connection},
+            connection::{CallResult, Connection},
             content::Digest,
             verify,
         },
@@ -83,7 +83,7 @@ impl Artifact {
     }
 
     /// Uploads the blobs that are missing, and pushes the ref.
-    pub(super) fn push(&self, node: &Node) -> Answer<()> {
+    pub(super) fn push(&self, node: &Node) -> CallResult<()> {
         let missing = self.missing_blobs(node)?;
         call(&node.client, async |connection| {
             for (_, data) in self.blobs.iter().filter(|it| missing.contains(&it.0)) {
@@ -95,13 +95,13 @@ impl Artifact {
 
     /// Returns the blobs that are missing in the cluster. FindMissing queries no upstream or
     /// bucket.
-    pub(super) fn missing_blobs(&self, node: &Node) -> Answer<Vec<Digest>> {
+    pub(super) fn missing_blobs(&self, node: &Node) -> CallResult<Vec<Digest>> {
         let digests = Vec::from_iter(self.digests());
         call(&node.client, async |it| it.find_missing(&digests).await)
     }
 
     /// Fetches the ref without reading any blob. Fails with DATA_LOSS if it has the wrong digest.
-    pub(super) fn fetch(&self, url: &str) -> Answer<()> {
+    pub(super) fn fetch(&self, url: &str) -> CallResult<()> {
         call(url, async |it| {
             verify::ref_target(it, &self.uri, self.digest).await
         })
@@ -109,7 +109,7 @@ impl Artifact {
 
     /// Fetches the ref and reads every blob, the small ones in a batch. Fails with DATA_LOSS if any
     /// bytes are wrong.
-    pub(super) fn pull(&self, url: &str) -> Answer<()> {
+    pub(super) fn pull(&self, url: &str) -> CallResult<()> {
         self.fetch(url)?;
         let is_small = |digest: &Digest| digest.size <= verify::SMALL_BYTES;
         let (small, large): (Vec<_>, Vec<_>) = self.digests().partition(is_small);
@@ -146,7 +146,7 @@ fn file(rng: &mut SmallRng, sizes: std::ops::Range<usize>) -> Vec<u8> {
 }
 
 /// Makes calls on a new connection, which no earlier fault can have broken.
-fn call<T>(url: &str, calls: impl AsyncFnOnce(&Connection) -> Answer<T>) -> Answer<T> {
+fn call<T>(url: &str, calls: impl AsyncFnOnce(&Connection) -> CallResult<T>) -> CallResult<T> {
     let client = BlockingClient::with_timeout(url, TIMEOUT);
     client.expect("a node's URL is valid").call(calls)
 }

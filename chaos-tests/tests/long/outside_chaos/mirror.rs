@@ -18,7 +18,7 @@ use weir_chaos_tests::{
     checkers::history::Outcome,
     harness::{
         fleet::{Fleet, Options},
-        support::{ask, one_node},
+        support::{one_node, run_weir},
         wait::eventually,
     },
 };
@@ -87,11 +87,19 @@ struct Scenario<'a> {
 
 impl<'a> Scenario<'a> {
     fn start(trial: &'a Trial, schedule: Schedule, clients: &'a Clients) -> Result<Self> {
-        let fleet = |folder, options| Fleet::on_loopback(trial, Options { folder, ..options });
+        let fleet = |directory, options| {
+            Fleet::on_loopback(
+                trial,
+                Options {
+                    directory,
+                    ..options
+                },
+            )
+        };
         let upstream = fleet("upstream", one_node(false))?;
         let mirror = fleet("mirror", Options::plain())?;
         let url = &upstream.node(0).client;
-        ask(&mirror, 0, &["upstream", "add", "up", url, "--rate", RATE])?;
+        run_weir(&mirror, 0, &["upstream", "add", "up", url, "--rate", RATE])?;
         Ok(Self {
             trial,
             schedule,

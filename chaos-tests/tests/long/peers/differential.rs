@@ -21,7 +21,7 @@ use weir_chaos_tests::{
         process::run,
         program, random,
         skip::skip,
-        support::{ask, one_node},
+        support::{one_node, run_weir},
     },
     workloads::{
         bazel::{self, Version},
@@ -273,9 +273,9 @@ impl<'a> Rig<'a> {
         servers
     }
 
-    fn weir(&self, folder: &'static str, downloads: bool) -> Result<Fleet> {
+    fn weir(&self, directory: &'static str, downloads: bool) -> Result<Fleet> {
         let mut options = Options {
-            folder,
+            directory,
             ..one_node(false)
         };
         options
@@ -291,7 +291,7 @@ impl<'a> Rig<'a> {
     fn pair(&self, server: Server, message_bytes: u64) -> Result<Pair<'_>> {
         let (mut running, mut peers) = (Vec::<Box<dyn Any>>::new(), None);
         let (ca, url): (&Path, _) = (&self.ca, |socket| format!("http://{socket}"));
-        let (folder, direct) = match server {
+        let (directory, direct) = match server {
             Weir => {
                 let fleet = self.weir("upstream", true)?;
                 let urls = Urls::of(&fleet);
@@ -318,7 +318,7 @@ impl<'a> Rig<'a> {
                 ("mirror-of-buildbarn", Urls { storage, assets })
             }
         };
-        let mirror = self.weir(folder, false)?;
+        let mirror = self.weir(directory, false)?;
         let add = [
             "upstream",
             "add",
@@ -327,7 +327,7 @@ impl<'a> Rig<'a> {
             "--storage-url",
             &direct.storage,
         ];
-        let added = ask(&mirror, 0, &add)?;
+        let added = run_weir(&mirror, 0, &add)?;
         let cache = format!("action cache: {}", direct.storage);
         ensure!(added.contains(&cache) == server.has(Actions), "{added}");
         let through = Urls::of(&mirror);
@@ -411,7 +411,7 @@ impl<'a> Rig<'a> {
         };
         machine("builder", &pair.direct)?
             .build(&project, "all.bst")?
-            .insist("Push", 3, 0)?;
+            .ensure_counts("Push", 3, 0)?;
         let pull = |name, urls| {
             let machine = machine(name, urls)?;
             machine.pull(&project, "all.bst", Deps::All)?;

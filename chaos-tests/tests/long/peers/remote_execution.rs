@@ -68,7 +68,7 @@ fn a_remote_build_survives_killed_nodes() {
         // Kill each node in turn, so that every connection is lost at some point.
         for node in 0..3 {
             until("actions to run", COMMAND_TIMEOUT, || {
-                build.still_runs()?;
+                build.ensure_still_running()?;
                 let done = fs::metadata(&progress).map_or(0, |it| it.len() as usize);
                 Ok((done >= 5 + 15 * node).then_some(()))
             })?;

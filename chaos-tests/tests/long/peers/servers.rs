@@ -140,7 +140,7 @@ impl<'a> Peers<'a> {
         let log = self.trial.dir().join(format!("{name}-{port}.log"));
         let mut process = Process::spawn(self.trial, name, command, &log)?;
         until(format!("{name} to listen"), START_TIMEOUT, || {
-            process.still_runs()?;
+            process.ensure_still_running()?;
             Ok(socket
                 .is_none_or(|it| TcpStream::connect(it).is_ok())
                 .then_some(()))

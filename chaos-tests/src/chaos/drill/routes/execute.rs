@@ -302,7 +302,7 @@ fn inject(fleet: &mut Fleet, event: Event, namespace: usize) -> Result<ActiveFau
     let pairs = (0..testbed.namespaces()).flat_map(|other| both(namespace, other));
     let cuts = pairs.map(|pair| (pair, Link::CUT));
     Ok(ActiveFault::Silent(
-        testbed.switch().lay("silent zone", cuts),
+        testbed.switch().add_layer("silent zone", cuts),
     ))
 }
 

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     harness::{routes::RoutedCluster, runtime::single_threaded, support::sample},
     workloads::{
-        load::{refusal::Refusal, verify},
+        load::{call_error::CallError, verify},
         routed_client::{Pauses, RoutedClient},
     },
 };
@@ -105,7 +105,7 @@ impl Requests {
         let is_unsent = |error: &Error| {
             error
                 .downcast_ref()
-                .is_some_and(|it: &Refusal| it.is_unsent)
+                .is_some_and(|it: &CallError| it.is_unsent)
         };
         let result = match attempt().await {
             Err(error) if is_unsent(&error) => attempt().await,
@@ -132,11 +132,11 @@ mod tests {
     const GOAWAY: &[u8] = b"\0\0\x08\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\0";
 
     /// Returns the number of attempts and of failures, if the first attempt ends with `refusal`.
-    async fn attempts_and_failures(refusal: Refusal) -> (usize, usize) {
+    async fn attempts_and_failures(rejection: CallError) -> (usize, usize) {
         let (mut requests, attempts) = (Requests::default(), Cell::new(0));
         let call = || async {
             match attempts.replace(attempts.get() + 1) {
-                0 => Err(refusal.clone()),
+                0 => Err(rejection.clone()),
                 _ => Ok(()),
             }
         };
@@ -157,17 +157,17 @@ mod tests {
             .write_all(&[SETTINGS, GOAWAY].concat())
             .await
             .unwrap();
-        let refusal = Connection::over(channel)
+        let rejection = Connection::over(channel)
             .find_missing(&[])
             .await
             .unwrap_err();
-        assert_eq!(refusal.to_string(), "Cancelled: operation was canceled");
-        assert_eq!(attempts_and_failures(refusal).await, (2, 0));
+        assert_eq!(rejection.to_string(), "Cancelled: operation was canceled");
+        assert_eq!(attempts_and_failures(rejection).await, (2, 0));
     }
 
     #[tokio::test]
     async fn a_request_that_the_server_cancels_counts_as_failed() {
-        let refusal = Refusal::from(&Status::cancelled("operation was canceled"));
-        assert_eq!(attempts_and_failures(refusal).await, (1, 1));
+        let rejection = CallError::from(&Status::cancelled("operation was canceled"));
+        assert_eq!(attempts_and_failures(rejection).await, (1, 1));
     }
 }

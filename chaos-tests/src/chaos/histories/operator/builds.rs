@@ -13,7 +13,7 @@ use crate::{
         releases::{Build, Release},
     },
     harness::{
-        support::{says, write_rules_with_token},
+        support::{ensure_contains, write_rules_with_token},
         wait::eventually,
     },
 };
@@ -78,7 +78,7 @@ impl Operator {
                     anyhow!("the bad build of {release} is pinned").context(Kind::FalseSuccess)
                 );
             }
-            says(&response.text, &release.uri())?;
+            ensure_contains(&response.text, &release.uri())?;
         }
         Ok(())
     }

@@ -57,7 +57,7 @@ impl Builder {
         let queues = self
             .machine
             .bst(&self.project, &["artifact", "push", &self.element])?;
-        queues.insist_none_failed("Push")
+        queues.ensure_none_failed("Push")
     }
 
     /// Pulls the element into an empty cache, and verifies the checkout.

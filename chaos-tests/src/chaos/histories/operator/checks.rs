@@ -37,7 +37,7 @@ impl Operator {
 
     pub(super) fn check(&mut self) -> Result<()> {
         for node in self.fleet.healthy() {
-            self.fleet.insist_running(node)?;
+            self.fleet.ensure_running(node)?;
         }
         for release in &self.model.cluster.pullable {
             self.wait_pull(*release, self.model.cluster.build(*release), self.gateway())

@@ -13,7 +13,7 @@ use crate::{
         step::Rules,
     },
     harness::{
-        support::{sample, says},
+        support::{ensure_contains, sample},
         wait::eventually,
     },
     workloads::{client::BlockingClient, load::content::Digest},
@@ -39,7 +39,7 @@ impl Operator {
     ) -> Result<()> {
         let push = || match release.artifact(build).offer(client, token) {
             Err(error) if self.model.tainted.contains(&release) => {
-                says(&error.to_string(), "purged")
+                ensure_contains(&error.to_string(), "purged")
             }
             pushed => pushed,
         };

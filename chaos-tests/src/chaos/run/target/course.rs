@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     chaos::run::cluster_under_test::ClusterUnderTest,
-    checkers::{history::Clock, oracle::doubt::Cut},
+    checkers::{history::Clock, oracle::unreliable::Cut},
     faults::rig::namespace::NetworkGuard,
     workloads::load::{Nodes, Scope},
 };

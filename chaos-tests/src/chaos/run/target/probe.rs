@@ -22,9 +22,9 @@ use tonic::Status;
 use self::client::Client;
 use crate::workloads::load::{
     Scope,
-    connection::{Answer, Connection},
+    call_error::CallError,
+    connection::{CallResult, Connection},
     content::{Content, Digest},
-    refusal::Refusal,
     verify,
 };
 
@@ -77,7 +77,7 @@ pub(super) struct Attempt {
     pub(super) client: usize,
     pub(super) end_ms: u64,
     pub(super) requests: u64,
-    pub(super) failure: Option<Refusal>,
+    pub(super) failure: Option<CallError>,
 }
 
 /// Everything that the clients observed.
@@ -139,7 +139,7 @@ impl Probe {
     }
 
     /// Performs one write that is not measured.
-    pub(super) async fn write_once(&self, connection: &Connection) -> Answer<Written> {
+    pub(super) async fn write_once(&self, connection: &Connection) -> CallResult<Written> {
         let content = self.shared.next_content();
         limited(self.shared.write(connection, content, &mut 0)).await
     }
@@ -195,7 +195,7 @@ impl Probe {
 }
 
 /// Reads a write back. NOT_FOUND and DATA_LOSS mean that it is lost.
-pub(super) async fn read(connection: &Connection, written: &Written) -> Answer<()> {
+pub(super) async fn read(connection: &Connection, written: &Written) -> CallResult<()> {
     limited(read_counting(connection, written, &mut 0)).await
 }
 
@@ -203,7 +203,7 @@ async fn read_counting(
     connection: &Connection,
     written: &Written,
     requests: &mut u64,
-) -> Answer<()> {
+) -> CallResult<()> {
     *requests += 1;
     verify::ref_target(connection, &written.uri, written.blob).await?;
     *requests += 1;
@@ -211,8 +211,8 @@ async fn read_counting(
 }
 
 /// Limits a whole attempt, because a channel's own timeout ends with the response headers.
-async fn limited<T>(attempt: impl Future<Output = Answer<T>>) -> Answer<T> {
-    let late = |_| Err(Refusal::from(&Status::deadline_exceeded("no response")));
+async fn limited<T>(attempt: impl Future<Output = CallResult<T>>) -> CallResult<T> {
+    let late = |_| Err(CallError::from(&Status::deadline_exceeded("no response")));
     timeout(ATTEMPT_TIMEOUT, attempt).await.unwrap_or_else(late)
 }
 
@@ -237,7 +237,7 @@ impl Shared {
         connection: &Connection,
         content: Content,
         requests: &mut u64,
-    ) -> Answer<Written> {
+    ) -> CallResult<Written> {
         *requests += 1;
         let blob = connection.upload_streamed(content.bytes().into()).await?;
         *requests += 1;

@@ -13,7 +13,7 @@ use super::{
     journal::printable,
     probe::{self, Probe, Written},
 };
-use crate::workloads::load::{connection::Connection, refusal::Refusal, verify};
+use crate::workloads::load::{call_error::CallError, connection::Connection, verify};
 
 /// Number of concurrent reads, low enough not to disturb the cluster's users.
 const MAX_CONCURRENT_READS: usize = 8;
@@ -61,15 +61,15 @@ impl Checked {
             self.reads += 1;
             match outcome {
                 Ok(()) => {}
-                Err(refusal) if is_loss(&refusal) => {
+                Err(rejection) if is_loss(&rejection) => {
                     let lost = Lost {
                         period,
                         written_ms: written.at_ms,
-                        reason: printable(refusal),
+                        reason: printable(rejection),
                     };
                     self.lost.insert(written.uri.clone(), lost);
                 }
-                Err(refusal) => bail!("cannot read {}: {}", written.uri, printable(refusal)),
+                Err(rejection) => bail!("cannot read {}: {}", written.uri, printable(rejection)),
             }
         }
         self.through = Some(period);
@@ -78,19 +78,19 @@ impl Checked {
 }
 
 /// Returns `true` for wrong bytes, or for a miss that a majority has confirmed.
-fn is_loss(refusal: &Refusal) -> bool {
-    refusal.is_absence() || verify::is_wrong_bytes(refusal)
+fn is_loss(rejection: &CallError) -> bool {
+    rejection.is_absence() || verify::is_wrong_bytes(rejection)
 }
 
 async fn read(
     connections: &[Connection],
     mut index: usize,
     written: &Written,
-) -> Result<(), Refusal> {
+) -> Result<(), CallError> {
     let start = Instant::now();
     loop {
         match probe::read(&connections[index % connections.len()], written).await {
-            Err(refusal) if !is_loss(&refusal) && start.elapsed() < RETRY_TIMEOUT => {
+            Err(rejection) if !is_loss(&rejection) && start.elapsed() < RETRY_TIMEOUT => {
                 index += 1;
                 sleep(RETRY_PAUSE).await;
             }

@@ -170,7 +170,7 @@ impl Disk {
             }
             Order::Ask => {}
         }
-        state.status.refused = state.rules.refused();
+        state.status.refused = state.rules.rejected_accesses();
         state.status.unsynced_bytes = state.cache.bytes() as u64;
         state.status.usage = state.model.as_ref().map(|it| it.usage).unwrap_or_default();
         Ok(state.status)

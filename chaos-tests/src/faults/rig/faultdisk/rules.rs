@@ -53,7 +53,7 @@ pub(super) struct Rules {
     failures: Vec<Failure>,
     slow: Slow,
     rng: SmallRng,
-    refused: u64,
+    rejected: u64,
 }
 
 impl Default for Rules {
@@ -62,7 +62,7 @@ impl Default for Rules {
             failures: Vec::new(),
             slow: Slow::default(),
             rng: SmallRng::seed_from_u64(0),
-            refused: 0,
+            rejected: 0,
         }
     }
 }
@@ -86,8 +86,8 @@ impl Rules {
     }
 
     /// Returns the number of accesses that have failed so far.
-    pub(super) fn refused(&self) -> u64 {
-        self.refused
+    pub(super) fn rejected_accesses(&self) -> u64 {
+        self.rejected
     }
 
     /// Returns `true` if an access must fail, and counts the failure.
@@ -101,7 +101,7 @@ impl Rules {
             return false;
         };
         matched.times = matched.times.map(|times| times - 1);
-        self.refused += 1;
+        self.rejected += 1;
         true
     }
 
@@ -131,7 +131,7 @@ mod tests {
             range: 100..200,
             times: None,
         });
-        for (access, offset, length, refused) in [
+        for (access, offset, length, rejected) in [
             (Access::Read, 0, 100, false),
             (Access::Read, 0, 101, true),
             (Access::Read, 199, 10, true),
@@ -140,9 +140,9 @@ mod tests {
             (Access::Sync, 0, 0, false),
         ] {
             let is = rules.should_fail(access, offset, length);
-            assert_eq!(is, refused, "{access:?} of {length} at {offset}");
+            assert_eq!(is, rejected, "{access:?} of {length} at {offset}");
         }
-        assert_eq!(rules.refused(), 2);
+        assert_eq!(rules.rejected_accesses(), 2);
         rules.lift();
         assert!(!rules.should_fail(Access::Read, 150, 1));
     }

@@ -5,7 +5,7 @@
 //! whose other end the switch reads. [`rules`] decides whether and when each packet arrives, and
 //! the switch writes it to the namespace with the destination address.
 //!
-//! Guarantees: new rules apply to every packet that is read after [`Switch::lay`] returns, and do
+//! Guarantees: new rules apply to every packet that is read after [`Switch::add_layer`] returns, and do
 //! not affect packets in flight. Each direction has its own seeded random generator. Rules apply to
 //! single packets of at most the MTU, never to batches.
 
@@ -98,7 +98,7 @@ impl Switch {
     }
 
     /// Adds a layer of rules on top of the existing ones, and logs it as `what`.
-    pub fn lay(&self, what: &str, links: impl IntoIterator<Item = (Pair, Link)>) -> Layer {
+    pub fn add_layer(&self, what: &str, links: impl IntoIterator<Item = (Pair, Link)>) -> Layer {
         let mut merged: BTreeMap<Pair, Link> = BTreeMap::new();
         for (pair, link) in links {
             let before = merged.entry(pair).or_default();
@@ -108,7 +108,7 @@ impl Switch {
         for (pair, link) in &merged {
             written.entry(describe(link)).or_default().push(*pair);
         }
-        let id = self.shared.state.lock().rules.lay(merged);
+        let id = self.shared.state.lock().rules.add_layer(merged);
         let detail = json!({"rule": what, "layer": id, "links": written});
         self.events.enter("network", detail);
         Layer(id)

@@ -80,7 +80,7 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    pub(super) fn lay(&mut self, links: BTreeMap<Pair, Link>) -> u64 {
+    pub(super) fn add_layer(&mut self, links: BTreeMap<Pair, Link>) -> u64 {
         let id = self.next;
         self.next += 1;
         self.layers.insert(id, links);
@@ -286,8 +286,8 @@ mod tests {
             ..Link::default()
         };
         let mut rules = Rules::default();
-        let one = rules.lay(BTreeMap::from([((1, 2), slow)]));
-        let two = rules.lay(BTreeMap::from([((1, 2), slow.and(Link::CUT))]));
+        let one = rules.add_layer(BTreeMap::from([((1, 2), slow)]));
+        let two = rules.add_layer(BTreeMap::from([((1, 2), slow.and(Link::CUT))]));
         assert!(rules.link((1, 2)).cut);
         assert_eq!(rules.link((1, 2)).delay, 2 * MS);
         assert_eq!(rules.link((2, 1)), Link::default());

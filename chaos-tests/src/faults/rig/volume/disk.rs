@@ -25,10 +25,10 @@ impl Volume {
     /// Like [`cut`](Self::cut), but some of the unsynced writes survive.
     pub fn cut_keeping(&self, keep: Keep, seed: u64) -> Result<DiskStatus> {
         self.ensure_mounted()?;
-        let told = self.disk()?.order(&Order::Cut { keep, seed })?;
+        let status = self.disk()?.order(&Order::Cut { keep, seed })?;
         // Also stop the file system, so that no read is served from memory.
         ioctl::going_down(&self.outside())?;
-        Ok(told)
+        Ok(status)
     }
 
     /// Makes the disk fail these accesses until [`lift`](Self::lift).
@@ -63,7 +63,7 @@ impl Volume {
     }
 
     /// Returns the status of the disk.
-    pub fn told(&self) -> Result<DiskStatus> {
+    pub fn disk_status(&self) -> Result<DiskStatus> {
         self.disk()?.order(&Order::Ask)
     }
 

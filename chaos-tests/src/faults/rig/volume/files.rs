@@ -60,7 +60,7 @@ impl Volume {
 
     /// Frees the space and inodes that [`fill`](Self::fill) and [`fill_inodes`](Self::fill_inodes)
     /// used.
-    pub fn relieve(&self) -> Result<()> {
+    pub fn remove_ballast(&self) -> Result<()> {
         self.ensure_mounted()?;
         for name in [".ballast", ".inodes"] {
             let path = self.outside().join(name);

@@ -13,10 +13,10 @@ use tonic::Code;
 
 use super::{
     Client, LoadContext, Workload,
-    connection::{Answer, Connection, upload_name},
+    call_error::CallError,
+    connection::{CallResult, Connection, upload_name},
     content::{Content, Digest},
     context::{PendingOperation, rng, unique},
-    refusal::Refusal,
 };
 use crate::checkers::history::{Kind, Outcome};
 
@@ -131,9 +131,9 @@ impl BlobsClient {
                     self.record_upload(node, pending, response);
                 }
             }
-            Err(refusal) => {
+            Err(rejection) => {
                 for pending in &batch {
-                    self.record_upload(node, pending, &Err(refusal.clone()));
+                    self.record_upload(node, pending, &Err(rejection.clone()));
                 }
             }
         }
@@ -146,12 +146,12 @@ impl BlobsClient {
     }
 
     /// Records the outcome of an upload.
-    fn record_upload(&self, node: &Connection, pending: &PendingBlob, response: &Answer<()>) {
+    fn record_upload(&self, node: &Connection, pending: &PendingBlob, response: &CallResult<()>) {
         let outcome = match response {
             Ok(()) => Outcome::Ok,
             // Nodes with free space may have stored a copy.
-            Err(refusal) if refusal.code == Code::ResourceExhausted => Outcome::Unknown,
-            Err(refusal) => refusal.outcome,
+            Err(rejection) if rejection.code == Code::ResourceExhausted => Outcome::Unknown,
+            Err(rejection) => rejection.outcome,
         };
         self.record(
             node,
@@ -165,19 +165,20 @@ impl BlobsClient {
                 let now = self.context.clock.now();
                 self.context.ledger.blob(now, node.number, pending.digest);
             }
-            Err(refusal) => self.check_rejection(node, pending, refusal),
+            Err(rejection) => self.check_rejection(node, pending, rejection),
         }
     }
 
     /// Records a breach if a valid upload was rejected, unless the node is full or no longer knows
     /// the upload that was resumed.
-    fn check_rejection(&self, node: &Connection, pending: &PendingBlob, refusal: &Refusal) {
-        let resumed = refusal.code == Code::InvalidArgument && refusal.message.contains("offset");
-        let allowed = resumed || refusal.code == Code::ResourceExhausted;
-        if refusal.outcome == Outcome::Failed && !allowed {
+    fn check_rejection(&self, node: &Connection, pending: &PendingBlob, rejection: &CallError) {
+        let resumed =
+            rejection.code == Code::InvalidArgument && rejection.message.contains("offset");
+        let allowed = resumed || rejection.code == Code::ResourceExhausted;
+        if rejection.outcome == Outcome::Failed && !allowed {
             let (number, digest) = (node.number, pending.digest);
             self.context
-                .breach(format!("node {number} rejected {digest}: {refusal}"));
+                .breach(format!("node {number} rejected {digest}: {rejection}"));
         }
     }
 

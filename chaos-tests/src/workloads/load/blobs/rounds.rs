@@ -109,11 +109,13 @@ impl BlobsClient {
                 "node {} accepted {length} bytes for {forged}",
                 node.number
             )),
-            Err(refusal) if refusal.code == Code::DataLoss => {
-                self.context
-                    .breach(format!("node {} accepted {forged}: {refusal}", node.number));
+            Err(rejection) if rejection.code == Code::DataLoss => {
+                self.context.breach(format!(
+                    "node {} accepted {forged}: {rejection}",
+                    node.number
+                ));
             }
-            Err(refusal) if refusal.outcome == Outcome::Failed => self.context.count("forged"),
+            Err(rejection) if rejection.outcome == Outcome::Failed => self.context.count("forged"),
             Err(_) => {}
         }
         let Some(other) = self.context.any_node(&mut self.rng) else {
@@ -145,12 +147,12 @@ impl BlobsClient {
         };
         let (outcome, value) = match &response {
             Ok(()) => (Outcome::Ok, PRESENT),
-            Err(refusal) if refusal.is_absence() => (Outcome::Ok, ABSENT),
-            Err(refusal) => {
-                if verify::is_wrong_bytes(refusal) {
-                    self.context.breach(refusal.message.clone());
+            Err(rejection) if rejection.is_absence() => (Outcome::Ok, ABSENT),
+            Err(rejection) => {
+                if verify::is_wrong_bytes(rejection) {
+                    self.context.breach(rejection.message.clone());
                 }
-                (refusal.outcome, ABSENT)
+                (rejection.outcome, ABSENT)
             }
         };
         self.record(node, key, Kind::Read, outcome, (start, value));

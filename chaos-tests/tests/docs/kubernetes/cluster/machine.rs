@@ -91,7 +91,7 @@ impl Machine {
             machine
                 .servers
                 .iter_mut()
-                .try_for_each(Process::still_runs)?;
+                .try_for_each(Process::ensure_still_running)?;
             let wait = "kubectl wait node/machine --for condition=Ready --timeout 5s";
             Ok(tools.output(wait).ok())
         })?;

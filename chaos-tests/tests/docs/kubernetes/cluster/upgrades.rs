@@ -219,7 +219,7 @@ fn for_one_machine(mut values: Value) -> Value {
 
 /// Fails if the watch has seen a serving pod being deleted while another pod was not serving.
 fn check_stops(mut watch: Process) -> Result<()> {
-    watch.still_runs()?;
+    watch.ensure_still_running()?;
     watch.kill();
     let (mut serving, mut stops) = (BTreeMap::new(), 0);
     let events = watch.output();
@@ -307,7 +307,7 @@ impl Cluster {
         let log = self.tools.file("")?;
         let mut first = Process::spawn(trial, UPGRADE, self.tools.command(&line)?, log.as_ref())?;
         until(reason, STEP_TIMEOUT, || {
-            first.still_runs()?;
+            first.ensure_still_running()?;
             Ok(first.output().contains(reason).then_some(()))
         })?;
         first.kill();

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::{ATTEMPT_TIMEOUT, Attempt, Kind, Operation, STOPPED, Shared, limited, read_counting};
 use crate::workloads::load::{
-    connection::{Answer, Connection},
+    connection::{CallResult, Connection},
     content::Content,
 };
 
@@ -90,7 +90,7 @@ impl Client {
     }
 
     /// Writes the content, or reads if there is none.
-    async fn attempt(&mut self, content: Option<Content>, requests: &mut u64) -> Answer<()> {
+    async fn attempt(&mut self, content: Option<Content>, requests: &mut u64) -> CallResult<()> {
         let connection = self.connection();
         match content {
             Some(content) => {

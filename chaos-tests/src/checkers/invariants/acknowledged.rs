@@ -22,14 +22,14 @@ const RANGE_READ_BLOBS: usize = 64;
 /// Fails unless the node at a URL serves every acknowledged blob, reports it as present, and finds
 /// every ref by each of its URIs with its whole closure.
 pub fn check(done: &LoadResult, url: &str) -> Result<()> {
-    done.insist()?;
+    done.ensure_passed()?;
     let urls = [url.to_owned()];
     let entries = done.ledger.entries();
     let blobs = ledger::blobs(&entries);
     let depth = durable::Depth {
         seed: 0,
-        parts_every: blobs.len().div_ceil(RANGE_READ_BLOBS),
-        patience: RETRY_TIMEOUT,
+        range_read_interval: blobs.len().div_ceil(RANGE_READ_BLOBS),
+        retry_timeout: RETRY_TIMEOUT,
     };
     durable::check(&urls, &blobs, depth)?;
     until(
@@ -43,7 +43,7 @@ pub fn check(done: &LoadResult, url: &str) -> Result<()> {
     )?;
     let mut history = done.history.clone();
     history.extend(complete::check(&urls, &entries, done.clock, RETRY_TIMEOUT)?);
-    available::check(&history).insist()
+    available::check(&history).ensure_passed()
 }
 
 /// Fails if the node at a URL, which belongs to another cluster, has any ref or blob of the load.

@@ -6,7 +6,7 @@
 //! broken streams, and to CANCELLED, which it generates for its own deadline.
 //!
 //! A NOT_FOUND that the node marks as unconfirmed does not prove absence. It is treated as
-//! UNAVAILABLE, and [`Refusal::is_unconfirmed_miss`] distinguishes the two.
+//! UNAVAILABLE, and [`CallError::is_unconfirmed_miss`] distinguishes the two.
 
 use std::{error::Error, fmt, iter};
 
@@ -22,7 +22,7 @@ const UNCONFIRMED_MISS: &str = "unconfirmed miss";
 
 /// The error of a call that did not return OK.
 #[derive(Clone, Debug)]
-pub struct Refusal {
+pub struct CallError {
     /// Either `Failed` or `Unknown`.
     pub outcome: Outcome,
     pub code: Code,
@@ -31,7 +31,7 @@ pub struct Refusal {
     pub is_unsent: bool,
 }
 
-impl Refusal {
+impl CallError {
     /// Returns `true` if the node responded with a confirmed NOT_FOUND.
     #[must_use]
     pub fn is_absence(&self) -> bool {
@@ -46,8 +46,8 @@ impl Refusal {
 
     /// Returns the error for one blob of a batch.
     #[must_use]
-    pub fn of_blob(code: i32, message: &str) -> Refusal {
-        Refusal::from(&Status::new(Code::from_i32(code), message))
+    pub fn of_blob(code: i32, message: &str) -> CallError {
+        CallError::from(&Status::new(Code::from_i32(code), message))
     }
 }
 
@@ -65,13 +65,13 @@ fn is_unsent(status: &Status) -> bool {
         .any(hyper::Error::is_canceled)
 }
 
-impl From<&Status> for Refusal {
-    fn from(status: &Status) -> Refusal {
+impl From<&Status> for CallError {
+    fn from(status: &Status) -> CallError {
         let code = status.code();
         if code == Code::NotFound
             && let Some(reason) = status.metadata().get(UNCONFIRMED_KEY)
         {
-            return Refusal {
+            return CallError {
                 outcome: Outcome::Unknown,
                 code: Code::Unavailable,
                 message: format!("{UNCONFIRMED_MISS} {reason:?}: {}", status.message()),
@@ -86,7 +86,7 @@ impl From<&Status> for Refusal {
                 | Code::Unknown
                 | Code::Internal
         );
-        Refusal {
+        CallError {
             outcome: if is_from_server(status) && !may_have_happened {
                 Outcome::Failed
             } else {
@@ -99,13 +99,13 @@ impl From<&Status> for Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: {}", self.code, self.message)
     }
 }
 
-impl Error for Refusal {}
+impl Error for CallError {}
 
 #[cfg(test)]
 mod tests {
@@ -114,11 +114,11 @@ mod tests {
     #[test]
     fn an_unconfirmed_miss_does_not_count_as_absence() {
         let mut status = Status::not_found("");
-        assert!(!Refusal::from(&status).is_unconfirmed_miss());
+        assert!(!CallError::from(&status).is_unconfirmed_miss());
         let reason = "no_quorum".parse().unwrap();
         status.metadata_mut().insert(UNCONFIRMED_KEY, reason);
-        let refusal = Refusal::from(&status);
-        assert!(refusal.is_unconfirmed_miss() && !refusal.is_absence());
+        let rejection = CallError::from(&status);
+        assert!(rejection.is_unconfirmed_miss() && !rejection.is_absence());
     }
 
     #[test]
@@ -137,7 +137,7 @@ mod tests {
                 Outcome::Unknown,
             ),
         ] {
-            assert_eq!(Refusal::from(&status).outcome, expected, "{status}");
+            assert_eq!(CallError::from(&status).outcome, expected, "{status}");
         }
     }
 }

@@ -30,12 +30,12 @@ pub struct Cut {
 
 /// The time spans in which responses are unreliable.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Doubt(Vec<(u64, u64)>);
+pub struct UnreliableSpans(Vec<(u64, u64)>);
 
-impl Doubt {
+impl UnreliableSpans {
     /// Returns the spans in which these power cuts make responses unreliable.
     #[must_use]
-    pub fn of(cuts: &[Cut]) -> Doubt {
+    pub fn of(cuts: &[Cut]) -> UnreliableSpans {
         let in_doubt = |cut: &&Cut| {
             cuts.iter().any(|other| {
                 other.node != cut.node
@@ -45,7 +45,7 @@ impl Doubt {
         };
         let cuts = cuts.iter().filter(in_doubt);
         let span = |cut: &Cut| (cut.from, cut.to.saturating_add(MAX_RECORDING_DELAY_MICROS));
-        Doubt(cuts.map(span).collect())
+        UnreliableSpans(cuts.map(span).collect())
     }
 
     /// Returns `true` if a response at this time is unreliable.
@@ -57,7 +57,7 @@ impl Doubt {
     /// Returns the history without the unreliable reads, and with the unreliable writes marked as
     /// unknown.
     #[must_use]
-    pub fn leave(&self, history: &[Operation]) -> Vec<Operation> {
+    pub fn discount(&self, history: &[Operation]) -> Vec<Operation> {
         let evidence = |operation: &Operation| {
             let mut operation = *operation;
             if operation.outcome == Outcome::Ok && self.covers(operation.end) {
@@ -80,28 +80,28 @@ mod tests {
         Cut { node, from, to }
     }
 
-    fn answered(kind: Kind, end: u64) -> Operation {
+    fn completed(kind: Kind, end: u64) -> Operation {
         Operation::done(kind, end, end - 1, end)
     }
 
     #[test]
     fn power_cuts_of_one_machine_affect_no_responses() {
-        let doubt = Doubt::of(&[cut(1, 10, 20), cut(1, 500, 510)]);
-        assert_eq!(doubt, Doubt::default());
-        assert!(!doubt.covers(15));
+        let unreliable = UnreliableSpans::of(&[cut(1, 10, 20), cut(1, 500, 510)]);
+        assert_eq!(unreliable, UnreliableSpans::default());
+        assert!(!unreliable.covers(15));
     }
 
     #[test]
     fn responses_during_simultaneous_power_cuts_are_discounted() {
-        let doubt = Doubt::of(&[cut(1, 100, 110), cut(2, 100, 130)]);
+        let unreliable = UnreliableSpans::of(&[cut(1, 100, 110), cut(2, 100, 130)]);
         let late = 130 + MAX_RECORDING_DELAY_MICROS;
         let history: Vec<_> = [(Kind::Write, 99), (Kind::Write, 100), (Kind::Write, late)]
             .into_iter()
             .chain([(Kind::Write, late + 1), (Kind::Read, 98)])
             .chain([(Kind::Read, 120), (Kind::Ask, late)])
-            .map(|(kind, end)| answered(kind, end))
+            .map(|(kind, end)| completed(kind, end))
             .collect();
-        let left = doubt.leave(&history);
+        let left = unreliable.discount(&history);
         let outcomes: Vec<_> = left.iter().map(|one| (one.end, one.outcome)).collect();
         let expected = [
             (99, Outcome::Ok),
@@ -118,9 +118,9 @@ mod tests {
     /// copy then.
     #[test]
     fn only_the_second_of_two_close_power_cuts_affects_responses() {
-        let close = Doubt::of(&[cut(1, 100, 110), cut(2, 5_000_000, 5_000_010)]);
+        let close = UnreliableSpans::of(&[cut(1, 100, 110), cut(2, 5_000_000, 5_000_010)]);
         assert!(close.covers(5_000_005) && !close.covers(105));
-        let apart = Doubt::of(&[cut(1, 100, 110), cut(2, 20_000_000, 20_000_010)]);
-        assert_eq!(apart, Doubt::default());
+        let apart = UnreliableSpans::of(&[cut(1, 100, 110), cut(2, 20_000_000, 20_000_010)]);
+        assert_eq!(apart, UnreliableSpans::default());
     }
 }
