@@ -59,6 +59,10 @@ fn main() {
     Trial::run("heal", TIMEOUT, |trial| {
         let mut words = env::args().skip(1);
         let what = words.next().unwrap_or_else(|| "loss".into());
+        ensure!(
+            what == "loss" || what == "join",
+            "expected loss or join, not {what:?}"
+        );
         let mut number = |default: usize| -> Result<usize> {
             words.next().map_or(Ok(default), |word| Ok(word.parse()?))
         };

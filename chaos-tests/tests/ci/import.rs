@@ -118,7 +118,7 @@ fn blobs_and_refs_of_other_cache_servers_are_imported() {
         for name in names {
             // Larger blobs do not fit into one response. The second import has shown that they are
             // present.
-            if name.size < 3 << 20 {
+            if name.size <= 3 << 20 {
                 client.read(name)?;
             }
         }

@@ -35,8 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) enum Part {
     /// Raft votes and entries. A byte in the middle of the written data is inverted.
     Journal,
-    /// The end of the Raft log. Garbage is written after the last record or over its last bytes, as
-    /// by a torn write. The second case loses acknowledged data, which the node must detect.
+    /// The end of the Raft log. Garbage is written after its last non-zero byte, as by a torn write.
+    /// If the last record ends in zeros, that loses acknowledged data, which the node must detect.
     Tail,
     /// The newest snapshot. Nothing is damaged if no snapshot appears in time.
     Snapshot,

@@ -188,10 +188,10 @@ impl Fleet {
 
     fn signal(&mut self, number: usize, signal: Signal) -> Result<()> {
         let node = &mut self.nodes[number];
-        let what = if signal == Signal::STOP {
-            "pause"
-        } else {
-            "resume"
+        let what = match signal {
+            Signal::STOP => "pause",
+            Signal::CONT => "resume",
+            _ => "signal",
         };
         self.events.enter(what, json!({"node": node.name}));
         let process = node.process.as_mut();

@@ -31,6 +31,9 @@ impl Fleet {
     pub fn init_with(&mut self, number: usize, arguments: &[&str]) -> Result<()> {
         let mut words = self.with_config("init", number);
         words.extend(arguments.iter().copied().map(String::from));
+        // The log of a command leaves these out, and a scenario may have chosen them at random.
+        self.events
+            .enter("settings", serde_json::json!(self.options.cluster));
         for setting in &self.options.cluster {
             words.extend(["--setting".into(), setting.clone()]);
         }

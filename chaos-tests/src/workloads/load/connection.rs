@@ -338,6 +338,7 @@ impl Connection {
             let code = response.status.as_ref().map_or(0, |status| status.code);
             match response.blob_digest.as_ref().and_then(Digest::from_wire) {
                 Some(name) if code == 0 => Ok(Response::new((response.uri, name))),
+                None if code == 0 => Err(Status::internal("the hit has no valid digest")),
                 _ => Err(Status::new(
                     tonic::Code::from_i32(code),
                     "status in the response body",
