@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, ClusterVersion, Command, Ref, RefKey};
+use super::{ClusterState, ClusterVersion, Command, Ref, RefKey, releases::Memberships};
 
 /// Maximum length of a pin's name, in bytes. It fits a branch name and a commit hash.
 pub const MAX_NAME_BYTES: usize = 128;
@@ -139,12 +139,29 @@ impl Ref {
     /// Returns a copy of the ref without pins or release memberships.
     #[must_use]
     pub fn without_pins(&self) -> Self {
+        let Self {
+            value,
+            revision,
+            pin: _,
+            named_pins: _,
+            pinned: _,
+            without,
+            archive,
+            releases: _,
+            flags,
+            first_push,
+        } = self;
         Self {
-            without: self.without,
-            archive: self.archive,
-            flags: self.flags,
-            first_push: self.first_push.clone(),
-            ..Self::new(self.value.clone(), self.revision)
+            value: value.clone(),
+            revision: *revision,
+            pin: None,
+            named_pins: BTreeMap::new(),
+            pinned: 0,
+            without: *without,
+            archive: *archive,
+            releases: Memberships::default(),
+            flags: *flags,
+            first_push: first_push.clone(),
         }
     }
 

@@ -1,5 +1,7 @@
 //! Conversion between stored refs and the rows of the admin API and of backups.
 
+use std::collections::BTreeMap;
+
 use weir_core::Digest;
 use weir_proto::cluster::{self as proto, NamedPin, RefRow};
 
@@ -8,6 +10,7 @@ use crate::{
     archive::ArchiveId,
     identity::{details, displayed},
     refs::{FirstPush, RefFlags, manifest::ArtifactParts},
+    releases::Memberships,
 };
 
 /// Converts a ref to a row. Only inline pins are included, so expand the ref's releases first.
@@ -29,9 +32,23 @@ pub fn row(key: RefKey, found: Ref) -> RefRow {
         RefKind::Directory => "directory",
         RefKind::BuildStream1 => "buildstream1",
     };
-    let (value, qualifiers) = (found.value, key.qualifiers.into_iter());
+    let Ref {
+        value,
+        revision,
+        without,
+        archive,
+        flags,
+        first_push,
+        // The pins were converted above.
+        pin: _,
+        named_pins: _,
+        releases: _,
+        // This revision has no meaning outside the cluster's own state.
+        pinned: _,
+    } = found;
+    let qualifiers = key.qualifiers.into_iter();
     RefRow {
-        revision: found.revision,
+        revision,
         kind: kind.into(),
         instance: key.instance,
         uri: key.uri,
@@ -49,14 +66,13 @@ pub fn row(key: RefKey, found: Ref) -> RefRow {
         source_parts: Vec::new(),
         pin,
         pins,
-        without: found.without.names().collect(),
+        without: without.names().collect(),
         kept_by: Vec::new(),
         lacks: String::new(),
-        archive: found.archive.map_or(0, |id| id.0),
-        flags: found.flags.bits(),
-        first_pushed_at: found.first_push.as_ref().map_or(0, |first| first.at),
-        first_pushed_by: found
-            .first_push
+        archive: archive.map_or(0, |id| id.0),
+        flags: flags.bits(),
+        first_pushed_at: first_push.as_ref().map_or(0, |first| first.at),
+        first_pushed_by: first_push
             .map(|first| displayed(&first.by).into())
             .unwrap_or_default(),
     }
@@ -115,15 +131,22 @@ pub fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
         pushed_at: row.pushed_at,
         pushed_by: row.pushed_by,
     };
-    let mut found = Ref::new(value, revision);
-    found.archive = (row.archive > 0).then_some(ArchiveId(row.archive));
-    found.flags = RefFlags::from_bits_truncate(row.flags);
     let (by, at) = (row.first_pushed_by, row.first_pushed_at);
-    found.first_push = (at > 0).then_some(FirstPush { by, at });
     let without = row.without.iter();
-    found.without = without
-        .filter_map(|it| ArtifactParts::of_name(it))
-        .collect();
+    let mut found = Ref {
+        value,
+        revision,
+        pin: None,
+        named_pins: BTreeMap::new(),
+        pinned: 0,
+        without: without
+            .filter_map(|it| ArtifactParts::of_name(it))
+            .collect(),
+        archive: (row.archive > 0).then_some(ArchiveId(row.archive)),
+        releases: Memberships::default(),
+        flags: RefFlags::from_bits_truncate(row.flags),
+        first_push: (at > 0).then_some(FirstPush { by, at }),
+    };
     for pin in pins {
         let (name, owner, note) = (pin.name, pin.owner, pin.note);
         let until = (pin.until > 0).then_some(pin.until);

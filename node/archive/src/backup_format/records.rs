@@ -197,32 +197,60 @@ impl Head {
 
 impl From<RefRow> for BackupRef {
     fn from(row: RefRow) -> Self {
-        let pins = row.pins.into_iter().map(|pin| BackupNamedPin {
+        let RefRow {
+            kind,
+            instance,
+            uri,
+            qualifiers,
+            blob,
+            manifest,
+            index_only,
+            expire_at,
+            pushed_at,
+            pushed_by,
+            pin,
+            pins,
+            without,
+            flags,
+            first_pushed_at,
+            first_pushed_by,
+            // The writer decides whether the backup names the archive.
+            archive: _,
+            // A restore assigns a new revision.
+            revision: _,
+            // The remaining fields are derived for display.
+            digest: _,
+            kept_by: _,
+            lacks: _,
+            source_parts: _,
+            pusher_details: _,
+        } = row;
+        let pins = pins.into_iter().map(|pin| BackupNamedPin {
             name: pin.name,
             owner: pin.owner,
             until: pin.until,
             note: pin.note,
         });
         Self {
-            kind: row.kind,
-            instance: row.instance,
-            uri: row.uri,
-            qualifiers: row.qualifiers,
-            blob: row.blob,
-            manifest: row.manifest,
-            index_only: row.index_only,
-            expire_at: row.expire_at,
-            pushed_at: row.pushed_at,
-            pushed_by: row.pushed_by,
-            pin: row.pin.map(|Pin { until, note }| BackupPin { until, note }),
+            kind,
+            instance,
+            uri,
+            qualifiers,
+            blob,
+            manifest,
+            index_only,
+            expire_at,
+            pushed_at,
+            pushed_by,
+            pin: pin.map(|Pin { until, note }| BackupPin { until, note }),
             pins: pins.collect(),
-            without: row.without,
+            without,
             archive: None,
             releases: Positions::default(),
-            flags: (row.flags != 0).then_some(row.flags),
-            first_push: (row.first_pushed_at > 0).then_some(FirstPush {
-                by: row.first_pushed_by,
-                at: row.first_pushed_at,
+            flags: (flags != 0).then_some(flags),
+            first_push: (first_pushed_at > 0).then_some(FirstPush {
+                by: first_pushed_by,
+                at: first_pushed_at,
             }),
         }
     }
@@ -230,31 +258,56 @@ impl From<RefRow> for BackupRef {
 
 impl From<BackupRef> for RefRow {
     fn from(row: BackupRef) -> Self {
-        let pins = row.pins.into_iter().map(|pin| NamedPin {
+        let BackupRef {
+            kind,
+            instance,
+            uri,
+            qualifiers,
+            blob,
+            manifest,
+            index_only,
+            expire_at,
+            pushed_at,
+            pushed_by,
+            pin,
+            pins,
+            without,
+            archive,
+            flags,
+            first_push,
+            // A row has no releases, so `SavedRef` carries them beside it.
+            releases: _,
+        } = row;
+        let pins = pins.into_iter().map(|pin| NamedPin {
             name: pin.name,
             owner: pin.owner,
             until: pin.until,
             note: pin.note,
         });
         Self {
-            kind: row.kind,
-            instance: row.instance,
-            uri: row.uri,
-            qualifiers: row.qualifiers,
-            blob: row.blob,
-            manifest: row.manifest,
-            index_only: row.index_only,
-            expire_at: row.expire_at,
-            pushed_at: row.pushed_at,
-            pushed_by: row.pushed_by,
-            pin: row.pin.map(|BackupPin { until, note }| Pin { until, note }),
+            kind,
+            instance,
+            uri,
+            qualifiers,
+            blob,
+            manifest,
+            index_only,
+            expire_at,
+            pushed_at,
+            pushed_by,
+            pin: pin.map(|BackupPin { until, note }| Pin { until, note }),
             pins: pins.collect(),
-            without: row.without,
-            archive: row.archive.unwrap_or_default(),
-            flags: row.flags.unwrap_or_default(),
-            first_pushed_at: row.first_push.as_ref().map_or(0, |first| first.at),
-            first_pushed_by: row.first_push.map(|first| first.by).unwrap_or_default(),
-            ..Self::default()
+            without,
+            archive: archive.unwrap_or_default(),
+            flags: flags.unwrap_or_default(),
+            first_pushed_at: first_push.as_ref().map_or(0, |first| first.at),
+            first_pushed_by: first_push.map(|first| first.by).unwrap_or_default(),
+            revision: 0,
+            digest: String::new(),
+            kept_by: Vec::new(),
+            lacks: String::new(),
+            source_parts: Vec::new(),
+            pusher_details: Vec::new(),
         }
     }
 }

@@ -196,15 +196,26 @@ fn parse_values(values: Vec<SavedValue>) -> Result<Vec<(RefKey, Ref)>, Status> {
             "expected at most {MAX_BATCH_REFS} values in one request"
         )));
     }
-    let rows = values.into_iter().map(|value| RefRow {
-        kind: value.kind,
-        instance: value.instance,
-        uri: value.uri,
-        qualifiers: value.qualifiers,
-        blob: value.blob,
-        flags: value.flags,
-        archive: value.archive,
-        ..RefRow::default()
+    let rows = values.into_iter().map(|value| {
+        let SavedValue {
+            kind,
+            instance,
+            uri,
+            qualifiers,
+            blob,
+            flags,
+            archive,
+        } = value;
+        RefRow {
+            kind,
+            instance,
+            uri,
+            qualifiers,
+            blob,
+            flags,
+            archive,
+            ..RefRow::default()
+        }
     });
     rows.map(|row| ref_of_row(row, 0).map_err(Status::invalid_argument))
         .collect()
