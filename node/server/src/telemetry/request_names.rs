@@ -1,7 +1,12 @@
 //! The names of services, methods and status codes in metrics and traces.
 //!
-//! The lists are fixed, so that no client can add a label value. Anything that is not listed is
-//! reported as `other`.
+//! The names are fixed at compile time, so that no client can add a label value. Those of gRPC
+//! methods come from the Protobuf descriptors. Anything else is reported as `other`.
+
+use std::{collections::BTreeSet, sync::LazyLock};
+
+use prost::Message;
+use prost_types::FileDescriptorSet;
 
 /// The service and method name under which a request is counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,182 +46,44 @@ const CODES: [&str; 17] = [
     "UNAUTHENTICATED",
 ];
 
-/// A gRPC service, as its package, its name and its methods.
-type Service = (&'static str, &'static str, &'static [&'static str]);
-
-/// The gRPC services that clients use.
-const CLIENT_SERVICES: &[Service] = &[
-    (
-        "build.bazel.remote.execution.v2",
-        "Capabilities",
-        &["GetCapabilities"],
-    ),
-    (
-        "build.bazel.remote.execution.v2",
-        "ContentAddressableStorage",
-        &[
-            "FindMissingBlobs",
-            "BatchUpdateBlobs",
-            "BatchReadBlobs",
-            "GetTree",
-            "SplitBlob",
-            "SpliceBlob",
-        ],
-    ),
-    (
-        "build.bazel.remote.execution.v2",
-        "ActionCache",
-        &["GetActionResult", "UpdateActionResult"],
-    ),
-    (
-        "google.bytestream",
-        "ByteStream",
-        &["Read", "Write", "QueryWriteStatus"],
-    ),
-    (
-        "build.bazel.remote.asset.v1",
-        "Fetch",
-        &["FetchBlob", "FetchDirectory"],
-    ),
-    (
-        "build.bazel.remote.asset.v1",
-        "Push",
-        &["PushBlob", "PushDirectory"],
-    ),
-    (
-        "buildstream.v2",
-        "ReferenceStorage",
-        &["GetReference", "UpdateReference", "Status"],
-    ),
+/// The gRPC services that clients use. Peers, operators and tools use the others.
+const CLIENT_SERVICES: [&str; 7] = [
+    "Capabilities",
+    "ContentAddressableStorage",
+    "ActionCache",
+    "ByteStream",
+    "Fetch",
+    "Push",
+    "ReferenceStorage",
 ];
 
-/// The gRPC services that peers, operators and tools use.
-const OTHER_SERVICES: &[Service] = &[
-    (
-        "weir.cluster.v1",
-        "Peer",
-        &[
-            "FindMissing",
-            "Lacking",
-            "NewestResult",
-            "SizeOf",
-            "FindResults",
-            "ResultEvents",
-            "Get",
-            "GetBatch",
-            "Put",
-            "PutBatch",
-            "Report",
-            "Summaries",
-            "List",
-            "Offer",
-            "CheckIn",
-            "Scrub",
-        ],
-    ),
-    (
-        "weir.cluster.v1",
-        "Raft",
-        &[
-            "Vote",
-            "PreVote",
-            "AppendEntries",
-            "TransferLeader",
-            "InstallSnapshot",
-            "Forward",
-            "ReadIndex",
-            "AgreedState",
-            "Compare",
-            "Locate",
-        ],
-    ),
-    (
-        "weir.cluster.v1",
-        "Admin",
-        &[
-            "Status",
-            "CreateJoinToken",
-            "RevokeJoinTokens",
-            "RotateCa",
-            "Drain",
-            "Remove",
-            "Relabel",
-            "Finalize",
-            "Settle",
-            "Apply",
-            "ListRefs",
-            "RemoveRefs",
-            "RestoreRefs",
-            "PinRefs",
-            "ListRemoved",
-            "ReadBlobs",
-            "PurgeBlobs",
-            "ListPurges",
-            "LiftPurges",
-            "ListResults",
-            "PurgeResults",
-            "ExplainResult",
-            "GetRetention",
-            "SetRetention",
-            "PlanRetention",
-            "GetAccess",
-            "SetAccess",
-            "GetTokens",
-            "EditTokens",
-            "Plan",
-            "Tail",
-            "Diagnostics",
-            "AddUpstream",
-            "RemoveUpstream",
-            "ListUpstreams",
-            "GetArchive",
-            "SetArchive",
-            "RemoveArchive",
-            "SyncArchive",
-            "VerifyArchive",
-            "VerifyRefs",
-            "Scrub",
-        ],
-    ),
-    (
-        "weir.cluster.v1",
-        "Pins",
-        &["AddPin", "RemovePins", "PreviewRemovePins", "ListPins"],
-    ),
-    (
-        "weir.cluster.v1",
-        "Browse",
-        &["FindArtifacts", "FindPrevious", "PeekBlobs"],
-    ),
-    (
-        "weir.cluster.v1",
-        "History",
-        &["ListHistory", "Revert", "Blocks"],
-    ),
-    ("weir.cluster.v1", "Login", &["BeginLogin", "FinishLogin"]),
-    ("weir.cluster.v1", "Acme", &["Exchange"]),
-    (
-        "weir.cluster.v1",
-        "Backups",
-        &[
-            "WriteBackup",
-            "PrepareRestore",
-            "InspectValues",
-            "RestorePins",
-            "RestoreBlocks",
-        ],
-    ),
-    ("weir.cluster.v1", "BuildLogs", &["Read", "Announce"]),
-    ("weir.cluster.v1", "CaRotation", &["Inspect", "Step"]),
-    ("weir.cluster.v1", "Joining", &["Join", "Identify"]),
-    ("grpc.health.v1", "Health", &["Check", "Watch"]),
-];
+/// The services in the compiled protocols that Weir does not serve.
+const UNSERVED_SERVICES: [&str; 2] = ["Execution", "Operations"];
+
+/// The request paths of all gRPC methods that Weir serves.
+static METHOD_PATHS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+    let files = [
+        weir_proto::DESCRIPTORS,
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+    ]
+    .into_iter()
+    .map(|bytes| FileDescriptorSet::decode(bytes).expect("compiled descriptors are valid"))
+    .flat_map(|set| set.file);
+    let mut paths = BTreeSet::new();
+    for file in files {
+        let services = file.service.iter();
+        for service in services.filter(|it| !UNSERVED_SERVICES.contains(&it.name())) {
+            let prefix = format!("/{}.{}/", file.package(), service.name());
+            paths.extend(service.method.iter().map(|it| prefix.clone() + it.name()));
+        }
+    }
+    paths
+});
 
 impl RequestName {
     /// Returns `true` for the protocols that build tools use.
     pub(super) fn is_build_protocol(self) -> bool {
-        let mut services = CLIENT_SERVICES.iter();
-        self.service.starts_with("http/") || services.any(|known| known.1 == self.service)
+        self.service.starts_with("http/") || CLIENT_SERVICES.contains(&self.service)
     }
 }
 
@@ -233,16 +100,12 @@ pub fn is_success(code: &str) -> bool {
 
 /// Returns the name of the gRPC method with the request path `/package.Service/Method`.
 pub(super) fn of_path(path: &str) -> RequestName {
-    let known = |path: &str| {
-        let (service, method) = path.strip_prefix('/')?.split_once('/')?;
-        let (package, service) = service.rsplit_once('.')?;
-        let mut services = CLIENT_SERVICES.iter().chain(OTHER_SERVICES);
-        let (_, service, methods) =
-            services.find(|known| (known.0, known.1) == (package, service))?;
-        let method = methods.iter().find(|known| **known == method)?;
+    let known = METHOD_PATHS.get(path).and_then(|path| {
+        let (service, method) = path.rsplit_once('/')?;
+        let (_package, service) = service.rsplit_once('.')?;
         Some(RequestName { service, method })
-    };
-    known(path).unwrap_or(OTHER)
+    });
+    known.unwrap_or(OTHER)
 }
 
 /// Returns the name of a plain HTTP request. The services of the HTTP cache API are `http/cas`,
@@ -297,40 +160,29 @@ pub(super) fn initialized_to_zero() -> impl Iterator<Item = RequestName> {
 
 /// Returns all methods of the services that clients use.
 pub(super) fn of_clients() -> impl Iterator<Item = RequestName> {
-    CLIENT_SERVICES.iter().flat_map(|(_, service, methods)| {
-        methods.iter().map(|method| RequestName { service, method })
-    })
+    let names = METHOD_PATHS.iter().map(|path| of_path(path));
+    names.filter(|name| name.is_build_protocol())
 }
 
 #[cfg(test)]
 mod tests {
-    use prost::Message;
-    use prost_types::FileDescriptorSet;
-
     use super::*;
 
-    /// The services in the compiled protocols that Weir does not serve.
-    const NOT_SERVED: [&str; 2] = ["Execution", "Operations"];
+    #[test]
+    fn a_method_is_named_without_its_package() {
+        for (path, name) in [
+            ("/google.bytestream.ByteStream/Read", "ByteStream/Read"),
+            ("/weir.cluster.v1.BuildLogs/Read", "BuildLogs/Read"),
+            ("/grpc.health.v1.Health/Check", "Health/Check"),
+        ] {
+            assert_eq!(of_path(path).to_string(), name);
+        }
+    }
 
     #[test]
-    fn every_method_of_the_protocols_has_its_name() {
-        let own = FileDescriptorSet::decode(weir_proto::DESCRIPTORS).unwrap();
-        let health = FileDescriptorSet::decode(tonic_health::pb::FILE_DESCRIPTOR_SET).unwrap();
-        let mut count = 0;
-        for file in own.file.iter().chain(&health.file) {
-            for service in &file.service {
-                for method in &service.method {
-                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                    let is_served = !NOT_SERVED.contains(&service.name());
-                    let name = of_path(&path);
-                    assert_eq!(name.method == method.name(), is_served, "{path}: {name:?}");
-                    count += usize::from(is_served);
-                }
-            }
-        }
-        let services = CLIENT_SERVICES.iter().chain(OTHER_SERVICES);
-        let named: usize = services.map(|(_, _, methods)| methods.len()).sum();
-        assert_eq!(named, count, "a method is named that nothing has");
+    fn every_client_service_is_in_the_descriptors() {
+        let services: BTreeSet<_> = of_clients().map(|name| name.service).collect();
+        assert_eq!(services, CLIENT_SERVICES.into());
     }
 
     #[test]
@@ -341,6 +193,8 @@ mod tests {
             "/google.bytestream.ByteStream",
             "/google.bytestream.ByteStream/Erase",
             "/elsewhere.ByteStream/Read",
+            "/build.bazel.remote.execution.v2.Execution/Execute",
+            "/google.longrunning.Operations/GetOperation",
             "google.bytestream.ByteStream/Read",
         ] {
             assert_eq!(of_path(path), OTHER, "{path}");
