@@ -9,6 +9,7 @@
 //! transaction. A rejection therefore needs no undo.
 
 mod join_tokens;
+mod legacy;
 mod members;
 mod pins;
 mod recovery;
@@ -128,18 +129,6 @@ fn dispatch(
             init_cluster(state, cluster, version, settings, access)
         }
         Command::Publish(push) => return refs::publish(state, rows, push),
-        Command::SetRefs { keys, value } => {
-            return refs::set(rows, keys, &value, |held| {
-                held.is_pinned_at(value.pushed_at)
-            });
-        }
-        Command::PushRefs { keys, value, now } => {
-            return refs::set(rows, keys, &value, |held| held.is_pinned_at(now));
-        }
-        Command::MirrorRefs { keys, value, now } => {
-            let stays = |held: &Ref| held.value.upstream().is_none() || held.is_pinned_at(now);
-            return refs::set(rows, keys, &value, stays);
-        }
         Command::RemoveRefs {
             refs,
             why,
@@ -232,10 +221,6 @@ fn dispatch(
                 state.retention.changed = revision;
             })
         }
-        Command::PinRefs {
-            refs,
-            pin: Some(pin),
-        } => return pins::set_unnamed(state, rows, refs, &pin),
         Command::PinRefs { refs, pin: None } => return pins::remove(rows, refs, &PinId::default()),
         Command::AddPin { refs, new, now } => return pins::add(state, rows, refs, &new, now),
         Command::RemovePin { refs, id } => return pins::remove(rows, refs, &id),
@@ -255,7 +240,6 @@ fn dispatch(
             nodes,
             usage,
         } => retention::end_pass(state, pass, changed, &nodes, usage),
-        Command::PurgeResults { results } => state.purges.add(revision, results).map(|()| CHANGED),
         Command::PurgeResultsAt { results, at } => {
             let mut purges = state.purges.clone();
             if state.has_releases() {
@@ -310,6 +294,18 @@ fn dispatch(
             super::damage::report(state, damaged, &healed, revision);
             Ok(CHANGED)
         }
+        Command::SetRefs { keys, value } => return legacy::set_refs(rows, keys, &value),
+        Command::PushRefs { keys, value, now } => {
+            return legacy::push_refs(rows, keys, &value, now);
+        }
+        Command::MirrorRefs { keys, value, now } => {
+            return legacy::mirror_refs(rows, keys, &value, now);
+        }
+        Command::PinRefs {
+            refs,
+            pin: Some(pin),
+        } => return legacy::pin_refs(state, rows, refs, &pin),
+        Command::PurgeResults { results } => legacy::purge_results(state, results, revision),
     };
     Ok(done?)
 }

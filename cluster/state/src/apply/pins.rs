@@ -4,26 +4,10 @@ use std::collections::BTreeMap;
 
 use super::{CHANGED, Change, Failure, UNCHANGED, check_count};
 use crate::{
-    ClusterState, NewPin, Pin, PinId, Ref, RefKey,
+    ClusterState, NewPin, PinId, Ref, RefKey,
     records::transaction::Transaction,
     releases::{MAX_CLIENT_RELEASES, MAX_RELEASES, PinBatch},
 };
-
-/// Sets or overwrites the unnamed pin of each ref.
-pub(super) fn set_unnamed(
-    state: &mut ClusterState,
-    rows: &mut Transaction<'_>,
-    refs: Vec<(RefKey, u64)>,
-    pin: &Pin,
-) -> Result<Change, Failure> {
-    pin.check()?;
-    let pinned = state.has_deletion_proofs().then_some(rows.revision);
-    change_pin(rows, refs, &PinId::default(), None, |row| {
-        row.pin = Some(pin.clone());
-        row.pinned = pinned.unwrap_or(row.pinned);
-    })?;
-    Ok(announce(state, rows.revision))
-}
 
 pub(super) fn add(
     state: &mut ClusterState,
@@ -93,7 +77,7 @@ pub(super) fn announce(state: &mut ClusterState, revision: u64) -> Change {
 /// Applies `edit` to each ref with the pin `id` temporarily stored inline, and logs how that pin
 /// changed. If `now` is given, the refs are also removed from releases that have expired by that
 /// Unix time.
-fn change_pin(
+pub(super) fn change_pin(
     rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64)>,
     id: &PinId,

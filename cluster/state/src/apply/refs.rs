@@ -99,30 +99,6 @@ fn pushed_row(value: &RefValue, name: &PushedName, held: Option<&Ref>, revision:
     new
 }
 
-/// Sets refs, skipping existing ones for which `stays` returns `true`. This is how earlier cluster
-/// versions apply a push.
-pub(super) fn set(
-    rows: &mut Transaction<'_>,
-    keys: Vec<RefKey>,
-    value: &RefValue,
-    stays: impl Fn(&Ref) -> bool,
-) -> Result<Change, Failure> {
-    check_keys(keys.iter())?;
-    let row = Ref::new(value.clone(), rows.revision);
-    for key in keys {
-        let held = rows.get(&key)?;
-        match &held {
-            Some(held) if stays(held) => continue,
-            Some(held) if !held.value.means_the_same(value) => {
-                rows.log_ref(Lane::Pushes, &key, [Some(held), Some(&row)], "")?;
-            }
-            _ => {}
-        }
-        rows.write(key, held.as_ref(), Some(row.clone()))?;
-    }
-    Ok(UNCHANGED)
-}
-
 /// Removes each ref if it still has the given revision. A ref that has been rewritten since is left
 /// alone, so that a withdrawal never removes a newer push.
 pub(super) fn remove(
@@ -231,7 +207,9 @@ pub(super) fn block(
     })
 }
 
-fn check_keys<'a>(keys: impl ExactSizeIterator<Item = &'a RefKey>) -> Result<(), Rejection> {
+pub(super) fn check_keys<'a>(
+    keys: impl ExactSizeIterator<Item = &'a RefKey>,
+) -> Result<(), Rejection> {
     check_count(keys.len())?;
     match keys.map(RefKey::text_bytes).max() {
         None => Err("no keys to set".into()),
