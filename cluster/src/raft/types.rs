@@ -20,61 +20,7 @@ pub struct Proposal {
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match self.command.inner() {
-            Command::Publish(_) => "publish refs",
-            Command::ReplaceRefs { .. } => "replace refs",
-            Command::UpgradeRefs { .. } => "upgrade refs",
-            Command::RestorePins { .. } => "restore pins",
-            Command::BlockPushes { .. } => "block pushes",
-            Command::Recorded { .. } | Command::Note => "add to the history",
-            Command::InitCluster { .. } => "init cluster",
-            Command::SetRefs { .. } => "set refs",
-            Command::PushRefs { .. } => "push refs",
-            Command::RemoveRefs { .. } => "remove refs",
-            Command::AddMember { .. } => "add member",
-            Command::Announce { .. } => "announce",
-            Command::Drain { .. } => "drain",
-            Command::Remove { .. } => "remove",
-            Command::Replace { .. } => "replace",
-            Command::Relabel { .. } => "relabel",
-            Command::HandedOff { .. } => "handed off",
-            Command::Activate { .. } => "activate",
-            Command::ChangeSettings { .. } => "change settings",
-            Command::SetAccess { .. } => "set access rules",
-            Command::EditTokens { .. } => "edit client tokens",
-            Command::SignIn { .. } => "sign in",
-            Command::ExpireRequests { .. } => "expire request ids",
-            Command::TokensUsed { .. } => "record uses of tokens",
-            Command::CreateJoinToken { .. } => "create join token",
-            Command::SpendJoinToken { .. } => "spend join token",
-            Command::RevokeJoinTokens => "revoke join tokens",
-            Command::RotateCa { .. } => "rotate the cluster CA",
-            Command::RaiseVersion { .. } => "raise cluster version",
-            Command::SetRetention { .. } => "set retention rules",
-            Command::PinRefs { .. } => "pin refs",
-            Command::AddPin { .. } => "add a pin",
-            Command::RemovePin { .. } => "remove a pin",
-            Command::RetainRefs { .. } => "retain refs",
-            Command::AdoptMajorities => "adopt majorities",
-            Command::TrimRefs { .. } => "trim refs",
-            Command::SetUpstream { .. } => "set an upstream",
-            Command::MirrorRefs { .. } => "mirror refs",
-            Command::ChangeArchive { .. } => "change the archive",
-            Command::ArchiveRefs { .. } => "archive refs",
-            Command::UnarchiveRefs { .. } => "unarchive refs",
-            Command::ReportDamage { .. } => "report damaged refs",
-            Command::RequestPass => "request a retention pass",
-            Command::EndPass { .. } => "end a retention pass",
-            Command::PurgeResults { .. } | Command::PurgeResultsAt { .. } => {
-                "remove action results"
-            }
-            Command::PurgeBlob { .. } => "purge a blob",
-            Command::LiftPurges { .. } => "lift purges",
-            Command::BlobsErased { .. } => "blobs erased",
-            Command::BeginChunkSearch => "begin chunk search",
-            Command::EndChunkSearch { .. } => "end chunk search",
-            Command::PurgeChunkedBlobs { .. } => "purge chunked blobs",
-        };
+        let what = <&str>::from(self.command.inner()).replace('_', " ");
         write!(f, "{what} ({:032x})", self.request.0)
     }
 }
@@ -114,3 +60,20 @@ pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, RaftNode>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proposal_is_displayed_in_words() {
+        for (command, name) in [
+            (Command::RevokeJoinTokens, "revoke join tokens"),
+            (Command::RequestPass, "request a retention pass"),
+        ] {
+            let request = RequestId(1);
+            let text = Proposal { request, command }.to_string();
+            assert_eq!(text, format!("{name} ({:032x})", 1));
+        }
+    }
+}

@@ -33,8 +33,10 @@ pub struct ClusterTime {
 }
 
 /// A change to the agreed state, proposed through Raft.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+// The strum attributes name a command in log messages. They do not affect its encoding.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(deny_unknown_fields)]
+#[strum(serialize_all = "snake_case")]
 pub enum Command {
     /// Creates the cluster with its ID, version, settings and access rules. Rejected if the cluster
     /// already exists.
@@ -116,6 +118,7 @@ pub enum Command {
     },
     /// Replaces the access rules. Rejected if their revision is no longer `replaces`, because of a
     /// concurrent change.
+    #[strum(serialize = "set access rules")]
     SetAccess { text: String, replaces: u64 },
     /// Adds a join token under a name that is not secret. Has no effect if the token already exists
     /// or has expired at the Unix time `now`.
@@ -131,8 +134,10 @@ pub enum Command {
     /// again.
     RevokeJoinTokens,
     /// Raises the cluster version to one that all members support.
+    #[strum(serialize = "raise cluster version")]
     RaiseVersion { version: ClusterVersion },
     /// Replaces the retention rules, with the same revision check as [`Self::SetAccess`].
+    #[strum(serialize = "set retention rules")]
     SetRetention { text: String, replaces: u64 },
     /// Sets or removes the unnamed pin on each ref that still has the given revision.
     PinRefs {
@@ -140,6 +145,7 @@ pub enum Command {
         pin: Option<Pin>,
     },
     /// Adds a pin to each ref that still has the given revision and has not reached its pin limit.
+    #[strum(serialize = "add a pin")]
     AddPin {
         refs: Vec<(RefKey, u64)>,
         new: NewPin,
@@ -147,6 +153,7 @@ pub enum Command {
         now: u64,
     },
     /// Removes one pin from each ref that still has the given revision.
+    #[strum(serialize = "remove a pin")]
     RemovePin { refs: Vec<(RefKey, u64)>, id: PinId },
     /// Removes artifact parts from what the refs guarantee, for each ref that still has the given
     /// revision.
@@ -158,10 +165,13 @@ pub enum Command {
         unless_pinned_at: Option<u64>,
     },
     /// Makes a retention pass due immediately.
+    #[strum(serialize = "request a retention pass")]
     RequestPass,
     /// Takes one step of a rotation of the cluster CA.
+    #[strum(serialize = "rotate the cluster CA")]
     RotateCa { step: RotationStep },
     /// Ends a retention pass.
+    #[strum(serialize = "end a retention pass")]
     EndPass {
         pass: u32,
         /// The value of [`Retention::changed`](super::Retention::changed) when the pass began.
@@ -171,11 +181,14 @@ pub enum Command {
         usage: Usage,
     },
     /// Purges the action results that match the filter, on all nodes.
+    #[strum(serialize = "remove action results")]
     PurgeResults { results: ResultFilter },
     /// Like `PurgeResults`, but derives the purge number from the Unix time `at`.
+    #[strum(serialize = "remove action results")]
     PurgeResultsAt { results: ResultFilter, at: u64 },
     /// Purges one blob, identified by one hash or by one hash per digest function. `at` is the Unix
     /// time of the purge.
+    #[strum(serialize = "purge a blob")]
     PurgeBlob {
         hashes: BTreeSet<ContentHash>,
         at: u64,
@@ -199,6 +212,7 @@ pub enum Command {
         proof: Option<ChunkProof>,
     },
     /// Adds, replaces or removes an upstream.
+    #[strum(serialize = "set an upstream")]
     SetUpstream {
         name: String,
         upstream: Option<Box<Upstream>>,
@@ -211,6 +225,7 @@ pub enum Command {
         now: u64,
     },
     /// Changes the state of the archive.
+    #[strum(serialize = "change the archive")]
     ChangeArchive { step: ArchiveStep },
     /// Records that an archive contains the closure of each ref that still has the given revision.
     /// `round` is `None` if this is known from a backup.
@@ -226,12 +241,14 @@ pub enum Command {
         now: u64,
     },
     /// Records the `damaged` refs, and clears the damage records of the `healed` ones.
+    #[strum(serialize = "report damaged refs")]
     ReportDamage {
         damaged: Vec<(RefKey, Damage)>,
         healed: Vec<RefKey>,
     },
     /// A push, or a copy from an upstream, which [`Push::decide`] may drop. Supersedes
     /// [`Self::PushRefs`] and [`Self::MirrorRefs`].
+    #[strum(serialize = "publish refs")]
     Publish(Push),
     /// Sets or removes refs on behalf of an operator, except for those that are pinned at the Unix
     /// time `now`. The rules for pushes do not apply.
@@ -253,6 +270,7 @@ pub enum Command {
     },
     /// Applies a command, and records in the history what it has changed. The description is
     /// recorded only if the cluster state has changed, or if the command is a [`Self::Note`].
+    #[strum(serialize = "add to the history")]
     Recorded {
         author: Author,
         /// The cluster time in Unix seconds, set by the leader.
@@ -261,10 +279,12 @@ pub enum Command {
         command: Box<Self>,
     },
     /// Changes nothing. Inside [`Self::Recorded`], it describes a change that is made outside Raft.
+    #[strum(serialize = "add to the history")]
     Note,
     /// Atomically changes client tokens, and the access rules if `rules` is given. Rejected if the
     /// revision of the access rules is no longer `replaces`.
     #[doc(hidden)]
+    #[strum(serialize = "edit client tokens")]
     EditTokens {
         edit: TokenEdit,
         rules: Option<String>,
@@ -281,9 +301,11 @@ pub enum Command {
     },
     /// Records the Unix times at which tokens were used, or with `None` forgets their uses.
     #[doc(hidden)]
+    #[strum(serialize = "record uses of tokens")]
     TokensUsed { uses: Vec<(String, Option<u64>)> },
     /// Forgets the request IDs of the proposals that were applied before this log index.
     #[doc(hidden)]
+    #[strum(serialize = "expire request ids")]
     ExpireRequests { before: u64 },
     /// Lets rules retain refs that were pushed beyond the limit of the build reserve. Each ref has
     /// to have the given revision.
