@@ -152,5 +152,4 @@ impl ClosureWalk {
 }
 
 #[cfg(test)]
-#[path = "closure_tests.rs"]
 mod tests;

@@ -288,5 +288,4 @@ fn next(ranks: &BTreeSet<Rank>, at: Option<Rank>, demand: Demand) -> Option<Rank
 }
 
 #[cfg(test)]
-#[path = "policy_tests.rs"]
 mod tests;

@@ -223,5 +223,4 @@ fn skip(key: u64, rest: &mut &[u8]) -> Result<(), Status> {
 }
 
 #[cfg(test)]
-#[path = "find_missing_codec_tests.rs"]
 mod tests;

@@ -280,5 +280,4 @@ fn check_length(what: &str, text: &str, limit: usize) -> Result<(), String> {
 }
 
 #[cfg(test)]
-#[path = "pins_tests.rs"]
 mod tests;

@@ -360,5 +360,4 @@ impl Rule {
 }
 
 #[cfg(test)]
-#[path = "rules_tests.rs"]
 mod tests;

@@ -250,5 +250,4 @@ impl<'a> Iterator for Segments<'a> {
 }
 
 #[cfg(test)]
-#[path = "resource_name_tests.rs"]
 mod tests;

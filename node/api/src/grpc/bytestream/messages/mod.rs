@@ -214,5 +214,4 @@ fn find_data(first: &[u8], len: usize) -> Option<(usize, usize)> {
 }
 
 #[cfg(test)]
-#[path = "messages_tests.rs"]
 mod tests;

@@ -22,35 +22,20 @@
 //! Docker page and the Kubernetes pages do. Inline commands and blocks that do not run are checked
 //! for arguments that `weir`, `chaos` or cargo would reject.
 
-#[path = "docs/blocks.rs"]
 mod blocks;
-#[path = "docs/buildstream1.rs"]
 mod buildstream1;
-#[path = "docs/deployment.rs"]
 mod deployment;
-#[path = "docs/first_year.rs"]
 mod first_year;
-#[path = "docs/kubernetes/mod.rs"]
 mod kubernetes;
-#[path = "docs/machines.rs"]
 mod machines;
-#[path = "docs/manifests.rs"]
 mod manifests;
-#[path = "docs/reboots.rs"]
 mod reboots;
-#[path = "docs/runner.rs"]
 mod runner;
-#[path = "docs/samples.rs"]
 mod samples;
-#[path = "docs/scripts.rs"]
 mod scripts;
-#[path = "docs/source_map.rs"]
 mod source_map;
-#[path = "docs/spelling.rs"]
 mod spelling;
-#[path = "docs/start_options.rs"]
 mod start_options;
-#[path = "docs/team/mod.rs"]
 mod team;
 
 use std::{

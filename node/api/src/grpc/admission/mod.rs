@@ -195,5 +195,4 @@ pub fn with_permit<T>(message: T, permit: MemoryPermit) -> tonic::Response<T> {
 }
 
 #[cfg(test)]
-#[path = "admission_tests.rs"]
 mod tests;

@@ -174,7 +174,7 @@ impl ObjectStorage {
 
     fn ceph(&self, root: &Path) -> Command {
         let mut command = Command::new("bash");
-        command.args(["-c", include_str!("object_storage/ceph.sh"), "ceph.sh"]);
+        command.args(["-c", include_str!("ceph.sh"), "ceph.sh"]);
         command.current_dir(&self.dir).arg(root);
         command.args(self.ports[..2].iter().map(ToString::to_string));
         command.args([ACCESS_KEY, SECRET_KEY]);

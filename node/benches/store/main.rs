@@ -5,9 +5,7 @@
 #![allow(clippy::disallowed_methods, reason = "it is an independent client")]
 #![allow(clippy::print_stdout, reason = "a bench prints what it measures")]
 
-#[path = "store/full.rs"]
 mod full;
-#[path = "store/marks.rs"]
 mod marks;
 
 use std::{

@@ -89,5 +89,4 @@ fn has_unique_values(operations: &[Operation]) -> bool {
 }
 
 #[cfg(test)]
-#[path = "linear_tests.rs"]
 mod tests;

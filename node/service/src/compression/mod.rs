@@ -221,5 +221,4 @@ fn internal(error: io::Error) -> Error {
 }
 
 #[cfg(test)]
-#[path = "compression_tests.rs"]
 mod tests;
