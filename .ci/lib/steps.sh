@@ -6,6 +6,9 @@
 # Each step has its own process group, which is terminated when the step or the script ends.
 
 scratch=$(mktemp -d) || exit
+export WEIR_SKIPPED_TESTS=${WEIR_SKIPPED_TESTS:-$scratch/skipped}
+# A plain user's PATH may not have the system directories.
+export PATH="$PATH:/usr/sbin:/sbin"
 step_names=()
 declare -A step_pids=()
 
@@ -76,9 +79,22 @@ finish_step() {
     report_step "$1"
 }
 
-# Prints the result of every step. Fails if one failed or has not finished.
+# matching_tests CARGO_OPTION... -- LIBTEST_ARGUMENT...: runs `cargo test`, but fails if no test matches.
+matching_tests() {
+    if ! cargo test --locked "$@" --list | grep ': test$' >/dev/null; then
+        echo "no test matches: $*" >&2
+        return 1
+    fi
+    cargo test --locked --no-fail-fast "$@"
+}
+
+# Prints the skipped tests, and the result of every step. Fails if one failed or has not finished.
 summary() {
     local name status=0
+    if [ -s "$WEIR_SKIPPED_TESTS" ]; then
+        printf '\nSkipped, in whole or in part, because a tool or permission is missing:\n'
+        sort -u "$WEIR_SKIPPED_TESTS" | sed 's/^/  /'
+    fi
     printf '\n=== %s: %d min %02d s\n' "$0" $((SECONDS / 60)) $((SECONDS % 60))
     for name in "${step_names[@]}"; do
         report_step "$name" || status=1

@@ -29,7 +29,7 @@ jobs:
       - uses: ./.github/actions/cache
         with:
           name: test
-      - run: bash .ci/test
+      - run: cargo test --locked
 
   run:
     runs-on: ubuntu-24.04

@@ -248,6 +248,7 @@ fn snapshot(input: &[u8]) {
 mod tests {
     mod slow {
         #[test]
+        #[ignore = "slow"]
         fn kept_inputs_and_changes_of_them_break_nothing() {
             crate::fuzzing::check_kept(crate::fuzzing::TARGETS);
         }

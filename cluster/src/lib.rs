@@ -11,10 +11,10 @@ pub mod raft;
 #[cfg(all(test, tokio_unstable))]
 mod simulation;
 
-/// Shows in the output of a plain `cargo test` that the simulation was not compiled.
+/// Shows in the output of `cargo test` that the simulation was not compiled.
 #[cfg(all(test, not(tokio_unstable)))]
 #[test]
-#[ignore = "the simulation needs `--cfg tokio_unstable`: run `bash .ci/test`"]
+#[ignore = "the simulation needs `--cfg tokio_unstable`: add it to RUSTFLAGS"]
 fn the_simulation_is_compiled_out() {}
 
 /// Test doubles, with the feature `testing`.

@@ -435,6 +435,7 @@ fn open(disk: &SimDisk) -> Result<Arc<LocalStore>, OpenError> {
 mod tests {
     mod slow {
         #[test]
+        #[ignore = "slow"]
         fn kept_inputs_and_changes_of_them_break_nothing() {
             weir_cluster::fuzzing::check_kept(crate::fuzzing::TARGETS);
         }

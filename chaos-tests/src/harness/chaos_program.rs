@@ -1,9 +1,6 @@
 //! Runs the `chaos` program from a test.
 
-use std::{
-    io::{self, Write},
-    process::Command,
-};
+use std::process::Command;
 
 use super::{
     program::{self, PROGRAM_VARIABLE},
@@ -62,7 +59,7 @@ fn run_exclusive(arguments: &[&str]) -> String {
     let _slots = slots::all();
     let (passed, printed) = run(arguments);
     assert!(passed, "{printed}");
-    let _ = writeln!(io::stderr(), "{printed}");
+    super::trial::print(&printed);
     printed
 }
 

@@ -23,11 +23,9 @@ static FOUND: OnceLock<std::result::Result<PathBuf, String>> = OnceLock::new();
 
 /// Returns the path of `weir`, built from the current sources.
 ///
-/// `cargo test` of the whole workspace builds the program with the features that the tests use.
-/// Building it alone would recompile half of the dependencies with other features. So this runs
-/// cargo at most once per process, and only if the `.d` file beside the program does not show that
-/// it is up to date. `cargo test` writes no `.d` file, so a test builds the program together with a
-/// test target, which selects the same features.
+/// This runs cargo at most once per process, and only if the `.d` file beside the program does not
+/// show that it is up to date. `cargo test` writes no such file. A test builds the whole workspace,
+/// which selects the features that the tests use. A benchmark builds the program as users get it.
 pub fn weir(trial: &Trial) -> Result<PathBuf> {
     FOUND
         .get_or_init(|| find_or_build(trial).map_err(|error| format!("{error:#}")))
@@ -123,18 +121,11 @@ pub fn profile_dir() -> Result<PathBuf> {
         .to_owned())
 }
 
-/// Returns the name of this integration test, whose file is `deps/NAME-HASH`. Returns `None` for
-/// `chaos`, and for benchmarks, to which cargo passes `--bench`.
-fn test_name() -> Result<Option<String>> {
-    let me = env::current_exe()?;
-    let is_benchmark = env::args().any(|word| word == "--bench");
-    if is_benchmark || !me.parent().is_some_and(|dir| dir.ends_with("deps")) {
-        return Ok(None);
-    }
-    let name = me
-        .file_name()
-        .and_then(|name| name.to_str()?.rsplit_once('-'));
-    Ok(name.map(|(name, _hash)| name.to_owned()))
+/// Returns `true` if this program runs tests, unlike `chaos`, examples and benchmarks. Cargo puts
+/// tests and benchmarks into `deps`, and passes `--bench` to a benchmark.
+pub(crate) fn is_test() -> bool {
+    let is_in_deps = |me: PathBuf| me.parent().is_some_and(|dir| dir.ends_with("deps"));
+    env::current_exe().is_ok_and(is_in_deps) && !env::args().any(|word| word == "--bench")
 }
 
 fn find_or_build(trial: &Trial) -> Result<PathBuf> {
@@ -149,9 +140,9 @@ fn find_or_build(trial: &Trial) -> Result<PathBuf> {
     trial.step("building weir");
     let mut cargo = cargo();
     cargo.args(["build", "--profile", &profile()?]);
-    match test_name()? {
-        Some(test) => cargo.args(["--workspace", "--bins", "--test", &test]),
-        None => cargo.args(["--package", "weir-node", "--bin", "weir"]),
+    match is_test() {
+        true => cargo.args(["--workspace", "--bins"]),
+        false => cargo.args(["--package", "weir-node", "--bin", "weir"]),
     };
     cargo
         .arg("--manifest-path")

@@ -1,7 +1,7 @@
 //! Skips a test whose prerequisites are missing on this machine.
 //!
 //! libtest cannot skip a test that has started, so a skipped test passes. Its name is printed to
-//! standard error, and again by `.ci/test` after all tests. If the variable `CI` is set, the test
+//! standard error, and again by `.ci/run` after all tests. If the variable `CI` is set, the test
 //! fails instead, because CI must have every prerequisite.
 
 use std::{
@@ -11,7 +11,7 @@ use std::{
     thread,
 };
 
-/// Environment variable with the file in which `.ci/test` collects skipped tests.
+/// Environment variable with the file in which `.ci/run` collects skipped tests.
 const LIST: &str = "WEIR_SKIPPED_TESTS";
 
 /// Reports that the calling test is skipped, in whole or in part, with a one-line reason. Call it

@@ -21,7 +21,7 @@ use anyhow::{Result, anyhow};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::harness::{process::sweep, skip::skip, slots, tools::Missing};
+use crate::harness::{process::sweep, program, skip::skip, slots, tools::Missing};
 
 /// Lines of each log that a failed trial shows.
 const TAIL_LINES: usize = 25;
@@ -178,13 +178,11 @@ impl Trial {
         })
     }
 
-    /// Prints a progress line. It bypasses the test runner's output capture, so that a long test
-    /// shows its progress.
+    /// Prints a progress line. A test shows it if it fails, or with `--nocapture`.
     pub fn step(&self, what: impl Display) {
         let text = what.to_string();
         let at = self.shared.start.elapsed().as_secs_f32();
-        // A closed stderr must not fail the test.
-        let _ = writeln!(io::stderr(), "[{at:6.1}s] {}: {text}", self.shared.name);
+        print(format_args!("[{at:6.1}s] {}: {text}", self.shared.name));
         *self.shared.last.lock() = (text, Instant::now());
     }
 
@@ -231,9 +229,19 @@ impl Trial {
         for log in logs_below(self.dir(), LOG_DEPTH) {
             let tail = tail(&log, TAIL_LINES);
             if !tail.is_empty() {
-                let _ = writeln!(io::stderr(), "--- end of {}\n{tail}", log.display());
+                print(format_args!("--- end of {}\n{tail}", log.display()));
             }
         }
+    }
+}
+
+/// Prints a line to standard error. The test runner captures only `eprintln!`, which would make
+/// `chaos` panic on a closed pipe.
+#[expect(clippy::print_stderr, reason = "the line is shown if a test fails")]
+pub(crate) fn print(line: impl Display) {
+    match program::is_test() {
+        true => eprintln!("{line}"),
+        false => drop(writeln!(io::stderr(), "{line}")),
     }
 }
 
@@ -386,6 +394,7 @@ mod tests {
         use super::*;
 
         #[test]
+        #[ignore = "slow"]
         fn a_hung_trial_is_killed_and_reports_its_last_step() {
             let body = |trial: &Trial| {
                 let mut process = start(trial)?;

@@ -89,6 +89,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn everybody_pulls_and_ci_pushes_with_a_token() {
         Trial::run("rights-bst2", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;
@@ -129,6 +130,7 @@ mod long {
 
     /// `buildbox-casd` gets the token from `weir`, and uses it to forward the uploads of a client.
     #[test]
+    #[ignore = "long"]
     fn casd_gets_its_token_from_weir() {
         Trial::run("rights-casd", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;

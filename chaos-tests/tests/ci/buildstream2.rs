@@ -131,6 +131,7 @@ mod long {
     /// Sources and artifacts are stored on the same server. BuildStream fetches the sources from
     /// there when the upstream is gone and the local cache is empty.
     #[test]
+    #[ignore = "long"]
     fn sources_come_from_the_cluster_when_upstream_is_gone() {
         Trial::run("bst2-sources", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;
@@ -163,6 +164,7 @@ mod long {
     /// Artifacts that were pushed to one node can be pulled from the others, before that node is
     /// killed, while it is down and after its restart.
     #[test]
+    #[ignore = "long"]
     fn artifacts_survive_a_node_that_is_killed() {
         Trial::run("bst2-kill", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;

@@ -164,6 +164,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn an_interrupted_rotation_is_finished_by_the_next_command() {
         Trial::run("ca-interrupted", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;

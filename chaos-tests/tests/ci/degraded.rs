@@ -78,6 +78,7 @@ mod long {
     /// The last node of three serves what was pushed, even after a restart, and reports other refs
     /// as misses. A build that tries to push gets a warning, and succeeds.
     #[test]
+    #[ignore = "long"]
     fn a_build_succeeds_through_the_last_node() {
         Trial::run("degraded-last-node", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;

@@ -21,6 +21,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn buildstream_pushes_and_pulls_with_the_configuration_in_the_banner() {
         Trial::run("dev-banner", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;
@@ -45,6 +46,7 @@ mod long {
     /// All nodes are killed at the same moment, during pushes. Afterwards, every node serves each
     /// acknowledged push completely.
     #[test]
+    #[ignore = "long"]
     fn a_crash_of_all_nodes_at_once_loses_nothing_acknowledged() {
         Trial::run("dev-crash", TIMEOUT, |trial| {
             let mut cluster = DevCluster::start(trial)?;

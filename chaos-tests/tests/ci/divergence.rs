@@ -129,6 +129,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn a_node_restored_from_a_newer_snapshot_reloads_refs_and_access_rules_from_the_leader() {
         Trial::run("divergence-snapshots", TIMEOUT, |trial| {
             let mut fleet = start_settled(trial, Options::plain())?;
@@ -175,6 +176,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_founder_without_its_raft_directory_neither_votes_nor_bootstraps_until_it_has_caught_up() {
         Trial::run("divergence-deleted", TIMEOUT, |trial| {
             let mut fleet = start_settled(trial, Options::plain())?;
@@ -201,6 +203,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_rejected_copy_does_not_vote_at_its_next_start() {
         Trial::run("divergence-refused", TIMEOUT, |trial| {
             let mut fleet = start_settled(trial, Options::plain())?;

@@ -55,6 +55,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn a_fleet_survives_kill_pause_cut_and_partition() {
         in_a_testbed("fleet", TIMEOUT, three_nodes(), |fleet| {
             let usage = fleet.usage(0)?;

@@ -56,6 +56,7 @@ mod long {
 
     /// A second `init` or `join` never changes an existing node.
     #[test]
+    #[ignore = "long"]
     fn init_and_join_reject_the_directory_of_an_existing_node() {
         Trial::run("identity-twice", TIMEOUT, |trial| {
             let mut fleet = three_nodes(trial)?;
@@ -82,6 +83,7 @@ mod long {
 
     /// A node that was removed while it was down reports the removal at its next start.
     #[test]
+    #[ignore = "long"]
     fn a_removed_node_can_return_only_as_a_new_node() {
         Trial::run("identity-removed", TIMEOUT, |trial| {
             let mut fleet = three_nodes(trial)?;
@@ -109,6 +111,7 @@ mod long {
     /// A voter that has forgotten its votes and log entries could elect a leader that is missing
     /// acknowledged refs.
     #[test]
+    #[ignore = "long"]
     fn a_rolled_back_voter_is_rejected_and_no_push_is_lost() {
         Trial::run("identity-rollback", TIMEOUT, |trial| {
             let mut fleet = three_nodes(trial)?;
@@ -148,6 +151,7 @@ mod long {
     /// Two clusters have nodes with the same names, and one node of each takes the address of its
     /// counterpart.
     #[test]
+    #[ignore = "long"]
     fn clusters_with_swapped_node_addresses_do_not_merge() {
         Trial::run("identity-swap", TIMEOUT, |trial| {
             let mut one = three_nodes(trial)?;

@@ -61,6 +61,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn ten_images_fit_where_two_would_and_survive_a_lost_volume_and_a_drain() {
         Trial::run("nightly-images", TIMEOUT, |trial| {
             let bst = BuildStream::install(trial, Release::Two)?;

@@ -42,6 +42,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn bazel_9_pulls_and_pushes() {
         Trial::run("printed-bazel-9", TIMEOUT, |trial| {
             check_reader_and_writer(trial, &Tool::bazel(trial, Version::Nine)?)

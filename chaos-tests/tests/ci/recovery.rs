@@ -207,6 +207,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn the_smaller_zone_recovers_from_its_newest_node_and_loses_no_ref_while_the_other_is_away() {
         Trial::run("recovery-zone", TIMEOUT, |trial| {
             let options = Options {
@@ -254,6 +255,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_second_of_two_nodes_recovers_wherever_the_command_is_killed() {
         Trial::run("recovery-founder", TIMEOUT, |trial| {
             let options = Options {

@@ -170,6 +170,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn another_node_resumes_an_upload_whose_gateway_was_killed() {
         const SIZE: usize = 20 << 20;
         const SENT: usize = 18 << 20;
@@ -212,6 +213,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn chunks_of_an_isolated_instance_are_invisible_to_others() {
         Trial::run("chunked-isolated", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, low_threshold(""))?;
@@ -250,6 +252,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn chunked_blobs_are_exported_whole_and_chunked_again_by_an_import() {
         Trial::run("chunked-export", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, low_threshold("here"))?;

@@ -247,6 +247,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn an_invalid_start_fails_with_advice() {
         Trial::run("start-wrong", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, no_nodes())?;
@@ -335,6 +336,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn commands_report_the_cluster_state_and_preview_changes() {
         Trial::run("operator-looks", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, three_nodes(&[]))?;
@@ -403,6 +405,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_member_is_removed_only_if_no_data_is_lost() {
         Trial::run("operator-removes", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, three_nodes(&[]))?;
@@ -471,6 +474,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_first_upload_waits_until_the_node_is_ready() {
         Trial::run("first-upload", TIMEOUT, |trial| {
             let mut fleet = start_new_cluster(trial)?;

@@ -21,6 +21,7 @@ mod slow {
 
     /// When `weir dev` receives SIGTERM, its nodes exit too.
     #[test]
+    #[ignore = "slow"]
     fn sigterm_leaves_no_process_behind() {
         Trial::run("dev-stop", TIMEOUT, |trial| {
             let mut cluster = DevCluster::start(trial)?;
@@ -40,6 +41,7 @@ mod slow {
 
     /// A node that dies is reported by name, and the other nodes keep serving.
     #[test]
+    #[ignore = "slow"]
     fn a_node_that_dies_is_reported() {
         Trial::run("dev-death", TIMEOUT, |trial| {
             let mut cluster = DevCluster::start(trial)?;

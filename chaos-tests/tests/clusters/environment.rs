@@ -64,6 +64,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn a_node_serves_and_stops_while_its_standard_error_is_full() {
         Trial::run("blocked-log", TIMEOUT, |trial| {
             let mut fleet = one_node(trial)?;
@@ -82,6 +83,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn idle_clients_leave_open_files_for_the_admin_port_and_for_uploads() {
         Trial::run("few-open-files", TIMEOUT, |trial| {
             let mut fleet = one_node(trial)?;
@@ -107,6 +109,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn fsck_reports_a_missing_segment_and_a_damaged_raft_journal() {
         Trial::run("fsck-missing", TIMEOUT, |trial| {
             let mut fleet = one_node(trial)?;

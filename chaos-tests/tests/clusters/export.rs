@@ -91,6 +91,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn an_interrupted_export_can_be_imported_and_resumed() {
         Trial::run("export-cut-off", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
@@ -113,6 +114,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn blobs_of_an_isolated_instance_are_imported_only_into_that_instance() {
         Trial::run("export-isolated", TIMEOUT, |trial| {
             let destination = Fleet::on_loopback(trial, destination_options())?;
@@ -149,6 +151,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn refs_of_both_digest_functions_are_copied() {
         Trial::run("export-functions", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
@@ -167,6 +170,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_repeated_export_replaces_a_damaged_file() {
         Trial::run("export-damaged", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
@@ -187,6 +191,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn an_artifact_that_was_pushed_without_a_file_is_neither_exported_nor_pinned() {
         Trial::run("export-incomplete", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;

@@ -144,6 +144,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn data_directories_of_all_versions_are_opened() {
         Trial::run("formats", TIMEOUT, |trial| {
             let directory = program::workspace().join("chaos-tests/data-directories");

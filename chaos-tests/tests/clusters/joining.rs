@@ -80,6 +80,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn unattended_machines_join_with_a_secret() {
         Trial::run("join-secret", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, nodes(0))?;
@@ -105,6 +106,7 @@ mod slow {
 
     /// The first node proposes the token of its secret at every start.
     #[test]
+    #[ignore = "slow"]
     fn a_revoked_secret_admits_nobody_after_a_restart() {
         Trial::run("join-revoked", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, nodes(0))?;
@@ -137,6 +139,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn tls_between_nodes_is_enabled_and_disabled_without_downtime() {
         Trial::run("peer-tls", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, nodes(3))?;

@@ -61,6 +61,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn metrics_count_failed_blobs_and_transferred_bytes() {
         Trial::run("observability-truth", TIMEOUT, |trial| {
             let mut options = one_node(false);
@@ -93,6 +94,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn nodes_export_the_metrics_that_alerts_and_panels_query_on_a_short_page() {
         Trial::run("observability-metrics", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;

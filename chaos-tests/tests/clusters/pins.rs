@@ -35,6 +35,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn verify_reports_the_fewest_copies_and_zones() {
         Trial::run("pins-verify", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
@@ -66,6 +67,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn ci_pins_through_the_client_port_with_a_token_or_a_certificate() {
         Trial::run("pins-of-ci", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(true))?;
@@ -107,6 +109,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_client_pins_distinct_bytes_up_to_the_limit_of_its_rule() {
         Trial::run("pins-quota", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
@@ -163,6 +166,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn an_unnamed_pin_does_not_shorten_an_existing_pin() {
         Trial::run("pins-unnamed", TIMEOUT, |trial| {
             let fleet = with_refs(trial, &["urn:base"])?;
@@ -182,6 +186,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_command_that_pins_or_removes_nothing_reports_it() {
         Trial::run("pins-nothing", TIMEOUT, |trial| {
             let artifact = "urn:fdc:buildstream.build:2020:artifact:p/base/";
@@ -236,6 +241,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_backup_keeps_every_pin() {
         Trial::run("pins-backup", TIMEOUT, |trial| {
             let mut fleet = with_refs(trial, &["urn:base", "urn:app"])?;

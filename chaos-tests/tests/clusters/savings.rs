@@ -57,6 +57,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn both_savings_appear_in_status_metrics_and_plan() {
         Trial::run("savings", TIMEOUT, |trial| {
             let mut options = Options::plain();

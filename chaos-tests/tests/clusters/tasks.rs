@@ -32,6 +32,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn status_lists_tasks_with_their_last_run_and_error() {
         Trial::run("tasks", TIMEOUT, |trial| {
             let fleet = Fleet::on_loopback(trial, one_node(true))?;

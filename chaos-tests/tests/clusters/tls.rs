@@ -69,6 +69,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn certs_client_applies_the_requested_lifetime_and_suggests_no_server_ca() {
         Trial::run("tls-certs", TIMEOUT, |trial| {
             let certs = |words: &str| {
@@ -101,6 +102,7 @@ mod slow {
 
     /// Renews the certificate as certbot and Kubernetes do, by switching a symbolic link.
     #[test]
+    #[ignore = "slow"]
     fn a_certificate_renewal_does_not_interrupt_an_upload() {
         Trial::run("tls-renewal", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, one_node(true))?;

@@ -110,6 +110,7 @@ mod slow {
 
     /// The first attempts are rejected, because the node that the new one replaces still runs.
     #[test]
+    #[ignore = "slow"]
     fn a_rejected_token_is_retried_and_no_new_cluster_is_offered() {
         Trial::run("unattended-token", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
@@ -138,6 +139,7 @@ mod slow {
 
     /// Pods start like this. Kubernetes changes the file of a secret while they run.
     #[test]
+    #[ignore = "slow"]
     fn a_rejected_secret_is_read_again_and_an_unreachable_node_keeps_trying() {
         Trial::run("unattended-secret", TIMEOUT, |trial| {
             let options = Options {
@@ -174,6 +176,7 @@ mod slow {
 
     /// The first node proposes the token of its secret at every start, which requires a leader.
     #[test]
+    #[ignore = "slow"]
     fn a_restart_without_a_leader_logs_no_misleading_errors() {
         Trial::run("unattended-restart", TIMEOUT, |trial| {
             let options = Options {

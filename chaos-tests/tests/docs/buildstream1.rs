@@ -26,6 +26,7 @@ mod long {
     };
 
     #[test]
+    #[ignore = "long"]
     fn buildstream_1_moves_to_the_cache_of_the_guide() {
         Trial::run("docs-bst1", TIMEOUT, |trial| {
             let old = BuildStream::install(trial, Release::OneFour)?;

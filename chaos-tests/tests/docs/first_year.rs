@@ -87,6 +87,7 @@ fn every_step_of_the_guide_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "needs a Docker engine"]
 fn every_step_of_the_guide_can_be_repeated_in_docker() {
     Trial::run("docs-guide-docker", TIMEOUT, |trial| {
         with_machines(trial, Some(&Docker::start(trial)?), None, guide)
@@ -113,6 +114,7 @@ fn the_first_year_follows_the_manual() {
 }
 
 #[test]
+#[ignore = "needs a Docker engine"]
 fn the_first_year_follows_the_manual_in_docker() {
     Trial::run("docs-year-docker", YEAR_TIMEOUT, |trial| {
         year(trial, Some(&Docker::start(trial)?))

@@ -110,6 +110,7 @@ fn commands_in_the_documents_work() {
 }
 
 #[test]
+#[ignore = "needs a Docker engine"]
 fn docker_page_commands_work() {
     const MACHINE: &str = "docker-host";
     Trial::run("docs-docker", TIMEOUT, |trial| {

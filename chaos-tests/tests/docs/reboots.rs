@@ -60,6 +60,7 @@ struct Machine<'a> {
 }
 
 #[test]
+#[ignore = "needs a Docker engine"]
 fn a_node_returns_after_a_reboot_in_each_order_in_docker() {
     Trial::run("docs-reboots", TIMEOUT, |trial| {
         let docker = Docker::start(trial)?;

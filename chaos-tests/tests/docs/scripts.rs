@@ -42,7 +42,7 @@ done
 /// `cargo`: runs the binary that is already built.
 const CARGO: &str = r#"#!/bin/sh
 case "$*" in
-"run --profile quick --bin weir -- "*) shift 6; exec weir "$@" ;;
+"run -- "*) shift 2; exec weir "$@" ;;
 esac
 echo "only weir can be run here, not: cargo $*" >&2
 exit 1

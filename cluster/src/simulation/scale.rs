@@ -146,6 +146,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn placement_is_balanced_and_changes_move_little() {
         println!(
             "| nodes | fullest to mean | moved by a join | by a loss | new view | repair plan |"
@@ -197,6 +198,7 @@ mod long {
 
     /// `WEIR_NODES` sets the number of nodes, which defaults to ten.
     #[test]
+    #[ignore = "long"]
     fn a_large_cluster_serves_grows_and_heals() {
         let nodes = std::env::var("WEIR_NODES").map_or(10, |nodes| nodes.parse().unwrap());
         let outcome = simulate(1, |cluster| async move {

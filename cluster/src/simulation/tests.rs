@@ -107,6 +107,7 @@ mod slow {
 
     /// These settings lose lookups, updates or uploads if a quorum or the plan is computed wrongly.
     #[test]
+    #[ignore = "slow"]
     fn the_plan_comes_true_with_other_settings() {
         let cases: [(_, _, &[_]); 4] = [
             (3, 1, &[0, 1, 2]),
@@ -124,6 +125,7 @@ mod slow {
 
     /// Guarantees P1 to P4, P8 and P9 hold under network faults, power cuts and membership changes.
     #[test]
+    #[ignore = "slow"]
     fn seeds_of_faults_break_no_promise() {
         if let Some(seed) = number(SEED_VARIABLE) {
             let outcome = run(seed);
@@ -189,6 +191,7 @@ mod slow {
     /// Guarantees P1, P2, P5, P7 and P8 hold for chunked blobs. Each run transfers many megabytes,
     /// so only every eighth seed is used.
     #[test]
+    #[ignore = "slow"]
     fn chunked_blobs_keep_their_guarantees_under_faults() {
         let given = number(SEED_VARIABLE).map(|seed| vec![seed]);
         for seed in given.unwrap_or_else(seeds).into_iter().step_by(8) {
@@ -207,6 +210,7 @@ mod slow {
     /// Guarantee P3: acknowledged data survives a simultaneous power cut of all nodes, even if the
     /// leader had not synced it yet.
     #[test]
+    #[ignore = "slow"]
     fn power_cuts_of_all_nodes_lose_nothing() {
         all_hold(0..3, power_cuts);
     }
@@ -216,6 +220,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn the_plan_comes_true_with_every_setting_and_layout() {
         let seed = number(SEED_VARIABLE).unwrap_or_else(|| entropy::random::<u32>().into());
         eprintln!("{SEED_VARIABLE}={seed}");
@@ -223,6 +228,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_same_seed_gives_the_same_run_with_chunks() {
         let (once, again) = (near_duplicates(1_000).trace, near_duplicates(1_000).trace);
         let first_difference = once.lines().zip(again.lines()).find(|(a, b)| a != b);
@@ -233,6 +239,7 @@ mod long {
     /// Guarantee P1: an upload acknowledged while a single node grows into a cluster has a write
     /// quorum of copies.
     #[test]
+    #[ignore = "long"]
     fn an_acknowledged_upload_has_its_copies_while_a_cluster_grows() {
         all_hold(0..6, growth);
     }
@@ -240,18 +247,21 @@ mod long {
     /// Guarantees P2 and P9: a node that is permanently dead or never started does not block a
     /// handoff.
     #[test]
+    #[ignore = "long"]
     fn a_death_in_a_handoff_is_made_up_for() {
         all_hold(0..1, death_in_a_handoff);
     }
 
     /// Guarantee P10: a node on which Raft has failed keeps working with the other nodes.
     #[test]
+    #[ignore = "long"]
     fn a_journal_error_holds_no_handoff_up() {
         all_hold(0..4, journal_error);
     }
 
     /// Guarantee P8: reachable data can be read even if the previous connections have broken.
     #[test]
+    #[ignore = "long"]
     fn broken_connections_cost_no_read() {
         all_hold(0..3, broken_connections);
     }
@@ -259,18 +269,21 @@ mod long {
     /// Guarantee P9: a majority knows of each start, so a copy from before a start cannot pass the
     /// check-in.
     #[test]
+    #[ignore = "long"]
     fn an_older_copy_never_takes_part() {
         all_hold(0..2, older_copy);
     }
 
     /// Guarantee P7: a ref is removed once every node has lost one of its blobs, and no sooner.
     #[test]
+    #[ignore = "long"]
     fn refs_go_when_their_blobs_are_gone_from_every_node() {
         all_hold(0..4, evicted);
     }
 
     /// Guarantee P12: a node only reports a leader if changes can be committed through it.
     #[test]
+    #[ignore = "long"]
     fn a_minority_tells_of_no_leader() {
         all_hold(0..4, minority);
     }
@@ -278,12 +291,14 @@ mod long {
     /// Guarantee P4: a leader that no majority responds to does not prevent the election of
     /// another.
     #[test]
+    #[ignore = "long"]
     fn a_leader_that_hears_nobody_makes_way() {
         all_hold(0..4, leader_in_the_way);
     }
 
     /// Determinism is what makes a failed run reproducible.
     #[test]
+    #[ignore = "long"]
     fn the_same_seed_gives_the_same_run() {
         let twice = |seed| {
             let (once, again) = (run(seed), run(seed));

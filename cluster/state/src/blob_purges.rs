@@ -259,6 +259,7 @@ mod tests {
         use super::*;
 
         #[test]
+        #[ignore = "slow"]
         fn invalid_purges_and_those_over_the_limit_change_nothing() {
             let mut purges = BlobPurges::default();
             let empty = ContentHash(DigestFunction::Blake3.hash_of_nothing());

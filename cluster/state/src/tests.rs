@@ -580,6 +580,7 @@ mod slow {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn any_history_keeps_the_rules(commands in proptest::collection::vec(any_command(), 0..60)) {
             let mut machine = Machine::default();
             machine.apply(init_cluster(ClusterId(1), Settings::default()));

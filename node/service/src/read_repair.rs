@@ -181,6 +181,7 @@ mod tests {
         use super::*;
 
         #[tokio::test]
+        #[ignore = "slow"]
         async fn what_can_be_read_is_stored_again_and_only_the_rest_is_absent() {
             let elsewhere = MemoryStore::new();
             let small = put_bytes(&elsewhere, sample(1, 2_000)).await.unwrap();

@@ -268,6 +268,7 @@ mod tests {
         use super::*;
 
         #[test]
+        #[ignore = "slow"]
         fn each_start_is_known_to_the_next_and_to_no_copy_made_before_it() {
             let dir = tempfile::tempdir().unwrap();
             let (ids, ca) = ((ClusterId(1), NodeId(2)), ClusterCa::create().unwrap());

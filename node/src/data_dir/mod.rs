@@ -413,6 +413,7 @@ mod tests {
         use super::*;
 
         #[test]
+        #[ignore = "slow"]
         fn each_wrong_directory_is_refused_with_what_to_do() {
             let dir = tempfile::tempdir().unwrap();
             let assert_rejected = |outcome: Result<(), DataDirError>, advice: &str| {

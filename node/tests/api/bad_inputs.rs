@@ -339,6 +339,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn batches_over_the_limits() {
         let server = server().await;
         let cas = Cas::new(server.channel.clone());

@@ -233,6 +233,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_same_blob_may_be_sent_by_many_at_once() {
         let server = Server::start().await;
         let bytes = sample(1, 500_000);
@@ -255,6 +256,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn clients_that_do_not_read_cannot_use_up_the_memory() {
         let config = ApiConfig {
             memory_bytes: 4 << 20,

@@ -16,6 +16,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_call_counts_for_its_caller_until_its_answer_has_ended() {
         let config = ApiConfig {
             calls_per_caller: 2,

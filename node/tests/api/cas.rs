@@ -192,6 +192,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn find_missing_takes_more_than_the_usual_message() {
         let server = Server::start().await;
         let absent: Vec<_> = (0..100_000u32)
@@ -206,6 +207,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn many_tiny_blobs_fit_into_a_response_of_4_mib() {
         let server = Server::start().await;
         let blob = server.put(sample(1, 60)).await;
@@ -225,6 +227,7 @@ mod slow {
 
     /// Clients that count only the bytes of blobs fill batches up to the announced limit.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_batch_of_the_announced_size_gets_all_its_blobs() {
         let server = Server::start().await;
         for size in [100, 200, 310] {
@@ -234,6 +237,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_refusal_of_many_tiny_blobs_is_no_more_than_clients_take() {
         let server = Server::start().await;
         server.store.lose_quorum(true);

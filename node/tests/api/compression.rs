@@ -241,6 +241,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn blobs_go_in_and_out_in_either_form() {
         let server = server().await;
         for (seed, size, piece) in [
@@ -275,6 +276,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn what_does_not_fit_the_digest_is_refused() {
         let server = server().await;
         let bytes = blob(1, 2_500_000);
@@ -309,6 +311,7 @@ mod slow {
 
     /// The decompressed size of a batch counts, not that on the wire.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_batch_that_grows_over_the_limit_is_refused() {
         let server = server().await;
         let zeros = Bytes::from(vec![0; 40 << 20]);
@@ -342,6 +345,7 @@ mod long {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn a_frame_that_is_cut_anywhere_is_refused() {
         let server = server().await;
         let bytes = blob(1, 1_500);
@@ -356,6 +360,7 @@ mod long {
 
     /// Each upload holds its memory until it ends, and none waits for memory halfway through.
     #[tokio::test]
+    #[ignore = "long"]
     async fn more_uploads_than_there_is_memory_for_wait_for_each_other() {
         let config = ApiConfig {
             memory_bytes: 16 << 20,

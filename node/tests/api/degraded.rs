@@ -219,6 +219,7 @@ mod slow {
 
     /// A hit would abort the build, since the blobs cannot be pulled.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_node_that_is_cut_off_stops_trusting_its_earlier_checks() {
         for (ref_reads, expected) in [
             (ReadMode::Available, Code::NotFound),

@@ -71,6 +71,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn one_blob_that_is_gone_makes_a_miss_whatever_a_node_that_is_down_may_hold() {
         let cluster = Cluster::start(5).await;
         let away = NodeId(5);

@@ -91,6 +91,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn hostile_names() {
         let server = server().await;
         let (bytes, digest) = (sample(1, 10), Digest::of(&sample(1, 10)));

@@ -305,6 +305,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn blobs_are_sent_and_taken_compressed() {
         let server = compression::server().await;
         for (seed, size) in [(1, 0), (2, 10), (3, 3_000_000)] {

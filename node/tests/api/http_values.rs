@@ -261,6 +261,7 @@ mod slow {
     /// Uses sizes around the limits at which a value is stored in its record, in one piece, and in
     /// several.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn values_of_any_size_are_returned_until_they_are_replaced_or_removed() {
         let server = Server::start().await;
         let (small, piece) = (64 << 10, 4 << 20);

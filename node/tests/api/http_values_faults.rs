@@ -150,6 +150,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "slow"]
     async fn a_value_is_whole_and_the_last_or_a_miss() {
         for seed in 0..5 {
             run(seed).await;

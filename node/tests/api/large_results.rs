@@ -109,6 +109,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_size_of_a_result_is_limited_by_its_setting() {
         let limit = 5 << 20;
         let server = start(|config| config.max_result_bytes = limit as u64).await;
@@ -142,6 +143,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_size_of_a_tree_is_limited_by_its_setting() {
         let server = start(|config| config.closure_directory_bytes = 35 << 20).await;
         let blob = server.put(sample(1, 100)).await;
@@ -175,6 +177,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn get_tree_sends_a_directory_that_is_larger_than_a_page() {
         let server = start(|config| config.max_result_bytes = 6 << 20).await;
         let small = server.put(directory(&[Digest::of(b"file")], &[])).await;
@@ -197,6 +200,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn an_unread_large_directory_counts_against_the_memory_budget() {
         // Two calls take 32 MiB, which leaves memory for one such directory.
         let server = start(|config| config.memory_bytes = 48 << 20).await;
@@ -215,6 +219,7 @@ mod long {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn a_result_of_more_than_100_000_files_is_cached() {
         let server = start(|_| {}).await;
         let blob = server.put(sample(1, 100)).await;

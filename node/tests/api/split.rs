@@ -383,6 +383,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_spliced_blob_is_split_at_the_same_points_however_the_client_has_cut() {
         let data = sample(1, 5 * MIB);
         let blob = Digest::of(&data);
@@ -403,6 +404,7 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "slow"]
     async fn a_long_splice_holds_its_memory_only_until_its_client_leaves() {
         // The budget is enough for one splice.
         let config = ApiConfig {

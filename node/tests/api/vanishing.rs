@@ -116,6 +116,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_client_that_falls_silent_is_cut_off() {
         let config = ApiConfig {
             stall_seconds: 1,

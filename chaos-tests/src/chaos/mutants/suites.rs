@@ -142,7 +142,7 @@ impl Suites {
             .map(|(name, value)| format!("{name}={value} "))
             .collect();
         Ok(format!(
-            "{variables}{program} --exact {} --nocapture",
+            "{variables}{program} --exact {} --include-ignored --nocapture",
             test.name
         ))
     }
@@ -177,7 +177,7 @@ impl TestProgram {
         let child = Command::new(&self.program)
             .current_dir(&self.dir)
             // Capture the output of passing tests too.
-            .args(["--exact", test, "--nocapture"])
+            .args(["--exact", test, "--include-ignored", "--nocapture"])
             .env_remove(VARIABLE)
             .envs(variables.iter().map(|(name, value)| (*name, value)))
             // Failures are expected here, so proptest must neither shrink nor persist them.

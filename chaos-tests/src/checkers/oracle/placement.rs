@@ -296,6 +296,7 @@ mod tests {
         use super::*;
 
         #[test]
+        #[ignore = "slow"]
         fn the_oracle_agrees_with_the_clusters_placement() {
             for seed in 0..16 {
                 let (replicas, nodes) = random(&mut SmallRng::seed_from_u64(seed));
@@ -304,6 +305,7 @@ mod tests {
         }
 
         #[test]
+        #[ignore = "slow"]
         fn changing_one_weight_changes_the_owners() {
             let place = |weight| Place {
                 zone: String::new(),

@@ -72,6 +72,7 @@ mod slow {
 
     /// The blob workload cuts off, resumes and forges uploads.
     #[test]
+    #[ignore = "slow"]
     fn uploads_are_interrupted_resumed_and_forged() {
         let servers = LyingServers::start(Lie::None);
         let options = Options {
@@ -87,6 +88,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn wrong_ref_responses_are_detected() {
         for (lie, expected) in [
             (Lie::StaleReads, "have a violation"),
@@ -103,6 +105,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn wrong_artifact_responses_are_detected() {
         for (lie, expected) in [
             (Lie::DropsUploads, "closure is incomplete"),
@@ -118,6 +121,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn wrong_blob_responses_are_detected() {
         for (lie, expected) in [
             (Lie::AcceptsForgeries, "accepted"),
@@ -140,6 +144,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn wrong_presence_responses_are_detected() {
         for (lie, expected) in [
             (Lie::AllPresent, "present, but node"),
@@ -154,6 +159,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn wrong_action_result_responses_are_detected() {
         for (lie, expected) in [
             (Lie::StaleReads, "have a violation"),
@@ -170,6 +176,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn correct_responses_pass_all_checkers() {
         for lie in [Lie::None, Lie::Indeterminate] {
             let exact = |history: &[Operation]| blobs::check(history, lie == Lie::None, None);

@@ -188,6 +188,7 @@ mod long {
 
     /// The copy is a point-in-time state, like a snapshot of a volume or of a file system.
     #[test]
+    #[ignore = "long"]
     fn a_cluster_of_one_node_starts_from_a_snapshot_of_its_volume() {
         Trial::run("snapshot", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
@@ -228,6 +229,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_cluster_that_has_lost_its_state_is_restored_from_a_backup() {
         Trial::run("backup", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;

@@ -262,6 +262,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn damaged_applied_state_is_rebuilt() {
         Trial::run("rot-rows", TIMEOUT, |trial| {
             let mut fleet = three_nodes(trial)?;
@@ -294,6 +295,7 @@ mod long {
     /// A node does not need its snapshot while its applied state is intact. If both are damaged, it
     /// gets the state from the other nodes, or exits with an explanation.
     #[test]
+    #[ignore = "long"]
     fn a_damaged_snapshot_loses_no_ref() {
         Trial::run("rot-snapshot", TIMEOUT, |trial| {
             let mut fleet = three_nodes(trial)?;

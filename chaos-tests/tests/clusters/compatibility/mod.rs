@@ -21,6 +21,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn nothing_that_was_released_has_disappeared() {
         Trial::run("compatibility", TIMEOUT, |trial| {
             let directory = program::workspace().join("chaos-tests/released");

@@ -265,6 +265,7 @@ mod long {
 
     /// The first-year tests run the same steps, but this test reaches them sooner.
     #[test]
+    #[ignore = "long"]
     fn a_team_follows_all_guides_on_a_new_cluster() {
         Trial::run("docs-team", TIMEOUT, |trial| {
             require("prometheus", "prometheus")?;

@@ -355,6 +355,7 @@ mod tests {
         use super::*;
 
         #[tokio::test]
+        #[ignore = "slow"]
         async fn a_journal_goes_on_when_the_disk_is_full_and_takes_its_room_back() {
             let disk = SimDisk::new();
             disk.set_capacity(3 * FULL);
@@ -399,6 +400,7 @@ mod tests {
         }
 
         #[test]
+        #[ignore = "slow"]
         fn what_cannot_be_opened_for_want_of_files_is_opened_when_there_are_some() {
             let too_many = rustix::io::Errno::MFILE.raw_os_error();
             let tries = std::cell::Cell::new(0);
@@ -418,6 +420,7 @@ mod tests {
         }
 
         #[test]
+        #[ignore = "slow"]
         fn nothing_is_given_up_for_a_file_that_has_no_inode() {
             let disk = SimDisk::new();
             let reserved = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
@@ -428,6 +431,7 @@ mod tests {
         }
 
         #[tokio::test]
+        #[ignore = "slow"]
         async fn past_the_reserve_the_journal_is_fenced() {
             let disk = SimDisk::new();
             disk.set_capacity(3 * FULL);

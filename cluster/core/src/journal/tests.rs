@@ -371,6 +371,7 @@ mod slow {
 
     /// P10: Raft continues on a disk that has free space but no free inodes.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn without_room_for_another_file_the_last_one_goes_on() {
         const SEGMENT: u64 = 1 << 20;
         let disk = SimDisk::new();
@@ -402,6 +403,7 @@ mod slow {
 
     /// Appends in bursts, and cuts the power after every operation.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn nothing_acknowledged_is_lost_by_a_power_cut() {
         let seed: u64 = rand::random();
         for round in 0..6 {
@@ -462,6 +464,7 @@ mod long {
     /// Recovery also writes. It must tolerate a power cut at any point, whether it follows an
     /// earlier power cut or a failed sync.
     #[tokio::test]
+    #[ignore = "long"]
     async fn opening_may_be_cut_off_anywhere() {
         let disk = SimDisk::new();
         let (journal, _) = open(&disk, 2300).unwrap();

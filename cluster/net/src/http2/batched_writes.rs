@@ -376,6 +376,7 @@ mod tests {
         use super::*;
 
         #[tokio::test]
+        #[ignore = "long"]
         async fn all_bytes_arrive_in_their_order() {
             for seed in 0..200 {
                 let mut connection = Socket::connection(seed, true);

@@ -412,6 +412,7 @@ mod slow {
 
     /// Pages of nodes that end at different places are joined without a gap.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn all_results_are_found_once() {
         let network = Network::new(&["a", "b", "c", "a"]);
         let cache = cache(&network, 1);
@@ -459,6 +460,7 @@ mod long {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "long"]
     async fn no_answer_goes_back_in_time() {
         for seed in 0..100 {
             run(seed).await;

@@ -165,11 +165,13 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_layer_keeps_the_rules_of_every_store() {
         conformance::check(&Cluster::new().gateway(1)).await;
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_small_change_stores_only_the_chunks_around_it() {
         let cluster = Cluster::new();
         let first = sample(1, 12 * MIB);
@@ -183,6 +185,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_blob_is_absent_without_any_one_part_and_an_upload_restores_it() {
         let cluster = Cluster::new();
         let bytes = sample(3, 2 * MIB);
@@ -210,6 +213,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn an_unreachable_record_is_not_lost_and_holds_up_a_pass() {
         let cluster = Cluster::new();
         let blob = cluster.upload(&sample(5, 2 * MIB)).await.blob();
@@ -226,6 +230,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn chunked_blobs_are_written_and_read_while_a_node_is_down() {
         let cluster = Cluster::new();
         cluster.network.down(NodeId(2));
@@ -237,6 +242,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn bytes_that_do_not_match_get_no_record() {
         let cluster = Cluster::new();
         let (gateway, blob) = (cluster.gateway(1), Digest::of(&sample(7, 3 * MIB)));
@@ -248,6 +254,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn an_upload_fails_if_a_chunk_is_evicted_before_its_end() {
         let cluster = Cluster::new();
         let bytes = sample(9, 3 * MIB);
@@ -261,6 +268,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_full_cluster_rejects_the_upload() {
         let cluster = Cluster::new();
         for store in cluster.network.stores.values() {
@@ -271,6 +279,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn another_gateway_resumes_an_interrupted_upload() {
         let cluster = Cluster::new();
         let bytes = sample(11, 13 * MIB);
@@ -300,6 +309,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn progress_follows_the_longest_attempt_however_little_each_adds() {
         let cluster = Cluster::new();
         let bytes = sample(12, 10 * MIB);
@@ -322,6 +332,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn uploads_stay_whole_before_the_cluster_version_and_without_memory() {
         let cluster = Cluster::new();
         let gateway = cluster.gateway_with(1, upload::MEMORY_BYTES);

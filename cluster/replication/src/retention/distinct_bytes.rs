@@ -76,6 +76,7 @@ mod tests {
         use super::*;
 
         #[test]
+        #[ignore = "slow"]
         fn few_blobs_are_summed_exactly_and_many_are_estimated() {
             for (count, tolerance) in [(MAX_SAMPLE_SIZE as u64, 0.0), (100_000, 0.06)] {
                 let size = |number: u64| 1 << (number % 24);

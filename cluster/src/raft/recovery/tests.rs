@@ -142,6 +142,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_whole_log_counts_whether_or_not_it_is_known_to_be_committed() {
         for seed in 0..8 {
             let node = Node::new(seed).await;
@@ -155,6 +156,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_damaged_journal_gives_its_readable_prefix_and_the_newest_access_rules() {
         let mut node = Node::new(1).await;
         node.state.access = Document {
@@ -177,6 +179,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_damaged_snapshot_is_reported_and_no_part_of_it_is_passed_off_as_the_refs() {
         let node = Node::new(1).await;
         let file = node.disk.list(Path::new("snapshots")).unwrap().remove(0);
@@ -192,6 +195,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn survivors_own_everything_and_are_still_asked_for_what_they_owned() {
         let old = (*state_of(&["a", "a", "a", "b", "b"], 3, 2)).clone();
         let ids: Vec<NodeId> = old.members.keys().copied().collect();

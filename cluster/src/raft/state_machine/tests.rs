@@ -545,6 +545,7 @@ mod slow {
     /// Guarantees P10 and P12: the ref store recovers as soon as the disk is no longer full. The
     /// test discards the store, as `apply` does after a failure.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn lost_rows_are_rebuilt_in_the_running_process() {
         for snapshot_at in [None, Some(2), Some(5), Some(9)] {
             let mut node = Node::new();

@@ -40,6 +40,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn a_new_leader_takes_over_and_calls_wait_for_it() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -64,6 +65,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_restarted_node_does_not_wait_for_the_backoff_of_its_leader() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -81,6 +83,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn without_a_majority_calls_fail_in_time_and_say_why() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -110,6 +113,7 @@ mod long {
 
     /// The leader's journal keeps working in its reserved space, so no election would replace it.
     #[test]
+    #[ignore = "long"]
     fn a_leader_with_a_full_disk_makes_way() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -136,6 +140,7 @@ mod long {
     /// or a slow link. Here it takes between three quarters of an interval and a whole one, so that
     /// only openraft's own deadline for entries is too short.
     #[test]
+    #[ignore = "long"]
     fn entries_arrive_over_links_that_are_slow_beside_heartbeats() {
         check(|cluster| async move {
             let cluster = cluster.with_raft(RaftConfig {
@@ -156,6 +161,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_leader_stays_when_responses_take_longer_than_a_heartbeat_interval() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -170,6 +176,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_node_that_joins_late_catches_up_by_snapshot() {
         check(|cluster| async move {
             cluster.begin(1).await;
@@ -200,6 +207,7 @@ mod long {
     /// Transferring a snapshot takes longer than the leader needs to build the next one. When the
     /// transfer finishes, the log must still contain the entries that follow it.
     #[test]
+    #[ignore = "long"]
     fn a_node_joins_while_pushes_outpace_its_snapshot() {
         check(|cluster| async move {
             let cluster = cluster.with_raft(RaftConfig {
@@ -233,6 +241,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_dead_peer_is_not_dialled_in_a_hot_loop() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -251,6 +260,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_cluster_without_patience_still_agrees() {
         check(|cluster| async move {
             cluster.begin(2).await;

@@ -66,6 +66,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn a_node_with_a_newer_snapshot_than_the_restored_majority_is_told_so_and_reloads() {
         // Each case gives the number of entries that only this node has, the number of elections
         // among them, and the number of entries that the other nodes wrote afterwards.
@@ -117,6 +118,7 @@ mod long {
 
     /// Terms and indices are the same in both histories, so only the checksum tells them apart.
     #[test]
+    #[ignore = "long"]
     fn a_follower_of_a_restored_single_voter_notices_another_checksum() {
         check(|cluster| async move {
             cluster.begin(2).await;
@@ -147,6 +149,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_copy_of_a_former_single_voter_makes_nobody_give_up_the_clusters_history() {
         check(|cluster| async move {
             cluster.begin(2).await;
@@ -170,6 +173,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_node_that_may_have_forgotten_entries_elects_no_leader_that_lacks_them() {
         // Include the founder, whose log starts with itself as the only voter.
         for (catch_up, victim) in [
@@ -216,6 +220,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_follower_that_lost_its_log_catches_up_with_the_same_leader() {
         // Catch up once from the log, and once from a snapshot.
         for count in [3, 300] {
@@ -233,6 +238,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_original_of_a_cloned_follower_ends() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -250,6 +256,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_clone_of_the_leader_ends() {
         check(|cluster| async move {
             cluster.begin(3).await;

@@ -15,6 +15,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn a_leader_that_nobody_can_call_is_replaced_within_ten_seconds() {
         for count in [3, 5] {
             check(|cluster| async move {
@@ -43,6 +44,7 @@ mod long {
 
     /// No other node could win an election, since it would need the leader's vote.
     #[test]
+    #[ignore = "long"]
     fn a_leader_stays_if_only_a_minority_cannot_call_it_and_that_minority_knows() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -66,6 +68,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_quiet_leader_hands_over_to_the_follower_that_still_runs() {
         for (stopped, running) in [(1, 2), (2, 1)] {
             check(|cluster| async move {
@@ -86,6 +89,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_leader_whose_successor_cannot_win_is_elected_again() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -110,6 +114,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn one_wrong_clock_neither_ends_a_pin_nor_dates_a_push() {
         for (error_days, on_leader) in [(400, true), (400, false), (-9, true), (-9, false)] {
             check(|cluster| async move {
@@ -153,6 +158,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_few_large_pushes_cause_a_snapshot() {
         check(|cluster| async move {
             cluster.begin(1).await;

@@ -37,6 +37,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn a_leader_that_drains_hands_over_and_leaves_without_loss() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -79,6 +80,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_leader_that_is_removed_leaves_voters_behind() {
         check(|cluster| async move {
             // In a cluster of two nodes, remove the sole voter.
@@ -99,6 +101,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_dead_voter_is_replaced_and_its_old_data_disturbs_nobody() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -129,6 +132,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn spreading_voters_over_zones_never_costs_the_majority() {
         // `silence` is the number of seconds since two voters died.
         for silence in [0, 12] {
@@ -155,6 +159,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_node_that_was_away_while_all_others_were_replaced_comes_back() {
         check(|cluster| async move {
             cluster.begin(5).await;
@@ -176,6 +181,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_follower_that_is_removed_ends_and_is_refused_by_the_others() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -201,6 +207,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn an_older_copy_of_a_directory_is_refused() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -236,6 +243,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_copy_from_when_the_node_was_alone_ends_when_another_voter_calls() {
         check(|cluster| async move {
             cluster.begin(1).await;
@@ -260,6 +268,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_node_that_finds_nobody_waits_and_goes_on_with_a_majority() {
         check(|cluster| async move {
             cluster.begin(3).await;
@@ -291,6 +300,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_node_that_waits_for_an_epoch_does_not_fill_the_log() {
         check(|cluster| async move {
             cluster.begin(2).await;
@@ -314,6 +324,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_name_that_led_to_another_node_is_looked_up_again() {
         check(|cluster| async move {
             cluster.begin(2).await;

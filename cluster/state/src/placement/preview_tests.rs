@@ -40,6 +40,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn a_join_gives_the_newcomer_its_share_and_says_what_it_costs() {
         let state = state_of(&["a", "b", "c"], 3, 2);
         let seen = preview_change(&state, &join("d"));
@@ -60,6 +61,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_drain_moves_what_the_node_owned_to_the_others() {
         let state = state_of(&["a", "a", "b", "c"], 3, 2);
         let seen = preview_change(&state, &Change::Drain(node(1)));
@@ -77,6 +79,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn what_would_be_refused_is_refused_with_the_same_words() {
         let state = state_of(&["a"], 1, 1);
         let rejection = preview(&state, &Change::Drain(node(1)), &BTreeMap::new()).unwrap_err();
@@ -88,6 +91,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn settings_and_labels_that_placement_does_not_depend_on_move_nothing() {
         let mut state = ClusterState::clone(&state_of(&["a", "b", "c", "d"], 3, 2));
         for member in state.members.values_mut() {
@@ -112,6 +116,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn no_change_shows_what_moves_now() {
         let first = state_of(&["a", "b", "c", "d"], 3, 2);
         assert_eq!(preview_change(&first, &Change::Nothing).moved, 0);
@@ -122,6 +127,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_preview_of_a_cluster_without_owners_is_no_panic() {
         let mut state = ClusterState::clone(&state_of(&[], 3, 2));
         state.epochs.clear();
@@ -131,6 +137,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_loss_of_a_zone_is_counted_in_copies_and_votes() {
         let check = |zones: &[&str], replicas, expected: &[(&str, u64, bool, bool)]| {
             let state = state_of(zones, replicas, 1);
@@ -166,6 +173,7 @@ mod slow {
 
     /// Failure impact of a zone and of a single node.
     #[test]
+    #[ignore = "slow"]
     fn losses_say_what_uploads_would_do() {
         let check = |zones: &[&str], write_quorum, stop: &str, fewer: &str| {
             let state = state_of(zones, 3, write_quorum);
@@ -192,6 +200,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn last_copies_are_those_that_no_other_owner_alive_has() {
         let first = state_of(&["a", "b", "c"], 3, 2);
         let view = View::from_state(node(1), &first, None);
@@ -213,6 +222,7 @@ mod slow {
 
         /// The preview shows the same owners as the real change produces.
         #[test]
+        #[ignore = "slow"]
         fn a_drain_does_what_was_shown(count in 2_usize..7, drained in 0_usize..7) {
             let zones = ["a", "b", "c", "a", "b", "c", "d"];
             let state = state_of(&zones[..count], 3, 2);
@@ -236,6 +246,7 @@ mod long {
     /// This holds in clusters of up to ten nodes with zones of similar size. When one of many large
     /// zones grows, up to 1.33 times the minimum has been seen to move.
     #[test]
+    #[ignore = "long"]
     fn a_join_moves_little_more_than_it_must() {
         for (zones, in_each) in [(3, 1), (3, 2), (3, 3), (4, 1), (4, 2), (5, 1), (5, 2)] {
             let labels: Vec<String> = (0..zones * in_each)

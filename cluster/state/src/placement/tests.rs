@@ -140,6 +140,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn a_node_more_or_less_moves_little_more_than_it_must() {
         for (before, after) in [
             (vec![1, 1, 1], vec![1, 1, 1, 1]),
@@ -172,6 +173,7 @@ mod long {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
         #[test]
+        #[ignore = "long"]
         fn owners_differ_in_zone_then_in_host(
             replicas in 1_u32..6,
             nodes in proptest::collection::btree_map(any::<u64>(), (0_u8..4, 0_u8..6, 1_u32..5), 1..14),

@@ -93,6 +93,7 @@ mod tests {
         use super::*;
 
         #[tokio::test]
+        #[ignore = "slow"]
         async fn a_node_that_is_not_reached_is_refused_with_what_was_tried() {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap().to_string();

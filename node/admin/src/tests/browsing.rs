@@ -254,6 +254,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn every_page_of_an_instance_needs_permission_to_pull_there() {
         let site = Site::new(&rules());
         for instance in ["team", "hidden"] {
@@ -301,6 +302,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_guest_sees_only_the_builds_from_its_own_address() {
         let site = Site::new(&rules());
         for address in ["192.0.2.7", "192.0.2.9"] {
@@ -318,6 +320,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn instances_with_a_fallback_are_one_entry_however_many_there_are() {
         let site = Site::new(
             "instance = [{ name = 'a/mr', fallback = 'a' }, { name = 'os/mr', fallback = 'os' }]
@@ -344,6 +347,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_merge_request_is_compared_with_the_builds_of_its_fallback() {
         let site = Site::new("instance = [{ name = 'os/mr', fallback = 'os' }]");
         site.push("os", ("app", "aa"), &[("bin", "main")], 1).await;
@@ -358,6 +362,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_miss_is_explained_by_what_happened_before_it() {
         let site = Site::new("");
         let mut expected = Vec::new();
@@ -396,6 +401,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_viewer_without_refs_starts_at_the_builds() {
         let site = Site::new(&rules());
         assert_eq!(
@@ -406,6 +412,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_login_form_shows_an_error_only_after_a_failed_attempt() {
         let site = Site::new(&rules());
         for (headers, note) in [
@@ -427,6 +434,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_home_page_says_when_pushes_fail() {
         let site = Site::new("");
         for (volume, expected) in [
@@ -445,6 +453,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_login_needs_a_valid_token_from_a_form_of_this_site() {
         let site = Site::new(&rules());
         let log_in = async |headers: &[(&str, &str)], form: &str| {
@@ -471,6 +480,7 @@ mod slow {
 
     /// Follows every link from the first pages.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn what_clients_wrote_stays_text_on_every_page() {
         let site = Site::new("");
         let hostile = "<i>\"'&\u{202e}";
@@ -519,6 +529,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn lists_have_each_name_once_whatever_lies_between() {
         let site = Site::new("");
         // As keys, `e1-x/` sorts before `e1/`, and `e10/` directly after it.
@@ -545,6 +556,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn artifacts_are_listed_by_date_and_only_the_newest_are_kept_as_last() {
         let site = Site::new("");
         let key = |number: u64| Digest::of(&number.to_le_bytes()).hash_hex();
@@ -569,6 +581,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_connect_page_has_the_address_of_the_browser_and_the_needed_token() {
         let site = Site::new(&rules());
         let public = site.get("connect?tool=bazel&instance=public").await;

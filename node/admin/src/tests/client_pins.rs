@@ -95,6 +95,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_caller_pins_exactly_where_it_may_push() {
         let (open, team, both) = (["urn:open"], ["urn:team"], ["urn:open", "urn:team"]);
         let denied = Err(Code::PermissionDenied);
@@ -146,6 +147,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_client_neither_sees_nor_weakens_the_pins_of_others() {
         let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
         for name in ["", "4.2"] {
@@ -199,6 +201,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn pins_are_not_listed_to_those_who_may_not_pull_there() {
         let cluster = Cluster::of(1, 1, 1).with_refs(&[("team", "urn:a")]).await;
         cluster.pin(pin("*", "secret", 0)).await.unwrap();
@@ -210,6 +213,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_client_cannot_restart_a_retention_pass() {
         let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
         let (mut ci, mut requests) = (Caller::client(&cluster, "ci"), Vec::new());
@@ -225,6 +229,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_client_has_limits_that_an_operator_has_not() {
         // Only inline pins have a limit for each ref.
         let cluster = Cluster::before_finalize(weir_state::ClusterVersion::RELEASES).await;

@@ -235,6 +235,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn every_method_and_page_needs_its_right() {
         let rules = RIGHTS.map(|right| {
             format!(

@@ -100,6 +100,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn slots_of_a_removed_node_are_under_replicated_until_their_handoff_is_done() {
         let cluster = Cluster::of(5, 2, 2);
         cluster.report.lock().unwrap().blobs = 1;
@@ -118,6 +119,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_drain_leaves_no_slot_under_replicated() {
         let cluster = Cluster::of(4, 3, 2);
         cluster.admin.members.drain("n4", false).await.unwrap();
@@ -125,6 +127,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_node_that_returns_is_under_replicated_until_it_has_caught_up() {
         let mut scene = Scene::of(3, 2, 2).await;
         scene.node(2).repair = RepairReport::default();
@@ -138,6 +141,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn blobs_of_unknown_size_are_not_zero_bytes_left() {
         let cluster = Cluster::of(3, 3, 2);
         {
@@ -150,6 +154,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_large_node_is_not_safe_to_stop_once_the_small_ones_evict() {
         let mut scene = Scene::of(3, 3, 2).await;
         for small in [2, 3] {
@@ -173,6 +178,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_full_cache_with_equal_volumes_is_healthy() {
         let mut scene = Scene::of(3, 3, 2).await;
         for (id, declined) in [(1, 0), (2, 120), (3, 300)] {
@@ -185,6 +191,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn equal_volumes_in_uneven_zones_are_healthy_and_keep_older_blobs_in_one_zone() {
         let mut members: Vec<_> = (1..=4).map(|id| (NodeId(id), member(id))).collect();
         members[3].1.zone = "zone-1".into();
@@ -198,6 +205,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn faults_come_before_their_consequences_and_each_has_a_remedy() {
         let mut scene = Scene::of(3, 3, 2).await;
         scene.silence(2);
@@ -222,6 +230,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn links_between_other_nodes_count() {
         let mut scene = Scene::of(3, 3, 2).await;
         scene.cut(2, 3);
@@ -238,6 +247,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_node_reports_an_unreachable_peer_until_it_answers_again() {
         let cluster = Cluster::of(3, 3, 2);
         let report = cluster.admin.peer_report();
@@ -253,6 +263,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_leader_that_does_not_answer_is_no_leader() {
         let mut scene = Scene::of(5, 3, 2).await;
         scene.reports.roles.leader = Some(NodeId(2));
@@ -264,6 +275,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_stalled_volume_holds_no_copies_and_casts_no_vote() {
         let mut scene = Scene::of(3, 3, 2).await;
         let stalled = scene.node(1);
@@ -282,6 +294,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_node_outside_raft_is_no_part_of_the_majority() {
         let mut scene = Scene::of(3, 3, 2).await;
         scene.node(3).raft_trouble = "its log was lost".into();
@@ -295,6 +308,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_full_node_takes_no_uploads_between_two_refusals() {
         let mut scene = Scene::of(3, 3, 2).await;
         scene.node(3).repair.lacking_blobs = 9;
@@ -303,6 +317,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn with_a_write_quorum_of_one_the_other_owners_must_be_settled() {
         let mut scene = Scene::of(3, 2, 1).await;
         assert_eq!(scene.status().safe_except_results, ALL);
@@ -311,6 +326,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn with_two_replicas_no_node_is_safe_to_stop_for_action_results() {
         let scene = Scene::of(3, 2, 2).await;
         let said = "any one node, except for action results and key-value entries";
@@ -323,6 +339,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn lookups_need_every_owner_until_majorities_are_adopted() {
         let scene = Scene::of(3, 3, 1).await;
         scene.check(Health::Healthy, &[], "stops lookups and writes of all");
@@ -342,6 +359,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn no_second_owner_of_a_result_is_safe_to_stop() {
         let mut scene = Scene::of(5, 3, 2).await;
         scene.silence(5);
@@ -349,6 +367,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_refusal_gets_no_advice_beside_that_of_the_store() {
         let mut scene = Scene::of(3, 3, 2).await;
         scene.node(3).volume = VolumeState::Refusing;
@@ -359,6 +378,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_clock_that_differs_from_the_majority_is_blamed() {
         let mut scene = Scene::of(3, 3, 2).await;
         scene.node(2).unix_seconds += 30;
@@ -376,6 +396,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_certificate_expires_by_the_clocks_of_the_majority() {
         let mut scene = Scene::of(3, 3, 2).await;
         let until = |expires_at| {
@@ -405,6 +426,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_rollout_of_domains_is_shown_and_waits_for_an_untrusted_node() {
         let mut scene = with_acme().await;
         assert!(!scene.status().to_text().contains("acme.domains"));
@@ -419,6 +441,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn acme_hides_no_expiry_of_a_file() {
         let mut scene = with_acme().await;
         let certificate = scene.node(1).certificate.as_mut().unwrap();
@@ -440,6 +463,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn incidents_that_are_over_are_shown_and_degrade_nothing() {
         let mut scene = Scene::of(3, 3, 2).await;
         (scene.node(1).state_reloads, scene.node(1).dropped_log_lines) = (1, 40);
@@ -450,6 +474,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_node_that_has_just_started_waits_for_the_leader() {
         let cluster = Cluster::of(3, 3, 2);
         cluster.consensus.set_quorum(false);

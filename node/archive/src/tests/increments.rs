@@ -107,6 +107,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     #[expect(clippy::print_stdout, reason = "the seed is shown if the test fails")]
     async fn random_changes_survive_merged_increments_and_pruning() {
         const SEED: u64 = 1;

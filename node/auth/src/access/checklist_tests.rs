@@ -313,6 +313,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_token_gets_no_more_than_all_claims_would_and_says_when_it_gets_less() {
         for seed in 0..1_000 {
             let random = &mut StdRng::seed_from_u64(seed);
@@ -350,6 +351,7 @@ mod slow {
 
     /// Each person has the maximum number of tokens, as after a week of two sign-ins a day.
     #[test]
+    #[ignore = "slow"]
     fn all_tokens_of_2000_people_with_400_groups_fit_even_if_rules_name_every_group() {
         let groups =
             Vec::from_iter((0..400).map(|it| format!("acme/department-{it:03}/product-line/team")));

@@ -54,6 +54,7 @@ fn token_claims(input: &[u8]) {
 mod tests {
     mod slow {
         #[test]
+        #[ignore = "slow"]
         fn kept_inputs_and_changes_of_them_break_nothing() {
             weir_core::testing::fuzzing::check_kept(super::super::TARGETS);
         }

@@ -85,6 +85,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn pem_is_read_however_it_was_saved_and_in_any_order() {
         type Save = fn(&str) -> Vec<u8>;
         let forms: [(&str, Save); 11] = [
@@ -128,6 +129,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn der_and_base64_are_read() {
         let chain = Chain::new(|_| {});
         let (der, pem) = (chain.links[0].der(), chain.links[0].pem());
@@ -148,6 +150,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_ca_that_is_commented_out_is_not_trusted() {
         let chain = Chain::new(|_| {});
         let [_, old, new] = chain.links.each_ref().map(Certificate::pem);
@@ -159,6 +162,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn an_unusable_file_gets_its_cause_and_a_command_that_converts_it() {
         let chain = Chain::new(|_| {});
         let request = "openssl req -new -key key.pem -subj /CN=a";
@@ -233,6 +237,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_check_warns_of_a_certificate_that_clients_reject() {
         type Change = fn(&mut CertificateParams);
         let faults: [(Change, &str); 4] = [
@@ -273,6 +278,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_expiry_of_every_ca_is_reported_and_checked() {
         let (chain, end) = (Chain::new(|_| {}), unix_now() + 86_400);
         chain.put("leaf.pem", chain.links[0].pem() + &ca_until(&chain, end));
@@ -297,6 +303,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn no_certificate_outlives_its_ca() {
         let (chain, end) = (Chain::new(|_| {}), unix_now() + 86_400);
         let issue = |end| {
@@ -310,6 +317,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_check_reports_every_file_also_with_names() {
         let chain = Chain::new(|_| {});
         let findings = check(&TlsConfig {

@@ -262,6 +262,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn an_open_connection_does_not_outlive_its_certificate() {
         let mut files = Files::new();
         let tls = with_client_ca(&mut files);

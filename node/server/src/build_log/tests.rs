@@ -107,6 +107,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn the_log_keeps_to_its_limits_and_drops_idle_clients_first() {
         let log = BuildLog::default();
         let name = |number: u64| format!("{number:0300}");

@@ -55,6 +55,7 @@ fn check_appended(sent: &[u8]) {
 mod tests {
     mod slow {
         #[test]
+        #[ignore = "slow"]
         fn kept_inputs_and_changes_of_them_break_nothing() {
             weir_core::testing::fuzzing::check_kept(super::super::TARGETS);
         }

@@ -233,6 +233,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_connection_lives_through_new_files_and_ends_with_its_certificate() {
         let scene = Scene::new(PortSettings::client).await;
         let [first, second] = ["one", "two"].map(|name| issue(&scene.ca, Purpose::Client, name));

@@ -110,6 +110,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn a_bomb_ends_at_the_size_of_the_blob() {
         let bomb: Bytes = zstd::encode_all(std::io::repeat(0).take(1 << 30), 1)
             .unwrap()
@@ -141,6 +142,7 @@ mod long {
         /// Decompression works for any blob, level and window, however the input is split into
         /// pieces and frames, and whether or not the frames state their size.
         #[test]
+        #[ignore = "long"]
         fn whatever_was_compressed_is_decompressed(
             seed: u64,
             size in 0usize..600_000,

@@ -132,7 +132,13 @@ pub(crate) fn say_json(value: &impl Serialize) {
 
 /// Prints a line to standard error, apart from the result of the command.
 pub(crate) fn note(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{}", printable_lines(text));
+    let text = printable_lines(text);
+    // The test runner captures only `eprintln!`, which would panic on a closed pipe.
+    #[expect(clippy::print_stderr, reason = "the line is shown if a test fails")]
+    match cfg!(test) {
+        true => eprintln!("{text}"),
+        false => drop(writeln!(std::io::stderr(), "{text}")),
+    }
 }
 
 /// Prints a warning, unless this command has printed it already.

@@ -82,6 +82,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn staging_changes_no_old_file_and_the_switch_resumes_after_each_step() {
         let dir = old_directory();
         let old = files(dir.path());
@@ -106,6 +107,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn damage_costs_only_the_blobs_that_it_touches() {
         let all = migrated_blobs(&old_directory()).await.len();
         let dir = old_directory();
@@ -121,6 +123,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn blobs_keep_their_time_of_last_use() {
         const DAY: u32 = 86_400;
         let dir = old_directory();
@@ -147,6 +150,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_directory_that_cannot_be_migrated_whole_stays_as_it_is() {
         type Prepare = fn(&Path);
         let cases: [(&str, Prepare); 4] = [
@@ -178,6 +182,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_host_label_that_served_as_an_address_has_to_be_advertised() {
         let mut config = Config::default();
         check_peer_address(&config).unwrap();

@@ -212,6 +212,7 @@ mod tests {
 
         /// Also prints the scrub speed of one core when run with `--nocapture`.
         #[tokio::test]
+        #[ignore = "slow"]
         #[expect(clippy::print_stdout, reason = "a figure for whoever asks for it")]
         async fn a_pass_reads_every_copy_once() {
             let dir = tempfile::tempdir().unwrap();

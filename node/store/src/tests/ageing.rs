@@ -110,6 +110,7 @@ mod slow {
     /// Each night uploads new blobs and reuses a base, of which a few blobs change. Every tenth
     /// night, four fifths of the uploads are pinned, until pins take over half of the store.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn nightly_builds_beside_releases_stay_close_to_exact_lru() {
         const NEW: u64 = 100;
         const CHANGED: u64 = 5;

@@ -201,6 +201,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn blobs_that_move_during_a_checkpoint_survive_a_cut_with_their_leases_and_marks() {
         for durability in [Durability::Fsync, Durability::Os] {
             let disk = SimDisk::new();

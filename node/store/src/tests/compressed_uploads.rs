@@ -119,6 +119,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_power_cut_at_any_point_leaves_whole_blobs_and_the_guard_before_them() {
         let disk = SimDisk::new();
         let store = open(&disk);

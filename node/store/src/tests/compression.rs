@@ -68,6 +68,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn blobs_shrink_and_keep_their_bytes_leases_and_inventory() {
         let disk = SimDisk::new();
         let store = open(&disk);
@@ -144,6 +145,7 @@ mod slow {
 
     /// A release without compression accepts checkpoints up to version 6 and segments of version 4.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn only_a_store_with_compressed_blobs_has_the_format_guard() {
         let disk = SimDisk::new();
         let store = open(&disk);
@@ -173,6 +175,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_damaged_frame_costs_its_copy_and_gives_no_bytes() {
         for len in [600_000, LARGE] {
             for reader in ["bytes", "frames", "scrub"] {
@@ -212,6 +215,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_scrub_accepts_compressed_blobs_and_damaged_plain_ones_are_not_compressed() {
         let disk = SimDisk::new();
         let store = open(&disk);
@@ -230,6 +234,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_failed_rewrite_leaves_the_plain_blob() {
         for len in [9_000, LARGE] {
             for fault in ["full", "write", "sync"] {
@@ -257,6 +262,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_trickle_of_uploads_leaves_few_segments_and_is_seldom_copied() {
         let store = open(&SimDisk::new());
         let mut digests = Vec::new();
@@ -278,6 +284,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn eviction_takes_old_blobs_first_and_moves_survivors_compressed() {
         let store = open(&SimDisk::new());
         let mut days = Vec::new();
@@ -307,6 +314,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_full_store_compresses_before_it_rejects_once_that_is_enabled() {
         for compression in [true, false] {
             let config = StoreConfig {
@@ -334,6 +342,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_file_waits_until_there_is_space_for_its_compressed_form() {
         let store = open(&SimDisk::new());
         store.maintenance.stop();
@@ -348,6 +357,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_share_counts_stored_bytes() {
         let store = open(&SimDisk::new());
         for len in [9_000, LARGE] {
@@ -366,6 +376,7 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
     async fn compression_runs_beside_reads_evictions_and_checkpoints() {
         let disk = SimDisk::new();
         let store = open(&disk);

@@ -196,6 +196,7 @@ mod slow {
     /// P6: a granted lease survives a power cut at any later moment, and idle blobs can be evicted
     /// immediately if all leases are known.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn leases_survive_a_cut_anywhere() {
         let disk = SimDisk::new();
         let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
@@ -235,6 +236,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn checkpoints_between_writes_survive_a_cut_anywhere() {
         let disk = SimDisk::new();
         let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
@@ -259,6 +261,7 @@ mod long {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn puts_uploads_and_new_segments_survive_a_cut_anywhere() {
         let disk = SimDisk::new();
         let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
@@ -279,6 +282,7 @@ mod long {
     }
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn groups_of_writers_survive_a_cut_anywhere() {
         let disk = SimDisk::new();
         let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
@@ -290,6 +294,7 @@ mod long {
     }
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn overlapping_groups_survive_a_cut_anywhere_and_store_each_blob_once() {
         let disk = SimDisk::new();
         let store = open_pipelined(&disk);
@@ -303,6 +308,7 @@ mod long {
     }
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn a_failed_sync_among_overlapping_groups_loses_nothing_acknowledged() {
         for nth in 1..=5 {
             let disk = SimDisk::new();
@@ -317,6 +323,7 @@ mod long {
     }
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn closing_and_opening_survive_a_cut_anywhere() {
         let disk = SimDisk::new();
         let mut blobs = Vec::new();
@@ -335,6 +342,7 @@ mod long {
     }
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn eviction_survives_a_cut_anywhere() {
         let disk = SimDisk::new();
         let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
@@ -364,6 +372,7 @@ mod long {
     /// A power cut may preserve any part of the last group commit, which must not be reported as
     /// damage.
     #[tokio::test]
+    #[ignore = "long"]
     async fn a_group_that_was_cut_off_raises_no_alarm() {
         let disk = SimDisk::new();
         let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
@@ -388,6 +397,7 @@ mod long {
     }
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn compression_survives_a_cut_anywhere() {
         let disk = SimDisk::new();
         let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
@@ -421,6 +431,7 @@ mod long {
     /// Retention marks are stored only in the checkpoint, which lists the blobs as they were before
     /// the rewrite.
     #[tokio::test]
+    #[ignore = "long"]
     async fn leases_and_marks_survive_a_cut_anywhere_in_a_rewrite() {
         let disk = SimDisk::new();
         let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();

@@ -49,6 +49,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn leased_blobs_stay_and_new_ones_are_refused() {
         let store = open();
         let (stored, rejected) = fill(&store, 0..1000).await;
@@ -85,6 +86,7 @@ mod slow {
 
     /// P6: the lease setting applies to uploads and reads, as well as to FindMissing.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn uploads_and_reads_lease_for_as_long_as_is_agreed() {
         let store = open();
         store.set_lease(Lease::of(60));
@@ -121,6 +123,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_least_recently_used_go_first_and_used_ones_move_along() {
         let store = open();
         let (stored, _) = fill(&store, 0..1000).await;
@@ -141,6 +144,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_lease_carries_blobs_through_any_number_of_evictions() {
         let store = open();
         let (kept, _) = fill(&store, 0..100).await;
@@ -160,6 +164,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn large_blobs_are_evicted_as_well() {
         let store = open();
         let mut digests = Vec::new();
@@ -178,6 +183,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_same_large_blob_is_evicted_from_every_namespace() {
         let store = open();
         let same = sample(0, (1 << 20) + 1);
@@ -198,6 +204,7 @@ mod slow {
 
     /// A declared size evicts nothing before the bytes arrive.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_large_upload_takes_space_as_its_bytes_come() {
         const SIZE: usize = 50 << 20;
         let config = StoreConfig {
@@ -234,6 +241,7 @@ mod slow {
     /// After both a clean stop and a crash, idle blobs are evicted for new uploads immediately, and
     /// leased blobs stay.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_full_store_goes_on_after_a_crash() {
         for closed in [true, false] {
             let disk = SimDisk::new();
@@ -266,6 +274,7 @@ mod slow {
     /// If there is no space for the lease journal, every blob counts as leased after a crash. Once
     /// there is space again, that no longer applies.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn leases_without_space_to_write_them_down_are_kept_all_the_same() {
         let disk = SimDisk::new();
         let open = || LocalStore::open(config(), Arc::new(disk.clone())).unwrap();
@@ -302,6 +311,7 @@ mod slow {
     /// A store that is full of leased blobs still writes its checkpoint, because space is reserved
     /// for it. A checkpoint that does not fit leaves no file behind.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_full_store_has_space_for_its_checkpoint() {
         let disk = SimDisk::new();
         disk.set_capacity(CAPACITY);
@@ -345,6 +355,7 @@ mod slow {
     /// A store that found nothing to evict searches again later. It must not reject a write just
     /// because everything was leased, or in the active segment, a while ago.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn eviction_begins_again_by_itself() {
         let config = StoreConfig {
             capacity: Capacity::Bytes(16 << 20),

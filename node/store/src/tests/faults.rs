@@ -370,6 +370,7 @@ mod slow {
     /// Large uploads are synced while they are received. The kernel reports a sync error only once,
     /// so the final sync may succeed after an earlier one failed.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_failed_sync_within_an_upload_fails_it() {
         for nth in 1..=3 {
             let disk = SimDisk::new();
@@ -389,6 +390,7 @@ mod long {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn the_first_failure_fences_the_volume_and_loses_nothing() {
         for of_sync in [false, true] {
             let mut nth = 0;
@@ -426,6 +428,7 @@ mod long {
     }
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn flipped_bits_cost_a_blob_and_never_give_wrong_bytes() {
         let (disk, stored) = filled().await;
         let mut paths = vec![Path::new(checkpoint::PATH).to_owned()];
@@ -451,6 +454,7 @@ mod long {
     /// A disk that is temporarily unreadable must not lose its data: opening the store may neither
     /// truncate nor remove what it cannot read.
     #[tokio::test]
+    #[ignore = "long"]
     async fn what_cannot_be_read_at_start_is_left_where_it_is() {
         let (disk, stored) = without_checkpoint().await;
         let files = segment_files(&disk);

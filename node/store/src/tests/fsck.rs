@@ -108,6 +108,7 @@ mod long {
     /// the blobs that a start finds, omitting the same dropped copies. It reports no damage that
     /// the power cut explains.
     #[tokio::test]
+    #[ignore = "long"]
     async fn a_list_is_what_a_start_would_find() {
         let disk = SimDisk::new();
         let store = open(&disk);

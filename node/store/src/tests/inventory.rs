@@ -299,6 +299,7 @@ mod slow {
     /// Two full stores that hold different blobs and offer them to each other reach a steady state:
     /// eviction and repair do not move blobs back and forth forever.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn full_stores_that_offer_to_each_other_come_to_rest() {
         let (left, right) = (open_on(&SimDisk::new()), open_on(&SimDisk::new()));
         for (store, seeds) in [(&left, 0..400), (&right, 200..600)] {

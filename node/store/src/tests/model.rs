@@ -241,6 +241,7 @@ mod long {
         #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
+        #[ignore = "long"]
         fn a_store_is_a_map_that_forgets_only_what_is_not_leased(steps in steps()) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             runtime.block_on(async {

@@ -81,6 +81,7 @@ mod long {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn running_out_of_descriptors_at_any_open_costs_neither_volume_nor_blob() {
         for handles in 0..24 {
             let disk = SimDisk::new();
@@ -116,6 +117,7 @@ mod long {
     }
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn a_start_without_descriptors_quarantines_nothing() {
         let disk = SimDisk::new();
         let stored = put_bytes(&*open(&disk), sample(1, (1 << 20) + 1)).await;

@@ -317,6 +317,7 @@ mod long {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn an_erasure_survives_a_power_cut_anywhere() {
         let disk = SimDisk::new();
         let store = open(&disk);

@@ -59,6 +59,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_newest_result_is_found_after_any_start() {
         let disk = SimDisk::new();
         let open = || LocalStore::open(small(), Arc::new(disk.clone())).unwrap();

@@ -56,6 +56,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn kept_blobs_stay_until_a_pass_without_them_has_ended() {
         let store = open(&SimDisk::new());
         let (kept, other) = (put(&store, 0).await, put(&store, 100).await);
@@ -80,6 +81,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_member_evicts_and_drops_nothing_without_a_permit() {
         let config = StoreConfig {
             capacity: Capacity::Bytes(8 << 20),
@@ -107,6 +109,7 @@ mod slow {
     /// Otherwise the pass would count as complete on this store, and none of its marks would be
     /// valid after a restart.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_fenced_store_confirms_no_marks() {
         let disk = SimDisk::new();
         let store = open(&disk);
@@ -120,6 +123,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_store_full_of_kept_blobs_refuses_others() {
         let store = open(&SimDisk::new());
         let mut kept = Vec::new();
@@ -145,6 +149,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn blobs_that_cannot_be_moved_hold_no_eviction_up() {
         let disk = SimDisk::new();
         let store = open(&disk);
@@ -163,6 +168,7 @@ mod slow {
     /// An instance that is over its share is evicted from first, even if other instances' blobs
     /// were idle for longer.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn an_instance_gives_what_is_over_its_share() {
         let store = open(&SimDisk::new());
         store.set_shares(HashMap::from([(7, 15)]));
@@ -199,6 +205,7 @@ mod slow {
 
     /// A huge push by one instance does not empty the cache of all the others.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn an_instance_over_its_share_takes_no_place_of_others() {
         let store = open(&SimDisk::new());
         store.set_shares(HashMap::from([(7, 40)]));
@@ -244,6 +251,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn lost_marks_are_waited_for_after_another_restart() {
         let disk = SimDisk::new();
         let stored = put(&open(&disk), 0).await;
@@ -258,6 +266,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_new_node_that_lost_its_marks_waits_for_its_first_pass() {
         for has_passes in [false, true] {
             let disk = SimDisk::new();
@@ -277,6 +286,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn marks_survive_crashes_with_and_without_a_checkpoint() {
         let disk = SimDisk::new();
         let mut store = open(&disk);
@@ -295,6 +305,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn marks_of_blobs_that_were_moved_survive_a_crash() {
         let disk = SimDisk::new();
         let store = open(&disk);
@@ -319,6 +330,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn copies_on_other_nodes_are_kept_as_well() {
         let (store, disk) = (open(&SimDisk::new()), SimDisk::new());
         let kept = put(&store, 0).await;

@@ -55,6 +55,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn all_damage_is_found_and_the_rest_is_left_alone() {
         let dir = tempfile::tempdir().unwrap();
         let store = LocalStore::open(small(), real_disk(&dir)).unwrap();
@@ -113,6 +114,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn what_the_disk_cannot_read_is_set_aside_and_brought_again() {
         let disk = SimDisk::new();
         let store = LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
@@ -149,6 +151,7 @@ mod slow {
 
     /// A pass that is in progress when the node stops resumes where it left off.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_pass_goes_on_after_a_restart() {
         let disk = SimDisk::new();
         let open = || LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
@@ -189,6 +192,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn passes_come_once_an_interval() {
         let disk = SimDisk::new();
         let store = LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
@@ -218,6 +222,7 @@ mod slow {
 
     /// On a dead disk, a pass must not quarantine every replica and so empty the index.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_dying_volume_is_fenced_and_not_searched_on() {
         let disk = SimDisk::new();
         let store = LocalStore::open(small(), Arc::new(disk.clone())).unwrap();

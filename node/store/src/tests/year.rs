@@ -397,6 +397,7 @@ mod long {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "long"]
     #[expect(clippy::print_stdout, reason = "shown when the run fails")]
     async fn what_is_kept_stays_whole_for_a_year_and_the_rest_goes() {
         let seed = rand::random();

@@ -1,7 +1,4 @@
-use std::{
-    io::{self, Write as _},
-    time::Instant,
-};
+use std::time::Instant;
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
@@ -30,6 +27,7 @@ mod slow {
 
     /// Each case is a known way in which a cluster can fail.
     #[test]
+    #[ignore = "slow"]
     fn non_linearizable_histories_are_rejected() {
         let two_writes = [write(1, 0, 9), write(2, 10, 19)];
         let with = |more: &[Operation]| [&two_writes, more].concat();
@@ -124,6 +122,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn linearizable_histories_are_accepted() {
         for (what, history) in [
             ("nothing", vec![]),
@@ -178,6 +177,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn histories_of_a_correct_register_are_accepted() {
         for seed in 0..300 {
             let mut rng = SmallRng::seed_from_u64(seed);
@@ -200,6 +200,7 @@ mod slow {
     /// On histories that are small enough to try every order, neither sorting nor searching gives a
     /// false positive or a false negative.
     #[test]
+    #[ignore = "slow"]
     fn verdicts_match_a_brute_force_search() {
         let (mut good, mut bad) = (0, 0);
         for seed in 0..6_000 {
@@ -224,6 +225,7 @@ mod slow {
 
     /// The operations that an explanation lists are contradictory without the rest of the history.
     #[test]
+    #[ignore = "slow"]
     fn an_explanation_is_self_contained() {
         let mut explained = 0;
         for seed in 0..400 {
@@ -257,6 +259,7 @@ mod long {
 
     /// A large history is checked completely. The duration is printed but not asserted.
     #[test]
+    #[ignore = "long"]
     fn a_large_history_is_checked_completely() {
         let shape = Shape {
             keys: 2_000,
@@ -269,8 +272,7 @@ mod long {
         let start = Instant::now();
         check(&history).ensure_passed().unwrap();
         let took = start.elapsed();
-        // A closed stderr is no reason to fail a test.
-        let _ = writeln!(io::stderr(), "{} operations in {took:?}", history.len());
+        crate::harness::trial::print(format_args!("{} operations in {took:?}", history.len()));
         let stale = history
             .iter()
             .rposition(|op| op.kind == Kind::Read)

@@ -248,6 +248,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn a_rehearsal_measures_a_secure_cluster_and_touches_nothing_else() {
         Trial::run("rehearsal", 3 * TIMEOUT, |trial| {
             let mut cluster = SecureCluster::start(trial)?;

@@ -33,6 +33,7 @@ const SCRIPTS: &str = "chaos-tests/tests/docs/kubernetes/cluster/bin";
 const INSTALLATION: [&str; 2] = ["Try it on one machine", "Create the cluster"];
 
 #[test]
+#[ignore = "starts a Kubernetes cluster"]
 fn the_last_release_is_installed_upgraded_and_resized() {
     Trial::run("kubernetes-manual", TRIAL_TIMEOUT, |trial| {
         last_release::available()?;
@@ -59,6 +60,7 @@ fn the_last_release_is_installed_upgraded_and_resized() {
 }
 
 #[test]
+#[ignore = "starts a Kubernetes cluster"]
 fn a_private_cache_is_maintained_and_recovered() {
     Trial::run("kubernetes-maintenance", TRIAL_TIMEOUT, |trial| {
         let cluster = Cluster::start(trial, &[])?;

@@ -29,6 +29,7 @@ use crate::root;
 const PODS: [&str; 3] = ["weir-a-0", "weir-b-0", "weir-c-0"];
 
 #[test]
+#[ignore = "starts a Kubernetes cluster"]
 fn released_installation_is_upgraded_and_moves_to_helm() {
     Trial::run("kubernetes-migration", TRIAL_TIMEOUT, |trial| {
         let cluster = Cluster::start(trial, &[])?;
@@ -99,6 +100,7 @@ fn released_installation_is_upgraded_and_moves_to_helm() {
 }
 
 #[test]
+#[ignore = "starts a Kubernetes cluster"]
 fn upgrade_stops_at_an_unsafe_or_broken_pod_and_resumes() {
     Trial::run("kubernetes-failures", TRIAL_TIMEOUT, |trial| {
         let cluster = Cluster::start(trial, &[])?;

@@ -57,6 +57,7 @@ mod long {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "long"]
     async fn a_full_cluster_says_so_with_a_node_down_and_asks_few() {
         for nodes in [3, 5, 16] {
             let network = Network::new(&vec!["a"; nodes]);

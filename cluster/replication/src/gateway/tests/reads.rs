@@ -432,6 +432,7 @@ mod long {
 
     /// The cost is measured in round trips, each of which takes a tenth of a second here.
     #[tokio::test(start_paused = true)]
+    #[ignore = "long"]
     async fn a_blob_that_does_not_exist_costs_the_same_in_any_cluster() {
         for nodes in [5, 40] {
             let zones = ["a", "b", "c", "d"].into_iter().cycle();

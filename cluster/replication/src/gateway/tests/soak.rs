@@ -137,6 +137,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn what_was_acknowledged_is_found_under_faults() {
         let number = |name| -> Option<u64> {
             let text = std::env::var(name).ok()?;

@@ -444,6 +444,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn every_owner_gets_its_copy_and_nobody_else() {
         let network = Network::new(&["a", "b", "c", "a", "b"]);
         for seed in 0..20 {
@@ -460,6 +461,7 @@ mod slow {
     /// A zone fails, first with one node and then with three. The remaining nodes accept and
     /// confirm uploads, and stop waiting for the dead nodes once they have detected them.
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_zone_that_is_gone_stops_no_upload() {
         let away = |silent: bool| Faults {
             down: !silent,
@@ -506,6 +508,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn an_owner_that_dies_in_a_large_upload_is_done_without() {
         let network = Network::new(&["a", "b", "c"]);
         let bytes = sample(3, LARGE);

@@ -243,6 +243,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_store_behind_the_wire_keeps_what_every_store_keeps() {
         let (nodes, _states) = start().await;
         conformance::check(&*nodes[&1].peers.store(NodeId(2), Epoch(1))).await;
@@ -254,6 +255,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn the_cluster_keeps_what_every_store_keeps() {
         let (nodes, _states) = start().await;
         conformance::check(&nodes[&1].replicated).await;
@@ -270,6 +272,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_miss_under_an_old_epoch_names_the_new_one() {
         let (nodes, states) = start().await;
         let held = put_bytes(&nodes[&2].store, sample(7, 100));
@@ -305,6 +308,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn epochs_are_checked_at_the_start_and_at_the_commit() {
         let (nodes, states) = start().await;
         let peers = &nodes[&1].peers;
@@ -353,6 +357,7 @@ mod slow {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_peer_that_takes_connections_and_says_nothing_is_unreachable() {
         let (nodes, states) = start().await;
         let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();

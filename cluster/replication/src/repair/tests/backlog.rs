@@ -24,6 +24,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn evicted_blobs_are_declined_and_never_lacking() {
         let mut cluster = Cluster::new(&["a", "b", "c"], 3, 3, 2);
         for seed in 0..40 {
@@ -64,6 +65,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn lacking_bytes_are_known_from_the_first_list_on() {
         let mut cluster = Cluster::new(&["a", "b", "c"], 3, 3, 2);
         cluster.kill(3);

@@ -47,6 +47,7 @@ mod slow {
     /// read had requested, had been fetched in ten seconds, so hundreds were estimated to take two
     /// hours.
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn what_was_missed_comes_in_seconds_and_nothing_else_is_foretold() {
         let (cluster, wanted) = behind().await;
         // This read notifies the owner before its next round.

@@ -29,6 +29,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_cluster_grows_from_one_node() {
         let mut cluster = Cluster::new(&["a", "b", "c", "a"], 1, 3, 2);
         cluster.write(1, 40).await;
@@ -40,6 +41,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_drained_node_holds_nothing_and_may_leave() {
         let mut cluster = Cluster::new(&["a", "b", "c", "c"], 4, 3, 2);
         cluster.write(2, 100).await;
@@ -64,6 +66,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn the_copies_of_a_dead_node_are_made_again_when_it_is_removed() {
         let mut cluster = Cluster::new(&["a", "b", "c", "a", "b"], 5, 3, 2);
         cluster.write(1, 100).await;
@@ -77,6 +80,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn an_empty_node_takes_the_place_of_a_dead_one() {
         let mut cluster = Cluster::new(&["a", "b", "c", "c"], 3, 3, 2);
         cluster.write(1, 100).await;
@@ -105,6 +109,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn after_an_absence_fallbacks_give_back_what_they_held() {
         let mut cluster = Cluster::new(&["a", "b", "c", "a", "b"], 5, 3, 2);
         cluster.write(1, 40).await;
@@ -126,6 +131,7 @@ mod slow {
     /// summaries are then the same as at the time of the offer. A chaos scenario found that such a
     /// copy stayed for an hour.
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_copy_that_comes_again_is_given_up_again() {
         let (cluster, content, _, stranger) = Cluster::with_one_blob().await;
         let store = cluster.store(stranger);
@@ -143,6 +149,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn copies_are_as_many_as_the_setting_says() {
         let mut cluster = Cluster::new(&["a", "b", "c", "d", "e"], 5, 3, 2);
         cluster.write(1, 60).await;
@@ -155,6 +162,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_second_change_need_not_wait_for_the_first() {
         let mut cluster = Cluster::new(&["a", "b", "c", "d", "a", "b"], 3, 3, 2);
         cluster.write(1, 100).await;

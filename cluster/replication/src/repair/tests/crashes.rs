@@ -169,6 +169,7 @@ mod long {
 
     /// An owner that gains blobs, and the node that drains.
     #[tokio::test(start_paused = true)]
+    #[ignore = "long"]
     async fn a_mover_may_end_at_any_step() {
         for mover in [3, 2] {
             let mut calls = 0;

@@ -12,6 +12,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_new_copy_keeps_the_frames_of_its_source() {
         for len in [5_000, 1_100_000] {
             let mut cluster = Cluster::new(&["a", "b", "c"], 3, 3, 2);
@@ -29,6 +30,7 @@ mod slow {
 
     /// Either source has the damage in turn, so that one of the runs tries it first.
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_damaged_frame_costs_one_attempt() {
         for (len, verb) in [(5_000, Verb::ReadBatch), (1_100_000, Verb::Read)] {
             let bytes = compressible(1, len);

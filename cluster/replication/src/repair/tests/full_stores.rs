@@ -11,6 +11,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_kept_blob_that_never_fits_holds_no_other_up() {
         let cluster = Cluster::new(&["a", "b", "c"], 3, 3, 2);
         cluster.settle().await;

@@ -248,6 +248,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn any_content_ends_up_on_its_owners_and_each_copy_moves_once() {
         let three = state_of(&["a", "b", "c"], 3, 2);
         let six = state_of(&["a", "b", "c", "a", "b", "c"], 3, 2);
@@ -264,6 +265,7 @@ mod long {
     /// reopens with the same content, they are offered again. Otherwise they are offered again only
     /// when the content changes.
     #[test]
+    #[ignore = "long"]
     fn an_owner_that_starts_again_is_offered_the_same_again() {
         let state = epoch_of(&state_of(&["a", "b", "c", "d"], 3, 2), &[1, 2, 3]);
         let me = NodeId(4);
@@ -287,6 +289,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_mark_waits_for_every_member_and_every_slot() {
         let state = state_of(&["a", "b", "c"], 3, 2);
         let view = View::from_state(NodeId(1), &state, None);

@@ -62,6 +62,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn equal_sources_share_the_work_in_long_stretches() {
         let mut cluster = with_empty_node(["a", "b", "c"], 9_000).await;
         let (written, original) = (refill(&mut cluster).await, cluster.store(1).written());

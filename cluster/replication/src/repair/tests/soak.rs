@@ -203,6 +203,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn what_was_acknowledged_ends_up_on_its_owners() {
         let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>());
         let seeds = match (number("WEIR_SEED"), number("WEIR_SEEDS")) {

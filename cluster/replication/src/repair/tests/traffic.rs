@@ -95,6 +95,7 @@ mod long {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "long"]
     async fn a_dead_member_costs_an_idle_cluster_next_to_nothing() {
         let mut cluster = Cluster::new(ZONES, 5, 3, 2);
         cluster.write(1, 200).await;
@@ -112,6 +113,7 @@ mod long {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "long"]
     async fn idle_traffic_of_a_node_does_not_grow_with_a_large_cluster() {
         let messages_of_one = async |nodes: usize| {
             let cluster = Cluster::new(&ZONES.repeat(nodes / ZONES.len()), nodes, 3, 2);
@@ -123,6 +125,7 @@ mod long {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "long"]
     async fn what_is_said_under_uploads_does_not_grow_with_what_is_held() {
         let few = traffic_under_uploads(200 * SLOTS as u32).await;
         let many = traffic_under_uploads(2_000 * SLOTS as u32).await;

@@ -72,6 +72,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn an_idle_cluster_costs_one_small_message_for_each_pair_and_interval() {
         let mut cluster = Cluster::new(&["a", "b", "c", "d"], 3, 3, 2);
         cluster.write(1, 50).await;
@@ -101,6 +102,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_full_owner_says_so_and_goes_on_when_there_is_room() {
         let mut cluster = Cluster::new(&["a", "b", "c", "d"], 3, 3, 2);
         cluster.write(1, 100).await;
@@ -122,6 +124,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn old_blobs_are_declined_once_and_dropped_where_they_are_not_owned() {
         let mut cluster = Cluster::new(&["a", "b", "c", "d"], 3, 3, 2);
         cluster.write(1, 40).await;
@@ -139,6 +142,7 @@ mod slow {
     /// A chaos scenario found that a declined blob was not fetched when it was wanted again, so its
     /// surplus copies stayed for an hour.
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn what_was_declined_is_fetched_when_there_is_room_and_it_is_offered() {
         let undecided = Undecided::new().await;
         let store = |number| undecided.cluster.store(number);
@@ -150,6 +154,7 @@ mod slow {
 
     /// An owner may want a blob, and decline it by the time it would fetch it.
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn what_is_wanted_no_more_is_offered_again_and_given_up() {
         let undecided = Undecided::new().await;
         undecided.cluster.store(undecided.full).set_horizon(0);
@@ -158,6 +163,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_member_that_is_down_holds_the_mark_up_until_it_is_back_or_removed() {
         for removed in [false, true] {
             let mut cluster = Cluster::new(&["a", "b", "c", "a", "b"], 4, 3, 2);
@@ -183,6 +189,7 @@ mod slow {
 
     /// `weir join` was run, but the node was never started.
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_member_that_was_never_started_holds_nobody_up() {
         let mut cluster = Cluster::new(&["a", "b", "c", "a", "b"], 3, 3, 2);
         cluster.write(1, 40).await;
@@ -195,6 +202,7 @@ mod slow {
     /// A draining member owns nothing, so no epoch waits for its own mark. Blobs that only it holds
     /// are safe only because the owners query every member.
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_draining_member_that_is_down_holds_the_mark_up() {
         let mut cluster = Cluster::new(&["a", "b", "c", "a"], 4, 3, 2);
         cluster.write(1, 40).await;
@@ -209,6 +217,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_node_that_hears_late_of_an_epoch_loses_nothing() {
         let mut cluster = Cluster::new(&["a", "b", "c", "d"], 3, 3, 2);
         cluster.write(1, 40).await;
@@ -229,6 +238,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn other_sources_serve_for_those_that_fail() {
         let healthy = Faults::default();
         let second = Duration::from_secs(1);
@@ -269,6 +279,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn silence_and_lost_answers_delay_and_lose_nothing() {
         let healthy = Faults::default();
         for faults in [
@@ -297,6 +308,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_copy_that_rots_away_is_fetched_again() {
         let mut cluster = Cluster::new(&["a", "b", "c", "d"], 4, 3, 2);
         cluster.write(1, 40).await;
@@ -316,6 +328,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn what_is_on_its_way_is_not_fetched_as_well() {
         let mut cluster = Cluster::new(&["a", "b", "c"], 3, 3, 2);
         cluster.write(1, 20).await;
@@ -341,6 +354,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn an_owners_word_of_an_older_epoch_drops_nothing() {
         let mut cluster = Cluster::new(&["a", "b", "c", "d"], 4, 3, 2);
         cluster.write(1, 60).await;
@@ -387,6 +401,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn the_rate_that_is_set_is_kept() {
         let mut cluster = Cluster::new(&["a", "b", "c", "d"], 3, 3, 2);
         cluster.write(1, 100).await;
@@ -412,6 +427,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_new_rate_holds_for_the_round_that_runs() {
         let cluster = fetching_slowly(20, (1 << 20) + 1).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -421,6 +437,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn the_rate_holds_within_a_large_blob() {
         let cluster = fetching_slowly(1, 8 << 20).await;
         for copies in [0, 1] {

@@ -72,6 +72,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_join_settles_while_clients_write() {
         let mut cluster = with_a_slow_owner(&["a", "b", "c", "a"]).await;
         for _ in 0..40 {

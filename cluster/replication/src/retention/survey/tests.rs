@@ -160,6 +160,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn many_blobs_are_estimated_in_little_memory() {
         let mut survey = Survey::default();
         for first in (0..1_000_000).step_by(10_000) {

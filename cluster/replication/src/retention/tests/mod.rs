@@ -515,6 +515,7 @@ mod long {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "long"]
     async fn a_sweep_goes_page_by_page_and_only_where_a_leader_is() {
         let cluster = Cluster::start(3);
         let here = cluster.blob(1).await;

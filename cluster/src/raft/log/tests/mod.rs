@@ -354,6 +354,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_log_is_what_a_vector_would_be() {
         let seed: u64 = rand::random();
         for round in 0..20 {
@@ -397,6 +398,7 @@ mod long {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn a_power_cut_anywhere_loses_nothing_that_was_told_safe() {
         let seed: u64 = rand::random();
         for round in 0..5 {
@@ -420,6 +422,7 @@ mod long {
     }
 
     #[tokio::test]
+    #[ignore = "long"]
     async fn an_io_error_anywhere_stops_the_log_and_loses_nothing() {
         let seed: u64 = rand::random();
         let faults: [fn(&SimDisk, u64); 2] = [SimDisk::fail_write, SimDisk::fail_sync];

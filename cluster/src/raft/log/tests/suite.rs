@@ -116,6 +116,7 @@ mod slow {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn openraft_is_content() {
         Suite::test_all(Stores).await.unwrap();
     }

@@ -63,6 +63,7 @@ mod slow {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn a_table_reads_like_the_map_that_it_was_written_from(
             entries in collection::btree_map(keys(), collection::vec(any::<u8>(), 0..9), 0..120),
             start_key in keys(),

@@ -331,6 +331,7 @@ mod slow {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn a_crash_after_any_step_leaves_the_whole_content_of_one_log_position() {
         let mut subject = Subject::new(1);
         let mut base = 0;

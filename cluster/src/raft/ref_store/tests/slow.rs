@@ -15,6 +15,7 @@ use crate::raft::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_database_that_outgrows_its_table_is_replaced_before_a_snapshot_is_due() {
     const REF_BYTES: u64 = 4_000;
     const KEYS: u64 = 100;

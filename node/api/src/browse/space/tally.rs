@@ -184,6 +184,7 @@ mod tests {
 
         /// Two projects share a third of the blobs, and a retention rule retains the shared blobs.
         #[test]
+        #[ignore = "slow"]
         fn shared_blobs_count_in_each_group_but_are_freed_by_none() {
             for (count, tolerance) in [(3_000, 0.0), (300_000, 0.02)] {
                 let mut tally = Tally::default();
