@@ -113,11 +113,7 @@ fn exists(test: &Test, sources: &Sources) -> bool {
             .and_then(|file| file.strip_suffix(".rs"));
         let module = file.map(|file| file.trim_start_matches('/').replace('/', "::"));
         module.is_some_and(|module| {
-            let module = module.trim_end_matches("mod");
-            // The file of the module `request::tests` may be `request_tests.rs`.
-            let beside = module.replace("_tests", "::tests");
-            let is_in = |module| test.name.starts_with(module);
-            (is_in(module) || is_in(&beside)) && text.contains(&function)
+            test.name.starts_with(module.trim_end_matches("mod")) && text.contains(&function)
         })
     })
 }
