@@ -7,7 +7,12 @@
 mod checks;
 mod gitlab;
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::Path,
+    thread,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use anyhow::{Context, Result, ensure};
 
@@ -231,6 +236,10 @@ impl Team<'_> {
 
     fn job(&mut self, name: &str, script: &str, shows: &[&str]) -> Result<()> {
         self.runner.trial.step(format!("the job {name}"));
+        // The checks tell builds apart by their digests. Two builds of one element differ only in
+        // the times in their logs, so each job starts in a new second.
+        let elapsed = Duration::new(0, UNIX_EPOCH.elapsed()?.subsec_nanos());
+        thread::sleep(Duration::from_secs(1) - elapsed);
         let output = self.runner.run(name, script)?;
         let squeezed = Vec::from_iter(output.split_whitespace()).join(" ");
         for text in shows {
