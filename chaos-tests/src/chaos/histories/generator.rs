@@ -52,7 +52,7 @@ const DELETIONS: [Step; 2] = [Step::Collect, Step::Fill];
 /// The fraction of seeds that use real BuildStream, which takes seconds for each push and pull.
 const BUILDSTREAM_SHARE: f64 = 0.15;
 
-/// Generates `steps` random steps, followed by the [`DELETIONS`] that are possible.
+/// Generates `steps` random steps, followed by the `DELETIONS` that are possible.
 pub fn generate(seed: u64, steps: usize) -> History {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut history = History {
