@@ -1,6 +1,6 @@
 //! Loads chunk lists, and caches them.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -20,9 +20,6 @@ use super::{ChunkList, Chunked, ListRecord};
 const MAX_CACHED_CHUNKS: usize = 250_000;
 /// Fixed memory overhead of a cache entry, expressed as a number of chunks.
 const ENTRY_OVERHEAD_CHUNKS: usize = 8;
-/// Time without a use after which a list leaves the cache. A quiet node would otherwise collect the
-/// lists of evicted blobs for years.
-const MAX_IDLE: Duration = Duration::from_secs(7 * 86_400);
 
 /// Maximum total size of the blobs whose lists one request handles at a time: about 60,000 chunks.
 const MAX_GROUP_BYTES: u64 = 16 << 30;
@@ -48,15 +45,11 @@ struct Entry {
     list: Arc<ChunkList>,
     /// When a read last found all parts, and renewed their leases.
     checked: Option<Instant>,
-    used: Instant,
 }
 
 impl ListCache {
     pub(super) fn get(&self, blob: Digest) -> Option<Arc<ChunkList>> {
-        let mut cache = self.0.lock();
-        let entry = cache.get(&blob)?;
-        entry.used = Instant::now();
-        Some(Arc::clone(&entry.list))
+        Some(Arc::clone(&self.0.lock().get(&blob)?.list))
     }
 
     pub(super) fn checked(&self, blob: Digest) -> Option<Instant> {
@@ -66,16 +59,7 @@ impl ListCache {
     pub(super) fn insert(&self, list: Arc<ChunkList>, checked: Option<Instant>) {
         let chunks = list.chunks().len() + ENTRY_OVERHEAD_CHUNKS;
         let mut cache = self.0.lock();
-        let (blob, used) = (list.blob(), Instant::now());
-        while cache.peek_lru().is_some_and(|it| used - it.used > MAX_IDLE) {
-            cache.pop_lru();
-        }
-        let entry = Entry {
-            list,
-            checked,
-            used,
-        };
-        cache.insert(blob, entry, chunks as u64);
+        cache.insert(list.blob(), Entry { list, checked }, chunks as u64);
         cache.shrink_to(memory::scaled(MAX_CACHED_CHUNKS) as u64);
     }
 }
@@ -151,28 +135,4 @@ pub(super) async fn compute<T: Send + 'static>(
 
 pub(super) fn task_failed(error: tokio::task::JoinError) -> Error {
     Error::Internal(format!("a chunking task failed: {error}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use weir_core::blob::Verified;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn only_unused_lists_expire() {
-        let cache = ListCache::default();
-        let insert = |content: &'static str| {
-            let blob = Verified::of(Bytes::from(content)).digest();
-            let (list, _) = ChunkList::encode(blob.into(), vec![blob], false);
-            cache.insert(Arc::new(list), None);
-            blob
-        };
-        let [used, unused] = ["used", "unused"].map(insert);
-        tokio::time::advance(MAX_IDLE).await;
-        cache.get(used).unwrap();
-        tokio::time::advance(Duration::from_secs(1)).await;
-        insert("new");
-        assert!(cache.get(used).is_some() && cache.get(unused).is_none());
-    }
 }

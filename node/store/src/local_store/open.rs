@@ -333,7 +333,6 @@ impl LocalStore {
             remover: self.remover.clone(),
             uptime: self.uptime.clone(),
             decoded: self.reader.decoded.clone(),
-            buffers: self.reader.buffers.clone(),
             evictor,
         };
         let committer = Committer {

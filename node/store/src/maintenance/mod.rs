@@ -8,7 +8,6 @@ mod tests;
 use std::{
     sync::Arc,
     thread::{self, JoinHandle},
-    time::Instant,
 };
 
 use weir_core::background::Task;
@@ -21,7 +20,7 @@ use crate::{
     index::Index,
     leases::Leases,
     maintenance_queue::{EvictionScope, MaintenanceQueue},
-    read::{buffers::Buffers, decoded::DecodedCache},
+    read::decoded::DecodedCache,
     segments::queue::Queue,
     uptime::Uptime,
     volume::Volume,
@@ -53,7 +52,6 @@ pub(crate) struct Maintenance {
     pub(crate) remover: Arc<Remover>,
     pub(crate) uptime: Arc<Uptime>,
     pub(crate) decoded: Arc<DecodedCache>,
-    pub(crate) buffers: Buffers,
     pub(crate) evictor: Evictor,
 }
 
@@ -71,7 +69,6 @@ impl Maintenance {
             drop(self.candidates.order());
             self.remove_emptied();
             self.decoded.trim();
-            self.buffers.trim(Instant::now());
             for request in waiting {
                 let (bytes, evictor) = (request.bytes, &mut self.evictor);
                 // The writer may have been cancelled.

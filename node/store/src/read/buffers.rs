@@ -2,12 +2,7 @@
 //!
 //! A new buffer has to be zeroed before it is read into, which costs as much as the read.
 
-use std::{
-    collections::VecDeque,
-    mem,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::VecDeque, mem, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -23,19 +18,10 @@ const IDLE_BUFFERS: usize = 32;
 /// Maximum total size of the idle buffers in the pool.
 const IDLE_BYTES: usize = 8 << 20;
 
-/// Time after which an idle buffer is freed. Otherwise the pool would collect a buffer for every
-/// size that was ever read, and keep those of its busiest moment.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The pool of idle buffers, with the most recently returned last. Clones share the pool.
 // A blocking mutex, held only to take or add a buffer.
 #[derive(Clone, Default)]
-pub(crate) struct Buffers(Arc<Mutex<VecDeque<IdleBuffer>>>);
-
-struct IdleBuffer {
-    buffer: Vec<u8>,
-    since: Instant,
-}
+pub(crate) struct Buffers(Arc<Mutex<VecDeque<Vec<u8>>>>);
 
 /// A buffer borrowed from the pool. It is returned when the last slice of it is dropped.
 struct PooledBuffer {
@@ -54,20 +40,15 @@ impl Buffers {
         }
         let size = len.next_multiple_of(STEP_BYTES);
         let mut idle = self.0.lock();
-        let found = idle.iter().rposition(|it| it.buffer.len() == size);
+        let found = idle.iter().rposition(|buffer| buffer.len() == size);
         let buffer = found.and_then(|place| idle.remove(place));
         drop(idle);
         let mut pooled = PooledBuffer {
-            buffer: buffer.map_or_else(|| vec![0; size], |it| it.buffer),
+            buffer: buffer.unwrap_or_else(|| vec![0; size]),
             len,
             pool: self.clone(),
         };
         fill(&mut pooled.buffer[..len]).then(|| Bytes::from_owner(pooled))
-    }
-
-    /// Frees the buffers that have been idle for [`IDLE_TIMEOUT`].
-    pub(crate) fn trim(&self, now: Instant) {
-        self.0.lock().retain(|it| now < it.since + IDLE_TIMEOUT);
     }
 }
 
@@ -81,12 +62,8 @@ impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let limit = memory::scaled(IDLE_BYTES).max(2 << 20);
         let mut idle = self.pool.0.lock();
-        idle.push_back(IdleBuffer {
-            buffer: mem::take(&mut self.buffer),
-            since: Instant::now(),
-        });
-        let len = |it: &IdleBuffer| it.buffer.len();
-        while idle.len() > IDLE_BUFFERS || idle.iter().map(len).sum::<usize>() > limit {
+        idle.push_back(mem::take(&mut self.buffer));
+        while idle.len() > IDLE_BUFFERS || idle.iter().map(Vec::len).sum::<usize>() > limit {
             idle.pop_front();
         }
     }
@@ -115,15 +92,5 @@ mod tests {
 
         drop([(); 20].map(|()| read(1 << 20, 4)));
         assert_eq!(buffers.0.lock().len(), IDLE_BYTES >> 20);
-    }
-
-    #[test]
-    fn a_buffer_is_freed_once_it_has_been_idle_for_the_timeout() {
-        let (buffers, before) = (Buffers::default(), Instant::now());
-        drop(buffers.read(100_000, |_| true));
-        buffers.trim(before + IDLE_TIMEOUT / 2);
-        assert_eq!(buffers.0.lock().len(), 1);
-        buffers.trim(Instant::now() + IDLE_TIMEOUT);
-        assert_eq!(buffers.0.lock().len(), 0);
     }
 }
