@@ -1,4 +1,4 @@
-//! Builds the allocator, mimalloc, with smaller pages (docs/adr/0015 and 0048).
+//! Builds the allocator, mimalloc, without large pages (docs/adr/0015).
 //!
 //! `libmimalloc-sys` has no feature for this, and `cargo install --git` ignores C flags in
 //! `.cargo/config.toml`. So its sources are compiled once more here. The linker takes this object
@@ -8,15 +8,14 @@ use std::{env, path::PathBuf};
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rerun-if-changed=src/allocator.c");
     let include = env::var_os("DEP_MIMALLOC_INCLUDE_DIR").expect("set by libmimalloc-sys");
     let include = PathBuf::from(include);
     cc::Build::new()
-        .file("src/allocator.c")
+        .file(include.join("../src/static.c"))
         .include(&include)
-        .include(include.join("../src"))
-        // The rest is what libmimalloc-sys sets with the feature `no_thp`.
-        .define("MI_NO_THP", "1")
+        .define("MI_ENABLE_LARGE_PAGES", "0")
+        .define("MI_DEFAULT_ALLOW_THP", "0")
+        // The rest is what libmimalloc-sys sets.
         .define("MI_DEBUG", "0")
         .define("MI_BUILD_RELEASE", None)
         .define("NDEBUG", None)
@@ -24,5 +23,5 @@ fn main() {
         .opt_level(3)
         .warnings(false)
         .link_lib_modifier("+whole-archive")
-        .compile("mimalloc_small_pages");
+        .compile("mimalloc_without_large_pages");
 }

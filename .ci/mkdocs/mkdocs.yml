@@ -159,7 +159,6 @@ nav:
     - adr/0045-acme-recovery.md
     - adr/0046-apply-and-revoked-tokens.md
     - adr/0047-operators-on-the-client-port.md
-    - adr/0048-mimalloc-with-smaller-slices.md
     - adr/0049-slow-volumes.md
     - adr/0050-measured-links-and-volumes.md
     - adr/0051-checkpoint-increments.md

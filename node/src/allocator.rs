@@ -101,4 +101,10 @@ mod tests {
     fn the_option_has_not_moved_in_this_version_of_mimalloc() {
         assert_eq!(mi_option_get(PURGE_DELAY), 1_000);
     }
+
+    #[test]
+    fn the_allocator_of_the_build_script_is_linked_and_turns_huge_pages_off() {
+        let status = fs::read_to_string("/proc/self/status").unwrap();
+        assert!(status.contains("THP_enabled:\t0"), "{status}");
+    }
 }
