@@ -13,8 +13,8 @@
 //! ```
 //!
 //! Each task has its own loop, because tasks are woken by different events: a timer, a change of
-//! the agreed state, a queue or a signal. The task list is global to the process, which runs one
-//! node.
+//! the agreed state, a queue or a signal. Regular work that only the leader does shares
+//! `weir_state::leader_loop`. The task list is global to the process, which runs one node.
 
 use std::{
     fmt::Display,

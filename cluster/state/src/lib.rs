@@ -27,6 +27,8 @@ pub mod damage;
 pub mod history;
 #[doc(hidden)]
 pub mod identity;
+#[doc(hidden)]
+pub mod leader_loop;
 pub mod membership;
 pub mod pins;
 pub mod placement;

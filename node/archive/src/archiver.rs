@@ -4,11 +4,12 @@
 use std::{collections::HashSet, mem, sync::Arc, time::Duration};
 
 use anyhow::Context;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use weir_core::{Digest, background::Task, throttle::DutyCycle};
 use weir_state::{
     Command,
     archive::{self, ArchiveProgress, ArchiveStep, NO_ARCHIVE},
+    leader_loop::{LeaderLoop, Turn},
 };
 
 use super::{
@@ -61,26 +62,21 @@ impl Pacing {
 
 /// Runs the archiving loop until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
-    let consensus = Arc::clone(&archive.parts.consensus);
+    let mut turns = LeaderLoop::new(Arc::downgrade(&archive), POLL_INTERVAL);
     let mut archiver = Archiver::new(Arc::clone(&archive));
-    let (mut state, mut retry, mut pacing) = (consensus.state(), MIN_PAUSE, Pacing::default());
+    let (mut retry, mut pacing) = (MIN_PAUSE, Pacing::default());
     // State of the last step: its log index, its end time, the pause after it, and the request that
     // it saw.
     let (mut applied, mut ended, mut pause, mut seen) = (0, Instant::now(), Duration::ZERO, 0);
-    loop {
-        sleep(POLL_INTERVAL).await;
-        let requested = state.wait_for(|state| state.archive.is_some()).await;
-        let Ok(Some(requested)) = requested.map(|it| it.archive.as_ref().map(|it| it.requested))
-        else {
-            return;
+    while let Some(Turn { state, roles, .. }) = turns.next().await {
+        let Some(requested) = state.archive.as_ref().map(|it| it.requested) else {
+            continue;
         };
-        let (roles, idle) = (consensus.roles(), ended.elapsed());
+        let idle = ended.elapsed();
         let has_news = roles.last_applied != applied
             || idle >= RESCAN_INTERVAL
             || archive.backup_cache.lock().has_news();
-        if roles.leader != Some(archive.parts.me)
-            || (requested == seen && (idle < pause || !has_news))
-        {
+        if requested == seen && (idle < pause || !has_news) {
             continue;
         }
         (applied, seen) = (roles.last_applied, requested);

@@ -7,11 +7,14 @@
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use anyhow::Context;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use weir_core::background::Task;
-use weir_state::archive::{
-    NO_ARCHIVE,
-    signing::{MAX_NAMED_BACKUPS, Signing, Trust},
+use weir_state::{
+    archive::{
+        NO_ARCHIVE,
+        signing::{MAX_NAMED_BACKUPS, Signing, Trust},
+    },
+    leader_loop::{LeaderLoop, Turn},
 };
 
 use crate::{
@@ -49,15 +52,17 @@ pub(super) enum Depth {
 /// Audits the backups regularly while this node is the leader. Runs until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let (mut seen, mut idle_since, mut due) = (None, Instant::now(), Instant::now());
-    loop {
-        sleep(INTERVAL).await;
-        let state = archive.state();
-        let agreed = state
-            .archive
-            .as_ref()
-            .filter(|it| it.signing.is_some() && archive.is_leader());
-        let activity =
-            agreed.map(|it| (it.requested, it.progress.archived_refs, it.progress.pinned));
+    let mut turns = LeaderLoop::new(Arc::downgrade(&archive), INTERVAL);
+    while let Some(Turn { state, roles, .. }) = turns.next().await {
+        let agreed = state.archive.as_ref().filter(|it| it.signing.is_some());
+        let activity = agreed.map(|it| {
+            (
+                roles.term,
+                it.requested,
+                it.progress.archived_refs,
+                it.progress.pinned,
+            )
+        });
         if mem::replace(&mut seen, activity) != activity {
             (idle_since, due) = (Instant::now(), Instant::now());
         }

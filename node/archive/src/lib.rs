@@ -66,7 +66,7 @@ use std::{sync::Arc, time::Duration};
 
 use weir_core::{NodeId, background, blob::ClusterBlobs, disk::Disk, memory::MemoryShares};
 use weir_replication::retention::RetentionAdmin;
-use weir_state::{ClusterState, Ref, RefKey, consensus::Consensus};
+use weir_state::{ClusterState, Ref, RefKey, consensus::Consensus, leader_loop::LeaderJob};
 
 pub(crate) use self::reader::ArchiveReader;
 pub use self::{probe::CANNOT_WRITE_BACKUPS, queries::Snapshot};
@@ -112,6 +112,12 @@ pub struct Archive {
     notes_changed: tokio::sync::Notify,
 }
 
+impl LeaderJob for Archive {
+    fn node(&self) -> (NodeId, &dyn Consensus) {
+        (self.parts.me, &*self.parts.consensus)
+    }
+}
+
 impl Archive {
     pub fn new(parts: ArchiveParts) -> Arc<Self> {
         let reader = Arc::new(ArchiveReader::new(&parts));
@@ -151,10 +157,6 @@ impl Archive {
 
     fn state(&self) -> Arc<ClusterState> {
         self.parts.consensus.state().borrow().clone()
-    }
-
-    fn is_leader(&self) -> bool {
-        self.parts.consensus.roles().leader == Some(self.parts.me)
     }
 
     /// Returns a reader that pages through the applied refs.

@@ -7,11 +7,12 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context, ensure};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use weir_core::{background::Task, throttle::DutyCycle};
 use weir_state::{
     ClusterState, Command, RefKey,
     archive::{ArchiveConfig, ArchiveStep, BackupId, NO_ARCHIVE, signing::Fingerprint},
+    leader_loop::{LeaderLoop, Turn},
 };
 
 use crate::{
@@ -38,21 +39,20 @@ pub(super) struct RoundBackup<'a> {
 
 /// Backs up changes while this node is the leader. Runs until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
-    let (mut worked, mut checked) = (Duration::ZERO, None);
-    loop {
-        sleep(DUTY_CYCLE.pause(std::mem::take(&mut worked))).await;
-        let (state, started) = (archive.state(), Instant::now());
-        let applied = Some(archive.parts.consensus.roles().last_applied);
+    let mut turns = LeaderLoop::new(Arc::downgrade(&archive), DUTY_CYCLE.pause(Duration::ZERO));
+    let mut checked = None;
+    while let Some(Turn { state, roles, .. }) = turns.next().await {
+        let (applied, started) = (Some(roles.last_applied), Instant::now());
         let has_news = applied != checked || archive.backup_cache.lock().is_newest_lost;
         // Earlier cluster versions recognize their backups by a time that only rounds record.
-        if has_news && archive.is_leader() && state.archive.is_some() && state.has_deletion_proofs()
-        {
+        if has_news && state.archive.is_some() && state.has_deletion_proofs() {
             let saved = task.run(archive.save_changes()).await;
             if let Err(error) = &saved {
                 tracing::debug!(%error, "cannot back up the latest changes; will retry");
             }
             archive.backup_cache.lock().has_unsaved_changes = saved.is_err();
-            (worked, checked) = (started.elapsed(), applied.filter(|_| saved.is_ok()));
+            checked = applied.filter(|_| saved.is_ok());
+            turns.pause(DUTY_CYCLE.pause(started.elapsed()));
         }
     }
 }

@@ -10,6 +10,7 @@ use weir_core::background::Task;
 use weir_state::{
     Command,
     archive::{ArchiveStep, DEFAULT_SCRUB_BYTES, PackId, ScrubPosition},
+    leader_loop::{LeaderLoop, Turn},
 };
 
 use super::{Archive, objects, round::propose};
@@ -28,14 +29,9 @@ const DAY_SECONDS: u64 = 86_400;
 
 /// Scrubs the archive while this node is the leader. Runs until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
-    let (mut states, mut idle) = (archive.parts.consensus.state(), None);
-    while states
-        .wait_for(|state| state.archive.is_some())
-        .await
-        .is_ok()
-    {
-        sleep(POLL_INTERVAL).await;
-        let state = archive.state();
+    let mut turns = LeaderLoop::new(Arc::downgrade(&archive), POLL_INTERVAL);
+    let mut idle = None;
+    while let Some(Turn { state, .. }) = turns.next().await {
         let Some(agreed) = state.archive.as_ref() else {
             continue;
         };
@@ -49,7 +45,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
         let is_pausing = idle.is_some_and(|(request, at): (u64, Instant)| {
             request == agreed.requested && at.elapsed() < IDLE_PAUSE
         });
-        if archive.is_leader() && is_due && !is_pausing && state.has_deletion_proofs() {
+        if is_due && !is_pausing && state.has_deletion_proofs() {
             let scrubbed = task.run(archive.scrub_next()).await;
             if let Err(error) = &scrubbed {
                 tracing::debug!(%error, "the scrub of the archive has failed; will retry");

@@ -7,10 +7,7 @@
 
 use std::{sync::Weak, time::Duration};
 
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::{sync::watch, time::Instant};
 use weir_core::{
     Error,
     background::Task,
@@ -18,7 +15,10 @@ use weir_core::{
     throttle::{DutyCycle, Pacer},
 };
 use weir_replication::retention::RulesSource;
-use weir_state::ClusterVersion;
+use weir_state::{
+    ClusterVersion,
+    leader_loop::{LeaderLoop, Turn},
+};
 
 use crate::monitor::Monitor;
 
@@ -41,15 +41,9 @@ pub(crate) async fn count_in_background(
     task: Task,
 ) {
     let (mut ended, mut took, mut counted) = (Instant::now(), Duration::ZERO, None);
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        let Some(job) = weak.upgrade() else { return };
-        let roles = job.cluster.consensus.roles();
-        let version = job.cluster.consensus.state().borrow().version;
-        if roles.leader != Some(job.cluster.me)
-            || version < ClusterVersion::CHUNKING
-            || counted == Some(roles.last_applied)
-        {
+    let mut turns = LeaderLoop::new(weak, CHECK_INTERVAL);
+    while let Some(Turn { job, state, roles }) = turns.next().await {
+        if state.version < ClusterVersion::CHUNKING || counted == Some(roles.last_applied) {
             continue;
         }
         let reports = job.last.lock().clone();

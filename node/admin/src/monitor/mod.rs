@@ -28,6 +28,7 @@ use std::{
 use parking_lot::Mutex;
 use weir_auth::tls::NodeCa;
 use weir_core::{
+    NodeId,
     background::Task,
     clock::unix_now,
     disk::Disk,
@@ -39,6 +40,7 @@ use weir_replication::{
     retention::RetentionAdmin,
 };
 use weir_server::telemetry::metrics::Metrics;
+use weir_state::{consensus::Consensus, leader_loop::LeaderJob};
 use weir_upstream::UpstreamClients;
 
 use self::{
@@ -85,6 +87,12 @@ pub(crate) struct Monitor {
     // Blocking mutexes: never held across an await.
     pub(crate) history: Mutex<History>,
     pub(crate) last: Mutex<Option<Arc<MemberReports>>>,
+}
+
+impl LeaderJob for Monitor {
+    fn node(&self) -> (NodeId, &dyn Consensus) {
+        (self.cluster.me, &*self.cluster.consensus)
+    }
 }
 
 impl Monitor {

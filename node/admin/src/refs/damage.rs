@@ -2,17 +2,19 @@
 
 use std::{sync::Weak, time::Duration};
 
-use tokio::{
-    sync::OnceCell,
-    time::{Instant, sleep},
-};
+use tokio::{sync::OnceCell, time::Instant};
 use tonic::Status;
 use weir_archive::Snapshot;
 use weir_auth::access::Access;
 use weir_core::{Digest, background::Task, throttle::DutyCycle};
 use weir_replication::retention::{RulesSource, report_damage};
 use weir_service::refs::visibility::{Hidden, Viewpoint, matches_checksum};
-use weir_state::{ClusterState, Command, Ref, RefKey, archive::ArchiveStep, damage::Damage};
+use weir_state::{
+    ClusterState, Command, Ref, RefKey,
+    archive::ArchiveStep,
+    damage::Damage,
+    leader_loop::{LeaderLoop, Turn},
+};
 
 use crate::{refs::Refs, to_status};
 
@@ -255,15 +257,13 @@ pub(crate) fn unreadable(error: anyhow::Error) -> Status {
 
 /// Checks the damaged refs while this node is the leader. Ends when the admin listener is dropped.
 pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
-    let (mut pause, mut seen, mut searched) = (CHECK_DUTY_CYCLE.pause(Duration::ZERO), None, None);
-    loop {
-        sleep(pause).await;
-        let Some(job) = weak.upgrade() else { return };
-        let (consensus, begun) = (&job.cluster.consensus, Instant::now());
-        let state = consensus.state().borrow().clone();
-        if consensus.roles().leader != Some(job.cluster.me) || !state.has_deletion_proofs() {
+    let mut turns = LeaderLoop::new(weak, CHECK_DUTY_CYCLE.pause(Duration::ZERO));
+    let (mut seen, mut searched) = (None, None);
+    while let Some(Turn { job, state, .. }) = turns.next().await {
+        if !state.has_deletion_proofs() {
             continue;
         }
+        let begun = Instant::now();
         let archive = state.archive.as_ref();
         let failed = archive.filter(|it| it.progress.error.is_some());
         if let Some(request) = failed.map(|it| it.progress.covered)
@@ -281,6 +281,6 @@ pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
                 }
             }
         }
-        pause = CHECK_DUTY_CYCLE.pause(begun.elapsed());
+        turns.pause(CHECK_DUTY_CYCLE.pause(begun.elapsed()));
     }
 }

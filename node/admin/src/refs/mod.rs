@@ -21,6 +21,7 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use weir_archive::Archive;
 use weir_auth::access::Permission;
+use weir_core::NodeId;
 use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
 use weir_replication::retention::{RetentionAdmin, RulesSource};
 use weir_server::listen::caller::Connection;
@@ -28,7 +29,10 @@ use weir_service::{
     refs::{RefFinder, aliases::stored},
     removals::RemovalLog,
 };
-use weir_state::{Ref, RefKey, history::visible_reason, refs::artifact_name::ArtifactName};
+use weir_state::{
+    Ref, RefKey, consensus::Consensus, history::visible_reason, leader_loop::LeaderJob,
+    refs::artifact_name::ArtifactName,
+};
 
 use self::filter::Filter;
 pub(crate) use self::selection::{Selected, Selection};
@@ -53,6 +57,12 @@ pub(crate) struct Refs {
     pub(crate) client_permits: Semaphore,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) finder: Option<RefFinder>,
+}
+
+impl LeaderJob for Refs {
+    fn node(&self) -> (NodeId, &dyn Consensus) {
+        (self.cluster.me, &*self.cluster.consensus)
+    }
 }
 
 impl Refs {

@@ -6,10 +6,11 @@
 
 use std::{sync::Weak, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use weir_core::{Error, background::Task, throttle::DutyCycle};
 use weir_state::{
     history::{Event, Lane, REPLACED_VALUE_SECONDS},
+    leader_loop::{LeaderLoop, Turn},
     records::{Record, RecordKey},
 };
 
@@ -56,19 +57,15 @@ impl Refs {
 /// Renews the old values while this node is the leader. Ends when the admin listener is dropped.
 pub(crate) async fn keep_in_background(weak: Weak<Refs>, task: Task) {
     let (mut position, mut begun) = (0, Instant::now());
-    while let Some(job) = weak.upgrade() {
-        let reached = match job.cluster.consensus.roles().leader == Some(job.cluster.me) {
-            true => task.run(job.touch_replaced(position)).await.ok().flatten(),
-            false => None,
-        };
-        drop(job);
-        match reached {
-            Some(last) => {
-                position = last;
-                task.pause(PACE).await;
-            }
-            None if begun.elapsed() >= RENEWAL_INTERVAL => (position, begun) = (0, Instant::now()),
-            None => sleep(POLL_INTERVAL).await,
+    let mut turns = LeaderLoop::new(weak, POLL_INTERVAL);
+    while let Some(Turn { job, .. }) = turns.next().await {
+        let page_begun = Instant::now();
+        if let Ok(Some(last)) = task.run(job.touch_replaced(position)).await {
+            position = last;
+            turns.pause(PACE.pause(page_begun.elapsed()));
+        } else if begun.elapsed() >= RENEWAL_INTERVAL {
+            (position, begun) = (0, Instant::now());
+            turns.pause(Duration::ZERO);
         }
     }
 }
