@@ -1,5 +1,5 @@
 //! A proxy on loopback for plain HTTP/1.1. It records requests, holds a chosen one back so that a
-//! fault can happen at exactly that point, or responds in place of the server.
+//! fault can happen at exactly that point, responds in place of the server, or imitates its outage.
 //!
 //! Bytes pass unchanged, so signatures stay valid. A request is recognized by a read that begins
 //! with a request line, which is enough for clients that do not pipeline.
@@ -17,7 +17,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     runtime::{Builder, Runtime},
-    sync::oneshot,
+    sync::{oneshot, watch},
 };
 
 const BUFFER_BYTES: usize = 256 << 10;
@@ -45,6 +45,15 @@ pub struct Response {
     pub body: Vec<u8>,
 }
 
+/// What happens to the bytes that a client sends while the server is out.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Outage {
+    /// The connection is closed, as by a server that was killed.
+    Reset,
+    /// They wait for the end of the outage.
+    Silence,
+}
+
 type Interceptor = Box<dyn FnMut(&Request) -> Option<Response> + Send>;
 
 /// Holds one request back until it is dropped.
@@ -58,6 +67,7 @@ struct Shared {
     requests: Vec<Request>,
     armed: Option<Armed>,
     interceptor: Option<Interceptor>,
+    outage: watch::Sender<Option<Outage>>,
 }
 
 struct Armed {
@@ -105,6 +115,11 @@ impl HttpProxy {
     /// requests wait while it runs.
     pub fn intercept(&self, respond: impl FnMut(&Request) -> Option<Response> + Send + 'static) {
         self.shared.lock().interceptor = Some(Box::new(respond));
+    }
+
+    /// Begins or ends an outage.
+    pub fn set_outage(&self, outage: Option<Outage>) {
+        self.shared.lock().outage.send_replace(outage);
     }
 
     /// Holds back the next request that matches. The previous trap must have been dropped.
@@ -186,6 +201,7 @@ async fn forward(
     let to_client = tokio::sync::Mutex::new(to_client);
     let requests = async {
         let mut buffer = vec![0; BUFFER_BYTES];
+        let mut outage = shared.lock().outage.subscribe();
         loop {
             let count = from_client.read(&mut buffer).await?;
             if count == 0 {
@@ -208,6 +224,10 @@ async fn forward(
                     tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await?;
                     return to_server.shutdown().await;
                 }
+            }
+            let waited = outage.wait_for(|it| *it != Some(Outage::Silence)).await;
+            if waited.is_ok_and(|it| *it == Some(Outage::Reset)) {
+                return Err(io::ErrorKind::ConnectionReset.into());
             }
             to_server.write_all(&buffer[..count]).await?;
         }

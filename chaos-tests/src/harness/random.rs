@@ -4,7 +4,19 @@
 //! without optimisation. Its sequences may change with the version of `rand`, so no stored file may
 //! depend on them.
 
+use std::env;
+
 use rand::{RngCore, SeedableRng, rngs::SmallRng};
+
+use crate::Trial;
+
+/// Returns the seed in `WEIR_SEED`, or else a new one that is short enough to type, and prints it.
+pub fn seed(trial: &Trial) -> u64 {
+    let given = env::var("WEIR_SEED").ok().and_then(|it| it.parse().ok());
+    let seed = given.unwrap_or_else(|| rand::random::<u32>().into());
+    trial.step(format!("WEIR_SEED={seed}"));
+    seed
+}
 
 /// Returns incompressible bytes that depend only on the seed.
 pub fn bytes(seed: u64, count: usize) -> Vec<u8> {

@@ -4,7 +4,7 @@
 //!
 //! A seed determines the random choices. Set `WEIR_SEED=n` to repeat a run.
 
-use std::{env, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -12,7 +12,10 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use crate::{
     Trial,
     checkers::{invariants::acknowledged, tree},
-    harness::fleet::{self, Fleet},
+    harness::{
+        fleet::{self, Fleet},
+        random,
+    },
     workloads::{
         builds::{BuildResults, Builds},
         buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes, SourceKind},
@@ -47,8 +50,7 @@ impl BusyCluster {
 
     /// Like [`Self::start`], with these options for the fleet.
     pub fn start_with(trial: &Trial, options: fleet::Options) -> Result<BusyCluster> {
-        let seed = seed();
-        trial.step(format!("WEIR_SEED={seed}"));
+        let seed = random::seed(trial);
         let bst = BuildStream::install(trial, Release::Two)?;
         let dir = trial.dir().join("project");
         let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, seed)?;
@@ -168,15 +170,4 @@ fn pull_all(
         }
     }
     Ok(())
-}
-
-fn seed() -> u64 {
-    let given = env::var("WEIR_SEED")
-        .ok()
-        .and_then(|text| text.parse().ok());
-    given.unwrap_or_else(|| {
-        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-        // Short enough to type.
-        u64::from(now.subsec_nanos()) ^ u64::from(std::process::id())
-    })
 }

@@ -199,3 +199,58 @@ fn releases_outlast_months_in_which_a_node_is_off() {
          wait 40d, start, wait 2d, fill, collect",
     );
 }
+
+#[test]
+fn a_round_resumes_after_its_leader_is_killed() {
+    check("nodes 3, grace short: archive, sync, hold write-pack, release e, interrupt kill-leader");
+}
+
+/// Every fault hits a round of archiving at every stage.
+mod long {
+    use super::check;
+
+    const FAULTS: [&str; 6] = [
+        "kill-leader",
+        "pause-leader",
+        "kill-follower",
+        "cut-bucket",
+        "freeze-bucket",
+        "lose-volumes",
+    ];
+
+    /// Plays `steps` once for each fault, with another release in place of `_`. The release `g`
+    /// stays pinned, and must survive all of them.
+    fn interrupt_with_each_fault(steps: &str) {
+        let rounds = FAULTS.iter().zip(["a", "b", "c", "d", "e", "f"]);
+        let round =
+            |(fault, release)| format!("{}, interrupt {fault}", steps.replace('_', release));
+        let rounds = Vec::from_iter(rounds.map(round)).join(", ");
+        check(&format!(
+            "nodes 3, grace short: release g, archive, sync, {rounds}"
+        ));
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn releases_survive_faults_while_a_pack_is_written() {
+        interrupt_with_each_fault("hold write-pack, release _");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn releases_survive_faults_while_a_pack_is_read() {
+        interrupt_with_each_fault("hold read-pack, release _");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn releases_survive_faults_while_a_backup_is_written() {
+        interrupt_with_each_fault("hold write-backup, release _");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn releases_survive_faults_while_a_pack_is_deleted() {
+        interrupt_with_each_fault("release _, sync, hold delete-pack, unpin _");
+    }
+}

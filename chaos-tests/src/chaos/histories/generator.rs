@@ -85,6 +85,20 @@ pub fn generate(seed: u64, steps: usize) -> History {
             steps.collect(),
         ));
     }
+    // In every fifth history, faults interrupt the rounds of the archive.
+    if seed.is_multiple_of(5) {
+        let total: u32 = choices.iter().map(|it| it.0).sum();
+        for (verb, share) in [
+            ("archive", 4),
+            ("hold", 4),
+            ("release", 2),
+            ("interrupt", 1),
+        ] {
+            let steps = Step::all().into_iter().filter(|it| it.verb() == verb);
+            let steps = steps.filter(|it| !it.releases().contains(&Release::BUILT));
+            choices.push((1 + total / share, steps.collect()));
+        }
+    }
     while history.steps.len() < steps {
         let is_possible = |step: &Step| model.allows(*step) && history.steps.last() != Some(step);
         let (_, steps) = choices

@@ -114,6 +114,30 @@ pub(super) enum Step {
     TruncateBackup,
     /// Runs `weir archive verify --repair`.
     Repair,
+    /// Holds back the next request of this stage, while the following steps change pins.
+    Hold(Stage),
+    /// Injects a fault once that request is held, and ends it. Then the step is a `Collect`, or a
+    /// `Rebuild` if the volumes were lost.
+    Interrupt(Fault),
+}
+
+/// A stage of a round of archiving.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    WritePack,
+    ReadPack,
+    WriteBackup,
+    DeletePack,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    KillLeader,
+    PauseLeader,
+    KillFollower,
+    CutBucket,
+    FreezeBucket,
+    LoseVolumes,
 }
 
 /// A retention rule for all releases.
@@ -162,6 +186,12 @@ impl Step {
         all.extend([-CLOCK_SECONDS, 0, CLOCK_SECONDS].map(Clock));
         all.extend(WAIT_HOURS.map(Wait));
         all.extend(File::SECRETS.map(Purge));
+        {
+            use self::{Fault::*, Stage::*};
+            all.extend([WritePack, ReadPack, WriteBackup, DeletePack].map(Hold));
+            all.extend([KillLeader, PauseLeader, KillFollower].map(Interrupt));
+            all.extend([CutBucket, FreezeBucket, LoseVolumes].map(Interrupt));
+        }
         for it in self::Release::all() {
             all.extend([Push(it), Pin(it), Release(it), Unpin(it), BringBack(it)]);
             if it.is_element() {
@@ -187,14 +217,23 @@ impl Step {
 
     /// Returns the name of the variant in kebab case.
     pub(super) fn verb(self) -> String {
-        let mut verb = String::new();
-        for letter in format!("{self:?}").chars().take_while(|it| *it != '(') {
-            if letter.is_ascii_uppercase() && !verb.is_empty() {
-                verb.push('-');
-            }
-            verb.push(letter.to_ascii_lowercase());
+        kebab_case(self)
+    }
+
+    /// Returns the step that has the same effect on the guarantees.
+    pub(super) fn effect(self) -> Step {
+        match self {
+            Step::Interrupt(Fault::LoseVolumes) => Step::Rebuild,
+            Step::Interrupt(_) => Step::Collect,
+            _ => self,
         }
-        verb
+    }
+
+    /// Returns `true` if a request to the bucket stays held during this step, which does not wait
+    /// for the archive.
+    pub(super) fn keeps_hold(self) -> bool {
+        use Step::*;
+        matches!(self, Push(_) | Pin(_) | Release(_) | Unpin(_))
     }
 
     /// Returns the release that the step names, or the releases that contain the file that it
@@ -261,7 +300,9 @@ impl fmt::Display for Step {
             Step::Clock(seconds) => Some(format!("{seconds:+}")),
             Step::Wait(hours @ ..24) => Some(format!("{hours}h")),
             Step::Wait(hours) => Some(format!("{}d", hours / 24)),
-            Step::Rules(rules) => Some(format!("{rules:?}").to_lowercase()),
+            Step::Rules(rules) => Some(kebab_case(rules)),
+            Step::Hold(stage) => Some(kebab_case(stage)),
+            Step::Interrupt(fault) => Some(kebab_case(fault)),
             _ => None,
         };
         let argument = argument
@@ -271,4 +312,16 @@ impl fmt::Display for Step {
         out.write_str(&self.verb())?;
         argument.map_or(Ok(()), |argument| write!(out, " {argument}"))
     }
+}
+
+/// Returns the name of an enum's variant in kebab case.
+fn kebab_case(variant: impl fmt::Debug) -> String {
+    let mut name = String::new();
+    for letter in format!("{variant:?}").chars().take_while(|it| *it != '(') {
+        if letter.is_ascii_uppercase() && !name.is_empty() {
+            name.push('-');
+        }
+        name.push(letter.to_ascii_lowercase());
+    }
+    name
 }

@@ -14,7 +14,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use rustix::process::Signal;
 use serde_json::json;
 
 pub use self::{bucket::Bucket, shared::SharedStorage};
@@ -149,16 +148,6 @@ impl ObjectStorage {
         self.kill();
         self.launch()?;
         self.wait_ready()
-    }
-
-    /// Pauses the server with SIGSTOP. Connections are accepted, but get no response until
-    /// [`thaw`](Self::thaw).
-    pub fn freeze(&mut self) -> Result<()> {
-        self.running()?.signal(Signal::STOP)
-    }
-
-    pub fn thaw(&mut self) -> Result<()> {
-        self.running()?.signal(Signal::CONT)
     }
 
     fn launch(&mut self) -> Result<()> {

@@ -46,6 +46,8 @@ pub(super) struct Model {
     pub(super) bucket_is_damaged: bool,
     /// `true` if the cluster owns the archive and knows its entire history.
     pub(super) writes_bucket: bool,
+    /// `true` if a request to the bucket is held, or the next one of its stage will be.
+    is_holding: bool,
     /// Releases that a cluster which starts from the bucket must serve.
     pub(super) archived: Releases,
     /// Releases that were archived within the grace period.
@@ -109,6 +111,8 @@ impl Model {
     }
 
     pub(super) fn apply(&mut self, step: Step, outcome: &Outcome) {
+        self.is_holding = matches!(step, Step::Hold(_)) || (self.is_holding && step.keeps_hold());
+        let step = step.effect();
         let was_pullable = self.cluster.pullable.clone();
         let listing = outcome.listing.clone();
         let listing = listing.unwrap_or_else(|| self.likely_listing(step, outcome));
@@ -127,6 +131,7 @@ impl Model {
         let cluster = &mut self.cluster;
         match step {
             Step::Check | Step::Repair | Step::ImportPartial(_) | Step::Restart(_) => {}
+            Step::Hold(_) | Step::Interrupt(_) => {}
             // What these steps guarantee depends on the build that is stored: see `follow_builds`.
             Step::Push(_)
             | Step::PushFailure(_)

@@ -66,6 +66,8 @@ impl Model {
                 !file.releases().is_disjoint(&self.archived)
             }
             Step::Repair => *has_archive && self.bucket_is_damaged,
+            Step::Hold(_) => all_up && self.writes_bucket && !self.is_holding,
+            Step::Interrupt(_) => self.is_holding && self.allows(step.effect()),
         }
     }
 }

@@ -22,6 +22,7 @@ impl Operator {
     /// Runs all checks, and then verifies that the archived releases can be restored from the
     /// bucket alone. Returns `true` if BuildStream has pulled a release.
     pub(in crate::chaos::histories) fn finish(&mut self) -> Result<bool> {
+        self.trap = None;
         self.check()?;
         self.check_merge_requests(Step::Check)?;
         self.check_bucket()?;

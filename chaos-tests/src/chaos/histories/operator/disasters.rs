@@ -187,7 +187,7 @@ impl Operator {
         Ok(())
     }
 
-    fn lose_all_volumes(&mut self) -> Result<()> {
+    pub(super) fn lose_all_volumes(&mut self) -> Result<()> {
         self.fleet.kill_all(&self.members)?;
         for node in self.members.drain(..).chain(self.outsiders.drain(..)) {
             self.fleet.set_member(node, false);

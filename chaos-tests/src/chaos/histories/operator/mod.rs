@@ -7,6 +7,7 @@
 //!  nodes ── outages, membership, clocks
 //!  disasters ── snapshots, backups, recovery, clusters from the bucket
 //!  archive ── the archive's commands, and the advice that they print
+//!  interruptions ── faults in the middle of a round of archiving
 //!  damage ── corruption of packs, backups and volumes
 //!  checks ── verification of the guarantees
 //!  search ── finds markers on disks and in the bucket
@@ -19,12 +20,13 @@ pub(super) mod buildstream;
 mod checks;
 mod damage;
 mod disasters;
+mod interruptions;
 mod merge_requests;
 mod nodes;
 mod refs;
 mod search;
 
-use std::{cell::OnceCell, path::PathBuf, time::Duration};
+use std::{cell::OnceCell, mem, path::PathBuf, time::Duration};
 
 use anyhow::{Result, ensure};
 
@@ -37,6 +39,7 @@ use super::{
 };
 use crate::{
     Trial,
+    faults::http_proxy::{HttpProxy, Trap},
     harness::{
         fleet::{Fleet, Options},
         object_storage::Bucket,
@@ -59,6 +62,11 @@ pub(super) struct Operator {
     /// The nodes of all clusters. The fleet's members are those of the current cluster.
     fleet: Fleet,
     bucket: Bucket,
+    /// The proxy in front of the bucket, if the history holds back requests.
+    proxy: Option<HttpProxy>,
+    trap: Option<Trap>,
+    /// `true` if the fault of the current step came while no request was held.
+    has_missed_stage: bool,
     /// The model as of the end of the previous step.
     model: Model,
     /// The fleet's node number for each member position.
@@ -106,10 +114,17 @@ impl Operator {
             ..Options::default()
         };
         let fleet = Fleet::on_loopback(trial, options)?;
+        let (proxy, bucket) = match history.steps.iter().any(|it| matches!(it, Step::Hold(_))) {
+            true => bucket.behind_proxy().map(|(proxy, it)| (Some(proxy), it))?,
+            false => (None, bucket),
+        };
         Ok(Operator {
             members: fleet.members(),
             fleet,
             bucket,
+            proxy,
+            trap: None,
+            has_missed_stage: false,
             model: Model::new(history),
             outsiders: Vec::new(),
             snapshot_members: Vec::new(),
@@ -126,17 +141,19 @@ impl Operator {
             return Ok(false);
         }
         self.steps += 1;
+        let needs_trap = step.keeps_hold() || matches!(step, Step::Interrupt(_));
+        self.trap.take_if(|_| !needs_trap);
         let mut outcome = self.act(step)?;
         let listing = self.listing()?;
-        self.model.check_builds(step, &outcome, &listing)?;
+        self.model.check_builds(step.effect(), &outcome, &listing)?;
         outcome.listing = Some(listing);
         self.model.apply(step, &outcome);
         self.check_pins()?;
-        self.check_merge_requests(step)?;
-        if matches!(step, Step::Sync | Step::Collect | Step::Repair) {
+        self.check_merge_requests(step.effect())?;
+        if matches!(step.effect(), Step::Sync | Step::Collect | Step::Repair) {
             self.check_bucket()?;
         }
-        Ok(!outcome.has_failed)
+        Ok(!mem::take(&mut self.has_missed_stage) && !outcome.has_failed)
     }
 
     /// Returns `false` if the program under test is too old for a step. Reverts, immutable rules
@@ -160,6 +177,7 @@ impl Operator {
             Step::TakeOver => return self.set_archive(true),
             Step::Sync => return self.sync(),
             Step::Collect => return self.collect(),
+            Step::Interrupt(fault) => return self.interrupt(fault),
             Step::Flip(file) => return self.damage_pack(file, PackDamage::Flip),
             Step::Truncate(file) => return self.damage_pack(file, PackDamage::Truncate),
             Step::Delete(file) => return self.damage_pack(file, PackDamage::Delete),
@@ -206,6 +224,7 @@ impl Operator {
             Step::Rebuild => self.rebuild(),
             Step::TruncateBackup => self.truncate_backup(),
             Step::Repair => self.repair(),
+            Step::Hold(stage) => self.hold(stage),
         }?;
         Ok(Outcome::default())
     }

@@ -3,6 +3,8 @@
 //! Protects: a client gets the right bytes or a miss, and any other error only while a node of the
 //! mirror is down; a ref is published only when it is complete; an interrupted copy can be repeated;
 //! published refs outlive the upstream.
+//!
+//! `WEIR_SEED` repeats the artifacts and faults of a run, but not their timing.
 
 use std::{
     collections::BTreeSet,
@@ -12,21 +14,30 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use weir_chaos_tests::{
     Trial,
     checkers::history::Outcome,
+    faults::nemesis,
     harness::{
         fleet::{Fleet, Options},
+        random,
         support::{one_node, run_weir},
         wait::eventually,
     },
+    workloads::{
+        client::BlockingClient,
+        load::{call_error::CallError, content::Digest},
+        synthetic_artifact::{Element, SyntheticArtifact},
+    },
 };
 
-use super::{
-    artifact::Artifact,
-    schedule::{Deck, Schedule, TIMEOUT, heal},
-};
+/// Timeout of anything that the test waits for.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Number of times that each fault is injected. At least one must hit copies in progress.
+const ROUNDS: usize = 4;
 
 /// Copies that are started before each fault. At [`RATE`] they take about two seconds.
 const COPIES_PER_FAULT: u64 = 4;
@@ -53,10 +64,11 @@ const FAULTS: &[(Victim, &str)] = &[
 
 #[test]
 fn a_mirror_publishes_only_complete_refs_under_faults() {
-    Schedule::run("mirror-chaos", |trial, schedule| {
+    Trial::run("mirror-faults", 15 * TIMEOUT, |trial| {
+        let seed = random::seed(trial);
         let clients = Clients::default();
-        let mut scenario = Scenario::start(trial, schedule, &clients)?;
-        let (seed, urls) = (scenario.schedule.seed, scenario.mirror.urls());
+        let mut scenario = Scenario::start(trial, seed, &clients)?;
+        let urls = scenario.mirror.urls();
         thread::scope(|scope| {
             let (clients, urls) = (&clients, &urls);
             let spawn = |client| scope.spawn(move || clients.run(seed, client, urls));
@@ -77,7 +89,8 @@ fn a_mirror_publishes_only_complete_refs_under_faults() {
 
 struct Scenario<'a> {
     trial: &'a Trial,
-    schedule: Schedule,
+    seed: u64,
+    rng: SmallRng,
     clients: &'a Clients,
     mirror: Fleet,
     upstream: Fleet,
@@ -86,7 +99,7 @@ struct Scenario<'a> {
 }
 
 impl<'a> Scenario<'a> {
-    fn start(trial: &'a Trial, schedule: Schedule, clients: &'a Clients) -> Result<Self> {
+    fn start(trial: &'a Trial, seed: u64, clients: &'a Clients) -> Result<Self> {
         let fleet = |directory, options| {
             Fleet::on_loopback(
                 trial,
@@ -102,7 +115,8 @@ impl<'a> Scenario<'a> {
         run_weir(&mirror, 0, &["upstream", "add", "up", url, "--rate", RATE])?;
         Ok(Self {
             trial,
-            schedule,
+            seed,
+            rng: SmallRng::seed_from_u64(seed),
             clients,
             mirror,
             upstream,
@@ -111,35 +125,39 @@ impl<'a> Scenario<'a> {
     }
 
     fn inject_faults(&mut self) -> Result<()> {
-        let mut faults = Deck::new(FAULTS);
-        while !faults.is_covered()? | self.schedule.has_time() {
+        let mut without_hit = FAULTS.to_vec();
+        for &(victim, name) in FAULTS.iter().cycle().take(ROUNDS * FAULTS.len()) {
             ensure!(!self.clients.should_stop.load(SeqCst), "a client failed");
-            let (victim, name) = faults.draw(&mut self.schedule.rng);
             let started = self.start_copies()?;
-            let delay = self.schedule.rng.random_range(0..1_000);
-            thread::sleep(Duration::from_millis(delay));
+            thread::sleep(Duration::from_millis(self.rng.random_range(0..1_000)));
 
             let outage = u64::from(victim == Victim::Mirror);
             self.clients.outage_edges.fetch_add(outage, SeqCst);
-            let fault = match victim {
-                Victim::Mirror => self.schedule.inject(name, &mut self.mirror),
-                Victim::Upstream => self.schedule.inject(name, &mut self.upstream),
-            }?;
+            let mut fault = (nemesis::find(name)?.make)(self.rng.random());
+            fault.inject(self.fleet_of(victim))?;
             let copying = started.difference(&self.listed()?).count();
             self.trial
                 .step(format!("{victim:?}: {name} during {copying} copies"));
-            if copying > 0 {
-                faults.record_hit((victim, name));
-            }
-            thread::sleep(self.schedule.fault_duration());
-            match victim {
-                Victim::Mirror => heal(fault, &mut self.mirror),
-                Victim::Upstream => heal(fault, &mut self.upstream),
-            }?;
+            without_hit.retain(|it| copying == 0 || *it != (victim, name));
+            // Some faults end before an election or a timeout, and some after.
+            thread::sleep(Duration::from_millis(self.rng.random_range(500..5_000)));
+            let fleet = self.fleet_of(victim);
+            fault.heal(fleet)?;
+            fault.check_recovery(fleet)?;
+            fleet.wait_all_serving()?;
+            fleet.wait_members()?;
             self.clients.outage_edges.fetch_add(outage, SeqCst);
             self.check_published()?;
         }
+        ensure!(without_hit.is_empty(), "{without_hit:?} hit no copy");
         Ok(())
+    }
+
+    fn fleet_of(&mut self, victim: Victim) -> &mut Fleet {
+        match victim {
+            Victim::Mirror => &mut self.mirror,
+            Victim::Upstream => &mut self.upstream,
+        }
     }
 
     /// Pushes new artifacts to the upstream, and fetches their refs from the mirror.
@@ -148,14 +166,14 @@ impl<'a> Scenario<'a> {
         let numbers = first..first + COPIES_PER_FAULT;
         let artifacts = Vec::from_iter(numbers.clone().map(|number| self.artifact(number)));
         for artifact in &artifacts {
-            artifact.push(self.upstream.node(0))?;
+            artifact.push(&connect(&self.upstream.node(0).client)?)?;
         }
         let urls = self.mirror.urls();
-        let first_url = self.schedule.rng.random_range(0..urls.len());
+        let first_url = self.rng.random_range(0..urls.len());
         for (artifact, url) in artifacts.iter().zip(urls.iter().cycle().skip(first_url)) {
             // After a fault, a node avoids the upstream for a while.
             eventually("a hit from the upstream", TIMEOUT, || {
-                Ok(artifact.fetch(url)?)
+                artifact.fetch(&connect(url)?)
             })?;
         }
         self.clients.artifacts.store(numbers.end, SeqCst);
@@ -167,7 +185,8 @@ impl<'a> Scenario<'a> {
     fn check_published(&mut self) -> Result<()> {
         let listed = self.listed()?;
         for number in listed.difference(&self.published) {
-            let missing = self.artifact(*number).missing_blobs(self.mirror.node(0))?;
+            let blobs = Vec::from_iter(self.artifact(*number).blobs().map(|it| Digest::of(it)));
+            let missing = connect(&self.mirror.node(0).client)?.find_missing(&blobs)?;
             ensure!(
                 missing.is_empty(),
                 "artifact {number} was published without {missing:?}"
@@ -188,7 +207,7 @@ impl<'a> Scenario<'a> {
             let artifact = self.artifact(*number);
             eventually(format!("the copy of artifact {number}"), TIMEOUT, || {
                 if !self.listed()?.contains(number) {
-                    artifact.fetch(&self.mirror.node(0).client)?;
+                    artifact.fetch(&connect(&self.mirror.node(0).client)?)?;
                     bail!("the ref is not published");
                 }
                 Ok(())
@@ -206,7 +225,7 @@ impl<'a> Scenario<'a> {
         let lost = Vec::from_iter(self.published.difference(&listed));
         ensure!(lost.is_empty(), "the refs of artifacts {lost:?} are gone");
         for (number, url) in listed.iter().zip(self.mirror.urls().iter().cycle()) {
-            let pulled = self.artifact(*number).pull(url);
+            let pulled = self.artifact(*number).pull(&connect(url)?);
             pulled.with_context(|| format!("artifact {number} without the upstream"))?;
         }
         self.trial.step(format!("pulled {} refs", listed.len()));
@@ -220,15 +239,48 @@ impl<'a> Scenario<'a> {
         for node in self.mirror.healthy() {
             for row in self.mirror.applied_refs(node)? {
                 ensure!(row.pushed_by == "upstream:up", "{row:?}");
-                listed.insert(Artifact::number(&row.uri).context(row.uri)?);
+                let element = row
+                    .uri
+                    .split('/')
+                    .nth(1)
+                    .context("the URI has no element")?;
+                listed.insert(element.parse()?);
             }
         }
         Ok(listed)
     }
 
-    fn artifact(&self, number: u64) -> Artifact {
-        Artifact::new(self.schedule.seed, number)
+    fn artifact(&self, number: u64) -> SyntheticArtifact {
+        artifact(self.seed, number)
     }
+}
+
+/// Returns an artifact of about 1.5 MiB, whose element is named after its number. It shares one
+/// file with the previous artifact, one with the next, and four with all.
+fn artifact(seed: u64, number: u64) -> SyntheticArtifact {
+    let file = |name: u64, max_kib: usize| {
+        let mut rng = SmallRng::seed_from_u64(seed.rotate_left(32) ^ name);
+        let (seed, size) = (rng.random(), rng.random_range(1..max_kib << 10));
+        Bytes::from(match rng.random() {
+            true => random::compressible(seed, size),
+            false => random::bytes(seed, size),
+        })
+    };
+    let first = 16 * (number + 1);
+    let small = (0..4)
+        .chain(first + 2..first + 14)
+        .map(|name| file(name, 40));
+    let large = [
+        file(first, 400),
+        file(first + 16, 400),
+        file(first + 1, 1_500),
+    ];
+    Element::named(&number.to_string()).success(small.chain(large))
+}
+
+/// Opens a new connection, which no earlier fault can have broken.
+fn connect(url: &str) -> Result<BlockingClient> {
+    BlockingClient::with_timeout(url, TIMEOUT)
 }
 
 /// State that the clients share with the scenario.
@@ -266,15 +318,18 @@ impl Clients {
     }
 
     fn request(&self, seed: u64, number: u64, url: &str) -> Result<()> {
-        let artifact = Artifact::new(seed, number);
+        let (artifact, client) = (artifact(seed, number), connect(url)?);
         let edges = self.outage_edges.load(SeqCst);
         // A read stores its blob, which would hide a copy that skipped it. So clients read the
         // blobs of only half of the artifacts.
         let result = match number % 2 {
-            0 => artifact.pull(url).map(|()| self.pulls.fetch_add(1, SeqCst)),
-            _ => artifact.fetch(url).map(|()| 0),
+            0 => artifact
+                .pull(&client)
+                .map(|()| self.pulls.fetch_add(1, SeqCst)),
+            _ => artifact.fetch(&client).map(|()| 0),
         };
         let Err(error) = result else { return Ok(()) };
+        let error: CallError = error.downcast()?;
         if error.is_absence() || error.is_unconfirmed_miss() {
             self.misses.fetch_add(1, SeqCst);
             return Ok(());
