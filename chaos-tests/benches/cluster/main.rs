@@ -13,9 +13,12 @@ mod chart;
 mod common;
 mod comparison;
 mod files;
+mod heal;
 mod lines;
 mod load;
 mod peers;
+mod recovery;
+mod scale;
 mod servers;
 
 use std::{
@@ -41,7 +44,7 @@ const TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 /// absolute paths: cargo runs benchmarks in the package's directory
 #[derive(Parser)]
 struct Arguments {
-    /// Tables to produce; all by default
+    /// Tables to produce; the first three by default
     tables: Vec<Topic>,
     /// Measure only the lines whose name contains this text, ignoring case; repeatable
     #[arg(long, value_name = "WORD")]
@@ -98,6 +101,12 @@ enum Topic {
     Alone,
     /// The cost of the files in --tree until the servers are idle; one round
     Files,
+    /// Repair after the loss or the addition of a node; one round, without TLS
+    Heal,
+    /// Calls and membership changes on WEIR_NODES nodes (15); one round, without TLS
+    Scale,
+    /// Recovery from one survivor with WEIR_REFS refs (a million); one round, without TLS
+    Recovery,
 }
 
 /// One run of the benchmark.
@@ -173,6 +182,14 @@ impl Bench<'_> {
         }
         if alone {
             rows += self.publish(Topic::Alone, &alone::table(self, &comparison));
+        }
+        for topic in tables {
+            rows += match topic {
+                Topic::Heal => self.publish(Topic::Heal, &heal::table(self.weir)?),
+                Topic::Scale => scale::run(self.weir).map(|()| 1)?,
+                Topic::Recovery => recovery::run(self.weir).map(|()| 1)?,
+                Topic::Peers | Topic::Alone | Topic::Files => 0,
+            };
         }
         ensure!(rows > 0, "nothing was measured");
         Ok(())

@@ -117,7 +117,11 @@ impl Weir<'_> {
         Ok((Server::weir(cluster)?, proxies))
     }
 
-    fn cluster(self, nodes: usize) -> Result<Cluster> {
+    pub(super) fn cluster(self, nodes: usize) -> Result<Cluster> {
+        Cluster::start(self.trial, self.options(nodes))
+    }
+
+    pub(super) fn options(self, nodes: usize) -> Options {
         let mut options = Options {
             nodes,
             tls: self.tls,
@@ -131,6 +135,6 @@ impl Weir<'_> {
         if !self.tls {
             options.settings.push("tls.peer=off".into());
         }
-        Cluster::start(self.trial, options)
+        options
     }
 }

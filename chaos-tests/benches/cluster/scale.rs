@@ -1,35 +1,26 @@
-//! Benchmark of many real nodes on one machine. It measures the CPU time of calls, and pushes
+//! Many real nodes on one machine: the CPU time of calls, and the latency of pushes
 //! during a join, a loss, a restart and a drain. All blobs are read after each change.
 //!
 //! `WEIR_NODES` sets the number of nodes. The default is 15.
-
-#![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
-
-mod common;
 
 use std::{thread, time::Duration};
 
 use anyhow::{Result, ensure};
 use weir_chaos_tests::{
-    Trial,
-    harness::{
-        fleet::{Fleet, Options},
-        random,
-        runtime::single_threaded,
-    },
-    workloads::{
-        client::BlockingClient,
-        load::{connection::Connection, content::Digest},
-    },
+    harness::{fleet::Fleet, random},
+    workloads::{client::BlockingClient, load::content::Digest},
 };
 
-use self::common::pushes::{cores, measure, print_header};
+use super::servers::Weir;
+use crate::common::{
+    launcher::Cluster,
+    pushes::{cores, measure, print_header},
+};
 
 /// Number of calls of each kind, which is also the number of blobs and refs.
 const CALLS: usize = 2_000;
 const BLOB_BYTES: usize = 64 << 10;
 const IDLE: Duration = Duration::from_secs(10);
-const TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// A change of the cluster, with its name.
 type Change = (&'static str, fn(&mut Fleet) -> Result<()>);
@@ -48,31 +39,23 @@ const CHANGES: [Change; 4] = [
     }),
 ];
 
-fn main() {
-    Trial::run("bench-scale", TIMEOUT, |trial| {
-        let nodes = std::env::var("WEIR_NODES").map_or(Ok(15), |nodes| nodes.parse())?;
-        let cluster = vec![format!("initial_nodes={nodes}")];
-        let mut fleet = Fleet::on_loopback(
-            trial,
-            Options {
-                nodes,
-                cluster,
-                ..Options::plain()
-            },
-        )?;
-        fleet.wait_settled()?;
-        let mut client = BlockingClient::of(fleet.node(0))?;
-        let blobs = measure_calls(&fleet, &client)?;
-        print_header();
-        for (name, change) in CHANGES {
-            client = measure(client, blobs[0], &format!("during {name}"), || {
-                change(&mut fleet)?;
-                fleet.wait_settled()
-            })?;
-            client.read_all(&blobs)?;
-        }
-        Ok(())
-    });
+pub(super) fn run(weir: Weir<'_>) -> Result<()> {
+    let nodes = std::env::var("WEIR_NODES").map_or(Ok(15), |nodes| nodes.parse())?;
+    let mut options = Weir { tls: false, ..weir }.options(nodes);
+    options.cluster.push(format!("initial_nodes={nodes}"));
+    let fleet = &mut Cluster::start(weir.trial, options)?.fleet;
+    fleet.wait_settled()?;
+    let mut client = BlockingClient::of(fleet.node(0))?;
+    let blobs = measure_calls(fleet, &client)?;
+    print_header();
+    for (name, change) in CHANGES {
+        client = measure(client, blobs[0], &format!("during {name}"), || {
+            change(fleet)?;
+            fleet.wait_settled()
+        })?;
+        client.read_all(&blobs)?;
+    }
+    Ok(())
 }
 
 /// Prints the CPU time of all nodes for each kind of call, and returns the uploaded blobs.
@@ -101,14 +84,8 @@ fn measure_calls(fleet: &Fleet, client: &BlockingClient) -> Result<Vec<Digest>> 
     cost("upload", &|number| {
         Ok(client.upload(content(number).into()).map(drop)?)
     })?;
-    let runtime = single_threaded()?;
-    let node = runtime.block_on(async { Connection::at(0, &fleet.node(0).client, TIMEOUT) })?;
     cost("FindMissing of 200", &|_| {
-        ensure!(
-            runtime
-                .block_on(node.find_missing(&blobs[..200]))?
-                .is_empty()
-        );
+        ensure!(client.find_missing(&blobs[..200])?.is_empty());
         Ok(())
     })?;
     cost("push", &|number| {
