@@ -265,7 +265,7 @@ async fn the_check_finds_out_whether_a_wrong_instance_looks_like_a_miss() {
         (|_| Status::not_found(""), false),
     ];
     let check = |config| async move {
-        let services = weir_upstream::check("a", &config, ClusterId(1)).await;
+        let services = weir_upstream::check("a", &config, ClusterId(u128::MAX)).await;
         services.unwrap().rejects_unknown_instances
     };
     for (reject, is_told) in cases {
@@ -299,7 +299,9 @@ async fn the_check_rejects_an_upstream_that_can_give_no_hits() {
             Some((Vec::new(), status))
         });
         let config = Upstream::new(&server.await.url);
-        let error = weir_upstream::check("a", &config, ClusterId(1)).await.err();
+        let error = weir_upstream::check("a", &config, ClusterId(u128::MAX))
+            .await
+            .err();
         let is_explained = error.map(|it| it.to_string().contains("can give no hits"));
         assert_eq!(is_explained, (lookup == "GetReference").then_some(true));
     }
