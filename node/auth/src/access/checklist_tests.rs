@@ -381,3 +381,49 @@ mod slow {
         assert_eq!(cluster.outcome(&rules, Pull, &groups[399]), "allowed");
     }
 }
+
+#[test]
+fn a_rule_that_a_token_cannot_check_limits_it_everywhere() {
+    let first =
+        "claims = { groups = 'os' }, may = 'admin', requests_per_second = 9, pinned_bytes = 9";
+    let payload = json!({"sub": "1", "groups": ["os", "temps"]});
+    let cluster = Cluster::after_sign_in(&rules(&[first]), &payload);
+    let added = "claims = { groups = 'temps' }, may = 'pull', requests_per_second = 5, bytes_per_second = 7";
+    let later = rules(&[added, first]);
+    let identity = cluster.identity(&later);
+    assert_eq!(identity.principal().unwrap().claims()["groups"], ["os"]);
+    assert_eq!(later.highest_permission(&identity, 0), Some(Pull));
+    let it = later.decide(&identity, 0, "").limits;
+    let limits = [it.requests_per_second, it.bytes_per_second, it.pinned_bytes];
+    assert_eq!(limits, [5, 7, 9].map(Some));
+}
+
+#[test]
+fn tokens_from_different_rules_keep_their_own_checklists() {
+    let [os, sdk] =
+        ["os", "sdk"].map(|it| rules(&[&format!("claims = {{ groups = '{it}' }}, may = 'push'")]));
+    let mut cluster = Cluster::after_sign_in(&os, &json!({"sub": "1", "groups": ["os"]}));
+    let first = cluster.token.clone();
+    cluster.sign_in(&sdk, &json!({"sub": "2", "groups": ["sdk"]}));
+    assert_eq!(cluster.outcome(&sdk, Push, ""), "allowed");
+    cluster.token = first;
+    assert_eq!(cluster.outcome(&os, Push, ""), "allowed");
+    assert_eq!(cluster.outcome(&sdk, Push, ""), "denied");
+}
+
+#[test]
+fn an_isolated_instance_is_closed_to_those_who_cannot_read_its_fallback() {
+    let own = "claims = { groups = 'mr' }, instance = 'a/mr', may = 'push'";
+    let (readable, payload) = (
+        "instance = 'a', may = 'pull'",
+        json!({"sub": "1", "groups": ["mr", "x"]}),
+    );
+    let cluster = Cluster::after_sign_in(&rules(&[own, readable]), &payload);
+    let outcome = |rule| cluster.outcome(&rules(&[own, rule]), Push, "a/mr");
+    assert_eq!(outcome(readable), "allowed");
+    assert_eq!(outcome("instance = 'b', may = 'pull'"), "denied");
+    assert_eq!(
+        outcome("claims = { groups = 'x' }, instance = 'a', may = 'pull'"),
+        "sign in"
+    );
+}

@@ -12,6 +12,8 @@
 //! - an upload or push requires a connection that cannot be tampered with in transit.
 
 mod anonymous;
+#[cfg(test)]
+mod change_tests;
 mod changes;
 mod checklist;
 #[cfg(test)]
@@ -20,6 +22,8 @@ mod claims;
 mod credentials;
 mod decision;
 mod document;
+#[cfg(test)]
+mod document_tests;
 pub mod edit;
 mod effects;
 mod fallbacks;
@@ -36,12 +40,16 @@ mod revocations;
 mod risks;
 mod rule;
 mod sign_in;
+#[cfg(test)]
+mod sign_in_tests;
 mod source;
 mod strangers;
 #[cfg(test)]
 mod team_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod token_tests;
 mod tokens;
 mod warnings;
 

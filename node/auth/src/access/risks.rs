@@ -228,4 +228,13 @@ mod tests {
         let found = ["", "a", "a/b/c", "a/c", "b"].map(|name| access.is_public_within(name));
         assert_eq!(found, [true, true, true, false, false]);
     }
+
+    #[test]
+    fn raising_any_limit_of_anonymous_callers_is_a_risk() {
+        for key in ["requests_per_second", "bytes_per_second", "pinned_bytes"] {
+            let [low, high] = [1, 2].map(|limit| anyone(&format!("may = 'push', {key} = {limit}")));
+            assert_eq!(risks(&low, &high), "anonymous callers get higher limits");
+            assert_eq!(risks(&high, &low), "");
+        }
+    }
 }

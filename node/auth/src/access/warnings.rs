@@ -223,4 +223,39 @@ mod tests {
         }
         assert!(warnings(&[], github)[0].contains("everyone may do everything"));
     }
+
+    #[test]
+    fn a_rule_hides_only_the_roles_and_claims_that_it_covers() {
+        let issuer = "[[jwt]]\nname = 'ci'\naudience = 'weir'\nkeys_url = 'https://keys.example'\n\
+                  issuer = 'https://ci.example'";
+        let job = |claims| format!("who = 'token:ci:*', claims = {{ {claims} }}");
+        for (first, second, is_hidden) in [
+            ("who = 'token:*'".into(), "who = 'role:a'".into(), true),
+            ("who = 'token:a*'".into(), "who = 'role:a'".into(), false),
+            (job("a = 'x*'"), job("a = 'xy', b = 1"), true),
+            (job("a = 'x*'"), job("a = ['xy', 'z']"), false),
+        ] {
+            let found = warnings(&[&first, &second], issuer).concat();
+            assert_eq!(
+                found.contains("never applies"),
+                is_hidden,
+                "{first}; {second}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_public_provider_needs_a_whole_domain_in_the_rule() {
+        let login = "[login]\nname = 'staff'\nissuer = 'https://gitlab.com'\nclient_id = 'c'\n\
+                 url = 'https://c.example'";
+        for (email, is_open) in [
+            ("*@example.com", false),
+            ("*example.com", true),
+            ("ada@*", true),
+        ] {
+            let rule = format!("who = 'person:staff:*', claims = {{ email = '{email}' }}");
+            let found = warnings(&[&rule], login).concat();
+            assert_eq!(found.contains("lets every user"), is_open, "{email}");
+        }
+    }
 }

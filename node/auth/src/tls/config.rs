@@ -92,3 +92,20 @@ impl TlsConfig {
             .collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_without_the_one_that_it_depends_on_is_a_fault() {
+        let faults = |text: &str| {
+            let config: TlsConfig = toml::from_str(text).unwrap();
+            Vec::from_iter(config.faults().into_iter().map(|(key, _)| key))
+        };
+        for key in ["key", "client_ca", "client_certificates", "client_crl"] {
+            assert_eq!(faults(&format!("{key} = 'a'")), [format!("tls.{key}")]);
+        }
+        assert!(faults("names = ['a']\nclient_ca = 'b'\nclient_certificates = 'c'").is_empty());
+    }
+}

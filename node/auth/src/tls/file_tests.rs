@@ -336,3 +336,21 @@ mod slow {
         );
     }
 }
+
+#[test]
+fn a_listed_client_certificate_without_a_name_gets_a_warning() {
+    let chain = Chain::new(|it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
+    let warnings = |params: CertificateParams| {
+        let client = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let config = TlsConfig {
+            client_certificates: Some(chain.put("clients.pem", client.pem())),
+            ..chain.config()
+        };
+        check(&config).warnings.concat()
+    };
+    let mut params = CertificateParams::default();
+    assert_eq!(warnings(params.clone()), "");
+    params.distinguished_name.remove(DnType::CommonName);
+    params.distinguished_name.push(DnType::CountryName, "DE");
+    assert!(warnings(params).contains("has no name for access rules"));
+}

@@ -109,3 +109,25 @@ fn is_same(a: &Read, b: &Read) -> bool {
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use weir_net::pem::PemFile;
+
+    use super::*;
+
+    #[test]
+    fn a_change_is_due_only_once_two_polls_have_read_it() {
+        let missing = |name: &str| PemFile::read(name.as_ref()).map(|_| None);
+        let mut watch = Watch {
+            last: Ok(None),
+            decided: Ok(None),
+        };
+        let (first, second) = (missing("/missing/a.pem"), missing("/missing/b.pem"));
+        let polls = [&Ok(None), &first, &second, &second, &Ok(None), &Ok(None)];
+        let due = polls.map(|read| watch.is_due(read));
+        assert_eq!(due, [false, false, false, true, false, false]);
+        watch.decided = first;
+        assert!(watch.is_due(&Ok(None)));
+    }
+}

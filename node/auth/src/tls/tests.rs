@@ -153,6 +153,19 @@ fn a_name_is_revoked_with_all_its_certificates() {
 }
 
 #[test]
+fn a_revocation_keeps_the_earlier_ones() {
+    let files = Files::new();
+    for name in ["ci", "guest"] {
+        files.ca.issue(Purpose::Client, &[name.into()], 90).unwrap();
+        files.ca.revoke_name(name).unwrap();
+    }
+    let list = fs::read(files.ca.revoked()).unwrap();
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&list).unwrap();
+    let (_, list) = x509_parser::parse_x509_crl(&pem.contents).unwrap();
+    assert_eq!(list.iter_revoked_certificates().count(), 2);
+}
+
+#[test]
 fn names_are_read_from_a_certificate() {
     let files = Files::new();
     let names = ["ci.example", "*.ci.example"].map(String::from);

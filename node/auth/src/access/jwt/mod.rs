@@ -9,7 +9,7 @@ mod fetched;
 mod fetched_tests;
 mod keys;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::{path::Path, sync::Arc};
 

@@ -21,7 +21,7 @@ struct Scene {
     public: Value,
 }
 
-pub(super) fn ecdsa_key() -> (EncodingKey, Value) {
+pub(in crate::access) fn ecdsa_key() -> (EncodingKey, Value) {
     let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let key = EncodingKey::from_ec_der(&pair.serialize_der());
     let public = public(&key, Algorithm::ES256);
@@ -70,7 +70,7 @@ fn rules(keys: &Value) -> String {
 }
 
 /// Returns the claims of a valid token with `changes` applied. A null value removes a claim.
-pub(super) fn claims(changes: Value) -> String {
+pub(in crate::access) fn claims(changes: Value) -> String {
     let now = unix_now();
     let mut claims = json!({"iss": ISSUER, "aud": "weir", "sub": "infra/os:main", "exp": now + 60});
     for (name, value) in changes.as_object().unwrap() {
@@ -87,7 +87,12 @@ fn message(header: &str, claims: &str) -> String {
     format!("{}.{}", BASE64.encode(header), BASE64.encode(claims))
 }
 
-pub(super) fn token(header: &str, claims: &str, key: &EncodingKey, algorithm: Algorithm) -> String {
+pub(in crate::access) fn token(
+    header: &str,
+    claims: &str,
+    key: &EncodingKey,
+    algorithm: Algorithm,
+) -> String {
     let message = message(header, claims);
     let signature = sign(message.as_bytes(), key, algorithm).unwrap();
     format!("{message}.{signature}")

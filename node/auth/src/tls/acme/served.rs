@@ -131,3 +131,29 @@ impl Served {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn challenges_are_kept_up_to_their_limit() {
+        let served = Served::default();
+        let accept = |number: usize, digest_len: usize| {
+            served.accept(&AcmeChallenge {
+                domain: format!("{number}.example"),
+                digest: vec![0; digest_len].into(),
+            })
+        };
+        assert!(accept(0, 31).is_err());
+        accept(0, 32).unwrap();
+        let mut challenges = served.challenges.lock();
+        let first = challenges["0.example"].clone();
+        challenges.extend((1..MAX_CHALLENGES).map(|it| (it.to_string(), first.clone())));
+        drop(challenges);
+        assert_eq!(
+            accept(1, 32).unwrap_err().to_string(),
+            "too many challenges"
+        );
+    }
+}

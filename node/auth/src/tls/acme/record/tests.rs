@@ -127,3 +127,68 @@ fn a_renewal_window_beyond_the_expiry_leaves_time_for_retries() {
     certificate.follow(&(START + 100 * DAY..START + 101 * DAY), START);
     assert!(!certificate.is_due(START + 80 * DAY) && certificate.is_due(START + 81 * DAY));
 }
+
+#[test]
+fn the_pause_grows_with_each_failure() {
+    let times = orders(empty(), 1, |record, now| record.fail(now, "no".into(), 0));
+    let pauses = Vec::from_iter(times.windows(2).take(5).map(|it| it[1] - it[0]));
+    assert_eq!(pauses, [15, MINUTE, 4 * MINUTE, 15 * MINUTE, 15 * MINUTE]);
+}
+
+#[test]
+fn a_renewal_is_late_after_a_thirtieth_of_the_lifetime() {
+    let (certificate, limit) = (certificate(START, 90), START + 63 * DAY);
+    assert!(!certificate.is_late(limit) && certificate.is_late(limit + 1));
+}
+
+#[test]
+fn a_certificate_that_is_due_on_arrival_has_a_longer_cooldown() {
+    for (days, age, expected) in [
+        (90, 0, HOUR),
+        (1, 0, 48 * MINUTE),
+        (90, 80, 2 * DAY),
+        (3, 2, DAY),
+    ] {
+        let mut certificate = certificate(START, days);
+        let now = START + age * DAY;
+        certificate.obtained_at = now;
+        assert_eq!(certificate.cooldown(), now..now + expected, "{days}, {age}");
+    }
+}
+
+#[test]
+fn certificates_for_former_names_are_limited_and_never_exposed() {
+    let former = |number: usize| Certificate {
+        names: vec![format!("{number}.example")],
+        is_exposed: number == 0,
+        ..certificate(START, 90)
+    };
+    let mut record = empty();
+    let all = (0..MAX_FORMER_CERTIFICATES + 3).map(former);
+    record.set_certificates([certificate(START, 90)].into_iter().chain(all).collect());
+    assert!(record.earlier == Vec::from_iter((1..=MAX_FORMER_CERTIFICATES).map(former)));
+}
+
+#[test]
+fn a_stored_certificate_remembers_that_its_key_is_exposed() {
+    let own = rcgen::generate_simple_self_signed([DOMAIN.into()]).unwrap();
+    let pem = own.cert.pem() + &own.signing_key.serialize_pem();
+    let certificate = Certificate {
+        obtained_at: START,
+        is_exposed: true,
+        ..Certificate::parse(pem).unwrap()
+    };
+    let stored = serde_json::to_string(&certificate).unwrap();
+    assert!(serde_json::from_str::<Certificate>(&stored).unwrap() == certificate);
+}
+
+#[test]
+fn a_renewal_falls_inside_the_window_that_the_ca_suggests() {
+    let (mut certificate, window) = (certificate(START, 90), START + DAY..START + 11 * DAY);
+    certificate.follow(&window, START);
+    // The SHA-256 of an empty chain begins with e3b0.
+    assert_eq!(
+        certificate.suggested_at,
+        Some(window.start + 10 * DAY * 0xe3b0 / 0x10000)
+    );
+}
