@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 /// File contents, by path relative to the root of the checkout.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
-/// Directories that contain no sources. They are skipped at any depth.
+/// The directories at the top of a checkout that contain no sources.
 const SKIPPED_DIRECTORIES: &[&str] = &[".git", "target"];
 
 /// The file that marks a cache directory. Cargo puts it into its target directory, which may have
@@ -55,7 +55,7 @@ fn read_directory(directory: &Path, prefix: &str, files: &mut Files) -> Result<(
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let (path, key) = (entry.path(), format!("{prefix}{name}"));
-        if SKIPPED_DIRECTORIES.contains(&name.as_str()) {
+        if SKIPPED_DIRECTORIES.contains(&key.as_str()) {
             continue;
         }
         if entry.file_type()?.is_dir() {
@@ -76,7 +76,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for file in [
             "Cargo.toml",
-            "node/src/lib.rs",
+            "src/target/mod.rs",
             "target/debug/weir",
             ".git/HEAD",
             "out/CACHEDIR.TAG",
@@ -88,7 +88,7 @@ mod tests {
         }
         let files = read(dir.path()).unwrap();
         let names: Vec<_> = files.keys().collect();
-        assert_eq!(names, ["Cargo.toml", "node/src/lib.rs"]);
+        assert_eq!(names, ["Cargo.toml", "src/target/mod.rs"]);
         assert_eq!(files["Cargo.toml"], b"Cargo.toml");
     }
 }
