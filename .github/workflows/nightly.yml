@@ -28,7 +28,7 @@ jobs:
       matrix:
         step: ${{ fromJSON(needs.list.outputs.steps) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 150
     container:
       image: rust:1.95-bookworm
       # The fault rig needs namespaces, loop devices, FUSE and TUN. The kubelet needs a control
@@ -36,8 +36,6 @@ jobs:
       options: --init --privileged --cgroupns host --volume /dev:/dev
     env:
       STEP: ${{ matrix.step }}
-      # A hosted job ends after six hours, including its build.
-      WEIR_MINUTES: ${{ matrix.step == 'endurance' && 300 || 60 }}
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:

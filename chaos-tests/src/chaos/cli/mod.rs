@@ -59,7 +59,7 @@ const MAX_LISTED_PROBLEMS: usize = 5;
 ///   chaos list
 ///   chaos run --scenario kill-leader
 ///   chaos run --scenario mixed-two --seed 7
-///   chaos run --scenario endurance --minutes 360
+///   chaos run --scenario endurance --minutes 20
 ///   chaos smoke
 ///   chaos drill
 ///   chaos soak --minutes 60
