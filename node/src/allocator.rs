@@ -2,7 +2,9 @@
 
 use std::{
     ffi::{c_int, c_long},
-    fs, io, thread,
+    fs, io,
+    sync::OnceLock,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -17,6 +19,11 @@ const MAX_GROWTH_BYTES_PER_SECOND: f64 = (1 << 30) as f64;
 /// Memory limit below which freed pages are returned immediately, because sparsely used pages would
 /// take up too much of the limit.
 const LOW_LIMIT: u64 = 512 << 20;
+
+/// Returns the bytes that are allocated. A program sets it if its allocator counts them, and a node
+/// then logs them for the tests that look for leaks.
+#[doc(hidden)]
+pub static HEAP_COUNTER: OnceLock<fn() -> usize> = OnceLock::new();
 
 /// The option number of `mi_option_purge_delay`, whose value is in milliseconds.
 const PURGE_DELAY: c_int = 15;
@@ -64,15 +71,21 @@ pub(crate) fn stay_below(limit: u64) -> io::Result<()> {
     #[cfg(target_env = "gnu")]
     glibc::limit_arenas();
     let watch = move || {
-        let mut collected = Instant::now();
+        let mut due = Instant::now() + MAX_PAUSE;
         loop {
             let headroom =
                 resident_bytes().map_or(limit, |used| (limit / 4 * 3).saturating_sub(used));
-            if headroom == 0 || collected.elapsed() >= MAX_PAUSE {
+            let is_due = Instant::now() >= due;
+            if headroom == 0 || is_due {
                 mi_collect(true);
                 #[cfg(target_env = "gnu")]
                 glibc::malloc_trim(0);
-                collected = Instant::now();
+            }
+            if is_due {
+                due = Instant::now() + MAX_PAUSE;
+                if let Some(count) = HEAP_COUNTER.get() {
+                    tracing::debug!(heap_bytes = count(), "free memory was returned");
+                }
             }
             let pause = Duration::from_secs_f64(headroom as f64 / MAX_GROWTH_BYTES_PER_SECOND);
             thread::sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE));

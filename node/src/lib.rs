@@ -17,6 +17,8 @@ mod panics;
 pub mod serve;
 pub mod telemetry;
 
+#[doc(hidden)]
+pub use allocator::HEAP_COUNTER;
 pub use weir_admin::status;
 pub use weir_server::readiness;
 pub use weir_service::removals;

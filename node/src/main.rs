@@ -2,9 +2,19 @@
 
 use std::process::ExitCode;
 
+use mimalloc::MiMalloc;
+
+#[cfg(not(debug_assertions))]
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: MiMalloc = MiMalloc;
+
+/// Builds for tests count the allocated bytes, which show a leak far sooner than resident memory.
+#[cfg(debug_assertions)]
+#[global_allocator]
+static ALLOCATOR: cap::Cap<MiMalloc> = cap::Cap::new(MiMalloc, usize::MAX);
 
 fn main() -> ExitCode {
+    #[cfg(debug_assertions)]
+    weir_node::HEAP_COUNTER.get_or_init(|| || ALLOCATOR.allocated());
     weir_node::cli::main()
 }

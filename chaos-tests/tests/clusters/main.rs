@@ -18,6 +18,7 @@ mod formats;
 mod history;
 mod interruptions;
 mod joining;
+mod leaks;
 mod observability;
 mod outbound;
 mod pins;

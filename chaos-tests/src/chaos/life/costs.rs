@@ -2,16 +2,26 @@
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
-use super::{Life, RESTARTED, RETRY_TIMEOUT, STEADY, builds};
-use crate::harness::{
-    fleet::{Fleet, row},
-    wait::eventually,
+use super::{Life, RESTARTED, RETRY_TIMEOUT, STEADY, builds, logs::Outage};
+use crate::{
+    checkers::invariants::heap,
+    harness::{
+        fleet::{Fleet, row},
+        wait::eventually,
+    },
 };
 
 /// Maximum bytes of memory, metadata or reads that a retained ref and its blobs may cost.
 const BYTES_PER_KEPT_REF: u64 = 4 << 10;
+
+/// The ceiling for the resident memory of a node that no file backs.
+const MAX_MEMORY_BYTES: u64 = 96 << 20;
+
+/// The bytes by which the median of the live heap may vary without a leak. Sled's cache and the
+/// buffers of connections fill slowly, and are emptied every few years.
+const HEAP_ALLOWANCE: u64 = 3 << 20;
 
 #[derive(Debug)]
 pub(super) struct Costs {
@@ -57,9 +67,11 @@ impl Hits {
 impl Costs {
     pub(super) fn measure(life: &mut Life, midyear: Hits) -> Result<Self> {
         let memory_bytes = life.fleet.usage(STEADY)?.anonymous_bytes;
-        let start_read_bytes = start_read_bytes(&mut life.fleet)?;
+        let start_read_bytes =
+            life.during(Outage::NodeDown, |life| start_read_bytes(&mut life.fleet))?;
+        let hits = life.during(Outage::Reading, |life| Hits::count(life))?;
         Ok(Self {
-            hits: [midyear, Hits::count(life)?],
+            hits: [midyear, hits],
             uploaded_bytes: life.uploaded_bytes,
             compacted_bytes: usage(life, "compacted_bytes")?,
             kept_refs: 2 * builds::releases(life.night).count() as u64,
@@ -70,24 +82,29 @@ impl Costs {
     }
 }
 
-pub(super) fn check(years: &[Costs]) -> Result<()> {
+/// Returns a description of each cost that exceeds its limit. `heap` has the live bytes of the node
+/// that never restarts, by quarter of the run.
+pub(super) fn violations(years: &[Costs], heap: [u64; 4]) -> Vec<String> {
+    let mut found = Vec::new();
     for (year, costs) in (1..).zip(years) {
-        ensure!(
-            costs
-                .hits
-                .iter()
-                .all(|it| it.nights * 10 >= it.exact_lru * 9),
-            "too few hits in year {year}: {costs:?}"
-        );
-        ensure!(
-            costs.compacted_bytes * 2 <= costs.uploaded_bytes,
-            "too much copying in year {year}: {costs:?}"
-        );
+        let has_hits = |it: &Hits| it.nights * 10 >= it.exact_lru * 9;
+        for (holds, what) in [
+            (costs.hits.iter().all(has_hits), "too few hits"),
+            (
+                costs.compacted_bytes * 2 <= costs.uploaded_bytes,
+                "too much copying",
+            ),
+            (
+                costs.memory_bytes <= MAX_MEMORY_BYTES,
+                "too much resident memory",
+            ),
+        ] {
+            found.extend((!holds).then(|| format!("{what} in year {year}: {costs:?}")));
+        }
     }
     if let [first, .., last] = years {
         let kept = (last.kept_refs - first.kept_refs) * BYTES_PER_KEPT_REF;
         for (what, before, after) in [
-            ("memory", first.memory_bytes, last.memory_bytes),
             ("metadata", first.metadata_bytes, last.metadata_bytes),
             (
                 "reads at a start",
@@ -95,13 +112,13 @@ pub(super) fn check(years: &[Costs]) -> Result<()> {
                 last.start_read_bytes,
             ),
         ] {
-            ensure!(
-                after.saturating_sub(kept) * 10 <= before * 12,
-                "{what} grew from {before} to {after} bytes"
-            );
+            let has_grown = after.saturating_sub(kept) * 10 > before * 12;
+            found.extend(has_grown.then(|| format!("{what} grew from {before} to {after} bytes")));
         }
+        let leak = heap::check(heap, HEAP_ALLOWANCE).err();
+        found.extend(leak.map(|error| error.to_string()));
     }
-    Ok(())
+    found
 }
 
 fn usage(life: &Life, name: &'static str) -> Result<u64> {

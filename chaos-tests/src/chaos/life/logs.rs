@@ -1,51 +1,159 @@
-//! Checks that a healthy cluster logs no false alarms.
+//! Checks that a healthy cluster logs no false alarms. A node may warn only of an outage that the
+//! test has caused, and only while that outage lasts.
 
-use std::fs;
+use std::{
+    fs,
+    ops::Range,
+    time::{Duration, SystemTime},
+};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result};
 
-use crate::harness::fleet::{Fleet, Node};
+use super::Life;
+use crate::harness::{fleet::Node, stepped_time::DAY};
 
-/// Substrings of the warnings that correctly describe outages caused by the test.
-const OUTAGE_WARNINGS: &[&str] = &[
-    // A node is down, or a time step has made a call time out or ended a Raft term.
-    "required nodes responded",
-    "not respond",
+/// The time for which an outage has effects after its end. A night takes a fraction of a second of
+/// real time, so a node that has just started needs several.
+const AFTERMATH: Duration = Duration::from_secs(7 * DAY.as_secs());
+
+/// The maximum number of false alarms that are reported for each node.
+const MAX_REPORTED: usize = 10;
+
+/// Something that the test does to the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outage {
+    /// The clocks step forward, which makes calls in flight time out and ends the Raft term.
+    TimeStep,
+    /// A node is stopped, killed or replaced.
+    NodeDown,
+    /// The test reads more than a week of builds, whose leases leave no space in the stores.
+    Reading,
+}
+
+/// The reasons of a call that has timed out, or that met an election.
+const TIMEOUTS: &[&str] = &[
     "no response",
     "timed out",
-    "does not apply committed changes",
-    "another backup has been written",
-    "does not list its blobs",
-    "slots could not be compared",
-    "another round of archiving has begun",
-    "hears from the leader but cannot call it",
-    "waiting for a majority of voters to check in",
-    "until it has reached a leader",
-    // A node was killed.
-    "stopped in the middle of a batch",
+    "has not responded for",
+    "required nodes responded",
 ];
+
+/// The warnings that each outage explains: a part of the message, and the allowed reasons. Any
+/// reason is allowed if none is listed.
+const EXPLAINED: &[(Outage, &str, &[&str])] = &[
+    (Outage::TimeStep, "archiving has failed", TIMEOUTS),
+    (
+        Outage::TimeStep,
+        "archiving has failed",
+        &[
+            "another round of archiving has begun",
+            "another backup has been written",
+        ],
+    ),
+    (Outage::TimeStep, "cannot read the archive", TIMEOUTS),
+    (Outage::TimeStep, "cannot write backups", TIMEOUTS),
+    (Outage::TimeStep, "a sweep of refs has failed", TIMEOUTS),
+    (
+        Outage::TimeStep,
+        "until it has all retention marks",
+        TIMEOUTS,
+    ),
+    (Outage::TimeStep, "cannot query the CA", TIMEOUTS),
+    (Outage::TimeStep, "cannot obtain a certificate", TIMEOUTS),
+    (
+        Outage::TimeStep,
+        "repair cannot finish",
+        &["slots could not be compared", "it may have missed a pin"],
+    ),
+    (Outage::NodeDown, "does not list its blobs", &[]),
+    (Outage::NodeDown, "does not respond to offers", &[]),
+    (Outage::NodeDown, "voters to check in with", &[]),
+    (Outage::NodeDown, "does not apply committed changes", &[]),
+    (Outage::NodeDown, "hears from the leader but cannot", &[]),
+    (Outage::NodeDown, "stopped in the middle of a batch", &[]),
+    (
+        Outage::Reading,
+        "repair cannot finish",
+        &["read within the period of the setting `lease`"],
+    ),
+];
+
+/// The outages that the test has caused, in stepped time.
+#[derive(Default)]
+pub(super) struct Outages(Vec<(Outage, Range<SystemTime>)>);
+
+impl Outages {
+    pub(super) fn record(&mut self, outage: Outage, period: Range<SystemTime>) {
+        self.0.push((outage, period.start..period.end + AFTERMATH));
+    }
+
+    /// Returns `true` if a line of a log warns of an outage that was in progress at its time.
+    fn explain(&self, line: &str) -> Result<bool> {
+        let time = line.split(' ').next().unwrap_or_default();
+        let time = humantime::parse_rfc3339(time).with_context(|| format!("no time in {line}"))?;
+        // The clocks step every night.
+        let is_in_progress = |outage| {
+            let mut periods = self.0.iter().filter(|it| it.0 == outage);
+            outage == Outage::TimeStep || periods.any(|it| it.1.contains(&time))
+        };
+        Ok(EXPLAINED.iter().any(|(outage, message, reasons)| {
+            let has_reason = reasons.is_empty() || reasons.iter().any(|it| line.contains(it));
+            line.contains(message) && has_reason && is_in_progress(*outage)
+        }))
+    }
+}
 
 /// Renames the log of a stopped node, so that what it has logged so far is not checked.
 pub(super) fn set_aside(node: &Node) -> Result<()> {
     Ok(fs::rename(node.log(), node.dir.join("last-release.log"))?)
 }
 
-pub(super) fn check(fleet: &Fleet, nights: u64, checks_warnings: bool) -> Result<()> {
-    let mut passes = 0;
-    for node in fleet.nodes() {
+/// Returns the errors and the unexplained warnings that the nodes have logged.
+pub(super) fn violations(life: &Life, checks_warnings: bool) -> Result<Vec<String>> {
+    let (mut found, mut passes) = (Vec::new(), 0);
+    for node in life.fleet.nodes() {
+        let mut alarms = Vec::new();
         for line in fs::read_to_string(node.log())?.lines() {
             passes += u64::from(line.contains("a retention pass has ended"));
-            let is_alarm = line.contains(" ERROR ")
+            // A count of repeated warnings follows the first of them, which is checked itself.
+            let is_warning = line.contains(" WARN ") && !line.contains("telemetry::repeats");
+            if line.contains(" ERROR ")
                 || line.contains("was lost")
-                || (checks_warnings && line.contains(" WARN "));
-            let is_outage = OUTAGE_WARNINGS.iter().any(|it| line.contains(it));
-            ensure!(!is_alarm || is_outage, "{} logged: {line}", node.name);
+                || (checks_warnings && is_warning && !life.outages.explain(line)?)
+            {
+                alarms.push(format!("{} logged: {line}", node.name));
+            }
         }
+        found.extend(alarms.into_iter().take(MAX_REPORTED));
     }
     // A time step may interrupt a retention pass, but a run with too few passes would prove little.
-    ensure!(
-        passes * 3 >= nights,
-        "only {passes} retention passes in {nights} nights"
-    );
-    Ok(())
+    if passes * 3 < life.night {
+        let nights = life.night;
+        found.push(format!("only {passes} retention passes in {nights} nights"));
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_needs_its_own_outage_at_its_own_time() {
+        let time = |text| humantime::parse_rfc3339(text).unwrap();
+        let mut outages = Outages::default();
+        let period = time("2030-03-01T00:00:00Z")..time("2030-03-10T00:00:00Z");
+        outages.record(Outage::NodeDown, period);
+        let explains = |day: &str, text: &str| {
+            let line = format!("2030-{day}T12:00:00.000001Z  WARN weir: {text}");
+            outages.explain(&line).unwrap()
+        };
+        let peer_is_down = "repair cannot finish trouble=\"node n3 does not list its blobs\"";
+        assert!(explains("03-05", peer_is_down));
+        assert!(!explains("02-27", peer_is_down));
+        assert!(!explains("03-20", peer_is_down));
+        assert!(explains("02-27", "archiving has failed: timed out"));
+        assert!(!explains("03-05", "archiving has failed: access denied"));
+        assert!(!explains("03-05", "the disk does not respond"));
+    }
 }

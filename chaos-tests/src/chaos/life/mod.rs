@@ -19,10 +19,12 @@ pub use self::bucket_costs::{ArchivingNode, check_push_costs};
 use self::{
     builds::MONTH,
     costs::{Costs, Hits},
+    logs::{Outage, Outages},
 };
 use super::histories::Builder;
 use crate::{
     Trial,
+    checkers::invariants::heap,
     harness::{
         fleet::{Fleet, Options, row},
         last_release,
@@ -60,6 +62,8 @@ struct Life {
     fleet: Fleet,
     client: BlockingClient,
     ca: AcmeCa,
+    time: SteppedTime,
+    outages: Outages,
     night: u64,
     uploaded_bytes: u64,
 }
@@ -79,7 +83,7 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
         &["ref", "pin", "--project", "os", "--name", "first"],
     )?;
     set_archive(&life.fleet, &bucket, &[])?;
-    life.upgrade()?;
+    life.during(Outage::NodeDown, Life::upgrade)?;
 
     let mut years = Vec::new();
     for year in 1..=span.years {
@@ -90,15 +94,19 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
         ));
         years.push(costs);
     }
+    let heap = heap::by_quarter(&heap::samples(&life.fleet.node(STEADY).log())?)?;
+    trial.step(format!("live heap by quarter: {heap:?}"));
     // The fetches that counted the hits retain those builds for two retention passes, and so leave
     // no space for the releases.
     life.nights(7)?;
-    life.pull_releases(&life.fleet, &builder)?;
-    for night in builds::releases(life.night) {
-        eventually("an SDK", RETRY_TIMEOUT, || {
-            builds::sdk(night).pull(&life.client)
-        })?;
-    }
+    life.during(Outage::Reading, |life| {
+        life.pull_releases(&life.fleet, &builder)?;
+        builds::releases(life.night).try_for_each(|night| {
+            eventually("an SDK", RETRY_TIMEOUT, || {
+                builds::sdk(night).pull(&life.client)
+            })
+        })
+    })?;
     command(&life.fleet, &["archive", "verify"])?;
     life.fleet.kill_all(&life.fleet.members())?;
 
@@ -118,18 +126,25 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
     set_archive(&restored, &bucket, &["--take-over"])?;
     bucket_costs::check_idle_requests(&restored, &bucket)?;
 
-    let certificates = life.night.div_ceil(70)..=life.night / 50 + 2;
-    ensure!(
-        certificates.contains(&(life.ca.issued() as u64)),
-        "expected {certificates:?} certificates"
+    let mut violations = costs::violations(&years, heap);
+    let (issued, expected) = (
+        life.ca.issued() as u64,
+        life.night.div_ceil(70)..=life.night / 50 + 2,
     );
-    logs::check(&life.fleet, life.night, span.runs_alone)?;
-    costs::check(&years)
+    if !expected.contains(&issued) {
+        violations.push(format!("{issued} certificates instead of {expected:?}"));
+    }
+    violations.extend(logs::violations(&life, span.runs_alone)?);
+    ensure!(violations.is_empty(), "{}", violations.join("\n"));
+    Ok(())
 }
 
 impl Life {
     fn on_last_release(trial: &Trial, time: &SteppedTime, span: Span) -> Result<Self> {
         let settings = [
+            heap::LOG_SETTING,
+            // With this limit, the caches are full after a few years.
+            "node.memory_limit=128MiB",
             "listen.connections=256",
             &format!("store.capacity={}MiB", span.capacity_mib),
             "store.segment_bytes=256KiB",
@@ -152,6 +167,8 @@ impl Life {
             fleet,
             client,
             ca: AcmeCa::start(time)?,
+            time: time.clone(),
+            outages: Outages::default(),
             night: 0,
             uploaded_bytes: 0,
         })
@@ -173,17 +190,33 @@ impl Life {
         command(&self.fleet, &["finalize"])
     }
 
+    /// Runs `work`, and records that nodes may warn of `outage` meanwhile.
+    fn during<T>(
+        &mut self,
+        outage: Outage,
+        work: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let start = self.time.now();
+        let result = work(self);
+        self.outages.record(outage, start..self.time.now());
+        result
+    }
+
     fn year(&mut self, nights: u64) -> Result<Costs> {
         self.nights(nights / 2)?;
-        self.fleet.replace(ABSENT)?;
-        self.fleet.wait_settled()?;
-        let midyear = Hits::count(self)?;
+        self.during(Outage::NodeDown, |life| {
+            life.fleet.replace(ABSENT)?;
+            life.fleet.wait_settled()
+        })?;
+        let midyear = self.during(Outage::Reading, |life| Hits::count(life))?;
         self.nights(nights - nights / 2 - MONTH)?;
-        self.fleet.stop(ABSENT)?;
-        self.nights(MONTH)?;
-        self.fleet.start_all(&[ABSENT])?;
-        // Let repair finish processing the stale blobs of the returned node.
-        self.settle()?;
+        self.during(Outage::NodeDown, |life| {
+            life.fleet.stop(ABSENT)?;
+            life.nights(MONTH)?;
+            life.fleet.start_all(&[ABSENT])?;
+            // Let repair finish processing the stale blobs of the returned node.
+            life.settle()
+        })?;
         Costs::measure(self, midyear)
     }
 
@@ -219,11 +252,13 @@ impl Life {
         if self.night.is_multiple_of(MONTH) {
             let (uri, name) = (builds::os(self.night).uri, self.night.to_string());
             command(&self.fleet, &["ref", "pin", &uri, "--name", &name])?;
-            match self.night.is_multiple_of(2 * MONTH) {
-                true => self.fleet.stop(RESTARTED)?,
-                false => self.fleet.kill(RESTARTED),
-            }
-            self.fleet.start_all(&[RESTARTED])?;
+            self.during(Outage::NodeDown, |life| {
+                match life.night.is_multiple_of(2 * MONTH) {
+                    true => life.fleet.stop(RESTARTED)?,
+                    false => life.fleet.kill(RESTARTED),
+                }
+                life.fleet.start_all(&[RESTARTED])
+            })?;
         }
         Ok(())
     }

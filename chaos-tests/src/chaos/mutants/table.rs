@@ -74,7 +74,7 @@ impl Test {
     #[must_use]
     pub fn dir(&self) -> String {
         match self.package.trim_start_matches("weir-") {
-            name @ ("cluster" | "node") => name.into(),
+            name @ ("chaos-tests" | "cluster" | "node") => name.into(),
             name @ ("core" | "net" | "state" | "replication") => format!("cluster/{name}"),
             name => format!("node/{name}"),
         }

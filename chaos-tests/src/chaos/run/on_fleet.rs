@@ -6,8 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Result;
-use parking_lot::{Mutex, MutexGuard};
+use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::{
@@ -26,7 +26,7 @@ use crate::{
     checkers::{
         history,
         invariants::{
-            bounds, convergence,
+            bounds, convergence, heap,
             levels::{self, Usage},
             logs,
         },
@@ -36,7 +36,7 @@ use crate::{
         nemesis::{self, Hit, Needs},
         rig::{self, Backing, namespace::NetworkGuard},
     },
-    harness::fleet::{Fleet, clock},
+    harness::fleet::{Fleet, Node, clock},
     workloads::{
         builds::{self, Builders},
         buildstream::{BuildStream, Release},
@@ -72,8 +72,11 @@ const BOUNDS: bounds::Limits = bounds::Limits {
     rss_bytes: 256 << 20,
     files: 2_000,
     threads: 300,
-    growth_per_hour: 0.02,
 };
+
+/// The bytes by which the live heap of a node may grow in the last quarter of a long run. The
+/// buffers of the requests in flight make its median vary by up to half of this.
+const HEAP_ALLOWANCE: u64 = 2 << 20;
 
 /// Options of one run.
 #[derive(Clone, Copy, Debug)]
@@ -116,16 +119,16 @@ pub fn run(run_options: RunOptions) -> Result<Report> {
     let outcome = Trial::attempt(scenario.name, limit, move |trial| {
         if run_options.keep {
             trial.keep();
-            lock(&shared).kept = Some(trial.dir().to_owned());
+            shared.lock().kept = Some(trial.dir().to_owned());
         }
-        let mut own = lock(&shared).clone();
+        let mut own = shared.lock().clone();
         let executed = run_in_trial(trial, run_options, &mut own);
         note(&mut own, COURSE, executed);
         let conclusion = conclusion(&own);
-        *lock(&shared) = own;
+        *shared.lock() = own;
         conclusion
     });
-    let mut report = lock(&report).clone();
+    let mut report = report.lock().clone();
     report.seconds = start.elapsed().as_secs_f64();
     report.overload = contention.overload();
     if let Err((error, kept)) = outcome {
@@ -140,16 +143,13 @@ pub fn run(run_options: RunOptions) -> Result<Report> {
     Ok(report)
 }
 
-fn lock(report: &Mutex<Report>) -> MutexGuard<'_, Report> {
-    report.lock()
-}
-
 fn run_in_trial(trial: &Trial, run_options: RunOptions, report: &mut Report) -> Result<()> {
     let RunOptions { scenario, seed, .. } = run_options;
     trial.step(report.reproduce());
     let mut options = scenario.fleet(seed)?;
     if run_options.minutes > 0 {
         options.earlier_pushes = EARLIER_PUSHES;
+        options.settings.insert(0, heap::LOG_SETTING.into());
     }
     if options.clocks
         && let Err(reason) = clock::available()
@@ -216,6 +216,11 @@ fn run_in_trial(trial: &Trial, run_options: RunOptions, report: &mut Report) -> 
     let samples = watch.finish();
     report.figures.rss_peak_bytes = bounds::rss_peak(&samples);
     note(report, "bounds", bounds::check(&samples, BOUNDS));
+    if run_options.minutes > 0 && cfg!(debug_assertions) {
+        for node in cluster.fleet.nodes() {
+            note(report, "heap", check_heap(trial, node));
+        }
+    }
     let expected_errors = scenario.expected_errors();
     let logs = logs::check(trial.dir(), &expected_errors);
     note(report, "logs", logs.map(drop));
@@ -254,6 +259,15 @@ fn run_in_trial(trial: &Trial, run_options: RunOptions, report: &mut Report) -> 
     report.faults = done.faults;
     report.problems.extend(done.problems);
     Ok(())
+}
+
+fn check_heap(trial: &Trial, node: &Node) -> Result<()> {
+    let quarters = heap::by_quarter(&heap::samples(&node.log())?)?;
+    trial.step(format!(
+        "live heap of {} by quarter: {quarters:?}",
+        node.name
+    ));
+    heap::check(quarters, HEAP_ALLOWANCE).with_context(|| node.name.clone())
 }
 
 fn is_supported(name: &str, fleet: &Fleet) -> bool {

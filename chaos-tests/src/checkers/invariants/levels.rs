@@ -1,7 +1,7 @@
 //! Resource usage in a long run: open files, threads and disk usage must stop growing.
 //!
 //! Source: P11 (bounded). A run is divided into quarters. The first is for warming up and filling
-//! the stores, and the last is compared with the second. [`super::bounds`] checks the growth of
+//! the stores, and the last is compared with the second. [`super::heap`] checks the growth of
 //! memory. Latency is only reported, because it depends on the other load on the machine.
 
 use std::{fmt, fs, os::unix::fs::MetadataExt, path::Path};
@@ -87,7 +87,7 @@ pub fn check(levels: &[Level]) -> Result<()> {
     Ok(())
 }
 
-fn median(values: impl Iterator<Item = u64>) -> u64 {
+pub(super) fn median(values: impl Iterator<Item = u64>) -> u64 {
     let mut values: Vec<_> = values.collect();
     values.sort_unstable();
     values.get(values.len() / 2).copied().unwrap_or(0)

@@ -26,6 +26,7 @@ pub mod bounds;
 pub mod complete;
 pub mod convergence;
 pub mod durable;
+pub mod heap;
 pub mod honesty;
 pub mod levels;
 pub mod logs;
