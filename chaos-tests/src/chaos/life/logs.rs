@@ -63,13 +63,17 @@ const EXPLAINED: &[(Outage, &str, &[&str])] = &[
     (
         Outage::TimeStep,
         "repair cannot finish",
-        &["slots could not be compared", "it may have missed a pin"],
+        &[
+            "slots could not be compared",
+            "it may have missed a pin",
+            "does not list its blobs",
+            "does not respond to offers",
+        ],
     ),
-    (Outage::NodeDown, "does not list its blobs", &[]),
-    (Outage::NodeDown, "does not respond to offers", &[]),
+    (Outage::TimeStep, "does not apply committed changes", &[]),
+    (Outage::TimeStep, "hears from the leader but cannot", &[]),
+    (Outage::NodeDown, "did not respond", &[]),
     (Outage::NodeDown, "voters to check in with", &[]),
-    (Outage::NodeDown, "does not apply committed changes", &[]),
-    (Outage::NodeDown, "hears from the leader but cannot", &[]),
     (Outage::NodeDown, "stopped in the middle of a batch", &[]),
     (
         Outage::Reading,
@@ -148,7 +152,7 @@ mod tests {
             let line = format!("2030-{day}T12:00:00.000001Z  WARN weir: {text}");
             outages.explain(&line).unwrap()
         };
-        let peer_is_down = "repair cannot finish trouble=\"node n3 does not list its blobs\"";
+        let peer_is_down = "n3 did not respond: Connection refused";
         assert!(explains("03-05", peer_is_down));
         assert!(!explains("02-27", peer_is_down));
         assert!(!explains("03-20", peer_is_down));
