@@ -150,7 +150,15 @@ fn check_test(
     let name = &mutant.name;
     let outcome = suites.run(test, Some(name))?;
     let again = || suites.reproduce(test, name);
-    if !outcome.output.contains(&reached(name)) {
+    // A failed test with real nodes keeps their logs, and names the directory.
+    let mut kept = outcome
+        .output
+        .lines()
+        .filter_map(|it| it.split_once("everything is kept in "));
+    let message = reached(name);
+    if !outcome.output.contains(&message)
+        && !kept.any(|(_, dir)| logs::any_log_contains(dir.as_ref(), &message))
+    {
         bail!("the test does not reach the mutant\n  again: {}", again()?);
     }
     ensure!(
