@@ -66,6 +66,7 @@ const EXPLAINED: &[(Outage, &str, &[&str])] = &[
         &[
             "slots could not be compared",
             "it may have missed a pin",
+            "has not caught up with the retention marks",
             "does not list its blobs",
             "does not respond to offers",
         ],
