@@ -115,7 +115,7 @@ async fn a_node_follows_new_tokens_and_remembers_the_uses_of_the_others() {
     assert!(used_at(&rules) >= Some(start));
 
     let hash = token_hash("other");
-    change(&|it| it.access.text = format!("token = [{{ name = 'b', sha256 = '{hash}' }}]").into());
+    change(&|it| it.access.text = format!("token = [{{ name = 'b', sha256 = '{hash}' }}]"));
     let later = source.with_token("other").await.unwrap();
     assert!(later.rules.has_secret("other"));
     assert_eq!(used_at(&later.rules), used_at(&rules));
