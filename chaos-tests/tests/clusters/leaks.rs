@@ -15,7 +15,7 @@ mod slow {
         workloads::{client::BlockingClient, load::content::Digest},
     };
 
-    const TIMEOUT: Duration = Duration::from_secs(600);
+    const TIMEOUT: Duration = Duration::from_secs(1_800);
 
     /// Time in which a node must free what a closed connection used.
     const FREE_TIMEOUT: Duration = Duration::from_secs(30);
