@@ -143,7 +143,7 @@ impl Life {
     fn on_last_release(trial: &Trial, time: &SteppedTime, span: Span) -> Result<Self> {
         let settings = [
             heap::LOG_SETTING,
-            // With this limit, the caches are full after a few years.
+            // This memory limit makes the caches of a node fill within a few years.
             "node.memory_limit=128MiB",
             "listen.connections=256",
             &format!("store.capacity={}MiB", span.capacity_mib),
