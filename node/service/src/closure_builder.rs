@@ -97,8 +97,12 @@ enum Absent {
     Rejected,
 }
 
-/// The directories that a walk could not read because too few nodes responded, each with its error.
-type Unread = HashMap<Digest, Error>;
+/// The blobs of a ref, each with the parts of the artifact that it belongs to.
+type Closure = Vec<(Digest, ArtifactParts)>;
+
+/// The directories that a walk has not read. One has an error if too few nodes responded, and is
+/// absent otherwise.
+type Unread = HashMap<Digest, Option<Error>>;
 
 /// Builds closures and stores their manifests.
 #[derive(Clone)]
@@ -196,24 +200,38 @@ impl ClosureBuilder {
             };
         }
         let permit = self.permits.acquire().await;
-        let present = self.walk_present(target, roots, lease).await?;
+        let (present, stored) = self.walk_present(target, roots, lease).await?;
         drop(permit);
         let target = target.digest();
-        let is_target = |(digest, _): &(Digest, ArtifactParts)| *digest == target;
-        if !target.is_empty_blob() && !present.iter().any(is_target) {
+        if !target.is_empty_blob() && !present.iter().any(|(digest, _)| *digest == target) {
             return Err(ClosureError::TargetAbsent(target));
         }
-        if present.iter().all(is_target) {
+        let manifest = match stored {
+            Some(manifest) => Some(manifest),
+            None => self.put_manifest(target, present).await?,
+        };
+        let Some(manifest) = manifest else {
             return Ok(None);
-        }
-        let manifest = manifest::encode(target.space, present).into();
-        let manifest = Verified::of_within(manifest, target.space);
-        let manifest = put_blob(&*self.store, manifest).await?;
+        };
         if lease.pass > 0 {
             let kept = Lease::kept(lease.pass);
             missing(&*self.store, &[manifest], kept).await?;
         }
         Ok(Some(manifest))
+    }
+
+    /// Stores the manifest of a closure, unless the closure has no blob other than its target.
+    async fn put_manifest(
+        &self,
+        target: Digest,
+        closure: Closure,
+    ) -> Result<Option<Digest>, Error> {
+        if closure.iter().all(|(digest, _)| *digest == target) {
+            return Ok(None);
+        }
+        let manifest = manifest::encode(target.space, closure).into();
+        let manifest = Verified::of_within(manifest, target.space);
+        put_blob(&*self.store, manifest).await.map(Some)
     }
 
     /// Stores the manifest of all blobs below these directories. The directories must be present;
@@ -268,20 +286,37 @@ impl ClosureBuilder {
         }
     }
 
-    /// Returns the blobs of a push's closure that are present. Repeats the walk if a present
-    /// directory could not be read, since nothing below it would be checked or retained.
+    /// Returns the blobs of a push's closure that are present, and their manifest if it is stored
+    /// already. Repeats the walk if a present directory could not be read, since nothing below it
+    /// would be checked or retained.
+    ///
+    /// Nearly always, all blobs are present that the walk has not found absent. Their manifest is
+    /// stored while they are looked up, which saves a round trip between nodes. If that guess was
+    /// wrong, no ref names the manifest, and it is evicted like any unused blob.
     async fn walk_present(
         &self,
         target: Target,
         roots: &Roots,
         lease: Lease,
-    ) -> Result<Vec<(Digest, ArtifactParts)>, ClosureError> {
+    ) -> Result<(Closure, Option<Digest>), ClosureError> {
         let mut walks = 1;
         loop {
             let (closure, unread) = self.walk(target, roots, self.absent).await?;
-            let present = self.present(target.digest(), closure, lease).await?;
-            match present.iter().find_map(|(digest, _)| unread.get(digest)) {
-                None => return Ok(present),
+            let mut expected = closure.clone();
+            expected.retain(|(digest, _)| !unread.contains_key(digest));
+            let count = expected.len();
+            let (present, guess) = tokio::join!(
+                biased;
+                self.present(target.digest(), closure, lease),
+                self.put_manifest(target.digest(), expected),
+            );
+            let present = present?;
+            let mut found = present.iter().filter_map(|(digest, _)| unread.get(digest));
+            match found.clone().flatten().next() {
+                None if present.len() == count && found.next().is_none() => {
+                    return Ok((present, guess?));
+                }
+                None => return Ok((present, None)),
                 Some(error) if walks == MAX_WALKS => return Err(error.clone().into()),
                 Some(_) => walks += 1,
             }
@@ -293,7 +328,7 @@ impl ClosureBuilder {
         target: Target,
         roots: &Roots,
         absent: Absent,
-    ) -> Result<(Vec<(Digest, ArtifactParts)>, Unread), ClosureError> {
+    ) -> Result<(Closure, Unread), ClosureError> {
         let parts = self.artifact_parts(target).await;
         let parts = |digest| parts.get(digest).copied().unwrap_or(ArtifactParts::OTHER);
         let mut walk = ClosureWalk::new(self.limits);
@@ -333,7 +368,10 @@ impl ClosureBuilder {
                             self.check_not_purged(&[*digest])?;
                             return Err(ClosureError::TargetAbsent(*digest));
                         }
-                        Ok(None) => continue,
+                        Ok(None) => {
+                            unread.insert(*digest, None);
+                            continue;
+                        }
                         // The directory's presence cannot be determined now. Clients list
                         // directories that they never uploaded, and a node that is down must not
                         // stop their pushes.
@@ -342,7 +380,7 @@ impl ClosureBuilder {
                                 && absent == Absent::Skipped
                                 && *digest != target.digest() =>
                         {
-                            unread.insert(*digest, error);
+                            unread.insert(*digest, Some(error));
                             continue;
                         }
                         Err(error) => return Err(error.into()),
@@ -364,9 +402,9 @@ impl ClosureBuilder {
     async fn present(
         &self,
         target: Digest,
-        mut closure: Vec<(Digest, ArtifactParts)>,
+        mut closure: Closure,
         lease: Lease,
-    ) -> Result<Vec<(Digest, ArtifactParts)>, ClosureError> {
+    ) -> Result<Closure, ClosureError> {
         let digests: Vec<_> = closure.iter().map(|(digest, _)| *digest).collect();
         self.check_not_purged(&digests)?;
         let missing = missing(&*self.store, &digests, lease).await?;

@@ -18,7 +18,7 @@ use crate::raft::{
 };
 
 /// Maximum number of tracked requests, which take 4 MiB. Retries of untracked requests are written
-/// again. A hundred nodes have at most half this number in flight.
+/// again. Fifty nodes can have this number in flight.
 const REQUESTS_LIMIT: usize = 100_000;
 
 /// The requests that this node is currently writing as the leader. Clones share them.

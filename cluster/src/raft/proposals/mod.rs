@@ -10,6 +10,7 @@
 
 pub(crate) mod expiry;
 pub(crate) mod in_flight;
+mod overlap;
 pub(crate) mod read_index;
 pub(crate) mod relay;
 
@@ -18,15 +19,13 @@ use std::{sync::Arc, time::Duration};
 use futures::TryStreamExt;
 use openraft::{errors::ClientWriteError, raft::WriteOption};
 use rand::Rng;
-use tokio::{
-    sync::{Semaphore, mpsc},
-    time::sleep,
-};
+use tokio::{sync::mpsc, time::sleep};
 use tracing::{Instrument, Span};
-use weir_core::{entropy, task::spawn};
+use weir_core::entropy;
 use weir_replication::peer::trace_context;
 use weir_state::Response;
 
+use self::overlap::Overlap;
 use crate::raft::{
     Raft,
     clock::Clocks,
@@ -40,9 +39,13 @@ const BATCH_LIMIT: usize = 256;
 /// Bytes of text at which a batch is considered full. Batches must stay well below the maximum
 /// message size, or none of their proposals would ever reach the leader.
 const BATCH_BYTES: usize = 8 << 20;
-/// Maximum number of batches in flight. The next batch fills up in the meantime. A higher limit
-/// produces smaller batches, each with its own wake-ups.
-const BATCHES_IN_FLIGHT: usize = 2;
+/// The batches in flight. The next batch fills up in the meantime. More immediate rounds would
+/// produce smaller batches, each with its own wake-ups.
+const BATCHES: Overlap = Overlap {
+    immediate_rounds: 2,
+    interval: Duration::from_millis(10),
+    max_rounds: 8,
+};
 
 /// Minimum pause before a batch or a read barrier round is retried. The actual pause is random, up
 /// to `MAX_RETRY_PAUSE`.
@@ -58,24 +61,13 @@ pub(crate) struct Pending {
 }
 
 /// Gathers queued proposals into batches and sends them, until the queue is closed.
-pub(crate) async fn run(this: Arc<RaftConsensus>, mut queued: mpsc::Receiver<Pending>) {
-    let in_flight = Arc::new(Semaphore::new(BATCHES_IN_FLIGHT));
-    loop {
-        // Acquire the permit first, so that proposals that arrive during the wait join the batch.
-        let Ok(permit) = Arc::clone(&in_flight).acquire_owned().await else {
-            return;
-        };
-        let Some(first) = queued.recv().await else {
-            return;
-        };
-        let batch = gather(first, &mut queued);
-        let (this, span) = (Arc::clone(&this), batch_span(&batch));
-        let sending = async move {
-            send_batch(&this, batch).await;
-            drop(permit);
-        };
-        spawn(sending.instrument(span));
-    }
+pub(crate) async fn run(this: Arc<RaftConsensus>, queued: mpsc::Receiver<Pending>) {
+    let start = |first, queued: &mut mpsc::Receiver<_>| {
+        let batch = gather(first, queued);
+        let span = batch_span(&batch);
+        send_batch(&this, batch).instrument(span)
+    };
+    BATCHES.run(queued, start).await;
 }
 
 /// Creates the tracing span of a batch. It belongs to the trace of the first proposal whose span is

@@ -34,3 +34,6 @@ const CLOCK_KEY: &str = "weir-clock";
 
 /// Metadata key that a follower sets on `AppendEntries` responses if it cannot call the leader.
 const CANNOT_CALL_KEY: &str = "weir-cannot-call";
+
+/// Metadata key on the `ReadIndex` requests of a node that may vote. The value is its term.
+const TERM_KEY: &str = "weir-term";

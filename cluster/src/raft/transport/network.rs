@@ -34,7 +34,7 @@ use weir_state::{
 };
 
 use super::{
-    CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES, Pacing,
+    CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES, Pacing, TERM_KEY,
     messages::{Empty, ForwardResponse, ReadIndexResponse},
     peer::Peer,
 };
@@ -195,16 +195,26 @@ impl Network {
         .await
     }
 
-    /// Requests the read index from the presumed leader.
+    /// Requests the read index from the presumed leader, and tells it this node's term.
     pub(crate) async fn read_index(
         &self,
         to: u64,
+        term: Option<u64>,
         deadline: Duration,
     ) -> Result<ReadIndexResponse, Error> {
         let nothing = Empty::new();
-        self.call(to, "", deadline, &nothing, |mut peer, message| async move {
-            peer.read_index(message).await
-        })
+        self.call(
+            to,
+            "",
+            deadline,
+            &nothing,
+            |mut peer, mut message| async move {
+                if let Some(term) = term {
+                    message.metadata_mut().insert(TERM_KEY, term.into());
+                }
+                peer.read_index(message).await
+            },
+        )
         .await
     }
 

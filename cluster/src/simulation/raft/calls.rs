@@ -36,6 +36,28 @@ fn what_any_node_proposes_every_node_finds() {
     });
 }
 
+/// The clock is simulated, so the durations are counts of round trips.
+#[test]
+fn concurrent_barriers_on_a_follower_of_three_voters_each_take_one_round_trip() {
+    const ONE_WAY_MS: u64 = 20;
+    check(|cluster| async move {
+        cluster.begin(3).await;
+        let follower = &raft_of(&cluster, (leader(&cluster) + 1) % 3);
+        until("all vote", async || follower.roles().voters.len() == 3).await;
+        cluster.network.set_latency(ONE_WAY_MS);
+        sleep(Duration::from_secs(1)).await;
+        let barrier = async |number: u64| {
+            sleep(Duration::from_millis(7 * number)).await;
+            let started = Instant::now();
+            follower.barrier().await.unwrap();
+            started.elapsed()
+        };
+        let slowest = join_all((0..10).map(barrier)).await.into_iter().max();
+        let two_round_trips = Duration::from_millis(4 * ONE_WAY_MS);
+        assert!(slowest < Some(two_round_trips), "{slowest:?}");
+    });
+}
+
 mod slow {
     use super::*;
 

@@ -26,7 +26,7 @@ use weir_replication::peer::identity;
 use weir_state::ClusterState;
 
 use super::{
-    ADDRESS_KEY, CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES, QUORUM_KEY,
+    ADDRESS_KEY, CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES, QUORUM_KEY, TERM_KEY,
     messages::{AppendResponse, Candidacy, Empty, StreamHeader},
 };
 use crate::raft::{
@@ -40,7 +40,11 @@ use crate::raft::{
         gate::{Gate, Stage, UnknownVoter},
         leader_liveness::LeaderLiveness,
     },
-    proposals::{in_flight::InFlight, propose_as_leader, read_index::read_index_as_leader},
+    proposals::{
+        in_flight::InFlight,
+        propose_as_leader,
+        read_index::{Witness, read_index_as_leader, read_index_with},
+    },
     snapshot::Snapshot,
     state_machine::StateMachine,
     types::{Proposal, TypeConfig},
@@ -237,8 +241,15 @@ impl RaftApi for Service {
 
     async fn read_index(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let sender = identity::sender(request.metadata());
+        let witness = sender.zip(identity::value(request.metadata(), TERM_KEY));
+        let witness = witness.map(|(NodeId(node), term)| Witness { node, term });
         let _nothing: Empty = self.read(request)?;
-        let index = read_index_as_leader(&self.raft);
+        let index = async {
+            match witness {
+                Some(witness) => read_index_with(&self.raft, self.me.0, witness).await,
+                None => read_index_as_leader(&self.raft).await,
+            }
+        };
         self.respond(&self.expedited(sender, index).await)
     }
 
