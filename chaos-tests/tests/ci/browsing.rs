@@ -176,7 +176,7 @@ fn list_and_download(fleet: &Fleet, history: &ProjectHistory) -> Result<()> {
 
 fn explain_the_rebuild(fleet: &Fleet) -> Result<()> {
     let text = run_weir(fleet, 1, &["ref", "diff", "image.bst"])?;
-    ensure_contains(&text, "First cause: libs/zlib.bst, through tools/curl.bst")?;
+    ensure_contains(&text, " 3  libs/zlib.bst, through tools/curl.bst")?;
     ensure_contains(&text, r#"variable cflags: "-O2" → "-O3""#)?;
     let document: Value = documents(fleet, &["ref", "diff", "image.bst"])?.remove(0);
     ensure!(

@@ -69,7 +69,7 @@ fn artifacts_pushed_to_one_node_are_pulled_from_another() {
             .build(&project, "app.bst")?
             .ensure_counts("Push", 1, 0)?;
         let explained = run_weir(&fleet, 1, &["ref", "diff", "app.bst"])?;
-        ensure_contains(&explained, "First cause: src.bst")?;
+        ensure_contains(&explained, " 2  src.bst")?;
         // The two artifacts have a strong key each, and their shared weak key is not pinned.
         let pinned = run_weir(&fleet, 1, &["ref", "pin", "--element", "app.bst"])?;
         ensure_contains(&pinned, "2 refs are pinned")?;

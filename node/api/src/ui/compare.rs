@@ -7,7 +7,7 @@ use weir_proto::cluster::{Rebuild, rebuild::Push};
 use weir_reapi::inspect::{
     self, Artifact, Target,
     closest::closest,
-    comparison::{Changed, Comparison},
+    comparison::{Cause, Changed, Comparison, UNRECORDED_CHANGE},
     file_changes::{FileChange, FileChanges},
 };
 use weir_state::refs::artifact_name::ArtifactName;
@@ -20,8 +20,9 @@ use super::{
 };
 use crate::browse::Instance;
 
-/// Maximum number of causes of each kind that the page shows.
-const SHOWN_CAUSES: usize = 20;
+/// Maximum number of causes that the page names, and of those whose differences it shows.
+const MAX_CAUSES: usize = 2_000;
+const MAX_DETAILED_CAUSES: usize = 40;
 
 pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
     let query = &visit.query;
@@ -47,8 +48,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         @if is_one_key && root.files_differ && old.succeeded && new.succeeded {
             article.unavailable { b { "Not reproducible: " } "the same strong key gave different files." }
         }
-        (causes(instance, "First cause", comparison.first_causes().collect()))
-        (causes(instance, "Also changed", comparison.further_causes().collect()))
+        (causes(instance, &comparison))
         @if comparison.is_partial { p.problem { "More dependencies changed than were followed." } }
         @if !dependencies.is_empty() {
             h2 { "Changed dependencies" }
@@ -106,19 +106,26 @@ fn side(instance: &Instance, name: &str, artifact: &Artifact) -> Markup {
     }
 }
 
-fn causes(instance: &Instance, title: &str, causes: Vec<&Changed>) -> Markup {
+fn causes(instance: &Instance, comparison: &Comparison) -> Markup {
+    let count = comparison.causes().len();
+    let shown = || comparison.causes().take(MAX_CAUSES);
+    let detailed = shown().filter(|it| !it.changed.differences.is_empty());
     html! {
-        @if !causes.is_empty() { h2 { (title) } }
-        @for changed in causes.iter().take(SHOWN_CAUSES) { (cause(instance, changed)) }
-        @if causes.len() > SHOWN_CAUSES { p { "And " (causes.len() - SHOWN_CAUSES) " more." } }
+        h2 { "Causes" }
+        table {
+            tr { th { "Element" } th.number { "Rebuilds" } }
+            @for cause in shown() { (cause_row(instance, &cause)) }
+        }
+        @if count > MAX_CAUSES { p { "And " (count - MAX_CAUSES) " more, which " code { "weir ref diff" } " lists." } }
+        @if shown().any(|it| it.changed.is_unexplained()) { p.note { (UNRECORDED_CHANGE) "." } }
+        @for cause in detailed.take(MAX_DETAILED_CAUSES) { (differences(cause.changed)) }
     }
 }
 
-fn cause(instance: &Instance, changed: &Changed) -> Markup {
-    let value = |value: &Option<String>| value.as_deref().map_or(html! { "–" }, widgets::lines);
+fn cause_row(instance: &Instance, Cause { changed, rebuilds }: &Cause<'_>) -> Markup {
     html! {
-        article {
-            p {
+        tr {
+            td {
                 @match changed.path.split_last() {
                     None => b { (text(changed.element())) },
                     Some((element, through)) => {
@@ -126,23 +133,33 @@ fn cause(instance: &Instance, changed: &Changed) -> Markup {
                         @if !through.is_empty() { span.note { " through " (text(&through.join(" → "))) } }
                     }
                 }
+                @if let Some(verdict) = changed.verdict() { p { (text(&verdict)) "." } }
+                @if let count @ 1.. = changed.differences.len() + changed.more_differences {
+                    p.note { (number(count as u64)) @if count == 1 { " recorded input differs." } @else { " recorded inputs differ." } }
+                }
             }
-            @if let Some(verdict) = changed.verdict() {
-                p { (text(&verdict)) "." }
-            } @else {
-                table.differences {
-                    tr { th { "Input" } th { "Old" } th { "New" } }
-                    @for it in &changed.differences {
-                        tr {
-                            td { span.note { (it.kind) } " " code { (text(&it.name)) } }
-                            td { (value(&it.old)) }
-                            td { (value(&it.new)) }
-                        }
+            td.number { (number(*rebuilds as u64)) }
+        }
+    }
+}
+
+fn differences(changed: &Changed) -> Markup {
+    let value = |value: &Option<String>| value.as_deref().map_or(html! { "–" }, widgets::lines);
+    html! {
+        article {
+            p { b { (text(changed.element())) } }
+            table.differences {
+                tr { th { "Input" } th { "Old" } th { "New" } }
+                @for it in &changed.differences {
+                    tr {
+                        td { span.note { (it.kind) } " " code { (text(&it.name)) } }
+                        td { (value(&it.old)) }
+                        td { (value(&it.new)) }
                     }
                 }
-                @if changed.more_differences > 0 { p.note { "More differences are not shown." } }
-                @if let Some(caveat) = changed.caveat() { p.note { (caveat) "." } }
             }
+            @if changed.more_differences > 0 { p.note { "More differences are not shown." } }
+            @if let Some(caveat) = changed.caveat() { p.note { (caveat) "." } }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Build logs as plain text.
+//! Reads build logs: as plain text, and for what an artifact does not record elsewhere.
 
 use futures::TryStreamExt;
 use weir_core::{Digest, types::printable::printable_lines};
@@ -10,6 +10,11 @@ const MAX_EXCERPT_BYTES: usize = 128 << 10;
 
 /// Maximum size of a log that is read to its end. For a longer log, the start is shown instead.
 const MAX_SCANNED_BYTES: u64 = 32 << 20;
+
+/// What BuildStream logs for each element with sources, and the part of a log that is searched for
+/// it. Only the environment and the staging of dependencies come earlier.
+const STAGING_SOURCES: &str = "Staging sources";
+const MAX_SEARCHED_BYTES: usize = 1 << 20;
 
 /// The part of a build log that a web page shows.
 #[derive(PartialEq, Eq, Debug)]
@@ -36,6 +41,27 @@ pub async fn excerpt(source: &dyn Source, log: Digest) -> Result<Excerpt, Error>
     let line = buffer.iter().take(1_000).position(|byte| *byte == b'\n');
     let start = line.map_or(0, |end| end + 1);
     Ok(Excerpt::End(plain_text(&buffer[start..])))
+}
+
+/// Returns whether a build has staged sources. Most do, so that is assumed if its log is gone.
+pub(super) async fn has_staged_sources(
+    source: &dyn Source,
+    log: Option<Digest>,
+) -> Result<bool, Error> {
+    let search = async |log| {
+        let (mut content, mut start) = (source.open(log).await?, Vec::new());
+        while start.len() < MAX_SEARCHED_BYTES
+            && let Some(bytes) = content.try_next().await?
+        {
+            start.extend_from_slice(&bytes);
+        }
+        Ok(String::from_utf8_lossy(&start).contains(STAGING_SOURCES))
+    };
+    let Some(log) = log else { return Ok(true) };
+    match search(log).await {
+        Err(Error::Missing(_) | Error::NotFound(_)) => Ok(true),
+        found => found,
+    }
 }
 
 /// Converts a log to plain text. Removes colours and other terminal sequences, and text that a

@@ -62,21 +62,36 @@ impl Memory {
     /// Stores the artifact `os/ELEMENT/KEY`, with dependencies given as pairs of element and key.
     pub fn artifact(
         &mut self,
-        (element, key): (&str, &str),
+        name: (&str, &str),
         dependencies: &[(&str, &str)],
         variables: &str,
         files: &[(&str, &str)],
+    ) -> Digest {
+        let weak_key = format!("weak{}", variables.replace('/', ""));
+        let log = "\x1b[1mmake\x1b[0m <all>\n";
+        self.build(name, &weak_key, dependencies, variables, files, log)
+    }
+
+    /// Like [`Self::artifact`], with a given weak key and log.
+    pub(crate) fn build(
+        &mut self,
+        (element, key): (&str, &str),
+        weak_key: &str,
+        dependencies: &[(&str, &str)],
+        variables: &str,
+        files: &[(&str, &str)],
+        log: &str,
     ) -> Digest {
         let dependency = |&(element, key): &(&str, &str)| Dependency {
             project: "os".into(),
             element: format!("{element}.bst"),
             key: key.into(),
         };
-        let log = self.put("\x1b[1mmake\x1b[0m <all>\n");
+        let log = self.put(log.to_owned());
         let message = ArtifactMessage {
             build_success: true,
             strong_key: key.into(),
-            weak_key: format!("weak{}", variables.replace('/', "")),
+            weak_key: weak_key.into(),
             files: Some(to_wire(self.tree(files))),
             build_deps: dependencies.iter().map(dependency).collect(),
             logs: vec![LogFile {

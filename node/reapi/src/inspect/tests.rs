@@ -171,7 +171,7 @@ async fn a_rebuild_is_traced_to_the_dependency_where_it_began() {
     let causes: Vec<_> = comparison.first_causes().collect();
     let paths: Vec<_> = causes.iter().map(|it| it.path.join(" ")).collect();
     assert_eq!(paths, ["data.bst", "gone.bst", "lib.bst gcc.bst"]);
-    assert!(causes[0].files_differ && causes[0].verdict().unwrap().contains("sources"));
+    assert!(causes[0].files_differ && causes[0].is_unexplained());
     assert!(causes[1].verdict().unwrap().contains("os/gone/1 is not in"));
     let flags = &causes[2].differences[0];
     assert_eq!((flags.kind, &*flags.name), ("variable", "flags"));
@@ -179,8 +179,12 @@ async fn a_rebuild_is_traced_to_the_dependency_where_it_began() {
         [&flags.old, &flags.new].map(|it| it.as_deref()),
         [Some("-O2"), Some("-O3")]
     );
-    let further: Vec<_> = comparison.further_causes().collect();
-    assert_eq!((further.len(), further[0].differences.len()), (1, 2));
+    let ranked = comparison
+        .causes()
+        .map(|it| (it.changed.element(), it.rebuilds));
+    let expected = [("gcc.bst", 3), ("data.bst", 2), ("app", 1), ("gone.bst", 2)];
+    assert_eq!(Vec::from_iter(ranked), expected);
+    assert_eq!(comparison.elements[0].differences.len(), 2);
 
     // The two keys of one artifact are no change.
     let weak = format!("{}/{}", old.rsplit_once('/').unwrap().0, first.weak_key);

@@ -3,10 +3,11 @@
 use std::fmt::Write;
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
+use serde_json::{Value, json};
 use weir_core::types::printable::printable;
 use weir_reapi::inspect::{
-    comparison::{Changed, Comparison},
+    comparison::{Cause, Changed, Comparison, UNRECORDED_CHANGE},
     file_changes::{FileChange, FileChanges},
 };
 
@@ -16,9 +17,10 @@ use crate::cli::{Output, shared::terminal::json_help};
 /// Explain why an element was built again, and list the files that differ
 ///
 /// Compares what two artifacts record: dependency keys, variables, environment, public
-/// data and, with build trees, sources. Changed dependencies are followed down to the
-/// first cause. With one artifact, compares it with the closest earlier one, which is of
-/// the same variant if the project builds several.
+/// data and, with build trees, sources. Follows the changed dependencies, and names each
+/// element whose own inputs changed, with the number of rebuilds that it caused. With one
+/// artifact, compares it with the closest earlier one, which is of the same variant if the
+/// project builds several.
 ///
 /// Examples:
 ///   weir ref diff app.bst
@@ -60,29 +62,46 @@ impl Diff {
     }
 }
 
-fn document(comparison: &Comparison, files: &[FileChange], has_more: bool) -> serde_json::Value {
+/// The result as JSON. It borrows the elements, which can be large.
+#[derive(Serialize)]
+struct Document<'a> {
+    old: &'a str,
+    new: &'a str,
+    causes: Vec<Value>,
+    first_causes: Vec<&'a str>,
+    elements: &'a [Changed],
+    more_elements: bool,
+    files: Vec<Value>,
+    more_files: bool,
+}
+
+fn document<'a>(comparison: &'a Comparison, files: &[FileChange], has_more: bool) -> Document<'a> {
+    let cause = |it: Cause<'_>| json!({ "element": it.changed.element(), "rebuilds": it.rebuilds });
     let file =
         |it: &FileChange| json!({ "path": it.path, "change": it.kind(), "summary": it.summary() });
     let root = &comparison.elements[0];
-    json!({
-        "old": root.old,
-        "new": root.new,
-        "first_causes": Vec::from_iter(comparison.first_causes().map(Changed::element)),
-        "elements": comparison.elements,
-        "more_elements": comparison.is_partial,
-        "files": Vec::from_iter(files.iter().map(file)),
-        "more_files": has_more,
-    })
+    Document {
+        old: &root.old,
+        new: &root.new,
+        causes: comparison.causes().map(cause).collect(),
+        first_causes: comparison.first_causes().map(Changed::element).collect(),
+        elements: &comparison.elements,
+        more_elements: comparison.is_partial,
+        files: files.iter().map(file).collect(),
+        more_files: has_more,
+    }
 }
 
 fn text(comparison: &Comparison, files: &[FileChange], has_more: bool) -> String {
     let root = &comparison.elements[0];
     let mut lines = vec![format!("old  {}", root.old), format!("new  {}", root.new)];
-    for changed in comparison.first_causes() {
-        lines.extend(cause("First cause", changed));
-    }
-    for changed in comparison.further_causes() {
-        lines.extend(cause("Also changed", changed));
+    lines.extend([
+        String::new(),
+        "Causes, with their numbers of rebuilds:".into(),
+    ]);
+    lines.extend(comparison.causes().flat_map(cause));
+    if comparison.causes().any(|it| it.changed.is_unexplained()) {
+        lines.push(format!("{UNRECORDED_CHANGE}."));
     }
     if comparison.is_partial {
         lines.push("More dependencies changed than were followed.".into());
@@ -109,15 +128,14 @@ fn text(comparison: &Comparison, files: &[FileChange], has_more: bool) -> String
     })
 }
 
-fn cause(title: &str, changed: &Changed) -> Vec<String> {
-    let mut heading = format!("{title}: {}", changed.element());
+fn cause(Cause { changed, rebuilds }: Cause<'_>) -> Vec<String> {
+    let mut heading = format!("{rebuilds:>6}  {}", changed.element());
     if let [through @ .., _] = &changed.path[..]
         && !through.is_empty()
     {
         heading += &format!(", through {}", through.join(" → "));
     }
-    let mut lines = vec![String::new(), heading];
-    lines.extend(changed.verdict().map(|verdict| format!("  {verdict}.")));
+    let mut lines = Vec::from_iter(changed.verdict().map(|verdict| format!("{verdict}.")));
     for it in &changed.differences {
         let change = match (&it.old, &it.new) {
             (Some(old), Some(new)) => format!("{old:?} → {new:?}"),
@@ -125,9 +143,10 @@ fn cause(title: &str, changed: &Changed) -> Vec<String> {
             (None, new) => format!("added, {:?}", new.as_deref().unwrap_or_default()),
             (Some(old), None) => format!("removed, was {old:?}"),
         };
-        lines.push(format!("  {} {}: {change}", it.kind, it.name));
+        lines.push(format!("{} {}: {change}", it.kind, it.name));
     }
-    lines.extend((changed.more_differences > 0).then(|| "  and more".into()));
-    lines.extend(changed.caveat().map(|caveat| format!("  {caveat}.")));
-    lines
+    lines.extend((changed.more_differences > 0).then(|| "and more".into()));
+    lines.extend(changed.caveat().map(|caveat| format!("{caveat}.")));
+    let details = lines.into_iter().map(|line| format!("{:10}{line}", ""));
+    [heading].into_iter().chain(details).collect()
 }

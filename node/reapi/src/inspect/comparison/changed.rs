@@ -1,36 +1,28 @@
-//! Explains why an element was rebuilt, by comparing two of its artifacts and then, recursively,
-//! the artifacts of their changed dependencies.
+//! Compares an old and a new artifact of one element.
 //!
 //! A cache key covers more than an artifact records. Commands and plugin options are never
 //! recorded, and sources only together with a build tree. An artifact also records more than its
 //! key covers, such as every variable of the project.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::join;
 use serde::Serialize;
 use weir_core::Digest;
 
-use super::{
-    Artifact, Error, Source, artifact::optional_yaml, file_changes::FileChanges, yaml::Values,
+use crate::inspect::{
+    Artifact, Error, Source, artifact::optional_yaml, file_changes::FileChanges, log, yaml::Values,
 };
 
-/// Maximum number of changed dependencies that are followed. `MAX_CONCURRENT_READS` of them are
-/// read at a time.
-const MAX_FOLLOWED: usize = 300;
-const MAX_CONCURRENT_READS: usize = 16;
+/// The sentence to display after the causes if [`Changed::is_unexplained`] holds for one of them.
+pub const UNRECORDED_CHANGE: &str = "No recorded input differs where none is listed, so the sources, commands or plugin options changed";
 
 /// Limits on the number of differences recorded for one element, and on the length of each value.
 const MAX_DIFFERENCES: usize = 50;
 const MAX_VALUE_CHARACTERS: usize = 500;
-
-#[derive(Debug)]
-pub struct Comparison {
-    /// The compared element, then its changed dependencies, nearest first.
-    pub elements: Vec<Changed>,
-    /// `true` if more dependencies changed than were followed.
-    pub is_partial: bool,
-}
 
 /// The comparison of an old and a new artifact of one element.
 #[derive(Clone, Debug, Serialize)]
@@ -42,10 +34,16 @@ pub struct Changed {
     pub new: String,
     pub differences: Vec<Difference>,
     pub more_differences: usize,
-    pub changed_dependencies: Vec<ChangedDependency>,
+    pub changed_dependencies: Vec<Arc<ChangedDependency>>,
     pub files_differ: bool,
     /// The reason why the artifacts could not be compared, if any.
     pub(crate) error: Option<String>,
+    #[serde(skip)]
+    pub(super) weak_key_differs: bool,
+    /// Whether the element has sources. It is only determined if the weak key and a dependency have
+    /// both changed.
+    #[serde(skip)]
+    pub(super) has_sources: bool,
 }
 
 /// A recorded input that was changed, added or removed.
@@ -61,60 +59,15 @@ pub struct Difference {
 
 /// A dependency whose key differs between two artifacts, with the names of its old and new
 /// artifact.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize)]
 pub struct ChangedDependency {
     pub element: String,
     pub old: String,
     pub new: String,
 }
 
-impl Comparison {
-    /// Compares two artifacts, each given with its name.
-    pub async fn of(
-        source: &dyn Source,
-        old: (&str, &Artifact),
-        new: (&str, &Artifact),
-    ) -> Result<Self, Error> {
-        let mut root = Changed::between(Vec::new(), &strong_name(old), &strong_name(new));
-        root.compare(source, old.1, new.1).await?;
-        let (mut elements, mut seen, mut followed) = (vec![root], HashSet::new(), 0);
-        while followed < elements.len() && seen.len() <= MAX_FOLLOWED {
-            let mut level = Vec::new();
-            for parent in &elements[followed..] {
-                for it in &parent.changed_dependencies {
-                    if seen.insert(it.new.clone()) && seen.len() <= MAX_FOLLOWED {
-                        let path = [&parent.path[..], std::slice::from_ref(&it.element)].concat();
-                        level.push(Changed::between(path, &it.old, &it.new).follow(source));
-                    }
-                }
-            }
-            followed = elements.len();
-            let level = stream::iter(level).buffered(MAX_CONCURRENT_READS);
-            elements.extend(level.try_collect::<Vec<_>>().await?);
-        }
-        let is_partial = seen.len() > MAX_FOLLOWED;
-        Ok(Self {
-            elements,
-            is_partial,
-        })
-    }
-
-    /// Returns the elements in which the change originated: those with no known changed
-    /// dependencies.
-    pub fn first_causes(&self) -> impl Iterator<Item = &Changed> {
-        let elements = self.elements.iter();
-        elements.filter(|it| it.changed_dependencies.is_empty())
-    }
-
-    /// Returns the elements that have both changed dependencies and differences of their own.
-    pub fn further_causes(&self) -> impl Iterator<Item = &Changed> {
-        let elements = self.elements.iter();
-        elements.filter(|it| !it.changed_dependencies.is_empty() && !it.differences.is_empty())
-    }
-}
-
 impl Changed {
-    fn between(path: Vec<String>, old: &str, new: &str) -> Self {
+    pub(super) fn between(path: Vec<String>, old: &str, new: &str) -> Self {
         Self {
             path,
             old: old.to_owned(),
@@ -124,6 +77,8 @@ impl Changed {
             changed_dependencies: Vec::new(),
             files_differ: false,
             error: None,
+            weak_key_differs: false,
+            has_sources: false,
         }
     }
 
@@ -134,15 +89,16 @@ impl Changed {
         self.path.last().map_or_else(in_name, String::as_str)
     }
 
-    /// Returns a sentence to display if the comparison failed or found no differences.
+    /// Returns `true` if the key has changed although no recorded input has.
+    pub fn is_unexplained(&self) -> bool {
+        self.error.is_none() && self.differences.is_empty() && self.old != self.new
+    }
+
+    /// Returns a sentence to display if the comparison failed or the key is the same.
     pub fn verdict(&self) -> Option<String> {
         match &self.error {
             Some(error) => Some(format!("It cannot be compared: {error}")),
-            None if !self.differences.is_empty() => None,
-            None if self.old != self.new => Some(
-                "No recorded input differs, so its sources, commands or plugin options changed"
-                    .into(),
-            ),
+            None if !self.differences.is_empty() || self.old != self.new => None,
             None if self.files_differ => {
                 Some("Both builds have the same key, but produced different files".into())
             }
@@ -158,13 +114,38 @@ impl Changed {
             .then_some("A variable counts only if the element's commands or settings use it")
     }
 
+    /// Returns the names of the dependencies that only one of the artifacts has.
+    pub(super) fn added_or_removed(&self) -> impl Iterator<Item = &str> {
+        let differences = self.differences.iter();
+        differences.filter_map(|it| (it.kind == "dependency").then_some(&*it.name))
+    }
+
+    /// Returns the memory that this takes before it is compared.
+    pub(super) fn name_bytes(&self) -> usize {
+        let names = self.path.iter().chain([&self.old, &self.new]);
+        size_of::<Self>()
+            + names
+                .map(|it| size_of::<String>() + it.len())
+                .sum::<usize>()
+    }
+
+    pub(super) fn difference_bytes(&self) -> usize {
+        let bytes = |it: &Difference| {
+            let values = it.old.iter().chain(&it.new).map(String::len);
+            size_of::<Difference>() + it.name.len() + values.sum::<usize>()
+        };
+        self.differences.iter().map(bytes).sum()
+    }
+
     /// Reads and compares the two artifacts of a dependency. If one is missing, the error is
     /// recorded and only this branch of the comparison ends.
-    async fn follow(mut self, source: &dyn Source) -> Result<Self, Error> {
+    pub(super) async fn follow(mut self, source: &dyn Source) -> Result<Self, Error> {
         let compared = async {
-            let old = Artifact::find(source, &self.old).await?;
-            let new = Artifact::find(source, &self.new).await?;
-            self.compare(source, &old, &new).await
+            let (old, new) = join!(
+                Artifact::find(source, &self.old),
+                Artifact::find(source, &self.new)
+            );
+            self.compare(source, &old?, &new?).await
         };
         match compared.await {
             Err(error @ Error::Unavailable(_)) => return Err(error),
@@ -173,7 +154,7 @@ impl Changed {
         Ok(self)
     }
 
-    async fn compare(
+    pub(super) async fn compare(
         &mut self,
         source: &dyn Source,
         old: &Artifact,
@@ -182,9 +163,13 @@ impl Changed {
         self.files_differ = old.files != new.files;
         self.compare_dependencies(old, new);
         // The weak key covers everything that the strong key does, except the keys of dependencies.
-        let has_same_inputs = !new.weak_key.is_empty() && old.weak_key == new.weak_key;
-        if has_same_inputs && !self.changed_dependencies.is_empty() {
-            return Ok(());
+        self.weak_key_differs = old.weak_key != new.weak_key;
+        if !self.changed_dependencies.is_empty() {
+            if self.weak_key_differs {
+                self.has_sources = log::has_staged_sources(source, new.log).await?;
+            } else if !new.weak_key.is_empty() {
+                return Ok(());
+            }
         }
         if old.is_workspaced != new.is_workspaced {
             let [old, new] = [old, new].map(|it| it.is_workspaced.then(|| "open".to_owned()));
@@ -221,11 +206,13 @@ impl Changed {
         for ((_, element), sides) in all {
             match sides {
                 [Some(old), Some(new)] if old.key == new.key => {}
-                [Some(old), Some(new)] => self.changed_dependencies.push(ChangedDependency {
-                    element: element.clone(),
-                    old: old.artifact_name(),
-                    new: new.artifact_name(),
-                }),
+                [Some(old), Some(new)] => {
+                    self.changed_dependencies.push(Arc::new(ChangedDependency {
+                        element: element.clone(),
+                        old: old.artifact_name(),
+                        new: new.artifact_name(),
+                    }))
+                }
                 sides => {
                     let [old, new] = sides.map(|side| Some(side?.key.clone()));
                     self.add("dependency", element, old, new);
@@ -265,17 +252,6 @@ impl Changed {
     }
 }
 
-/// Replaces the weak key in an artifact's name with its strong key. Only strong keys tell whether
-/// two builds had the same inputs.
-fn strong_name((name, artifact): (&str, &Artifact)) -> String {
-    match name.rsplit_once('/') {
-        Some((element, key)) if key == artifact.weak_key => {
-            format!("{element}/{}", artifact.strong_key)
-        }
-        _ => name.to_owned(),
-    }
-}
-
 /// Reads the pairs of YAML files whose digests differ, and returns all their old and new values.
 async fn read_differing(
     source: &dyn Source,
@@ -292,7 +268,7 @@ async fn read_differing(
 
 /// Ignores differences in `max-jobs`, and in values that differ only through it, such as
 /// `MAKEFLAGS`. It depends on the machine, so BuildStream excludes it from cache keys.
-pub(super) fn ignore_jobs([old, new]: &mut [Values; 2]) {
+pub(crate) fn ignore_jobs([old, new]: &mut [Values; 2]) {
     let jobs = |values: &Values| values.get("variables.max-jobs").cloned();
     let Some((before, after)) = jobs(old).zip(jobs(new)) else {
         return;
