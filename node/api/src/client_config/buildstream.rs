@@ -36,6 +36,13 @@ const NO_BUILD_TREES: &str =
   cache-buildtrees: never
 ";
 
+/// BuildStream makes three calls in turn for each element of a build that pushes, even if the cache
+/// has it already. Its default is to handle four elements at a time.
+const SCHEDULER: &str = "scheduler:
+  # Each element waits for several round trips to the cache, so check and push many at once.
+  pushers: 16
+";
+
 /// The settings of a project that compiles with recc. A project can patch its compiler without
 /// changing the version, so the key has the hash of the programs.
 const RECC: &str = r#"# For recc, add this to project.conf, and write commands as: "%{with-recc} make CC='recc gcc'"
@@ -58,7 +65,8 @@ struct Server<'a> {
     keepalive_seconds: u32,
 }
 
-/// Returns the sections `artifacts` and `source-caches`, and `cache` where it is needed.
+/// Returns the sections `artifacts` and `source-caches`, and `cache` and `scheduler` where they are
+/// needed.
 pub(super) fn config(client: &Client) -> String {
     let servers = servers(client);
     let entry = |server: &Server<'_>, push: &str| {
@@ -102,6 +110,9 @@ pub(super) fn config(client: &Client) -> String {
     }
     if !cache.is_empty() {
         out += &format!("cache:\n{cache}");
+    }
+    if client.pushes() {
+        out += SCHEDULER;
     }
     out + &format!("artifacts:\n  servers:\n{artifacts}source-caches:\n  servers:\n{sources}")
 }
