@@ -27,6 +27,16 @@ const FILES: &[&str] = &[
     "v1/upstream.proto",
 ];
 
+/// Fields of Weir's own messages that are not part of its stable Rust API.
+const HIDDEN_FIELDS: &[&str] = &[
+    "ArchiveUpdate.refs_left",
+    "GetBatchRequest.verify",
+    "RefFilter.with_fallback",
+    "RevertResponse.expected",
+    "VerifyRefsResponse.checked_bytes",
+    "VerifyRefsResponse.total_bytes",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=vendor");
     println!("cargo:rerun-if-changed=cluster");
@@ -38,11 +48,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         file.source_code_info = None;
     }
     fs::write(out.join("descriptors.bin"), bare.encode_to_vec())?;
-    tonic_prost_build::configure()
+    let hide = |builder: tonic_prost_build::Builder, field| {
+        builder.field_attribute(format!(".weir.cluster.v1.{field}"), "#[doc(hidden)]")
+    };
+    (HIDDEN_FIELDS.iter())
+        .fold(tonic_prost_build::configure(), hide)
         .build_server(true)
         .build_client(true)
         .bytes(".")
-        .field_attribute(".weir.cluster.v1.RefFilter.with_fallback", "#[doc(hidden)]")
         .codec_path("crate::codec::ReservingCodec")
         .compile_fds(files)?;
     Ok(())

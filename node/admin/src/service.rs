@@ -438,8 +438,8 @@ impl AdminApi for AdminService {
         request: Request<ReadBlobsRequest>,
     ) -> Result<Response<Self::ReadBlobsStream>, Status> {
         operator(&request, Permission::Admin)?;
-        let read = self.admin.refs.read_blobs(&request.into_inner())?;
-        Ok(Response::new(Box::pin(read)))
+        let read = self.admin.refs.read_blobs(request.get_ref())?;
+        Ok(Response::new(read))
     }
 
     type PurgeBlobsStream = Updates<PurgeBlobsResponse>;

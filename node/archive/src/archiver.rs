@@ -31,6 +31,10 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Maximum pause between two attempts to finish a purge that the bucket is blocking.
 const MAX_PURGE_RETRY_PAUSE: Duration = Duration::from_secs(3_600);
+/// Time after which a round starts no further refs. It doubles with each round that leaves some, so
+/// that progress shows early, and a large backlog still needs few backups.
+const MIN_WRITE_TIME: Duration = Duration::from_secs(10);
+const MAX_WRITE_TIME: Duration = Duration::from_secs(300);
 const COLLECTION_INTERVAL_SECONDS: u64 = 86_400;
 
 /// In-memory state of the archiving loop. A new leader does not need the state of the previous one.
@@ -43,6 +47,8 @@ pub(super) struct Archiver {
     /// A purge that garbage collection could not finish: its number, the time of the next attempt,
     /// and the pause before that attempt.
     blocked_purge: Option<(u64, Instant, Duration)>,
+    /// The time for which the next round writes refs.
+    write_time: Duration,
 }
 
 /// Computes the pause after each step of the archiving loop.
@@ -103,6 +109,7 @@ impl Archiver {
             incomplete: (HashSet::new(), Instant::now()),
             needs_full_round: false,
             blocked_purge: None,
+            write_time: MIN_WRITE_TIME,
         }
     }
 
@@ -171,9 +178,13 @@ impl Archiver {
     ) -> anyhow::Result<Option<Duration>> {
         let mut round = Round::begin(&self.archive, &agreed.config, number).await?;
         let written = round
-            .write_refs(backlog.next, &mut self.incomplete.0)
+            .write_refs(backlog.next, self.write_time, &mut self.incomplete.0)
             .await?;
         let has_more = backlog.has_more || written.has_more;
+        self.write_time = match has_more {
+            true => MAX_WRITE_TIME.min(2 * self.write_time),
+            false => MIN_WRITE_TIME,
+        };
         let purge = round.state.blob_purges.latest();
         // A long backlog must not delay a purge.
         let is_full = self.needs_full_round && (!has_more || progress.erased_purge != purge);

@@ -27,9 +27,6 @@ use super::{
     writer::{Gaps, PackWriter},
 };
 
-/// Time after which a round starts no further refs, so that its progress gets recorded.
-const MAX_WRITE_TIME: Duration = Duration::from_secs(300);
-
 /// Number of refs in one Raft proposal. With the longest keys, a proposal takes 2 MiB.
 pub(super) const REF_BATCH_SIZE: usize = 128;
 
@@ -139,10 +136,12 @@ impl<'a> Round<'a> {
         check_bucket(self.archive, &self.writer.catalog.bucket, self.config).await
     }
 
-    /// Writes the closures of refs. Those that cannot be completed are added to `incomplete`.
+    /// Writes the closures of refs. Those that cannot be completed are added to `incomplete`. No
+    /// further ref is started after `write_time`, so that the progress gets recorded.
     pub(super) async fn write_refs(
         &mut self,
         refs: Vec<(RefKey, Ref)>,
+        write_time: Duration,
         incomplete: &mut HashSet<(Digest, u8)>,
     ) -> anyhow::Result<Written> {
         let (mut written, mut known, started) =
@@ -151,7 +150,7 @@ impl<'a> Round<'a> {
             let id = closure_id(&found);
             let is_complete = match known.get(&id) {
                 Some(is_complete) => *is_complete,
-                None if started.elapsed() >= MAX_WRITE_TIME => {
+                None if started.elapsed() >= write_time => {
                     written.has_more = true;
                     continue;
                 }

@@ -60,12 +60,16 @@ pub trait ClusterBlobs: BlobStore {
     /// Reports on the copy of each owner of a blob, and of every other node that holds one.
     async fn locate(&self, blob: Digest) -> Vec<CopyStatus>;
 
-    /// Like [`Self::locate`], but only for copies stored under exactly this digest. If `read` is
-    /// set, each holder also verifies its copy on disk and reports damage as [`Error::Corrupt`].
+    /// Like [`Self::locate`] for distinct blobs, but only for copies stored under exactly these
+    /// digests. If `read` is set, each holder also verifies its copies on disk and reports damage as
+    /// [`Error::Corrupt`].
     #[doc(hidden)]
-    async fn check_copies(&self, stored: Digest, read: bool) -> Vec<CopyStatus> {
-        let mut copies = self.locate(stored).await;
-        for copy in copies.iter_mut().filter(|_| read) {
+    async fn check_copies(&self, stored: &[Digest], read: bool) -> Vec<Vec<CopyStatus>> {
+        let mut copies = Vec::with_capacity(stored.len());
+        for blob in stored {
+            copies.push(self.locate(*blob).await);
+        }
+        for copy in copies.iter_mut().flatten().filter(|_| read) {
             let reason = "this storage layer cannot verify single copies";
             copy.idle_seconds = Err(Error::Unsupported(reason.into()));
         }

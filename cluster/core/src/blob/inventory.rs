@@ -11,6 +11,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::TryStreamExt;
 
 use super::{
     BlobStore, BlobStream, Frame, FrameStream, Put, Verified, VerifySteps, plain_frames,
@@ -162,6 +163,16 @@ pub trait Inventory: BlobStore {
     async fn verify(&self, digest: Digest) -> Result<VerifySteps, Error> {
         let verified = verify_stream(digest, self.read(digest).await?);
         Ok(Box::pin(futures::stream::once(verified)))
+    }
+
+    /// Like [`Self::verify`] for each of many small blobs.
+    #[doc(hidden)]
+    async fn verify_batch(&self, digests: &[Digest]) -> Vec<Result<(), Error>> {
+        let mut results = Vec::with_capacity(digests.len());
+        for digest in digests {
+            results.push(async { self.verify(*digest).await?.try_collect().await }.await);
+        }
+        results
     }
 
     /// Like [`BlobStore::put`], but the new copy inherits the age and lease given in `blob`.

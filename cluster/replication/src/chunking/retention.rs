@@ -164,7 +164,7 @@ impl ClusterBlobs for Chunked {
         if has_copy(&record) { record } else { whole }
     }
 
-    async fn check_copies(&self, stored: Digest, read: bool) -> Vec<CopyStatus> {
+    async fn check_copies(&self, stored: &[Digest], read: bool) -> Vec<Vec<CopyStatus>> {
         self.inner.check_copies(stored, read).await
     }
 

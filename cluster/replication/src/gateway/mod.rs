@@ -39,6 +39,7 @@
 mod calls;
 pub mod candidates;
 mod compression;
+mod copies;
 mod epoch_retry;
 mod fan_out;
 mod find_missing;
@@ -285,15 +286,12 @@ impl ClusterBlobs for Replicated {
     }
 
     async fn locate(&self, blob: Digest) -> Vec<CopyStatus> {
-        presence::locate(&self.gateway, blob).await
+        let copies = copies::check(&self.gateway, &[blob], false).await;
+        copies.into_iter().flatten().collect()
     }
 
-    async fn check_copies(&self, stored: Digest, read: bool) -> Vec<CopyStatus> {
-        let mut copies = presence::locate(&self.gateway, stored).await;
-        if read {
-            presence::verify(&self.gateway, stored, &mut copies).await;
-        }
-        copies
+    async fn check_copies(&self, stored: &[Digest], read: bool) -> Vec<Vec<CopyStatus>> {
+        copies::check(&self.gateway, stored, read).await
     }
 
     async fn stored_as(&self, _: &[Digest]) -> Result<HashMap<Digest, Arc<ChunkList>>, Error> {

@@ -1,5 +1,4 @@
-//! Cluster-wide `presence` and `locate`, which determine the blobs that are certainly lost
-//! (guarantee P7).
+//! Cluster-wide `presence`, which determines the blobs that are certainly lost (guarantee P7).
 //!
 //! A blob is lost only if every node that may hold it has reported it missing.
 //!
@@ -13,21 +12,15 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use futures::{StreamExt, TryStreamExt, future::join_all, stream};
-use weir_core::{
-    Digest, Error, NodeId,
-    blob::{CopyStatus, Presence},
-};
+use futures::{StreamExt, stream};
+use weir_core::{Digest, Error, NodeId, blob::Presence};
 use weir_state::placement::view::View;
 
 use super::{
     GatewayState,
     fan_out::{CONCURRENT_NODES, by_node, other_holders, owners},
 };
-use crate::peer::{
-    EpochFenced,
-    deadline::{STEP_DEADLINE, with_deadline},
-};
+use crate::peer::EpochFenced;
 
 pub(super) async fn presence(gateway: &GatewayState, blobs: BTreeSet<Digest>) -> Presence {
     let view = gateway.view();
@@ -52,46 +45,6 @@ pub(super) async fn presence(gateway: &GatewayState, blobs: BTreeSet<Digest>) ->
         idle: search.idle,
         may_hide_blobs: search.unresponsive.len() >= write_quorum,
     }
-}
-
-pub(super) async fn locate(gateway: &GatewayState, blob: Digest) -> Vec<CopyStatus> {
-    let view = &gateway.view();
-    let nodes = BTreeSet::from_iter(view.live_owners(blob).chain(other_holders(view, blob)));
-    let calls = nodes.into_iter().map(|node| async move {
-        let idle = idle_on(gateway, view, node, &[blob]).await;
-        CopyStatus {
-            node,
-            is_owner: view.owns(node, blob),
-            idle_seconds: idle.map(|mut idle| idle.pop().flatten()),
-        }
-    });
-    let mut copies = join_all(calls).await;
-    copies.retain(|copy| copy.is_owner || matches!(copy.idle_seconds, Ok(Some(_))));
-    copies
-}
-
-/// Requests verification from each node that holds a copy, and updates the status of the copies
-/// that fail.
-pub(super) async fn verify(gateway: &GatewayState, blob: Digest, copies: &mut [CopyStatus]) {
-    let calls = copies.iter_mut().map(|copy| async move {
-        if matches!(copy.idle_seconds, Ok(Some(_))) {
-            match verify_on(gateway, copy.node, blob).await {
-                Ok(()) => {}
-                Err(Error::NotFound(_)) => copy.idle_seconds = Ok(None),
-                Err(error) => copy.idle_seconds = Err(error),
-            }
-        }
-    });
-    join_all(calls).await;
-}
-
-async fn verify_on(gateway: &GatewayState, node: NodeId, blob: Digest) -> Result<(), Error> {
-    if node != gateway.me {
-        return gateway.peers.verify(node, blob).await;
-    }
-    let mut steps = with_deadline(STEP_DEADLINE, node, gateway.local.verify(blob)).await?;
-    while let Some(()) = with_deadline(STEP_DEADLINE, node, steps.try_next()).await? {}
-    Ok(())
 }
 
 /// A search for at least one copy of each of some blobs, using a single view.
@@ -135,7 +88,7 @@ impl Search<'_> {
 }
 
 /// Queries a node for the seconds since each blob was last used, at the epoch of `view`.
-async fn idle_on(
+pub(super) async fn idle_on(
     gateway: &GatewayState,
     view: &View,
     node: NodeId,

@@ -234,11 +234,29 @@ impl GrpcPeers {
             true => Traffic::Bulk,
             false => Traffic::of_blobs(sizes.fold(0, u64::saturating_add)),
         };
-        let theirs = Epoch(request.epoch);
         let message = GetBatchRequest {
             digests: pack(digests).into(),
             ..request
         };
+        let blobs = self.items(to, deadline, traffic, digests, message, blob_of);
+        match blobs.await? {
+            blobs if blobs.len() == digests.len() => Ok(blobs),
+            blobs => Err(miscounted(to, blobs.len(), digests.len())),
+        }
+    }
+
+    /// Makes a `GetBatch` call, and returns the results of the first of `digests` that the node
+    /// responds to.
+    pub(super) async fn items<T>(
+        &self,
+        to: NodeId,
+        deadline: Duration,
+        traffic: Traffic,
+        digests: &[Digest],
+        message: GetBatchRequest,
+        blob_of: fn(Item) -> T,
+    ) -> Result<Vec<Result<T, Error>>, Error> {
+        let theirs = Epoch(message.epoch);
         let read = async {
             let opened = self.call(to, traffic, message, |mut client, request| async move {
                 client.get_batch(request).await
@@ -259,11 +277,7 @@ impl GrpcPeers {
             }
             Ok(blobs)
         };
-        let blobs = with_deadline(deadline, to, read).await?;
-        match blobs.len() == digests.len() {
-            true => Ok(blobs),
-            false => Err(miscounted(to, blobs.len(), digests.len())),
-        }
+        with_deadline(deadline, to, read).await
     }
 
     /// Like [`Self::batch`], but returns each blob as its stored frames.

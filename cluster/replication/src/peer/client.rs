@@ -280,6 +280,24 @@ impl Peers for GrpcPeers {
         verify_stream(digest, Frame::decompress_stream(digest, frames)).await
     }
 
+    async fn verify_batch(
+        &self,
+        to: NodeId,
+        digests: &[Digest],
+    ) -> Result<Vec<Result<(), Error>>, Error> {
+        let message = GetBatchRequest {
+            verify: pack(digests).into(),
+            ..GetBatchRequest::default()
+        };
+        let verified = self.items(to, STEP_DEADLINE, Traffic::Bulk, digests, message, drop);
+        match verified.await? {
+            // The node runs an older release, which has seen an empty batch.
+            none if none.is_empty() => Ok(super::verify_each(self, to, digests).await),
+            all if all.len() == digests.len() => Ok(all),
+            some => Err(miscounted(to, some.len(), digests.len())),
+        }
+    }
+
     async fn read_batch(
         &self,
         to: NodeId,

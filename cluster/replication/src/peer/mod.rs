@@ -216,6 +216,29 @@ pub trait Peers: Send + Sync + 'static {
         verify_stream(digest, self.read(to, digest).await?).await
     }
 
+    /// Like [`Self::verify`] for each of many small blobs.
+    #[doc(hidden)]
+    async fn verify_batch(
+        &self,
+        to: NodeId,
+        digests: &[Digest],
+    ) -> Result<Vec<Result<(), Error>>, Error> {
+        Ok(verify_each(self, to, digests).await)
+    }
+
     /// Starts a scrub of all copies on a node.
     async fn scrub(&self, to: NodeId) -> Result<(), Error>;
+}
+
+/// Makes a node verify blobs with one call for each.
+async fn verify_each(
+    peers: &(impl Peers + ?Sized),
+    to: NodeId,
+    digests: &[Digest],
+) -> Vec<Result<(), Error>> {
+    use futures::StreamExt;
+    const MAX_CONCURRENT_CALLS: usize = 4;
+    let calls = Vec::from_iter(digests.iter().map(|digest| peers.verify(to, *digest)));
+    let results = futures::stream::iter(calls).buffered(MAX_CONCURRENT_CALLS);
+    results.collect().await
 }

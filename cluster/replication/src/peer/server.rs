@@ -224,6 +224,9 @@ impl PeerService {
     }
 
     async fn read_batch(&self, request: GetBatchRequest) -> Result<Vec<GetBatchResponse>, Error> {
+        if !request.verify.is_empty() {
+            return self.verify_batch(&codec::digests(&request.verify)?).await;
+        }
         let digests = codec::digests(&request.digests)?;
         check_batch_size(&digests)?;
         if !request.repair {
@@ -236,6 +239,17 @@ impl PeerService {
             (false, true) => messages_of(fenced.get_frames_batch(&digests).await, frames_item),
             (false, false) => messages_of(fenced.get_batch(&digests).await, plain_item),
         })
+    }
+
+    async fn verify_batch(&self, digests: &[Digest]) -> Result<Vec<GetBatchResponse>, Error> {
+        if digests.len() > BATCH_DIGESTS {
+            let count = digests.len();
+            return Err(Error::Invalid(format!(
+                "a batch is limited to {BATCH_DIGESTS} blobs, requested {count}"
+            )));
+        }
+        let verified = self.local.verify_batch(digests).await;
+        Ok(messages_of(verified, |()| plain_item(Bytes::new())))
     }
 }
 

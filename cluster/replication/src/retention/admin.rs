@@ -10,7 +10,7 @@ use std::{
 use tokio::sync::watch;
 use weir_core::{
     Digest, Error,
-    blob::{BlobStream, ChunkList, ClusterBlobs, CopyStatus, Lease, Presence},
+    blob::{BlobStream, ChunkList, ClusterBlobs, CopyStatus, Frame, Lease, Presence},
 };
 use weir_state::{
     ClusterState, Command, ContentHash, Ref, RefKey, consensus::Consensus, damage::Damage,
@@ -136,6 +136,16 @@ impl RetentionAdmin {
         self.blobs.peek_batch(blobs).await
     }
 
+    /// Like [`Self::read_batch`], but returns the stored frames of small blobs without verifying
+    /// them, and omits purged blobs.
+    #[doc(hidden)]
+    pub async fn read_frames_batch(&self, blobs: &[Digest]) -> HashMap<Digest, Vec<Frame>> {
+        let mut read = self.blobs.peek_frames_batch(blobs).await;
+        let state = self.state.borrow();
+        read.retain(|blob, _| !state.blob_purges.contains(&blob.hash));
+        read
+    }
+
     /// Determines which of the blobs are held, and which are lost. See [`ClusterBlobs::presence`].
     pub async fn presence(&self, blobs: BTreeSet<Digest>) -> Presence {
         self.blobs.presence(blobs).await
@@ -228,10 +238,10 @@ impl RetentionAdmin {
         self.blobs.locate(blob).await
     }
 
-    /// Returns the status of a stored blob's copies, and verifies them if `read` is set. See
+    /// Returns the status of each stored blob's copies, and verifies them if `read` is set. See
     /// [`ClusterBlobs::check_copies`].
     #[doc(hidden)]
-    pub async fn check_copies(&self, stored: Digest, read: bool) -> Vec<CopyStatus> {
+    pub async fn check_copies(&self, stored: &[Digest], read: bool) -> Vec<Vec<CopyStatus>> {
         self.blobs.check_copies(stored, read).await
     }
 

@@ -51,6 +51,7 @@ pub(super) async fn list(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
                     }
                 }
             }
+            p.note { (widgets::size_note()) }
             @if space.progress.is_some() { p.note { "The sizes are being counted." } }
         } @else if latest.result.is_some() {
             p { "Nothing is pinned. " code { "weir ref pin --name" } " creates a release." }

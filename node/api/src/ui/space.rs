@@ -132,7 +132,8 @@ fn table(visit: &Visit<'_>, instance: &Instance, space: &Space) -> Markup {
         p.note {
             "A shared blob counts in the size of every row that needs it. Removing only one of them does not free it. "
             @if by == Table::Pin { "Removing a pin frees only the blobs that no other pin or rule retains. " }
-            "Action results and values of the key-value cache are not included."
+            "Action results and values of the key-value cache are not included. "
+            (widgets::size_note())
         }
     }
 }

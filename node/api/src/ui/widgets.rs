@@ -128,6 +128,14 @@ pub(super) fn continued(visit: &Visit<'_>, next: Option<&str>) -> Markup {
     }
 }
 
+/// Explains how the sizes on the pages differ from those of commands.
+pub(super) fn size_note() -> Markup {
+    html! {
+        "Sizes are uncompressed, and count the chunks that large files share once. "
+        code { "weir ref pins" } " and an export count whole files, and so show more."
+    }
+}
+
 /// Renders an error that affects only one section of a page.
 pub(super) fn problem(error: &inspect::Error) -> Markup {
     html! { p.problem { (text(&error.to_string())) } }

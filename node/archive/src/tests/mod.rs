@@ -336,7 +336,10 @@ async fn a_former_leader_cannot_archive_a_ref_whose_packs_were_collected() {
     let (archive, config) = (Arc::clone(&node.archive), node.config.clone());
     let mut former = Round::begin(&archive, &config, &mut 0).await.unwrap();
     let (refs, mut incomplete) = (vec![(key("a"), node.get("a"))], Default::default());
-    let written = former.write_refs(refs, &mut incomplete).await.unwrap();
+    let written = former
+        .write_refs(refs, Duration::MAX, &mut incomplete)
+        .await
+        .unwrap();
 
     node.pin("a", false).await;
     node.sync().await;

@@ -84,12 +84,11 @@ impl Revert {
         let (mut progress, mut has_refs) = (ProgressLine::default(), false);
         let summary = loop {
             let message = events.message().await.or_unsupported(Unsupported::History);
-            match message.context(INTERRUPTED)?.context(INTERRUPTED)?.event {
+            let message = message.context(INTERRUPTED)?.context(INTERRUPTED)?;
+            match message.event {
                 Some(Event::Searched(count)) => {
-                    progress.show(&format!(
-                        "searched {}",
-                        count_phrase(count, "ref or result", "refs and results")
-                    ));
+                    let searched = count_phrase(count, "ref or result", "refs and results");
+                    progress.show_part(&format!("searched {searched}"), count, message.expected);
                 }
                 Some(Event::Ref(reverted)) => {
                     progress.end();

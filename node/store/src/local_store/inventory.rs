@@ -162,6 +162,10 @@ impl Inventory for LocalStore {
         self.reader.verify(digest).await
     }
 
+    async fn verify_batch(&self, digests: &[Digest]) -> Vec<Result<(), Error>> {
+        self.reader.verify_batch(digests).await
+    }
+
     async fn adopt(&self, blob: Held) -> Result<Put, Error> {
         self.begin_adoption(&blob).await
     }

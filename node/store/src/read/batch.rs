@@ -39,6 +39,7 @@ const BLOCK_BYTES: u64 = 32 << 10;
 const DISK_TIME_SLICE: Duration = Duration::from_micros(500);
 
 /// A stored blob that a request wants.
+#[derive(Clone)]
 pub(super) struct Wanted {
     /// The position of the blob in the request.
     pub(super) position: usize,
@@ -180,7 +181,7 @@ impl<T, D: Fn(Body) -> Option<T>> Batch<D> {
 }
 
 /// Groups blobs that are sorted by location into runs.
-fn runs(sorted: Vec<Wanted>) -> VecDeque<Vec<Wanted>> {
+pub(super) fn runs(sorted: Vec<Wanted>) -> VecDeque<Vec<Wanted>> {
     let mut runs: VecDeque<Vec<Wanted>> = VecDeque::new();
     for wanted in sorted {
         let next = wanted.extent;

@@ -4,9 +4,9 @@
 //! blobs, from the page cache, or through the descriptor of a file that was deleted. Verification
 //! bypasses all three, hashes the bytes, and quarantines a copy that does not match.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc, time::Duration};
 
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use weir_core::{
     Digest, Error,
     blob::{SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, VerifySteps},
@@ -14,7 +14,13 @@ use weir_core::{
     types::hasher::Hasher,
 };
 
-use super::{Reader, large::OpenFile, pool::Lane, small::LOOKUPS_MAX};
+use super::{
+    Reader,
+    batch::{Wanted, runs},
+    large::OpenFile,
+    pool::Lane,
+    small::LOOKUPS_MAX,
+};
 use crate::{
     files,
     layout::{Extent, record},
@@ -25,6 +31,9 @@ use crate::{
 /// The largest unit of the page cache. The kernel ignores advice to drop a part of a unit, so the
 /// range of a record is widened to multiples of this.
 const FOLIO_BYTES: u64 = 2 << 20;
+
+/// Maximum number of runs of a batch that are read concurrently. Clients share their threads.
+const MAX_CONCURRENT_RUNS: usize = 4;
 
 /// The defect of a record that was readable but is not intact.
 pub(crate) const MISMATCH: Defect = Defect::Bytes("bytes do not match");
@@ -52,6 +61,79 @@ impl Reader {
         Ok(steps.boxed())
     }
 
+    /// Verifies many blobs, with one read for each run of records that lie close together.
+    pub(crate) async fn verify_batch(
+        self: &Arc<Self>,
+        digests: &[Digest],
+    ) -> Vec<Result<(), Error>> {
+        let small = digests.iter().enumerate();
+        let small = small.filter(|(_, digest)| digest.size <= SMALL_BLOB_BYTES);
+        let mut wanted = Vec::from_iter(small.filter_map(|(at, it)| self.locate(at, *it).ok()));
+        wanted.sort_unstable_by_key(|blob| blob.extent.location);
+        let mut is_intact = vec![false; digests.len()];
+        let segments =
+            wanted.chunk_by(|a, b| a.extent.location.segment == b.extent.location.segment);
+        for segment in Vec::from_iter(segments) {
+            // A failure of the pool recurs below.
+            for position in self.intact_in(segment).await.unwrap_or_default() {
+                is_intact[position] = true;
+            }
+        }
+        // Any other blob is verified on its own, which finds out whether it is absent, has moved or
+        // is damaged.
+        let mut results = vec![Ok(()); digests.len()];
+        for (position, digest) in digests.iter().enumerate() {
+            if !is_intact[position] {
+                results[position] = async { self.verify(*digest).await?.try_collect().await }.await;
+            }
+        }
+        results
+    }
+
+    /// Returns the positions of the intact blobs among those of one segment, which must be sorted.
+    async fn intact_in(self: &Arc<Self>, wanted: &[Wanted]) -> Result<Vec<usize>, Error> {
+        let (disk, segment) = (self.volume.disk.clone(), wanted[0].extent.location.segment);
+        let runs = runs(wanted.to_vec());
+        let span =
+            |run: &Vec<Wanted>| run[0].extent.range().start..run[run.len() - 1].extent.range().end;
+        let spans = Vec::from_iter(runs.iter().map(span));
+        // All are dropped first. Otherwise each run would drop what the kernel has read ahead.
+        let opened = self.pool.run(Lane::Bulk, move || {
+            let file = disk.open(&segments::path(segment)).ok()?;
+            spans.into_iter().for_each(|span| uncache(&*file, span));
+            Some(file)
+        });
+        let Some(file) = opened.await? else {
+            return Ok(Vec::new());
+        };
+        let reads = runs.into_iter().map(|run| {
+            let (reader, file) = (Arc::clone(self), Arc::clone(&file));
+            async move {
+                let read = move || reader.intact_in_run(&*file, &run);
+                self.pool.run(Lane::Bulk, read).await
+            }
+        });
+        let reads = stream::iter(Vec::from_iter(reads)).buffer_unordered(MAX_CONCURRENT_RUNS);
+        reads.try_concat().await
+    }
+
+    /// Reads and hashes a run, and returns the positions of its intact blobs. Blocks.
+    fn intact_in_run(&self, file: &dyn DiskFile, run: &[Wanted]) -> Vec<usize> {
+        let (start, end) = (
+            run[0].extent.range().start,
+            run[run.len() - 1].extent.range().end,
+        );
+        let Some(bytes) = self.read_range(file, start..end, &mut { Duration::ZERO }) else {
+            return Vec::new();
+        };
+        let is_intact = |Wanted { digest, extent, .. }: &&Wanted| {
+            let range = extent.range();
+            let record = bytes.slice((range.start - start) as usize..(range.end - start) as usize);
+            matches!(record::decode(record, digest), Ok(Some(body)) if body.is_of(digest))
+        };
+        run.iter().filter(is_intact).map(|it| it.position).collect()
+    }
+
     /// Verifies a blob in its segment. Blocks.
     fn verify_small(&self, digest: &Digest) -> Result<(), Error> {
         for _ in 0..LOOKUPS_MAX {
@@ -59,8 +141,7 @@ impl Reader {
             let (location, range) = (extent.location, extent.range());
             let file = self.volume.disk.open(&segments::path(location.segment));
             let verified = file.map_err(Defect::Unread).and_then(|file| {
-                let start = range.start - range.start % FOLIO_BYTES;
-                file.uncache(start, range.end.next_multiple_of(FOLIO_BYTES) - start);
+                uncache(&*file, range);
                 verify_record(&*file, digest, extent)
             });
             match verified {
@@ -74,6 +155,12 @@ impl Reader {
             "{digest} keeps moving between segments"
         )))
     }
+}
+
+/// Drops a range of a segment from the page cache.
+fn uncache(file: &dyn DiskFile, range: Range<u64>) {
+    let start = range.start - range.start % FOLIO_BYTES;
+    file.uncache(start, range.end.next_multiple_of(FOLIO_BYTES) - start);
 }
 
 /// Reads and hashes one record of a segment. Blocks.

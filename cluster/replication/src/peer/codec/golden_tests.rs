@@ -74,6 +74,7 @@ fn reads_stay_as_they_are() {
     };
     check(&got, &[b"\x0a\x01x"]);
     let get_batch = GetBatchRequest {
+        verify: Bytes::new(),
         digests: bytes("d"),
         repair: true,
         frames: false,

@@ -79,9 +79,12 @@ pub(super) fn start(
     since: u64,
     is_confirmed: bool,
 ) -> Updates<RevertResponse> {
-    let searched = Arc::<AtomicU64>::default();
-    let counter = Arc::clone(&searched);
-    let progress = move || response(Event::Searched(counter.load(Relaxed)));
+    let search = Arc::<Search>::default();
+    let counters = Arc::clone(&search);
+    let progress = move || RevertResponse {
+        event: Some(Event::Searched(counters.searched.load(Relaxed))),
+        expected: counters.expected.load(Relaxed),
+    };
     with_progress(progress, |sender| async move {
         let run = Run {
             job: &job,
@@ -97,7 +100,7 @@ pub(super) fn start(
             queue: Vec::new(),
             free_blocks: MAX_BLOCKS.saturating_sub(job.state().blocks),
             summary: RevertSummary::default(),
-            searched,
+            search,
             sender,
         };
         Ok(response(Event::Summary(run.run().await?)))
@@ -105,7 +108,19 @@ pub(super) fn start(
 }
 
 fn response(event: Event) -> RevertResponse {
-    RevertResponse { event: Some(event) }
+    RevertResponse {
+        event: Some(event),
+        expected: 0,
+    }
+}
+
+/// The progress of a revert, which scans all refs up to three times.
+#[derive(Default)]
+struct Search {
+    /// The number of refs and results that have been examined.
+    searched: AtomicU64,
+    /// The number of refs in all scans, or 0 until the first has ended.
+    expected: AtomicU64,
 }
 
 struct Run<'a> {
@@ -120,7 +135,7 @@ struct Run<'a> {
     /// Number of further blocks that the cluster can store.
     free_blocks: u64,
     summary: RevertSummary,
-    searched: Arc<AtomicU64>,
+    search: Arc<Search>,
     sender: UpdateSender<RevertResponse>,
 }
 
@@ -129,7 +144,7 @@ impl Run<'_> {
         let cluster = &self.job.cluster;
         let consensus = &*cluster.consensus;
         if self.job.state().has_ref_protection() {
-            let origins = Origins::find(consensus, &self.writer, &self.searched).await;
+            let origins = Origins::find(consensus, &self.writer, &self.search).await;
             self.writer.origins = origins.map_err(to_status)?;
         }
         self.index
@@ -190,7 +205,7 @@ impl Run<'_> {
             };
             after = Some(last.clone());
             for (key, found) in page {
-                self.searched.fetch_add(1, Relaxed);
+                self.search.searched.fetch_add(1, Relaxed);
                 if self.writer.pushed(&key, &found) || self.index.involves_writer(&key) {
                     self.enqueue(key).await?;
                 }
@@ -331,7 +346,7 @@ impl Run<'_> {
         let (mut rows, mut may_have_any) = (pin!(results.results(filter.clone()).await?), false);
         while let Some(row) = rows.try_next().await? {
             may_have_any = true;
-            self.searched.fetch_add(1, Relaxed);
+            self.search.searched.fetch_add(1, Relaxed);
             match row.value_bytes {
                 _ if !row.silent.is_empty() => summary.silent_nodes.push(row.silent),
                 Some(_) => summary.removed_values += 1,

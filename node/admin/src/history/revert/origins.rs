@@ -25,6 +25,7 @@ use weir_state::{
     push::MAX_BLOCKS,
 };
 
+use super::Search;
 use super::plan::{REVERTED, Writer};
 use crate::refs::PAGE_REFS;
 
@@ -47,11 +48,11 @@ struct FirstPush {
 
 impl Origins {
     /// Reads the history and all refs twice: for the writer's values, and then for earlier pushes of
-    /// those. `searched` counts the refs.
+    /// those.
     pub(super) async fn find(
         consensus: &dyn Consensus,
         writer: &Writer,
-        searched: &AtomicU64,
+        Search { searched, expected }: &Search,
     ) -> Result<Self, Error> {
         let mut origins = Self::default();
         visit_values(consensus, searched, |key, value, was_reverted| {
@@ -64,6 +65,9 @@ impl Origins {
             Ok(())
         })
         .await?;
+        // The revert itself makes the last scan.
+        let scans = if origins.pushes.is_empty() { 2 } else { 3 };
+        expected.store(scans * searched.load(Relaxed), Relaxed);
         if !origins.pushes.is_empty() {
             visit_values(consensus, searched, |key, value, _| {
                 let hash = origins.hash(key, value);

@@ -161,7 +161,7 @@ impl Refs {
 
     /// Returns a ref together with the blobs that it needs in this cluster, or with `None` if its
     /// manifest cannot be read now.
-    pub(super) async fn with_closure(
+    pub(crate) async fn with_closure(
         &self,
         found: Ref,
         actor: &Actor,

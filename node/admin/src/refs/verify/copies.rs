@@ -1,14 +1,24 @@
-//! Counts the intact copies of one blob on the nodes, and distinguishes a loss from an outage.
+//! Counts the intact copies of blobs on the nodes, and distinguishes a loss from an outage.
 
-use std::collections::{BTreeSet, HashSet};
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    sync::Arc,
+};
 
 use futures::{StreamExt, stream};
-use weir_core::{Digest, Error, blob::verify_stream};
+use weir_core::{
+    Digest, Error,
+    blob::{ChunkList, CopyStatus, SMALL_BLOB_BYTES, verify_stream},
+};
 use weir_replication::retention::RetentionAdmin;
 use weir_state::ClusterState;
 
-/// Maximum numbers of blobs that are looked up, and that are read, concurrently. The same limits
-/// apply to the chunks of each blob.
+/// Maximum number of stored blobs in one request to a node. The node reads them in the order of its
+/// disk, so large batches need few seeks.
+pub(super) const BATCH_BLOBS: usize = 20_000;
+
+/// Maximum numbers of chunk lists that are looked up, and of chunked blobs that are assembled,
+/// concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 32;
 const MAX_CONCURRENT_READS: usize = 4;
 
@@ -36,6 +46,9 @@ impl Copies {
     }
 }
 
+/// The chunk list of a blob, if it has one.
+type Chunks = Result<Option<Arc<ChunkList>>, Error>;
+
 /// Counts the copies of blobs.
 #[derive(Clone, Copy)]
 pub(super) struct CopyCounter<'a> {
@@ -46,16 +59,41 @@ pub(super) struct CopyCounter<'a> {
 }
 
 impl CopyCounter<'_> {
-    pub(super) fn concurrency(self) -> usize {
-        if self.reads {
-            MAX_CONCURRENT_READS
-        } else {
-            MAX_CONCURRENT_LOOKUPS
+    /// Counts the copies of each blob, which may be stored whole, as chunks, or in both forms.
+    pub(super) async fn count(self, blobs: &[Digest]) -> Vec<Copies> {
+        let lookups = Vec::from_iter(blobs.iter().map(|blob| self.chunks_of(*blob)));
+        let lists = stream::iter(lookups).buffered(MAX_CONCURRENT_LOOKUPS);
+        let lists: Vec<Chunks> = lists.collect().await;
+        let parts = lists.iter().flatten().flatten().flat_map(|it| it.parts());
+        let stored = BTreeSet::from_iter(blobs.iter().copied().chain(parts));
+        let stored = &self.count_stored(Vec::from_iter(stored)).await;
+        let counts = blobs.iter().zip(lists);
+        let counts = Vec::from_iter(counts.map(|(blob, list)| self.combine(*blob, list, stored)));
+        let counts = stream::iter(counts).buffered(MAX_CONCURRENT_READS);
+        let mut counts: Vec<Copies> = counts.collect().await;
+
+        // A lookup can miss a copy that is moving, so only this search proves a loss.
+        let unfound = blobs.iter().zip(&counts);
+        let unfound = unfound.filter(|(_, copies)| copies.nodes == 0 && !copies.is_lost);
+        let unfound = BTreeSet::from_iter(unfound.map(|(blob, _)| *blob));
+        let lost = self.blobs.presence(unfound).await.lost;
+        for (blob, copies) in blobs.iter().zip(&mut counts) {
+            copies.is_lost |= lost.contains(blob);
         }
+        counts
     }
 
-    /// Counts the copies of a blob, which may be stored whole, as chunks, or in both forms.
-    pub(super) async fn count(self, blob: Digest) -> Copies {
+    /// The list may come from a cache, but its stored record and table are among its parts, and are
+    /// checked with them.
+    async fn chunks_of(self, blob: Digest) -> Chunks {
+        if blob.size <= SMALL_BLOB_BYTES {
+            return Ok(None);
+        }
+        Ok(self.blobs.stored_as(&[blob]).await?.remove(&blob))
+    }
+
+    /// Returns the count of the better form of a blob, given the counts of all stored blobs.
+    async fn combine(self, blob: Digest, list: Chunks, stored: &HashMap<Digest, Copies>) -> Copies {
         if self.state.blob_purges.contains(&blob.hash) {
             // Clients cannot read it, even if a node has not erased it yet.
             return Copies {
@@ -63,60 +101,55 @@ impl CopyCounter<'_> {
                 ..Copies::default()
             };
         }
-        let mut copies = self.count_stored(blob).await;
-        if let Some(chunked) = self.count_chunked(blob).await {
-            let damaged = copies.and(chunked).damaged;
-            let best = if copies.nodes > chunked.nodes {
-                copies
-            } else {
-                chunked
-            };
-            copies = Copies { damaged, ..best };
-        }
-        if copies.nodes == 0 && !copies.is_lost {
-            // A lookup can miss a copy that is moving, so only this proves a loss.
-            copies.is_lost = self
-                .blobs
-                .presence([blob].into())
-                .await
-                .lost
-                .contains(&blob);
-        }
-        copies
-    }
-
-    /// Counts the copies of a chunked blob, or returns `None` if the blob is not stored as chunks.
-    /// Its list may come from a cache, but the stored record and table of the list are among the
-    /// parts that are checked.
-    async fn count_chunked(self, blob: Digest) -> Option<Copies> {
-        let Ok(mut lists) = self.blobs.stored_as(&[blob]).await else {
-            return Some(Copies::default());
+        let whole = stored[&blob];
+        let chunked = match list {
+            Ok(None) => return whole,
+            Ok(Some(list)) => {
+                let parts = BTreeSet::from_iter(list.parts()).into_iter();
+                let parts = parts.map(|part| stored[&part]).reduce(Copies::and);
+                self.assemble(blob, parts.unwrap_or_default()).await
+            }
+            Err(_) => Copies::default(),
         };
-        let parts: BTreeSet<_> = lists.remove(&blob)?.parts().collect();
-        let parts = stream::iter(parts).map(|part| self.count_stored(part));
-        let mut parts = parts.buffered(self.concurrency()).boxed();
-        let mut copies = parts.next().await?;
-        while let Some(part) = parts.next().await {
-            copies = copies.and(part);
+        let best = if whole.nodes > chunked.nodes {
+            whole
+        } else {
+            chunked
+        };
+        Copies {
+            damaged: whole.and(chunked).damaged,
+            ..best
         }
-        // Intact chunks do not prove that the list assembles them into this blob.
-        let assembled = async { verify_stream(blob, self.blobs.read(blob).await?).await };
-        if self.reads
-            && copies.nodes > 0
-            && let Err(error) = assembled.await
-        {
-            let is_lost = matches!(error, Error::Corrupt(it) if it == blob);
-            copies = copies.and(Copies {
-                is_lost,
-                ..Copies::default()
-            });
-        }
-        Some(copies)
     }
 
-    async fn count_stored(self, stored: Digest) -> Copies {
+    /// Reads a chunked blob, because intact parts do not prove that the list assembles them into it.
+    async fn assemble(self, blob: Digest, parts: Copies) -> Copies {
+        if !self.reads || parts.nodes == 0 {
+            return parts;
+        }
+        let assembled = async { verify_stream(blob, self.blobs.read(blob).await?).await };
+        match Box::pin(assembled).await {
+            Ok(()) => parts,
+            Err(error) => parts.and(Copies {
+                is_lost: matches!(error, Error::Corrupt(it) if it == blob),
+                ..Copies::default()
+            }),
+        }
+    }
+
+    async fn count_stored(self, stored: Vec<Digest>) -> HashMap<Digest, Copies> {
+        let mut counts = HashMap::with_capacity(stored.len());
+        for batch in stored.chunks(BATCH_BLOBS) {
+            let checked = self.blobs.check_copies(batch, self.reads).await;
+            let checked = checked.into_iter().map(|copies| self.summarize(copies));
+            counts.extend(batch.iter().copied().zip(checked));
+        }
+        counts
+    }
+
+    fn summarize(self, statuses: Vec<CopyStatus>) -> Copies {
         let (mut copies, mut zones, mut has_outage) = (Copies::default(), HashSet::new(), false);
-        for copy in self.blobs.check_copies(stored, self.reads).await {
+        for copy in statuses {
             match copy.idle_seconds {
                 Ok(Some(_)) => {
                     copies.nodes += 1;

@@ -9,7 +9,7 @@ mod copies;
 mod tests;
 
 use std::{
-    collections::HashSet,
+    collections::{BTreeSet, HashSet},
     num::NonZeroUsize,
     pin::pin,
     sync::{
@@ -18,19 +18,19 @@ use std::{
     },
 };
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::TryStreamExt;
 use lru::LruCache;
 use tonic::Status;
-use weir_core::{Digest, Error, memory};
+use weir_core::{Digest, Error, blob::batches_by_size, memory};
 use weir_proto::cluster::{VerifiedRef, VerifyRefsRequest, VerifyRefsResponse};
-use weir_replication::retention::report_damage;
+use weir_replication::retention::{DistinctBytes, report_damage};
 use weir_state::{ClusterState, Ref, RefKey, damage::Damage};
 
-use self::copies::{Copies, CopyCounter};
+use self::copies::{BATCH_BLOBS, Copies, CopyCounter};
 use crate::{
     progress::{Updates, with_progress},
     refs::{
-        Refs,
+        Refs, Selection,
         damage::{Checker, unreadable},
         pins::Actor,
     },
@@ -40,6 +40,9 @@ use crate::{
 /// Maximum number of blobs whose results are cached, so that a blob which several refs share is
 /// checked once. The cache for the nodes takes 12 MB, and so does the one for the archive.
 const MAX_CACHED_BLOBS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
+
+/// Maximum size of the blobs that are checked together, so that the progress keeps moving.
+const BATCH_BYTES: u64 = 512 << 20;
 
 /// Maximum number of missing blobs that the result of one ref lists.
 const MAX_LISTED_BLOBS: usize = 5;
@@ -56,7 +59,15 @@ struct Run<'a> {
     cached_copies: LruCache<Digest, Copies>,
     /// Blobs that this run has read from the bucket.
     intact_in_archive: LruCache<Digest, ()>,
-    checked_blobs: &'a AtomicU64,
+    progress: &'a Progress,
+}
+
+/// The counters of [`VerifyRefsResponse`].
+#[derive(Default)]
+struct Progress {
+    checked_blobs: AtomicU64,
+    checked_bytes: AtomicU64,
+    total_bytes: AtomicU64,
 }
 
 impl Refs {
@@ -69,10 +80,12 @@ impl Refs {
     ) -> Result<Updates<VerifyRefsResponse>, Status> {
         let filter = request.filter.unwrap_or_default();
         let selection = self.release_selection(filter, Actor::Operator).await?;
-        let (job, counter) = (Arc::clone(self), Arc::<AtomicU64>::default());
-        let checked_blobs = Arc::clone(&counter);
+        let (job, counters) = (Arc::clone(self), Arc::<Progress>::default());
+        let counted = Arc::clone(&counters);
         let message = move |verified| VerifyRefsResponse {
-            checked_blobs: counter.load(Relaxed),
+            checked_blobs: counted.checked_blobs.load(Relaxed),
+            checked_bytes: counted.checked_bytes.load(Relaxed),
+            total_bytes: counted.total_bytes.load(Relaxed),
             verified,
         };
         let progress = message.clone();
@@ -85,19 +98,50 @@ impl Refs {
                     reads: request.read,
                     cached_copies: LruCache::sparse(memory::scaled_entries(MAX_CACHED_BLOBS)),
                     intact_in_archive: LruCache::sparse(memory::scaled_entries(MAX_CACHED_BLOBS)),
-                    checked_blobs: &checked_blobs,
+                    progress: &counters,
                 };
-                let mut pages = pin!(job.pages(&selection, false));
-                while let Some(page) = pages.try_next().await? {
-                    for mut one in page.into_iter().filter(|one| may_see(&one.key.instance)) {
-                        let mut verified = run.verify(&one.key, &mut one.found).await;
-                        verified.row = Some(one.into_row()?);
-                        sender.send(message(Some(verified))).await;
+                let verifying = async {
+                    let mut pages = pin!(job.pages(&selection, false));
+                    while let Some(page) = pages.try_next().await? {
+                        for mut one in page.into_iter().filter(|one| may_see(&one.key.instance)) {
+                            let mut verified = run.verify(&one.key, &mut one.found).await;
+                            verified.row = Some(one.into_row()?);
+                            sender.send(message(Some(verified))).await;
+                        }
                     }
+                    Ok(message(None))
+                };
+                let measuring = async {
+                    let bytes = job.distinct_bytes(&selection, &may_see).await;
+                    counters.total_bytes.store(bytes.unwrap_or(0), Relaxed);
+                    std::future::pending().await
+                };
+                tokio::select! {
+                    biased;
+                    last = verifying => last,
+                    never = measuring => never,
                 }
-                Ok(message(None))
             },
         ))
+    }
+
+    /// Estimates the size of the distinct blobs of the selected refs, from the manifests that can
+    /// be read now.
+    async fn distinct_bytes(
+        self: &Arc<Self>,
+        selection: &Arc<Selection>,
+        may_see: impl Fn(&str) -> bool,
+    ) -> Result<u64, Status> {
+        let (mut pages, mut bytes) = (pin!(self.pages(selection, false)), DistinctBytes::default());
+        while let Some(page) = pages.try_next().await? {
+            for one in page {
+                if may_see(&one.key.instance) {
+                    let (_, closure) = self.with_closure(one.found, &selection.actor).await;
+                    closure.iter().flatten().for_each(|blob| bytes.add(blob));
+                }
+            }
+        }
+        Ok(bytes.total())
     }
 }
 
@@ -270,24 +314,25 @@ impl Run<'_> {
             state,
             reads: self.reads,
         };
-        let cached: Vec<_> = blobs
-            .into_iter()
-            .map(|it| (it, self.cached_copies.get(&it).copied()))
-            .collect();
-        let count = move |(blob, cached_copies): (Digest, Option<Copies>)| async move {
-            match cached_copies {
-                Some(copies) => (blob, copies),
-                None => (blob, counter.count(blob).await),
+        let (mut counted, mut unknown) = (Vec::with_capacity(blobs.len()), Vec::new());
+        for blob in BTreeSet::from_iter(blobs) {
+            match self.cached_copies.get(&blob) {
+                Some(copies) => counted.push((blob, *copies)),
+                None => unknown.push(blob),
             }
-        };
-        let mut counted = stream::iter(cached)
-            .map(count)
-            .buffered(counter.concurrency())
-            .boxed();
+        }
+        (self.progress.checked_blobs).fetch_add(counted.len() as u64, Relaxed);
+        let batches = batches_by_size(&unknown, BATCH_BYTES).into_iter();
+        for batch in Vec::from_iter(batches.flat_map(|it| it.chunks(BATCH_BLOBS))) {
+            for (blob, copies) in batch.iter().zip(counter.count(batch).await) {
+                self.cached_copies.put(*blob, copies);
+                self.progress.checked_blobs.fetch_add(1, Relaxed);
+                self.progress.checked_bytes.fetch_add(blob.size, Relaxed);
+                counted.push((*blob, copies));
+            }
+        }
         let (mut total, mut absent) = (None::<Copies>, Vec::new());
-        while let Some((blob, copies)) = counted.next().await {
-            self.cached_copies.put(blob, copies);
-            self.checked_blobs.fetch_add(1, Relaxed);
+        for (blob, copies) in counted {
             result.blobs += 1;
             result.bytes = result.bytes.saturating_add(blob.size);
             total = Some(total.map_or(copies, |total| total.and(copies)));

@@ -30,7 +30,10 @@ const MAX_FINDINGS: usize = 128;
 const HEALING_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn update(message: String) -> ArchiveUpdate {
-    ArchiveUpdate { message }
+    ArchiveUpdate {
+        message,
+        refs_left: 0,
+    }
 }
 
 fn progress_of(state: &ClusterState) -> Result<&ArchiveProgress, Status> {
@@ -71,10 +74,10 @@ impl Sources {
         let (admin, state) = (Arc::clone(self), self.cluster.consensus.state());
         let progress = move || {
             let waiting = progress_of(&state.borrow()).map_or(0, |it| it.waiting_refs);
-            update(format!(
-                "{} waiting",
-                count_phrase(waiting, "ref is", "refs are")
-            ))
+            ArchiveUpdate {
+                message: format!("{} waiting", count_phrase(waiting, "ref is", "refs are")),
+                refs_left: waiting,
+            }
         };
         with_progress(progress, |_| async move {
             let purge = admin.cluster.fresh_state().await?.blob_purges.latest();

@@ -15,7 +15,7 @@ use weir_reapi::client::Client;
 use self::{
     layout::{ImportItem, Walk},
     records::{FoundRef, Record},
-    totals::{FailedRef, Imported},
+    totals::{BlobTotals, FailedRef, Imported},
     upload::Uploader,
 };
 use crate::cli::{
@@ -134,7 +134,9 @@ impl Import {
             },
             Err(error) => Some(Err(error)),
         });
-        uploader.upload_all(blobs, sum, &mut progress).await?;
+        // The size of the cache is only known at the end of the walk, so there is no time left.
+        let show = |sum: &BlobTotals| progress.show(&sum.text());
+        uploader.upload_all(blobs, sum, show).await?;
         progress.end();
         ensure!(
             sum.blobs > 0 || !refs.is_empty() || !failed_refs.is_empty(),

@@ -60,7 +60,10 @@ impl Uploader {
             blobs.extend(closure.optional);
             blobs.extend(needed_by_clients(found, closure.needed));
         }
+        let all = places.values().flat_map(|(_, blobs)| blobs);
+        let total_bytes = all.fold(0, |sum, blob| blob.size.saturating_add(sum));
         let mut progress = ProgressLine::default();
+        let mut show = |sum: &BlobTotals| progress.show_part(&sum.text(), sum.bytes, total_bytes);
         for (first, blobs) in places.into_values() {
             let files = blobs.into_iter().map(|digest| BlobFile {
                 path: first.objects.path(&digest),
@@ -69,9 +72,9 @@ impl Uploader {
             });
             let files = files.filter(|file| file.path.exists()).map(Ok);
             let uploader = self.for_ref(first);
-            uploader.upload_all(files, sum, &mut progress).await?;
+            uploader.upload_all(files, sum, &mut show).await?;
         }
-        progress.end();
+        progress.clear();
         Ok(())
     }
 
@@ -80,6 +83,7 @@ impl Uploader {
         refs: Vec<FoundRef>,
         imported: &mut Imported,
     ) -> anyhow::Result<()> {
+        let count = refs.len() as u64;
         let mut outcomes = stream::iter(refs)
             .map(async |found| {
                 let uploader = self.for_ref(&found);
@@ -93,7 +97,8 @@ impl Uploader {
                 Outcome::Set { is_partial } => {
                     imported.refs_set += 1;
                     imported.partial_refs += u64::from(is_partial);
-                    progress.show(&format!("{} refs checked", imported.refs_set));
+                    let text = format!("{} of {count} refs are set", imported.refs_set);
+                    progress.show_part(&text, imported.refs_set, count);
                 }
                 Outcome::Expired => imported.expired_refs += 1,
                 Outcome::Failed(reason) => {
@@ -102,7 +107,7 @@ impl Uploader {
                 }
             }
         }
-        progress.end();
+        progress.clear();
         Ok(())
     }
 

@@ -19,7 +19,7 @@ use super::{layout::BlobFile, totals::BlobTotals};
 use crate::cli::shared::{
     connection::address::Address,
     errors::{RpcResult, Unsupported},
-    terminal::{ProgressLine, note},
+    terminal::note,
 };
 
 /// Maximum size in bytes of a blob that is uploaded in a batch. A batch is limited by
@@ -108,7 +108,7 @@ impl Uploader {
         &self,
         blobs: impl Iterator<Item = io::Result<BlobFile>>,
         sum: &mut BlobTotals,
-        progress: &mut ProgressLine,
+        mut show_progress: impl FnMut(&BlobTotals),
     ) -> anyhow::Result<()> {
         let groups = stream::iter(Groups {
             blobs: blobs.peekable(),
@@ -118,7 +118,7 @@ impl Uploader {
             .buffer_unordered(MAX_CONCURRENT_GROUPS);
         while let Some(more) = done.try_next().await? {
             sum.add(more);
-            progress.show(&sum.text());
+            show_progress(sum);
         }
         Ok(())
     }

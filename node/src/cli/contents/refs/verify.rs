@@ -1,7 +1,5 @@
 //! `weir ref verify`: checks that refs can be pulled, and how safe they are.
 
-use std::time::{Duration, Instant};
-
 use anyhow::bail;
 use clap::Args;
 use serde_json::{Value, json};
@@ -19,9 +17,6 @@ use crate::cli::shared::{
     ref_rows,
     terminal::{ProgressLine, note},
 };
-
-/// Delay before progress is shown, so that a fast check shows none.
-const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 
 /// Check that clients would get refs now, with every blob, from the nodes or the archive
 ///
@@ -68,13 +63,12 @@ impl Verify {
         };
         let mut updates = updates.into_inner();
         let (mut progress, mut fewest) = (ProgressLine::default(), None::<(u32, u32)>);
-        let started = Instant::now();
         while let Some(update) = updates.message().await? {
             if let Some(mut verified) = update.verified {
                 let row = verified.row.take().unwrap_or_default();
                 let is_failure = RefFlags::from_bits_truncate(row.flags).contains(RefFlags::FAILED);
                 let verdict = Verdict::of(&verified, is_failure && !allows_failed);
-                progress.end();
+                progress.clear();
                 tally.check_row(&row)?;
                 tally.count_row(&row);
                 let text = line(&row, &verified, &verdict);
@@ -90,16 +84,12 @@ impl Verify {
                     let (copies, zones) = fewest.unwrap_or((u32::MAX, u32::MAX));
                     fewest = Some((copies.min(verified.copies), zones.min(verified.zones)));
                 }
-            } else if started.elapsed() >= PROGRESS_DELAY {
-                let (refs, blobs) = (tally.selected, update.checked_blobs);
-                progress.show(&format!(
-                    "checked {} and {}",
-                    count_text(refs, "ref"),
-                    count_text(blobs, "blob")
-                ));
             }
+            let (refs, blobs) = (count_text(tally.selected, "ref"), update.checked_blobs);
+            let text = format!("checked {refs} and {}", count_text(blobs, "blob"));
+            progress.show_part(&text, update.checked_bytes, update.total_bytes);
         }
-        progress.end();
+        progress.clear();
         let (intact, all) = (tally.succeeded(), tally.selected);
         let copies = fewest.map(|(copies, zones)| {
             format!(

@@ -115,13 +115,14 @@ impl Archive {
 
 /// Shows the progress of a call, and returns its last message, which is the result.
 async fn follow(mut updates: Streaming<ArchiveUpdate>) -> anyhow::Result<String> {
-    let (mut progress, mut last) = (ProgressLine::default(), None);
+    let (mut progress, mut last, mut total) = (ProgressLine::default(), None, 0);
     while let Some(update) = next(&mut updates).await? {
-        if let Some(earlier) = last.replace(update.message) {
-            progress.show(&earlier);
+        if let Some(earlier) = last.replace(update) {
+            total = earlier.refs_left.max(total);
+            progress.show_part(&earlier.message, total - earlier.refs_left, total);
         }
     }
-    last.context("the node sent no result")
+    Ok(last.context("the node sent no result")?.message)
 }
 
 fn status_text(archive: &ArchiveStatus) -> String {

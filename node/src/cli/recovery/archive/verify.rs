@@ -44,8 +44,8 @@ impl Verify {
         let (mut sum, mut progress) = (VerifyArchiveResponse::default(), ProgressLine::default());
         while let Some(mut update) = next(&mut updates).await? {
             let (packs, total, refs) = (update.packs, update.total_packs, update.refs);
-            let total = count_text(total, "pack");
-            progress.show(&format!("{packs} of {total}, {}", count_text(refs, "ref")));
+            let (all, refs_text) = (count_text(total, "pack"), count_text(refs, "ref"));
+            progress.show_part(&format!("{packs} of {all}, {refs_text}"), packs, total);
             sum.damaged.append(&mut update.damaged);
             sum.incomplete.append(&mut update.incomplete);
             (sum.packs, sum.bytes, sum.refs) = (packs, update.bytes, refs);

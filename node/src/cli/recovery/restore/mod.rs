@@ -261,7 +261,7 @@ impl Restore {
             report.unchecked_refs += call.iter().filter(|row| !is_checked(row)).count() as u64;
             report.add(admin.restore_refs(stream::iter(call)).await?.into_inner());
             let so_far = report.restored + report.kept;
-            progress.show(&format!("{so_far} of {count} refs"));
+            progress.show_part(&format!("{so_far} of {count} refs"), so_far, count);
         }
     }
 

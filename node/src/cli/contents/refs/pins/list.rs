@@ -17,6 +17,9 @@ use crate::cli::{
     },
 };
 
+const SIZE_NOTE: &str = "SIZE estimates what an export writes: each distinct file, uncompressed. The web pages show less, \
+                         because they count the chunks that large files share once.";
+
 pub(in crate::cli::contents::refs) async fn list(selection: &Selection) -> anyhow::Result<()> {
     let filter = selection.begin(false).await?.filter;
     let mut client = PinsClient::new(selection.node.connect().await?);
@@ -53,6 +56,7 @@ pub(in crate::cli::contents::refs) async fn list(selection: &Selection) -> anyho
     } else if !selection.output.json {
         let head = ["NAME", "REFS", "SIZE", "UNTIL", "OWNER", "NOTE"].map(str::to_owned);
         say(table(head, rows).trim_end());
+        note(SIZE_NOTE);
     }
     if unread {
         warn_once("some sizes are too small: not all lists of blobs could be read");

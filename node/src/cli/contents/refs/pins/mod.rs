@@ -9,7 +9,7 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use futures::{TryStreamExt, stream::BoxStream};
 use tonic::Status;
-use weir_admin::status::count_phrase;
+use weir_admin::status::{count_phrase, count_text};
 use weir_core::{
     clock::{seconds_until, unix_now},
     types::units::display::{duration_text, time_text},
@@ -210,14 +210,13 @@ impl Add {
         let mut lines = Lines::new(selection, false);
         let (mut replaced, mut longer) = (PinCounts::default(), PinCounts::default());
         let (mut progress, mut copied) = (ProgressLine::default(), 0);
+        let (keys, mut pinning) = (tally.filter.keys.len() as u64, ProgressLine::default());
         while let Some(outcome) = outcomes.try_next().await? {
             if let Some(copying) = outcome.copying {
                 copied = copying.copied;
-                progress.show(&format!(
-                    "{} of {} in the cluster",
-                    copying.present,
-                    count_phrase(tally.filter.keys.len(), "artifact is", "artifacts are")
-                ));
+                let artifacts = count_phrase(keys, "artifact is", "artifacts are");
+                let text = format!("{} of {artifacts} in the cluster", copying.present);
+                progress.show_part(&text, copying.present, keys);
                 if !copying.warning.is_empty() {
                     progress.end();
                     warn_once(&copying.warning);
@@ -225,6 +224,7 @@ impl Add {
                 continue;
             }
             progress.end();
+            pinning.clear();
             let row = outcome.row.unwrap_or_default();
             tally.count_row(&row);
             replaced.add(&outcome.removed);
@@ -233,8 +233,11 @@ impl Add {
                 "" => lines.print(&row),
                 reason => tally.fail(&row.uri, &format!("is not pinned: {reason}")),
             }
+            let text = format!("checked {}", count_text(tally.selected, "ref"));
+            pinning.show_part(&text, tally.selected, keys);
         }
         progress.end();
+        pinning.clear();
         if copied > 0 {
             note(&format!(
                 "{} copied from an upstream",
