@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 use weir_chaos_tests::{
     checkers::invariants::bounds::sample,
-    harness::{process, random},
+    harness::{link::Link, process, random},
 };
 
 use super::{
@@ -22,15 +22,15 @@ use super::{
     comparison::{Comparison, Deployment},
     lines::{LARGE, LARGE_FAR, LINES, Line, MEDIUM, OUTPUTS, Work},
     load::{self, block_on},
+    round_trips,
     servers::{Server, Weir},
 };
 use crate::common::{
-    MIB,
+    DISTANT, MIB,
     blob::Blob,
     client::Client,
     launcher::Directory,
     load::{connect, send_all},
-    proxy::Proxy,
     requests::Request,
     table::{Table, median, number, p99_ms},
 };
@@ -49,11 +49,21 @@ const CONNECTIONS: usize = 100;
 type Measure = fn(Weir<'_>) -> Result<f64>;
 
 /// Each figure is measured on new nodes.
-const FIGURES: [(&str, Measure); 13] = [
+const FIGURES: [(&str, Measure); 16] = [
     ("CPU of a download, TLS ÷ plaintext", tls_cost),
     (
         "Upload of 64 MiB, 3 nodes 25 ms apart ÷ near",
         distant_rate_ratio,
+    ),
+    ("Round trips between nodes: a ref push", |weir| {
+        round_trips::push(weir, 1)
+    }),
+    ("Round trips between nodes: a ref push among 16", |weir| {
+        round_trips::push(weir, 16)
+    }),
+    (
+        "Round trips between nodes: a miss among 10",
+        round_trips::miss,
     ),
     ("p99 of a 1 KiB read, idle, 1 node, ms", |weir| {
         p99(weir, 1, &[])
@@ -133,9 +143,9 @@ fn tls_cost(weir: Weir<'_>) -> Result<f64> {
 fn distant_rate_ratio(weir: Weir<'_>) -> Result<f64> {
     let line = Line::near(Work::Write(LARGE_FAR), 1);
     let near = load::run(line, &weir.start(3)?)?;
-    let (server, proxies) = weir.start_apart(3)?;
+    let server = weir.start_apart(3, DISTANT)?;
     let apart = load::run(line, &server)?;
-    let delayed: usize = proxies.iter().map(Proxy::forwarded).sum();
+    let delayed = server.peer_link.iter().flat_map(Link::bytes).sum::<u64>() as usize;
     let uploaded = LARGE_FAR.count * LARGE_FAR.size;
     ensure!(delayed >= uploaded, "only {delayed} bytes were delayed");
     Ok(apart.value / near.value)
@@ -182,11 +192,11 @@ fn peak_memory(weir: Weir<'_>, is_far: bool) -> Result<f64> {
     let upload = |start| Request::write(&Blob::new(buffer.slice(start..start + UPLOAD_BYTES)));
     let uploads = Vec::from_iter((0..UPLOADS).map(upload));
     let server = weir.start(1)?;
-    let near = server.address.socket;
-    let proxy = is_far.then(|| Proxy::to(near)).transpose()?;
-    let address = server
-        .address
-        .via(proxy.as_ref().map_or(near, |proxy| proxy.socket));
+    let link = Link::new(DISTANT)?;
+    let address = match is_far {
+        true => server.address.via(link.to(server.address.socket)?),
+        false => server.address.clone(),
+    };
     let flood = async { send_all(&connect(&address, CONNECTIONS).await?, UPLOADS, &uploads).await };
     block_on(flood).map_err(|error| server.explain(error))?;
     Ok(memory(&server)?.1)

@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 use crate::common::table::Table;
 
 /// The label of each pair of bars, and the start of its row's name in the table of peers.
-const ROWS: [(&str, &str); 11] = [
+const ROWS: [(&str, &str); 9] = [
     ("Download 1 MiB blobs", "Read 1 MiB"),
     ("Download 4 KiB blobs", "BatchRead"),
     ("Find missing blobs", "FindMissing of 200"),
@@ -15,8 +15,6 @@ const ROWS: [(&str, &str); 11] = [
     ("Upload 64 MiB blobs", "Write 64 MiB, concurrency 4"),
     ("Action cache updates", "UpdateActionResult"),
     ("Ref pushes", "PushBlob"),
-    ("BuildStream push", "BuildStream push"),
-    ("BuildStream pull", "BuildStream pull"),
 ];
 
 /// The column, the legend and the colour of each series.

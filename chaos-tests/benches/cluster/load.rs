@@ -10,16 +10,15 @@ use anyhow::{Context, Result};
 
 use prost::Message;
 use tokio::time::{sleep, timeout};
-use weir_chaos_tests::harness::{process::processor_seconds, runtime::single_threaded};
+use weir_chaos_tests::harness::{link::Link, process::processor_seconds, runtime::single_threaded};
 use weir_proto::reapi::FindMissingBlobsResponse;
 
 use super::{lines::Line, servers::Server};
 use crate::common::{
-    KIB,
+    DISTANT, KIB,
     blob::{Blob, digests},
     client::Address,
     load::{connect, send, send_all},
-    proxy::Proxy,
     requests::Request,
 };
 
@@ -35,7 +34,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
 pub(super) struct Figure {
-    /// A rate, or seconds for BuildStream.
+    /// A rate.
     pub(super) value: f64,
     /// CPU time of all server processes: in s/GiB if `value` is in MiB/s, and in µs per request if
     /// it is in requests/s.
@@ -52,8 +51,11 @@ pub(super) fn run(line: Line, server: &Server) -> Result<Figure> {
             .context("the server does not store refs")?,
         false => &server.address,
     };
-    let proxy = line.is_far.then(|| Proxy::to(address.socket)).transpose()?;
-    let address = address.via(proxy.as_ref().map_or(address.socket, |proxy| proxy.socket));
+    let link = Link::new(DISTANT)?;
+    let address = match line.is_far {
+        true => address.via(link.to(address.socket)?),
+        false => address.clone(),
+    };
     let measured = block_on(async {
         for blobs in &plan.stored {
             store(&server.address, blobs).await?;

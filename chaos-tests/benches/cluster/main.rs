@@ -7,19 +7,19 @@
 mod alone;
 mod baseline;
 mod blobs;
-mod buildstream;
 mod chart;
 #[path = "../common/mod.rs"]
 mod common;
 mod comparison;
-mod files;
 mod heal;
 mod lines;
 mod load;
 mod peers;
 mod recovery;
+mod round_trips;
 mod scale;
 mod servers;
+mod system;
 
 use std::{
     cell::RefCell, fs, num::NonZeroUsize, path::PathBuf, process::ExitCode, sync::mpsc,
@@ -35,6 +35,7 @@ use self::{
     comparison::{Comparison, Deployment},
     lines::{LINES, Line},
     servers::Weir,
+    system::SystemArguments,
 };
 
 /// Overall timeout. Each line also has its own.
@@ -44,7 +45,7 @@ const TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 /// absolute paths: cargo runs benchmarks in the package's directory
 #[derive(Parser)]
 struct Arguments {
-    /// Tables to produce; the first three by default
+    /// Tables to produce. Default: `peers` and `alone`, and `system` if its directory is given
     tables: Vec<Topic>,
     /// Measure only the lines whose name contains this text, ignoring case; repeatable
     #[arg(long, value_name = "WORD")]
@@ -73,8 +74,7 @@ struct Arguments {
     /// buildbox-casd, which is measured only without TLS
     #[arg(long, value_name = "PROGRAM", requires = "plaintext")]
     casd: Option<PathBuf>,
-    /// Directory of real files, used by BuildStream's push and pull, the table `files`, and
-    /// additional lines of --baseline
+    /// Directory of real files, for additional lines of --baseline
     #[arg(long, value_name = "DIR")]
     tree: Option<PathBuf>,
     /// Put the tables into docs/performance.md, and redraw its chart
@@ -89,18 +89,21 @@ struct Arguments {
     /// Passed by Cargo, and ignored.
     #[arg(long, hide = true)]
     bench: bool,
+    #[command(flatten)]
+    system: SystemArguments,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Topic {
+    /// Two nights of an operating system with BuildStream, and commands on its release
+    #[value(alias = "files")]
+    System,
     /// Weir compared with its peers
     #[value(alias = "throughput")]
     Peers,
     /// Weir alone
     #[value(aliases = ["latency", "tls"])]
     Alone,
-    /// The cost of the files in --tree until the servers are idle; one round
-    Files,
     /// Repair after the loss or the addition of a node; one round, without TLS
     Heal,
     /// Calls and membership changes on WEIR_NODES nodes (15); one round, without TLS
@@ -158,14 +161,12 @@ impl Bench<'_> {
         let mut deployments = Deployment::value_variants().to_vec();
         deployments.retain(|it| chosen.is_empty() || chosen.contains(it));
         let mut rows = 0;
-        match &self.arguments.tree {
-            Some(tree) if wants(Topic::Files) && self.selects("files") => {
-                rows += self.publish(Topic::Files, &files::table(self, tree, &deployments)?);
-            }
-            tree => ensure!(
-                tree.is_some() || !tables.contains(&Topic::Files),
-                "the table `files` needs --tree"
-            ),
+        if tables.contains(&Topic::System)
+            || (tables.is_empty() && self.arguments.system.system.is_some())
+        {
+            let costs = system::measure(self, &deployments)?;
+            rows += self.publish("System", &costs.phases());
+            rows += self.publish("Commands", &costs.commands());
         }
         deployments.retain(|it| peers || matches!(it, Deployment::Weir | Deployment::Weir3));
         // The second table derives some of its rows from lines of the first.
@@ -175,20 +176,24 @@ impl Bench<'_> {
                 || (alone && derived.is_some_and(|row| self.selects(&row)))
         };
         let lines = Vec::from_iter(LINES.into_iter().filter(is_needed));
-        let artifact = peers.then(|| comparison::artifact(self)).flatten();
-        let comparison = Comparison::measure(self, &deployments, &lines, artifact.as_ref());
+        let comparison = Comparison::measure(self, &deployments, &lines);
         if peers {
-            rows += self.publish(Topic::Peers, &comparison.table(&lines));
+            let table = comparison.table(&lines);
+            rows += self.publish("Peers", &table);
+            if self.arguments.write {
+                let save = |chart| Ok(fs::write(page().with_extension("svg"), chart)?);
+                self.report("the chart", chart::svg(&table).and_then(save));
+            }
         }
         if alone {
-            rows += self.publish(Topic::Alone, &alone::table(self, &comparison));
+            rows += self.publish("Alone", &alone::table(self, &comparison));
         }
         for topic in tables {
             rows += match topic {
-                Topic::Heal => self.publish(Topic::Heal, &heal::table(self.weir)?),
+                Topic::Heal => self.publish("Heal", &heal::table(self.weir)?),
                 Topic::Scale => scale::run(self.weir).map(|()| 1)?,
                 Topic::Recovery => recovery::run(self.weir).map(|()| 1)?,
-                Topic::Peers | Topic::Alone | Topic::Files => 0,
+                Topic::System | Topic::Peers | Topic::Alone => 0,
             };
         }
         ensure!(rows > 0, "nothing was measured");
@@ -196,19 +201,25 @@ impl Bench<'_> {
     }
 
     /// Prints a table, saves it if `--write` is set, and returns the number of its rows.
-    fn publish(&self, topic: Topic, table: &Table) -> usize {
+    fn publish(&self, name: &str, table: &Table) -> usize {
         if !table.rows.is_empty() {
             println!("\n{table}");
             if self.arguments.write {
-                let page = program::workspace().join("docs/performance.md");
-                self.report("--write", table.write(&format!("{topic:?}"), &page));
-                if topic == Topic::Peers {
-                    let save = |chart| Ok(fs::write(page.with_extension("svg"), chart)?);
-                    self.report("the chart", chart::svg(table).and_then(save));
-                }
+                self.report("--write", table.write(name, &page()));
             }
         }
         table.rows.len()
+    }
+
+    /// Returns the deployments of all rounds, each with a name for messages. Each round starts with
+    /// a different deployment.
+    fn rotation(&self, deployments: &[Deployment]) -> impl Iterator<Item = (String, Deployment)> {
+        (0..self.arguments.rounds.get()).flat_map(move |round| {
+            let rotated = deployments.iter().cycle().skip(round);
+            let named =
+                move |it: &Deployment| (format!("round {}, {}", round + 1, it.heading()), *it);
+            rotated.take(deployments.len()).map(named)
+        })
     }
 
     /// Returns whether `--only` selects the line with this name.
@@ -225,4 +236,9 @@ impl Bench<'_> {
         }
         result.ok()
     }
+}
+
+/// Returns the path of the page that has the tables.
+fn page() -> PathBuf {
+    program::workspace().join("docs/performance.md")
 }

@@ -29,8 +29,9 @@ use crate::common::{MIB, client::Address, launcher::Directory};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Capacity of a peer: far more than one round writes, so nothing is evicted. The files are sparse.
-const CAPACITY_GIB: u64 = 20;
+/// Capacity of a peer: far more than one round writes, so nothing is evicted. Buildbarn divides it
+/// into 38 blocks, and an image has to fit into one. The files are sparse.
+const CAPACITY_GIB: u64 = 100;
 
 /// A deployment that is being started.
 pub(super) struct Peer<'a> {
@@ -67,16 +68,13 @@ impl<'a> Peer<'a> {
         })
     }
 
-    /// Starts bazel-remote. It compresses by default, but is faster without compression.
-    pub(super) fn bazel_remote(mut self, program: &Path, compresses: bool) -> Result<Server> {
+    /// Starts bazel-remote without compression, which is faster than its default.
+    pub(super) fn bazel_remote(mut self, program: &Path) -> Result<Server> {
         let [grpc, http] = ports::free()?;
         let mut arguments = vec![
             format!("--dir={}", self.directory.0.join("data").display()),
             format!("--max_size={CAPACITY_GIB}"),
-            format!(
-                "--storage_mode={}",
-                if compresses { "zstd" } else { "uncompressed" }
-            ),
+            "--storage_mode=uncompressed".into(),
             "--access_log_level=none".into(),
             format!("--grpc_address={grpc}"),
             format!("--http_address={http}"),
@@ -233,6 +231,7 @@ impl<'a> Peer<'a> {
             address,
             pids: self.processes.iter().map(Process::pid).collect(),
             logs: self.logs,
+            peer_link: None,
             processes: Processes::Peer {
                 _running: Box::new((self.processes, self.parent)),
                 directory: self.directory,

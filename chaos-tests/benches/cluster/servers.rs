@@ -9,13 +9,16 @@ use std::{
 use anyhow::{Error, Result, anyhow};
 use weir_chaos_tests::{
     Trial,
-    harness::{fleet::Options, trial::tail},
+    harness::{
+        fleet::{Fleet, Options},
+        link::{Link, LinkShape},
+        trial::tail,
+    },
 };
 
 use crate::common::{
     client::Address,
     launcher::{Cluster, Directory},
-    proxy::Proxy,
 };
 
 /// Number of lines from the end of each log that an error includes.
@@ -29,6 +32,8 @@ pub(super) struct Server {
     pub(super) pids: Vec<u32>,
     pub(super) logs: Vec<PathBuf>,
     pub(super) processes: Processes,
+    /// The link between the nodes, if they are apart.
+    pub(super) peer_link: Option<Link>,
 }
 
 /// The processes and the files of a server, which are removed when this is dropped.
@@ -55,7 +60,16 @@ impl Server {
                 .map(|node| node.log())
                 .collect(),
             processes: Processes::Weir(Box::new(cluster)),
+            peer_link: None,
         })
+    }
+
+    /// Returns the nodes, if the server is Weir.
+    pub(super) fn fleet(&self) -> Option<&Fleet> {
+        match &self.processes {
+            Processes::Weir(cluster) => Some(&cluster.fleet),
+            Processes::Peer { .. } => None,
+        }
     }
 
     /// Returns the directory that holds all of the server's files.
@@ -98,15 +112,14 @@ impl Weir<'_> {
         Server::weir(self.cluster(nodes)?)
     }
 
-    /// Starts nodes that reach each other only through the returned proxies, 25 ms apart.
-    pub(super) fn start_apart(self, nodes: usize) -> Result<(Server, Vec<Proxy>)> {
-        let mut cluster = self.cluster(0)?;
-        let (fleet, mut proxies) = (&mut cluster.fleet, Vec::new());
+    /// Starts nodes that reach each other only across a link. Requests go to a follower, as those
+    /// of most clients do.
+    pub(super) fn start_apart(self, nodes: usize, shape: LinkShape) -> Result<Server> {
+        let (mut cluster, link) = (self.cluster(0)?, Link::new(shape)?);
+        let fleet = &mut cluster.fleet;
         for number in 0..nodes {
             fleet.make()?;
-            let proxy = Proxy::to(fleet.node(number).peer().parse()?)?;
-            fleet.advertise_peer(number, proxy.socket)?;
-            proxies.push(proxy);
+            fleet.advertise_peer(number, link.to(fleet.node(number).peer().parse()?)?)?;
             match number {
                 0 => fleet.init(number),
                 _ => fleet.join(number),
@@ -114,7 +127,12 @@ impl Weir<'_> {
             fleet.start_all(&[number])?;
             fleet.wait_members()?;
         }
-        Ok((Server::weir(cluster)?, proxies))
+        let follower = &fleet.node((fleet.wait_leader()? + 1) % nodes).client;
+        let socket = follower.rsplit('/').next().unwrap_or_default().parse()?;
+        let mut server = Server::weir(cluster)?;
+        server.address = server.address.via(socket);
+        (server.refs, server.peer_link) = (Some(server.address.clone()), Some(link));
+        Ok(server)
     }
 
     pub(super) fn cluster(self, nodes: usize) -> Result<Cluster> {

@@ -8,7 +8,7 @@ use weir_chaos_tests::workloads::{
     requests,
 };
 use weir_proto::{
-    asset::FetchBlobResponse,
+    asset::{FetchBlobResponse, PushBlobRequest},
     bytestream::{WriteRequest, WriteResponse},
     reapi::{
         ActionResult, BatchReadBlobsResponse, BatchUpdateBlobsResponse, FindMissingBlobsResponse,
@@ -46,6 +46,7 @@ pub(crate) enum Expected {
     Outputs { files: usize },
     Pushed,
     Fetched,
+    Missed,
 }
 
 impl Request {
@@ -131,15 +132,26 @@ impl Request {
     }
 
     pub(crate) fn push(uri: String, blob: &Blob) -> Self {
-        let request = requests::push(&[uri], blob.digest);
+        Self::push_as(&requests::push(&[uri], blob.digest))
+    }
+
+    pub(crate) fn push_as(request: &PushBlobRequest) -> Self {
         let path = "/build.bazel.remote.asset.v1.Push/PushBlob";
-        Self::unary(path, &request, Expected::Pushed)
+        Self::unary(path, request, Expected::Pushed)
     }
 
     pub(crate) fn fetch(uri: String) -> Self {
         let request = requests::fetch(&[uri]);
         let path = "/build.bazel.remote.asset.v1.Fetch/FetchBlob";
         Self::unary(path, &request, Expected::Fetched)
+    }
+
+    /// Returns the fetch of a ref that must not exist.
+    pub(crate) fn miss(uri: String) -> Self {
+        Self {
+            expected: Expected::Missed,
+            ..Self::fetch(uri)
+        }
     }
 
     fn unary(path: &'static str, request: &impl Message, expected: Expected) -> Self {
@@ -190,6 +202,13 @@ impl Expected {
                 let response = FetchBlobResponse::decode(message)?;
                 succeeded(&response.status)?;
                 ensure!(response.blob_digest.is_some(), "the ref has no digest");
+                Ok(())
+            }
+            Self::Missed => {
+                let status = FetchBlobResponse::decode(message)?
+                    .status
+                    .unwrap_or_default();
+                ensure!(status.code == tonic::Code::NotFound as i32, "{status:?}");
                 Ok(())
             }
             Self::Pushed => Ok(()),

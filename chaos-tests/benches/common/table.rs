@@ -4,6 +4,7 @@ use std::{fmt, fs, path::Path, time::Duration};
 
 use anyhow::{Context, Result};
 
+#[derive(Default)]
 pub(crate) struct Table {
     /// Headings of all columns but the first, which names the rows.
     pub(crate) columns: Vec<&'static str>,
@@ -21,6 +22,22 @@ impl Table {
         Self {
             columns: columns.iter().map(|(heading, _)| *heading).collect(),
             rows: columns[0].1.0.iter().map(row).collect(),
+        }
+    }
+
+    /// Adds a column with the cell that `cell` returns for the name of each row, unless it returns
+    /// none at all.
+    pub(crate) fn add_column(
+        &mut self,
+        heading: &'static str,
+        cell: impl Fn(&str) -> Option<String>,
+    ) {
+        let cells = Vec::from_iter(self.rows.iter().map(|(name, _)| cell(name)));
+        if cells.iter().any(Option::is_some) {
+            self.columns.push(heading);
+            for ((_, row), cell) in self.rows.iter_mut().zip(cells) {
+                row.push(cell.unwrap_or_else(|| number(None)));
+            }
         }
     }
 

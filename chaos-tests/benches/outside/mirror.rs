@@ -5,19 +5,20 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
+        link::Link,
         support::{one_node, report, run_weir},
         wait::until,
     },
 };
 
 use super::cluster::{Setup, TIMEOUT, pull_seconds, push_and_settle};
-use crate::common::{imported_tree::ImportedTree, launcher::Cluster, proxy::Proxy, table::Figures};
+use crate::common::{DISTANT, imported_tree::ImportedTree, launcher::Cluster, table::Figures};
 
 /// One node that has the artifact.
 pub(super) struct Upstream<'a> {
     tree: &'a ImportedTree,
     cluster: Cluster,
-    far: Proxy,
+    link: Link,
 }
 
 impl<'a> Upstream<'a> {
@@ -31,16 +32,22 @@ impl<'a> Upstream<'a> {
         let url = cluster.url();
         // The first run of BuildStream on a machine is slower.
         pull_seconds(tree, url)?;
-        let far = Proxy::to(url.trim_start_matches("http://").parse()?)?;
-        Ok(Self { tree, cluster, far })
+        let link = Link::new(DISTANT)?;
+        Ok(Self {
+            tree,
+            cluster,
+            link,
+        })
     }
 
     pub(super) fn measure_mirrors(&self, setup: Setup<'_>, figures: &mut Figures) -> Result<()> {
         self.measure(setup, "Near", self.cluster.url(), figures)?;
-        let (far, before) = (format!("http://{}", self.far.socket), self.far.forwarded());
+        let far = format!("http://{}", self.link.to(self.cluster.address()?.socket)?);
+        let downloaded = || self.link.bytes()[1];
+        let before = downloaded();
         self.measure(setup, "25 ms away", &far, figures)?;
         // The direct pull has sent the artifact once.
-        let traffic = (self.far.forwarded() - before) as f64 / self.tree.bytes()? as f64 - 1.0;
+        let traffic = (downloaded() - before) as f64 / self.tree.bytes()? as f64 - 1.0;
         figures.add("Traffic from the upstream ÷ artifact", traffic);
         setup.report_budget(figures);
         Ok(())

@@ -7,6 +7,7 @@
 //!    ├── routes ── a secure fleet behind a DNS name, or behind a sample from deploy/proxy
 //!    ├── dev ── the cluster that `weir dev` starts
 //!    ├── docker, balancer, oidc_issuer, object_storage, casd ── other servers, one for each test
+//!    ├── link ── a network link with a latency and a speed
 //!    ├── program, last_release, next_version, sources ── builds of `weir`
 //!    ├── installed, pypi, conda ── clients from npm, PyPI and conda-forge
 //!    ├── tools, skip ── missing programs, and the tests that are skipped without them
@@ -24,6 +25,7 @@ pub mod docker;
 pub mod fleet;
 pub mod installed;
 pub mod last_release;
+pub mod link;
 pub mod next_version;
 pub mod object_storage;
 pub mod oidc_issuer;

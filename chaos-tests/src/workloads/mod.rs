@@ -7,6 +7,7 @@
 //!  routed_client ── a connection with TLS and a token, behind a route
 //!  requests ── constructors of request messages
 //!  buildstream, bazel, printed_config ── real build tools
+//!  operating_system ── two nights of a large BuildStream project, and commands on its release
 //!  action ── a command runner with an action cache, like recc
 //!  builds ── a loop of BuildStream builds; node_gate keeps it off nodes that will stop
 //!  pinned_release ── a pinned BuildStream artifact that must survive what a test does
@@ -24,6 +25,7 @@ pub mod busy_cluster;
 pub mod client;
 pub mod load;
 pub mod node_gate;
+pub mod operating_system;
 pub mod pinned_release;
 pub mod printed_config;
 pub mod project_history;

@@ -34,6 +34,7 @@ mod import;
 mod mixed_versions;
 mod nightly_images;
 mod oidc;
+mod operating_system;
 mod pin_upgrade;
 mod printed_config;
 mod process;

@@ -1,7 +1,14 @@
 //! A simulated developer machine: a home directory with its own BuildStream caches and
 //! configuration.
 
-use std::{cell::Cell, env, fs, path::PathBuf, process::Command, time::Duration};
+use std::{
+    cell::Cell,
+    env, fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -50,6 +57,7 @@ pub struct Machine {
     runs: Cell<u32>,
     build_trees: bool,
     max_open_files: Option<u32>,
+    timeout: Duration,
 }
 
 impl Machine {
@@ -66,6 +74,7 @@ impl Machine {
             runs: Cell::new(0),
             build_trees: false,
             max_open_files: None,
+            timeout: BST_TIMEOUT,
         };
         machine.point_at(remotes)?;
         Ok(machine)
@@ -92,6 +101,19 @@ impl Machine {
             max_open_files: Some(limit),
             ..self
         }
+    }
+
+    /// Replaces the timeout of each command, for a large project.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Machine {
+        Machine { timeout, ..self }
+    }
+
+    /// Makes a new machine use this directory as its local cache, which outlives the machine.
+    pub fn with_cache(self, dir: &Path) -> Result<Machine> {
+        fs::create_dir_all(dir)?;
+        symlink(dir, self.home.join("cache"))?;
+        Ok(self)
     }
 
     /// Returns the cache keys of an element and all its dependencies.
@@ -309,7 +331,7 @@ impl Machine {
         let path = env::var("PATH").unwrap_or_default();
         command.env("PATH", format!("{path}:/usr/sbin:/sbin:/usr/bin:/bin"));
         let log = self.log(number);
-        let text = run(&self.trial, &title, command, &log, BST_TIMEOUT)?;
+        let text = run(&self.trial, &title, command, &log, self.timeout)?;
         Ok(Queues { title, text, log })
     }
 }

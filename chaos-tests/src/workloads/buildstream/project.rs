@@ -72,6 +72,17 @@ pub struct Project {
 }
 
 impl Project {
+    /// Returns a project for BuildStream 2 whose files the caller writes into `dir`.
+    #[must_use]
+    pub fn at(dir: &Path) -> Project {
+        Project {
+            release: Release::Two,
+            sources: SourceKind::Local,
+            seed: 0,
+            dir: dir.to_owned(),
+        }
+    }
+
     /// Writes a project for BuildStream 2 into the trial's directory, and prints its seed.
     pub fn for_trial(trial: &Trial, sources: SourceKind, seed: u64) -> Result<Project> {
         trial.step(format!("project of seed {seed}"));
@@ -135,12 +146,7 @@ impl Project {
             dir.join("src.bst"),
             "kind: import\nsources:\n- kind: local\n  path: files\n",
         )?;
-        Ok(Project {
-            release: Release::Two,
-            sources: SourceKind::Local,
-            seed: 0,
-            dir: dir.to_owned(),
-        })
+        Ok(Project::at(dir))
     }
 
     /// Writes a project for BuildStream 2 with an element `NAME.bst` for each image, whose artifact
@@ -162,12 +168,7 @@ impl Project {
         }
         fs::write(dir.join("all.bst"), all)?;
         fs::write(dir.join("project.conf"), "name: os\nmin-version: 2.0\n")?;
-        Ok(Project {
-            release: Release::Two,
-            sources: SourceKind::Local,
-            seed: 0,
-            dir: dir.to_owned(),
-        })
+        Ok(Project::at(dir))
     }
 
     /// Writes a project for BuildStream 2 into the parent of this project's directory. Its junction
