@@ -132,7 +132,7 @@ pub(super) fn continued(visit: &Visit<'_>, next: Option<&str>) -> Markup {
 pub(super) fn size_note() -> Markup {
     html! {
         "Sizes are uncompressed, and count the chunks that large files share once. "
-        code { "weir ref pins" } " and an export count whole files, and so show more."
+        code { "weir ref pins" } " and an export count whole files, and so may show more."
     }
 }
 

@@ -106,7 +106,8 @@ impl Downloader {
 
     fn write(&self, blob: Digest, parts: &mut Parts) -> anyhow::Result<()> {
         let path = self.objects.path(&blob);
-        let temporary = path.with_extension("part");
+        // Isolated instances can have the same content, which another batch may be writing now.
+        let temporary = path.with_extension(format!("{}.part", blob.space.namespace));
         let mut file = match File::create(&temporary) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 fs::create_dir_all(path.parent().context("a blob is in a directory")?)?;

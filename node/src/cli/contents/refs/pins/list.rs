@@ -17,7 +17,7 @@ use crate::cli::{
     },
 };
 
-const SIZE_NOTE: &str = "SIZE estimates what an export writes: each distinct file, uncompressed. The web pages show less, \
+const SIZE_NOTE: &str = "SIZE estimates what an export writes: each distinct file, uncompressed. The web pages may show less, \
                          because they count the chunks that large files share once.";
 
 pub(in crate::cli::contents::refs) async fn list(selection: &Selection) -> anyhow::Result<()> {
