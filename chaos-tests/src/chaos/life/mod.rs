@@ -43,8 +43,8 @@ const ABSENT: usize = 2;
 /// Time within which a call must succeed, including the election that follows a time step.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Real time that a round of repair gets before the next time step interrupts it.
-const REPAIR_ROUND: Duration = Duration::from_secs(4);
+/// Real time that a round of repair or archiving gets before the next time step interrupts it.
+const ROUND_TIME: Duration = Duration::from_secs(4);
 
 /// The duration and size of a simulation.
 #[derive(Clone, Copy)]
@@ -227,18 +227,39 @@ impl Life {
         })
     }
 
-    /// Advances time a minute at a time until repair has finished and the cluster is healthy.
+    /// Waits until repair has finished and the cluster is healthy.
     fn settle(&self) -> Result<()> {
-        eventually("a healthy cluster", 3 * RETRY_TIMEOUT, || {
+        self.wait_in_minutes("a healthy cluster", || {
+            let status = self.fleet.status(STEADY)?;
+            for node in self.fleet.nodes() {
+                let repair = &row(&status, &node.name)["repair"];
+                ensure!(repair["settled"] == true, "{}: {repair}", node.name);
+            }
+            try_command(&self.fleet, &["status", "--check"])
+        })
+    }
+
+    /// Waits until all releases so far are archived.
+    ///
+    /// A night passes faster than a round of archiving, and each step makes the round's requests time
+    /// out. Releases could thus stay on the nodes for months, and take the space of recent builds.
+    fn wait_archived(&self) -> Result<()> {
+        // The first release is BuildStream's.
+        let releases = 1 + builds::releases(self.night).count() as u64;
+        let is_archived = || {
+            let archive = &self.fleet.status(STEADY)?["archive"];
+            let archived = archive["archived_refs"].as_u64();
+            ensure!(archived >= Some(releases), "{archive}");
+            Ok(())
+        };
+        is_archived().or_else(|_| self.wait_in_minutes("the archive", is_archived))
+    }
+
+    /// Advances time a minute at a time until `check` succeeds.
+    fn wait_in_minutes(&self, what: &str, check: impl Fn() -> Result<()>) -> Result<()> {
+        eventually(what, 3 * RETRY_TIMEOUT, || {
             self.fleet.skip_time(HOUR / 60)?;
-            eventually("the end of repair", REPAIR_ROUND, || {
-                let status = self.fleet.status(STEADY)?;
-                for node in self.fleet.nodes() {
-                    let repair = &row(&status, &node.name)["repair"];
-                    ensure!(repair["settled"] == true, "{}: {repair}", node.name);
-                }
-                try_command(&self.fleet, &["status", "--check"])
-            })
+            eventually("the end of a round", ROUND_TIME, &check)
         })
     }
 
@@ -249,6 +270,9 @@ impl Life {
         self.uploaded_bytes += eventually("a build", RETRY_TIMEOUT, || {
             builds::push(&self.client, self.night)
         })?;
+        if self.night % MONTH == MONTH / 2 {
+            self.wait_archived()?;
+        }
         if self.night.is_multiple_of(MONTH) {
             let (uri, name) = (builds::os(self.night).uri, self.night.to_string());
             command(&self.fleet, &["ref", "pin", &uri, "--name", &name])?;
