@@ -15,16 +15,20 @@
 use std::{collections::BTreeSet, iter, sync::Arc, time::Duration};
 
 use openraft::{
-    ReadPolicy,
+    RaftState, ReadPolicy,
     errors::{LinearizableReadError, RaftError},
 };
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::timeout,
+};
 
 use super::{overlap::Overlap, pause};
 use crate::raft::{
     Raft,
     consensus::{LEADER_DEADLINE, QUEUE_LIMIT, RaftConsensus, Waiter},
     transport::messages::ReadIndexResponse,
+    types::TypeConfig,
 };
 
 /// A barrier waits about a millisecond for its round, with nodes up to 60 ms apart.
@@ -103,8 +107,19 @@ async fn own_term(this: &RaftConsensus) -> Option<u64> {
         return None;
     }
     // Raft's metrics would be cheaper to read, but they may not show a vote that was just granted.
-    let term = this.raft.with_raft_state(|it| it.vote_ref().leader_id.term);
-    term.await.ok()
+    read_state(&this.raft, |state| state.vote_ref().leader_id.term).await
+}
+
+/// Reads Raft's state in its own task, or returns `None` if Raft has stopped. openraft's function for
+/// this logs an error if its caller has given up meanwhile.
+async fn read_state<T: Send + 'static>(
+    raft: &Raft,
+    read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
+) -> Option<T> {
+    let (sender, receiver) = oneshot::channel();
+    let request = raft.external_request(|state| drop(sender.send(read(state))));
+    request.await.ok()?;
+    receiver.await.ok()
 }
 
 /// Like [`read_index_as_leader`], but sends no heartbeats if this node and the witness are a
@@ -114,7 +129,7 @@ pub(crate) async fn read_index_with(raft: &Raft, me: u64, witness: Witness) -> R
     if let Ok((read, _)) = raft.get_read_log_id(ReadPolicy::LeaseRead).await
         && read.log_id().leader_id.term == witness.term
     {
-        let is_confirmed = raft.with_raft_state(move |state| {
+        let is_confirmed = read_state(raft, move |state| {
             let voters = state.membership_state.effective().membership();
             state.vote_ref().leader_id.term == witness.term
                 && is_majority([me, witness.node], voters.get_joint_config())
