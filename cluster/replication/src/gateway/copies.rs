@@ -1,4 +1,4 @@
-//! Reports on the single copies of blobs, for `weir blob locate` and `weir ref verify`.
+//! Reports on the single copies of blobs, for commands such as `weir ref verify`.
 
 use std::collections::{BTreeSet, HashMap};
 
