@@ -152,6 +152,8 @@ impl Client {
                 self.exchange(request, |data| download.count(data)).await?;
                 ensure!(download.unread == 0, "the last message is truncated");
                 same("bytes", download.bytes, bytes)
+            } else if let Expected::Missed = request.expected {
+                self.exchange(request, drop).await
             } else {
                 request.expected.check(self.response(request).await?)
             }
@@ -202,14 +204,20 @@ impl Client {
             receive(data);
         }
         // A response without messages may have its status in the headers.
-        check_status(&body.trailers().await?.unwrap_or(head.headers))
+        let trailers = body.trailers().await?.unwrap_or(head.headers);
+        check_status(&trailers, request.expected)
     }
 }
 
-fn check_status(trailers: &HeaderMap) -> Result<()> {
+fn check_status(trailers: &HeaderMap, expected: Expected) -> Result<()> {
+    let code = match expected {
+        // This is NOT_FOUND.
+        Expected::Missed => "5",
+        _ => "0",
+    };
     match trailers.get("grpc-status") {
-        Some(status) if status == "0" => Ok(()),
-        _ => bail!("the request failed: {trailers:?}"),
+        Some(status) if status == code => Ok(()),
+        _ => bail!("expected status {code}: {trailers:?}"),
     }
 }
 

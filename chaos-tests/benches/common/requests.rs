@@ -1,6 +1,6 @@
 //! gRPC requests that are encoded in advance, each with its expected response.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use bytes::{Buf, BufMut, Bytes, buf::Chain};
 use prost::Message;
 use weir_chaos_tests::workloads::{
@@ -204,13 +204,7 @@ impl Expected {
                 ensure!(response.blob_digest.is_some(), "the ref has no digest");
                 Ok(())
             }
-            Self::Missed => {
-                let status = FetchBlobResponse::decode(message)?
-                    .status
-                    .unwrap_or_default();
-                ensure!(status.code == tonic::Code::NotFound as i32, "{status:?}");
-                Ok(())
-            }
+            Self::Missed => bail!("the ref exists"),
             Self::Pushed => Ok(()),
             Self::Download { .. } => unreachable!("downloads are checked while they stream"),
         }
