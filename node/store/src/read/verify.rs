@@ -94,10 +94,8 @@ impl Reader {
     async fn intact_in(self: &Arc<Self>, wanted: &[Wanted]) -> Result<Vec<usize>, Error> {
         let (disk, segment) = (self.volume.disk.clone(), wanted[0].extent.location.segment);
         let runs = runs(wanted.to_vec());
-        let span =
-            |run: &Vec<Wanted>| run[0].extent.range().start..run[run.len() - 1].extent.range().end;
-        let spans = Vec::from_iter(runs.iter().map(span));
-        // All are dropped first. Otherwise each run would drop what the kernel has read ahead.
+        let spans = Vec::from_iter(runs.iter().map(|run| span(run)));
+        // All runs are uncached first. Otherwise each would drop what the kernel has read ahead.
         let opened = self.pool.run(Lane::Bulk, move || {
             let file = disk.open(&segments::path(segment)).ok()?;
             spans.into_iter().for_each(|span| uncache(&*file, span));
@@ -119,10 +117,7 @@ impl Reader {
 
     /// Reads and hashes a run, and returns the positions of its intact blobs. Blocks.
     fn intact_in_run(&self, file: &dyn DiskFile, run: &[Wanted]) -> Vec<usize> {
-        let (start, end) = (
-            run[0].extent.range().start,
-            run[run.len() - 1].extent.range().end,
-        );
+        let Range { start, end } = span(run);
         let Some(bytes) = self.read_range(file, start..end, &mut { Duration::ZERO }) else {
             return Vec::new();
         };
@@ -155,6 +150,11 @@ impl Reader {
             "{digest} keeps moving between segments"
         )))
     }
+}
+
+/// Returns the range of a segment that a run covers.
+fn span(run: &[Wanted]) -> Range<u64> {
+    run[0].extent.range().start..run[run.len() - 1].extent.range().end
 }
 
 /// Drops a range of a segment from the page cache.

@@ -134,7 +134,7 @@ impl Import {
             },
             Err(error) => Some(Err(error)),
         });
-        // The size of the cache is only known at the end of the walk, so there is no time left.
+        // The time left cannot be estimated, because only the end of the walk shows the cache's size.
         let show = |sum: &BlobTotals| progress.show(&sum.text());
         uploader.upload_all(blobs, sum, show).await?;
         progress.end();

@@ -26,10 +26,10 @@ type Parts = mpsc::Receiver<Result<ReadBlobsResponse, Status>>;
 /// What became of a blob.
 #[derive(Clone)]
 pub(super) enum Outcome {
-    /// Its file was intact already.
+    /// The blob's file was intact already.
     Present,
     Written,
-    /// It cannot be exported, for this reason.
+    /// The blob cannot be exported, for this reason.
     Failed(String),
 }
 
