@@ -179,9 +179,9 @@ impl Version {
     }
 }
 
-/// Returns a file name that needs no escaping in a URL.
+/// Returns a file name that needs no escaping in a URL. Some versions differ only in `+` and `~`.
 fn archive_name(name_and_version: &str) -> String {
-    name_and_version.replace([':', '+', '~'], "-") + ".tar"
+    name_and_version.replace([':', '+'], "-") + ".tar"
 }
 
 fn output(command: &mut Command) -> Result<String> {

@@ -129,6 +129,7 @@ impl<'a> Workload<'a> {
             links: &links,
             fleet: None,
         };
+        self.system.load()?;
         let mut nights = ["first", "second"].into_iter();
         for phase in &PHASES {
             if !phase.is_first_push() && !self.bench.selects(phase.name) {

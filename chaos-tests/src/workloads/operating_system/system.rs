@@ -10,7 +10,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs::{self, File},
+    io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -117,6 +118,16 @@ impl System {
         let [first, second] = &self.keys;
         let is_rebuilt = |(name, key): &(&String, &String)| first.get(*name) != Some(key);
         second.iter().filter(is_rebuilt).count()
+    }
+
+    /// Reads the built cache into memory. Otherwise the first push would wait for the client's disk.
+    pub fn load(&self) -> Result<()> {
+        for directory in fs::read_dir(self.built_cache().join("cas/objects"))? {
+            for blob in fs::read_dir(directory?.path())? {
+                io::copy(&mut File::open(blob?.path())?, &mut io::sink())?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn project(&self, night: usize) -> Project {

@@ -7,6 +7,7 @@ pub(crate) mod messages;
 mod network;
 mod pacing;
 mod peer;
+mod pipeline;
 mod send_snapshot;
 mod server;
 

@@ -59,9 +59,7 @@ impl Pacing {
             matches!(payload, EntryPayload::Normal(proposal)
                 if matches!(proposal.command.inner(), Command::Publish(_) | Command::SetRefs { .. } | Command::PushRefs { .. }))
         });
-        let last = request.entries.last().map(|entry| entry.log_id);
-        let is_catching_up = last.or(request.prev_log_id) < request.leader_commit;
-        if is_catching_up {
+        if is_catching_up(request) {
             return false;
         }
         if !has_only_pushes {
@@ -108,6 +106,12 @@ impl Pacing {
         state.all_expedited_until = Some(Instant::now() + EXPEDITE_FOR);
         state.held.clear();
     }
+}
+
+/// Returns `true` if committed entries remain to be sent after this message.
+pub(super) fn is_catching_up(request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    let last = request.entries.last().map(|entry| entry.log_id);
+    last.or(request.prev_log_id) < request.leader_commit
 }
 
 #[cfg(test)]

@@ -1,16 +1,17 @@
 //! Implementation of [`RaftNetworkV2`], through which openraft calls one other node.
 //!
-//! Entries are sent one message at a time (openraft's sequential stream), and each message carries
-//! all pending entries. A native stream would have to poll for entries before it dials, because
-//! dialling first retries a dead peer thousands of times a second.
+//! Entries are sent as single calls, in a [pipeline](super::pipeline). A gRPC stream would have to
+//! poll for entries before it dials, because dialling first retries a dead peer thousands of times
+//! a second.
 
-use std::{future::Future, io, time::Duration};
+use std::{future::ready, io, time::Duration};
 
+use futures::{Stream, StreamExt, future::BoxFuture, stream::BoxStream};
 use openraft::{
     RaftNetworkV2,
     async_runtime::WatchReceiver,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
-    network::RPCOption,
+    network::{RPCOption, stream_append_sequential},
     raft::{
         AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest,
         VoteResponse,
@@ -27,6 +28,7 @@ use super::{
     messages::{AppendResponse, Candidacy, Empty},
     network::Network,
     pacing::UNPACED_LEARNERS,
+    pipeline,
 };
 use crate::raft::{
     codec::Codec,
@@ -92,6 +94,36 @@ impl Peer {
         })
     }
 
+    async fn append(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+        heartbeat_interval: Duration,
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
+        // A message that was held replaces a heartbeat.
+        let pacing = &self.network.shared.pacing;
+        let is_heartbeat =
+            self.next_heartbeat.is_some() || pacing.wait(self.to, self.is_paced(), &request).await;
+        let metrics = self.network.shared.metrics.get();
+        // openraft sends no further heartbeat to this node until the current one has returned.
+        let deadline = match self.next_heartbeat {
+            Some(_) => HEARTBEAT_TIMEOUT_INTERVALS * heartbeat_interval,
+            None => APPEND_DEADLINE,
+        };
+        let call = self.call(&request, deadline, |mut peer, mut message| {
+            if let Some(metrics) = metrics {
+                let age = quorum_age(&metrics.borrow_watched());
+                let age_ms = age.map_or(u64::MAX, |age| age.as_millis() as u64);
+                message.metadata_mut().insert(QUORUM_KEY, age_ms.into());
+            }
+            if is_heartbeat && let Some(address) = self.own_address() {
+                message.metadata_mut().insert(ADDRESS_KEY, address);
+            }
+            async move { peer.append_entries(message).await }
+        });
+        let response: AppendResponse = call.await?;
+        response.into_result(&request).map_err(rpc_error)
+    }
+
     fn own_address(&self) -> Option<AsciiMetadataValue> {
         self.network.shared.nodes.addresses.own().parse().ok()
     }
@@ -135,29 +167,24 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let skipped = io::Error::other("a learner needs no heartbeat yet");
             return Err(RPCError::Network(NetworkError::new(&skipped)));
         }
-        // A message that was held replaces a heartbeat.
-        let pacing = &self.network.shared.pacing;
-        let is_heartbeat =
-            self.next_heartbeat.is_some() || pacing.wait(self.to, self.is_paced(), &request).await;
-        let metrics = self.network.shared.metrics.get();
-        // openraft sends no further heartbeat to this node until the current one has returned.
-        let deadline = match self.next_heartbeat {
-            Some(_) => HEARTBEAT_TIMEOUT_INTERVALS * option.hard_ttl(),
-            None => APPEND_DEADLINE,
-        };
-        let call = self.call(&request, deadline, |mut peer, mut message| {
-            if let Some(metrics) = metrics {
-                let age = quorum_age(&metrics.borrow_watched());
-                let age_ms = age.map_or(u64::MAX, |age| age.as_millis() as u64);
-                message.metadata_mut().insert(QUORUM_KEY, age_ms.into());
-            }
-            if is_heartbeat && let Some(address) = self.own_address() {
-                message.metadata_mut().insert(ADDRESS_KEY, address);
-            }
-            async move { peer.append_entries(message).await }
-        });
-        let response: AppendResponse = call.await?;
-        response.into_result(&request).map_err(rpc_error)
+        self.append(request, option.hard_ttl()).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        if self.next_heartbeat.is_some() {
+            return stream_append_sequential(self, requests, option);
+        }
+        let (this, interval) = (&*self, option.hard_ttl());
+        let send = move |request| this.append(request, interval);
+        let responses = pipeline::responses(requests, move || !this.is_paced(), send);
+        Box::pin(ready(Ok(responses.boxed())))
     }
 
     async fn vote(

@@ -14,6 +14,7 @@ pub(super) mod connection;
 pub(super) mod errors;
 pub(super) mod history;
 pub(super) mod identity;
+pub(super) mod pace;
 pub(super) mod plans;
 pub(super) mod ref_rows;
 pub(super) mod removal;

@@ -10,10 +10,9 @@ use clap::{Arg, Args};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 use serde::Serialize;
-use weir_core::types::{
-    printable::{printable, printable_lines},
-    units::display::duration_text,
-};
+use weir_core::types::printable::{printable, printable_lines};
+
+use super::pace::Pace;
 
 /// Minimum interval between progress lines in a log.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,8 +27,9 @@ pub(crate) struct ProgressLine {
     /// The progress line that is currently drawn on the terminal.
     bar: Option<ProgressBar>,
     last_logged: Option<(Instant, String)>,
-    /// The time of the first call of `show_part`, and the work that was done by then.
-    first_part: Option<(Instant, u64)>,
+    /// The time of the first call of `show_part`.
+    first_part: Option<Instant>,
+    pace: Pace,
 }
 
 impl ProgressLine {
@@ -45,12 +45,15 @@ impl ProgressLine {
     }
 
     /// Shows the progress of work of which `done` out of `total` units are finished, with the time
-    /// left at the average rate so far. Work that ends within a second shows nothing.
+    /// left. Work that ends within a second shows nothing.
     pub(crate) fn show_part(&mut self, text: &str, done: u64, total: u64) {
-        let (since, before) = *self.first_part.get_or_insert((Instant::now(), done));
-        if since.elapsed() >= MIN_OBSERVATION {
-            let (done_since, left) = (done.saturating_sub(before), total.saturating_sub(done));
-            self.show(&with_time_left(text, since.elapsed(), done_since, left));
+        let elapsed = self.first_part.get_or_insert_with(Instant::now).elapsed();
+        self.pace.record(elapsed, total.saturating_sub(done));
+        if elapsed >= MIN_OBSERVATION {
+            match self.pace.estimate() {
+                Some((_, time)) => self.show(&format!("{text}, about {time} left")),
+                None => self.show(text),
+            }
         }
     }
 
@@ -83,15 +86,6 @@ impl Drop for ProgressLine {
     fn drop(&mut self) {
         self.end();
     }
-}
-
-/// Appends the time that `left` units take, if `done` units took `elapsed`.
-fn with_time_left(text: &str, elapsed: Duration, done: u64, left: u64) -> String {
-    if done == 0 || left == 0 {
-        return text.to_owned();
-    }
-    let seconds = (elapsed.as_secs_f64() * left as f64 / done as f64).ceil();
-    format!("{text}, about {} left", duration_text(seconds as u64))
 }
 
 /// Returns a progress bar that shows only its message, or `None` if standard error is not a
@@ -182,17 +176,5 @@ pub(crate) fn warn_once(text: &str) {
     if !printed.iter().any(|before| before == text) {
         printed.push(text.into());
         note(&format!("warning: {text}"));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_time_left_is_shown_only_if_there_is_a_rate_and_work_left() {
-        let text = |done, left| with_time_left("working", Duration::from_secs(10), done, left);
-        assert_eq!(text(100, 250), "working, about 25s left");
-        assert_eq!([text(0, 250), text(100, 0)], ["working", "working"]);
     }
 }

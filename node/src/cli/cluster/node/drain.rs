@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use clap::Args;
 use weir_admin::status::{ClusterStatus, NodeStatus};
+use weir_core::types::units::display::bytes_text;
 use weir_proto::cluster::DrainRequest;
 
-use super::progress::Progress;
 use crate::cli::{
     NodeArgs, Output, duration, say,
     shared::{
         errors::explain,
+        pace::Pace,
         runner::Exit,
         terminal::{ProgressLine, note},
     },
@@ -86,7 +87,7 @@ impl Drain {
         }
         let began = Instant::now();
         let mut line = ProgressLine::default();
-        let mut progress = Progress::default();
+        let mut pace = Pace::default();
         // After the first response the node is tracked by id, because another node may take its
         // name.
         let mut member = self.member.clone();
@@ -115,8 +116,13 @@ impl Drain {
                         }
                         DrainState::Moving { bytes_left, what } => {
                             not_draining = 0;
-                            progress.record(began.elapsed(), bytes_left);
-                            format!("{}: {}{what}", self.member, progress.text())
+                            pace.record(began.elapsed(), bytes_left);
+                            let estimate = pace.estimate().map(|(rate, time)| {
+                                format!(", {}/s, about {time}", bytes_text(rate))
+                            });
+                            let (left, estimate) =
+                                (bytes_text(bytes_left), estimate.unwrap_or_default());
+                            format!("{}: {left} left{estimate}{what}", self.member)
                         }
                     }
                 }

@@ -1,7 +1,6 @@
 //! `weir node`: lists, relabels, drains and removes nodes.
 
 mod drain;
-mod progress;
 
 use clap::{Args, Subcommand};
 use weir_proto::cluster::{PlanRequest, RemoveRequest};
