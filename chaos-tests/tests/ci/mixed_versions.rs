@@ -1,7 +1,8 @@
 //! A cluster that mixes this version with the real program of the last release.
 //!
 //! Protects: each version is elected by the other, replicates pushes to it and sends it a snapshot.
-//! Repair works between them. Nodes return to the last release with the log that this version wrote.
+//! Repair and the verification of copies work between them. Nodes return to the last release with
+//! the log that this version wrote.
 
 use std::{fs, ops::Range, path::Path, time::Duration};
 
@@ -11,7 +12,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options, row},
         last_release, program,
-        support::sample,
+        support::{ensure_contains, run_weir, sample},
         wait::{eventually, until},
     },
     workloads::client::BlockingClient,
@@ -94,12 +95,22 @@ fn lead(fleet: &mut Fleet, first: u64) -> Result<u64> {
         own >= Some(end) && own == leaders
     })?;
     pull(fleet, LAGGING, 0..end)?;
+    verify_copies(fleet, end)?;
 
     fleet.stop(LEADER)?;
     push(fleet, LAGGING, end..end + 1)?;
     fleet.start_all(&[LEADER])?;
     pull(fleet, LEADER, end..end + 1)?;
     Ok(end + 1)
+}
+
+/// Has [`LEADER`] read all three copies of every ref, of which two are on the other version.
+fn verify_copies(fleet: &Fleet, refs: u64) -> Result<()> {
+    eventually("three intact copies of each ref", STEP_TIMEOUT, || {
+        let printed = run_weir(fleet, LEADER, &["ref", "verify", "urn:mixed:*", "--read"])?;
+        let summary = format!("{refs} refs are intact; the fewest copies on the nodes are 3");
+        ensure_contains(&printed, &summary)
+    })
 }
 
 fn count_logged(fleet: &Fleet, node: usize, text: &str) -> Result<usize> {

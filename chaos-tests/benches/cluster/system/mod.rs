@@ -129,7 +129,6 @@ impl<'a> Workload<'a> {
             links: &links,
             fleet: None,
         };
-        self.system.load()?;
         let mut nights = ["first", "second"].into_iter();
         for phase in &PHASES {
             if !phase.is_first_push() && !self.bench.selects(phase.name) {
@@ -138,6 +137,9 @@ impl<'a> Workload<'a> {
             let is_push = phase.is_first_push() || phase.completes_a_night();
             let is_far = phase.is_far || (is_push && self.arguments.far_pushes);
             let fleet = server.fleet();
+            if is_push {
+                self.system.load()?;
+            }
             rustix::fs::sync();
             let route = &routes[usize::from(is_far)];
             let (_, cost) = clients.run(phase, route, Meter { fleet, ..meter })?;
