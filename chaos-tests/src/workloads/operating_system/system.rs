@@ -120,7 +120,7 @@ impl System {
         second.iter().filter(is_rebuilt).count()
     }
 
-    /// Reads the built cache into memory. Otherwise the first push would wait for the client's disk.
+    /// Reads the built cache into memory. Otherwise a push would wait for the client's disk.
     pub fn load(&self) -> Result<()> {
         for directory in fs::read_dir(self.built_cache().join("cas/objects"))? {
             for blob in fs::read_dir(directory?.path())? {
