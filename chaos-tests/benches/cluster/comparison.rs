@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use anyhow::Result;
 use clap::ValueEnum;
 
-use self::Deployment::{BazelRemote, Buildbarn, BuildbarnPair, Casd, Weir, Weir3};
+use self::Deployment::{BazelRemote, Buildbarn, BuildbarnPair, Casd, Proxy, Weir, Weir3};
 use super::{
     Bench,
     lines::Line,
@@ -23,6 +23,8 @@ pub(super) enum Deployment {
     Casd,
     Weir3,
     BuildbarnPair,
+    /// One node, and `weir proxy` beside each client; only for the table `system`
+    Proxy,
 }
 
 /// Each of Weir's deployments, its peers, and the heading of their ratio.
@@ -39,6 +41,7 @@ impl Deployment {
             BazelRemote => "bazel-remote",
             Casd => "buildbox-casd",
             Weir3 => "Weir, 3 nodes",
+            Proxy => "Through `weir proxy`",
             BuildbarnPair => "Buildbarn, mirrored pair",
         }
     }
@@ -47,7 +50,7 @@ impl Deployment {
     pub(super) fn start(self, bench: &Bench<'_>) -> Option<Result<Server>> {
         let (arguments, peer) = (bench.arguments, || Peer::like(bench.weir));
         Some(match self {
-            Weir => bench.weir.start(1),
+            Weir | Proxy => bench.weir.start(1),
             Weir3 => bench.weir.start(3),
             Buildbarn | BuildbarnPair => {
                 let storage = arguments.buildbarn.as_ref()?;

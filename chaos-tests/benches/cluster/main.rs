@@ -168,6 +168,7 @@ impl Bench<'_> {
             rows += self.publish("System", &costs.phases());
             rows += self.publish("Commands", &costs.commands());
         }
+        deployments.retain(|it| *it != Deployment::Proxy);
         deployments.retain(|it| peers || matches!(it, Deployment::Weir | Deployment::Weir3));
         // The second table derives some of its rows from lines of the first.
         let is_needed = |line: &Line| {

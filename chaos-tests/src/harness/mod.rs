@@ -26,6 +26,7 @@ pub mod fleet;
 pub mod installed;
 pub mod last_release;
 pub mod link;
+pub mod local_proxy;
 pub mod next_version;
 pub mod object_storage;
 pub mod oidc_issuer;

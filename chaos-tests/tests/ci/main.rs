@@ -38,6 +38,7 @@ mod operating_system;
 mod pin_upgrade;
 mod printed_config;
 mod process;
+mod proxy;
 mod purge;
 mod purge_chunks;
 mod recovery;

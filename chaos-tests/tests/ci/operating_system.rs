@@ -71,6 +71,7 @@ fn run_phases(trial: &Trial, system: &System, fleet: &Fleet) -> Result<()> {
         refs: url.clone(),
         blobs: url,
         ca: Some(fleet.certificate("ca.pem")),
+        proxy: None,
     };
     let meter = Meter {
         servers: &[],

@@ -22,6 +22,7 @@ mod leaks;
 mod observability;
 mod outbound;
 mod pins;
+mod proxy;
 mod savings;
 mod secure_advice;
 mod tasks;

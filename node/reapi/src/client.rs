@@ -13,6 +13,7 @@ use futures::Stream;
 use tonic::{
     Code, Response, Status, Streaming,
     body::Body,
+    client::Grpc,
     codegen::{StdError, http},
 };
 use tower::{Service, ServiceExt, util::BoxCloneSyncService};
@@ -21,12 +22,14 @@ use weir_net::retry::Retries;
 use weir_proto::{
     asset::{FetchBlobRequest, FetchDirectoryRequest, fetch_client::FetchClient},
     bytestream::{ReadRequest, ReadResponse, WriteRequest, byte_stream_client::ByteStreamClient},
+    codec::ReservingCodec,
     reapi::{
         self, ActionResult, BatchReadBlobsRequest, BatchUpdateBlobsRequest,
-        FindMissingBlobsRequest, GetActionResultRequest, GetCapabilitiesRequest,
-        ServerCapabilities, SplitBlobRequest, action_cache_client::ActionCacheClient,
-        batch_update_blobs_request, capabilities_client::CapabilitiesClient,
-        chunking_function::Value as ChunkingFunction, compressor::Value as Compressor,
+        FindMissingBlobsRequest, GetActionResultRequest, GetCapabilitiesRequest, GetTreeRequest,
+        ServerCapabilities, SpliceBlobRequest, SplitBlobRequest,
+        action_cache_client::ActionCacheClient, batch_update_blobs_request,
+        capabilities_client::CapabilitiesClient, chunking_function::Value as ChunkingFunction,
+        compressor::Value as Compressor,
         content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
     },
     rpc,
@@ -36,6 +39,10 @@ use crate::digest::to_wire;
 
 /// Maximum number of digests in one call.
 pub const MAX_CALL_DIGESTS: usize = 4_096;
+
+/// Number of directories that one call requests of a tree. Larger trees have wide levels, which
+/// batch reads transfer as quickly, compressed, and without the directories that are here already.
+pub const TOP_DIRECTORIES: i32 = 512;
 
 /// Maximum size of a message that carries blobs. It exceeds gRPC's usual 4 MiB to allow for the
 /// framing of some servers and an error message for each blob of a batch.
@@ -72,6 +79,15 @@ pub struct Fetched {
     pub uri: String,
     pub digest: Option<reapi::Digest>,
     pub function: i32,
+}
+
+/// A GetTreeResponse whose directories are not decoded, so that they keep their digests.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct TreePage {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub directories: Vec<Bytes>,
+    #[prost(string, tag = "2")]
+    pub next_page_token: String,
 }
 
 /// Returns `true` for status codes that indicate a connection or server failure, after which a
@@ -286,6 +302,45 @@ impl Client {
         chunks.ok_or_else(|| {
             Status::data_loss("malformed response: the chunks do not add up to the blob")
         })
+    }
+
+    /// Stores a blob as the concatenation of chunks that the server has.
+    pub async fn splice(&self, blob: Digest, chunks: &[Digest]) -> Result<(), Status> {
+        let response = self.call(|transport| async move {
+            let request = SpliceBlobRequest {
+                instance_name: self.instance.clone(),
+                blob_digest: Some(to_wire(blob)),
+                chunk_digests: chunks.iter().copied().map(to_wire).collect(),
+                digest_function: self.digest_function(),
+                // The cuts need not be those that the server would make.
+                chunking_function: ChunkingFunction::Unknown.into(),
+            };
+            CasClient::new(transport).splice_blob(request).await
+        });
+        response.await.map(drop)
+    }
+
+    /// Returns Directory messages of a tree in one round trip: all of them, unless the tree has more
+    /// than [`TOP_DIRECTORIES`].
+    pub async fn top_of_tree(&self, root: Digest) -> Result<Vec<Bytes>, Status> {
+        const PATH: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/GetTree";
+        self.call(|transport| async move {
+            let request = tonic::Request::new(GetTreeRequest {
+                instance_name: self.instance.clone(),
+                root_digest: Some(to_wire(root)),
+                page_size: TOP_DIRECTORIES,
+                page_token: String::new(),
+                digest_function: self.digest_function(),
+            });
+            let mut grpc = Grpc::new(transport).max_decoding_message_size(MAX_BLOB_MESSAGE_BYTES);
+            grpc.ready().await?;
+            let codec = ReservingCodec::<GetTreeRequest, TreePage>::default();
+            let path = http::uri::PathAndQuery::from_static(PATH);
+            let mut pages = grpc.server_streaming(request, path, codec).await?;
+            let first = pages.get_mut().message().await?;
+            Ok(first.unwrap_or_default().directories)
+        })
+        .await
     }
 
     /// Uploads a blob as a stream. This is not retried, because only the caller can replay the

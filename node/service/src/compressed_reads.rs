@@ -175,7 +175,9 @@ fn encode(frames: FrameStream, compressors: Compressors) -> BlobStream {
     pieces.boxed()
 }
 
-fn compress_piece(plain: &Bytes) -> Bytes {
+/// Returns zstd frames that contain these bytes, compressed where that pays. Blocks.
+#[must_use]
+pub fn compress_piece(plain: &Bytes) -> Bytes {
     let frames = Frame::compress_all(plain, LEVEL);
     if !frames.iter().any(Frame::is_compressed) {
         return raw_frame(plain);
@@ -214,7 +216,8 @@ fn put_raw_block(frame: &mut Vec<u8>, block: &[u8], is_last: bool) {
 
 /// Returns a zstd frame that contains these bytes uncompressed, in raw blocks (RFC 8878, section
 /// 3.1.1).
-fn raw_frame(plain: &[u8]) -> Bytes {
+#[must_use]
+pub fn raw_frame(plain: &[u8]) -> Bytes {
     /// Frame header descriptor: a single segment, whose size follows in four bytes.
     const DESCRIPTOR: u8 = 0b1010_0000;
     let blocks = plain.len().div_ceil(BLOCK_BYTES).max(1);

@@ -57,6 +57,12 @@ pub trait BlobSource: Send + Sync + 'static {
         None
     }
 
+    /// Returns the Directory messages of a tree that the source can send in one response, which
+    /// may be none.
+    async fn top_of_tree(&self, _root: Digest) -> Vec<Bytes> {
+        Vec::new()
+    }
+
     /// Returns the blobs that the source does not have.
     async fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError>;
 

@@ -92,6 +92,7 @@ enum Command {
     Recover(recovery::Recover),
     Import(contents::Import),
     ClientConfig(connect::ClientConfig),
+    Proxy(connect::Proxy),
     Doctor(connect::Doctor),
     Login(connect::Login),
     Whoami(connect::Whoami),
@@ -152,6 +153,7 @@ fn run(command: Command) -> anyhow::Result<()> {
     runner::run(match command {
         // A node builds its own runtime.
         Command::Serve(command) => return command.run(),
+        Command::Proxy(command) => return runner::run_on_all_cores(command.run().boxed_local()),
         Command::Import(command) => return runner::run_on_all_cores(command.run().boxed_local()),
 
         // These commands use only local files, and need no runtime.

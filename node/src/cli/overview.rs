@@ -19,9 +19,10 @@ const GROUPS: [Group; 7] = [
     ]),
     ("Connect build tools", &[
         ("client-config", "Print the configuration of a build tool"),
+        ("proxy", "Serve a distant cache on this machine, with fewer round trips and bytes"),
         ("doctor", "Check that this machine can use the cache"),
         ("login", "Sign in, and save a token for builds"),
-("whoami", "Show your identity and permissions"),
+        ("whoami", "Show your identity and permissions"),
     ]),
     ("Contents", &[
         ("ref", "List, inspect, pin and remove artifacts"),

@@ -10,22 +10,20 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
-use weir_core::{Digest, task::spawn_blocking};
+use weir_core::{Digest, blob::Frame, task::spawn_blocking};
 use weir_proto::reapi::{ServerCapabilities, compressor::Value as Compressor};
-use weir_reapi::client::{MAX_CALL_DIGESTS, ReadBlob};
+use weir_reapi::{
+    client::ReadBlob,
+    transfer::{Features, batch_cost, batches},
+};
 use weir_service::sources::{BlobSource, SourceError, SourceStream};
-use zstd::bulk::Decompressor;
 
 use super::{
     blob_stream,
     failure::{Failure, Kind, rejects_instance},
-    features::Features,
     instance::{Background, RemoteInstance},
     link::{Link, RetryPolicy},
 };
-
-/// The bytes that each blob adds to a batch response in addition to its data.
-const BLOB_OVERHEAD_BYTES: u64 = 128;
 
 /// Maximum number of concurrent calls for one batch read or presence check.
 const CONCURRENT_CALLS: usize = 4;
@@ -39,7 +37,7 @@ impl BlobSource for RemoteInstance {
             Ok(features) => features,
             Err(failure) => return vec![Err(failure.into()); blobs.len()],
         };
-        let read: Vec<Blobs> = stream::iter(split(blobs, features.batch_bytes))
+        let read: Vec<Blobs> = stream::iter(batches(blobs, features.batch_bytes))
             .map(|batch| self.read_part(batch, features))
             .buffer_unordered(CONCURRENT_CALLS)
             .collect()
@@ -69,8 +67,25 @@ impl BlobSource for RemoteInstance {
         storage.rejection().is_none().then_some(split)?.await.ok()
     }
 
+    async fn top_of_tree(&self, root: Digest) -> Vec<Bytes> {
+        // As for chunks, a failure does not count towards the circuit breaker.
+        let (storage, counts) = (&self.client.storage, &self.client.counts);
+        if storage.rejection().is_some() {
+            return Vec::new();
+        }
+        let tree = storage.call(self, root.space, |client| async move {
+            client.top_of_tree(root).await
+        });
+        let directories = tree.await.unwrap_or_default();
+        let bytes = directories.iter().map(|it| it.len() as u64).sum();
+        counts.blob_requests.inc();
+        counts.bytes.inc_by(bytes);
+        self.admit(bytes).await;
+        directories
+    }
+
     async fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError> {
-        let missing: Vec<HashSet<Digest>> = stream::iter(split(blobs, u64::MAX))
+        let missing: Vec<HashSet<Digest>> = stream::iter(batches(blobs, u64::MAX))
             .map(|part| async move { self.use_storage(|| self.find_missing_call(&part)).await })
             .buffer_unordered(CONCURRENT_CALLS)
             .try_collect()
@@ -131,11 +146,11 @@ impl RemoteInstance {
         .await
     }
 
-    /// Reads one of the parts that [`split`] returns. The result has an entry for each of its
+    /// Reads one of the parts that [`batches`] returns. The result has an entry for each of its
     /// blobs.
     async fn read_part(&self, blobs: Vec<Digest>, features: Features) -> Blobs {
         if let [blob] = blobs[..]
-            && cost(&blob) > features.batch_bytes
+            && batch_cost(&blob) > features.batch_bytes
         {
             return [(blob, self.read_whole(blob).await)].into();
         }
@@ -160,9 +175,9 @@ impl RemoteInstance {
     /// and proxies have limits that they do not announce, and each reports them with a different
     /// code.
     async fn read_in_halves(&self, blobs: &[Digest], mut features: Features) -> Blobs {
-        features.batch_bytes = blobs.iter().map(cost).sum::<u64>() / 2;
+        features.batch_bytes = blobs.iter().map(batch_cost).sum::<u64>() / 2;
         let (mut read, mut failure) = (Blobs::new(), None::<SourceError>);
-        for part in split(blobs, features.batch_bytes) {
+        for part in batches(blobs, features.batch_bytes) {
             if let Some(failure) = &failure {
                 read.extend(part.into_iter().map(|blob| (blob, Err(failure.clone()))));
                 continue;
@@ -223,8 +238,7 @@ impl RemoteInstance {
         client.rate.refund(size.saturating_sub(bytes));
         let this = self.clone();
         let decode = move || {
-            let mut decoder = None;
-            let read = |(blob, entry)| (blob, this.data_of(blob, entry, &mut decoder));
+            let read = |(blob, entry)| (blob, this.data_of(blob, entry));
             entries.into_iter().map(read).collect()
         };
         match is_compressed {
@@ -235,25 +249,10 @@ impl RemoteInstance {
         }
     }
 
-    fn data_of(
-        &self,
-        blob: Digest,
-        entry: Result<ReadBlob, Status>,
-        decoder: &mut Option<Decompressor<'static>>,
-    ) -> Result<Bytes, SourceError> {
+    fn data_of(&self, blob: Digest, entry: Result<ReadBlob, Status>) -> Result<Bytes, SourceError> {
         let entry = entry.map_err(|status| Failure::from(status).for_blob(blob))?;
-        let data = match Compressor::try_from(entry.compressor) {
-            Ok(Compressor::Identity) => Some(entry.data),
-            Ok(Compressor::Zstd) => {
-                let mut data = Vec::with_capacity(blob.size as usize);
-                let decoded = decoder
-                    .get_or_insert_default()
-                    .decompress_to_buffer(&entry.data, &mut data);
-                decoded.ok().map(|_| data.into())
-            }
-            _ => None,
-        };
-        let data = data.filter(|data| data.len() as u64 == blob.size);
+        let frames = entry.into_frames(blob);
+        let data = frames.and_then(|frames| Frame::join(blob, frames).ok());
         data.ok_or_else(|| self.report_bad_blob(blob, "the size does not match the digest"))
     }
 
@@ -264,57 +263,5 @@ impl RemoteInstance {
                 client.find_missing(blobs).await
             })
             .await
-    }
-}
-
-fn cost(blob: &Digest) -> u64 {
-    blob.size.saturating_add(BLOB_OVERHEAD_BYTES)
-}
-
-/// Splits blobs into batches for single calls. Each batch is non-empty and has one keyspace. A blob
-/// larger than `limit` gets its own batch. Duplicates and the empty blob are omitted.
-fn split(blobs: &[Digest], limit: u64) -> Vec<Vec<Digest>> {
-    let (mut parts, mut seen) = (Vec::<Vec<Digest>>::new(), HashSet::new());
-    let mut bytes = 0_u64;
-    for blob in blobs.iter().filter(|it| it.size > 0 && seen.insert(**it)) {
-        bytes = bytes.saturating_add(cost(blob));
-        let fits = |part: &[Digest]| {
-            bytes <= limit && part.len() < MAX_CALL_DIGESTS && part[0].space == blob.space
-        };
-        match parts.last_mut() {
-            Some(part) if fits(part) => part.push(*blob),
-            _ => {
-                parts.push(vec![*blob]);
-                bytes = cost(blob);
-            }
-        }
-    }
-    parts
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn check(sizes: impl IntoIterator<Item = u64>, limit: u64, lengths: &[usize]) {
-        let blob = |size| Digest {
-            size,
-            ..Digest::EMPTY
-        };
-        let blobs: Vec<_> = sizes.into_iter().map(blob).collect();
-        let parts = split(&blobs, limit);
-        assert_eq!(parts.iter().map(Vec::len).collect::<Vec<_>>(), lengths);
-    }
-
-    #[test]
-    fn parts_fit_the_limits_of_size_and_count() {
-        check([0], 1_000, &[]);
-        check([371, 0, 371, 373, 1], 1_000, &[2, 1]);
-        check([1, 5_000, 2, 3], 1_000, &[1, 1, 2]);
-        check(
-            1..=5_000,
-            u64::MAX,
-            &[MAX_CALL_DIGESTS, 5_000 - MAX_CALL_DIGESTS],
-        );
     }
 }

@@ -9,7 +9,7 @@ use weir_core::memory;
 use weir_state::upstreams::Upstream;
 
 use super::{
-    blob_stream, features::Features, link::Link, rate::RateLimit, rejections::RejectedLookups,
+    blob_stream, features::Announced, link::Link, rate::RateLimit, rejections::RejectedLookups,
     transport::MAX_STREAMS,
 };
 
@@ -39,7 +39,7 @@ pub struct Client {
     pub(super) decoder_mib: Arc<Semaphore>,
     /// The upstream's capabilities, or `None` until they have been queried. The blocking mutex is
     /// held only to copy the value.
-    pub(super) features: Mutex<Option<Features>>,
+    pub(super) features: Mutex<Option<Announced>>,
     pub(super) rejected_lookups: RejectedLookups,
 }
 

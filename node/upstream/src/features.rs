@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weir_core::ClusterId;
-use weir_proto::reapi::{CacheCapabilities, compressor::Value as Compressor};
+use weir_reapi::transfer::Features;
 use weir_server::listen::via::CLUSTER_KEY;
 
 use super::{
@@ -13,45 +13,23 @@ use super::{
     link::{Link, within},
 };
 
-/// gRPC's default message size limit, which servers and proxies may apply to responses too.
-const MESSAGE_BYTES: u64 = 4 << 20;
-
 /// The age at which the capabilities are queried again, since the upstream may have been upgraded.
 const MAX_AGE: Duration = Duration::from_secs(600);
 
+/// What an upstream has said about itself.
 #[derive(Clone, Copy)]
-pub(super) struct Features {
-    /// Maximum size of a batch read in bytes.
-    pub(super) batch_bytes: u64,
-    pub(super) has_zstd: bool,
-    pub(super) has_split: bool,
+pub(super) struct Announced {
+    features: Features,
     /// The upstream's cluster id, if it is a Weir cluster.
     pub(super) cluster: Option<ClusterId>,
     queried_at: Instant,
-}
-
-impl Features {
-    fn of(announced: &CacheCapabilities, cluster: Option<ClusterId>) -> Self {
-        Self {
-            batch_bytes: match announced.max_batch_total_size_bytes {
-                bytes @ 1.. => MESSAGE_BYTES.min(bytes.unsigned_abs()),
-                _ => MESSAGE_BYTES,
-            },
-            has_zstd: announced
-                .supported_compressors
-                .contains(&Compressor::Zstd.into()),
-            has_split: announced.split_blob_support,
-            cluster,
-            queried_at: Instant::now(),
-        }
-    }
 }
 
 impl RemoteInstance {
     pub(super) async fn features(&self) -> Result<Features, Failure> {
         let known = *self.client.features.lock();
         if let Some(known) = known.filter(|it| it.queried_at.elapsed() < MAX_AGE) {
-            return Ok(known);
+            return Ok(known.features);
         }
         let announced = self.use_storage(|| async {
             match self.capabilities(&self.client.storage).await {
@@ -65,8 +43,12 @@ impl RemoteInstance {
             .and_then(|it| it.metadata().get(CLUSTER_KEY));
         let cluster = cluster.and_then(|id| id.to_str().ok()?.parse().ok());
         let announced = response.and_then(|it| it.into_inner().cache_capabilities);
-        let features = Features::of(&announced.unwrap_or_default(), cluster);
-        *self.client.features.lock() = Some(features);
+        let features = Features::of(&announced.unwrap_or_default());
+        *self.client.features.lock() = Some(Announced {
+            features,
+            cluster,
+            queried_at: Instant::now(),
+        });
         Ok(features)
     }
 
@@ -90,7 +72,7 @@ impl RemoteInstance {
     /// Lowers the batch size limit, for an upstream whose real limit is lower than it announces.
     pub(super) fn limit_batches(&self, bytes: u64) {
         if let Some(known) = &mut *self.client.features.lock() {
-            known.batch_bytes = known.batch_bytes.min(bytes);
+            known.features.batch_bytes = known.features.batch_bytes.min(bytes);
         }
     }
 

@@ -5,7 +5,7 @@
 mod debian;
 mod tables;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -74,8 +74,10 @@ pub(super) fn measure(bench: &Bench<'_>, deployments: &[Deployment]) -> Result<C
             bench.weir.trial.step(format!("{step}: {row}: {measured}"));
             costs.add(deployment, row, measured);
         };
-        let run = workload.run_phases(&mut server, &mut record);
-        if bench.report(&step, run.map_err(|it| server.explain(it))) == Some(()) {
+        let proxy = (deployment == Deployment::Proxy).then_some(bench.weir.program);
+        let run = workload.run_phases(&mut server, proxy, &mut record);
+        if bench.report(&step, run.map_err(|it| server.explain(it))) == Some(()) && proxy.is_none()
+        {
             workload.run_commands(&server, &step, &mut record);
         }
     }
@@ -113,6 +115,7 @@ impl<'a> Workload<'a> {
     fn run_phases(
         &self,
         server: &mut Server,
+        proxy: Option<&Path>,
         record: &mut impl FnMut(&str, Measured),
     ) -> Result<()> {
         let far = LinkShape {
@@ -121,7 +124,10 @@ impl<'a> Workload<'a> {
         };
         // Near clients use a link too, which counts their bytes.
         let links = [Link::new(LinkShape::default())?, Link::new(far)?];
-        let routes = [route(server, &links[0])?, route(server, &links[1])?];
+        let routes = [
+            route(server, &links[0], proxy)?,
+            route(server, &links[1], proxy)?,
+        ];
         let clients = Clients::new(self.bench.weir.trial, &self.system, &self.config)?;
         let pids = server.pids.clone();
         let meter = Meter {
@@ -175,7 +181,7 @@ impl<'a> Workload<'a> {
 }
 
 /// Returns the addresses of a server behind a link.
-fn route(server: &Server, link: &Link) -> Result<Servers> {
+fn route(server: &Server, link: &Link, proxy: Option<&Path>) -> Result<Servers> {
     let refs = server.refs.as_ref().context("the server stores no refs")?;
     let blobs = server.address.via(link.to(server.address.socket)?).url();
     Ok(Servers {
@@ -185,5 +191,6 @@ fn route(server: &Server, link: &Link) -> Result<Servers> {
         },
         blobs,
         ca: server.address.ca.clone(),
+        proxy: proxy.map(Path::to_owned),
     })
 }

@@ -40,12 +40,15 @@ impl Costs {
             for deployment in [&[weir], peers].concat() {
                 self.add_costs(&mut table, deployment);
             }
-            table.add_column(heading, |row| {
-                let seconds = |it: &Deployment| Some(self.median(*it, row)?.cost()?.seconds);
-                let best = peers.iter().filter_map(seconds).reduce(f64::min)?;
-                Some(number(seconds(&weir)? / best))
-            });
+            self.add_ratio(&mut table, heading, weir, peers);
         }
+        self.add_costs(&mut table, Deployment::Proxy);
+        self.add_ratio(
+            &mut table,
+            "Proxy ÷ Buildbarn",
+            Deployment::Proxy,
+            &[Deployment::Buildbarn],
+        );
         table.add_column("Calls", |row| {
             let cost = self.median(Deployment::Weir, row)?.cost()?;
             Some(number(cost.calls as f64))
@@ -71,6 +74,20 @@ impl Costs {
             }
         }
         table
+    }
+
+    fn add_ratio(
+        &self,
+        table: &mut Table,
+        heading: &'static str,
+        weir: Deployment,
+        peers: &[Deployment],
+    ) {
+        table.add_column(heading, |row| {
+            let seconds = |it: &Deployment| Some(self.median(*it, row)?.cost()?.seconds);
+            let best = peers.iter().filter_map(seconds).reduce(f64::min)?;
+            Some(number(seconds(&weir)? / best))
+        });
     }
 
     fn add_costs(&self, table: &mut Table, deployment: Deployment) {

@@ -43,6 +43,8 @@ const VOLUME_BYTES: u64 = 4 << 30;
 pub enum Route {
     /// One DNS name with the addresses of all nodes.
     Dns,
+    /// The same name, through `weir proxy` on each client machine.
+    WeirProxy,
     /// HAProxy in TCP mode, which passes TLS through.
     Tcp,
     /// HAProxy, terminating TLS.
@@ -57,7 +59,7 @@ impl Route {
     /// Returns the path of the proxy, or of the program that installs it.
     pub fn required_program(self) -> Result<Option<PathBuf>, Missing> {
         Ok(Some(match self {
-            Route::Dns => return Ok(None),
+            Route::Dns | Route::WeirProxy => return Ok(None),
             Route::Tcp | Route::Haproxy => require("haproxy", "haproxy")?,
             Route::Nginx => require("nginx", "nginx-light")?,
             Route::Traefik => conda::installer()?,
@@ -66,7 +68,12 @@ impl Route {
 
     #[must_use]
     pub fn terminates_tls(self) -> bool {
-        !matches!(self, Route::Dns | Route::Tcp)
+        self.has_balancer() && self != Route::Tcp
+    }
+
+    #[must_use]
+    pub fn has_balancer(self) -> bool {
+        !matches!(self, Route::Dns | Route::WeirProxy)
     }
 
     #[must_use]
@@ -178,6 +185,21 @@ impl RoutedCluster {
             cluster.curl("/ui/login", options)
         })?;
         Ok(cluster)
+    }
+
+    /// Returns the URL for which each client machine runs `weir proxy`, if the route has that.
+    #[must_use]
+    pub fn proxied_url(&self) -> Option<&str> {
+        (self.route == Route::WeirProxy).then_some(&self.url)
+    }
+
+    /// Returns the option with which `weir client-config` prints a configuration for the route.
+    #[must_use]
+    pub fn config_option(&self) -> String {
+        match self.proxied_url() {
+            Some(_) => "--proxy".into(),
+            None => format!("--url={}", self.url),
+        }
     }
 
     /// Adds a client machine.

@@ -39,7 +39,7 @@ impl Proxy {
             return Ok(None);
         };
         let (name, program, file) = match route {
-            Route::Dns => return Ok(None),
+            Route::Dns | Route::WeirProxy => return Ok(None),
             Route::Tcp => ("haproxy", program, "haproxy-tcp.cfg"),
             Route::Haproxy => ("haproxy", program, "haproxy.cfg"),
             Route::Nginx => ("nginx", program, "nginx.conf"),

@@ -18,6 +18,8 @@ pub struct Servers {
     pub blobs: String,
     /// The CA of their certificates, if they use TLS.
     pub ca: Option<PathBuf>,
+    /// The program with which each client runs `weir proxy`, if it does.
+    pub proxy: Option<PathBuf>,
 }
 
 /// The printed configurations for BuildStream.
@@ -34,6 +36,19 @@ pub(super) enum Role {
     Ci,
     /// A CI machine with `storage-service`, which leaves files on the server until it needs them.
     Runner,
+}
+
+impl Servers {
+    /// Returns the addresses of one server without TLS.
+    #[must_use]
+    pub fn plain(url: &str) -> Self {
+        Self {
+            refs: url.into(),
+            blobs: url.into(),
+            ca: None,
+            proxy: None,
+        }
+    }
 }
 
 impl ClientConfig {
@@ -69,9 +84,17 @@ impl ClientConfig {
             Role::Developer => self.read_only.clone(),
             Role::Ci | Role::Runner => self.push.clone(),
         };
-        if let Some(ca) = &servers.ca {
-            printed = with_value(&printed, "server-cert", &ca.display().to_string());
-        }
+        printed = match &servers.ca {
+            Some(ca) => with_value(&printed, "server-cert", &ca.display().to_string()),
+            None => {
+                let is_for_tls =
+                    |line: &&str| has_key(line, "auth") || has_key(line, "server-cert");
+                printed
+                    .split_inclusive('\n')
+                    .filter(|line| !is_for_tls(line))
+                    .collect()
+            }
+        };
         let Servers { refs, blobs, .. } = servers;
         let (mut lines, mut text) = (printed.split_inclusive('\n').peekable(), String::new());
         let mut last_settings = String::new();

@@ -17,7 +17,10 @@ use super::{
 };
 use crate::{
     Trial,
-    harness::process,
+    harness::{
+        local_proxy::{Launch, LocalProxy},
+        process,
+    },
     workloads::buildstream::{BuildStream, Machine, Queues, Release, Remotes},
 };
 
@@ -146,10 +149,20 @@ impl<'a> Clients<'a> {
         }
         let machine = Machine::new(self.trial, &self.bst, "system", &Remotes::none())?;
         let machine = machine.with_cache(&cache)?.with_timeout(COMMAND_TIMEOUT);
-        machine.paste(&self.config.text(phase.role, servers))?;
         let words = Vec::from_iter(phase.command.split(' '));
         let project = self.system.project(phase.night);
-        let measured = meter.measure(|| machine.bst(&project, &words));
+        // A proxy runs for one phase, so its CPU time counts as the client's.
+        let measured = meter.measure(|| {
+            let proxy = self.start_proxy(servers, phase, scratch.path())?;
+            let local = proxy.as_ref().map(|it| Servers::plain(&it.url));
+            machine.paste(
+                &self
+                    .config
+                    .text(phase.role, local.as_ref().unwrap_or(servers)),
+            )?;
+            let queues = machine.bst(&project, &words)?;
+            proxy.map(LocalProxy::stop).transpose().map(|_| queues)
+        });
         let output = machine.last_output();
         machine.remove()?;
         // A miss is no error for BuildStream, and would look like a fast pull.
@@ -159,6 +172,27 @@ impl<'a> Clients<'a> {
             phase.name
         );
         measured
+    }
+
+    /// Starts a client's proxy, if it has one. Only that of the laptop has blobs of earlier phases.
+    fn start_proxy(
+        &self,
+        servers: &Servers,
+        phase: &Phase,
+        scratch: &Path,
+    ) -> Result<Option<LocalProxy>> {
+        let Some(program) = &servers.proxy else {
+            return Ok(None);
+        };
+        let mut launch = Launch::of(program, self.trial, &servers.blobs)?;
+        launch.dir = match phase.cache {
+            Laptop => self.laptop.path().join("weir"),
+            _ => scratch.join("weir"),
+        };
+        if let Some(ca) = &servers.ca {
+            launch = launch.with("--ca", ca);
+        }
+        launch.start().map(Some)
     }
 
     /// Gives a cache all blobs of the built one, and the records of its sources.

@@ -12,6 +12,7 @@ use super::{
 use crate::{
     Trial,
     harness::{
+        routes::Route,
         support::{ensure_contains, write_file},
         wait::eventually,
     },
@@ -22,7 +23,7 @@ use crate::{
 /// project.
 pub fn check_full_setup(trial: &Trial) -> Result<()> {
     let tool = Tool::buildstream_with_recc(trial)?;
-    let mut team = Team::start(trial, &tool, 200)?;
+    let mut team = Team::start(trial, &tool, Route::Dns, 200)?;
     let weir = |team: &Team<'_>, words: &[&str]| team.cluster.fleet.weir(1, words, COMMAND_TIMEOUT);
     let rules = write_file(
         trial,

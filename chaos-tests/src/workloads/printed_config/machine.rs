@@ -11,13 +11,19 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::Tool;
 use crate::{
     Trial,
     faults::rig::Namespace,
-    harness::{fleet::Fleet, process::run, program},
+    harness::{
+        fleet::Fleet,
+        local_proxy::{Launch, LocalProxy},
+        process::run,
+        program,
+    },
 };
 
 /// Timeout that only catches hangs. Gradle takes about a minute to compile its scripts.
@@ -25,6 +31,9 @@ const BUILD_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Runs a script in the workspace of the directory `$1`, after mounting that directory on `$2`.
 const MOUNT_AND_RUN: &str = r#"mount --bind "$1" "$2"; cd "$2/home/workspace"; exec sh -ec "$3""#;
+
+/// The port that `weir client-config --proxy` names. Each machine has a network of its own.
+const PROXY_PORT: u16 = 8979;
 
 const TOKEN_FILE: &str = "~/.config/weir/token";
 
@@ -51,6 +60,8 @@ pub(super) struct Access<'a> {
     pub(super) network: Option<Arc<Namespace>>,
     /// `true` for a machine that exists at the same time as another. It needs its own network.
     pub(super) is_second: bool,
+    /// The cache's URL, if the machine runs `weir proxy` for it on the default port.
+    pub(super) proxied_url: Option<&'a str>,
 }
 
 /// A home directory with a workspace. All machines use the same path, because some tools hash it.
@@ -69,6 +80,7 @@ pub(super) struct Machine<'a> {
     /// The printed configuration, if it belongs in a shell profile.
     profile: String,
     runs: Cell<u32>,
+    pub(super) proxy: Option<Arc<Mutex<LocalProxy>>>,
 }
 
 impl<'a> Machine<'a> {
@@ -95,6 +107,7 @@ impl<'a> Machine<'a> {
             environment: "",
             profile: String::new(),
             runs: Cell::new(0),
+            proxy: None,
         };
         for (path, text) in &tool.files {
             append(&machine.path(path), text.as_bytes())?;
@@ -102,6 +115,15 @@ impl<'a> Machine<'a> {
         machine.paste()?;
         for need in &printed.needs {
             machine.provide(access, need)?;
+        }
+        if let Some(url) = access.proxied_url {
+            write_token(&machine.token_file(), access.token)?;
+            let mut launch = Launch::new(trial, url)?;
+            (launch.port, launch.network) = (PROXY_PORT, access.network.clone());
+            let launch = launch
+                .with("--ca", &access.ca)
+                .with("--token-file", machine.token_file());
+            machine.proxy = Some(Arc::new(Mutex::new(launch.start()?)));
         }
         append(&machine.toolchain(), b"")?;
         machine.prepare(&format!("{}\n{}", tool.setup, tool.printed_commands))?;

@@ -7,6 +7,7 @@
 mod daily_use;
 mod full_setup;
 mod machine;
+mod proxy_faults;
 mod routed;
 mod states;
 mod system_tools;
@@ -21,8 +22,9 @@ use anyhow::{Context, Result, ensure};
 use self::machine::{Access, Machine, Printed};
 pub use self::{
     full_setup::check_full_setup,
+    proxy_faults::check_proxy_under_faults,
     routed::{Transfers, check_route},
-    states::{check_cache_states, check_states},
+    states::{check_cache_states, check_states, check_states_through_proxy},
     tool::Tool,
 };
 use crate::{
@@ -174,6 +176,7 @@ impl Cache {
             token: &self.token,
             network: None,
             is_second: false,
+            proxied_url: None,
         };
         Machine::new(&access, tool, name, &printed)
     }

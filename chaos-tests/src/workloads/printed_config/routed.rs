@@ -1,8 +1,9 @@
 //! Build tools with the printed configuration, behind a route.
 
-use std::{fs, time::Duration};
+use std::{fs, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 
 use super::{
     Tool,
@@ -10,6 +11,7 @@ use super::{
 };
 use crate::{
     harness::{
+        local_proxy::LocalProxy,
         random,
         routes::{Host, RoutedCluster},
     },
@@ -105,6 +107,9 @@ impl<'a> Transfers<'a> {
 
     /// Builds the latest file with empty local caches. Fails unless the build succeeds and pulls it.
     pub fn pull(&mut self) -> Result<()> {
+        if let Some(proxy) = self.proxy() {
+            proxy.lock().restart(|dir| Ok(fs::remove_dir_all(dir)?))?;
+        }
         let (forget, hit) = match self.is_bazel {
             true => ("bazel clean", "1 remote cache hit"),
             false => ("rm -rf ~/.cache/buildstream", "Pulled artifact"),
@@ -112,6 +117,34 @@ impl<'a> Transfers<'a> {
         let log = self.run(forget, "")?;
         ensure!(log.contains(hit), "the build did not pull:\n{log}");
         Ok(())
+    }
+
+    /// Builds the latest file with the tool's caches empty, and checks the output.
+    pub fn check_output(&self) -> Result<()> {
+        let (forget, copy) = match self.is_bazel {
+            true => ("bazel clean", "cat bazel-bin/out > ~/output"),
+            false => (
+                "rm -rf ~/.cache/buildstream ~/files",
+                "bst artifact checkout large.bst --directory ~/files; cat ~/files/* > ~/output",
+            ),
+        };
+        self.run(forget, "")?;
+        self.machine.run(copy)?;
+        let output = Digest::of(&fs::read(self.machine.path("~/output"))?);
+        ensure!(output == self.file(), "the build has a wrong output");
+        Ok(())
+    }
+
+    /// Returns the digest of the latest file.
+    #[must_use]
+    pub fn file(&self) -> Digest {
+        Digest::of(&random::bytes(self.files, self.bytes))
+    }
+
+    /// Returns the machine's `weir proxy`, if it has one.
+    #[must_use]
+    pub fn proxy(&self) -> Option<Arc<Mutex<LocalProxy>>> {
+        self.machine.proxy.clone()
     }
 
     fn run(&self, first: &str, bazel_flags: &str) -> Result<String> {
@@ -131,8 +164,13 @@ fn machine<'a>(
     name: &str,
     role: &str,
 ) -> Result<Machine<'a>> {
-    let url = &cluster.url;
-    let words = ["client-config", tool.name, role, "--json", "--url", url];
+    let words = [
+        "client-config",
+        tool.name,
+        role,
+        "--json",
+        &cluster.config_option(),
+    ];
     let json = cluster.fleet.weir(0, &words, COMMAND_TIMEOUT)?;
     let printed: Printed = serde_json::from_str(&json).context(json)?;
     let access = Access {
@@ -141,6 +179,7 @@ fn machine<'a>(
         token: &cluster.token,
         network: host.map(|host| host.namespace.clone()),
         is_second: false,
+        proxied_url: cluster.proxied_url(),
     };
     Machine::new(&access, tool, name, &printed)
 }

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     Trial,
     faults::rig::{Link, testbed::both},
-    harness::wait::eventually,
+    harness::{routes::Route, wait::eventually},
 };
 
 /// Timeout that only catches hangs. It includes the installation.
@@ -45,9 +45,27 @@ const TABLE: Table<8> = Table {
 /// Checks the rows of both tables whose first cell is `name`. A wrong output or a hang is always an
 /// error.
 pub fn check_states(trial: &'static str, name: &'static str, install: fn(&Trial) -> Result<Tool>) {
+    check_both_tables(Route::Dns, trial, name, install);
+}
+
+/// Like [`check_states`], with `weir proxy` on each machine.
+pub fn check_states_through_proxy(
+    trial: &'static str,
+    name: &'static str,
+    install: fn(&Trial) -> Result<Tool>,
+) {
+    check_both_tables(Route::WeirProxy, trial, name, install);
+}
+
+fn check_both_tables(
+    route: Route,
+    trial: &'static str,
+    name: &'static str,
+    install: fn(&Trial) -> Result<Tool>,
+) {
     Trial::run(trial, TRIAL_TIMEOUT, move |trial| {
         let tool = install(trial)?;
-        let mut team = Team::start(trial, &tool, CAPACITY_MIB)?;
+        let mut team = Team::start(trial, &tool, route, CAPACITY_MIB)?;
         daily_use::check_row(&mut team, name, &tool)?;
         check_row(team, name, &tool)
     });
@@ -61,7 +79,11 @@ pub fn check_cache_states(
 ) {
     Trial::run(trial, TRIAL_TIMEOUT, move |trial| {
         let tool = install(trial)?;
-        check_row(Team::start(trial, &tool, CAPACITY_MIB)?, name, &tool)
+        check_row(
+            Team::start(trial, &tool, Route::Dns, CAPACITY_MIB)?,
+            name,
+            &tool,
+        )
     });
 }
 

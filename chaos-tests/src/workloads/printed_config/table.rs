@@ -16,6 +16,9 @@ pub(super) const FAILS: &str = "**fails**";
 /// The cell of a state that the tool cannot be in.
 pub(super) const NOT_APPLICABLE: &str = "n/a";
 
+/// The caveats of the columns in which every tool has the best outcome through `weir proxy`.
+const SOLVED_BY_PROXY: [&str; 3] = ["A token that is renewed", "node that is down", "silent"];
+
 pub(super) struct Table<const COLUMNS: usize> {
     /// The heading above the table.
     pub(super) heading: &'static str,
@@ -39,7 +42,10 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
             .find_map(|line| line.strip_prefix(&format!("| {name} | ")));
         let mut documented = documented.unwrap_or_default().split('|').map(str::trim);
         for (&cell, (best, caveat)) in cells.iter().zip(self.columns) {
-            let stated = documented.next().unwrap_or_default();
+            let mut stated = documented.next().unwrap_or_default();
+            if team.cluster.proxied_url().is_some() && SOLVED_BY_PROXY.contains(&caveat) {
+                stated = best;
+            }
             ensure!(
                 stated == cell || (stated, cell) == (BUILDS, HIT),
                 "the manual should have: {row}"

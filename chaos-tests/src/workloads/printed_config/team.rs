@@ -40,7 +40,12 @@ pub(super) struct Team<'a> {
 }
 
 impl<'a> Team<'a> {
-    pub(super) fn start(trial: &Trial, tool: &'a Tool, capacity_mib: u64) -> Result<Self> {
+    pub(super) fn start(
+        trial: &Trial,
+        tool: &'a Tool,
+        route: Route,
+        capacity_mib: u64,
+    ) -> Result<Self> {
         let setup = Setup {
             settings: vec![
                 format!("store.capacity={capacity_mib}MiB"),
@@ -52,10 +57,10 @@ impl<'a> Team<'a> {
                 "raft.election_min_ms=2000".into(),
                 "raft.election_max_ms=4000".into(),
             ],
-            is_plain: !tool.supports_tls,
+            is_plain: !tool.supports_tls && route != Route::WeirProxy,
             ..Setup::default()
         };
-        let cluster = RoutedCluster::start(trial, Route::Dns, &setup)?;
+        let cluster = RoutedCluster::start(trial, route, &setup)?;
 
         let weir = |words: &[&str]| cluster.fleet.weir(0, words, COMMAND_TIMEOUT);
         let pull_token = create_token(&cluster, "developer", "--may=pull")?;
@@ -70,8 +75,7 @@ impl<'a> Team<'a> {
                 role,
                 "--json",
                 "--instance=team",
-                "--url",
-                &cluster.url,
+                &cluster.config_option(),
             ];
             let json = weir(&[&words, options].concat())?;
             serde_json::from_str(&json).context(json)
@@ -131,6 +135,7 @@ impl<'a> Team<'a> {
             ca: self.cluster.ca.clone(),
             token,
             is_second: host.is_some(),
+            proxied_url: self.cluster.proxied_url(),
             // Resolvers prefer addresses near their own, and the first two nodes are equally near
             // to the calling thread's.
             network: host.map(|host| host.namespace),

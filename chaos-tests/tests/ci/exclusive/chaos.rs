@@ -25,6 +25,7 @@ fn builds_survive_a_frozen_disk() {
 fn builds_survive_the_loss_of_their_node_on_each_route() {
     for (route, event) in [
         (Route::Dns, "kill-pull"),
+        (Route::WeirProxy, "silent-pull"),
         (Route::Tcp, "silent-pull"),
         (Route::Haproxy, "silent-push"),
         (Route::Nginx, "kill-push"),

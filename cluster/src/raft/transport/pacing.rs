@@ -21,7 +21,7 @@ use tokio::{
 };
 use weir_state::{Command, placement::NODE_LIMIT};
 
-use crate::raft::types::TypeConfig;
+use crate::raft::types::{LogId, TypeConfig};
 
 /// Maximum number of learners in a cluster that does not pace them, because that would save little.
 pub(super) const UNPACED_LEARNERS: usize = 2;
@@ -110,8 +110,13 @@ impl Pacing {
 
 /// Returns `true` if committed entries remain to be sent after this message.
 pub(super) fn is_catching_up(request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    last_log_id(request) < request.leader_commit
+}
+
+/// Returns the ID of the last entry that a node has once it has accepted this message.
+pub(super) fn last_log_id(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     let last = request.entries.last().map(|entry| entry.log_id);
-    last.or(request.prev_log_id) < request.leader_commit
+    last.or(request.prev_log_id)
 }
 
 #[cfg(test)]

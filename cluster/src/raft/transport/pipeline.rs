@@ -18,7 +18,10 @@ use futures::{
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::time::{Instant, sleep_until};
 
-use super::{pacing::is_catching_up, peer::RpcError};
+use super::{
+    pacing::{is_catching_up, last_log_id},
+    peer::RpcError,
+};
 use crate::raft::types::TypeConfig;
 
 /// Minimum time between two messages that are in flight together.
@@ -50,8 +53,7 @@ pub(super) fn responses<F: Future<Output = Response>>(
         next_overlap: None,
         may_overlap,
         send: move |request: Request, is_alone: bool| {
-            let last = request.entries.last().map(|entry| entry.log_id);
-            let (last, call) = (last.or(request.prev_log_id), send(request));
+            let (last, call) = (last_log_id(&request), send(request));
             async move {
                 match call.await {
                     Ok(Ok(matched)) if matched == last => Next::Continue(Ok(Ok(matched))),

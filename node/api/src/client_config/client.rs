@@ -11,6 +11,10 @@ pub const DEFAULT_DIR: &str = "~/.config/weir";
 /// directory.
 pub const WORKSPACE_DIR: &str = ".weir";
 
+/// Default port of `weir proxy`, and the variable in which it gives its address to a command.
+pub const PROXY_PORT: u16 = 8979;
+pub const PROXY_VARIABLE: &str = "WEIR_PROXY_URL";
+
 pub(crate) const CA: &str = "ca.pem";
 pub(crate) const TOKEN: &str = "token";
 pub(crate) const CERTIFICATE: &str = "client.crt";
@@ -65,9 +69,28 @@ pub struct Client {
     pub executor: Option<String>,
     /// The permission of a client without credentials in the instance.
     pub anonymous: Option<Permission>,
+    /// `true` if the URL is that of `weir proxy`, which has the credentials and chooses the node.
+    pub is_proxied: bool,
 }
 
 impl Client {
+    /// Returns the settings of a client of `weir proxy`.
+    pub fn of_proxy(url: String, role: Role, instance: String) -> Self {
+        Self {
+            url,
+            private_ca: false,
+            role,
+            auth: Auth::None,
+            instance,
+            dir: DEFAULT_DIR.to_owned(),
+            other: None,
+            executor: None,
+            // The cache is not asked, so assume that it has a public from which to keep sources.
+            anonymous: Some(Permission::Pull),
+            is_proxied: true,
+        }
+    }
+
     pub fn has_tls(&self) -> bool {
         self.url.starts_with("https://")
     }

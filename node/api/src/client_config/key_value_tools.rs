@@ -44,7 +44,7 @@ pub(super) fn ccache(client: &Client, space: &str) -> String {
     if client.has_tls() {
         out += "# Disabled: this address uses TLS, and ccache does not. The next line fails every\n\
                 # compilation, unless ccache (4.13 or later) has the helper ccache-storage-https.\n\
-                # For a local proxy that adds TLS, print this again with --url http://localhost:PORT.\n\
+                # `weir proxy` adds TLS: run it, and print this again with --proxy.\n\
                 # ";
     }
     let _ = write!(out, "remote_storage = {space}");

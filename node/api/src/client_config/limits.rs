@@ -44,6 +44,7 @@ pub(super) fn of(tool: Tool, client: &Client) -> Vec<&'static str> {
         limits.extend(of_token(tool));
     }
     limits.retain(|limit| client.pushes() || *limit != PULL_ONLY);
+    limits.retain(|limit| !client.is_proxied || *limit != SLOW_FAILOVER);
     limits
 }
 

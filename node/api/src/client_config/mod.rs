@@ -27,5 +27,6 @@ pub fn buildstream_config(url: &str, private_ca: bool, role: Role, auth: Auth) -
         other: None,
         executor: None,
         anonymous: None,
+        is_proxied: false,
     })
 }

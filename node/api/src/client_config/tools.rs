@@ -338,7 +338,9 @@ impl Tool {
             lines
                 .push("Warning: this address has no TLS, so the token is sent unencrypted.".into());
         }
-        if !client.has_tls() && client.pushes() {
+        if client.is_proxied {
+            lines.push("Needs `weir proxy` to run on this machine.".into());
+        } else if !client.has_tls() && client.pushes() {
             lines.push("Pushes from other machines need TLS or tls.allow_insecure_push.".into());
         }
         lines.extend(limits::of(self, client).into_iter().map(String::from));

@@ -22,7 +22,7 @@ pub(crate) fn caller<T>(
 
 /// Parses the digest function of a request. Returns `None` if it is unset, in which case the
 /// instance's default applies.
-pub(crate) fn digest_function(value: i32) -> Result<Option<DigestFunction>, Status> {
+pub fn digest_function(value: i32) -> Result<Option<DigestFunction>, Status> {
     match digest_function::Value::try_from(value) {
         Ok(digest_function::Value::Unknown) => Ok(None),
         Ok(digest_function::Value::Sha256) => Ok(Some(DigestFunction::Sha256)),

@@ -8,10 +8,9 @@ use http::Request;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
-use prost::Message;
 use tonic::{Status, body::Body, server::Grpc};
 use weir_proto::{codec::ReservingCodec, reapi::GetTreeRequest};
-use weir_reapi::{digest, tree::MAX_DIRECTORIES};
+use weir_reapi::{client::TreePage as Page, digest, tree::MAX_DIRECTORIES};
 use weir_server::listen::{
     admission::{Limits, memory_budget::MemoryPermit, response::hold_permit},
     caller::Caller,
@@ -36,15 +35,6 @@ const MAX_PAGE_DIRECTORIES: usize = 10_000;
 /// Memory budget of one call: digests seen, directories read ahead, and a page or two
 /// that are being sent.
 const TREE_BYTES: u64 = 16 << 20;
-
-/// A GetTreeResponse whose directories are not decoded.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct Page {
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    directories: Vec<Bytes>,
-    #[prost(string, tag = "2")]
-    next_page_token: String,
-}
 
 /// Passes the memory permit of the page being encoded, if it has one, on to the encoded bytes. The
 /// mutex is a blocking one, as it is held only to insert or take the permit.

@@ -173,6 +173,15 @@ impl HttpCache {
     }
 }
 
+/// Returns `true` for the path of a blob, an action result or a key-value entry.
+#[must_use]
+pub fn is_cache_path(path: &str) -> bool {
+    matches!(
+        target::parse(path),
+        Ok(Target::Cache(..) | Target::Value(..))
+    )
+}
+
 fn is_read(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD)
 }

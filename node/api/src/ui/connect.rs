@@ -94,6 +94,7 @@ fn client(visit: &Visit<'_>, tool: Tool) -> Result<Client, Failure> {
         ),
     };
     let mut client = Client {
+        is_proxied: false,
         url: url.ok_or_else(|| Failure::invalid("the address of this node is not known"))?,
         private_ca: false,
         role: if visit.query.push {

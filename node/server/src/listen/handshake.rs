@@ -48,6 +48,7 @@ pub(super) struct Handshake {
     pub(super) connections: Arc<Connections>,
     pub(super) stall: Option<Duration>,
     pub(super) unread: Option<WindowBudget>,
+    pub(super) filter: Option<super::port::ConnectionFilter>,
 }
 
 /// The reason why a client's connection is not accepted.
@@ -70,6 +71,8 @@ enum HandshakeError {
     MissingProxyHeader,
     #[error("its PROXY header is malformed: {0}")]
     MalformedProxyHeader(io::Error),
+    #[error("this port does not admit it")]
+    Filtered,
     #[error("TLS handshake failed: {0}")]
     Handshake(String),
     /// The client disconnected or sent nothing, as health checks do.
@@ -100,6 +103,13 @@ impl Handshake {
         address: SocketAddr,
     ) -> Result<Accepted, HandshakeError> {
         let mut slot = self.connections.admit().ok_or(HandshakeError::TooMany)?;
+        if let Some(admits) = self.filter.clone() {
+            let local = stream.local_addr()?;
+            let is_admitted = weir_core::blocking::run(move || admits(address, local)).await;
+            if !is_admitted.unwrap_or(false) {
+                return Err(HandshakeError::Filtered);
+            }
+        }
         let mut connection = self.connection(&stream, address);
         let client = match connection.route.trusted {
             None => Some(address),
@@ -304,6 +314,7 @@ mod tests {
             ),
             stall: None,
             unread: None,
+            filter: None,
         };
         for kind in [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset] {
             let left = handshake.rejection(&kind.into());

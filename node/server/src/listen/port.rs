@@ -67,6 +67,10 @@ pub struct GzipOffered;
 #[derive(Clone, Default)]
 pub struct SlowLink(pub Arc<LinkSpeed>);
 
+/// A function that decides whether a connection is served, given the client's address and the
+/// port's. It may block.
+pub(super) type ConnectionFilter = Arc<dyn Fn(SocketAddr, SocketAddr) -> bool + Send + Sync>;
+
 /// The address, protocols, TLS configuration and limits of one port.
 #[derive(Clone)]
 pub struct PortSettings {
@@ -91,6 +95,7 @@ pub struct PortSettings {
     /// The memory budget for request bytes that were received but not read by their handler yet, or
     /// `None` for no limit.
     pub(super) unread: Option<WindowBudget>,
+    pub(super) filter: Option<ConnectionFilter>,
     /// How long calls in progress may take to finish when the node stops.
     pub(super) stop_limit: Duration,
 }
@@ -113,6 +118,7 @@ impl PortSettings {
             connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
             stall: None,
             unread: None,
+            filter: None,
             stop_limit: ShutdownConfig::default().grace(),
         }
     }
@@ -135,6 +141,7 @@ impl PortSettings {
             connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
             stall: None,
             unread: None,
+            filter: None,
             stop_limit: Duration::from_secs(1),
         }
     }
@@ -158,6 +165,7 @@ impl PortSettings {
             connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
             stall: None,
             unread: None,
+            filter: None,
             stop_limit: Duration::from_secs(1),
         }
     }
@@ -214,6 +222,14 @@ impl PortSettings {
             public_admin,
             ..self
         }
+    }
+
+    /// Closes each new connection for which `filter` returns `false`.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_filter(self, filter: ConnectionFilter) -> Self {
+        let filter = Some(filter);
+        Self { filter, ..self }
     }
 
     /// Sets the maximum number of open connections.

@@ -106,6 +106,7 @@ impl Listener {
             connections,
             stall,
             unread,
+            filter,
             stop_limit,
         } = self.settings;
         let connections = Connections::new(port, connections, &self.counts);
@@ -118,6 +119,7 @@ impl Listener {
             connections: Arc::clone(&connections),
             stall,
             unread,
+            filter,
         };
         let service = Identified {
             inner: service,

@@ -12,6 +12,8 @@
 //! - memory is bounded, and comes from the budget of all calls (`decoder_bytes`);
 //! - decompression blocks other calls for no more than about 100 µs at a time.
 
+mod stream;
+
 use std::io;
 
 use async_trait::async_trait;
@@ -19,6 +21,9 @@ use bytes::{Buf, Bytes};
 use tokio::task::yield_now;
 use weir_core::{Digest, Error, blob::Upload, types::error::Mismatch};
 use zstd::stream::raw::{self, DParameter, InBuffer, Operation, OutBuffer};
+
+pub use self::stream::decoded;
+pub use crate::compressed_reads::{compress_piece, raw_frame};
 
 /// Base-2 logarithm of the largest zstd window that an upload may use: 8 MiB. Every decoder has to
 /// support this size (RFC 8878), and no level up to 19 exceeds it.

@@ -11,7 +11,11 @@ mod results;
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::timeout;
-use weir_core::Digest;
+use weir_core::{
+    Digest,
+    blob::{SMALL_BLOB_BYTES, Verified},
+    task::spawn,
+};
 
 pub(super) use self::{refs::RefMirror, results::ResultMirror};
 use weir_server::listen::caller::Caller;
@@ -98,6 +102,28 @@ impl Remote {
             Some(smallest) => transfers.probe(&self.source, smallest).await,
             None => Ok(()),
         }
+    }
+
+    /// Starts to copy the directories of a new tree in one call. They usually arrive before the
+    /// client has its hit, and it would otherwise wait for a round trip at each level.
+    fn copy_top_of_tree(&self, root: Digest) {
+        let Self {
+            upstream,
+            transfers,
+            ..
+        } = self.clone();
+        spawn(async move {
+            if transfers
+                .absent(&[root])
+                .await
+                .is_ok_and(|it| !it.is_empty())
+            {
+                let mut directories =
+                    Verified::of_all(upstream.top_of_tree(root).await, root.space);
+                directories.retain(|it| it.digest().size <= SMALL_BLOB_BYTES);
+                transfers.store.put_batch(directories).await;
+            }
+        });
     }
 
     /// Copies these blobs, these directories and everything below them.

@@ -3,6 +3,9 @@
 mod client_config;
 mod doctor;
 mod login;
+mod proxy;
 mod whoami;
 
-pub(super) use self::{client_config::ClientConfig, doctor::Doctor, login::Login, whoami::Whoami};
+pub(super) use self::{
+    client_config::ClientConfig, doctor::Doctor, login::Login, proxy::Proxy, whoami::Whoami,
+};

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use weir_core::types::units::display::duration_text;
+use weir_core::types::units::display::{bytes_text, duration_text};
 
 /// Window of the average: long enough for a steady figure, short enough to notice a
 /// change of the rate.
@@ -31,9 +31,26 @@ impl Pace {
         }
     }
 
+    /// Appends the time left to the description of the work, if there is an estimate.
+    pub(crate) fn with_time_left(&self, text: &str) -> String {
+        match self.estimate() {
+            Some((_, time)) => format!("{text}, about {time} left"),
+            None => text.into(),
+        }
+    }
+
+    /// Describes the last sample as a number of bytes, with the rate and the time left.
+    pub(crate) fn bytes_left_text(&self) -> String {
+        let left = bytes_text(self.seen.back().map_or(0, |(_, left)| *left));
+        match self.estimate() {
+            Some((rate, time)) => format!("{left} left, {}/s, about {time}", bytes_text(rate)),
+            None => format!("{left} left"),
+        }
+    }
+
     /// Returns the units per second over the window, and the time left at that rate as text.
     /// Returns `None` while nothing moves, and when nothing is left.
-    pub(crate) fn estimate(&self) -> Option<(u64, String)> {
+    fn estimate(&self) -> Option<(u64, String)> {
         let (&(since, before), &(now, left)) = (self.seen.front()?, self.seen.back()?);
         let (elapsed, done) = (now.saturating_sub(since).as_secs_f64(), before - left);
         (elapsed > 0.0 && done > 0 && left > 0).then(|| {
@@ -71,5 +88,16 @@ mod tests {
             let expected = expected.map(|(rate, time)| (rate, time.to_owned()));
             assert_eq!(pace.estimate(), expected, "{samples:?}");
         }
+    }
+
+    #[test]
+    fn the_texts_name_a_time_only_if_there_is_an_estimate() {
+        let mut pace = Pace::default();
+        pace.record(Duration::ZERO, 20 << 20);
+        assert_eq!(pace.bytes_left_text(), "20.0 MiB left");
+        assert_eq!(pace.with_time_left("working"), "working");
+        pace.record(Duration::from_secs(5), 10 << 20);
+        assert_eq!(pace.bytes_left_text(), "10.0 MiB left, 2.0 MiB/s, about 5s");
+        assert_eq!(pace.with_time_left("working"), "working, about 5s left");
     }
 }

@@ -50,10 +50,7 @@ impl ProgressLine {
         let elapsed = self.first_part.get_or_insert_with(Instant::now).elapsed();
         self.pace.record(elapsed, total.saturating_sub(done));
         if elapsed >= MIN_OBSERVATION {
-            match self.pace.estimate() {
-                Some((_, time)) => self.show(&format!("{text}, about {time} left")),
-                None => self.show(text),
-            }
+            self.show(&self.pace.with_time_left(text));
         }
     }
 

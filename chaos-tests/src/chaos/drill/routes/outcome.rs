@@ -47,7 +47,7 @@ impl Outcome {
     /// Returns `true` if a request failed during planned work behind a balancer, where none may
     /// fail.
     fn has_lost_requests(&self) -> bool {
-        self.event.is_planned() && self.route != Route::Dns && !self.failed_requests.is_empty()
+        self.event.is_planned() && self.route.has_balancer() && !self.failed_requests.is_empty()
     }
 
     fn cell(&self) -> String {
@@ -64,7 +64,7 @@ impl fmt::Display for Outcome {
         let verdict = if self.has_passed() { "ok" } else { "FAILED" };
         write!(
             out,
-            "{verdict:6} {:7} {:5} {:11} {} of {} builds and {} of {} requests failed, \
+            "{verdict:6} {:10} {:5} {:11} {} of {} builds and {} of {} requests failed, \
              delay {:.1} s (target {} s)",
             self.route,
             self.client,

@@ -249,7 +249,9 @@ async fn look_up(
     };
     with_check_timeout(async {
         let references = found.references().await?;
+        let root = in_parts(&references.trees, !OPTIONAL).first().copied();
         let required = in_parts(&[references.blobs, references.trees].concat(), !OPTIONAL);
+        root.inspect(|root| found.remote.copy_top_of_tree(*root));
         Ok(found.remote.check_present(&required).await?)
     })
     .await?;

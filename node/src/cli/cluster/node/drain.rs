@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use clap::Args;
 use weir_admin::status::{ClusterStatus, NodeStatus};
-use weir_core::types::units::display::bytes_text;
 use weir_proto::cluster::DrainRequest;
 
 use crate::cli::{
@@ -117,12 +116,7 @@ impl Drain {
                         DrainState::Moving { bytes_left, what } => {
                             not_draining = 0;
                             pace.record(began.elapsed(), bytes_left);
-                            let estimate = pace.estimate().map(|(rate, time)| {
-                                format!(", {}/s, about {time}", bytes_text(rate))
-                            });
-                            let (left, estimate) =
-                                (bytes_text(bytes_left), estimate.unwrap_or_default());
-                            format!("{}: {left} left{estimate}{what}", self.member)
+                            format!("{}: {}{what}", self.member, pace.bytes_left_text())
                         }
                     }
                 }

@@ -12,7 +12,9 @@ use clap::{
     builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
 };
 use weir_api::client_config::{
-    client::{Auth, Client, DEFAULT_DIR, OtherServer, Role, WORKSPACE_DIR},
+    client::{
+        Auth, Client, DEFAULT_DIR, OtherServer, PROXY_PORT, PROXY_VARIABLE, Role, WORKSPACE_DIR,
+    },
     tools::Tool,
 };
 use weir_auth::{
@@ -55,6 +57,7 @@ use crate::cli::{
 ///   weir client-config bazel --push --instance main >> .bazelrc
 ///   weir client-config bazel --push --auth certificate --url https://cache.example
 ///   mkdir -p ~/.config/weir && weir client-config --print-ca > ~/.config/weir/ca.pem
+///   weir client-config ccache --push --proxy
 ///   weir client-config --storage http://cas.example:8980
 ///   weir client-config prometheus > weir-job.yaml
 #[derive(Args)]
@@ -107,6 +110,12 @@ pub(crate) struct ClientConfig {
     /// storage-service and recc, and implies --push
     #[arg(long, value_name = "URL", conflicts_with_all = ["read_only", "index", "storage"])]
     executor: Option<Address>,
+    /// Use `weir proxy` on this machine. No node is contacted. Default address: WEIR_PROXY_URL, or
+    /// http://127.0.0.1:8979
+    #[arg(long, value_name = "URL", num_args = 0..=1, require_equals = true, conflicts_with_all = [
+        "auth", "url", "private_ca", "public_ca", "index", "storage", "print_ca",
+    ])]
+    proxy: Option<Option<Address>>,
     /// Print the CA of the cluster's certificates instead
     #[arg(long)]
     print_ca: bool,
@@ -149,17 +158,21 @@ impl ClientConfig {
             return self.show_ca().await;
         }
         let Some(tool) = self.tool() else {
+            ensure!(self.proxy.is_none(), "--proxy is for build tools");
             return prometheus::print(&self).await;
         };
-        let cluster = match (&self.index, &self.storage) {
-            (Some(index), Some(_)) => Cluster {
-                url: client_url(index).context("--index")?,
-                issued: None,
-                anonymous: Some(Permission::Push),
-            },
-            _ => self.query_cluster(tool).await?,
+        let client = match (&self.proxy, &self.index, &self.storage) {
+            (Some(proxy), ..) => self.proxied_client(tool, proxy.clone())?,
+            (None, Some(index), Some(_)) => {
+                let cluster = Cluster {
+                    url: client_url(index).context("--index")?,
+                    issued: None,
+                    anonymous: Some(Permission::Push),
+                };
+                self.client(tool, cluster)?
+            }
+            _ => self.client(tool, self.query_cluster(tool).await?)?,
         };
-        let client = self.client(tool, cluster)?;
         let printed = tool.output(&client);
         self.output.report(printed.config.trim_end(), &printed);
         if !self.output.json && client.role == Role::ReadOnly && !self.read_only {
@@ -269,6 +282,34 @@ impl ClientConfig {
         Ok(verdict.may)
     }
 
+    fn proxied_client(&self, tool: Tool, given: Option<Address>) -> anyhow::Result<Client> {
+        InstanceScope::new(tool.instance(&self.instance)).context("--instance")?;
+        let inherited = env::var(PROXY_VARIABLE).ok().filter(|url| !url.is_empty());
+        let default = || {
+            inherited
+                .unwrap_or(format!("http://127.0.0.1:{PROXY_PORT}"))
+                .into()
+        };
+        let url = client_url(&given.unwrap_or_else(default)).context("--proxy")?;
+        let role = if self.push || self.executor.is_some() {
+            Role::Push
+        } else {
+            Role::ReadOnly
+        };
+        let client = Client {
+            dir: self.dir(DEFAULT_DIR, tool.expands_home())?,
+            executor: self
+                .executor
+                .as_ref()
+                .map(client_url)
+                .transpose()
+                .context("--executor")?,
+            ..Client::of_proxy(url, role, self.instance.clone())
+        };
+        tool.check(&client)?;
+        Ok(client)
+    }
+
     /// Combines the options with what the cluster reports.
     fn client(&self, tool: Tool, cluster: Cluster) -> anyhow::Result<Client> {
         InstanceScope::new(tool.instance(&self.instance)).context("--instance")?;
@@ -280,6 +321,7 @@ impl ClientConfig {
             auth: Auth::None,
             instance: self.instance.clone(),
             anonymous: cluster.anonymous,
+            is_proxied: false,
             dir: self.dir(DEFAULT_DIR, tool.expands_home())?,
             executor: self
                 .executor

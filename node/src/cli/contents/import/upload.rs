@@ -13,7 +13,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use weir_core::{Digest, task::spawn_blocking};
 use weir_proto::{bytestream::WriteRequest, reapi::compressor::Value as Compressor};
-use weir_reapi::client::{Client, MAX_CALL_DIGESTS, is_interrupted};
+use weir_reapi::{
+    client::{Client, MAX_CALL_DIGESTS, is_interrupted},
+    transfer::Features,
+};
 
 use super::{layout::BlobFile, totals::BlobTotals};
 use crate::cli::shared::{
@@ -90,16 +93,16 @@ impl Uploader {
         // Errors are ignored here, because the first real call reports them.
         let announced = client.clone().without_retries().capabilities().await.ok();
         let announced = announced.and_then(|it| it.into_inner().cache_capabilities);
-        let announced = announced.unwrap_or_default();
-        let choose = |offered: &[i32]| match offered.contains(&Compressor::Zstd.into()) {
+        let features = Features::of(&announced.unwrap_or_default());
+        let choose = |has_zstd| match has_zstd {
             true => Compressor::Zstd,
             false => Compressor::Identity,
         };
         Self {
             client,
             url,
-            batches: choose(&announced.supported_batch_update_compressors),
-            streams: choose(&announced.supported_compressors),
+            batches: choose(features.has_zstd_batch_updates),
+            streams: choose(features.has_zstd),
         }
     }
 

@@ -182,14 +182,35 @@ impl Target {
     /// Opens a test connection to check that the target works. The returned stream cannot be used
     /// for requests.
     pub(crate) async fn probe(&self) -> Result<Stream, DialError> {
-        let mut stream = match dial::open(&self.endpoint, &self.sockets, self.tls.as_ref()).await {
-            Err(DialError::NoTls) if self.encryption == Encryption::IfOffered => {
-                dial::open(&self.endpoint, &self.sockets, None).await?
-            }
-            opened => opened?,
-        };
+        let mut stream = self.dial().await?;
         dial::probe(&mut stream).await?;
         Ok(stream)
+    }
+
+    /// Opens a connection for a client of HTTP/2, and returns it with the origin of its requests.
+    pub(crate) async fn stream(&self) -> anyhow::Result<(Stream, Uri)> {
+        // Plain text on a port for TLS would otherwise fail with an error that says nothing.
+        if self.encryption == Encryption::None {
+            self.probe().await?;
+        }
+        let stream = self.dial().await?;
+        let is_tls = matches!(stream, Stream::Right(_));
+        self.authorization(is_tls)?;
+        Ok((stream, self.origin(is_tls)?))
+    }
+
+    async fn dial(&self) -> Result<Stream, DialError> {
+        match dial::open(&self.endpoint, &self.sockets, self.tls.as_ref()).await {
+            Err(DialError::NoTls) if self.encryption == Encryption::IfOffered => {
+                dial::open(&self.endpoint, &self.sockets, None).await
+            }
+            opened => opened,
+        }
+    }
+
+    fn origin(&self, is_tls: bool) -> anyhow::Result<Uri> {
+        let scheme = if is_tls { "https" } else { "http" };
+        Ok(format!("{scheme}://{}", self.endpoint).parse()?)
     }
 
     /// Returns this target, restricted to one IP address of its name. The certificate is still
@@ -246,9 +267,9 @@ impl Target {
 
     fn builder(&self, is_tls: bool) -> anyhow::Result<transport::Endpoint> {
         let endpoint = &self.endpoint;
-        let origin = format!("{}://{endpoint}", if is_tls { "https" } else { "http" });
         // With https here, tonic would add TLS of its own.
-        let builder = Channel::from_shared(format!("http://{endpoint}"))?.origin(origin.parse()?);
+        let builder =
+            Channel::from_shared(format!("http://{endpoint}"))?.origin(self.origin(is_tls)?);
         Ok(match self.port {
             Port::Admin => builder.timeout(ADMIN_TIMEOUT),
             Port::Client => builder,

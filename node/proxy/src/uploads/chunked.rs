@@ -1,0 +1,125 @@
+//! Uploads those chunks of a large blob that the server is missing, and has it join them.
+//!
+//! Each batch of chunks is a call of its own, so an interruption repeats only the batches in
+//! transit. The server verifies the whole blob when it joins them.
+
+use std::{collections::HashMap, ops::RangeInclusive};
+
+use bytes::{Bytes, BytesMut};
+use futures::{Stream, StreamExt, TryStreamExt, stream, stream::BoxStream};
+use tonic::{Code, Status};
+use weir_core::{
+    Digest, Keyspace,
+    blob::Verified,
+    task::{AbortOnDrop, spawn},
+};
+use weir_net::retry::Retries;
+use weir_proto::reapi::compressor::Value as Compressor;
+use weir_reapi::{
+    client::Client,
+    transfer::{Features, batches},
+};
+use weir_replication::chunking::{MAX_CHUNK_BYTES, chunk_lengths};
+
+use super::{compute, smallest_form};
+use crate::STREAM_BYTES;
+
+/// The sizes of the blobs that are worth cutting, and whose list of chunks fits into a message.
+pub(super) const SIZES: RangeInclusive<u64> = MAX_CHUNK_BYTES + 1..=12 << 30;
+
+/// The bytes that are cut and looked up together.
+const WINDOW_BYTES: usize = 2 << 20;
+
+/// Number of windows of one upload that are in transit at once.
+const MAX_CONCURRENT_WINDOWS: usize = STREAM_BYTES as usize / WINDOW_BYTES;
+
+pub(super) async fn upload(
+    client: &Client,
+    features: &Features,
+    blob: Digest,
+    buffers: BoxStream<'static, Result<Bytes, Status>>,
+) -> Result<(), Status> {
+    // The client would have to send the whole blob again, so these calls try harder than others.
+    let mut client = client.clone();
+    client.retries = Retries::STANDARD;
+    let send = |chunks| {
+        let task = spawn(upload_missing(
+            client.clone(),
+            *features,
+            chunks,
+            blob.space,
+        ));
+        let mut task = AbortOnDrop(task);
+        async move {
+            let stopped = |_| Err(Status::unavailable("the proxy is stopping"));
+            (&mut task.0).await.unwrap_or_else(stopped)
+        }
+    };
+    let sent = windows(buffers)
+        .map_ok(send)
+        .try_buffered(MAX_CONCURRENT_WINDOWS);
+    let chunks = sent.boxed().try_concat().await?;
+    client
+        .splice(blob, &chunks)
+        .await
+        .map_err(|status| match status.code() {
+            // A chunk was evicted in the meantime. The client's next attempt sends it again.
+            Code::NotFound => Status::unavailable(status.message()),
+            _ => status,
+        })
+}
+
+/// Cuts a blob into chunks, and returns them in groups.
+fn windows(
+    buffers: BoxStream<'static, Result<Bytes, Status>>,
+) -> impl Stream<Item = Result<Vec<Bytes>, Status>> + Send {
+    stream::try_unfold(Some((buffers, Bytes::new())), |state| async {
+        let Some((mut buffers, uncut)) = state else {
+            return Ok(None);
+        };
+        let mut window = BytesMut::with_capacity(uncut.len() + WINDOW_BYTES);
+        window.extend_from_slice(&uncut);
+        let mut is_end = false;
+        while window.len() < WINDOW_BYTES && !is_end {
+            match buffers.try_next().await? {
+                Some(buffer) => window.extend_from_slice(&buffer),
+                None => is_end = true,
+            }
+        }
+        let (chunks, uncut) = compute(move || {
+            let mut rest = window.freeze();
+            let lengths = chunk_lengths(&rest, is_end).into_iter();
+            (Vec::from_iter(lengths.map(|it| rest.split_to(it))), rest)
+        })
+        .await?;
+        Ok(Some((chunks, (!is_end).then_some((buffers, uncut)))))
+    })
+}
+
+/// Uploads those of the chunks that the server is missing. Returns the digests of all.
+async fn upload_missing(
+    client: Client,
+    features: Features,
+    chunks: Vec<Bytes>,
+    space: Keyspace,
+) -> Result<Vec<Digest>, Status> {
+    let chunks = compute(move || Verified::of_all(chunks, space)).await?;
+    let digests = Vec::from_iter(chunks.iter().map(Verified::digest));
+    let missing = Vec::from_iter(client.find_missing(&digests).await?);
+    let chunks =
+        HashMap::<_, _>::from_iter(chunks.into_iter().map(|it| (it.digest(), it.into_bytes())));
+    for batch in batches(&missing, features.batch_bytes) {
+        let plain = Vec::from_iter(batch.into_iter().map(|it| (it, chunks[&it].clone())));
+        let encode = move |(digest, plain)| {
+            let (data, compressor) = match features.has_zstd_batch_updates {
+                true => smallest_form(plain),
+                false => (plain, Compressor::Identity),
+            };
+            (digest, data, compressor)
+        };
+        let encoded = compute(move || Vec::from_iter(plain.into_iter().map(encode))).await?;
+        let outcomes = client.write_encoded(&encoded).await?;
+        outcomes.into_values().collect::<Result<(), _>>()?;
+    }
+    Ok(digests)
+}

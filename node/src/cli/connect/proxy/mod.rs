@@ -1,0 +1,158 @@
+//! `weir proxy`: a local address for a distant cache.
+
+mod child;
+mod directory;
+mod server;
+
+use std::{ffi::OsString, io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+
+use anyhow::Context;
+use clap::Args;
+use tokio::time::timeout;
+use weir_api::client_config::{
+    client::{Client, PROXY_PORT, Role},
+    tools::Tool,
+};
+use weir_core::types::units::{display::bytes_text, parse_bytes};
+use weir_proxy::Traffic;
+use weir_server::listen::{RunningServer, instance::InstanceScope};
+
+use self::{
+    child::Signals,
+    directory::{Directory, MIN_BYTES},
+    server::Cache,
+};
+use crate::cli::{
+    say,
+    shared::{
+        connection::{ClientArgs, address::Address},
+        runner::Exit,
+        terminal::note,
+    },
+};
+
+/// Time for which the start waits to learn whether the credentials may push.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serve a distant cache on this machine, with fewer round trips and fewer bytes
+///
+/// Listens on 127.0.0.1, for this user and root, and prints BuildStream's configuration.
+/// `weir client-config TOOL --proxy` prints that of other tools. The proxy adds the credentials
+/// and TLS, and reads the token file again when it changes.
+///
+/// With a COMMAND, it runs that with the proxy's address in WEIR_PROXY_URL, ends with it, and
+/// exits with its exit code.
+///
+/// The cache answers every lookup and acknowledges every write. The proxy keeps only blobs, in a
+/// directory that can be deleted at any time. The server need not be Weir.
+///
+/// Examples:
+///   weir proxy https://cache.example --token-file ~/.config/weir/token
+///   weir proxy https://cache.example -- bst build system.bst
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(crate) struct Proxy {
+    /// Client address of the cache
+    #[arg(value_name = "URL")]
+    url: Address,
+    /// Port to listen on, or 0 for a free one. Default: 8979, or with a COMMAND a free one if that
+    /// is taken
+    #[arg(long)]
+    port: Option<u16>,
+    /// Directory for the blobs. Default: ~/.cache/weir, or weir in XDG_CACHE_HOME
+    #[arg(long, value_name = "DIR")]
+    cache_dir: Option<PathBuf>,
+    /// Disk space that this proxy may use, at least 64MiB
+    #[arg(long, value_name = "SIZE", default_value = "10GiB", value_parser = cache_size)]
+    cache_size: u64,
+    #[command(flatten)]
+    client: ClientArgs,
+    /// The build to run, and its arguments
+    #[arg(last = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+impl Proxy {
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
+        InstanceScope::new(&self.client.instance).context("--instance")?;
+        let cache = Arc::new(Cache::new(self.url.clone(), self.client.clone())?);
+        let mut signals = Signals::catch()?;
+        let directory = Directory::open(self.cache_dir.clone(), self.cache_size).await;
+        let proxy = weir_proxy::Proxy::new(cache, Arc::clone(&directory) as _);
+        let (address, server) = self.listen(&proxy).await?;
+        let url = format!("http://{address}");
+        let outcome = match self.command.split_first() {
+            Some((program, arguments)) => child::run(program, arguments, &url, signals).await,
+            None => {
+                self.print_config(&proxy, url).await;
+                signals.next().await;
+                0
+            }
+        };
+        server.stop().await;
+        directory.close().await;
+        note(&summary(proxy.traffic()));
+        match outcome {
+            0 => Ok(()),
+            code => Err(Exit(code).into()),
+        }
+    }
+
+    async fn listen(
+        &self,
+        proxy: &Arc<weir_proxy::Proxy>,
+    ) -> anyhow::Result<(SocketAddr, RunningServer)> {
+        let port = self.port.unwrap_or(PROXY_PORT);
+        let error = match proxy.listen(port).await {
+            Ok(listening) => return Ok(listening),
+            Err(error) => error,
+        };
+        let cause = error.root_cause();
+        let is_taken = cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::AddrInUse);
+        anyhow::ensure!(
+            is_taken && self.port.is_none() && !self.command.is_empty(),
+            "cannot listen on 127.0.0.1:{port}: {cause}; choose another port with --port"
+        );
+        let (address, server) = proxy.listen(0).await?;
+        note(&format!(
+            "warning: port {port} is taken, so this proxy is at http://{address}. Only a \
+             configuration that the command makes from WEIR_PROXY_URL uses it"
+        ));
+        Ok((address, server))
+    }
+
+    async fn print_config(&self, proxy: &weir_proxy::Proxy, url: String) {
+        let instance = &self.client.instance;
+        let may_push = timeout(GREETING_TIMEOUT, proxy.may_push(instance)).await;
+        let role = match may_push.unwrap_or(false) {
+            true => Role::Push,
+            false => Role::ReadOnly,
+        };
+        let client = Client::of_proxy(url, role, instance.clone());
+        say(Tool::BuildStream.output(&client).config.trim_end());
+        note(&format!(
+            "{} is served at {}. For other tools: weir client-config TOOL --proxy. Stop it with Ctrl-C.",
+            self.url, client.url
+        ));
+    }
+}
+
+fn cache_size(text: &str) -> anyhow::Result<u64> {
+    let bytes = parse_bytes(text)?;
+    anyhow::ensure!(
+        bytes >= MIN_BYTES,
+        "expected at least {}",
+        bytes_text(MIN_BYTES)
+    );
+    Ok(bytes)
+}
+
+fn summary(traffic: Traffic) -> String {
+    let saved = traffic.client_bytes.saturating_sub(traffic.link_bytes);
+    format!(
+        "weir proxy saved {}: builds transferred {}, and {} crossed the network",
+        bytes_text(saved),
+        bytes_text(traffic.client_bytes),
+        bytes_text(traffic.link_bytes)
+    )
+}
