@@ -4,6 +4,7 @@
 mod bazel;
 mod differential;
 mod origin;
+mod proxy;
 mod remote_execution;
 mod servers;
 mod yocto;

@@ -84,7 +84,7 @@ impl Reader {
                     sink.send(in_time(buffers.next()).await?.ok()?).await;
                 }
             }
-            Outcome::Downloaded(_) | Outcome::Failed => None,
+            Outcome::Downloaded(_) | Outcome::Unchunked | Outcome::Failed => None,
         }
     }
 

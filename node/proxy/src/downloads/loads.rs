@@ -18,15 +18,12 @@ use futures::{
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weir_core::{
-    Digest, Error,
-    blob::{SMALL_BLOB_BYTES, Verified},
-    blocking,
-    sized_lru::SizedLru,
-    task::spawn,
-};
+use weir_core::{Digest, Error, blob::Verified, blocking, sized_lru::SizedLru, task::spawn};
 use weir_proto::reapi::compressor::Value as Compressor;
-use weir_reapi::transfer::{batch_cost, batches};
+use weir_reapi::{
+    client::is_interruption,
+    transfer::{batch_cost, batches},
+};
 
 use super::{Reader, read_ahead::Ticket};
 use crate::budget::Budget;
@@ -50,6 +47,8 @@ pub(super) enum Outcome {
     /// The blob is on the disk, and may be served.
     Stored,
     Chunks(Arc<[Digest]>),
+    /// The server has no usable chunks of the blob, so it has to be streamed.
+    Unchunked,
     Failed,
 }
 
@@ -118,9 +117,7 @@ impl Entry {
 impl Reader {
     /// Returns `true` for a blob that is read whole, in a batch.
     pub(super) fn is_small(&self, blob: &Digest) -> bool {
-        let features = &self.instance.features;
-        batch_cost(blob) <= features.batch_bytes
-            && (blob.size <= SMALL_BLOB_BYTES || !features.has_split)
+        batch_cost(blob) <= self.instance.features.batch_bytes
     }
 
     /// Returns the loads of blobs that a client asks for.
@@ -246,7 +243,7 @@ impl Reader {
                 _ if load.blob.size == 0 => drop(read.insert(load.blob, Bytes::new())),
                 Outcome::Downloaded(bytes) => drop(read.insert(load.blob, bytes)),
                 Outcome::Stored => stored.push(load.blob),
-                Outcome::Chunks(_) | Outcome::Failed => {}
+                Outcome::Chunks(_) | Outcome::Unchunked | Outcome::Failed => {}
             }
         }
         let on_disk = stored.iter().zip(self.shared.disk.read(&stored).await);
@@ -281,10 +278,14 @@ impl Reader {
     }
 
     async fn split(self, blob: Digest) -> Option<HashMap<Digest, Outcome>> {
-        let chunks = self.instance.client.split(blob).await.ok()?;
-        let limit = self.instance.features.batch_bytes;
-        let fit = chunks.iter().all(|chunk| batch_cost(chunk) <= limit);
-        fit.then(|| [(blob, Outcome::Chunks(chunks.into()))].into())
+        let outcome = match self.instance.client.split(blob).await {
+            Ok(chunks) if chunks.iter().all(|it| self.is_small(it)) => {
+                Outcome::Chunks(chunks.into())
+            }
+            Err(status) if is_interruption(status.code()) => return None,
+            _ => Outcome::Unchunked,
+        };
+        Some([(blob, outcome)].into())
     }
 
     async fn download(self, blobs: Vec<Digest>) -> Option<HashMap<Digest, Outcome>> {

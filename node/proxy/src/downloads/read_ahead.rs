@@ -29,8 +29,10 @@ use weir_core::{
 };
 use weir_reapi::{
     artifact::{Format, OPTIONAL, in_parts},
+    transfer::batch_cost,
     tree::{self, BatchLimits, Frontier},
 };
+use weir_replication::chunking::AVERAGE_CHUNK_BYTES;
 
 use super::{
     Reader,
@@ -52,6 +54,9 @@ const MAX_HINTS: u64 = 10_000;
 
 /// Number of large files of one tree whose chunks are looked up at once.
 const MAX_CONCURRENT_SPLITS: usize = 16;
+
+/// The bytes that one chunk takes in a list of chunks.
+const LISTED_CHUNK_BYTES: u64 = 72;
 
 /// What a blob is, for those that lead to others.
 #[derive(Clone, Copy)]
@@ -181,7 +186,7 @@ impl Reader {
         let mut blobs = blobs.to_vec();
         blobs.retain(|blob| self.is_small(blob) && !self.is_loaded(*blob));
         let stored = self.shared.disk.stored(&blobs).await;
-        if self.shared.credit.try_spend(price(&blobs, &stored)) {
+        if self.shared.credit.try_spend(self.price(&blobs, &stored)) {
             self.start_ahead(&blobs, &stored, Confirm::Yes, None);
         }
     }
@@ -216,6 +221,7 @@ impl Reader {
         blobs.extend(small);
         let chunks = |file: Digest| async move {
             let stored = self.shared.disk.stored(&[file]).await;
+            self.load(&[file], &stored, Confirm::Yes, None).await?;
             let load = self.start(&[file], &stored, Confirm::Yes).pop();
             load.as_ref().map(Load::outcome)?.await.chunks()
         };
@@ -263,7 +269,7 @@ impl Reader {
         let mut blobs = Vec::from_iter(batch.iter().copied().filter(is_needed));
         let (bytes, paid) = (
             blobs.iter().map(|it| it.size).sum::<u64>(),
-            price(&blobs, stored),
+            self.price(&blobs, stored),
         );
         let admitted = async {
             if let Some(window) = window {
@@ -276,7 +282,7 @@ impl Reader {
         blobs.retain(is_needed);
         self.shared
             .credit
-            .refund(paid.saturating_sub(price(&blobs, stored)));
+            .refund(paid.saturating_sub(self.price(&blobs, stored)));
         self.start_ahead(&blobs, stored, confirm, window);
         Some(())
     }
@@ -294,11 +300,22 @@ impl Reader {
                 (Arc::clone(it), it.forget_permits(blob.size as usize) as u64)
             };
             let ticket = Ticket {
-                paid_bytes: price(&[*blob], stored),
+                paid_bytes: self.price(&[*blob], stored),
                 window: window.map(taken),
             };
             self.attach(*blob, ticket);
         }
+    }
+
+    /// Returns the credit that loading these blobs costs. A confirmation downloads nothing, and the
+    /// load of a large blob only its list of chunks.
+    fn price(&self, blobs: &[Digest], stored: &HashSet<Digest>) -> u64 {
+        let price = |blob: &Digest| match self.is_small(blob) {
+            true => batch_cost(blob),
+            false => blob.size / AVERAGE_CHUNK_BYTES * LISTED_CHUNK_BYTES,
+        };
+        let missing = blobs.iter().filter(|blob| !stored.contains(blob));
+        missing.map(price).sum()
     }
 }
 
@@ -309,10 +326,4 @@ impl Outcome {
             _ => None,
         }
     }
-}
-
-/// Returns the credit that loading these blobs costs. A confirmation downloads nothing.
-fn price(blobs: &[Digest], stored: &HashSet<Digest>) -> u64 {
-    let missing = blobs.iter().filter(|blob| !stored.contains(blob));
-    missing.map(|blob| blob.size).sum()
 }

@@ -24,6 +24,7 @@ use weir_reapi::client::{Client, is_interrupted};
 
 use super::{
     Opened, Server,
+    lane::Lane,
     watched::{Watch, Watched},
 };
 use crate::messages::holding;
@@ -37,14 +38,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of concurrent calls. A node allows 256, and the probe needs one.
 const MAX_CALLS: usize = 250;
 
-const SETTINGS: Http2Settings = Http2Settings {
-    streams: MAX_CALLS as u32,
-    // This allows one stream 40 MB/s at a round trip of 100 ms.
-    stream_window: 4 << 20,
-    budget: None,
-    ping_interval: Duration::from_secs(360),
-    ping_timeout: Duration::from_secs(360),
-};
+/// A time after which no server objects to a ping.
+const PING_TIME: Duration = Duration::from_secs(360);
 
 pub(super) struct Connection {
     client: http2::Client,
@@ -61,11 +56,19 @@ impl Connection {
     pub(super) async fn start(
         Opened { socket, origin }: Opened,
         server: Arc<dyn Server>,
+        lane: Lane,
         watch: Watch,
     ) -> anyhow::Result<Arc<Self>> {
+        let settings = Http2Settings {
+            streams: MAX_CALLS as u32,
+            stream_window: lane.window_bytes(),
+            budget: None,
+            ping_interval: PING_TIME,
+            ping_timeout: PING_TIME,
+        };
         let socket = Watched::new(socket, watch.clone());
         let this = Arc::new(Self {
-            client: http2::Client::start(socket, &SETTINGS).await?,
+            client: http2::Client::start(socket, &settings).await?,
             origin,
             calls: Arc::new(Semaphore::new(MAX_CALLS)),
             is_awaited: AtomicBool::new(false),

@@ -7,7 +7,6 @@ use std::{
 };
 
 use anyhow::anyhow;
-use http::request::Parts;
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
@@ -17,9 +16,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use weir_core::task::spawn;
 use weir_net::{dial::race, retry::Backoff};
-use weir_server::telemetry::requests::is_grpc;
 
-use super::{Server, connection::Connection, watched::Watch};
+use super::{Server, connection::Connection, lane::Lane, watched::Watch};
 use crate::Host;
 
 /// Timeout for connecting to any node.
@@ -35,25 +33,6 @@ const IDLE_TIME: Duration = Duration::from_secs(120);
 /// Minimum age of a session that is left because its node is unavailable. If all nodes are, each
 /// request would otherwise open new connections.
 const MIN_STAY: Duration = Duration::from_secs(5);
-
-/// Selects one of the two connections to a node, so that lookups do not queue behind blobs.
-#[derive(Clone, Copy)]
-pub(super) enum Lane {
-    Lookups,
-    Transfers,
-}
-
-impl Lane {
-    pub(super) fn of(request: &Parts) -> Self {
-        let (_, method) = request.uri.path().rsplit_once('/').unwrap_or_default();
-        let carries_blobs =
-            ["Read", "Write", "BatchReadBlobs", "BatchUpdateBlobs"].contains(&method);
-        match carries_blobs || !is_grpc(&request.headers) {
-            true => Self::Transfers,
-            false => Self::Lookups,
-        }
-    }
-}
 
 /// The connections to one node.
 pub(super) struct Session {
@@ -206,7 +185,7 @@ impl Dialer {
         // If one connection is silent, so is the node, and the other need not find that out too.
         let broken = CancellationToken::new();
         let ended = broken.child_token();
-        let connect = || async {
+        let connect = async |lane| {
             let watch = Watch {
                 bytes: Arc::clone(&self.bytes),
                 has_sign_of_life: Arc::default(),
@@ -214,9 +193,10 @@ impl Dialer {
                 closed: ended.clone(),
             };
             let opened = self.server.connect(node).await?;
-            Connection::start(opened, Arc::clone(&self.server), watch).await
+            Connection::start(opened, Arc::clone(&self.server), lane, watch).await
         };
-        let (lookups, transfers) = tokio::try_join!(connect(), connect())?;
+        let (lookups, transfers) =
+            tokio::try_join!(connect(Lane::Lookups), connect(Lane::Transfers))?;
         let probed = Arc::clone(&lookups).probe().await;
         probed.map_err(|status| anyhow!("{}", status.message()))?;
         Ok(Session {

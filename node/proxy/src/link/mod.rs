@@ -3,6 +3,7 @@
 
 mod connection;
 mod dialer;
+mod lane;
 mod watched;
 
 use std::{
@@ -23,7 +24,7 @@ use tonic::{Code, Status, body::Body};
 use weir_net::{outbound::Socket, retry::Retries};
 use weir_reapi::client::Client;
 
-use self::dialer::{Dialer, Lane};
+use self::{dialer::Dialer, lane::Lane};
 use crate::{Host, payload::Payload};
 
 /// The headers that concern only the connection to the proxy, or that claim an identity.

@@ -19,13 +19,14 @@ use weir_reapi::{
     client::Client,
     transfer::{Features, batches},
 };
-use weir_replication::chunking::{MAX_CHUNK_BYTES, chunk_lengths};
+use weir_replication::chunking::chunk_lengths;
 
 use super::{compute, smallest_form};
 use crate::STREAM_BYTES;
 
-/// The sizes of the blobs that are worth cutting, and whose list of chunks fits into a message.
-pub(super) const SIZES: RangeInclusive<u64> = MAX_CHUNK_BYTES + 1..=12 << 30;
+/// The sizes of the blobs that are worth two more round trips, and whose list of chunks fits into a
+/// message.
+pub(super) const SIZES: RangeInclusive<u64> = 4 << 20..=12 << 30;
 
 /// The bytes that are cut and looked up together.
 const WINDOW_BYTES: usize = 2 << 20;
