@@ -115,6 +115,12 @@ fn only_missing_chunks_cross_the_link_and_they_are_compressed() {
         let offset = (4 << 20) + 17;
         let rest = client.call(async |it| it.read(Digest::of(&image(1)), offset, 0).await)?;
         ensure!(rest == image(1)[offset as usize..]);
+        let whole = distant
+            .direct()?
+            .write(random::compressible(3, 5 << 20).into())?;
+        let streamed = distant.bytes_of(|| Ok(client.download(whole)?))?;
+        ensure!(streamed < whole.size * 2 / 3, "{streamed} bytes");
+        distant.wait_until_kept(&laptop, whole)?;
         let file = Bytes::from(random::compressible(2, 500_000));
         let batch = distant.bytes_of(|| Ok(client.upload(file.slice(1..))?))?;
         let stream = distant.bytes_of(|| Ok(client.write(file.clone())?))?;
@@ -122,7 +128,9 @@ fn only_missing_chunks_cross_the_link_and_they_are_compressed() {
         distant
             .direct()?
             .read_all(&[Digest::of(&file), Digest::of(&file[1..])])?;
-        ensure_contains(&laptop.stop()?, "weir proxy saved 1")
+        let summary = laptop.stop()?;
+        ensure_contains(&summary, "weir proxy saved")?;
+        ensure_contains(&summary, " MiB: builds transferred")
     });
 }
 
@@ -143,6 +151,7 @@ fn a_client_gets_the_errors_of_the_node() {
             ensure!(wrong.is_err() && direct.find_missing(&[absent])? == [absent]);
         }
         ensure!(client.fetch("urn:absent").is_err_and(|it| it.is_absence()));
+        run_weir(&distant.fleet, 0, &["doctor", &proxy.url, "--push"])?;
         client.put_value("key", sample(4, 6 << 20))?;
         ensure!(client.get_value("key")? == direct.get_value("key")?);
         Ok(())
@@ -351,6 +360,14 @@ fn a_command_runs_with_the_address_even_if_the_cache_is_down() {
         }
         let absent = launch.command().args(["--", "/no/such/program"]).output()?;
         ensure!(absent.status.code() == Some(127));
+
+        let mut looped = launch.clone();
+        looped.arguments = vec![format!("http://localhost:{}", launch.port).into()];
+        let looped = looped.command().args(["--", "/bin/true"]).output()?;
+        ensure_contains(
+            &String::from_utf8(looped.stderr)?,
+            "the proxy's own address",
+        )?;
 
         let proxy = launch.clone().start()?;
         let error = client_of(&proxy)?.fetch("urn:a").err().context("a hit")?;

@@ -18,6 +18,7 @@
 
 mod admission;
 mod budget;
+mod compression;
 mod disk;
 mod downloads;
 mod instance;

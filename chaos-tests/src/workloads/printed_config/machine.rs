@@ -33,7 +33,7 @@ const BUILD_TIMEOUT: Duration = Duration::from_secs(400);
 const MOUNT_AND_RUN: &str = r#"mount --bind "$1" "$2"; cd "$2/home/workspace"; exec sh -ec "$3""#;
 
 /// The port that `weir client-config --proxy` names. Each machine has a network of its own.
-const PROXY_PORT: u16 = 8979;
+const PROXY_PORT: u16 = 8978;
 
 const TOKEN_FILE: &str = "~/.config/weir/token";
 

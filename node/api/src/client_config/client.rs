@@ -12,7 +12,7 @@ pub const DEFAULT_DIR: &str = "~/.config/weir";
 pub const WORKSPACE_DIR: &str = ".weir";
 
 /// Default port of `weir proxy`, and the variable in which it gives its address to a command.
-pub const PROXY_PORT: u16 = 8979;
+pub const PROXY_PORT: u16 = 8978;
 pub const PROXY_VARIABLE: &str = "WEIR_PROXY_URL";
 
 pub(crate) const CA: &str = "ca.pem";

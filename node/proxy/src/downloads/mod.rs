@@ -24,7 +24,10 @@ use weir_core::{Digest, blob::STREAM_BUFFER_BYTES};
 use weir_proto::{
     asset::{FetchBlobRequest, FetchBlobResponse},
     bytestream::{ReadRequest, ReadResponse},
-    reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse, batch_read_blobs_response},
+    reapi::{
+        BatchReadBlobsRequest, BatchReadBlobsResponse, batch_read_blobs_response,
+        compressor::Value as Compressor,
+    },
     rpc,
 };
 use weir_reapi::artifact::Format;
@@ -34,6 +37,7 @@ use weir_state::RefKind;
 use self::{credit::Credit, loads::Loads, read_ahead::Hints};
 use crate::{
     Proxy,
+    compression::{compute, smallest_form},
     disk::Disk,
     instance::Instance,
     messages::{encode, holding, streamed_response, unary_response},
@@ -84,13 +88,25 @@ impl Proxy {
         }
         let memory = self.reserve_transfer(bytes).await;
         let read = reader.read_all(&blobs).await?;
-        let entry = |(digest, data)| batch_read_blobs_response::Response {
+        let accepts_zstd = (request.acceptable_compressors).contains(&Compressor::Zstd.into());
+        let encoded = match accepts_zstd {
+            true => compute(|| Vec::from_iter(read.into_iter().map(smallest_form)))
+                .await
+                .ok()?,
+            false => Vec::from_iter(read.into_iter().map(|it| (it, Compressor::Identity))),
+        };
+        let entry = |(digest, (data, compressor))| batch_read_blobs_response::Response {
             digest: Some(digest),
             data,
-            compressor: 0,
+            compressor: i32::from(compressor),
             status: Some(rpc::Status::default()),
         };
-        let responses = request.digests.into_iter().zip(read).map(entry).collect();
+        let responses = request
+            .digests
+            .into_iter()
+            .zip(encoded)
+            .map(entry)
+            .collect();
         Some(holding(
             unary_response(&BatchReadBlobsResponse { responses }),
             memory,

@@ -21,8 +21,10 @@ use weir_reapi::{
 };
 use weir_replication::chunking::chunk_lengths;
 
-use super::{compute, smallest_form};
-use crate::STREAM_BYTES;
+use crate::{
+    STREAM_BYTES,
+    compression::{compute, smallest_form},
+};
 
 /// The sizes of the blobs that are worth two more round trips, and whose list of chunks fits into a
 /// message.

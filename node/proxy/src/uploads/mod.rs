@@ -15,8 +15,7 @@ use tonic::{Code, Status, Streaming, codec::Codec};
 use weir_api::grpc::resource_name;
 use weir_core::{
     Digest,
-    blob::{MIN_COMPRESSED_BYTES, STREAM_BUFFER_BYTES, may_shrink},
-    blocking,
+    blob::{MIN_COMPRESSED_BYTES, STREAM_BUFFER_BYTES},
 };
 use weir_proto::{
     bytestream::{WriteRequest, WriteResponse},
@@ -28,6 +27,7 @@ use weir_service::compression::{compress_piece, decoded};
 
 use crate::{
     Proxy,
+    compression::{compute, smallest_form},
     messages::{encode, unary_response},
     payload::MAX_BUFFERED_BYTES,
     routes::{Call, Handled},
@@ -177,20 +177,4 @@ async fn upload_compressed(
         }))
     });
     client.write(messages).boxed().await
-}
-
-/// Compresses a blob, unless that would not make it smaller. Blocks.
-fn smallest_form(plain: Bytes) -> (Bytes, Compressor) {
-    let is_promising = plain.len() >= MIN_COMPRESSED_BYTES && may_shrink(&plain);
-    match is_promising.then(|| compress_piece(&plain)) {
-        Some(zstd) if zstd.len() < plain.len() => (zstd, Compressor::Zstd),
-        _ => (plain, Compressor::Identity),
-    }
-}
-
-async fn compute<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Status> {
-    let stopped = |_| Status::unavailable("the proxy is stopping");
-    blocking::compute(work).await.map_err(stopped)
 }

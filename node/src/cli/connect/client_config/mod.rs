@@ -111,7 +111,7 @@ pub(crate) struct ClientConfig {
     #[arg(long, value_name = "URL", conflicts_with_all = ["read_only", "index", "storage"])]
     executor: Option<Address>,
     /// Use `weir proxy` on this machine. No node is contacted. Default address: WEIR_PROXY_URL, or
-    /// http://127.0.0.1:8979
+    /// http://127.0.0.1:8978
     #[arg(long, value_name = "URL", num_args = 0..=1, require_equals = true, conflicts_with_all = [
         "auth", "url", "private_ca", "public_ca", "index", "storage", "print_ca",
     ])]

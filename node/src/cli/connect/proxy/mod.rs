@@ -55,7 +55,7 @@ pub(crate) struct Proxy {
     /// Client address of the cache
     #[arg(value_name = "URL")]
     url: Address,
-    /// Port to listen on, or 0 for a free one. Default: 8979, or with a COMMAND a free one if that
+    /// Port to listen on, or 0 for a free one. Default: 8978, or with a COMMAND a free one if that
     /// is taken
     #[arg(long)]
     port: Option<u16>,
@@ -78,8 +78,14 @@ impl Proxy {
         let cache = Arc::new(Cache::new(self.url.clone(), self.client.clone())?);
         let mut signals = Signals::catch()?;
         let directory = Directory::open(self.cache_dir.clone(), self.cache_size).await;
+        let local_port = cache.local_port();
         let proxy = weir_proxy::Proxy::new(cache, Arc::clone(&directory) as _);
         let (address, server) = self.listen(&proxy).await?;
+        anyhow::ensure!(
+            local_port != Some(address.port()),
+            "{} is the proxy's own address; give it the address of the cache",
+            self.url
+        );
         let url = format!("http://{address}");
         let outcome = match self.command.split_first() {
             Some((program, arguments)) => child::run(program, arguments, &url, signals).await,

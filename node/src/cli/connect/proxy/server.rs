@@ -36,6 +36,12 @@ impl Cache {
         })
     }
 
+    /// Returns the cache's port, if the cache is on this machine's loopback address.
+    pub(super) fn local_port(&self) -> Option<u16> {
+        let endpoint = self.target().endpoint;
+        endpoint.is_loopback().then_some(endpoint.port)
+    }
+
     fn target(&self) -> Target {
         self.target.lock().clone()
     }
