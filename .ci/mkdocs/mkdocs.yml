@@ -48,6 +48,7 @@ nav:
   - key-value.md
   - nix-and-yocto.md
   - http.md
+  - proxy.md
   - browsing.md
   - cache-misses.md
 - Run a cache:

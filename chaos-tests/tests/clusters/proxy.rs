@@ -135,6 +135,19 @@ fn only_missing_chunks_cross_the_link_and_they_are_compressed() {
 }
 
 #[test]
+fn a_purge_erases_the_chunks_that_a_proxy_has_uploaded() {
+    Trial::run("proxy-purge", TIMEOUT, |trial| {
+        let distant = Distant::start(trial)?;
+        let proxy = distant.launch()?.start()?;
+        let blob = client_of(&proxy)?.write(image(0))?;
+        run_weir(&distant.fleet, 0, &["blob", "purge", &blob.hex(), "--yes"])?;
+        let pushed = distant.bytes_of(|| Ok(client_of(&proxy)?.write(image(1))?))?;
+        ensure!(pushed > IMAGE_BYTES / 3, "only {pushed} bytes were missing");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_client_gets_the_errors_of_the_node() {
     Trial::run("proxy-errors", TIMEOUT, |trial| {
         let distant = Distant::start(trial)?;
