@@ -8,6 +8,7 @@ use std::{
     fs,
     io::{Read, Write},
     net::TcpStream,
+    process::Command,
     time::Duration,
 };
 
@@ -164,7 +165,12 @@ fn a_client_gets_the_errors_of_the_node() {
             ensure!(wrong.is_err() && direct.find_missing(&[absent])? == [absent]);
         }
         ensure!(client.fetch("urn:absent").is_err_and(|it| it.is_absence()));
-        run_weir(&distant.fleet, 0, &["doctor", &proxy.url, "--push"])?;
+        let mut doctor = Command::new(distant.launch()?.program);
+        let checked = doctor
+            .env_clear()
+            .args(["doctor", &proxy.url, "--push"])
+            .output()?;
+        ensure!(checked.status.success(), "{checked:?}");
         client.put_value("key", sample(4, 6 << 20))?;
         ensure!(client.get_value("key")? == direct.get_value("key")?);
         Ok(())

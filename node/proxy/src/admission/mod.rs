@@ -39,8 +39,9 @@ impl Rejection {
 }
 
 pub(crate) fn check(request: &Parts) -> Result<(), Rejection> {
-    // Node.js sends `Sec-Fetch-Mode` too, but only browsers say which site a request is from.
-    let mut marks = ["origin", "referer", "sec-fetch-site"].into_iter();
+    // Node.js sends `Sec-Fetch-Mode` and rclone sends `Referer`, so those prove nothing. A page
+    // cannot remove these two.
+    let mut marks = ["origin", "sec-fetch-site"].into_iter();
     if marks.any(|name| request.headers.contains_key(name)) || !names_loopback(request) {
         return Err(Rejection::FromBrowser);
     }
@@ -123,6 +124,7 @@ mod tests {
         for (host, header, expected) in [
             ("localhost:1", HTTP, Ok(())),
             ("[::1]:1", HTTP, Ok(())),
+            ("localhost:1", ("referer", "http://localhost:1/"), Ok(())),
             ("page.example:1", HTTP, Err(FromBrowser)),
             ("127.0.0.1.page.example", HTTP, Err(FromBrowser)),
             ("localhost:1", ("origin", "null"), Err(FromBrowser)),
