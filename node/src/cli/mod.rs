@@ -238,7 +238,7 @@ mod tests {
         let without = commands().into_iter();
         let without = without.filter(|(_, options)| !options.contains(&"json".into()));
         let without: Vec<_> = without.map(|(path, _)| path).collect();
-        // They run nodes, respond with an exit code, or have a format of their own.
+        // They run servers, respond with an exit code, or have a format of their own.
         assert_eq!(
             without,
             [
@@ -248,6 +248,7 @@ mod tests {
                 "ready",
                 "ref log",
                 "ref get",
+                "proxy",
                 "get",
                 "completions",
                 "man"
