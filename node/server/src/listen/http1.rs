@@ -18,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response, header::CONNECTION};
 use http_body::{Body as _, Frame, SizeHint};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -100,8 +100,15 @@ async fn serve_while_busy(
             true => Body::empty(),
             false => Tracked::body(Body::new(body), Unfinished::new(&unfinished), true),
         });
-        respond(request)
-            .map(|it| Ok::<_, Infallible>(it.map(|it| Tracked::body(it, responding, false))))
+        respond(request).map(|mut response| {
+            // hyper closes a connection with an unread body, but does not say so. The client would
+            // then send its next request into the closed connection.
+            if responding.0.load(Relaxed) > 1 {
+                let close = HeaderValue::from_static("close");
+                response.headers_mut().insert(CONNECTION, close);
+            }
+            Ok::<_, Infallible>(response.map(|it| Tracked::body(it, responding, false)))
+        })
     });
     let mut builder = http1::Builder::new();
     builder.header_read_timeout(None);
@@ -204,11 +211,15 @@ mod tests {
     use crate::listen::{ConnectionCounts, Port, connections::ConnectionLimits};
 
     /// Returns a connection to a server that responds with the path and the length of each request.
+    /// It does not read the body of a request for `/unread`.
     fn connect() -> DuplexStream {
         let (client, socket) = duplex(1 << 10);
         tokio::spawn(async move {
             let respond = |request: Request<Body>| {
-                let (head, body) = request.into_parts();
+                let (head, mut body) = request.into_parts();
+                if head.uri == "/unread" {
+                    body = Body::empty();
+                }
                 let text = move |bytes: usize| Bytes::from(format!("[{} {bytes}]", head.uri));
                 let respond = move |bytes| Response::new(Body::new(Full::new(text(bytes))));
                 body.collect()
@@ -230,6 +241,18 @@ mod tests {
             client.write_all(sent.as_bytes()).await.unwrap();
             client.read_to_end(&mut Vec::new()).await.unwrap();
             assert_eq!(start.elapsed().as_secs(), seconds, "{sent:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_announces_the_end_of_a_connection_whose_request_is_unread() {
+        for (path, body, is_closed) in [("/unread", "", true), ("/read", "x", false)] {
+            let (mut client, mut response) = (connect(), String::new());
+            let request = format!("PUT {path} HTTP/1.1\r\ncontent-length: 1\r\n\r\n{body}");
+            client.write_all(request.as_bytes()).await.unwrap();
+            client.read_to_string(&mut response).await.unwrap();
+            let is_announced = response.contains("connection: close");
+            assert_eq!(is_announced, is_closed, "{response}");
         }
     }
 
