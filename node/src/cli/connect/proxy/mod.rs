@@ -37,8 +37,8 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Serve a distant cache on this machine, with fewer round trips and fewer bytes
 ///
 /// Listens on 127.0.0.1, for this user and root, and prints BuildStream's configuration.
-/// `weir client-config TOOL --proxy` prints that of other tools. The proxy adds the credentials
-/// and TLS, and reads the token file again when it changes.
+/// For another tool, run a command such as `weir client-config bazel --proxy`. The proxy adds the
+/// credentials and TLS, and reads the token file again when it changes.
 ///
 /// With a COMMAND, it runs that with the proxy's address in WEIR_PROXY_URL, ends with it, and
 /// exits with its exit code.
@@ -137,7 +137,8 @@ impl Proxy {
         let client = Client::of_proxy(url, role, instance.clone());
         say(Tool::BuildStream.output(&client).config.trim_end());
         note(&format!(
-            "{} is served at {}. For other tools: weir client-config TOOL --proxy. Stop it with Ctrl-C.",
+            "{} is served at {} until you press Ctrl-C. For another tool, run a command such as \
+             `weir client-config bazel --proxy`.",
             self.url, client.url
         ));
     }
