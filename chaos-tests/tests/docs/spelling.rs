@@ -63,8 +63,8 @@ impl Programs {
             "weir" => &*self.weir,
             _ => Path::new(env!("CARGO_BIN_EXE_chaos")),
         };
-        // With `--help` last, the program parses all arguments and runs nothing. Whatever follows
-        // `--` belongs to another program, as `--help` would there.
+        // With `--help` last, the program parses all arguments and runs nothing. The words after
+        // `--` are left out, because the program would pass them and `--help` on to another one.
         let words = words.split(|word| word == "--").next().unwrap_or_default();
         let output = Command::new(program).args(words).arg("--help").output()?;
         let message = String::from_utf8_lossy(&output.stderr);

@@ -282,6 +282,11 @@ impl ClientConfig {
         Ok(verdict.may)
     }
 
+    fn executor_url(&self) -> anyhow::Result<Option<String>> {
+        let url = self.executor.as_ref().map(client_url);
+        url.transpose().context("--executor")
+    }
+
     fn proxied_client(&self, tool: Tool, given: Option<Address>) -> anyhow::Result<Client> {
         InstanceScope::new(tool.instance(&self.instance)).context("--instance")?;
         let inherited = env::var(PROXY_VARIABLE).ok().filter(|url| !url.is_empty());
@@ -298,12 +303,7 @@ impl ClientConfig {
         };
         let client = Client {
             dir: self.dir(DEFAULT_DIR, tool.expands_home())?,
-            executor: self
-                .executor
-                .as_ref()
-                .map(client_url)
-                .transpose()
-                .context("--executor")?,
+            executor: self.executor_url()?,
             ..Client::of_proxy(url, role, self.instance.clone())
         };
         tool.check(&client)?;
@@ -323,12 +323,7 @@ impl ClientConfig {
             anonymous: cluster.anonymous,
             is_proxied: false,
             dir: self.dir(DEFAULT_DIR, tool.expands_home())?,
-            executor: self
-                .executor
-                .as_ref()
-                .map(client_url)
-                .transpose()
-                .context("--executor")?,
+            executor: self.executor_url()?,
             other: match (&self.index, &self.storage) {
                 (_, Some(storage)) => Some(OtherServer::Storage(
                     client_url(storage).context("--storage")?,

@@ -40,8 +40,8 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// For another tool, run a command such as `weir client-config bazel --proxy`. The proxy adds the
 /// credentials and TLS, and reads the token file again when it changes.
 ///
-/// With a COMMAND, it runs that with the proxy's address in WEIR_PROXY_URL, ends with it, and
-/// exits with its exit code.
+/// If you give a COMMAND, the proxy runs it with the proxy's address in WEIR_PROXY_URL. The proxy
+/// ends when the command does, and exits with the command's exit code.
 ///
 /// The cache answers every lookup and acknowledges every write. The proxy keeps only blobs, in a
 /// directory that can be deleted at any time. The server need not be Weir.
