@@ -1,4 +1,4 @@
-//! Builds the allocator, mimalloc, without large pages (docs/adr/0015).
+//! Builds the allocator, mimalloc, without large pages (docs/design/build.md#the-allocator).
 //!
 //! `libmimalloc-sys` has no feature for this, and `cargo install --git` ignores C flags in
 //! `.cargo/config.toml`. So its sources are compiled once more here. The linker takes this object

@@ -1,4 +1,5 @@
-//! Makes the allocator return free memory before the process reaches its limit (docs/adr/0038).
+//! Makes the allocator return free memory before the process reaches its limit
+//! (docs/design/build.md#returning-free-memory).
 
 use std::{
     ffi::{c_int, c_long},

@@ -1,4 +1,5 @@
-//! SHA-256 with the fastest code for the processor, chosen at run time (docs/adr/0039).
+//! SHA-256 with the fastest code for the processor, chosen at run time
+//! (docs/design/build.md#hashing).
 //!
 //! The rounds of one message depend on each other, and so leave most of a core idle. A [`Batch`]
 //! hashes several messages in parallel, each in its own *lane*.

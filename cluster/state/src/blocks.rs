@@ -1,4 +1,5 @@
-//! Blocks: the values that a revert bars from returning under their keys (docs/adr/0042).
+//! Blocks: the values that a revert bars from returning under their keys
+//! (docs/design/retention.md#reverts).
 //!
 //! A revert writes one record for each instance in which it finds a bad value. If no other writer
 //! had pushed that value first, it also writes a record for all instances, whose key has the

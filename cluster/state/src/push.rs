@@ -1,4 +1,5 @@
-//! Decides whether a push replaces the refs that it names (docs/adr/0041).
+//! Decides whether a push replaces the refs that it names
+//! (docs/design/retention.md#deciding-a-push).
 //!
 //! The gateway determines everything that depends on blobs or retention rules, and puts it into the
 //! [`Push`]. The decision itself is made when the command is applied, because two runners can push

@@ -5,7 +5,7 @@
 //!   ─► heal incomplete refs ─► retire in Raft ─► backup ─► delete after the grace period
 //! ```
 //!
-//! docs/adr/0034 describes the proof that each deletion requires.
+//! docs/design/retention.md#deletion-needs-proof describes the proof that each deletion requires.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -12,7 +12,7 @@
 //!   any node    read-through ─► reader ─► catalog (index, tables) ─► bucket
 //! ```
 //!
-//! Invariants (docs/adr/0032):
+//! Invariants (docs/design/archive.md#rounds-and-garbage-collection):
 //!
 //! - A ref is recorded as archived only after its closure, and a backup that has the ref, were read
 //!   back from the bucket.

@@ -5,7 +5,7 @@
 //! new one.
 //!
 //! An upload of a purged blob succeeds and stores nothing, since clients fail their build on most
-//! errors of an upload (docs/adr/0022).
+//! errors of an upload (docs/design/retention.md#purges).
 
 use std::sync::Arc;
 

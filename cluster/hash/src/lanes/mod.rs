@@ -6,7 +6,10 @@
 
 #![cfg_attr(
     target_arch = "x86_64",
-    expect(unsafe_code, reason = "calls after run-time detection: docs/adr/0039")
+    expect(
+        unsafe_code,
+        reason = "calls after run-time detection: docs/design/build.md#hashing"
+    )
 )]
 
 #[cfg(target_arch = "x86_64")]

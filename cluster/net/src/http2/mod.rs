@@ -1,4 +1,5 @@
-//! HTTP/2 connections, of clients and between nodes, directly on the `h2` crate (docs/adr/0030).
+//! HTTP/2 connections, of clients and between nodes, directly on the `h2` crate
+//! (docs/design/clients.md#flow-control).
 //!
 //! ```text
 //!   TCP ─ ReadAhead ─ TLS ─ BatchedWrites ─ h2 ─┬─ server: a task for each request

@@ -1,5 +1,5 @@
 //! Recovery without a quorum: reads the state of a stopped node, and writes the Raft files of a
-//! new cluster that begins with a given state (docs/adr/0020).
+//! new cluster that begins with a given state (docs/design/consensus.md#recovery).
 //!
 //! ```text
 //!   snapshot, or else state/ ─┐

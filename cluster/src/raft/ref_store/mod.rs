@@ -1,15 +1,16 @@
 //! The ref store: a database of the applied state, treated as a cache that can be rebuilt. Its refs
 //! and records are called rows.
 //!
-//! sled's flush does not reach the disk (docs/adr/0002), so the store never holds the only copy of
-//! anything: lost data is restored from the last snapshot file and the journal. The store only has
-//! to be *consistent*. Each batch of applied entries is one transaction, which includes the last
-//! applied log position.
+//! sled's flush does not reach the disk (docs/design/storage.md#the-raft-journal), so the store
+//! never holds the only copy of anything: lost data is restored from the last snapshot file and the
+//! journal. The store only has to be *consistent*. Each batch of applied entries is one
+//! transaction, which includes the last applied log position.
 //!
 //! The refs as of the last snapshot are in an immutable sorted file ([`base`]), and sled only holds
 //! the changes since then. So neither startup time nor memory use grows with the number of refs
-//! (docs/adr/0013). After each snapshot, a new database replaces the old one ([`sled_store`]), so
-//! neither grows with the history either (docs/adr/0062).
+//! (docs/design/storage.md#the-ref-store). After each snapshot, a new database replaces the old one
+//! ([`sled_store`]), so neither grows with the history either
+//! (docs/design/storage.md#compaction-of-the-ref-store).
 //!
 //! A received snapshot is loaded into a separate database next to the current one ([`directory`]),
 //! which it then replaces atomically. The old database is removed by deleting its files. There are

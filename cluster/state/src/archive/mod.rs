@@ -4,7 +4,7 @@
 //! Buckets have no transactions, so Raft orders the two decisions that conflict: "this ref is
 //! archived", which relies on packs, and "this pack is retired", after which the pack is deleted.
 //! Each decision names the archiving round that made it, and starting a round invalidates all
-//! earlier rounds (docs/adr/0032).
+//! earlier rounds (docs/design/archive.md#rounds-and-garbage-collection).
 
 pub mod signing;
 

@@ -1,5 +1,5 @@
 //! The key that signs the archive's backups, and what the cluster knows about the backups that
-//! this key did not sign (docs/adr/0043).
+//! this key did not sign (docs/design/archive.md#signed-backups).
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 

@@ -1,4 +1,5 @@
-//! Releases: pins that have a name or an owner, each stored once (docs/adr/0041).
+//! Releases: pins that have a name or an owner, each stored once
+//! (docs/design/retention.md#release-records).
 //!
 //! ```text
 //!   ReleaseName("4.2", "token:ci") ─► {7}       Release(7): name, owner, note, end, number of refs

@@ -3,7 +3,7 @@
 //! Each part is a Raft command of its own. All are first applied to a copy of the state, so the
 //! state machine's limits reject a document before anything has changed. Only an outage or a
 //! concurrent change can interrupt the commands, and repeating the request then completes it
-//! (docs/adr/0046).
+//! (docs/design/operations.md#applying-a-document).
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The limit that the setting `build_reserve` puts on retained blobs (docs/adr/0058).
+//! The limit that the setting `build_reserve` puts on retained blobs
+//! (docs/design/retention.md#the-build-reserve).
 
 use weir_state::{ClusterVersion, placement::degraded::Degraded};
 

@@ -19,7 +19,7 @@ const OTHER_KEEPALIVE_SECONDS: u32 = 60;
 const PUSH: &str = "    push: true\n";
 
 /// Comment above the second, pull-only entry of a server. BuildStream stops using an entry whose
-/// push probe fails, even for pulls (docs/adr/0017).
+/// push probe fails, even for pulls (docs/design/clients.md#degraded-clusters).
 const PULL_ONLY: &str =
     "  # The same without push: pulls continue while the cache cannot accept pushes.\n";
 

@@ -1,7 +1,7 @@
 //! Remembers revoked tokens, so that an old copy of the rules cannot bring them back.
 //!
 //! The list is one comment line at the end of the stored rules. Earlier releases ignore it, and it
-//! is part of every snapshot, backup and recovery (docs/adr/0046).
+//! is part of every snapshot, backup and recovery (docs/design/operations.md#revoked-tokens).
 
 use std::collections::HashSet;
 

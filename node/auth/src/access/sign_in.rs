@@ -2,7 +2,8 @@
 //!
 //! Nodes store nothing about an attempt, so each step may go to any node. The browser or the
 //! terminal holds one secret, from which the state, the nonce and the PKCE verifier are derived. No
-//! existing credential plays a part, so a token cannot renew itself (docs/adr/0055).
+//! existing credential plays a part, so a token cannot renew itself
+//! (docs/design/operations.md#signing-in).
 
 use std::{
     collections::{BTreeSet, HashMap},

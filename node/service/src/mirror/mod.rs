@@ -1,4 +1,4 @@
-//! Mirroring of refs and action results from upstreams (docs/adr/0031).
+//! Mirroring of refs and action results from upstreams (docs/design/archive.md#mirroring).
 //!
 //! A hit at an upstream is served immediately, and its blobs are read through. It is published in
 //! the cluster only after a background copy has stored its whole closure.

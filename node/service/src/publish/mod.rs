@@ -4,9 +4,10 @@
 //! is stored here.
 //!
 //! While a full store rejects uploads, a push that refers to a rejected blob is acknowledged with
-//! OK but not stored (docs/adr/0006): clients skip the rejected upload and still push the ref, and
-//! abort their build if that fails. The same applies to a push that contains a purged blob
-//! (docs/adr/0022), and to one that would replace a protected ref (docs/adr/0041).
+//! OK but not stored (docs/design/clients.md#pushes-to-a-full-cache): clients skip the rejected
+//! upload and still push the ref, and abort their build if that fails. The same applies to a push
+//! that contains a purged blob (docs/design/retention.md#purges), and to one that would replace a
+//! protected ref (docs/design/retention.md#deciding-a-push).
 
 mod guard;
 
@@ -128,9 +129,9 @@ impl Publisher {
     }
 
     /// Checks that a push by this caller would not fail for a missing Raft quorum or a missing
-    /// write quorum of volumes (docs/adr/0017). A full cluster passes, since its pushes do not
-    /// abort builds. So does a caller without push permission, who gets that error from the push
-    /// itself.
+    /// write quorum of volumes (docs/design/clients.md#degraded-clusters). A full cluster passes,
+    /// since its pushes do not abort builds. So does a caller without push permission, who gets
+    /// that error from the push itself.
     pub async fn probe(&self, caller: &Caller) -> Result<(), Error> {
         match caller.check(Permission::Push) {
             Ok(Permit::Skip) => return Ok(()),

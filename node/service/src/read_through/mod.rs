@@ -1,4 +1,4 @@
-//! Reads of blobs that are outside the cluster (docs/adr/0031).
+//! Reads of blobs that are outside the cluster (docs/design/archive.md#reading-through).
 //!
 //! ```text
 //! client ─► ReadThrough ─► cluster

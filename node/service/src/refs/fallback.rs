@@ -1,4 +1,5 @@
-//! Decides between the refs that an instance and its fallback have under one name (docs/adr/0056).
+//! Decides between the refs that an instance and its fallback have under one name
+//! (docs/design/operations.md#fallback-instances).
 //!
 //! The instance only adds to its fallback. Serving its own ref first would be simpler, but it
 //! outlives the merge request that pushed it, and would hide the main branch's later builds.

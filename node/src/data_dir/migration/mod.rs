@@ -9,7 +9,7 @@
 //!
 //! Each node migrates independently. If it is killed, the next start resumes: staging changes no
 //! old file and retains the blobs that it has copied, and each step of the switch can be repeated.
-//! `docs/adr/0023-migration-of-format-1.md` discusses the alternatives.
+//! `docs/design/storage.md#migration-of-format-1` discusses the alternatives.
 
 mod blobs;
 mod progress;

@@ -1,4 +1,4 @@
-//! Undoes the changes of one writer (docs/adr/0042).
+//! Undoes the changes of one writer (docs/design/retention.md#reverts).
 //!
 //! ```text
 //!   history ─► index ─┐

@@ -1,5 +1,5 @@
 //! Certificates from an ACME CA, which the nodes obtain and renew together
-//! (docs/adr/0040-acme-without-raft.md and 0045-acme-recovery.md).
+//! (docs/design/security.md#acme and #acme-recovery).
 //!
 //! One node places the order. It sends the challenges to all members, since the CA may reach any of
 //! them, and later sends them the certificate. Private keys travel only between members, over TLS,

@@ -1,6 +1,6 @@
 //! Admission control for all protocols of a port: memory, fair scheduling and rate limits.
 //!
-//! One rule keeps slow clients from stalling others (docs/adr/0037):
+//! One rule keeps slow clients from stalling others (docs/design/clients.md#slow-clients):
 //!
 //! > Memory that a call waits for is held only while the node works. Memory that is held while
 //! > waiting for a client is optional.

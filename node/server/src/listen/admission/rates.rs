@@ -1,7 +1,8 @@
 //! The rate limits of access rules, for one caller on this node.
 //!
 //! Work is charged as it happens. The caller's calls then pause until the rate has paid for it, but
-//! never for so long that a client or a proxy could take the node for dead (docs/adr/0057).
+//! never for so long that a client or a proxy could take the node for dead
+//! (docs/design/clients.md#rate-limits).
 
 use std::{sync::Arc, time::Duration};
 
