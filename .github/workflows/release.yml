@@ -45,9 +45,7 @@ jobs:
           cargo build --locked --release --package weir-chaos-tests --bin chaos
           name=weir-chaos-${GITHUB_REF_NAME#v}-$(uname -m)-linux
           mkdir "$name"
-          cp target/release/chaos deploy/rehearsal/*.toml "$name/"
-          cp docs/operations/failover-rehearsal.md "$name/README.md"
-          cp docs/operations/failover-rehearsal.svg "$name/"
+          cp target/release/chaos deploy/rehearsal/* "$name/"
           sh deploy/licenses weir-chaos-tests >"$name/licenses"
           "$name/chaos" --version
           tar -czf "dist/$name.tar.gz" "$name"

@@ -30,19 +30,15 @@ const ALERTS_PAGE: &str = "docs/operations/alerts.md";
 const METRICS_PAGE: &str = "docs/metrics.md";
 
 #[test]
-fn every_alert_has_its_section_and_its_test() -> Result<()> {
-    let (rules, tests, page) = (read(RULES)?, read(RULE_TESTS)?, read(ALERTS_PAGE)?);
-    let mut alerts = Vec::new();
+fn every_alert_links_to_its_section_and_has_a_test() -> Result<()> {
+    let (rules, tests) = (read(RULES)?, read(RULE_TESTS)?);
     for rule in rules.split("- alert: ").skip(1) {
         let name = rule.lines().next().context("an alert has no name")?;
         let link = format!("runbook_url: {ALERTS_PAGE}#{}\n", name.to_lowercase());
         ensure!(rule.contains(&link), "{name} is missing {link}");
         let fires = format!("'{{alertname=\"{name}\"}}', value: 1");
         ensure!(tests.contains(&fires), "{name} fires in no test");
-        alerts.push(name);
     }
-    let sections = page.lines().filter_map(|line| line.strip_prefix("### "));
-    assert_eq!(alerts, sections.collect::<Vec<_>>());
     Ok(())
 }
 

@@ -12,8 +12,8 @@ const FLAGS: [&str; 4] = ["--secure", "--private", "--access", "--restore"];
 
 const ROOTS: [&str; 5] = ["README.md", "deploy", "docs", "node/samples", "node/src"];
 
-/// Historical records, and the reference that is generated from the help texts.
-const SKIPPED: [&str; 3] = ["docs/adr", "docs/changelog.md", "docs/commands.md"];
+/// The changelog, and the reference that is generated from the help texts.
+const SKIPPED: [&str; 2] = ["docs/changelog.md", "docs/commands.md"];
 
 #[test]
 fn nothing_advises_a_cluster_without_access_rules() {

@@ -1,16 +1,13 @@
-//! Parses the commands of a Markdown page: its code blocks with the comments above them, and its
+//! Parses the commands of a Markdown page: its code blocks with their notes, and its
 //! inline code.
 
 use anyhow::{Context, Result, ensure};
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TagEnd};
 
+use crate::notes::{Notes, PageNotes};
+
 /// Languages that are rejected for a block, because its commands would silently not run.
 const NOT_SH: &[&str] = &["", "bash", "console", "shell", "zsh"];
-
-/// The keys allowed in the comment above a block. Each line of that comment is `key: value`.
-const KEYS: &[&str] = &[
-    "not run", "on", "for", "before", "after", "shows", "file", "again", "dns", "down",
-];
 
 /// A page of the documentation.
 pub(crate) struct Page {
@@ -31,11 +28,11 @@ pub(crate) struct Block {
     pub(crate) text: String,
     /// The `text` block directly after a shell block, which shows its output.
     pub(crate) output: String,
-    notes: Vec<(String, String)>,
+    notes: Notes,
 }
 
 impl Page {
-    pub(crate) fn parse(path: &str, text: &str) -> Result<Page> {
+    pub(crate) fn parse(path: &str, text: &str, mut page_notes: PageNotes) -> Result<Page> {
         let mut page = Page {
             blocks: Vec::new(),
             spans: Vec::new(),
@@ -70,8 +67,8 @@ impl Page {
                     if is_output {
                         continue;
                     }
-                    let notes = notes(&comment).with_context(|| place.clone())?;
-                    let is_file = notes.iter().any(|(key, _)| key == "file");
+                    let notes = page_notes.take(&comment).with_context(|| place.clone())?;
+                    let is_file = !notes.get("file").is_empty();
                     page.blocks.push(Block {
                         section: section.into(),
                         output: String::new(),
@@ -99,63 +96,55 @@ impl Page {
                 }
             }
         }
+        page_notes.finish().with_context(|| path.to_owned())?;
         Ok(page)
     }
 }
 
 impl Block {
-    /// Returns the values of a key in the comment above the block.
+    /// Returns the values of a key in the block's notes.
     pub(crate) fn notes(&self, key: &str) -> impl Iterator<Item = &str> {
-        let notes = self.notes.iter();
-        notes.filter_map(move |(name, value)| (name == key).then_some(&**value))
+        self.notes.get(key).iter().map(String::as_str)
     }
 
-    /// Returns `true` if the comment above the block gives a reason not to run it.
+    /// Returns `true` if the block's notes give a reason not to run it.
     pub(crate) fn is_skipped(&self) -> bool {
-        self.notes("not run").next().is_some()
+        self.notes("not_run").next().is_some()
     }
-}
-
-fn notes(comment: &str) -> Result<Vec<(String, String)>> {
-    let text = comment.trim();
-    let text = text.strip_prefix("<!--").unwrap_or(text);
-    let text = text.strip_suffix("-->").unwrap_or(text);
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let note = |line: &str| {
-        let (key, value) = line.split_once(": ").unwrap_or((line, ""));
-        ensure!(
-            KEYS.contains(&key) && !value.is_empty(),
-            "invalid note {line:?} above the block: expected one of {KEYS:?} with a value"
-        );
-        Ok((key.to_owned(), value.to_owned()))
-    };
-    lines.map(note).collect()
 }
 
 #[test]
 fn blocks_are_found_with_their_notes() {
-    let text = "Text with `weir\nstatus`.\n\n<!-- on: a b\nshows: x: y -->\n```sh\none\ntwo\n```\n\
+    let text = "Text with `weir\nstatus`.\n\n<!-- first -->\n```sh\none\ntwo\n```\n\
                 \n```text\nprinted\n```\n\
-                <!-- not run: too long -->\n\n- in a list:\n\n  ```sh\n  three\n  ```\n";
-    let page = Page::parse("page", text).unwrap();
+                <!-- list -->\n\n- in a list:\n\n  ```sh\n  three\n  ```\n";
+    let parse = |text, notes| Page::parse("page", text, PageNotes::parse(notes)?);
+    let page = parse(text, "[first]\non = 'a b'\nshows = ['x', 'y']").unwrap();
     assert_eq!(page.spans, ["weir status"]);
     let [first, second] = &page.blocks[..] else {
         panic!("expected two blocks");
     };
     assert_eq!(
         (&*first.place, &*first.text, first.is_shell),
-        ("page:6", "one\ntwo\n", true)
+        ("page:5", "one\ntwo\n", true)
     );
     assert_eq!(first.output, "printed\n");
     assert_eq!(first.notes("on").collect::<Vec<_>>(), ["a b"]);
-    assert_eq!(first.notes("shows").collect::<Vec<_>>(), ["x: y"]);
+    assert_eq!(first.notes("shows").collect::<Vec<_>>(), ["x", "y"]);
     assert!(
         !second.is_skipped(),
         "the comment is above the list, not the block"
     );
     assert_eq!(second.text, "three\n");
-    let misspelled = "<!-- nor run: x -->\n```sh\nx\n```\n";
-    for wrong in ["```bash\nx\n```\n", "```\nx\n```\n", "    x\n", misspelled] {
-        assert!(Page::parse("page", wrong).is_err(), "{wrong}");
+    let named = "<!-- a -->\n```sh\nx\n```\n";
+    for (text, notes) in [
+        ("```bash\nx\n```\n", ""),
+        ("```\nx\n```\n", ""),
+        ("    x\n", ""),
+        (named, ""),
+        (named, "[a]\nnor_run = 'x'"),
+        (named, "[a]\n[b]"),
+    ] {
+        assert!(parse(text, notes).is_err(), "{text}{notes}");
     }
 }

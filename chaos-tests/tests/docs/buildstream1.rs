@@ -49,7 +49,7 @@ mod long {
         let guide = read_page(GUIDE)?.blocks;
         let one_machine = guide
             .iter()
-            .take_while(|it| it.section != "Grow to three machines");
+            .take_while(|it| it.section != "Keep what matters");
         let page = read_page(PAGE)?.blocks;
         for block in one_machine.chain(&page) {
             follow(runner, block)?;

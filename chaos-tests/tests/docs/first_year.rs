@@ -2,13 +2,9 @@
 //! each step BuildStream pulls the pinned release, and anonymous clients are denied. Near the end of
 //! the year, a [team] takes over the cluster.
 //!
-//! These pages have three more notes:
-//!
-//! ```text
-//! <!-- dns: cache.example.com cache-1    the address records of a name, from this block on
-//! again: already holds node              the error that a repeated block prints instead of succeeding
-//! down: the only node is stopped -->     the reason why no pull works after this block
-//! ```
+//! The year begins with the last release, which is built from the Git history. The cluster is
+//! upgraded, loses one volume, then two machines and then all three, and changes its domain. A
+//! second test follows the guide on empty machines, and runs each step twice.
 
 use std::{
     fs,
@@ -46,14 +42,15 @@ const YEAR_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// operations pages. The guide runs on the cluster that the last release created, both before and
 /// after the upgrade is finalized. The team's pages run before the last entry, because they use the
 /// first domain.
-const ITINERARY: [&str; 12] = [
+const ITINERARY: [&str; 13] = [
     "deploy.md#Prepare a machine",
-    "upgrade.md#Move from `docker run` to Compose",
+    "changelog.md#Move from `docker run` to Compose",
     "deploy.md#Create the cluster",
     "deploy.md#Push and pull",
     "deploy.md#Operate it from your workstation",
     "deploy.md#Grow to three machines",
     "upgrade.md",
+    "changelog.md",
     "deploy.md",
     "monitoring.md",
     "*",
@@ -76,6 +73,17 @@ fn a_pull_takes_eight_commands_a_further_machine_three_and_a_lost_volume_two() -
         commands("docs/operations/cluster.md", &["Replace a node"], 1)?,
         2
     );
+    Ok(())
+}
+
+/// The page for disasters needs no other, so it repeats these files.
+#[test]
+fn the_recovery_page_shows_the_files_of_the_guide() -> Result<()> {
+    let files = |page| -> Result<Vec<String>> {
+        let blocks = read_page(page)?.blocks.into_iter();
+        Ok(blocks.filter(|it| it.language == "ini").map(|it| it.text).collect())
+    };
+    assert_eq!(files(GUIDE)?, files("docs/operations/disaster-recovery.md")?);
     Ok(())
 }
 

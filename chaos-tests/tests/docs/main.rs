@@ -1,26 +1,15 @@
 //! Runs the commands in README.md and `docs/` as a reader would.
 //!
 //! Every `sh` block runs, page after page, against real `weir` processes and a real BuildStream,
-//! so a page may build on the [earlier ones](FIRST_PAGES). An HTML comment directly above a block
-//! controls how it runs:
-//!
-//! ```text
-//! <!-- on: cache-2 cache-3               the machines, in this order
-//! for: cache-2 cache-3                   run it for each name, in place of the first
-//! before: lose-volume cache-3            a setup command; see docs/scripts.rs and docs/deployment/
-//! shows: was removed                     text that the output must contain
-//! after: await-healthy -->               a check, or a step that the page describes in prose
-//!
-//! <!-- not run: it takes an hour -->     required if the block cannot run
-//! <!-- file: weir.toml -->               write the block to a file instead
-//! ```
+//! so a page may build on the [earlier ones](FIRST_PAGES). A block can have [notes] that
+//! control how it runs.
 //!
 //! A `text` block directly after a block is its sample output. Each of its lines must resemble a
 //! printed one; `--nocapture` shows what was printed.
 //!
-//! The operations pages run in `first_year`, which has three more notes. It needs root, as the
-//! Docker page and the Kubernetes pages do. Inline commands and blocks that do not run are checked
-//! for arguments that `weir`, `chaos` or cargo would reject.
+//! The operations pages run in `first_year`. It needs root, as the Docker page and the Kubernetes
+//! pages do. Inline commands and blocks that do not run are checked for arguments that `weir`,
+//! `chaos` or cargo would reject.
 
 mod blocks;
 mod buildstream1;
@@ -29,6 +18,7 @@ mod first_year;
 mod kubernetes;
 mod machines;
 mod manifests;
+mod notes;
 mod reboots;
 mod runner;
 mod samples;
@@ -57,6 +47,7 @@ use weir_chaos_tests::{
 use self::{
     blocks::Page,
     machines::{DockerHost, LAPTOP, Machines},
+    notes::PageNotes,
     runner::Runner,
     spelling::Programs,
 };
@@ -75,7 +66,11 @@ const FIRST_NODE: &str = "cache-1";
 
 const OPERATIONS: &str = "docs/operations/";
 const SYSTEMD_PAGE: &str = "docs/operations/machines.md";
-const DOCKER_PAGE: &str = "docs/operations/docker.md";
+const DOCKER_PAGE: &str = "deploy/docker/README.md";
+const REHEARSAL_PAGE: &str = "deploy/rehearsal/README.md";
+
+/// Its steps for upgrades run on the deployment of the guide.
+const CHANGELOG: &str = "docs/changelog.md";
 
 /// The BuildStream project that the pages build.
 const EXAMPLE: &str = "deploy/example";
@@ -90,7 +85,7 @@ fn commands_in_the_documents_work() {
         let runner = Runner::new(trial, Machines::new(trial)?, bst.transpose()?.as_ref())?;
         copy_from_checkout(EXAMPLE, &runner.home(LAPTOP)?)?;
         let has_own_test = |path: &str| {
-            path == buildstream1::PAGE || (path.starts_with(OPERATIONS) && path != SYSTEMD_PAGE)
+            [buildstream1::PAGE, DOCKER_PAGE, CHANGELOG].contains(&path) || (path.starts_with(OPERATIONS) && path != SYSTEMD_PAGE)
         };
         for (path, page) in pages()?.iter().filter(|(path, _)| !has_own_test(path)) {
             let first = FIRST_PAGES.iter().find(|(first, _)| first == path);
@@ -131,8 +126,8 @@ fn docker_page_commands_work() {
 
 /// Returns `true` for the pages whose commands run on the deployment of the guide.
 fn describes_deployment(path: &str) -> bool {
-    let others = [[SYSTEMD_PAGE, DOCKER_PAGE], kubernetes::PAGES];
-    path.starts_with(OPERATIONS) && !others.as_flattened().contains(&path)
+    let is_other = path == SYSTEMD_PAGE || kubernetes::PAGES.contains(&path);
+    path == CHANGELOG || (path.starts_with(OPERATIONS) && !is_other)
 }
 
 /// Copies a directory of the repository to the same relative path in `home`.
@@ -192,7 +187,7 @@ fn commands_that_weir_prints_have_valid_arguments() {
 /// Returns all pages with their paths, in the order in which they run.
 fn pages() -> Result<Vec<(String, Page)>> {
     let root = root();
-    let mut paths = vec!["README.md".to_owned()];
+    let mut paths = Vec::from(["README.md", DOCKER_PAGE, REHEARSAL_PAGE].map(String::from));
     let mut directories = vec!["docs".to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(root.join(&directory))? {
@@ -213,7 +208,7 @@ fn pages() -> Result<Vec<(String, Page)>> {
 
 fn read_page(path: &str) -> Result<Page> {
     let text = fs::read_to_string(root().join(path)).with_context(|| path.to_owned())?;
-    Page::parse(path, &text)
+    Page::parse(path, &text, PageNotes::of_page(path)?)
 }
 
 fn root() -> PathBuf {

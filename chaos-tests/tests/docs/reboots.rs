@@ -24,8 +24,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 const MACHINE: &str = "cache-1";
 
-/// The section of the upgrade page that replaces the Compose file.
-const MOVE: &str = "Replace the Compose file of version 1.3";
+/// The section of the changelog that replaces the Compose file.
+const MOVE: &str = "Replace the Compose file";
 
 /// Hides the system's files from `prepare-machine`, and shares mounts as systemd does.
 const ISOLATE: &str = r#"cd "$0"; mkdir etc work
@@ -141,9 +141,9 @@ impl Machine<'_> {
         ))
     }
 
-    /// Runs the commands of the upgrade page, without the check that a single node never passes.
+    /// Runs the commands of the changelog, without the check that a single node never passes.
     fn move_to_current_file(&mut self) -> Result<()> {
-        let blocks = read_page("docs/operations/upgrade.md")?.blocks;
+        let blocks = read_page(crate::CHANGELOG)?.blocks;
         let block = blocks.iter().find(|it| it.is_shell && it.section == MOVE);
         let lines = block.context("the section has no commands")?.text.lines();
         let commands = Vec::from_iter(lines.filter(|it| !it.contains("--safe-to-stop")));

@@ -106,8 +106,7 @@ impl<S: Site> Runner<S> {
                 let rename = |text: &str| text.replace(subjects[0], subject);
                 self.run_once(machine, block, rename).with_context(|| {
                     format!(
-                        "{} fails on {machine}. If it can never run here, put \
-                         <!-- not run: REASON --> above the block",
+                        "{} fails on {machine}. If it can never run here, give it the note `not_run`",
                         block.place
                     )
                 })?;

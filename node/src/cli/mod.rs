@@ -46,8 +46,9 @@ use crate::config::{Config, ConfigError};
 ///
 /// To try it, run `weir dev`: a cluster of three nodes on this machine.
 ///
-/// For a real cluster, write a weir.toml for each machine. Then run `weir init --secure`
-/// and `weir serve` on the first machine, `weir join` and `weir serve` on the others.
+/// For a real cluster, write a weir.toml for each machine. Then run `weir init --private`
+/// and `weir serve` on the first machine, `weir join` and `weir serve` on the others. With
+/// `--private`, pulls and pushes need a token.
 #[derive(Parser)]
 #[command(name = "weir", version, max_term_width = 100)]
 struct Cli {

@@ -9,7 +9,16 @@ use crate::cli::Cli;
 type Group = (&'static str, &'static [(&'static str, &'static str)]);
 
 #[rustfmt::skip]
-const GROUPS: [Group; 7] = [
+const GROUPS: [Group; 8] = [
+    ("Everyday", &[
+        ("status", "Show the health of the cluster"),
+        ("client-config", "Print the configuration of a build tool"),
+        ("doctor", "Check that this machine can use the cache"),
+        ("proxy", "Serve a distant cache on this machine, with fewer round trips and bytes"),
+        ("ref", "List, inspect, pin and remove artifacts"),
+        ("client-token", "Manage the tokens of build tools and CI"),
+        ("ready", "Check that a node is ready, or wait until it is safe to stop"),
+    ]),
     ("Run", &[
         ("dev", "Run a development cluster on this machine"),
         ("init", "Create a cluster, with this machine as its first node"),
@@ -17,15 +26,11 @@ const GROUPS: [Group; 7] = [
         ("serve", "Run a node"),
         ("check-config", "Check a node's configuration file"),
     ]),
-    ("Connect build tools", &[
-        ("client-config", "Print the configuration of a build tool"),
-        ("proxy", "Serve a distant cache on this machine, with fewer round trips and bytes"),
-        ("doctor", "Check that this machine can use the cache"),
+    ("Sign in", &[
         ("login", "Sign in, and save a token for builds"),
         ("whoami", "Show your identity and permissions"),
     ]),
     ("Contents", &[
-        ("ref", "List, inspect, pin and remove artifacts"),
         ("ac", "Inspect and remove action results"),
         ("kv", "List and clear the key-value cache"),
         ("blob", "Erase a file from every disk"),
@@ -42,7 +47,6 @@ const GROUPS: [Group; 7] = [
     ]),
     ("Security", &[
         ("access", "Show or change who may pull and push"),
-        ("client-token", "Manage the tokens of build tools and CI"),
         ("join-token", "Manage the tokens with which machines join"),
         ("history", "Show who changed refs, pins and the cluster"),
         ("revert", "Undo what one writer has changed"),
@@ -56,16 +60,15 @@ const GROUPS: [Group; 7] = [
         ("recover", "Continue with one node, after the majority is permanently lost"),
     ]),
     ("Diagnose", &[
-        ("status", "Show the health of the cluster"),
         ("tail", "Show requests as they complete"),
         ("scrub", "Verify the blobs of running nodes"),
         ("fsck", "Check the files of a stopped node"),
-        ("support", "Write a redacted archive for a bug report"),
+        ("support", "Write a redacted bundle for a bug report"),
     ]),
 ];
 
 /// Commands for scripts and other programs. The overview lists only their names.
-const PLUMBING: [&str; 4] = ["ready", "get", "completions", "man"];
+const PLUMBING: [&str; 3] = ["get", "completions", "man"];
 
 /// Returns the command-line definition, with the overview as its help text.
 pub(crate) fn command() -> Command {
@@ -105,5 +108,22 @@ mod tests {
         listed.sort_unstable();
         visible.sort_unstable();
         assert_eq!(listed, visible);
+    }
+
+    #[test]
+    fn the_options_of_the_connection_come_last() {
+        let mut root = command();
+        root.build();
+        let (mut commands, mut checked) = (vec![root], 0);
+        while let Some(mut command) = commands.pop() {
+            let help = command.render_help().to_string();
+            if command.get_arguments().any(|it| it.get_id() == "ca" && it.is_global_set()) {
+                let mut headings = help.lines().filter(|it| !it.starts_with(' '));
+                assert_eq!(headings.rfind(|it| it.ends_with(':')), Some("Connection:"), "{help}");
+                checked += 1;
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
+        assert!(checked > 50, "only {checked} commands connect");
     }
 }

@@ -147,7 +147,7 @@ struct RunArgs {
     seed: Option<u64>,
     /// Rehearse a failover on the cluster that this file describes, with the fault commands
     /// in it. Exits with 0 if it passed, 1 if it failed, and 2 if it could not start or was
-    /// interrupted. See "Failover rehearsal" in the manual.
+    /// interrupted. See "Rehearse a failover" in the manual.
     #[arg(long, value_name = "FILE")]
     target: Option<PathBuf>,
     /// Repeat the faults for this long on the same cluster, and check whether memory, open files
@@ -168,7 +168,7 @@ struct RunArgs {
     report: Option<PathBuf>,
     #[command(flatten)]
     fetches: FetchesArgs,
-    #[command(flatten, next_help_heading = "Connection to a target")]
+    #[command(flatten)]
     credentials: CredentialArgs,
 }
 

@@ -13,6 +13,14 @@
 //! ```
 //!
 //! A seed fixes the steps, but not their timing relative to the background work of the nodes.
+//!
+//! When a command is rejected, the simulated operator follows the advice in its error. Clients also
+//! push failed builds and differing rebuilds, and a leaked token pushes bad builds, which the
+//! operator reverts. In every third history, hours to months pass in stepped time. In every fourth,
+//! merge requests push to an instance with a fallback. In every fifth, a proxy holds back a request
+//! to the bucket while a node or the bucket fails. Real BuildStream builds and pulls a release in
+//! about one history in seven. Each history ends by collecting garbage, filling the stores, and
+//! restoring from the bucket alone.
 
 mod failure;
 mod generator;

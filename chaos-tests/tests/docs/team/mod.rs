@@ -3,6 +3,9 @@
 //! instances of the projects hold no build of a merge request.
 //!
 //! BuildStream and Bazel are real, and all jobs share one runner. A mock stands in for GitLab.
+//!
+//! A block that leaves the rules unchanged is followed by a rotating fifth of the checks of
+//! permissions.
 
 mod checks;
 mod gitlab;

@@ -5,6 +5,7 @@ pub mod conformance;
 mod disk;
 pub mod frames;
 pub mod fuzzing;
+pub mod manual;
 mod store;
 
 use bytes::Bytes;

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, convert::Infallible};
 
 use tower::{Layer, ServiceExt, service_fn};
-use weir_core::report::{CertificateReport, StoreUsage};
+use weir_core::{report::{CertificateReport, StoreUsage}, testing::manual::{check_or_update, read, replace_section}};
 use weir_server::{
     config::ApiConfig,
     listen::admission::Limits,
@@ -141,7 +141,7 @@ fn with_load(cluster: Cluster) -> Cluster {
 }
 
 #[tokio::test]
-async fn every_metric_is_documented() {
+async fn the_reference_pages_list_every_metric() {
     let own = Report {
         usage: StoreUsage {
             evicted_blobs: 1,
@@ -156,23 +156,26 @@ async fn every_metric_is_documented() {
         ..Report::default()
     };
     let page = page(&with_load(with_sources().await), &own).await;
-    let values = page.lines().filter(|line| !line.starts_with('#'));
-    let exported: BTreeSet<_> = values
-        .filter_map(|line| line.split(['{', ' ']).next())
-        .map(|name| {
-            let parts_of_histograms = ["_bucket", "_count", "_sum"];
-            let mut ends = parts_of_histograms.iter();
-            ends.find_map(|end| name.strip_suffix(end)).unwrap_or(name)
-        })
-        .collect();
-    let document = include_str!("../../../../docs/metrics.md");
-    let rows = document.lines().filter(|line| line.starts_with("| `weir_"));
-    let documented: BTreeSet<_> = rows
-        .filter_map(|row| row.split('|').nth(1))
-        .flat_map(|names| names.split(','))
-        .map(|name| name.trim().trim_matches('`'))
-        .collect();
-    assert_eq!(documented, exported);
+    let path = "docs/metrics.md";
+    check_or_update(path, &replace_section(&read(path), "metrics", |_| table_of(&page)));
+}
+
+/// Returns a Markdown table of the metrics on a page, in alphabetical order.
+fn table_of(page: &str) -> String {
+    let row = |family: &str| {
+        let mut lines = family.lines();
+        let (name, help) = lines.next()?.split_once(' ')?;
+        let (_, kind) = lines.next()?.rsplit_once(' ')?;
+        let sample = lines.next().filter(|line| !line.starts_with('#'))?;
+        let pairs = sample.split(['{', ',']).skip(1);
+        let labels = pairs.filter_map(|pair| Some(format!("`{}`", pair.split_once('=')?.0)));
+        let labels = Vec::from_iter(labels).join(", ");
+        Some(format!("| `{name}` | {kind} | {labels} | {help} |\n"))
+    };
+    let families = page.split("# HELP ").skip(1);
+    let rows = families.map(|it| row(it).unwrap_or_else(|| panic!("no sample of {it}")));
+    "| Name | Type | Labels | Meaning |\n|---|---|---|---|\n".to_owned()
+        + &String::from_iter(BTreeSet::from_iter(rows))
 }
 
 #[tokio::test]

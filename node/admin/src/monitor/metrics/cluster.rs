@@ -22,10 +22,10 @@ impl Page {
             "The term of the leader; it grows with every election",
             reports.roles.term,
         );
-        self.gauge("epoch", "The current epoch", reports.view.epoch().0);
+        self.gauge("epoch", "Number of the current assignment of blobs to nodes", reports.view.epoch().0);
         self.gauge(
             "epochs_alive",
-            "Epochs in use, the current one included",
+            "Assignments of blobs to nodes that are in use, which is more than 1 during rebalancing",
             reports.view.placements().len(),
         );
         self.gauge(
@@ -50,13 +50,13 @@ impl Page {
         let copies = copies::by_slot(reports);
         self.gauge(
             "under_replicated_slots",
-            "Slots (of 16384) that may be missing a copy until a node is back or repair has \
+            "Share of the blobs (of 16384) that may be missing a copy until a node is back or repair has \
              finished",
             copies::under_replicated(reports, &copies),
         );
         self.gauges(
             "slots",
-            "Slots (of 16384) by copies on nodes that respond: full, quorum (enough for an \
+            "Shares of the blobs (of 16384) by copies on nodes that respond: full, quorum (enough for an \
              upload), few, one, none",
             ["copies"],
             [

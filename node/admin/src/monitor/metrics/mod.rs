@@ -49,7 +49,7 @@ pub(crate) fn text(
         page.certificate(certificate);
     }
     if let Some(trouble) = &own.acme_trouble {
-        let help = "0 if the certificate from the ACME CA is missing, or its renewal is failing";
+        let help = "0 if the certificate from the ACME CA is missing, or its renewal is failing; absent without acme.domains";
         page.gauge("acme_ok", help, u64::from(trouble.is_empty()));
     }
     page.tasks();
@@ -67,7 +67,7 @@ pub(crate) fn text(
         page.archive(&archive.progress, unix_now());
         page.gauge(
             "archive_readable",
-            "1 if this node can read the bucket",
+            "1 if this node can read the bucket; absent without an archive",
             u64::from(
                 own.archive_trouble.is_empty()
                     || own
@@ -118,7 +118,7 @@ impl Page {
             usage.high_water_bytes,
         );
         if let Some(seconds) = usage.full_in_seconds {
-            let help = "Time until the store is full at the rate of the last hour; 0 if it is full";
+            let help = "Time until the store is full at the rate of the last hour; 0 if it is full; absent while usage is not growing";
             self.gauge("store_full_in_seconds", help, seconds);
         }
         self.gauge(
@@ -147,25 +147,25 @@ impl Page {
             own.raft_lacking_bytes,
         );
         if let Some(seconds) = usage.evicted_idle_seconds {
-            let help = "Idle time of the blob that was evicted last";
+            let help = "Idle time of the last evicted blob, apart from those of instances with a fallback; absent before the first eviction";
             self.gauge("evicted_age_seconds", help, seconds);
         }
         if usage.evicted_blobs > 0 {
-            let help = "Bytes that were copied out of evicted segments";
+            let help = "Bytes that were copied out of evicted segments; absent before the first eviction";
             self.counter("compacted_bytes", help, usage.compacted_bytes);
             let help =
-                "Bytes that are due for eviction, in segments that are not yet worth rewriting";
+                "Bytes that are due for eviction, in segments that are not yet worth rewriting; absent before the first eviction";
             self.gauge("stranded_bytes", help, usage.stranded_bytes);
         }
         if let Some((bytes, limit)) = usage.retained_bytes.zip(usage.retained_limit_bytes) {
             self.gauge(
                 "retained_bytes",
-                "Stored bytes that rules and pins retain",
+                "Stored bytes that rules and pins retain; absent without build_reserve",
                 bytes,
             );
             self.gauge(
                 "retained_limit_bytes",
-                "Bytes that build_reserve leaves to retained blobs",
+                "Bytes that build_reserve leaves to retained blobs; absent without that setting",
                 limit,
             );
         }
@@ -225,13 +225,13 @@ impl Page {
     fn certificate(&mut self, certificate: &CertificateReport) {
         self.gauges(
             "certificate_expiry_timestamp_seconds",
-            "Time at which a certificate of this node expires, in seconds since 1970",
+            "Time at which a certificate of this node expires, in seconds since 1970; absent without TLS",
             ["use"],
             expiries(*certificate).map(|(usage, end)| ([usage], end)),
         );
         self.counter(
             "certificate_failed_reloads",
-            "Changes of TLS files that could not be loaded; the previous files remain in use",
+            "Changes of TLS files that could not be loaded; the previous files remain in use; absent without TLS",
             certificate.failed_reloads,
         );
     }

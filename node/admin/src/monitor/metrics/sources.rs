@@ -41,11 +41,11 @@ pub(crate) fn upstreams_text(upstreams: &UpstreamClients) -> String {
     }
     let mut page = Page::new();
     let registry = page.0.sub_registry_with_prefix("upstream");
-    registry.register("up", "0 from repeated failures until a success", up);
-    registry.register("lookups", "Lookups of refs and action results", lookups);
-    registry.register("failures", "Requests that failed or were skipped", failed);
-    registry.register("blob_requests", "Calls that read blobs", requests);
-    registry.register("read_bytes", "Blob bytes received", read);
+    registry.register("up", "0 from repeated failures until a success; absent without upstreams", up);
+    registry.register("lookups", "Lookups of refs and action results; absent without upstreams", lookups);
+    registry.register("failures", "Requests that failed or were skipped; absent without upstreams", failed);
+    registry.register("blob_requests", "Calls that read blobs; absent without upstreams", requests);
+    registry.register("read_bytes", "Blob bytes received; absent without upstreams", read);
     page.encode()
 }
 
@@ -57,7 +57,7 @@ impl Page {
         };
         self.gauges(
             "archive_refs",
-            "Refs by their state in the archive",
+            "Refs by their state in the archive; absent without an archive",
             ["state"],
             [
                 (["archived"], progress.archived_refs),
@@ -67,17 +67,17 @@ impl Page {
         );
         self.gauge(
             "archive_waiting_seconds",
-            "Time since refs began to wait for the archive; 0 if none waits",
+            "Time since refs began to wait for the archive; 0 if none waits; absent without an archive",
             age(progress.waiting_since),
         );
         self.gauge(
             "archive_backup_age_seconds",
-            "Age of the newest backup in the bucket; 0 before the first",
+            "Age of the newest backup in the bucket; 0 before the first; absent without an archive",
             age(progress.backup_at),
         );
         self.gauge(
             "archive_failing",
-            "1 if the last round of archiving failed",
+            "1 if the last round of archiving failed; absent without an archive",
             u64::from(progress.error.is_some()),
         );
     }

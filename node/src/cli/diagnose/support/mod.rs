@@ -1,4 +1,4 @@
-//! `weir support`: writes one redacted archive for a bug report.
+//! `weir support`: writes one redacted bundle for a bug report.
 
 mod redact;
 
@@ -28,7 +28,7 @@ use crate::cli::{
 /// Maximum number of lines taken from the end of a log, which amounts to a few megabytes.
 const LOG_LINES: usize = 20_000;
 
-/// Write a redacted archive for a bug report
+/// Write a redacted bundle for a bug report
 ///
 /// The archive contains the status of all nodes, the rules, and the metrics and
 /// configuration of one node. Unavailable parts are listed and omitted, so the

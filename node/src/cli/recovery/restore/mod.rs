@@ -78,8 +78,6 @@ const PINNED_WEIGHT: usize = 25;
 #[command(verbatim_doc_comment)]
 pub(crate) struct Restore {
     #[command(flatten)]
-    node: NodeArgs,
-    #[command(flatten)]
     output: Output,
     /// Restore only the refs with a pin of this name, or the archived ref with this URI
     ///
@@ -98,6 +96,8 @@ pub(crate) struct Restore {
     file: PathBuf,
     #[command(flatten)]
     bucket: BucketArgs,
+    #[command(flatten)]
+    node: NodeArgs,
 }
 
 impl Restore {

@@ -14,17 +14,20 @@ use weir_auth::tls::read_identity;
 use weir_core::text_file;
 use weir_net::{outbound::TlsClient, pem::read_cas, token::clean_token};
 
+/// The last heading in the help of a command, above the options that choose a node and credentials.
+pub(super) const HEADING: &str = "Connection";
+
 /// An empty value counts as unset, because CI systems expand a missing secret to that.
 #[derive(Args, Clone, Default)]
 pub struct CredentialArgs {
     /// CA of the node's certificate, if this machine does not trust it already; implies TLS
-    #[arg(long, global = true, value_name = "FILE", env = "WEIR_CA")]
+    #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", env = "WEIR_CA")]
     ca: Option<OsString>,
 
     /// Access token (other users can see it in `ps`: prefer the variable or --token-file)
     #[arg(
         long,
-        global = true,
+        global = true, help_heading = HEADING,
         value_name = "TOKEN",
         env = "WEIR_TOKEN",
         hide_env_values = true
@@ -32,15 +35,15 @@ pub struct CredentialArgs {
     token: Option<String>,
 
     /// File with an access token
-    #[arg(long, global = true, value_name = "FILE", env = "WEIR_TOKEN_FILE")]
+    #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", env = "WEIR_TOKEN_FILE")]
     token_file: Option<OsString>,
 
     /// Client certificate; implies TLS
-    #[arg(long, global = true, value_name = "FILE", env = "WEIR_CERT")]
+    #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", env = "WEIR_CERT")]
     cert: Option<OsString>,
 
     /// Private key of the client certificate, if it has a file of its own
-    #[arg(long, global = true, value_name = "FILE", env = "WEIR_KEY")]
+    #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", env = "WEIR_KEY")]
     key: Option<OsString>,
 }
 

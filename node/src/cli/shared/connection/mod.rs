@@ -58,6 +58,7 @@ pub(crate) struct NodeArgs {
     #[arg(
         long,
         global = true,
+        help_heading = credentials::HEADING,
         value_name = "URL",
         env = "WEIR_NODE",
         default_value = "http://127.0.0.1:8982"
