@@ -36,6 +36,11 @@ enum Command {
     ///
     /// Prints the token once: the cluster stores only its hash. With --may, the token gets a role,
     /// whose rule is added once. Other rules and their comments are unchanged.
+    ///
+    /// Examples:
+    ///   (umask 077; weir client-token create ci --may push > ci.token)
+    ///   weir client-token create laptop-1 --may pull --instance os --expires 90d
+    #[command(verbatim_doc_comment)]
     Create {
         /// Name for rules and logs
         name: String,
