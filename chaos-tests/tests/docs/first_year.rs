@@ -81,9 +81,15 @@ fn a_pull_takes_eight_commands_a_further_machine_three_and_a_lost_volume_two() -
 fn the_recovery_page_shows_the_files_of_the_guide() -> Result<()> {
     let files = |page| -> Result<Vec<String>> {
         let blocks = read_page(page)?.blocks.into_iter();
-        Ok(blocks.filter(|it| it.language == "ini").map(|it| it.text).collect())
+        Ok(blocks
+            .filter(|it| it.language == "ini")
+            .map(|it| it.text)
+            .collect())
     };
-    assert_eq!(files(GUIDE)?, files("docs/operations/disaster-recovery.md")?);
+    assert_eq!(
+        files(GUIDE)?,
+        files("docs/operations/disaster-recovery.md")?
+    );
     Ok(())
 }
 

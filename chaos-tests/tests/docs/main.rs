@@ -85,7 +85,8 @@ fn commands_in_the_documents_work() {
         let runner = Runner::new(trial, Machines::new(trial)?, bst.transpose()?.as_ref())?;
         copy_from_checkout(EXAMPLE, &runner.home(LAPTOP)?)?;
         let has_own_test = |path: &str| {
-            [buildstream1::PAGE, DOCKER_PAGE, CHANGELOG].contains(&path) || (path.starts_with(OPERATIONS) && path != SYSTEMD_PAGE)
+            [buildstream1::PAGE, DOCKER_PAGE, CHANGELOG].contains(&path)
+                || (path.starts_with(OPERATIONS) && path != SYSTEMD_PAGE)
         };
         for (path, page) in pages()?.iter().filter(|(path, _)| !has_own_test(path)) {
             let first = FIRST_PAGES.iter().find(|(first, _)| first == path);

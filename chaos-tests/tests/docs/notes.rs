@@ -51,7 +51,9 @@ impl PageNotes {
         let name = path.trim_start_matches("docs/");
         let name = name.trim_start_matches("operations/").to_lowercase();
         let name = name.replace('/', "-").replace(".md", ".toml");
-        let file = crate::root().join("chaos-tests/tests/docs/notes").join(&name);
+        let file = crate::root()
+            .join("chaos-tests/tests/docs/notes")
+            .join(&name);
         match fs::read_to_string(file) {
             Err(error) if error.kind() == ErrorKind::NotFound => Self::parse(""),
             text => Self::parse(&text?).context(name),

@@ -20,7 +20,10 @@ fn the_architecture_lists_every_crate_and_design_page() {
         let row = format!("| `{}` |", member.as_str().unwrap());
         assert!(page.contains(&row), "no row {row}");
     }
-    for path in paths().iter().filter(|path| path.starts_with("docs/design/")) {
+    for path in paths()
+        .iter()
+        .filter(|path| path.starts_with("docs/design/"))
+    {
         assert!(page.contains(&path["docs/".len()..]), "no link to {path}");
     }
 }
@@ -32,9 +35,7 @@ fn source_files_that_pages_name_exist() {
     let exists = |name: &str| paths.iter().any(|path| Path::new(path).ends_with(name));
     // NAME stands for a file that the reader adds.
     let is_source = |text: &&str| text.ends_with(".rs") && !text.contains("NAME");
-    let is_page = |path: &&String| {
-        path.starts_with("docs/") && path.ends_with(".md")
-    };
+    let is_page = |path: &&String| path.starts_with("docs/") && path.ends_with(".md");
     for page in paths.iter().filter(is_page) {
         for name in read(page).split('`').filter(is_source) {
             assert!(exists(name), "{page} names {name}, which does not exist");

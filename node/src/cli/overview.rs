@@ -117,9 +117,16 @@ mod tests {
         let (mut commands, mut checked) = (vec![root], 0);
         while let Some(mut command) = commands.pop() {
             let help = command.render_help().to_string();
-            if command.get_arguments().any(|it| it.get_id() == "ca" && it.is_global_set()) {
+            if command
+                .get_arguments()
+                .any(|it| it.get_id() == "ca" && it.is_global_set())
+            {
                 let mut headings = help.lines().filter(|it| !it.starts_with(' '));
-                assert_eq!(headings.rfind(|it| it.ends_with(':')), Some("Connection:"), "{help}");
+                assert_eq!(
+                    headings.rfind(|it| it.ends_with(':')),
+                    Some("Connection:"),
+                    "{help}"
+                );
                 checked += 1;
             }
             commands.extend(command.get_subcommands().cloned());

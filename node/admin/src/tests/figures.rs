@@ -4,7 +4,10 @@
 use std::{collections::BTreeSet, convert::Infallible};
 
 use tower::{Layer, ServiceExt, service_fn};
-use weir_core::{report::{CertificateReport, StoreUsage}, testing::manual::{check_or_update, read, replace_section}};
+use weir_core::{
+    report::{CertificateReport, StoreUsage},
+    testing::manual::{check_or_update, read, replace_section},
+};
 use weir_server::{
     config::ApiConfig,
     listen::admission::Limits,
@@ -157,7 +160,10 @@ async fn the_reference_pages_list_every_metric() {
     };
     let page = page(&with_load(with_sources().await), &own).await;
     let path = "docs/metrics.md";
-    check_or_update(path, &replace_section(&read(path), "metrics", |_| table_of(&page)));
+    check_or_update(
+        path,
+        &replace_section(&read(path), "metrics", |_| table_of(&page)),
+    );
 }
 
 /// Returns a Markdown table of the metrics on a page, in alphabetical order.

@@ -24,7 +24,10 @@ fn configuration_page_is_up_to_date() {
 
 #[test]
 fn alerts_page_is_up_to_date() {
-    let (path, rules) = ("docs/operations/alerts.md", read("deploy/observability/alerts.yaml"));
+    let (path, rules) = (
+        "docs/operations/alerts.md",
+        read("deploy/observability/alerts.yaml"),
+    );
     let page = replace_section(&read(path), "alerts", |_| alerts::render(&rules));
     check_or_update(path, &page);
 }

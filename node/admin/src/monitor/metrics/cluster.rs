@@ -22,7 +22,11 @@ impl Page {
             "The term of the leader; it grows with every election",
             reports.roles.term,
         );
-        self.gauge("epoch", "Number of the current assignment of blobs to nodes", reports.view.epoch().0);
+        self.gauge(
+            "epoch",
+            "Number of the current assignment of blobs to nodes",
+            reports.view.epoch().0,
+        );
         self.gauge(
             "epochs_alive",
             "Assignments of blobs to nodes that are in use, which is more than 1 during rebalancing",

@@ -151,10 +151,10 @@ impl Page {
             self.gauge("evicted_age_seconds", help, seconds);
         }
         if usage.evicted_blobs > 0 {
-            let help = "Bytes that were copied out of evicted segments; absent before the first eviction";
-            self.counter("compacted_bytes", help, usage.compacted_bytes);
             let help =
-                "Bytes that are due for eviction, in segments that are not yet worth rewriting; absent before the first eviction";
+                "Bytes that were copied out of evicted segments; absent before the first eviction";
+            self.counter("compacted_bytes", help, usage.compacted_bytes);
+            let help = "Bytes that are due for eviction, in segments that are not yet worth rewriting; absent before the first eviction";
             self.gauge("stranded_bytes", help, usage.stranded_bytes);
         }
         if let Some((bytes, limit)) = usage.retained_bytes.zip(usage.retained_limit_bytes) {

@@ -41,11 +41,31 @@ pub(crate) fn upstreams_text(upstreams: &UpstreamClients) -> String {
     }
     let mut page = Page::new();
     let registry = page.0.sub_registry_with_prefix("upstream");
-    registry.register("up", "0 from repeated failures until a success; absent without upstreams", up);
-    registry.register("lookups", "Lookups of refs and action results; absent without upstreams", lookups);
-    registry.register("failures", "Requests that failed or were skipped; absent without upstreams", failed);
-    registry.register("blob_requests", "Calls that read blobs; absent without upstreams", requests);
-    registry.register("read_bytes", "Blob bytes received; absent without upstreams", read);
+    registry.register(
+        "up",
+        "0 from repeated failures until a success; absent without upstreams",
+        up,
+    );
+    registry.register(
+        "lookups",
+        "Lookups of refs and action results; absent without upstreams",
+        lookups,
+    );
+    registry.register(
+        "failures",
+        "Requests that failed or were skipped; absent without upstreams",
+        failed,
+    );
+    registry.register(
+        "blob_requests",
+        "Calls that read blobs; absent without upstreams",
+        requests,
+    );
+    registry.register(
+        "read_bytes",
+        "Blob bytes received; absent without upstreams",
+        read,
+    );
     page.encode()
 }
 
