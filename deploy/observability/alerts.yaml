@@ -377,6 +377,7 @@ groups:
       summary: "Nodes have run different versions for a day"
       runbook_url: docs/operations/alerts.md#weirversionsdiffer
 
+# Upstreams, releases and the archive
 - name: weir-sources
   rules:
   # A node cannot use an [upstream](upstream.md#failures), so anything that has not yet been copied from there is a

@@ -41,7 +41,7 @@ impl BlobSizes {
     pub(super) fn register(&self, page: &mut Registry) {
         page.register(
             "blob_size_bytes",
-            "Sizes of the blobs that are read and written through this node",
+            "Sizes of the blobs that pass through this node, by operation: read or write",
             self.blobs.clone(),
         );
         page.register(

@@ -50,7 +50,7 @@ impl Load {
             .chain([("index", index())]);
         page.register(
             "memory_used_bytes",
-            "Memory that is counted against a share",
+            "Memory that is counted against a share: calls, requests, responses, splices, transfers or index",
             by_share(used),
         );
         let help = "Bytes of slow clients that wait in temporary files";
@@ -99,7 +99,7 @@ fn register_callers(page: &mut Registry, limits: &Limits, may_see: &dyn Fn(&str)
     );
     page.register(
         "caller_bytes",
-        "Bytes of request and response bodies by instance and identity",
+        "Bytes of bodies by instance, identity and direction: received or sent",
         bytes,
     );
     let help = "Time that requests waited for memory, their turn or a rate limit, by instance and identity";

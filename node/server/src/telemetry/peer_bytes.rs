@@ -42,7 +42,7 @@ impl PeerBytes {
     pub(super) fn register(&self, page: &mut Registry) {
         page.register(
             "peer_bytes",
-            "Bytes sent to and received from other nodes, after compression, by their zone",
+            "Bytes between nodes after compression, by direction (sent or received) and zone (same or other)",
             self.series.clone(),
         );
     }

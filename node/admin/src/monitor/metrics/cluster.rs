@@ -84,7 +84,7 @@ impl Page {
         let count = |wanted| states.iter().filter(|state| **state == wanted).count() as u64;
         self.gauges(
             "members",
-            "Members by state",
+            "Members by state: active, down, draining or joining",
             ["state"],
             ["active", "down", "draining", "joining"].map(|state| ([state], count(state))),
         );

@@ -250,7 +250,7 @@ impl Page {
         );
         self.gauge(
             "repair_declined_blobs",
-            "Blobs that this node owns and others hold, but that its full store has no space for",
+            "Lower bound on the blobs that this node owns and others hold, but that its full store has no space for",
             repair.declined_blobs,
         );
         self.gauge(

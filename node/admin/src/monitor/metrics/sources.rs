@@ -48,7 +48,7 @@ pub(crate) fn upstreams_text(upstreams: &UpstreamClients) -> String {
     );
     registry.register(
         "lookups",
-        "Lookups of refs and action results; absent without upstreams",
+        "Lookups of refs and action results, by result: hit or miss; absent without upstreams",
         lookups,
     );
     registry.register(
@@ -77,7 +77,7 @@ impl Page {
         };
         self.gauges(
             "archive_refs",
-            "Refs by their state in the archive; absent without an archive",
+            "Refs by state: archived, waiting or damaged; absent without an archive",
             ["state"],
             [
                 (["archived"], progress.archived_refs),
