@@ -165,7 +165,7 @@ groups:
       summary: "Members that are down: {{ $value }}"
       runbook_url: docs/operations/alerts.md#weirmemberisdown
 
-  # A write to a node's disk has failed, so the node only forwards requests to the others.
+  # A write to a node's disk has failed, so the node forwards uploads to the others.
   # [Drain the node](cluster.md#remove-a-node) if the disk can still be read, and then replace it with a node on a
   # new volume. A single node has nowhere to drain to, so stop it, copy its data directory to a healthy volume, and
   # start it there.

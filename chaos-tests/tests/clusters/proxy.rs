@@ -356,7 +356,7 @@ fn a_command_runs_with_the_address_even_if_the_cache_is_down() {
                 7,
                 format!("grpc://127.0.0.1:{}", launch.port),
             ),
-            ("kill -9 $$".into(), 137, "weir proxy saved".into()),
+            ("kill -9 $$".into(), 137, "transferred nothing".into()),
             // The proxy passes the signal on, and waits for the command.
             (
                 "trap 'echo handled; exit 3' TERM; kill $PPID; while :; do sleep 0.1; done".into(),
@@ -379,6 +379,13 @@ fn a_command_runs_with_the_address_even_if_the_cache_is_down() {
         }
         let absent = launch.command().args(["--", "/no/such/program"]).output()?;
         ensure!(absent.status.code() == Some(127));
+
+        // A build would otherwise push to the default instance unnoticed.
+        let mut with_instance = launch.command();
+        let rejected =
+            (with_instance.args(["--instance", "release", "--", "/bin/true"])).output()?;
+        ensure!(!rejected.status.success());
+        ensure_contains(&String::from_utf8(rejected.stderr)?, "weir client-config")?;
 
         let mut looped = launch.clone();
         looped.arguments = vec![format!("http://localhost:{}", launch.port).into()];

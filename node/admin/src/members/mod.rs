@@ -27,6 +27,7 @@ use crate::{
         Monitor,
         member_reports::{MemberReports, Poller, fetch_report},
     },
+    status::count_text,
 };
 
 /// Number of attempts to reach a member before it counts as dead. A restart or one lost message
@@ -351,9 +352,14 @@ fn check_drained(state: &ClusterState, id: NodeId, report: &Report) -> Result<()
     let mut holds = Vec::new();
     if repair.surplus_blobs > 0 {
         holds.push(format!(
-            "{} blobs ({}) are not confirmed elsewhere",
-            repair.surplus_blobs,
-            bytes_text(repair.surplus_bytes)
+            "{} ({}) {} not confirmed elsewhere",
+            count_text(repair.surplus_blobs, "blob"),
+            bytes_text(repair.surplus_bytes),
+            if repair.surplus_blobs == 1 {
+                "is"
+            } else {
+                "are"
+            }
         ));
     }
     let epochs: Vec<_> = state

@@ -20,7 +20,7 @@ use crate::{
     monitor::{capacities::OwnerCapacities, clocks, links, member_reports::MemberReports},
     status::{
         certificates::{expiries, expiry_text},
-        share_text,
+        count_text, share_text,
     },
 };
 
@@ -362,7 +362,10 @@ fn missing_blobs(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     }
     let name = reports.name(id);
     let (blobs, bytes) = (repair.lacking_blobs, repair.lacking_bytes);
-    let what = format!("{name} is missing {blobs} blobs that it owns");
+    let what = format!(
+        "{name} is missing {} that it owns",
+        count_text(blobs, "blob")
+    );
     let first = match volume {
         VolumeState::Ok | VolumeState::Unknown => "",
         VolumeState::Refusing => "it has free space and ",

@@ -272,10 +272,8 @@ impl Verdict {
                 "this needs permission to {needed}{place}: send a client certificate or a token"
             )),
             (identity, may) => {
-                let may = may.map_or("do nothing", Permission::name);
-                Denied::Forbidden(format!(
-                    "{identity} may not {needed}{place}, only {may}: {rule}"
-                ))
+                let only = may.map_or(String::new(), |may| format!(", only {}", may.name()));
+                Denied::Forbidden(format!("{identity} may not {needed}{place}{only}: {rule}"))
             }
         })
     }

@@ -62,7 +62,7 @@ impl CertificateNames {
 impl fmt::Display for CertificateNames {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.alternative.first().or(self.common.as_ref());
-        let name = name.map_or("a certificate without a name", String::as_str);
+        let name = name.map_or("(no name)", String::as_str);
         // The name is untrusted input, so escape control characters before it reaches a terminal.
         name.escape_debug().fmt(f)
     }

@@ -48,7 +48,8 @@ impl Whoami {
         let document = json!({
             "identity": identity, "may": may, "url": url.to_string(), "rejection": rejection,
         });
-        let text = format_args!("{identity} may {may} at {url}");
+        let action = if may == "nothing" { "do nothing" } else { &may };
+        let text = format_args!("{identity} may {action} at {url}");
         self.output.report(text, &document);
         if identity.starts_with("person:") && may == "nothing" {
             // The reason says whether a new sign-in could help.

@@ -40,17 +40,19 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// For another tool, run a command such as `weir client-config bazel --proxy`. The proxy adds the
 /// credentials and TLS, and reads the token file again when it changes.
 ///
-/// If you give a COMMAND, the proxy runs it with the proxy's address in WEIR_PROXY_URL. The proxy
-/// ends when the command does, and exits with the command's exit code.
+/// If you give a COMMAND, the proxy runs it with the proxy's address in WEIR_PROXY_URL. The build
+/// tool must be configured for that address, and `weir client-config --proxy` reads the variable.
+/// The proxy ends when the command does, and exits with the command's exit code.
 ///
 /// The cache answers every lookup and acknowledges every write. The proxy keeps only blobs, in a
 /// directory that can be deleted at any time. The server need not be Weir.
 ///
 /// Examples:
 ///   weir proxy https://cache.example --token-file ~/.config/weir/token
-///   weir proxy https://cache.example -- bst build system.bst
+///   weir proxy https://cache.example -- ./ci-build.sh
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
+#[command(mut_arg("instance", |it| it.help("Instance name in the printed configuration")))]
 pub(crate) struct Proxy {
     /// Client address of the cache
     #[arg(value_name = "URL")]
@@ -75,6 +77,11 @@ pub(crate) struct Proxy {
 impl Proxy {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         InstanceScope::new(&self.client.instance).context("--instance")?;
+        anyhow::ensure!(
+            self.client.instance.is_empty() || self.command.is_empty(),
+            "--instance has no effect on a COMMAND, whose build tool names the instance; give the \
+             option to `weir client-config` instead"
+        );
         let cache = Arc::new(Cache::new(self.url.clone(), self.client.clone())?);
         let mut signals = Signals::catch()?;
         let directory = Directory::open(self.cache_dir.clone(), self.cache_size).await;
@@ -155,6 +162,9 @@ fn cache_size(text: &str) -> anyhow::Result<u64> {
 }
 
 fn summary(traffic: Traffic) -> String {
+    if traffic.link_bytes == 0 {
+        return "weir proxy transferred nothing to or from the cache".into();
+    }
     let saved = traffic.client_bytes.saturating_sub(traffic.link_bytes);
     format!(
         "weir proxy saved {}: builds transferred {}, and {} crossed the network",
