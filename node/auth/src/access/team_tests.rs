@@ -168,19 +168,23 @@ fn a_token_shares_a_rule_only_if_that_grants_the_same() {
     let rule = |who, may, more| format!("[[rule]]\nwho = '{who}'\nmay = '{may}'\n{more}\n");
     let (role, last) = (rule("role:push", "push", ""), rule("anyone", "pull", ""));
     let closed = rule("anyone", "nothing", "instance = 'secret'");
+    let public = rule("anyone", "pull", "instance = 'public'");
+    let everybody_pushes = rule("anyone", "push", "");
     let grant = Grant {
         may: Permission::Push,
         instance: None,
         others: None,
     };
     for (before, shares) in [
-        (format!("{closed}{role}"), true),
-        (format!("{role}{closed}"), false),
-        (rule("role:push", "admin", ""), false),
-        (rule("token:c*", "pull", "") + &role, false),
-        (String::new(), false),
+        (format!("{closed}{role}{last}"), true),
+        (format!("{role}{closed}{last}"), false),
+        (format!("{role}{public}"), true),
+        (format!("{role}{public}{closed}"), false),
+        (format!("{role}{public}{everybody_pushes}"), false),
+        (rule("role:push", "admin", "") + &last, false),
+        (rule("token:c*", "pull", "") + &role + &last, false),
+        (last.clone(), false),
     ] {
-        let before = before + &last;
         let (after, role) = edit::grant(&before, "ci", &grant, |_| true).unwrap();
         assert_eq!(
             (role.is_some(), after == before),

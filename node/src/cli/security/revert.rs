@@ -31,7 +31,8 @@ const INTERRUPTED: &str = "the revert did not finish; it is safe to run the comm
 ///
 /// Restores the refs and pins that the writer replaced, removes its other refs, action
 /// results and values, and blocks the same artifacts from being pushed again. Later
-/// changes by others stay, and no blob is erased. Revoke the writer's access first.
+/// changes by others stay, except for copies of the writer's artifacts, in any instance.
+/// No blob is erased. Revoke the writer's access first.
 ///
 /// Exits with 1 if a ref is skipped, for example because somebody else has pinned it.
 /// The command can be repeated.

@@ -118,21 +118,25 @@ pub fn grant(
     Ok((finish(text)?, Some(role)))
 }
 
-/// Returns `true` if the rule `number` precedes one for a narrower place, which would take
-/// precedence over a new rule for the token.
+/// Returns `true` if the rule `number` precedes an exception, which would take precedence over a
+/// new rule for the token. An exception is a rule for a narrower place that allows no more than the
+/// token would get elsewhere. A rule that opens one instance to everybody is therefore none.
 fn overrides_exception(
     access: &Access,
     token: &Identity,
     number: Option<usize>,
     instance: &str,
 ) -> bool {
-    let later = access
-        .rules
-        .iter()
-        .filter(|it| Some(it.number) > number && it.may_be_for(token, it.port.unwrap_or(0)));
-    let mut places = later.map(|it| (it.port, it.instance.as_deref().unwrap_or_default()));
-    let first = places.find(|(_, name)| is_within(name, instance) || is_within(instance, name));
-    first.is_some_and(|(port, name)| port.is_some() || !is_within(instance, name))
+    fn place(rule: &Rule) -> &str {
+        rule.instance.as_deref().unwrap_or_default()
+    }
+    let later = (access.rules.iter())
+        .filter(|it| Some(it.number) > number && it.may_be_for(token, it.port.unwrap_or(0)))
+        .filter(|it| is_within(place(it), instance) || is_within(instance, place(it)));
+    let is_narrower = |it: &&Rule| it.port.is_some() || !is_within(instance, place(it));
+    let elsewhere = later.clone().find(|it| !is_narrower(it));
+    let elsewhere = elsewhere.and_then(|it| it.may);
+    later.take_while(is_narrower).any(|it| it.may <= elsewhere)
 }
 
 /// Inserts a rule for the token at the last position where it is not shadowed. Earlier rules for
