@@ -1,4 +1,4 @@
-//! The table of Weir alone: the cost of TLS, replication and distance; latency; memory.
+//! The table of Weir alone: the cost of TLS and distance; latency; memory.
 
 use std::{
     fs::{self, File},
@@ -19,8 +19,7 @@ use weir_chaos_tests::{
 use super::{
     Bench,
     blobs::Set,
-    comparison::{Comparison, Deployment},
-    lines::{LARGE, LARGE_FAR, LINES, Line, MEDIUM, OUTPUTS, Work},
+    lines::{LARGE, LARGE_FAR, Line, MEDIUM, OUTPUTS, Work},
     load::{self, block_on},
     round_trips,
     servers::{Server, Weir},
@@ -96,27 +95,8 @@ const FIGURES: [(&str, Measure); 16] = [
     }),
 ];
 
-/// Returns the name of the row that compares three nodes with one on this line, if there is one.
-pub(super) fn replication_row(line: Line) -> Option<String> {
-    match line.work {
-        _ if line.is_far => None,
-        Work::Write(_) | Work::BatchUpdate | Work::UpdateResult => Some("CPU"),
-        Work::FindMissing(_) | Work::GetResult => Some("rate"),
-        _ => None,
-    }
-    .map(|quantity| format!("3 nodes ÷ 1, {quantity}: {line}"))
-}
-
-pub(super) fn table(bench: &Bench<'_>, comparison: &Comparison) -> Table {
-    let mut rows = Vec::from_iter(LINES.into_iter().filter_map(|line| {
-        let one = comparison.median(Deployment::Weir, &line.to_string())?;
-        let three = comparison.median(Deployment::Weir3, &line.to_string())?;
-        let ratio = match line.work {
-            Work::FindMissing(_) | Work::GetResult => three.value / one.value,
-            _ => three.cpu / one.cpu,
-        };
-        Some((replication_row(line)?, vec![number(ratio)]))
-    }));
+pub(super) fn table(bench: &Bench<'_>) -> Table {
+    let mut rows = Vec::new();
     for (name, measure) in FIGURES {
         if bench.selects(name) {
             let values = (1..=bench.arguments.rounds.get()).filter_map(|round| {

@@ -95,7 +95,7 @@ impl Comparison {
         comparison
     }
 
-    pub(super) fn median(&self, deployment: Deployment, name: &str) -> Option<Figure> {
+    fn median(&self, deployment: Deployment, name: &str) -> Option<Figure> {
         let figures = self.0.get(&(deployment, name.into()))?;
         Some(Figure {
             value: median(figures.iter().map(|figure| figure.value))?,

@@ -157,7 +157,6 @@ impl Bench<'_> {
     fn make_tables(&self) -> Result<()> {
         let (tables, chosen) = (&self.arguments.tables, &self.arguments.deployment);
         let wants = |topic| tables.is_empty() || tables.contains(&topic);
-        let (peers, alone) = (wants(Topic::Peers), wants(Topic::Alone));
         let mut deployments = Deployment::value_variants().to_vec();
         deployments.retain(|it| chosen.is_empty() || chosen.contains(it));
         let mut rows = 0;
@@ -168,26 +167,19 @@ impl Bench<'_> {
             rows += self.publish("System", &costs.phases());
             rows += self.publish("Commands", &costs.commands());
         }
-        deployments.retain(|it| *it != Deployment::Proxy);
-        deployments.retain(|it| peers || matches!(it, Deployment::Weir | Deployment::Weir3));
-        // The second table derives some of its rows from lines of the first.
-        let is_needed = |line: &Line| {
-            let derived = alone::replication_row(*line);
-            (peers && self.selects(&line.to_string()))
-                || (alone && derived.is_some_and(|row| self.selects(&row)))
-        };
-        let lines = Vec::from_iter(LINES.into_iter().filter(is_needed));
-        let comparison = Comparison::measure(self, &deployments, &lines);
-        if peers {
-            let table = comparison.table(&lines);
+        if wants(Topic::Peers) {
+            deployments.retain(|it| *it != Deployment::Proxy);
+            let is_selected = |line: &Line| self.selects(&line.to_string());
+            let lines = Vec::from_iter(LINES.into_iter().filter(is_selected));
+            let table = Comparison::measure(self, &deployments, &lines).table(&lines);
             rows += self.publish("Peers", &table);
             if self.arguments.write {
                 let save = |chart| Ok(fs::write(page().with_extension("svg"), chart)?);
                 self.report("the chart", chart::svg(&table).and_then(save));
             }
         }
-        if alone {
-            rows += self.publish("Alone", &alone::table(self, &comparison));
+        if wants(Topic::Alone) {
+            rows += self.publish("Alone", &alone::table(self));
         }
         for topic in tables {
             rows += match topic {
