@@ -35,7 +35,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The fault rig needs namespaces, loop devices, FUSE and TUN.
       options: --init --privileged --volume /dev:/dev
     steps:

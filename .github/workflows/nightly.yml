@@ -30,7 +30,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The fault rig needs namespaces, loop devices, FUSE and TUN. The kubelet needs a control
       # group with controllers, which cgroup v2 does not allow below that of the container.
       options: --init --privileged --cgroupns host --volume /dev:/dev

@@ -4,7 +4,7 @@
 #
 # BUILDER has Rust, a C compiler, ldd and ca-certificates. One that has the files of the image
 # already, in /image, builds nothing: for machines without the internet (deploy/docker/image-files).
-ARG BUILDER=rust:1.95-bookworm
+ARG BUILDER=rust:1.100-bookworm
 FROM ${BUILDER} AS build
 COPY . /src
 RUN [ -d /image ] || { \

@@ -2,7 +2,6 @@
 //! (docs/design/build.md#returning-free-memory).
 
 use std::{
-    ffi::{c_int, c_long},
     fs, io,
     sync::OnceLock,
     thread,
@@ -25,19 +24,6 @@ const LOW_LIMIT: u64 = 512 << 20;
 /// then logs them for the tests that look for leaks.
 #[doc(hidden)]
 pub static HEAP_COUNTER: OnceLock<fn() -> usize> = OnceLock::new();
-
-/// The option number of `mi_option_purge_delay`, whose value is in milliseconds.
-const PURGE_DELAY: c_int = 15;
-
-// SAFETY: these are their signatures in `mimalloc.h`. They take no pointers and check their
-// arguments.
-#[expect(unsafe_code, reason = "the crate mimalloc has no bindings for them")]
-unsafe extern "C" {
-    safe fn mi_collect(force: bool);
-    safe fn mi_option_set(option: c_int, value: c_long);
-    #[cfg(test)]
-    safe fn mi_option_get(option: c_int) -> c_long;
-}
 
 /// The allocator of the C library, which zstd and the TLS library use.
 #[cfg(target_env = "gnu")]
@@ -67,7 +53,7 @@ mod glibc {
 /// process nears `limit`. Must be called before other threads are started.
 pub(crate) fn stay_below(limit: u64) -> io::Result<()> {
     if limit < LOW_LIMIT {
-        mi_option_set(PURGE_DELAY, 0);
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
     }
     #[cfg(target_env = "gnu")]
     glibc::limit_arenas();
@@ -78,7 +64,7 @@ pub(crate) fn stay_below(limit: u64) -> io::Result<()> {
                 resident_bytes().map_or(limit, |used| (limit / 4 * 3).saturating_sub(used));
             let is_due = Instant::now() >= due;
             if headroom == 0 || is_due {
-                mi_collect(true);
+                mimalloc::collect(true);
                 #[cfg(target_env = "gnu")]
                 glibc::malloc_trim(0);
             }
@@ -112,12 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_option_has_not_moved_in_this_version_of_mimalloc() {
-        assert_eq!(mi_option_get(PURGE_DELAY), 1_000);
-    }
-
-    #[test]
-    fn the_allocator_of_the_build_script_is_linked_and_turns_huge_pages_off() {
+    fn the_allocator_turns_huge_pages_off() {
         let status = fs::read_to_string("/proc/self/status").unwrap();
         assert!(status.contains("THP_enabled:\t0"), "{status}");
     }

@@ -21,9 +21,7 @@ runs:
           ${{ steps.tools.outputs.cargo }}/registry
           target/clients
           target/lint-tools
-          target/*/.fingerprint
-          target/*/build
-          target/*/deps/*.d
-          target/*/deps/lib*
+          target/*/build/*
+          !target/*/build/weir-*
         key: ${{ inputs.name }}-${{ runner.arch }}-${{ steps.tools.outputs.rustc }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
         restore-keys: ${{ inputs.name }}-${{ runner.arch }}-${{ steps.tools.outputs.rustc }}-

@@ -3,7 +3,7 @@
 use std::{fs, ops::Range};
 
 use anyhow::Result;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use weir_chaos_tests::{Trial, harness::random};
 
 use crate::common::imported_tree::ImportedTree;

@@ -113,7 +113,7 @@ pub(super) fn corpus(sides: &Sides, dir: &Path, report: &mut Report) -> Result<(
 
 /// Uploads the first image of each pair to three nodes, and measures what the second adds.
 pub(super) fn images(sides: &Sides, images: &[PathBuf], report: &mut Report) -> Result<()> {
-    for pair in images.chunks_exact(2) {
+    for pair in images.as_chunks::<2>().0 {
         let (first, second) = (Blob::read(&pair[0])?, Blob::read(&pair[1])?);
         let uploads = [&first, &second].map(Request::write);
         let (size, name) = (

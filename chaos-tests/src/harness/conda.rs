@@ -58,12 +58,12 @@ impl Environment<'_> {
         Ok(self.install("install", &[url])?)
     }
 
-    /// Adds a package from PyPI to an environment with pip.
-    pub fn add_from_pypi(&self, package: &str) -> Result<()> {
+    /// Adds packages from PyPI to an environment with pip.
+    pub fn add_from_pypi(&self, packages: &[&str]) -> Result<()> {
         let mut pip = Command::new(self.prefix.join("bin/pip"));
-        pip.args(["install", "--quiet", package]);
+        pip.args(["install", "--quiet"]).args(packages);
         let installed = run(self.trial, "pip install", pip, &self.log, DOWNLOAD_TIMEOUT);
-        installed.map_err(|error| install_error(&[package], &error))?;
+        installed.map_err(|error| install_error(packages, &error))?;
         Ok(())
     }
 

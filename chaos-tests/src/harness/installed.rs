@@ -147,7 +147,7 @@ pub fn from_debian_sid(trial: &Trial, package: &str, program: &str) -> Result<Pa
 
 /// Installs moon, and returns the directory of its program.
 pub fn moon(trial: &Trial) -> Result<PathBuf> {
-    from_npm(trial, "moon-2.5.5", &["@moonrepo/cli@2.5.5"])
+    from_npm(trial, "moon-2.6.10", &["@moonrepo/cli@2.6.10"])
 }
 
 /// Returns a one-line reason why an installer failed, such as no network or an unsupported

@@ -105,7 +105,7 @@ fn build(trial: &Trial, commit: &str) -> Result<PathBuf> {
 }
 
 /// Lets a build reuse the dependencies that the current tests have compiled, which is most of its
-/// work. Cargo before version 1.91 ignores the build directory, and compiles them again.
+/// work while the versions in `Cargo.lock` are the same.
 fn reuse_dependencies(cargo: &mut Command, sources: &Path) -> Result<()> {
     cargo.env("CARGO_BUILD_BUILD_DIR", program::target_dir()?);
     // The path of a wrapper is part of the file names of the workspace's own crates, so the old

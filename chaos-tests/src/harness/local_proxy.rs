@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rustix::process::Signal;
 
 use crate::{
@@ -131,7 +131,7 @@ impl LocalProxy {
 }
 
 /// Overwrites a byte in every 64 KiB of each file below a directory. Returns their number.
-pub fn damage(dir: &Path, random: &mut impl Rng) -> Result<u64> {
+pub fn damage(dir: &Path, random: &mut impl RngExt) -> Result<u64> {
     let mut damaged = 0;
     for entry in fs::read_dir(dir)?.flatten() {
         if entry.path().is_dir() {

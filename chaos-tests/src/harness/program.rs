@@ -96,8 +96,7 @@ pub fn chaos() -> Result<PathBuf> {
     Ok(chaos)
 }
 
-/// Returns cargo's target directory: `target`, or `CARGO_TARGET_DIR`. A test program is in
-/// `<target>/<profile>/deps`, and an example is in `<target>/<profile>/examples`.
+/// Returns cargo's target directory: `target`, or `CARGO_TARGET_DIR`.
 pub fn target_dir() -> Result<PathBuf> {
     Ok(profile_dir()?
         .parent()
@@ -108,24 +107,23 @@ pub fn target_dir() -> Result<PathBuf> {
 /// Returns the directory with the programs of this [`profile`].
 pub fn profile_dir() -> Result<PathBuf> {
     let me = env::current_exe()?;
-    let deps = me
-        .parent()
-        .context("the test program has no parent directory")?;
-    let profile = if deps.ends_with("deps") || deps.ends_with("examples") {
-        deps.parent()
-    } else {
-        Some(deps)
-    };
-    Ok(profile
-        .context("the test program is not in a profile directory")?
-        .to_owned())
+    let dir = me.parent().context("this program is in no directory")?;
+    Ok(profile_dir_of_harness(dir).unwrap_or(dir).to_owned())
 }
 
-/// Returns `true` if this program runs tests, unlike `chaos`, examples and benchmarks. Cargo puts
-/// tests and benchmarks into `deps`, and passes `--bench` to a benchmark.
+/// Returns the profile's directory if `dir` is where Cargo puts a test or a benchmark:
+/// `<profile>/build/<package>/<hash>/out`. Other programs are in the profile's directory itself.
+fn profile_dir_of_harness(dir: &Path) -> Option<&Path> {
+    let build = dir.ancestors().nth(3)?;
+    let is_harness = dir.ends_with("out") && build.ends_with("build");
+    build.parent().filter(|_| is_harness)
+}
+
+/// Returns `true` if this program runs tests, unlike `chaos` and benchmarks. Cargo passes `--bench`
+/// to a benchmark.
 pub(crate) fn is_test() -> bool {
-    let is_in_deps = |me: PathBuf| me.parent().is_some_and(|dir| dir.ends_with("deps"));
-    env::current_exe().is_ok_and(is_in_deps) && !env::args().any(|word| word == "--bench")
+    let is_harness = |me: PathBuf| me.parent().and_then(profile_dir_of_harness).is_some();
+    env::current_exe().is_ok_and(is_harness) && !env::args().any(|word| word == "--bench")
 }
 
 fn find_or_build(trial: &Trial) -> Result<PathBuf> {
@@ -207,6 +205,12 @@ fn modified(file: &Path) -> Option<SystemTime> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_test_finds_the_directory_of_its_profile() {
+        assert!(is_test(), "{:?}", env::current_exe());
+        assert!(profile_dir().unwrap().join("build").is_dir());
+    }
 
     #[test]
     fn sources_are_split_at_unescaped_spaces() {

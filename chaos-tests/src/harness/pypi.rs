@@ -13,6 +13,7 @@ use crate::{
     harness::{
         installed::{self, DOWNLOAD_TIMEOUT, install_error},
         process::run,
+        program,
         tools::Missing,
     },
 };
@@ -55,6 +56,8 @@ pub fn sccache(trial: &Trial) -> Result<PathBuf> {
 impl Environment<'_> {
     fn create(&self) -> Result<(), Missing> {
         let mut create = Command::new("python3");
+        // Version managers choose Python by the file `.python-version` in this directory.
+        create.current_dir(program::workspace());
         create.args(["-m", "venv"]).arg(self.dir);
         let created = run(
             self.trial,
@@ -80,12 +83,5 @@ impl Environment<'_> {
         installed
             .map(drop)
             .map_err(|error| install_error(packages, &error))
-    }
-
-    /// Runs Python code in the environment.
-    pub fn python(&self, code: &str) -> Result<()> {
-        let mut python = Command::new(self.dir.join("bin/python3"));
-        python.args(["-c", code]);
-        run(self.trial, "python3", python, &self.log, VENV_TIMEOUT).map(drop)
     }
 }

@@ -6,7 +6,7 @@
 
 use std::env;
 
-use rand::{RngCore, SeedableRng, rngs::SmallRng};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use crate::Trial;
 

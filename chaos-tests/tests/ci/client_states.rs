@@ -7,7 +7,7 @@ use weir_chaos_tests::workloads::printed_config::{Tool, check_cache_states, chec
 /// use.
 #[test]
 fn buildstream() {
-    check_cache_states("states-buildstream", "BuildStream 2.8.1", Tool::buildstream);
+    check_cache_states("states-buildstream", "BuildStream 2.8.2", Tool::buildstream);
 }
 
 #[test]

@@ -56,7 +56,7 @@ provider.listen(new URL(issuer).port, "127.0.0.1");
 fn a_person_signs_in_with_a_browser_and_from_a_terminal() {
     Trial::run("sign-in", TIMEOUT, |trial| {
         let chromium = Chromium::install(trial)?;
-        let programs = from_npm(trial, "oidc-provider-9.16.1", &["oidc-provider@9.16.1"])?;
+        let programs = from_npm(trial, "oidc-provider-9.17.0", &["oidc-provider@9.17.0"])?;
         let fleet = Fleet::on_loopback(trial, Options::plain())?;
         let [address] = ports::free()?;
         // With a different host name, the redirect from the provider is a cross-site request.

@@ -6,8 +6,10 @@
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
 
+use std::convert::Infallible;
+
 use rand::{
-    Rng, RngCore,
+    Rng, RngExt, TryRng,
     distr::{Distribution, StandardUniform},
 };
 
@@ -27,7 +29,7 @@ where
     rng().random()
 }
 
-fn draw<T>(from: impl FnOnce(&mut dyn RngCore) -> T) -> T {
+fn draw<T>(from: impl FnOnce(&mut dyn Rng) -> T) -> T {
     #[cfg(feature = "testing")]
     if simulated::is_on() {
         return simulated::draw(from);
@@ -35,7 +37,25 @@ fn draw<T>(from: impl FnOnce(&mut dyn RngCore) -> T) -> T {
     from(&mut rand::rng())
 }
 
-impl RngCore for ThreadEntropy {
+impl TryRng for ThreadEntropy {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok(draw(|rng| rng.next_u32()))
+    }
+
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(draw(|rng| rng.next_u64()))
+    }
+
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        draw(|rng| rng.fill_bytes(bytes));
+        Ok(())
+    }
+}
+
+/// [`NodeId::mint`](crate::types::ids::NodeId::mint) takes a generator with this trait.
+impl rand_core_09::RngCore for ThreadEntropy {
     fn next_u32(&mut self) -> u32 {
         draw(|rng| rng.next_u32())
     }
@@ -54,7 +74,7 @@ impl RngCore for ThreadEntropy {
 pub mod simulated {
     use std::cell::RefCell;
 
-    use rand::{RngCore, SeedableRng, rngs::StdRng};
+    use rand::{Rng, SeedableRng, rngs::StdRng};
 
     thread_local! {
         static GENERATOR: RefCell<Option<StdRng>> = const { RefCell::new(None) };
@@ -75,7 +95,7 @@ pub mod simulated {
         GENERATOR.with_borrow(Option::is_some)
     }
 
-    pub(super) fn draw<T>(from: impl FnOnce(&mut dyn RngCore) -> T) -> T {
+    pub(super) fn draw<T>(from: impl FnOnce(&mut dyn Rng) -> T) -> T {
         GENERATOR.with_borrow_mut(|generator| {
             from(generator.as_mut().expect("only called where it is enabled"))
         })

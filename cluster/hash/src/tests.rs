@@ -1,6 +1,6 @@
 //! Compares every backend that this processor supports with the `sha2` crate.
 
-use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, RngExt, SeedableRng, rngs::StdRng};
 use sha2::Digest;
 
 use crate::{Backend, Batch, Sha256};

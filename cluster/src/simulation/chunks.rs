@@ -4,7 +4,7 @@
 //! behaviour of every seed in the other runs.
 
 use bytes::Bytes;
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use tokio_util::sync::CancellationToken;
 use weir_core::{
     Digest, Error,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use tokio::{task::JoinSet, time::timeout};
 use tokio_util::sync::CancellationToken;
 use weir_core::{
@@ -263,7 +263,7 @@ async fn find(recorder: &Recorder, process: &Process) -> Result<String, Error> {
         let record = recorder.record();
         record
             .blobs
-            .choose_multiple(&mut entropy::rng(), 20)
+            .sample(&mut entropy::rng(), 20)
             .copied()
             .collect()
     };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use rand::{Rng, seq::IteratorRandom};
+use rand::{RngExt, seq::IteratorRandom};
 use tokio::time::{Instant, sleep, timeout};
 use weir_core::{
     Digest, Error, NodeId,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use weir_core::{Digest, entropy};
 use weir_state::consensus::Consensus;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use tokio::time::{Instant, timeout_at};
 use weir_core::entropy;
 

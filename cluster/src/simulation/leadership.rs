@@ -32,7 +32,7 @@ pub(crate) fn minority(seed: u64) -> Outcome {
             sleep(Duration::from_millis(10)).await;
         }
         let others = everyone().into_iter().filter(|number| *number != leader);
-        let drawn = others.choose_multiple(&mut entropy::rng(), 2);
+        let drawn = others.sample(&mut entropy::rng(), 2);
         let mut apart: BTreeSet<usize> = drawn.into_iter().collect();
         if seed.is_multiple_of(2) {
             apart.pop_first();

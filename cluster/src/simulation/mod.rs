@@ -50,7 +50,7 @@ use std::{
 };
 
 use cluster::Cluster;
-use rand::Rng;
+use rand::RngExt;
 use weir_core::entropy;
 
 /// Duration of the phase with faults, in milliseconds.

@@ -17,7 +17,7 @@ use std::{
 
 use futures::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
-use rand::Rng;
+use rand::RngExt;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::{Rng, seq::IteratorRandom};
+use rand::{RngExt, seq::IteratorRandom};
 use tokio::{task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 use weir_core::{NodeId, entropy};

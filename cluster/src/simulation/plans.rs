@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use tokio::time::sleep;
 use weir_core::{
     Digest, Error, NodeId, blob::put_bytes, entropy, testing::sample, types::ids::SLOTS,

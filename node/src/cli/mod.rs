@@ -141,7 +141,6 @@ impl ConfigArgs {
 }
 
 /// Parses the arguments and runs the command.
-#[must_use]
 pub fn main() -> ExitCode {
     crate::panics::abort_on_panic(crate::panics::to_stderr);
     let parsed = Cli::from_arg_matches(&overview::command().get_matches());

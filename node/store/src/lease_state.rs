@@ -274,7 +274,7 @@ impl AtomicLeaseState {
     /// Moves the last use `seconds` into the past, unless it is later than `until`.
     pub(crate) fn age(&self, until: u32, seconds: u32) {
         let aged = |access: u32| (access <= until).then(|| access.saturating_sub(seconds));
-        let _ = self.access.fetch_update(Relaxed, Relaxed, aged);
+        let _ = self.access.try_update(Relaxed, Relaxed, aged);
     }
 
     /// Follows a clock that was set back by `seconds`. The store must not be in use.

@@ -283,7 +283,7 @@ impl Volume {
     /// Reserves `bytes` for a write. Returns `None` if the used space would then exceed `limit`.
     pub(crate) fn reserve(self: &Arc<Self>, bytes: u64, limit: u64) -> Option<Reservation> {
         self.used
-            .fetch_update(Relaxed, Relaxed, |used| {
+            .try_update(Relaxed, Relaxed, |used| {
                 used.checked_add(bytes).filter(|sum| *sum <= limit)
             })
             .ok()?;
@@ -301,9 +301,8 @@ impl Volume {
 
     /// Subtracts deleted bytes from the used space.
     pub(crate) fn free(&self, bytes: u64) {
-        let _ = self
-            .used
-            .fetch_update(Relaxed, Relaxed, |used| Some(used.saturating_sub(bytes)));
+        let subtract = |used: u64| used.saturating_sub(bytes);
+        self.used.update(Relaxed, Relaxed, subtract);
     }
 
     pub(crate) fn used(&self) -> u64 {
@@ -315,8 +314,8 @@ impl Volume {
     }
 
     pub(crate) fn take_inodes(&self, count: u64) {
-        let take = |free: u64| Some(free.saturating_sub(count));
-        let _ = self.free_inodes.fetch_update(Relaxed, Relaxed, take);
+        let take = |free: u64| free.saturating_sub(count);
+        self.free_inodes.update(Relaxed, Relaxed, take);
     }
 
     pub(crate) fn refresh_inodes(&self) {

@@ -41,8 +41,8 @@ impl RateLimit {
 
     /// Waits until the rate limit admits `bytes`. Calls are admitted in order of arrival.
     pub(super) async fn admit(&self, bytes: u64) {
-        let spend = |refunded: u64| Some(refunded.saturating_sub(bytes));
-        let (Ok(refunded) | Err(refunded)) = self.refunded.fetch_update(Relaxed, Relaxed, spend);
+        let spend = |refunded: u64| refunded.saturating_sub(bytes);
+        let refunded = self.refunded.update(Relaxed, Relaxed, spend);
         let bytes = bytes.saturating_sub(refunded);
         let wait = {
             let (mut rate, now) = (self.rate.lock(), self.started.elapsed());
@@ -84,8 +84,8 @@ impl RateLimit {
 
     /// Refunds bytes that were admitted but not read.
     pub(super) fn refund(&self, bytes: u64) {
-        let add = |refunded: u64| Some(refunded.saturating_add(bytes).min(MAX_REFUND_BYTES));
-        let _ = self.refunded.fetch_update(Relaxed, Relaxed, add);
+        let add = |refunded: u64| refunded.saturating_add(bytes).min(MAX_REFUND_BYTES);
+        self.refunded.update(Relaxed, Relaxed, add);
     }
 }
 

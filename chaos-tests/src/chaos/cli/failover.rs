@@ -1,7 +1,7 @@
 //! `chaos failover`: repeatedly kills the leader, and measures how long pushes wait.
 
 use anyhow::{Result, ensure};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{
     FailoverArgs, fresh_seed, have_all_passed, print_line, print_report, smoke,

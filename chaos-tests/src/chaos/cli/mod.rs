@@ -234,7 +234,6 @@ struct MutantsArgs {
 }
 
 /// Runs the command line of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     let done = match Cli::parse().command {
         Command::List => list(),

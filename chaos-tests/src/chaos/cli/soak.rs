@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{
     SoakArgs, fresh_seed, have_all_passed, is_supported, minutes, print_line, print_report, smoke,

@@ -4,7 +4,7 @@
 //! two or three features. Each seed therefore omits about half of the features and some releases,
 //! and gives the remaining steps random weights (swarm testing).
 
-use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
 use super::{
     history::History,
@@ -123,7 +123,7 @@ pub fn generate(seed: u64, steps: usize) -> History {
 fn select_choices(rng: &mut SmallRng, nodes: usize) -> Vec<(u32, Vec<Step>)> {
     let synthetic: Vec<_> = Release::all().filter(|it| *it != Release::BUILT).collect();
     let count = rng.random_range(4..=synthetic.len());
-    let mut releases: Releases = synthetic.choose_multiple(rng, count).copied().collect();
+    let mut releases: Releases = synthetic.sample(rng, count).copied().collect();
     releases.extend(rng.random_bool(BUILDSTREAM_SHARE).then_some(Release::BUILT));
     let mut steps = Step::all();
     steps.retain(|it| it.releases().is_empty() || !it.releases().is_disjoint(&releases));

@@ -19,7 +19,7 @@ mod plan;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 pub use self::{
     list::{SCENARIOS, SMOKE},

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use crate::faults::nemesis::{Order, Script, Step};
 

@@ -230,7 +230,7 @@ fn water_fill(total: u64, mut containers: Vec<Container>) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng, SeedableRng, rngs::SmallRng};
+    use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
     use weir_cluster::{
         Epoch, NodeId, Slot,

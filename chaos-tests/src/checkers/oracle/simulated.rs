@@ -1,7 +1,7 @@
 //! Histories for the oracles' tests. They are either spelled out, or generated from a register that
 //! is correct by construction and whose clients do not always learn the outcome.
 
-use rand::{Rng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 
 use crate::checkers::history::{ABSENT, Kind, Operation, Outcome};
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Result;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use serde_json::json;
 
 use super::{Fault, Target};

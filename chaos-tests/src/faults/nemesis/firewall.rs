@@ -1,7 +1,7 @@
 //! Faults `unreachable…`: peers cannot connect to a node, but its outgoing connections work.
 
 use anyhow::Result;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use serde_json::json;
 
 use super::{Fault, Target};

@@ -1,7 +1,7 @@
 //! Faults that need only one action on each victim to inject, and one to heal.
 
 use anyhow::Result;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{Fault, Target, rejection::expect_rejection};
 use crate::{faults::rig::faultdisk::Slow, harness::fleet::Fleet};

@@ -1,7 +1,7 @@
 //! Network partitions.
 
 use anyhow::Result;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{Fault, Target, target::shuffled};
 use crate::{

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{Fault, Target};
 use crate::harness::fleet::Fleet;

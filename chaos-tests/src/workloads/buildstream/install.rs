@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use crate::{
     Trial,
     harness::{
-        pypi::{self, Environment},
+        conda, pypi,
         tools::{Missing, require},
     },
 };
@@ -40,17 +40,8 @@ const SANDBOX: &[&str] = &[
     "true",
 ];
 
-/// Restores the `configparser` names that BuildStream 1's installer uses and Python 3.12 removed.
-const OLD_PYTHON: &str = "from configparser import ConfigParser\n\
-                          import configparser\n\
-                          configparser.SafeConfigParser = ConfigParser\n\
-                          ConfigParser.readfp = ConfigParser.read_file\n";
-
-/// Installs a startup hook that restores the `collections` names that BuildStream 1.4 imports and
-/// Python 3.10 removed.
-const OLD_COLLECTIONS: &str = "import pathlib, site\n\
-    pathlib.Path(site.getsitepackages()[0], 'old_collections.pth').write_text(\
-    'import collections.abc; collections.__getattr__ = collections.abc.__getattribute__')";
+/// BuildStream 1.4 imports names that Python 3.10 removed.
+const OLD_PYTHON: &[&str] = &["python=3.9", "pip"];
 
 /// The versions of BuildStream that are tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +50,7 @@ pub enum Release {
     OneFour,
     /// 1.6.9: speaks `buildstream.v2.ReferenceStorage` or Remote Asset.
     One,
-    /// 2.8.1: speaks Remote Asset, through its own `buildbox-casd`.
+    /// 2.8.2: speaks Remote Asset, through its own `buildbox-casd`.
     Two,
 }
 
@@ -81,7 +72,7 @@ impl Release {
                 "ruamel.yaml<0.18",
                 "setuptools<81",
             ],
-            Release::Two => &["BuildStream==2.8.1"],
+            Release::Two => &["BuildStream==2.8.2"],
         }
     }
 
@@ -89,7 +80,7 @@ impl Release {
         match self {
             Release::OneFour => "buildstream-1.4.3",
             Release::One => "buildstream-1.6.9",
-            Release::Two => "buildstream-2.8.1",
+            Release::Two => "buildstream-2.8.2",
         }
     }
 }
@@ -107,21 +98,16 @@ impl BuildStream {
     /// Installs `release` unless it is already installed ([`pypi::programs`]).
     pub fn install(trial: &Trial, release: Release) -> Result<BuildStream> {
         check_machine()?;
-        let packages = release.requirements();
-        let programs =
-            pypi::programs(
-                trial,
-                release.directory_name(),
-                packages,
-                |environment| match release {
-                    Release::OneFour => {
-                        install_old(trial, environment, packages)?;
-                        environment.python(OLD_COLLECTIONS)
-                    }
-                    Release::One => install_old(trial, environment, packages),
-                    Release::Two => Ok(environment.install(packages, |_| {})?),
-                },
-            )?;
+        let (name, packages) = (release.directory_name(), release.requirements());
+        let programs = match release {
+            Release::OneFour | Release::One => install_old(trial, name, packages)?,
+            Release::Two => pypi::programs(trial, name, packages, |environment| {
+                // Only the wheels contain BuildBox.
+                Ok(environment.install(packages, |pip| {
+                    pip.arg("--only-binary=BuildStream");
+                })?)
+            })?,
+        };
         Ok(BuildStream {
             release,
             bst: programs.join("bst"),
@@ -140,19 +126,17 @@ impl BuildStream {
     }
 }
 
-/// Installs BuildStream 1, with the workarounds that it needs on a current Python.
-fn install_old(trial: &Trial, environment: &Environment<'_>, packages: &[&str]) -> Result<()> {
-    environment.install(&["setuptools<81", "wheel"], |_| {})?;
-    let old = trial.dir().join("old-python");
-    fs::create_dir_all(&old)?;
-    fs::write(old.join("sitecustomize.py"), OLD_PYTHON)?;
-    environment.install(packages, |pip| {
-        pip.arg("--no-build-isolation").env("PYTHONPATH", old);
+/// Installs BuildStream 1 with a Python that it supports, and returns the directory of `bst`.
+fn install_old(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf> {
+    let prefix = conda::environment(trial, name, OLD_PYTHON, |conda| {
+        conda.add_from_pypi(packages)
     })?;
-    environment
-        .python("import ctypes.util, sys; sys.exit(not ctypes.util.find_library('fuse'))")
-        .map_err(|_| Missing("libfuse.so.2 is missing: apt-get install libfuse2".into()))?;
-    Ok(())
+    let find_fuse = "import ctypes.util, sys; sys.exit(not ctypes.util.find_library('fuse'))";
+    let mut python = Command::new(prefix.join("bin/python3"));
+    if !python.args(["-c", find_fuse]).status()?.success() {
+        return Err(Missing("libfuse.so.2 is missing: apt-get install libfuse2".into()).into());
+    }
+    Ok(prefix.join("bin"))
 }
 
 /// Checks that this machine meets BuildStream's system requirements.

@@ -13,7 +13,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use prost::Message;
-use rand::{Rng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use tonic::Status;
 use weir_proto::reapi::Directory;
 

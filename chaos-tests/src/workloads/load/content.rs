@@ -15,7 +15,7 @@
 
 use std::{ops::Range, sync::LazyLock};
 
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use sha2::{Digest as _, Sha256};
 use weir_proto::reapi;
 

@@ -8,7 +8,7 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use rand::{Rng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 
 use super::{
     Client, Ledger, LoadContext, Workload,

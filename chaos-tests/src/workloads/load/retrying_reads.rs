@@ -7,7 +7,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use rand::{Rng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 
 use super::{
     Client, Ledger, LoadContext, Workload,

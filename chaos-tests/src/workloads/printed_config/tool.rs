@@ -166,7 +166,7 @@ impl Tool {
     /// Returns Pants 2.17.1, the last release on PyPI. It has no options for a client certificate.
     pub fn pants(trial: &Trial) -> Result<Tool> {
         let prefix = conda::environment(trial, "pants-2.17.1", &["python=3.9", "pip"], |conda| {
-            conda.add_from_pypi("pantsbuild.pants==2.17.1")
+            conda.add_from_pypi(&["pantsbuild.pants==2.17.1"])
         })?;
         let config = "[GLOBAL]\nbackend_packages = ['pants.backend.shell']\npantsd = false\n\
                       watch_filesystem = false\n[anonymous-telemetry]\nenabled = false\n";
@@ -193,7 +193,7 @@ impl Tool {
     }
 
     pub fn gradle(trial: &Trial) -> Result<Tool> {
-        let packages = ["gradle=9.3.1", "openjdk=21"];
+        let packages = ["gradle=9.3.1", "openjdk=25"];
         let prefix = conda::environment(trial, "gradle-9.3.1", &packages, |_| Ok(()))?;
         require("openssl", "openssl")?;
         let build = format!(
@@ -247,7 +247,7 @@ impl Tool {
 
     /// Returns Turborepo, configured to sign its artifacts.
     pub fn turborepo(trial: &Trial) -> Result<Tool> {
-        let programs = installed::from_npm(trial, "turbo-2.11.14", &["turbo@2.11.14"])?;
+        let programs = installed::from_npm(trial, "turbo-2.11.19", &["turbo@2.11.19"])?;
         let mut tool = Tool::npm_workspace("turbo", programs)?;
         let config =
             r#"{"tasks": {"build": {"outputs": ["out/**"]}}, "remoteCache": {"signature": true}}"#;
@@ -263,7 +263,7 @@ impl Tool {
     }
 
     pub fn nx(trial: &Trial) -> Result<Tool> {
-        let programs = installed::from_npm(trial, "nx-24.1.1", &["nx@24.1.1"])?;
+        let programs = installed::from_npm(trial, "nx-24.2.1", &["nx@24.2.1"])?;
         let mut tool = Tool::npm_workspace("nx", programs)?;
         let config = r#"{"analytics": false, "targetDefaults": {"build": {"cache": true, "outputs": ["{projectRoot}/out"]}}}"#;
         tool.files.push(("nx.json", config.into()));

@@ -26,17 +26,17 @@ macro_rules! rows {
 }
 
 rows! {
-    buildstream: "BuildStream 2.8.1", Tool::buildstream;
+    buildstream: "BuildStream 2.8.2", Tool::buildstream;
     executor: "BuildStream with `--executor`", Tool::buildstream_with_executor;
     bazel_9: "Bazel 9.0.0", |it| Tool::bazel(it, Version::Nine);
     bazel_7: "Bazel 7.7.1", |it| Tool::bazel(it, Version::Seven);
     recc: "recc 1.4", Tool::recc;
     pants: "Pants 2.17.1", Tool::pants;
-    moon: "moon 2.5.5", Tool::moon;
+    moon: "moon 2.6.10", Tool::moon;
     ccache: "ccache 4.7", |_| Tool::ccache();
     sccache: "sccache 0.16.0", Tool::sccache;
     gradle: "Gradle 9.3.1", Tool::gradle;
-    turborepo: "Turborepo 2.11.14", Tool::turborepo;
-    nx: "Nx 24.1.1", Tool::nx;
+    turborepo: "Turborepo 2.11.19", Tool::turborepo;
+    nx: "Nx 24.2.1", Tool::nx;
     nix: "Nix 2.34", Tool::nix;
 }

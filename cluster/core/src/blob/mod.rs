@@ -274,7 +274,6 @@ impl Lease {
 }
 
 /// Wraps each buffer of a stream in a plain frame.
-#[must_use]
 pub fn plain_frames(stream: BlobStream) -> FrameStream {
     Box::pin(stream.map_ok(Frame::Plain))
 }

@@ -88,7 +88,7 @@ impl Writer {
     /// milliseconds, and now and then much longer.
     #[cfg(feature = "testing")]
     async fn run_simulated(mut self, mut queue: mpsc::UnboundedReceiver<Command>) {
-        use rand::Rng;
+        use rand::RngExt;
         let mut commands = Vec::new();
         while queue.recv_many(&mut commands, COMMAND_BATCH_SIZE).await > 0 {
             for command in commands.drain(..) {

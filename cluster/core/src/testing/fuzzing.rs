@@ -7,7 +7,7 @@
 
 use std::{fs, path::Path};
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 /// A fuzz target with its name.
 pub type Target = (&'static str, fn(&[u8]));

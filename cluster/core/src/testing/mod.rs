@@ -10,7 +10,7 @@ pub mod manual;
 mod store;
 
 use bytes::Bytes;
-use rand::{RngCore, SeedableRng, rngs::SmallRng};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 pub use self::{
     disk::{Keep, SimDisk},

@@ -34,15 +34,15 @@ pub struct Slot(u16);
 
 impl NodeId {
     /// Generates a random, nonzero node ID.
-    pub fn mint(rng: &mut impl rand::Rng) -> Self {
-        Self(rng.random_range(1..=u64::MAX))
+    pub fn mint(rng: &mut impl rand_core_09::RngCore) -> Self {
+        Self(rng.next_u64().max(1))
     }
 }
 
 impl ClusterId {
     /// Generates a random cluster ID.
-    pub fn mint(rng: &mut impl rand::Rng) -> Self {
-        Self(rng.random())
+    pub fn mint(rng: &mut impl rand_core_09::RngCore) -> Self {
+        Self(u128::from(rng.next_u64()) | (u128::from(rng.next_u64()) << 64))
     }
 }
 

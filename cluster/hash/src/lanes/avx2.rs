@@ -37,7 +37,6 @@ macro_rules! each_lane {
 #[target_feature(enable = "avx2")]
 pub(super) fn compress(states: &mut [State; 8], blocks: [&[Block]; 8]) {
     let mut state = transpose(each_lane!(LANE => vector(states[LANE])));
-    #[expect(clippy::needless_range_loop, reason = "it indexes every lane")]
     for number in 0..blocks[0].len() {
         let block = each_lane!(LANE => &blocks[LANE][number]);
         let mut schedule = [state[0]; 64];

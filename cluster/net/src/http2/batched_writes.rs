@@ -256,7 +256,7 @@ mod tests {
     use std::future::poll_fn;
 
     use futures::{FutureExt, task::noop_waker_ref};
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;

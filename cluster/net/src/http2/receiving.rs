@@ -67,7 +67,7 @@ impl Receiving {
     pub(super) fn record_round_trip(&self, time: Duration) {
         let micros = time.as_micros().clamp(1, u32::MAX.into()) as u32;
         let shorter = |known| (known == 0 || micros < known).then_some(micros);
-        let _ = (self.round_trip_micros).fetch_update(Relaxed, Relaxed, shorter);
+        let _ = (self.round_trip_micros).try_update(Relaxed, Relaxed, shorter);
     }
 
     pub(super) fn record_activity(&self) {

@@ -109,8 +109,8 @@ impl Reservation {
         let all_streams = self.count(if extra > 0 { streams } else { 0 });
         let fair = self.rounded(extra.min(self.budget.bytes / all_streams.max(1)));
         let missing = (u64::from(fair - self.min_window) * streams).saturating_sub(self.bytes);
-        let take = |free: u64| Some(free.saturating_sub(missing));
-        let (Ok(free) | Err(free)) = self.budget.free.fetch_update(Relaxed, Relaxed, take);
+        let take = |free: u64| free.saturating_sub(missing);
+        let free = self.budget.free.update(Relaxed, Relaxed, take);
         self.bytes += missing.min(free);
         fair.min(self.rounded(self.bytes / streams))
     }

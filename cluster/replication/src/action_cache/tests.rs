@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use prost::Message;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weir_core::{BlobHash, Digest};
 use weir_proto::cluster::ActionRecord;
 use weir_state::{

@@ -73,7 +73,7 @@ impl Hedging {
     fn charge(&self) -> Option<Charge<'_>> {
         let reads = READS_PER_HEDGE;
         let add = |debt| Some(debt + reads).filter(|debt| *debt <= MAX_BURST * reads);
-        self.debt.fetch_update(Relaxed, Relaxed, add).ok()?;
+        self.debt.try_update(Relaxed, Relaxed, add).ok()?;
         Some(Charge {
             hedging: self,
             reads,
@@ -82,7 +82,7 @@ impl Hedging {
 
     fn repay(&self, reads: u32) {
         let subtract = |debt: u32| (debt > 0).then(|| debt.saturating_sub(reads));
-        let _ = self.debt.fetch_update(Relaxed, Relaxed, subtract);
+        let _ = self.debt.try_update(Relaxed, Relaxed, subtract);
     }
 }
 

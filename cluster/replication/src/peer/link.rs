@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::Instant;
 use weir_core::{Error, NodeId, entropy};
 

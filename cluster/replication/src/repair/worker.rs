@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
-use rand::Rng;
+use rand::RngExt;
 use tokio::{
     sync::{Notify, mpsc},
     time::Instant,

@@ -98,8 +98,7 @@ impl<T: Codec> Codec for Option<T> {
     type OwnedForm = Option<T::OwnedForm>;
 
     fn form(&self) -> Self::Form<'_> {
-        // Rust 1.90 rejects `T::form` here and below.
-        self.as_ref().map(|value| value.form())
+        self.as_ref().map(T::form)
     }
 
     fn from_form(read: Self::OwnedForm) -> Result<Self, Error> {
@@ -115,7 +114,7 @@ impl<T: Codec> Codec for Vec<T> {
     type OwnedForm = Vec<T::OwnedForm>;
 
     fn form(&self) -> Self::Form<'_> {
-        self.iter().map(|value| value.form()).collect()
+        self.iter().map(T::form).collect()
     }
 
     fn from_form(read: Self::OwnedForm) -> Result<Self, Error> {

@@ -79,7 +79,7 @@ impl RaftConsensus {
         let named = responses.into_iter().flat_map(|(_, it)| it.hints);
         let named: BTreeSet<String> = named.collect();
         let named = named.into_iter();
-        named.choose_multiple(&mut entropy::rng(), 2 * MAX_HINTS)
+        named.sample(&mut entropy::rng(), 2 * MAX_HINTS)
     }
 
     fn candidates(&self, hints: Vec<String>) -> BTreeSet<String> {
@@ -87,7 +87,7 @@ impl RaftConsensus {
         let voters = self.roles().voters;
         let mut nodes = self.known_nodes();
         let others = nodes.keys().copied().filter(|id| !voters.contains(id));
-        let others: Vec<NodeId> = others.choose_multiple(&mut entropy::rng(), OTHER_MEMBERS);
+        let others: Vec<NodeId> = others.sample(&mut entropy::rng(), OTHER_MEMBERS);
         let mut candidates: BTreeSet<String> = hints.into_iter().collect();
         for id in voters.iter().chain(&others).filter(|id| **id != self.me) {
             candidates.extend(nodes.remove(id));

@@ -18,7 +18,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::TryStreamExt;
 use openraft::{errors::ClientWriteError, raft::WriteOption};
-use rand::Rng;
+use rand::RngExt;
 use tokio::{sync::mpsc, time::sleep};
 use tracing::{Instrument, Span};
 use weir_core::entropy;

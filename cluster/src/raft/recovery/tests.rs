@@ -7,7 +7,7 @@ use openraft::{
     EntryPayload,
     storage::{RaftLogStorage, RaftLogStorageExt},
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use weir_core::testing::SimDisk;
 use weir_state::{
     Command, Document, MemberStatus, NewPin, Pin, PinId, RequestId, history::Author,

@@ -9,13 +9,13 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use anyhow::Context;
 use axum::middleware::from_fn_with_state;
-use rand::rng;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, service::Routes};
 use weir_auth::{
     access::{Access, AccessSource},
     tls::{ClusterCa, NodeTls, PeerTlsMode},
 };
+use weir_core::entropy::rng;
 use weir_core::{ClusterId, NodeId};
 use weir_proto::cluster::{
     IdentifyRequest, IdentifyResponse, JoinRequest, JoinResponse,

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt;
 use object_store::memory::InMemory;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weir_core::{
     Digest, Keyspace,
     blob::{ClusterBlobs, Put, put_bytes},

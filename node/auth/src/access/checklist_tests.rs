@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Value, json};
 use weir_core::{ClusterId, clock::unix_now};
 use weir_state::{
@@ -288,7 +288,7 @@ fn before_the_upgrade_is_finalized_a_token_has_all_claims_and_nothing_new() {
 mod slow {
     use super::*;
 
-    fn random_rules(random: &mut impl Rng) -> Access {
+    fn random_rules(random: &mut impl RngExt) -> Access {
         let entries = Vec::from_iter((0..random.random_range(0..5)).map(|_| {
             let mut pick = |all: &[&'static str]| *all.choose(random).unwrap();
             let patterns = ["x", "y", "xy", "x*", "*y", "x*y", "*"];

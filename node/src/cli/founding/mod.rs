@@ -12,6 +12,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 use weir_admin::joining::JoinSecret;
 use weir_auth::tls::ClusterCa;
+use weir_core::entropy;
 use weir_core::{ClusterId, NodeId, clock::unix_now};
 use weir_state::{JoinToken, Settings};
 
@@ -72,7 +73,7 @@ impl JoinSecretArgs {
 /// cluster and reuses its id.
 pub(crate) fn id_for(config: &Config, keeps_blobs: bool) -> anyhow::Result<NodeId> {
     if !keeps_blobs {
-        return Ok(NodeId::mint(&mut rand::rng()));
+        return Ok(NodeId::mint(&mut entropy::rng()));
     }
     let node = DataDir::leave_cluster(&config.node.data)?;
     let blobs = config.node.data.join(BLOBS);
@@ -97,7 +98,7 @@ pub(crate) fn init(
     ca: &ClusterCa,
 ) -> anyhow::Result<ClusterId> {
     check(&founding.settings)?;
-    let cluster = ClusterId::mint(&mut rand::rng());
+    let cluster = ClusterId::mint(&mut entropy::rng());
     let (data, name) = (&config.node.data, &config.node.name);
     DataDir::create(data, cluster, node, name, Origin::Founder(founding), ca)?;
     Ok(cluster)

@@ -8,6 +8,7 @@ use weir_admin::status::{count_phrase, count_text};
 use weir_archive::backup_format::{Positions, SavedRecord, Verified};
 use weir_auth::{access::Access, tls::ClusterCa};
 use weir_cluster::raft::recovery;
+use weir_core::entropy;
 use weir_core::{BlobHash, ClusterId, Digest, NodeId, types::units::display::time_text};
 use weir_state::{
     BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
@@ -243,7 +244,10 @@ impl Restorable {
         node: NodeId,
         ca: &ClusterCa,
     ) -> anyhow::Result<ClusterId> {
-        let (head, cluster) = (&self.backup.summary.head, ClusterId::mint(&mut rand::rng()));
+        let (head, cluster) = (
+            &self.backup.summary.head,
+            ClusterId::mint(&mut entropy::rng()),
+        );
         let document = |text: &str| Document {
             text: text.to_owned(),
             revision: if text.is_empty() { 0 } else { REVISION },

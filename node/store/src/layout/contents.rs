@@ -127,13 +127,13 @@ fn parse(mut groups: &[u8]) -> Result<Option<Vec<ContentsEntry>>, UnknownFormat>
         let Some((records, rest)) = rest.split_at_checked(u32_at(group, 8) as usize * ENTRY) else {
             return Ok(None);
         };
-        entries.extend(records.chunks_exact(ENTRY).map(listed));
+        entries.extend(records.as_chunks().0.iter().map(listed));
         groups = rest;
     }
     Ok(Some(entries))
 }
 
-fn listed(entry: &[u8]) -> ContentsEntry {
+fn listed(entry: &[u8; ENTRY]) -> ContentsEntry {
     let mut prefix = Prefix::default();
     let (hash, numbers) = entry.split_at(prefix.len());
     prefix.copy_from_slice(hash);
@@ -164,7 +164,8 @@ mod tests {
         let covered = [&group[..], &entry, b"WrTc", &[40, 0, 0, 0]].concat();
         let crc = crc32c::crc32c(&covered).to_le_bytes();
         assert_eq!(table, [&covered[..], &crc].concat());
-        assert_eq!(parse(&table[..40]), Ok(Some(vec![listed(&entry)])));
+        let first = listed(entry.first_chunk().unwrap());
+        assert_eq!(parse(&table[..40]), Ok(Some(vec![first])));
         assert_eq!(parse(&table[..39]), Ok(None));
         let mut results = [&table[..40], &table[..40]].concat();
         results[40] = 9;

@@ -90,7 +90,7 @@ pub(super) fn table_len(size: u64) -> u64 {
 
 /// Returns the stored length and the checksum of each frame in a table.
 pub(super) fn entries(table: &[u8]) -> impl Iterator<Item = (usize, u32)> {
-    let entries = table.chunks_exact(ENTRY);
+    let entries = table.as_chunks::<ENTRY>().0.iter();
     entries.map(|entry| (u32_at(entry, 0) as usize, u32_at(entry, 4)))
 }
 

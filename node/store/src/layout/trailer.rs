@@ -214,7 +214,7 @@ fn parse(bytes: &[u8]) -> Result<Option<Trailer>, UnknownFormat> {
     };
     digest.hash.copy_from_slice(&footer[24..56]);
     let (extent, crcs, offsets) = if footer[4] == VERSION {
-        let crcs = table.chunks_exact(4).map(|crc| u32_at(crc, 0));
+        let crcs = table.as_chunks::<4>().0.iter().map(|crc| u32_at(crc, 0));
         (FileExtent::plain(digest.size), crcs.collect(), Vec::new())
     } else if frames::is_valid(table, digest.size) {
         let (mut offsets, mut end) = (vec![0], 0);

@@ -258,7 +258,7 @@ fn replay_record(
     }
     Keyspace::unpack_at(payload, 2)?;
     let (pass, time) = (u32_at(payload, 8), u32_at(payload, 12));
-    for entry in payload[HEAD..].chunks_exact(ENTRY) {
+    for entry in payload[HEAD..].as_chunks::<ENTRY>().0 {
         let mut prefix = Prefix::default();
         prefix.copy_from_slice(&entry[..size_of::<Prefix>()]);
         let lease_end = u32_at(entry, size_of::<Prefix>());

@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 use weir_core::{
     Digest, Error, Keyspace, NodeId, Slot,

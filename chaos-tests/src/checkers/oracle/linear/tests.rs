@@ -1,6 +1,6 @@
 use std::time::Instant;
 
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::*;
 use crate::checkers::oracle::simulated::{

@@ -1,7 +1,7 @@
 //! The write cache of a disk, which holds writes that are not durable yet. It does no I/O: it
 //! returns the writes that become durable, and the caller stores them.
 
-use rand::{Rng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 
 /// The unit in which writes are torn. File systems assume that a block is written atomically.

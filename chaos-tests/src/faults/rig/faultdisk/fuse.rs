@@ -16,8 +16,8 @@ use std::{
 use anyhow::{Context, Result};
 use fuser::{
     Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty,
-    ReplyEntry, ReplyOpen, ReplyWrite, Request, Session, WriteFlags,
+    KernelConfig, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
+    ReplyOpen, ReplyWrite, Request, Session, WriteFlags,
 };
 
 use super::disk::{Disk, DiskStatus, Order};
@@ -114,8 +114,7 @@ impl OneFile {
 
 impl Filesystem for OneFile {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // A kernel that rejects these sends fewer requests at a time.
-        let _ = config.add_capabilities(InitFlags::FUSE_ASYNC_DIO);
+        // A kernel that rejects this sends fewer requests at a time.
         let _ = config.set_max_background(QUEUE_DEPTH);
         Ok(())
     }
@@ -135,7 +134,7 @@ impl Filesystem for OneFile {
         }
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         // Bypass the page cache, which would hide the disk's faults.
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }

@@ -1,6 +1,6 @@
 //! The steps of the blob workload: uploads, forged uploads and reads.
 
-use rand::Rng;
+use rand::RngExt;
 use tonic::Code;
 
 use super::{BlobsClient, MAX_BATCH_SIZE, PRESENT, PendingBlob};

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 /// Sector size in bytes. A disk writes each sector atomically.
 const SECTOR: u64 = 512;

@@ -36,7 +36,7 @@ impl CutPeers {
         let less = |left: u64| left.checked_sub(1);
         if self
             .left
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, less)
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, less)
             .is_err()
         {
             self.cut.notify_one();

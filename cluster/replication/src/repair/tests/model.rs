@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use weir_core::{
     Digest, NodeId,
     blob::{Held, OfferVerdict, Summaries, Version},

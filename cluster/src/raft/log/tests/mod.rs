@@ -5,7 +5,7 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage},
     type_config::TypeConfigExt,
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weir_core::{
     NodeId,
     disk::Disk,

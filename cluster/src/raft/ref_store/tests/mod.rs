@@ -10,7 +10,7 @@ use std::{
     },
 };
 
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use weir_core::{Digest, testing::SimDisk};
 use weir_state::{RefKind, RefValue};
 

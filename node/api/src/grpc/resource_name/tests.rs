@@ -143,7 +143,7 @@ pub(crate) fn hostile_names() -> Vec<String> {
         format!("{}é/4", &hash[2..]),
         format!("0x{}/4", &hash[2..]),
         format!("../{}/4", &hash[3..]),
-        format!("..%2f..%2fetc%2fpasswd/4"),
+        "..%2f..%2fetc%2fpasswd/4".to_owned(),
         "../../etc/passwd".into(),
         "..\\..\\windows".into(),
         "*/4".into(),

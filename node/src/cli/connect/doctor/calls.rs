@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use rand::RngCore;
+use rand::Rng;
 use tonic::{Code, Status};
 use weir_core::{Digest, DigestFunction};
 use weir_proto::{asset::FetchBlobRequest, reapi::compressor::Value as Compressor};

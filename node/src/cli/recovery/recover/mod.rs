@@ -10,6 +10,7 @@ use clap::Args;
 use serde_json::json;
 use weir_admin::status::share_text;
 use weir_cluster::raft::recovery::{self, LogEnd, Salvage};
+use weir_core::entropy;
 use weir_core::{ClusterId, NodeId, types::units::display::names_text};
 use weir_state::{
     ClusterState,
@@ -159,7 +160,10 @@ fn recover(
     survey: &Survey,
     survivors: &BTreeSet<NodeId>,
 ) -> anyhow::Result<String> {
-    let (old, cluster) = (data.identity().clone(), ClusterId::mint(&mut rand::rng()));
+    let (old, cluster) = (
+        data.identity().clone(),
+        ClusterId::mint(&mut entropy::rng()),
+    );
     let mut state = salvage.state.clone().recovered(cluster, survivors);
     for (id, member) in &mut state.members {
         if *id == old.node {

@@ -20,6 +20,7 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use weir_admin::status::ClusterStatus;
 use weir_auth::tls::ClusterCa;
+use weir_core::entropy;
 use weir_core::{
     NodeId,
     disk::{RealDisk, replace_file},
@@ -182,7 +183,7 @@ impl Dev {
                 ..Founding::default()
             };
             let ca = ClusterCa::create()?;
-            let node = NodeId::mint(&mut rand::rng());
+            let node = NodeId::mint(&mut entropy::rng());
             founding::init(&first.config, founding, node, &ca)?;
         }
         for node in layout.nodes.iter().filter(|node| node.exists()) {
@@ -195,7 +196,7 @@ impl Dev {
                     wait_for_leader(first, processes).await?;
                     has_leader = true;
                 }
-                let new = NodeId::mint(&mut rand::rng());
+                let new = NodeId::mint(&mut entropy::rng());
                 let invitation = join::invite(&first.admin()).await?;
                 join::join(&node.config, &invitation, new, JoinWait::Short)
                     .await

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use weir_admin::joining::{Bootstrap, Invitation, check_domains_are_free};
 use weir_auth::tls::ClusterCa;
 use weir_core::NodeId;
+use weir_core::entropy;
 use weir_server::listen::{Listener, PortSettings};
 use weir_state::Settings;
 
@@ -420,7 +421,7 @@ async fn gather(
 }
 
 fn new_id() -> NodeId {
-    NodeId::mint(&mut rand::rng())
+    NodeId::mint(&mut entropy::rng())
 }
 
 /// Warns if the data directory is on the same file system as the mark, and so not on a volume.

@@ -1,7 +1,7 @@
 //! Protects: callers share a budget evenly, and what clients hold never blocks the node's work.
 
 use futures::{FutureExt, future::BoxFuture};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::listen::admission::{Limits, tests::call_of};
