@@ -558,7 +558,11 @@ fn a_testbed_whose_process_is_killed_leaves_nothing_behind() {
         })?;
         let testbed = Path::new(&testbed);
         let mark = dir.join("mark");
-        ensure!(running_with(&mark).len() == 1 && testbed.exists());
+        // The mark is missing while the process starts, and doubled while the shell forks.
+        until("the namespace's process", TIMEOUT, || {
+            Ok((running_with(&mark).len() == 1).then_some(()))
+        })?;
+        ensure!(testbed.exists());
         child.kill()?;
         child.wait()?;
         until("the namespace's process to be gone", TIMEOUT, || {

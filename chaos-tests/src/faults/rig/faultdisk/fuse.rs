@@ -5,8 +5,11 @@
 //! uninterruptible wait for the disk would keep the descriptor open, and so deadlock the exit.
 
 use std::{
+    env,
     ffi::OsStr,
+    fs::File,
     io::{self, BufRead, Write},
+    os::unix::process::parent_id,
     path::Path,
     sync::{Arc, mpsc},
     thread,
@@ -19,6 +22,7 @@ use fuser::{
     KernelConfig, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
     ReplyOpen, ReplyWrite, Request, Session, WriteFlags,
 };
+use nix::sched::{CloneFlags, setns};
 
 use super::disk::{Disk, DiskStatus, Order};
 
@@ -39,8 +43,15 @@ pub fn serve(image: &Path, mount: &Path) -> Result<()> {
     let disk = Arc::new(Disk::open(image).with_context(|| format!("{}", image.display()))?);
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("weir-faultdisk".into())];
-    let session = Session::new(OneFile::new(disk.clone()), mount, &config)?;
-    let _serving = session.spawn()?;
+    let (delayed, replies) = mpsc::channel();
+    let file = OneFile {
+        disk: disk.clone(),
+        delayed,
+    };
+    let session = Session::new(file, mount, &config)?;
+    leave_mount_namespace()?;
+    thread::spawn(move || send_when_due(replies));
+    thread::spawn(move || session.run());
     let mut output = io::stdout().lock();
     // The first line signals that the file system is mounted.
     write_status(&mut output, &disk.execute(&Order::Ask))?;
@@ -49,6 +60,17 @@ pub fn serve(image: &Path, mount: &Path) -> Result<()> {
         write_status(&mut output, &disk.execute(&order))?;
     }
     Ok(())
+}
+
+/// Moves this process, which must have one thread, to the mounts of its parent's main thread.
+///
+/// The last process to leave a namespace unmounts its file systems before its descriptors are
+/// closed. If that were the server, it would wait forever for its own disk.
+fn leave_mount_namespace() -> Result<()> {
+    let dir = env::current_dir()?;
+    let outside = File::open(format!("/proc/{}/ns/mnt", parent_id()))?;
+    setns(outside, CloneFlags::CLONE_NEWNS).context("cannot leave the mount namespace")?;
+    Ok(env::set_current_dir(dir)?)
 }
 
 fn write_status(output: &mut impl Write, status: &io::Result<DiskStatus>) -> Result<()> {
@@ -60,23 +82,19 @@ fn write_status(output: &mut impl Write, status: &io::Result<DiskStatus>) -> Res
 /// A reply, and the time at which to send it.
 type Delayed = (Instant, Box<dyn FnOnce() + Send>);
 
+fn send_when_due(replies: mpsc::Receiver<Delayed>) {
+    for (due, reply) in replies {
+        thread::sleep(due.saturating_duration_since(Instant::now()));
+        reply();
+    }
+}
+
 struct OneFile {
     disk: Arc<Disk>,
     delayed: mpsc::Sender<Delayed>,
 }
 
 impl OneFile {
-    fn new(disk: Arc<Disk>) -> Self {
-        let (delayed, replies) = mpsc::channel::<Delayed>();
-        thread::spawn(move || {
-            for (due, reply) in replies {
-                thread::sleep(due.saturating_duration_since(Instant::now()));
-                reply();
-            }
-        });
-        Self { disk, delayed }
-    }
-
     /// Sends a reply when it is due, without delaying the next request.
     fn reply_at(&self, due: Option<Instant>, reply: impl FnOnce() + Send + 'static) {
         match due {
