@@ -16,7 +16,7 @@ mod tests;
 use std::{collections::VecDeque, io, path::Path};
 
 use lru::LruCache;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::sync::Notify;
 use weir_core::{
@@ -154,6 +154,8 @@ impl BuildLog {
                 // Append the build as field 1 (`builds`) of `BuildRecords`.
                 prost::encoding::message::encode(1, &build.build, &mut bytes);
             }
+            // After a plain unlock, this loop would take the lock again before a waiting call.
+            MutexGuard::unlock_fair(state);
         }
         let saved = replace_file(directory, Path::new(FILE), &bytes);
         saved.inspect_err(|_| self.0.lock().is_saved = false)
