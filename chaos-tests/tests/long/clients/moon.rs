@@ -105,7 +105,8 @@ impl Workspace<'_> {
         let log = self.trial.dir().join("moon.log");
         fs::write(&log, "")?;
         let printed = run(self.trial, &title, moon, &log, STEP_TIMEOUT)?;
-        ensure!(!printed.contains("WARN"), "{printed}");
+        // The log also has the task's variables, one of which ends in `_WARNING`.
+        ensure!(!printed.contains("WARN "), "{printed}");
         Ok(TaskOutput {
             is_hit: printed.contains("status=CachedFromRemote"),
             id: fs::read_to_string(output.join("id"))?,
