@@ -46,8 +46,6 @@ jobs:
       - uses: ./.github/actions/cache
         with:
           name: long
-      - if: matrix.step == 'fuzz'
-        run: rustup toolchain install nightly --profile minimal --no-self-update
       - if: matrix.step != 'peers'
         run: bash .ci/long "$STEP"
       # Where CI is set, a skipped test fails. This job does not install Buildbarn and bazel-remote,

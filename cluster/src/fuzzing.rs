@@ -32,6 +32,7 @@ use crate::raft::fuzzing as raft;
 
 /// The fuzz targets of this crate, by name.
 pub const TARGETS: &[Target] = &[
+    ("cached_state", cached_state),
     ("chunk_list", chunk_list),
     ("journal", journal),
     ("manifest", manifest),
@@ -84,6 +85,18 @@ impl Damage {
         }
         disk
     }
+}
+
+/// Fuzzes damage to the cached cluster state and to the changes that follow it.
+fn cached_state(input: &[u8]) {
+    static WRITTEN: LazyLock<Damage> = LazyLock::new(|| {
+        let disk = SimDisk::new();
+        raft::write_cached_state(&disk).expect("the disk is empty");
+        let damage = Damage::of(&disk, &[""]);
+        assert_eq!(damage.files.len(), 2, "the change has a file of its own");
+        damage
+    });
+    raft::read_cached_state(&WRITTEN.apply(input));
 }
 
 /// Fuzzes chunk list decoding. The input is the size of a chunked blob (`u32`), followed by its

@@ -5,16 +5,17 @@ use std::{io, sync::Arc};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use weir_core::disk::Disk;
 use weir_state::{
-    ClusterState, Ref, RefKey,
+    ClusterState, ClusterVersion, Ref, RefKey,
     command::Command,
     records::{Record, RecordKey, Row},
+    testing::states::state_of,
 };
 
 use super::{
     codec::{Codec, decode, encode},
     ref_store::{Position, decode_key, decode_record_key, encode_key, encode_record_key},
     snapshot::{SnapshotHeader, Snapshots},
-    state_machine::CommittedState,
+    state_machine::{CommittedState, state_file::StateFile},
     transport::messages::{
         AppendResponse, Candidacy, ForwardResponse, ReadIndexResponse, StreamHeader,
     },
@@ -64,6 +65,26 @@ pub(crate) fn ref_key(input: &[u8]) {
     }
     if let Ok(key) = decode_record_key(input) {
         assert_eq!(decode_record_key(&encode_record_key(&key)).ok(), Some(key));
+    }
+}
+
+/// Writes a cached cluster state, followed by one change that adds a client token.
+pub(crate) fn write_cached_state(disk: &dyn Disk) -> io::Result<()> {
+    let mut state = ClusterState::clone(&state_of(&["a"], 1, 1));
+    state.version = ClusterVersion::NEWEST;
+    let file = StateFile::create(disk, 1, &state)?;
+    Arc::make_mut(&mut state.client_tokens.by_name).insert("ci".into(), Arc::default());
+    file.update(disk, 2, &state).map(drop)
+}
+
+/// Reads the cached cluster state, and checks that it can be written again.
+pub(crate) fn read_cached_state(disk: &dyn Disk) {
+    if let Ok(Some(read)) = CommittedState::cached(disk) {
+        read.cache(disk).expect("the disk has free space");
+        // A change may have raised the version beyond the supported ones.
+        if let Ok(again) = CommittedState::cached(disk) {
+            assert_eq!(again, Some(read));
+        }
     }
 }
 

@@ -18,7 +18,7 @@ mod compaction;
 mod dedup;
 mod rebuild;
 mod state_cache;
-mod state_file;
+pub(super) mod state_file;
 #[cfg(test)]
 mod tests;
 mod trail;

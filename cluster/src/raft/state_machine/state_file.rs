@@ -53,7 +53,7 @@ struct Versioned {
 }
 
 /// The files as this process has written them.
-pub(super) struct StateFile {
+pub(crate) struct StateFile {
     state: ClusterState,
     /// The checksum of `agreed`, by which the changes refer to it.
     crc: u32,
@@ -63,7 +63,7 @@ pub(super) struct StateFile {
 
 impl StateFile {
     /// Writes a whole state, and removes the changes of the previous one.
-    pub(super) fn create(disk: &dyn Disk, index: u64, state: &ClusterState) -> io::Result<Self> {
+    pub(crate) fn create(disk: &dyn Disk, index: u64, state: &ClusterState) -> io::Result<Self> {
         let state = state.clone();
         let whole = CommittedState { index, state };
         let content = encode(&whole);
@@ -82,7 +82,7 @@ impl StateFile {
     }
 
     /// Writes what has changed, or the whole state once the changes are as large as that.
-    pub(super) fn update(
+    pub(crate) fn update(
         mut self,
         disk: &dyn Disk,
         index: u64,
