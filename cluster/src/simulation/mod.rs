@@ -53,6 +53,10 @@ use cluster::Cluster;
 use rand::RngExt;
 use weir_core::entropy;
 
+/// Environment variable that names a file for the full trace of the last run, including every
+/// message.
+const TRACE_VARIABLE: &str = "WEIR_TRACE";
+
 /// Duration of the phase with faults, in milliseconds.
 const FAULTS: std::ops::Range<u64> = 5_000..20_000;
 
@@ -189,5 +193,8 @@ where
     // Drop the runtime first, because destructors of its tasks still use the random generator.
     drop(runtime);
     entropy::simulated::end();
+    if let Some(file) = std::env::var_os(TRACE_VARIABLE) {
+        std::fs::write(file, &outcome.trace).expect("the trace can be written");
+    }
     outcome
 }

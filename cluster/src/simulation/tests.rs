@@ -27,9 +27,6 @@ use super::{
 const SEEDS_VARIABLE: &str = "WEIR_SEEDS";
 /// Environment variable that selects a single seed, whose trace is printed if it fails.
 const SEED_VARIABLE: &str = "WEIR_SEED";
-/// Environment variable that names a file for the full trace of the single seed, including every
-/// message.
-const TRACE_VARIABLE: &str = "WEIR_TRACE";
 /// Default number of seeds, which take about half a minute. `.ci/long` runs thousands.
 const SEEDS: u64 = 20;
 /// Seeds that once found a bug, and are run in addition to the default ones.
@@ -92,9 +89,6 @@ fn plans_hold(seed: u64, cases: impl IntoIterator<Item = Case>) {
     for (case, seed) in cases.into_iter().zip(seed..) {
         let outcome = plans::run(seed, case);
         let violations = outcome.violations;
-        if let Some(file) = std::env::var_os(TRACE_VARIABLE) {
-            std::fs::write(file, &outcome.trace).unwrap();
-        }
         assert!(
             violations.is_empty(),
             "seed {seed}, {case:?}: {violations:#?}"
@@ -129,9 +123,6 @@ mod slow {
     fn seeds_of_faults_break_no_promise() {
         if let Some(seed) = number(SEED_VARIABLE) {
             let outcome = run(seed);
-            if let Some(file) = std::env::var_os(TRACE_VARIABLE) {
-                std::fs::write(file, &outcome.trace).unwrap();
-            }
             let events: Vec<_> = outcome
                 .trace
                 .lines()
@@ -196,9 +187,6 @@ mod slow {
         let given = number(SEED_VARIABLE).map(|seed| vec![seed]);
         for seed in given.unwrap_or_else(seeds).into_iter().step_by(8) {
             let outcome = near_duplicates(seed);
-            if let Some(file) = std::env::var_os(TRACE_VARIABLE) {
-                std::fs::write(file, &outcome.trace).unwrap();
-            }
             let violations = outcome.violations;
             assert!(
                 violations.is_empty(),
