@@ -99,6 +99,8 @@ mod tests {
 
     #[test]
     fn the_allocator_turns_huge_pages_off() {
+        // An optimised test program contains the allocator only if it calls it.
+        mimalloc::collect(false);
         let status = fs::read_to_string("/proc/self/status").unwrap();
         assert!(status.contains("THP_enabled:\t0"), "{status}");
     }

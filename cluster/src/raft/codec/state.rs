@@ -16,7 +16,7 @@ use crate::raft::{
     state_changes::StateChange,
     state_machine::{AnyState, CommittedState},
     transport::{
-        LocateRequest, Located,
+        LocateRequest, LocateResponse,
         messages::{ForwardResponse, ReadIndexResponse},
     },
     types::{Proposal, StoredMembership},
@@ -58,7 +58,7 @@ plain!(
     History,
     Comparison,
     LocateRequest,
-    Located,
+    LocateResponse,
 );
 
 type StoredForm = <StoredMembership as Codec>::OwnedForm;

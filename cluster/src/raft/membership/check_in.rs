@@ -389,19 +389,22 @@ impl RaftConsensus {
         Ok(approvals)
     }
 
-    /// Returns `true` if the leader or a majority of the voters accepted this node's check-in.
+    /// Returns `true` if the leader or a majority of the voters accepted this node's check-in. The
+    /// voters may have changed while it was away, and the new ones may need its vote.
     fn is_admitted(&self, approvals: &BTreeMap<NodeId, bool>) -> bool {
         if approvals.values().any(|by_leader| *by_leader) {
             return true;
         }
         let metrics = self.metrics();
-        let voters = metrics.membership_config.membership().get_joint_config();
+        let known = metrics.membership_config.membership().get_joint_config();
         let is_here = |id: &u64| *id == self.me.0 || approvals.contains_key(&NodeId(*id));
         let majority = |voters: &BTreeSet<u64>| {
             let here = voters.iter().filter(|id| is_here(id)).count();
             2 * here > voters.len()
         };
-        !voters.is_empty() && voters.iter().all(majority)
+        [known, &self.contact.reported_voters()]
+            .iter()
+            .any(|voters| !voters.is_empty() && voters.iter().all(majority))
     }
 
     /// Returns how much of the log `node` has acknowledged, if this node is the current leader. A

@@ -60,6 +60,7 @@ struct ContactState {
     fault: Option<(NodeId, FollowerFault)>,
     /// The time at which each follower last reported that it cannot call this node.
     complaints: BTreeMap<NodeId, Instant>,
+    reported_voters: Vec<BTreeSet<u64>>,
 }
 
 impl Contact {
@@ -74,6 +75,16 @@ impl Contact {
     pub(crate) fn caller(&self, within: Duration) -> Option<(NodeId, String)> {
         let (leader, address, at) = self.state.lock().caller.clone()?;
         (at.elapsed() < within).then_some((leader, address))
+    }
+
+    pub(super) fn set_reported_voters(&self, voters: Vec<BTreeSet<u64>>) {
+        self.state.lock().reported_voters = voters;
+    }
+
+    /// Returns the voters according to the newest log that the last [search](super::search) found.
+    /// The list is empty if this node's own log was newer.
+    pub(super) fn reported_voters(&self) -> Vec<BTreeSet<u64>> {
+        self.state.lock().reported_voters.clone()
     }
 
     /// Sets or clears the follower fault, and returns `true` if it changed.

@@ -3,7 +3,7 @@
 //! The node queries the voters, its seeds, and every address that it has learned. Each response
 //! identifies the responder and lists further addresses, and each request announces the caller's
 //! address. So even if all nodes have moved, they find each other once they share one working
-//! address.
+//! address. A node that was away while the voters changed learns the new ones in the same way.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -16,7 +16,8 @@ use weir_state::consensus::Consensus;
 use super::addresses::MAX_HINTS;
 use crate::raft::{
     consensus::RaftConsensus,
-    transport::{Located, Reply, locate},
+    recovery::LogEnd,
+    transport::{LocateResponse, Located, Reply, call_locate},
 };
 
 /// Pause between two search rounds. An ordinary election finishes before the first round.
@@ -51,17 +52,24 @@ impl RaftConsensus {
     async fn search(&self, hints: Vec<String>) -> Vec<String> {
         let calls = self.candidates(hints).into_iter().map(async |address| {
             let (ids, own) = ((self.cluster, self.me), Some(self.addresses.own()));
-            let reply = locate(&self.network.dial(), ids, own, &address).await;
+            let reply = call_locate(&self.network.dial(), ids, own, &address).await;
             (address, reply)
         });
         let mut responses: Vec<(String, Located)> = Vec::new();
+        let mut newest = (LogEnd::from(self.last_flushed()), Vec::new());
         for (address, reply) in join_all(calls).await {
             match reply {
-                Reply::Located(it) if it.node != self.me => responses.push((address, it)),
-                Reply::Recovered(cluster) => self.removal_notice.report_successor(cluster),
-                Reply::Located(_) | Reply::Unspecific | Reply::Silent => {}
+                Ok(LocateResponse { located, voters }) if located.node != self.me => {
+                    if located.is_intact {
+                        newest = newest.max((located.log_end, voters));
+                    }
+                    responses.push((address, located));
+                }
+                Err(Reply::Recovered(cluster)) => self.removal_notice.report_successor(cluster),
+                Ok(_) | Err(_) => {}
             }
         }
+        self.contact.set_reported_voters(newest.1);
         let state = self.state().borrow().clone();
         for (_, Located { node, address, .. }) in &responses {
             // Prefer the node table's address while it works, so that a copy of a node cannot

@@ -3,7 +3,7 @@
 //! It is the only call that names no recipient, and it is allowed even if the two nodes do not
 //! participate in Raft.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use openraft::async_runtime::WatchReceiver;
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,18 @@ pub(crate) struct LocateRequest {
     pub(crate) address: Option<String>,
 }
 
-/// The response to a `Locate` call, in which a node describes itself.
+/// The response to a `Locate` call.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct LocateResponse {
+    #[serde(flatten)]
+    pub(crate) located: Located,
+    /// The voters at the end of the node's log, which are two sets while they change. Releases up
+    /// to 1.3 neither send nor read this field.
+    #[serde(default)]
+    pub(crate) voters: Vec<BTreeSet<u64>>,
+}
+
+/// A node's description of itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Located {
     pub node: NodeId,
@@ -56,26 +67,37 @@ pub enum Reply {
 /// listens.
 pub async fn locate(
     dial: &Dial,
-    (cluster, me): (ClusterId, NodeId),
+    ids: (ClusterId, NodeId),
     own: Option<&str>,
     address: &str,
 ) -> Reply {
-    let Ok(channel) = dial(address.to_owned()).await else {
-        return Reply::Silent;
-    };
+    match call_locate(dial, ids, own, address).await {
+        Ok(response) => Reply::Located(response.located),
+        Err(reply) => reply,
+    }
+}
+
+/// Like [`locate`], but returns the whole response if there is one.
+pub(crate) async fn call_locate(
+    dial: &Dial,
+    (cluster, me): (ClusterId, NodeId),
+    own: Option<&str>,
+    address: &str,
+) -> Result<LocateResponse, Reply> {
+    let channel = dial(address.to_owned()).await.or(Err(Reply::Silent))?;
     let address = own.map(str::to_owned);
     let data = codec::encode(&LocateRequest { address }).into();
     let mut request = Request::new(Message { data });
     identity::stamp(&mut request, cluster, me, NodeId(0));
     match timeout(DEADLINE, RaftClient::new(channel).locate(request)).await {
-        Ok(Ok(response)) => {
-            codec::decode(&response.into_inner().data).map_or(Reply::Unspecific, Reply::Located)
-        }
+        Ok(Ok(response)) => codec::decode(&response.into_inner().data).or(Err(Reply::Unspecific)),
         Ok(Err(status)) if matches!(status.code(), Code::Aborted | Code::Unimplemented) => {
-            Reply::Unspecific
+            Err(Reply::Unspecific)
         }
-        Ok(Err(status)) => identity::successor(&status).map_or(Reply::Silent, Reply::Recovered),
-        Err(_) => Reply::Silent,
+        Ok(Err(status)) => {
+            Err(identity::successor(&status).map_or(Reply::Silent, Reply::Recovered))
+        }
+        Err(_) => Err(Reply::Silent),
     }
 }
 
@@ -84,7 +106,7 @@ impl Service {
         &self,
         metadata: &MetadataMap,
         request: LocateRequest,
-    ) -> Result<Located, Status> {
+    ) -> Result<LocateResponse, Status> {
         identity::check(metadata, self.cluster, NodeId(0))?;
         let state = self.state.borrow().clone();
         identity::check_sender(metadata, &state.removed)?;
@@ -95,13 +117,44 @@ impl Service {
         let leader = self.liveness.live_leader(&metrics, self.liveness_limit);
         let voters = metrics.membership_config.voter_ids().map(NodeId);
         let flushed = self.raft.watch_log_progress().get();
-        Ok(Located {
+        let located = Located {
             node: self.me,
             address: self.addresses.own().to_owned(),
             has_leader: leader.is_some(),
             is_intact: self.gate.stage().serves_refs(),
             log_end: flushed.and_then(|flushed| flushed.last_log_id).into(),
             hints: self.addresses.hints(&state, voters),
-        })
+        };
+        let voters = metrics.membership_config.get_joint_config().clone();
+        Ok(LocateResponse { located, voters })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_that_sends_no_voters_and_this_one_read_each_others_responses() {
+        let located = Located {
+            node: NodeId(u64::MAX),
+            address: "one:1".into(),
+            has_leader: false,
+            is_intact: true,
+            log_end: LogEnd { term: 2, index: 9 },
+            hints: vec!["two:1".into()],
+        };
+        let mut earlier = vec![codec::VERSION];
+        rmp_serde::encode::write_named(&mut earlier, &located).unwrap();
+        let mut response: LocateResponse = codec::decode(&earlier).unwrap();
+        assert_eq!((&response.located, response.voters.len()), (&located, 0));
+
+        response.voters = vec![[1, 2, u64::MAX].into()];
+        let sent = codec::encode(&response);
+        assert_eq!(
+            rmp_serde::from_slice::<Located>(&sent[1..]).unwrap(),
+            located
+        );
+        assert_eq!(codec::decode::<LocateResponse>(&sent).unwrap(), response);
     }
 }

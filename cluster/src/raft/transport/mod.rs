@@ -12,7 +12,7 @@ mod send_snapshot;
 mod server;
 
 pub(crate) use deferred_service::DeferredService;
-pub(crate) use locate::LocateRequest;
+pub(crate) use locate::{LocateRequest, LocateResponse, call_locate};
 pub use locate::{Located, Reply, locate};
 pub(crate) use network::{Network, NetworkParts};
 pub(crate) use pacing::Pacing;

@@ -180,6 +180,37 @@ mod long {
         });
     }
 
+    /// The node's log names two dead voters and itself, but it completes a majority of the five.
+    #[test]
+    #[ignore = "long"]
+    fn a_node_that_was_away_while_voters_were_added_helps_them_to_elect_a_leader() {
+        check(|cluster| async move {
+            cluster.begin(3).await;
+            cluster.end(1, false);
+            for _ in 0..2 {
+                operator::join(&cluster).await;
+            }
+            for number in [3, 4] {
+                let added = raft_of(&cluster, number);
+                until("five vote", async || added.roles().voters.len() == 5).await;
+            }
+            let (key, command) = set_ref("while-away", 1);
+            cluster.agree(command).await;
+            for number in [3, 4] {
+                raft_of(&cluster, number).barrier().await.unwrap();
+            }
+            cluster.end(0, false);
+            cluster.end(2, false);
+            cluster.start(1).await;
+            let returned = raft_of(&cluster, 1);
+            until("there is a leader", async || {
+                returned.barrier().await.is_ok()
+            })
+            .await;
+            assert!(returned.applied_ref(&key).unwrap().is_some());
+        });
+    }
+
     #[test]
     #[ignore = "long"]
     fn a_follower_that_is_removed_ends_and_is_refused_by_the_others() {
