@@ -74,9 +74,9 @@ impl SecureCluster {
             cluster.start_node(number, &create)?;
         }
         eventually("three healthy nodes", TIMEOUT, || {
-            let status = cluster.weir(HEALTHY)?;
+            let status = cluster.weir("status")?;
             anyhow::ensure!(status.contains("3 nodes in 3 zones"), "{status}");
-            Ok(())
+            cluster.weir(HEALTHY).map(drop)
         })?;
         cluster.weir("client-config --print-ca > ca.pem")?;
         cluster.weir("push-token --config 0.toml > push.token")?;
