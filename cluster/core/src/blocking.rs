@@ -15,7 +15,7 @@ use std::{
 
 use tokio::{
     runtime::{Builder, Handle, Runtime, RuntimeFlavor},
-    task::JoinError,
+    task::{JoinError, coop::unconstrained},
 };
 
 use crate::{task::spawn_blocking, throttle::DutyCycle};
@@ -78,6 +78,15 @@ pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
         // There is no other thread to move tasks to.
         _ => work(),
     }
+}
+
+/// Runs a future to completion on the current thread, which may be inside a Tokio task.
+///
+/// Once a task has used up its cooperative budget, every lock and channel returns `Pending` until
+/// the task yields. Blocking at that point would hang forever, so the budget is disabled.
+#[doc(hidden)]
+pub fn block_on<F: Future>(future: F) -> F::Output {
+    futures::executor::block_on(unconstrained(future))
 }
 
 /// Limits long blocking work to half of a core or of the disk's time, by alternating short slices
@@ -158,5 +167,21 @@ impl<T: Send + 'static> Drop for BackgroundDrop<T> {
         let thread = thread::Builder::new().name("weir-aside".into());
         // If no thread can be spawned, the value is dropped here along with the closure.
         let _ = thread.spawn(move || drop(value));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        sync::Semaphore,
+        task::coop::{consume_budget, has_budget_remaining},
+    };
+
+    #[tokio::test]
+    async fn a_task_that_has_used_up_its_budget_does_not_hang() {
+        while has_budget_remaining() {
+            consume_budget().await;
+        }
+        assert!(super::block_on(Semaphore::new(1).acquire()).is_ok());
     }
 }

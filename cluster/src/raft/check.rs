@@ -4,6 +4,7 @@ use std::{io, sync::Arc};
 
 use openraft::storage::RaftLogStorage;
 use weir_core::{
+    blocking::block_on,
     disk::{Disk, is_process_limit},
     journal::{JournalError, dry_run::DryRun},
 };
@@ -24,7 +25,7 @@ pub fn check_files(disk: Arc<dyn Disk>, has_run: bool) -> io::Result<Vec<String>
     let snapshots = Snapshots::open(Arc::clone(&disk))?;
     match LogStore::open(disk, config) {
         Ok(mut log) => {
-            let purged = futures::executor::block_on(log.get_log_state())?.last_purged_log_id;
+            let purged = block_on(log.get_log_state())?.last_purged_log_id;
             if let Some(purged) = purged
                 && !snapshots.has_any()?
             {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use openraft::storage::RaftLogStorage;
-use weir_core::{NodeId, disk::Disk};
+use weir_core::{NodeId, blocking::block_on, disk::Disk};
 use weir_state::{
     ClusterState, Ref, RefKey,
     records::{Row, RowKey},
@@ -71,7 +71,7 @@ pub fn seed_rows(
     let state = header.state;
     CommittedState { index, state }.cache(&*disk)?;
     let mut log = LogStore::open(disk, LogConfig::default())?;
-    futures::executor::block_on(async {
+    block_on(async {
         log.save_vote(&Vote::new(TERM, voter.0)).await?;
         log.purge(last.into_raft()).await
     })

@@ -8,6 +8,7 @@ use openraft::{
     storage::{RaftLogStorage, RaftLogStorageExt},
 };
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use tokio::task::coop::{consume_budget, has_budget_remaining};
 use weir_core::testing::SimDisk;
 use weir_state::{
     Command, Document, MemberStatus, NewPin, Pin, PinId, RequestId, history::Author,
@@ -136,6 +137,18 @@ impl Node {
                 .eq(expected)
         );
     }
+}
+
+#[tokio::test]
+async fn seeding_does_not_hang_in_a_task_that_has_used_up_its_budget() {
+    let (disk, state) = (SimDisk::new(), state_of(&["a"], 1, 1));
+    while has_budget_remaining() {
+        consume_budget().await;
+    }
+    let files = Arc::new(disk.clone());
+    seed(files, NodeId(1), FIRST, (*state).clone(), iter::empty()).unwrap();
+    let log = LogStore::open(Arc::new(disk), LogConfig::default()).unwrap();
+    assert!(!log.is_unused());
 }
 
 mod slow {

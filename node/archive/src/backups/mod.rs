@@ -14,9 +14,9 @@ use std::{
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, executor::block_on, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use sha2::{Digest, Sha256};
-use weir_core::task::spawn_blocking;
+use weir_core::{blocking::block_on, task::spawn_blocking};
 use weir_server::spool::{Spool, SpoolFile};
 use weir_state::{Ref, RefKey, refs::rows::ref_of_row};
 

@@ -101,7 +101,7 @@ impl Leases {
     /// The blocking version of [`Self::persist`]. It also blocks for the whole duration of a disk
     /// stall.
     pub(crate) fn persist_blocking(&self, renewals: &[Renewal]) -> Result<(), Error> {
-        crate::blocking::block_on(self.save_leases(renewals))
+        weir_core::blocking::block_on(self.save_leases(renewals))
     }
 
     /// Queues renewed leases to be written within seconds. This is for reads, which do not
@@ -262,7 +262,7 @@ impl Leases {
                 });
             }
         }
-        let position = crate::blocking::block_on(self.write_leases(vec![self.record(&[], 0)]))?;
+        let position = weir_core::blocking::block_on(self.write_leases(vec![self.record(&[], 0)]))?;
         Ok(PendingCheckpoint {
             // The previous number was read from disk, and may be the largest.
             number: self.state.checkpoint.fetch_add(1, Relaxed).wrapping_add(1),

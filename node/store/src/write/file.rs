@@ -168,7 +168,7 @@ impl FilePublisher {
             let step = new.reserved.min(STEP_BYTES);
             let step = step.min(new.extent.stored_len() - new.reserved);
             let reservation = self.admission.admit(step, new.source);
-            let reservation = crate::blocking::block_on(reservation);
+            let reservation = weir_core::blocking::block_on(reservation);
             // Keep reporting the rejection, even though this failed upload now releases its space.
             let reservation = reservation.inspect_err(|_| self.volume.keep_rejecting())?;
             new.reservation.merge(reservation);

@@ -2,9 +2,9 @@
 
 use std::convert::Infallible;
 
-use futures::{executor::block_on, stream};
+use futures::stream;
 use proptest::{collection::vec, prelude::*};
-use weir_core::testing::sample;
+use weir_core::{blocking::block_on, testing::sample};
 
 use super::*;
 
