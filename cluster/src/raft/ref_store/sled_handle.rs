@@ -1,11 +1,23 @@
 //! An open sled database that can be dropped on a failed volume.
 
-use std::{fs::File, io, mem, path::Path};
+use std::{
+    fs::{File, TryLockError},
+    io, mem,
+    path::Path,
+    thread,
+    time::Duration,
+};
 
 use weir_core::{disk::is_full, memory};
 
 /// Size of sled's page cache. sled's actual memory use is several times this.
 const CACHE_BYTES: usize = 32 << 20;
+
+/// Pause between checks of whether a database is still locked.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Number of those checks, which take ten seconds in all, before sled reports the lock as an error.
+const LOCK_POLLS: usize = 1_000;
 
 /// See the [module](self). All methods block, and so does dropping it.
 pub(super) struct SledHandle {
@@ -17,12 +29,14 @@ pub(super) struct SledHandle {
 impl SledHandle {
     /// Opens or creates the database in `dir`, and the directory itself.
     pub(super) fn open(dir: &Path) -> io::Result<Self> {
+        let data_file = dir.join("db");
+        wait_until_unlocked(&data_file)?;
         let db = sled::Config::new()
             .path(dir)
             .cache_capacity(memory::scaled(CACHE_BYTES) as u64)
             .flush_every_ms(Some(1_000))
             .open()?;
-        let file = File::open(dir.join("db"))?;
+        let file = File::open(data_file)?;
         Ok(Self { db, file })
     }
 
@@ -44,6 +58,23 @@ impl SledHandle {
         self.db.flush()?;
         Ok(())
     }
+}
+
+/// Waits for the threads of a dropped database, which hold its lock until their last job ends. sled
+/// would fail to open the database in that time, and the caller would take that for damage.
+fn wait_until_unlocked(data_file: &Path) -> io::Result<()> {
+    // sled creates a missing file, and reports any other error itself.
+    let Ok(file) = File::open(data_file) else {
+        return Ok(());
+    };
+    for _ in 0..LOCK_POLLS {
+        match file.try_lock() {
+            Ok(()) => return file.unlock(),
+            Err(TryLockError::WouldBlock) => thread::sleep(LOCK_POLL_INTERVAL),
+            Err(TryLockError::Error(_)) => break,
+        }
+    }
+    Ok(())
 }
 
 impl Drop for SledHandle {

@@ -106,6 +106,23 @@ fn rows_are_thrown_away_unless_they_may_be_believed() {
     }
 }
 
+#[test]
+fn a_database_that_is_still_locked_is_not_taken_for_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, rows) = open(dir.path());
+    set(&*rows, 7);
+    drop(rows);
+    let name = database_dirs(dir.path()).remove(0);
+    let data_file = fs::File::open(dir.path().join(name).join("db")).unwrap();
+    data_file.lock().unwrap();
+    std::thread::scope(|scope| {
+        let opening = scope.spawn(|| open(dir.path()).1);
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        data_file.unlock().unwrap();
+        assert_eq!(opening.join().unwrap().position().unwrap().index(), 7);
+    });
+}
+
 fn set_both(revision: u64) -> Batch {
     Batch {
         refs: [1, 2]
