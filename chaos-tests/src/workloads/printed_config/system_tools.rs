@@ -111,7 +111,7 @@ impl Tool {
                       INHERIT:remove = 'uninative create-spdx'\nASSUME_PROVIDED += 'quilt-native patch-replacement-native binutils-cross-x86_64 virtual/fakeroot-native'\n\
                       HOSTTOOLS:remove = 'chrpath diffstat cpio rpcgen gawk'\nFETCHCMD_wget = 'wget --tries=2 --user-agent=own'\n";
         let recipe = format!(
-            "LICENSE = 'MIT'\nINHIBIT_DEFAULT_DEPS = '1'\ninherit deploy nopackages\n\
+            "LICENSE = 'MIT'\nINHIBIT_DEFAULT_DEPS = True\ninherit deploy nopackages\n\
              do_deploy() {{\n  {RANDOM} > ${{DEPLOYDIR}}/id\n}}\naddtask deploy\n\
              do_deploy[sstate-outputdirs] = '${{TOPDIR}}/out'\n\
              do_deploy[file-checksums] = '${{TOPDIR}}/input:True ${{TOPDIR}}/toolchain:True'\n"
