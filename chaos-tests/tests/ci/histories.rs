@@ -205,6 +205,11 @@ fn a_round_resumes_after_its_leader_is_killed() {
     check("nodes 3, grace short: archive, sync, hold write-pack, release e, interrupt kill-leader");
 }
 
+#[test]
+fn the_first_round_resumes_after_the_only_node_is_killed() {
+    check("nodes 1, grace short: release f, archive, hold write-pack, interrupt kill-leader");
+}
+
 /// Every fault hits a round of archiving at every stage.
 mod long {
     use super::check;

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
 
 use super::{Operator, TIMEOUT};
 use crate::{
@@ -47,6 +48,7 @@ impl Operator {
         let deadline = Instant::now() + STAGE_TIMEOUT;
         self.sync_until(|| trap.has_caught() || Instant::now() > deadline)?;
         self.has_missed_stage = !trap.has_caught();
+        let had_backup = !self.bucket.list("backups/")?.is_empty();
 
         let leader = self.fleet.wait_leader()?;
         let follower = self.members.iter().copied().find(|node| *node != leader);
@@ -71,7 +73,8 @@ impl Operator {
         }
         self.wait_quorum()?;
         if !self.may_have_damage()? {
-            self.verify_archive().context(Kind::DeletedFromBucket)?;
+            self.verify_archive(had_backup)
+                .context(Kind::DeletedFromBucket)?;
         }
         self.collect()
     }
@@ -89,14 +92,24 @@ impl Operator {
         })
     }
 
-    /// Fails if the bucket is missing a part of an archived ref.
-    fn verify_archive(&self) -> Result<()> {
-        eventually("a report on the archive", TIMEOUT, || {
+    /// Fails if the bucket is missing a part of an archived ref, or has lost its backups. After a
+    /// fault in the first round it has none yet, and that must be the only finding.
+    fn verify_archive(&self, had_backup: bool) -> Result<()> {
+        let response = eventually("a report on the archive", TIMEOUT, || {
             let response = self.run(&["archive", "verify", "--json"])?;
             ensure!(response.text.contains("\"refs\""), "{}", response.text);
             Ok(response)
-        })?
-        .success()
+        })?;
+        if had_backup || response.is_success() {
+            return response.success();
+        }
+        let report: Value = serde_json::from_str(&response.text).context(response.text)?;
+        let no_backup = json!([{"name": "backups", "problem": "there is no backup"}]);
+        ensure!(
+            report["damaged"] == no_backup && report["incomplete"] == json!([]),
+            "{report}"
+        );
+        Ok(())
     }
 
     fn proxy(&self) -> Result<&HttpProxy> {
