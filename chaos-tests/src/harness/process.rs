@@ -5,6 +5,7 @@
 //! pipe would block the child.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{Read, Seek, SeekFrom},
     os::unix::process::CommandExt,
@@ -16,7 +17,9 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail};
 use rustix::{
     io::Errno,
-    process::{Pid, Signal, kill_process, kill_process_group},
+    process::{
+        Pid, Resource, Rlimit, Signal, getrlimit, kill_process, kill_process_group, prlimit,
+    },
 };
 
 use crate::{
@@ -309,6 +312,20 @@ pub fn sweep(path: &Path) {
         }
         Ok(left.is_empty().then_some(()))
     });
+}
+
+/// Sets the soft limit of a process so that `spare` descriptors are free, and returns the previous limit. The
+/// limit applies to descriptor numbers, not to the count of open descriptors.
+pub fn leave_spare_descriptors(pid: Pid, spare: usize) -> Result<Rlimit> {
+    let entries = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()))?.flatten();
+    let open: BTreeSet<u64> = entries
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect();
+    let limit = Rlimit {
+        current: (0..).filter(|number| !open.contains(number)).nth(spare),
+        maximum: getrlimit(Resource::Nofile).maximum,
+    };
+    Ok(prlimit(Some(pid), Resource::Nofile, limit)?)
 }
 
 #[cfg(test)]

@@ -2,12 +2,14 @@
 
 use std::{fs, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Resource, prlimit};
 use weir_chaos_tests::{
     Trial,
     checkers::tree,
     harness::{
         fleet::{Fleet, Options},
+        process::leave_spare_descriptors,
         support::{run_weir, weir_fails},
         wait::until,
     },
@@ -45,6 +47,30 @@ fn a_build_succeeds_without_a_write_quorum_of_volumes() {
         builder
             .build(&project, "app.bst")?
             .ensure_counts("Build", 3, 0)
+    });
+}
+
+/// The spare descriptors are enough for the probe's own calls, but not for the uploads of a build.
+#[test]
+fn the_push_probe_fails_while_its_node_or_a_needed_one_has_few_descriptors() {
+    Trial::run("degraded-few-descriptors", TIMEOUT, |trial| {
+        let options = Options {
+            nodes: 2,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
+        for victim in [0, 1] {
+            until("a push probe that passes", STEP_TIMEOUT, || {
+                Ok(fleet.passes_push_probe(0)?.then_some(()))
+            })?;
+            let pid = fleet.node(victim).pid().context("the node has ended")?;
+            let pid = Pid::from_raw(pid.try_into()?).context("the process ID is zero")?;
+            let before = leave_spare_descriptors(pid, 3)?;
+            ensure!(!fleet.passes_push_probe(0)?, "node {victim} passed");
+            prlimit(Some(pid), Resource::Nofile, before)?;
+        }
+        ensure!(fleet.passes_push_probe(0)?, "the probe still fails");
+        Ok(())
     });
 }
 

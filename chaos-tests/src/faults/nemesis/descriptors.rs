@@ -1,15 +1,13 @@
 //! Fault `no-descriptors`: a node runs out of file descriptors in the middle of an operation.
 
-use std::{collections::BTreeSet, fs};
-
 use anyhow::{Context, Result};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 
 use super::{Fault, Target};
 use crate::{
-    harness::{fleet::Fleet, random},
+    harness::{fleet::Fleet, process::leave_spare_descriptors, random},
     workloads::client::BlockingClient,
 };
 
@@ -67,10 +65,10 @@ impl Fault for NoDescriptors {
         let _ = upload(BLOBS);
         let detail = json!({"node": node.name});
         fleet.events().enter("no descriptors", detail);
-        self.limited = Some((pid, leave_spare(pid, SPARE[0])?));
+        self.limited = Some((pid, leave_spare_descriptors(pid, SPARE[0])?));
         self.victims.push(victim);
         for number in 0..BLOBS {
-            leave_spare(pid, SPARE[0])?;
+            leave_spare_descriptors(pid, SPARE[0])?;
             if upload(number).is_err() {
                 break;
             }
@@ -81,7 +79,7 @@ impl Fault for NoDescriptors {
     fn tick(&mut self, fleet: &mut Fleet, _passed: f64) -> Result<()> {
         self.ticks += 1;
         if let Some((pid, _)) = self.process(fleet)? {
-            leave_spare(pid, SPARE[self.ticks % SPARE.len()])?;
+            leave_spare_descriptors(pid, SPARE[self.ticks % SPARE.len()])?;
         }
         Ok(())
     }
@@ -101,18 +99,4 @@ impl Fault for NoDescriptors {
 
 fn pid(fleet: &Fleet, number: usize) -> Option<Pid> {
     Pid::from_raw(fleet.node(number).pid()?.try_into().ok()?)
-}
-
-/// Sets the soft limit so that `spare` descriptors are free, and returns the previous limit. The
-/// limit applies to descriptor numbers, not to the count of open descriptors.
-fn leave_spare(pid: Pid, spare: usize) -> Result<Rlimit> {
-    let entries = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()))?.flatten();
-    let open: BTreeSet<u64> = entries
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .collect();
-    let limit = Rlimit {
-        current: (0..).filter(|number| !open.contains(number)).nth(spare),
-        maximum: getrlimit(Resource::Nofile).maximum,
-    };
-    Ok(prlimit(Some(pid), Resource::Nofile, limit)?)
 }

@@ -3,7 +3,7 @@
 //! An upload of a nonexistent blob is started on each owner and then dropped, which leaves nothing
 //! behind. That tests what a real upload depends on: the network, the volume not being fenced or
 //! stalled, and free space. Volume status reports would miss a full volume that has had no recent
-//! upload.
+//! upload. The gateway and each of those nodes also [check their file descriptors](write_probe).
 //!
 //! Then a blob of eight random bytes is actually stored, because only a write reveals a disk that
 //! has just started to hang. That blob is evicted like any other.
@@ -13,8 +13,8 @@ use std::{sync::Arc, time::Duration};
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{sleep, timeout};
 use weir_core::{
-    Digest, Error, Keyspace,
-    blob::{Lease, SMALL_BLOB_BYTES, Verified},
+    Error, Keyspace,
+    blob::{Lease, Verified},
     entropy,
 };
 
@@ -23,7 +23,7 @@ use super::{
     quorum_error::{quorum_error, write_error},
     small_cluster,
 };
-use crate::peer::deadline::with_deadline;
+use crate::peer::{deadline::with_deadline, write_probe};
 
 /// Delay before fallback replicas are probed, so that a healthy cluster only probes the owners.
 const FALLBACK_DELAY: Duration = Duration::from_millis(500);
@@ -35,6 +35,7 @@ pub(super) async fn check_writable(
     gateway: &Arc<GatewayState>,
     space: Keyspace,
 ) -> Result<(), Error> {
+    write_probe::check_descriptors()?;
     begin_upload(gateway, space).await?;
     let bytes = entropy::random::<u64>().to_be_bytes().to_vec();
     let blob = Verified::of_within(bytes.into(), space);
@@ -48,10 +49,7 @@ pub(super) async fn check_writable(
 
 async fn begin_upload(gateway: &Arc<GatewayState>, space: Keyspace) -> Result<(), Error> {
     let view = gateway.ready_view().await;
-    let digest = Digest {
-        size: SMALL_BLOB_BYTES,
-        ..Digest::of(b"write probe").within(space)
-    };
+    let digest = write_probe::digest(space);
     let owners = view.owners(digest).map(|node| (node, None));
     let fallbacks = view.fallbacks(digest).into_iter();
     let nodes = owners.chain(fallbacks.map(|node| (node, Some(FALLBACK_DELAY))));

@@ -28,6 +28,7 @@ pub mod server;
 #[cfg(test)]
 mod tests;
 pub mod trace_context;
+pub(crate) mod write_probe;
 
 #[doc(hidden)]
 pub use codec::check_in::check_in_answer;

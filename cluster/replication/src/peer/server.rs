@@ -47,7 +47,7 @@ use super::{
         frame::{frame_fields, frame_of, frames_of},
         report::report_message,
     },
-    heartbeats, identity, results,
+    heartbeats, identity, results, write_probe,
 };
 
 /// Maximum number of blob bytes in a batch that is read or decompressed. Senders use a quarter of
@@ -158,6 +158,9 @@ impl PeerService {
         let start = start
             .ok_or_else(|| Error::Invalid("the first upload message must set start".into()))?;
         let digest = codec::digest(&start.digest)?;
+        if write_probe::is_probe(digest) {
+            write_probe::check_descriptors()?;
+        }
         self.foreground.bump();
         Ok((digest, self.store(start.epoch).put(digest).await?))
     }
