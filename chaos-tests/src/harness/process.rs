@@ -314,8 +314,8 @@ pub fn sweep(path: &Path) {
     });
 }
 
-/// Sets the soft limit of a process so that `spare` descriptors are free, and returns the previous limit. The
-/// limit applies to descriptor numbers, not to the count of open descriptors.
+/// Sets the soft limit of a process so that `spare` descriptors are free, and returns the previous
+/// limit. The limit applies to descriptor numbers, not to the count of open descriptors.
 pub fn leave_spare_descriptors(pid: Pid, spare: usize) -> Result<Rlimit> {
     let entries = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()))?.flatten();
     let open: BTreeSet<u64> = entries

@@ -157,6 +157,11 @@ impl File {
         Release::all().filter(has_it).collect()
     }
 
+    /// Returns `true` if this file has exactly the bytes of one chunk of `other`.
+    pub(super) fn is_chunk_of(self, other: File) -> bool {
+        (self, other) == (File("zeros"), File("disk"))
+    }
+
     pub(super) fn bytes(self) -> Bytes {
         self.content().bytes.clone()
     }

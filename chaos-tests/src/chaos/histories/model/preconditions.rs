@@ -18,7 +18,13 @@ impl Model {
         } = &self.cluster;
         let all_up = self.down.is_none();
         let is_purged = |it: Release| it.files().any(|file| self.cluster.purges.contains(&file));
+        // A purge is pending while a member is down, and rejects uploads of its chunks until then.
+        let may_be_rejected = |it: Release| {
+            let mut purged = self.cluster.purges.iter();
+            self.down.is_some() && purged.any(|blob| it.files().any(|file| file.is_chunk_of(*blob)))
+        };
         match step {
+            Step::Push(it) | Step::Release(it) if may_be_rejected(it) => false,
             Step::Push(_) | Step::Rules(_) | Step::Check | Step::Backup | Step::Wait(_) => true,
             Step::PushFailure(_) | Step::PushRebuild(_) | Step::PushBad(_) => true,
             Step::MergeRequest(it) | Step::MergeRequestFailure(it) => !is_purged(it),
