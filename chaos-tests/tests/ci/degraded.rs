@@ -1,4 +1,4 @@
-//! Builds against a cluster without a quorum, or without free space.
+//! Builds against a cluster without a quorum, without free space, or with few file descriptors.
 
 use std::{fs, time::Duration};
 
