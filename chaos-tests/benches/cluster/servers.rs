@@ -52,7 +52,7 @@ impl Server {
         Ok(Self {
             refs: Some(address.clone()),
             address,
-            pids: cluster.fleet.pids()(),
+            pids: cluster.fleet.running_pids(),
             logs: cluster
                 .fleet
                 .nodes()

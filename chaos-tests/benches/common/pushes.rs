@@ -69,9 +69,9 @@ pub(crate) fn measure(
 
 /// Runs `action`, and returns the average number of cores that all nodes used, and its duration.
 pub(crate) fn cores(fleet: &Fleet, action: impl FnOnce() -> Result<()>) -> Result<(f64, Duration)> {
-    let (began, before) = (Instant::now(), processor_seconds(&fleet.pids()())?);
+    let (began, before) = (Instant::now(), processor_seconds(&fleet.running_pids())?);
     action()?;
     let took = began.elapsed();
-    let used = processor_seconds(&fleet.pids()())? - before;
+    let used = processor_seconds(&fleet.running_pids())? - before;
     Ok((used / took.as_secs_f64(), took))
 }

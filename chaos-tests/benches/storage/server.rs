@@ -109,6 +109,6 @@ impl Server {
     }
 
     pub(super) fn cpu_seconds(&self) -> Result<f64> {
-        processor_seconds(&self.cluster.fleet.pids()())
+        processor_seconds(&self.cluster.fleet.running_pids())
     }
 }

@@ -340,6 +340,12 @@ impl Fleet {
         move || pids.lock().clone()
     }
 
+    /// Returns the process IDs of the nodes that have not been stopped or killed.
+    #[must_use]
+    pub fn running_pids(&self) -> Vec<u32> {
+        self.nodes.iter().filter_map(Node::pid).collect()
+    }
+
     /// Sets whether a node counts as a member. Clients send requests only to members.
     pub(crate) fn set_member(&mut self, number: usize, is_member: bool) {
         let node = &mut self.nodes[number];

@@ -158,7 +158,7 @@ impl<'a> Operator<'a> {
 
 fn measure(fleet: &Fleet, words: &[&str]) -> Result<(String, Cost)> {
     let meter = Meter {
-        servers: &fleet.pids()(),
+        servers: &fleet.running_pids(),
         links: &[],
         fleet: Some(fleet),
     };
