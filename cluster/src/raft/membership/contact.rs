@@ -77,6 +77,12 @@ impl Contact {
         (at.elapsed() < within).then_some((leader, address))
     }
 
+    /// Returns the address of `node`, if it sent the last heartbeat.
+    pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
+        let (caller, address, _) = self.state.lock().caller.clone()?;
+        (caller == node).then_some(address)
+    }
+
     pub(super) fn set_reported_voters(&self, voters: Vec<BTreeSet<u64>>) {
         self.state.lock().reported_voters = voters;
     }

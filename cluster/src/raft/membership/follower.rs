@@ -89,11 +89,10 @@ impl RaftConsensus {
         let metrics = self.metrics();
         watch.has_led |= metrics.state == ServerState::Leader;
         let live = self.liveness.live_leader(&metrics, self.liveness_limit);
-        let leader = live.map(|id| (id, String::new()));
-        match leader.or_else(|| self.contact.caller(self.liveness_limit)) {
-            Some((leader, address)) if leader != self.me && metrics.running_state.is_ok() => {
+        match live.or_else(|| Some(self.contact.caller(self.liveness_limit)?.0)) {
+            Some(leader) if leader != self.me && metrics.running_state.is_ok() => {
                 watch.named_since = None;
-                let fault = self.check_leader(leader, &address, watch).await?;
+                let fault = self.check_leader(leader, watch).await?;
                 if self
                     .contact
                     .set_fault(fault.clone().map(|fault| (leader, fault)))
@@ -120,12 +119,11 @@ impl RaftConsensus {
     async fn check_leader(
         &self,
         leader: NodeId,
-        address: &str,
         watch: &mut FollowerState,
     ) -> Result<Option<FollowerFault>, Barred> {
         let began = Instant::now();
         let failing = watch.failing.take().filter(|(id, _)| *id == leader);
-        Ok(match self.compare_with(leader, address).await? {
+        Ok(match self.compare_with(leader, "").await? {
             Verdict::Same(status) => {
                 self.finish_catch_up(status, watch);
                 let applied = self.last_applied();

@@ -238,18 +238,18 @@ impl Network {
         }
     }
 
-    /// Returns the link to a node at its current address, falling back to `first_address`.
+    /// Returns the link to a node at its current address. For a node that is not in the node table
+    /// yet, it uses `first_address`, or else the address in that node's last heartbeat.
     fn link(&self, to: u64, first_address: &str) -> Result<Arc<Link>, Error> {
         let node = NodeId(to);
         let nodes = &self.shared.nodes;
         let known = nodes.addresses.of(&nodes.state.borrow(), node);
-        let address = match &known {
-            Some(address) => address,
-            None if !first_address.is_empty() => first_address,
-            None => {
-                let cause = "its address is not known".to_owned();
-                return Err(Error::Unreachable { node, cause });
-            }
+        let address = known
+            .or_else(|| (!first_address.is_empty()).then(|| first_address.to_owned()))
+            .or_else(|| nodes.contact.address_of(node));
+        let Some(address) = address else {
+            let cause = "its address is not known".to_owned();
+            return Err(Error::Unreachable { node, cause });
         };
         let mut links = self.shared.links.lock();
         if let Some(link) = links.get(&(to, self.lane))
@@ -257,7 +257,7 @@ impl Network {
         {
             return Ok(Arc::clone(link));
         }
-        let link = Arc::new(Link::new(node, address.to_owned()));
+        let link = Arc::new(Link::new(node, address));
         // Most of so many links lead to former members. The others are opened again when needed.
         if links.len() >= 4 * MAX_MEMBERS {
             links.clear();
