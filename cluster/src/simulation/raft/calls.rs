@@ -58,6 +58,24 @@ fn concurrent_barriers_on_a_follower_of_three_voters_each_take_one_round_trip() 
     });
 }
 
+/// Otherwise a node that waits for a large snapshot would report that it cannot call the leader.
+#[test]
+fn a_joining_node_can_call_the_leader_before_it_has_the_node_table() {
+    check(|cluster| async move {
+        cluster.network.set_latency(300);
+        cluster.begin(1).await;
+        operator::join(&cluster).await;
+        let (leader, joining) = (id_of(&cluster, 0), raft_of(&cluster, 1));
+        until("a heartbeat arrives", async || {
+            joining.contact.caller(LIMIT).is_some()
+        })
+        .await;
+        assert!(!joining.state().borrow().members.contains_key(&leader));
+        let call = joining.network.read_index(leader.0, None, LIMIT);
+        call.await.unwrap();
+    });
+}
+
 mod slow {
     use super::*;
 
@@ -223,25 +241,6 @@ mod long {
             let late = raft_of(&cluster, 1);
             late.barrier().await.unwrap();
             assert!(late.applied_ref(&keys[0]).unwrap().is_some());
-        });
-    }
-
-    /// Otherwise a node that waits for a large snapshot would report that it cannot call the leader.
-    #[test]
-    #[ignore = "long"]
-    fn a_joining_node_can_call_the_leader_before_it_has_the_node_table() {
-        check(|cluster| async move {
-            cluster.network.set_latency(300);
-            cluster.begin(1).await;
-            operator::join(&cluster).await;
-            let (leader, joining) = (id_of(&cluster, 0), raft_of(&cluster, 1));
-            until("a heartbeat arrives", async || {
-                joining.contact.caller(LIMIT).is_some()
-            })
-            .await;
-            assert!(!joining.state().borrow().members.contains_key(&leader));
-            let call = joining.network.read_index(leader.0, None, LIMIT);
-            call.await.unwrap();
         });
     }
 
