@@ -127,9 +127,9 @@ impl Trial {
         let outcome = trial.watch(limit, body);
         trial.kill_all();
         if let Err(error) = outcome {
-            trial.show_logs();
-            // libtest shows the panic only after all tests, far from these logs.
+            // The cause comes first, because the logs are long and CI may cut the output.
             trial.step(format!("failed: {error:#}"));
+            trial.show_logs();
             return Err((error, dir.keep()));
         }
         trial.step("done");

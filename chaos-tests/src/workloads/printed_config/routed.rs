@@ -108,7 +108,11 @@ impl<'a> Transfers<'a> {
     /// Builds the latest file with empty local caches. Fails unless the build succeeds and pulls it.
     pub fn pull(&mut self) -> Result<()> {
         if let Some(proxy) = self.proxy() {
-            proxy.lock().restart(|dir| Ok(fs::remove_dir_all(dir)?))?;
+            // A fault may have deleted the directory, and the proxy creates it only at its next check.
+            proxy.lock().restart(|dir| match dir.exists() {
+                true => Ok(fs::remove_dir_all(dir)?),
+                false => Ok(()),
+            })?;
         }
         let (forget, hit) = match self.is_bazel {
             true => ("bazel clean", "1 remote cache hit"),
