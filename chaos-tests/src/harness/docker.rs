@@ -35,9 +35,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const HAPROXY_IMAGE: &str = "haproxy:3.2";
 const HAPROXY_CONFIG: &str = "/usr/local/etc/haproxy/haproxy.cfg";
 
-/// Writes the program `$1` and its libraries to the archive `$2`. glibc loads `libgcc_s` on demand.
-const PACK_WITH_LIBRARIES: &str =
-    r#"tar -chf "$2" "$1" $(ls $(ldd "$1" | grep -o '/[^ ]*') /lib/*/libgcc_s.so.1 | uniq)"#;
+/// Writes the program `$1` and its libraries to the archive `$2`, with the cache in which the loader
+/// finds their paths. glibc loads `libgcc_s` on demand.
+const PACK_WITH_LIBRARIES: &str = r#"tar -chf "$2" "$1" /etc/ld.so.cache \
+    $(ls $(ldd "$1" | grep -o '/[^ ]*') /lib/*/libgcc_s.so.1 | uniq)"#;
 
 /// Programs that an engine and its trials need, with their Debian packages.
 const PROGRAMS: [(&str, &str); 7] = [
