@@ -43,6 +43,7 @@ first_boot() {
     dpkg --install /weir.deb
     unit_has ActiveState=inactive
     unit_has UnitFileState=disabled
+    [[ $(dpkg-deb --field /weir.deb Depends) == *'libc6 (>= '* ]]
     test -s /usr/share/man/man1/weir-status.1.gz
     grep -q '^======== tokio ' /usr/share/doc/weir/licenses
 

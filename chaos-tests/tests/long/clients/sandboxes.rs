@@ -53,13 +53,12 @@ fn stage(trial: &Trial, program: &Path, root: &Path) -> Result<()> {
         &trial.dir().join("ldd.log"),
         STEP_TIMEOUT,
     )?;
-    for library in listed
-        .split_whitespace()
-        .filter(|word| word.starts_with('/'))
-    {
-        let to = root.join(&library[1..]);
-        fs::create_dir_all(to.parent().context("the library has no directory")?)?;
-        fs::copy(library, to)?;
+    let libraries = listed.split_whitespace().filter(|it| it.starts_with('/'));
+    // The loader needs its cache to find a library outside its default directories.
+    for file in libraries.chain(["/etc/ld.so.cache"]) {
+        let to = root.join(&file[1..]);
+        fs::create_dir_all(to.parent().context("the file has no directory")?)?;
+        fs::copy(file, to)?;
     }
     Ok(())
 }
