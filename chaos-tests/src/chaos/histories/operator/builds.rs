@@ -64,7 +64,10 @@ impl Operator {
                 "--yes",
             ])?;
             let names_a_pin = pinned.iter().any(|it| response.text.contains(&it.uri()));
-            if !(response.code == Some(1) && names_a_pin) {
+            // A member that is down may have the last copy of an evicted previous build.
+            let awaits_a_member =
+                self.model.down.is_some() && response.text.contains("could not be checked");
+            if !(response.code == Some(1) && (names_a_pin || awaits_a_member)) {
                 response.success()?;
             }
             Ok(response)
