@@ -74,7 +74,11 @@ pub(crate) fn item_error(node: NodeId, digest: Digest, code: u32, message: Strin
         Ok(Code::NotFound) => Error::NotFound(digest),
         Ok(Code::DataLoss) => Error::Corrupt(digest),
         Ok(Code::ResourceExhausted) => Error::Exhausted(message),
-        Ok(Code::Unavailable) => Error::Fenced(message),
+        Ok(Code::Unavailable) => {
+            // The message is the peer's whole error, and this error prints its first words again.
+            let prefix = Error::Fenced(String::new()).to_string();
+            Error::Fenced(message.strip_prefix(&prefix).unwrap_or(&message).into())
+        }
         // This includes digest mismatches: the bytes were verified before they were sent, so they
         // changed in transit, which is not the client's fault.
         _ => Error::Internal(format!("node {node}: {message}")),
@@ -194,6 +198,20 @@ mod tests {
             error_of(node, &status_of(&none)),
             Error::Internal(_)
         ));
+    }
+
+    #[test]
+    fn a_batch_item_keeps_the_text_of_its_volumes_error() {
+        let digest = Digest::of(b"blob");
+        for error in [
+            Error::Fenced("fsync failed".into()),
+            Error::Exhausted("full".into()),
+        ] {
+            let text = error.to_string();
+            let code = item_code::<()>(&Err(error));
+            let back = item_error(NodeId(3), digest, code, text.clone());
+            assert_eq!(back.to_string(), text);
+        }
     }
 
     #[test]
