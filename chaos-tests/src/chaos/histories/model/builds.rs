@@ -50,6 +50,7 @@ pub(super) struct PastBuilds {
     pub(super) restorable: Releases,
     pub(super) had_blocks: bool,
     had_immutable_rule: bool,
+    had_evictions: bool,
 }
 
 impl Key {
@@ -151,10 +152,16 @@ impl Model {
             }
             Step::Revert => (builds.may_have_blocks, past.had_blocks) = (true, true),
             Step::Lift => (builds.may_have_blocks, builds.blocked) = (false, Releases::new()),
-            Step::Fill => past.restorable.clear(),
+            Step::Fill => (past.restorable, past.had_evictions) = (Releases::new(), true),
             Step::Rot(it) => _ = past.restorable.remove(&it),
             _ => {}
         }
+    }
+
+    /// Returns `true` if a member that is down may have the last copy of a previous build, because
+    /// the others may have evicted it. A revert then cannot finish.
+    pub(in crate::chaos::histories) fn may_defer_revert(&self) -> bool {
+        self.down.is_some() && self.past.had_evictions
     }
 
     /// Adopts a listing as the state of the current cluster, which the step may have replaced.

@@ -64,10 +64,9 @@ impl Operator {
                 "--yes",
             ])?;
             let names_a_pin = pinned.iter().any(|it| response.text.contains(&it.uri()));
-            // A member that is down may have the last copy of an evicted previous build.
-            let awaits_a_member =
-                self.model.down.is_some() && response.text.contains("could not be checked");
-            if !(response.code == Some(1) && (names_a_pin || awaits_a_member)) {
+            let is_deferred =
+                self.model.may_defer_revert() && response.text.contains("could not be checked");
+            if !(response.code == Some(1) && (names_a_pin || is_deferred)) {
                 response.success()?;
             }
             Ok(response)
