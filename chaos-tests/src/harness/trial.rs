@@ -128,6 +128,7 @@ impl Trial {
         trial.kill_all();
         if let Err(error) = outcome {
             // The cause comes first, because the logs are long and CI may cut the output.
+            trial.step(machine_pressure());
             trial.step(format!("failed: {error:#}"));
             trial.show_logs();
             return Err((error, dir.keep()));
@@ -233,6 +234,16 @@ impl Trial {
             }
         }
     }
+}
+
+/// Returns the share of recent time in which tasks waited for a processor or a disk, as Linux
+/// reports it. That tells a stalled machine from a fault of the program.
+fn machine_pressure() -> String {
+    let [cpu, io] = ["cpu", "io"].map(|resource| {
+        let text = fs::read_to_string(format!("/proc/pressure/{resource}"));
+        text.map_or("unknown".into(), |it| it.trim().replace('\n', ", "))
+    });
+    format!("CPU pressure: {cpu}; I/O pressure: {io}")
 }
 
 /// Prints a line to standard error. The test runner captures only `eprintln!`, which would make
