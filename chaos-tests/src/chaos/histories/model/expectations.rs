@@ -69,8 +69,11 @@ impl Model {
         let main = self.cluster.held(release, key);
         let is_reverted = own == Some(Build::Bad) && self.cluster.builds.blocked.contains(&release);
         let own = own.filter(|_| key == Key::Weak || !is_reverted);
-        let is_guaranteed =
-            self.can_pin(release) && main == self.cluster.held(release, Key::Strong);
+        // The nodes may evict an archived release, and only its strong key is served from the bucket.
+        let may_be_evicted = self.cluster.has_archive && !self.cached.contains(&release);
+        let is_guaranteed = self.can_pin(release)
+            && main == self.cluster.held(release, Key::Strong)
+            && !(key == Key::Weak && may_be_evicted);
         match key {
             _ if !(is_guaranteed && is_success(main)) => vec![main, own, None],
             Key::Weak if is_success(own) && !is_reverted => vec![main, own],
