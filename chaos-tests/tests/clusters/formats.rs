@@ -96,11 +96,17 @@ fn fill(fleet: &Fleet, life: &str) -> Result<()> {
 }
 
 /// Starts a node on an archive, and checks everything that [`archive`] has written.
-fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
-    fleet.trial().step(archive.display());
+fn check(trial: &Trial, archive: &Path) -> Result<()> {
+    trial.step(archive.display());
+    let options = Options {
+        nodes: 0,
+        directory: "readers",
+        ..Options::plain()
+    };
+    let mut fleet = Fleet::on_loopback(trial, options)?;
     let node = fleet.make()?;
     let data = fleet.node(node).data();
-    unpack(fleet.trial(), archive, &data)?;
+    unpack(trial, archive, &data)?;
     fleet.weir(node, &["fsck", &data.to_string_lossy()], COMMAND_TIMEOUT)?;
     fleet.start_node(node)?;
     let client = BlockingClient::of(fleet.node(node))?;
@@ -131,7 +137,7 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
         (&["ref", "show", "urn:formats:stopped:0"], "a release"),
         (&["ref", "show", "urn:formats:killed:0"], "a release"),
     ] {
-        let output = run_weir(fleet, node, words)?;
+        let output = run_weir(&fleet, node, words)?;
         ensure!(output.contains(expected), "weir {words:?}: {output}");
     }
     // The node would wait for this client's connection before it stops.
@@ -140,14 +146,20 @@ fn check(fleet: &mut Fleet, archive: &Path) -> Result<()> {
     fleet.ensure_chunked(&[node], &chunked)
 }
 
+/// Returns the directory with the archives of earlier versions.
+fn recorded_archives() -> PathBuf {
+    program::workspace().join("chaos-tests/data-directories")
+}
+
 mod slow {
     use super::*;
 
+    /// Each archive has its own trial, so that the timeout need not grow with every release.
     #[test]
     #[ignore = "slow"]
-    fn data_directories_of_all_versions_are_opened() {
+    fn data_directories_of_all_versions_are_opened() -> Result<()> {
         Trial::run("formats", TIMEOUT, |trial| {
-            let directory = program::workspace().join("chaos-tests/data-directories");
+            let directory = recorded_archives();
             let own = directory.join(format!("{}.tar.gz", env!("CARGO_PKG_VERSION")));
             let fresh = archive(trial)?;
             let wanted = env::var(WRITE_VARIABLE).map(|name| match &*name {
@@ -162,20 +174,14 @@ mod slow {
                 "this version has no archive: run this test with {WRITE_VARIABLE}=1, and commit {}",
                 own.display()
             );
-            let options = Options {
-                nodes: 0,
-                directory: "readers",
-                ..Options::plain()
-            };
-            let mut readers = Fleet::on_loopback(trial, options)?;
-            check(&mut readers, &fresh)?;
-            for entry in fs::read_dir(&directory)? {
-                let path = entry?.path();
-                if path.is_file() {
-                    check(&mut readers, &path)?;
-                }
-            }
-            Ok(())
+            check(trial, &fresh)
         });
+        for entry in fs::read_dir(recorded_archives())? {
+            let path = entry?.path();
+            if path.is_file() {
+                Trial::run("formats", TIMEOUT, move |trial| check(trial, &path));
+            }
+        }
+        Ok(())
     }
 }
