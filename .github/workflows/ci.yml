@@ -42,8 +42,6 @@ jobs:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
-          # The tests of the manual upgrade from the last release.
-          fetch-depth: 0
       - uses: ./.github/actions/setup
       - uses: ./.github/actions/cache
         with:

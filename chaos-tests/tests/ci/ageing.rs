@@ -14,22 +14,6 @@ use weir_chaos_tests::{
 };
 
 #[test]
-fn a_simulated_year_loses_no_release_and_stays_close_to_lru() {
-    Trial::run("short-life", HOUR, |trial| {
-        live(
-            trial,
-            Span {
-                years: 1,
-                // At this size, the other nodes evict builds that the absent node still retains.
-                capacity_mib: 11,
-                nights_per_year: 100,
-                runs_alone: false,
-            },
-        )
-    });
-}
-
-#[test]
 fn a_push_costs_no_more_with_more_refs_or_after_a_restart() {
     Trial::run("push-costs", HOUR / 4, |trial| {
         check_push_costs(trial, 8_000)
@@ -131,4 +115,25 @@ fn a_grace_period_must_also_end_by_the_clock_of_the_bucket() {
         ensure!(packs_after_sync()? == 0, "the grace period did not end");
         Ok(())
     });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn a_simulated_year_loses_no_release_and_stays_close_to_lru() {
+        Trial::run("short-life", HOUR, |trial| {
+            live(
+                trial,
+                Span {
+                    years: 1,
+                    // At this size, the other nodes evict builds that the absent node still retains.
+                    capacity_mib: 11,
+                    nights_per_year: 100,
+                    runs_alone: false,
+                },
+            )
+        });
+    }
 }

@@ -27,19 +27,6 @@ fn check(history: &str) {
     });
 }
 
-/// Version 1.2.0 fails the seeds 1, 2 and 4: it pins a failed build, or lets one replace a success.
-/// Seed 3 has merge requests.
-#[test]
-fn generated_histories_satisfy_every_guarantee() {
-    std::thread::scope(|scope| {
-        for seed in [1, 2, 3, 4] {
-            let test = std::thread::Builder::new().name(format!("history of seed {seed}"));
-            let body = move || assert_passes(generate(seed, 30), |_| Ok(()));
-            test.spawn_scoped(scope, body).unwrap();
-        }
-    });
-}
-
 #[test]
 fn a_pin_that_a_node_missed_survives_recovery_from_that_node() {
     check("nodes 3, grace long: push e, stop 3, pin e, start, recover 3, fill");
@@ -212,7 +199,7 @@ fn the_first_round_resumes_after_the_only_node_is_killed() {
 
 /// Every fault hits a round of archiving at every stage.
 mod long {
-    use super::check;
+    use super::*;
 
     const FAULTS: [&str; 6] = [
         "kill-leader",
@@ -257,5 +244,19 @@ mod long {
     #[ignore = "long"]
     fn releases_survive_faults_while_a_pack_is_deleted() {
         interrupt_with_each_fault("release _, sync, hold delete-pack, unpin _");
+    }
+
+    /// Version 1.2.0 fails the seeds 1, 2 and 4: it pins a failed build, or lets one replace a success.
+    /// Seed 3 has merge requests.
+    #[test]
+    #[ignore = "long"]
+    fn generated_histories_satisfy_every_guarantee() {
+        std::thread::scope(|scope| {
+            for seed in [1, 2, 3, 4] {
+                let test = std::thread::Builder::new().name(format!("history of seed {seed}"));
+                let body = move || assert_passes(generate(seed, 30), |_| Ok(()));
+                test.spawn_scoped(scope, body).unwrap();
+            }
+        });
     }
 }

@@ -2,7 +2,8 @@
 //! and a short chaos selection.
 //!
 //! Nodes are unoptimised, and several clusters run in parallel. A test that depends on timing
-//! belongs in `exclusive`. Put one that takes more than about 20 seconds into a module `long`.
+//! belongs in `exclusive`. Put one into a module `long` if it takes more than about 20 seconds, or
+//! needs the last release.
 
 mod access;
 mod acme;
@@ -31,7 +32,6 @@ mod format1;
 mod histories;
 mod identity;
 mod import;
-mod mixed_versions;
 mod nightly_images;
 mod oidc;
 mod operating_system;

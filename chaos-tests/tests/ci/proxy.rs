@@ -73,19 +73,6 @@ fn another_user_cannot_use_the_credentials() {
 }
 
 #[test]
-fn buildstream_uses_the_last_release_through_the_proxy() {
-    Trial::run("proxy-last-release", TIMEOUT, |trial| {
-        last_release::available()?;
-        let options = Options {
-            program: Some(last_release::program(trial)?),
-            ..one_node(false)
-        };
-        let fleet = Fleet::on_loopback(trial, options)?;
-        push_and_pull(trial, &fleet.node(0).client)
-    });
-}
-
-#[test]
 fn buildstream_uses_casd_through_the_proxy() {
     Trial::run("proxy-casd", TIMEOUT, |trial| {
         let casd = Casd::start(trial, &BuildStream::install(trial, Release::Two)?)?;
@@ -114,13 +101,6 @@ fn push_and_pull(trial: &Trial, server: &str) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn buildstream_gets_right_bytes_and_keeps_its_pushes_under_faults() {
-    Trial::run("proxy-faults-bst", TIMEOUT, |trial| {
-        check_proxy_under_faults(trial, &Tool::buildstream(trial)?, 1)
-    });
-}
-
 mod long {
     use super::*;
 
@@ -132,6 +112,20 @@ mod long {
         });
         Trial::run("proxy-faults-bst-many", TIMEOUT, |trial| {
             check_proxy_under_faults(trial, &Tool::buildstream(trial)?, 4)
+        });
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn buildstream_uses_the_last_release_through_the_proxy() {
+        Trial::run("proxy-last-release", TIMEOUT, |trial| {
+            last_release::available()?;
+            let options = Options {
+                program: Some(last_release::program(trial)?),
+                ..one_node(false)
+            };
+            let fleet = Fleet::on_loopback(trial, options)?;
+            push_and_pull(trial, &fleet.node(0).client)
         });
     }
 }

@@ -30,11 +30,6 @@ fn a_dns_name_behaves_like_a_direct_connection() {
 }
 
 #[test]
-fn a_tcp_balancer_behaves_like_a_direct_connection() {
-    check(Route::Tcp);
-}
-
-#[test]
 fn haproxy_behaves_like_a_direct_connection() {
     check(Route::Haproxy);
 }
@@ -42,11 +37,6 @@ fn haproxy_behaves_like_a_direct_connection() {
 #[test]
 fn nginx_behaves_like_a_direct_connection() {
     check(Route::Nginx);
-}
-
-#[test]
-fn traefik_behaves_like_a_direct_connection() {
-    check(Route::Traefik);
 }
 
 fn check(route: Route) {
@@ -199,4 +189,20 @@ fn guests_see_only_their_builds(cluster: &mut RoutedCluster) -> Result<()> {
     let page = cluster.curl("/ui/builds", &["--fail", "--header", &claim])?;
     ensure!(!page.contains(BUILD_LINK), "another machine sees: {page}");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn a_tcp_balancer_behaves_like_a_direct_connection() {
+        check(Route::Tcp);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn traefik_behaves_like_a_direct_connection() {
+        check(Route::Traefik);
+    }
 }

@@ -108,25 +108,6 @@ fn every_step_of_the_guide_can_be_repeated_in_docker() {
     });
 }
 
-/// `.ci/run` runs this early, since the linters later hold cargo's lock at the lowest priority.
-#[test]
-fn the_last_release_builds_without_replacing_this_one() {
-    Trial::run("docs-last-release", YEAR_TIMEOUT, |trial| {
-        last_release::available()?;
-        let (new, old) = (program::weir(trial)?, last_release::program(trial)?);
-        ensure!(
-            fs::read(old)? != fs::read(new)?,
-            "the programs are the same"
-        );
-        Ok(())
-    });
-}
-
-#[test]
-fn the_first_year_follows_the_manual() {
-    Trial::run("docs-year", YEAR_TIMEOUT, |trial| year(trial, None));
-}
-
 #[test]
 #[ignore = "needs a Docker engine"]
 fn the_first_year_follows_the_manual_in_docker() {
@@ -298,4 +279,28 @@ fn check_secrets(runner: &Runner<Deployment>) -> Result<()> {
         }
     }
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn the_last_release_builds_without_replacing_this_one() {
+        Trial::run("docs-last-release", YEAR_TIMEOUT, |trial| {
+            last_release::available()?;
+            let (new, old) = (program::weir(trial)?, last_release::program(trial)?);
+            ensure!(
+                fs::read(old)? != fs::read(new)?,
+                "the programs are the same"
+            );
+            Ok(())
+        });
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn the_first_year_follows_the_manual() {
+        Trial::run("docs-year", YEAR_TIMEOUT, |trial| year(trial, None));
+    }
 }

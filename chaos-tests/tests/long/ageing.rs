@@ -11,8 +11,8 @@
 //! of them renew ACME certificates. One node restarts every month. Another is replaced every year,
 //! and is off for its last month. At the end, the test pulls every release, the first one with real
 //! BuildStream, and then again with only the bucket as a source. The logs may warn only of an
-//! outage that the test has caused, while it lasts. The short run in CI shares its machine, and so
-//! checks the logs only for errors.
+//! outage that the test has caused, while it lasts. The short run in `ci::ageing` shares its
+//! machine, and so checks the logs only for errors.
 
 use weir_chaos_tests::{
     Trial,

@@ -14,6 +14,7 @@ mod lifecycle;
 mod membership;
 mod memory;
 mod mirror_faults;
+mod mixed_versions;
 mod nemesis;
 mod oidc;
 mod peers;

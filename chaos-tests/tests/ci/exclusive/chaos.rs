@@ -21,15 +21,13 @@ fn builds_survive_a_frozen_disk() {
     assert_drills_pass(&["--only", "frozen-disk"], 1);
 }
 
+/// `chaos drill --routes` in the long suite has every route and event.
 #[test]
-fn builds_survive_the_loss_of_their_node_on_each_route() {
+fn builds_survive_the_loss_of_their_node_on_each_kind_of_route() {
     for (route, event) in [
         (Route::Dns, "kill-pull"),
         (Route::WeirProxy, "silent-pull"),
-        (Route::Tcp, "silent-pull"),
         (Route::Haproxy, "silent-push"),
-        (Route::Nginx, "kill-push"),
-        (Route::Traefik, "kill-push"),
     ] {
         if let Err(missing) = route.required_program() {
             skip(&missing.to_string());

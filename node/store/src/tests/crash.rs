@@ -234,27 +234,6 @@ mod slow {
             }
         }
     }
-
-    #[tokio::test]
-    #[ignore = "slow"]
-    async fn checkpoints_between_writes_survive_a_cut_anywhere() {
-        let disk = SimDisk::new();
-        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
-        let mut blobs = Vec::new();
-        for round in 0..3 {
-            for seed in 0..3 {
-                blobs.push(put(&store, &disk, 400 + 10 * round + seed, 9_000).await);
-            }
-            store.write_checkpoint();
-        }
-        blobs.push(put(&store, &disk, 499, 9_000).await);
-        drop(store);
-        check_cuts(&disk, 0, &blobs, 3).await;
-        // Also recover without the checkpoint, from the segments alone.
-        let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
-        cut.remove(Path::new(checkpoint::PATH)).unwrap();
-        check_cut(&cut, cut.operations(), Keep::Everything, &blobs).await;
-    }
 }
 
 mod long {
@@ -459,5 +438,26 @@ mod long {
                 assert_eq!(states(&store), expected, "cut after {at}, {keep:?}");
             }
         }
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn checkpoints_between_writes_survive_a_cut_anywhere() {
+        let disk = SimDisk::new();
+        let store = LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
+        let mut blobs = Vec::new();
+        for round in 0..3 {
+            for seed in 0..3 {
+                blobs.push(put(&store, &disk, 400 + 10 * round + seed, 9_000).await);
+            }
+            store.write_checkpoint();
+        }
+        blobs.push(put(&store, &disk, 499, 9_000).await);
+        drop(store);
+        check_cuts(&disk, 0, &blobs, 3).await;
+        // Also recover without the checkpoint, from the segments alone.
+        let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
+        cut.remove(Path::new(checkpoint::PATH)).unwrap();
+        check_cut(&cut, cut.operations(), Keep::Everything, &blobs).await;
     }
 }
