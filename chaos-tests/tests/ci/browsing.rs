@@ -26,36 +26,6 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn commands_inspect_artifacts_and_builds_stay_listed_after_a_restart() {
-    Trial::run("browsing", TIMEOUT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
-        let history = ProjectHistory::build(&fleet)?;
-        list_and_download(&fleet, &history)?;
-        explain_the_rebuild(&fleet)?;
-        remember_builds(&mut fleet)?;
-
-        set_rules(
-            &fleet,
-            "[[rule]]\nwho = 'anyone'\ninstance = 'other'\nmay = 'pull'\n",
-        )?;
-        let words = ["ref", "files", "image.bst", "--node", &fleet.node(0).client];
-        let (status, printed) = fleet.spawn_weir(0, &words)?.end(STEP_TIMEOUT)?;
-        ensure!(!status.success(), "{printed}");
-        ensure_contains(&printed, "permission to pull")?;
-        ensure!(put_and_get(&fleet, "wrong")? == [401; 2]);
-        let build = fleet.get(
-            0,
-            "/ui/build?instance=kv/test&identity=rejected&address=127.0.0.1",
-        )?;
-        ensure_contains(&build.1, "401 Unauthorized")?;
-        ensure_contains(
-            &build.1,
-            "/kv/test/key</code></td><td><span class=\"tag\">denied",
-        )
-    });
-}
-
-#[test]
 fn the_connect_page_offers_the_ca_that_verifies_the_node() {
     Trial::run("browsing-ca", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
@@ -207,4 +177,39 @@ fn remember_builds(fleet: &mut Fleet) -> Result<()> {
     eventually("the findings of the restarted node", STEP_TIMEOUT, || {
         ensure_contains(&fleet.get(0, "/ui/rebuilds")?.1, "os/stamp")
     })
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn commands_inspect_artifacts_and_builds_stay_listed_after_a_restart() {
+        Trial::run("browsing", TIMEOUT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+            let history = ProjectHistory::build(&fleet)?;
+            list_and_download(&fleet, &history)?;
+            explain_the_rebuild(&fleet)?;
+            remember_builds(&mut fleet)?;
+
+            set_rules(
+                &fleet,
+                "[[rule]]\nwho = 'anyone'\ninstance = 'other'\nmay = 'pull'\n",
+            )?;
+            let words = ["ref", "files", "image.bst", "--node", &fleet.node(0).client];
+            let (status, printed) = fleet.spawn_weir(0, &words)?.end(STEP_TIMEOUT)?;
+            ensure!(!status.success(), "{printed}");
+            ensure_contains(&printed, "permission to pull")?;
+            ensure!(put_and_get(&fleet, "wrong")? == [401; 2]);
+            let build = fleet.get(
+                0,
+                "/ui/build?instance=kv/test&identity=rejected&address=127.0.0.1",
+            )?;
+            ensure_contains(&build.1, "401 Unauthorized")?;
+            ensure_contains(
+                &build.1,
+                "/kv/test/key</code></td><td><span class=\"tag\">denied",
+            )
+        });
+    }
 }

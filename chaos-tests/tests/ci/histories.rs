@@ -180,14 +180,6 @@ fn an_archive_that_an_old_backup_brings_back_keeps_its_later_history() {
 }
 
 #[test]
-fn releases_outlast_months_in_which_a_node_is_off() {
-    check(
-        "nodes 3, grace long: archive, release a, sync, stop 3, wait 270d, release e, sync, \
-         wait 40d, start, wait 2d, fill, collect",
-    );
-}
-
-#[test]
 fn a_round_resumes_after_its_leader_is_killed() {
     check("nodes 3, grace short: archive, sync, hold write-pack, release e, interrupt kill-leader");
 }
@@ -258,5 +250,14 @@ mod long {
                 test.spawn_scoped(scope, body).unwrap();
             }
         });
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn releases_outlast_months_in_which_a_node_is_off() {
+        check(
+            "nodes 3, grace long: archive, release a, sync, stop 3, wait 270d, release e, sync, \
+         wait 40d, start, wait 2d, fill, collect",
+        );
     }
 }

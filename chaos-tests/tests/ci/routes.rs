@@ -25,11 +25,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const LARGE_BYTES: usize = 12 << 20;
 
 #[test]
-fn a_dns_name_behaves_like_a_direct_connection() {
-    check(Route::Dns);
-}
-
-#[test]
 fn haproxy_behaves_like_a_direct_connection() {
     check(Route::Haproxy);
 }
@@ -204,5 +199,11 @@ mod long {
     #[ignore = "long"]
     fn traefik_behaves_like_a_direct_connection() {
         check(Route::Traefik);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn a_dns_name_behaves_like_a_direct_connection() {
+        check(Route::Dns);
     }
 }

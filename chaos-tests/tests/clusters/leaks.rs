@@ -1,6 +1,6 @@
 //! Protects: requests and connections leave nothing behind in a node's memory.
 
-mod slow {
+mod long {
     use std::{ops::Range, time::Duration};
 
     use anyhow::{Context, Result, ensure};
@@ -28,7 +28,7 @@ mod slow {
     const ALLOWANCE: u64 = 32 * ROUNDS * CONNECTIONS_PER_ROUND;
 
     #[test]
-    #[ignore = "slow"]
+    #[ignore = "long"]
     fn the_heap_does_not_grow_with_requests_or_reconnections() {
         Trial::run("leaks", TIMEOUT, |trial| {
             let mut options = Options::plain();

@@ -32,75 +32,6 @@ const RULES: &str = "[[rule]]\nname = 'releases'\nuri = 'urn:release:*'\nkeep = 
                      archive = true\n\
                      [[rule]]\nname = 'nightlies'\nuri = 'urn:nightly:*'\nkeep = '9d'\n";
 
-#[test]
-fn archived_closures_are_evicted_and_copied_back_on_demand() {
-    Trial::run("archive-eviction", TIMEOUT, |trial| {
-        let mut bucket = ObjectStorage::spawn(trial)?;
-        let options = Options {
-            nodes: 2,
-            settings: vec![
-                "store.segment_bytes=2097152".into(),
-                format!("store.capacity={}", CAPACITY_MIB << 20),
-            ],
-            cluster: vec!["lease=5s".into()],
-            may_fill: true,
-            ..Options::plain()
-        };
-        let fleet = Fleet::on_loopback(trial, options)?;
-        let (one, two) = (
-            BlockingClient::of(fleet.node(0))?,
-            BlockingClient::of(fleet.node(1))?,
-        );
-        bucket.wait_ready()?;
-        set_archive(&fleet, &bucket, &[])?;
-        fleet.set_retention(RULES)?;
-
-        let nightly = small("urn:nightly:1", 100);
-        nightly.push(&one)?;
-        // After the eviction, each of these stays only in the bucket until the step that uses it.
-        let fetched = small("urn:release:fetched", 200);
-        let unreachable = small("urn:release:unreachable", 300);
-        let dormant = small("urn:release:dormant", 400);
-        for release in [&fetched, &unreachable, &dormant] {
-            release.push(&one)?;
-            wait_archived(&fleet, release)?;
-        }
-        let image = archive_two_similar_releases(&fleet, &bucket)?;
-
-        evict(&fleet, &[&fetched, &unreachable, &dormant, &image])?;
-        ensure!(
-            !is_archived(&fleet, &nightly)?,
-            "a nightly was archived although its rule does not archive"
-        );
-        ensure!(
-            nightly.missing_files(&one)? == 0,
-            "a retained ref was evicted"
-        );
-
-        trial.step("a fetch through one node, and reads through the other");
-        image.fetch(&one)?;
-        image.read(&two)?;
-
-        trial.step("a fetch alone brings a closure back");
-        fetched.fetch(&two)?;
-        until("the closure to be copied back", STEP_TIMEOUT, || {
-            Ok((fetched.missing_files(&one)? == 0).then_some(()))
-        })?;
-
-        survive_an_outage(&fleet, &mut bucket, &unreachable, &nightly)?;
-
-        trial.step("removing the archive brings back what only the bucket has");
-        ensure!(
-            dormant.missing_files(&one)? > 0,
-            "the release is already back on disk"
-        );
-        run_weir(&fleet, 0, &["archive", "remove"])?;
-        bucket.kill();
-        dormant.pull(&two)?;
-        image.pull(&one)
-    });
-}
-
 /// Archives two releases that differ in a few bytes of a large image. Returns the second.
 fn archive_two_similar_releases(
     fleet: &Fleet,
@@ -210,4 +141,78 @@ fn survive_an_outage(
 /// Returns an artifact of five files with consecutive seeds.
 fn small(uri: &str, seed: u64) -> SyntheticArtifact {
     SyntheticArtifact::new(uri, (seed..seed + 5).map(|seed| sample(seed, 20_000)))
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn archived_closures_are_evicted_and_copied_back_on_demand() {
+        Trial::run("archive-eviction", TIMEOUT, |trial| {
+            let mut bucket = ObjectStorage::spawn(trial)?;
+            let options = Options {
+                nodes: 2,
+                settings: vec![
+                    "store.segment_bytes=2097152".into(),
+                    format!("store.capacity={}", CAPACITY_MIB << 20),
+                ],
+                cluster: vec!["lease=5s".into()],
+                may_fill: true,
+                ..Options::plain()
+            };
+            let fleet = Fleet::on_loopback(trial, options)?;
+            let (one, two) = (
+                BlockingClient::of(fleet.node(0))?,
+                BlockingClient::of(fleet.node(1))?,
+            );
+            bucket.wait_ready()?;
+            set_archive(&fleet, &bucket, &[])?;
+            fleet.set_retention(RULES)?;
+
+            let nightly = small("urn:nightly:1", 100);
+            nightly.push(&one)?;
+            // After the eviction, each of these stays only in the bucket until the step that uses it.
+            let fetched = small("urn:release:fetched", 200);
+            let unreachable = small("urn:release:unreachable", 300);
+            let dormant = small("urn:release:dormant", 400);
+            for release in [&fetched, &unreachable, &dormant] {
+                release.push(&one)?;
+                wait_archived(&fleet, release)?;
+            }
+            let image = archive_two_similar_releases(&fleet, &bucket)?;
+
+            evict(&fleet, &[&fetched, &unreachable, &dormant, &image])?;
+            ensure!(
+                !is_archived(&fleet, &nightly)?,
+                "a nightly was archived although its rule does not archive"
+            );
+            ensure!(
+                nightly.missing_files(&one)? == 0,
+                "a retained ref was evicted"
+            );
+
+            trial.step("a fetch through one node, and reads through the other");
+            image.fetch(&one)?;
+            image.read(&two)?;
+
+            trial.step("a fetch alone brings a closure back");
+            fetched.fetch(&two)?;
+            until("the closure to be copied back", STEP_TIMEOUT, || {
+                Ok((fetched.missing_files(&one)? == 0).then_some(()))
+            })?;
+
+            survive_an_outage(&fleet, &mut bucket, &unreachable, &nightly)?;
+
+            trial.step("removing the archive brings back what only the bucket has");
+            ensure!(
+                dormant.missing_files(&one)? > 0,
+                "the release is already back on disk"
+            );
+            run_weir(&fleet, 0, &["archive", "remove"])?;
+            bucket.kill();
+            dormant.pull(&two)?;
+            image.pull(&one)
+        });
+    }
 }
