@@ -172,7 +172,7 @@ mod long {
 
             let nightly = small("urn:nightly:1", 100);
             nightly.push(&one)?;
-            // After the eviction, each of these stays only in the bucket until the step that uses it.
+            // After the eviction, each of these stays only in the bucket until a step uses it.
             let fetched = small("urn:release:fetched", 200);
             let unreachable = small("urn:release:unreachable", 300);
             let dormant = small("urn:release:dormant", 400);
