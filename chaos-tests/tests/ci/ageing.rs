@@ -14,6 +14,13 @@ use weir_chaos_tests::{
 };
 
 #[test]
+fn a_push_costs_no_more_with_more_refs_or_after_a_restart() {
+    Trial::run("push-costs", HOUR / 4, |trial| {
+        check_push_costs(trial, 8_000)
+    });
+}
+
+#[test]
 fn a_restore_across_a_missing_increment_fails_and_suspends_collection() {
     Trial::run("missing-increment", HOUR / 4, |trial| {
         let old = ArchivingNode::start(trial, "old", 300)?;
@@ -127,14 +134,6 @@ mod long {
                     runs_alone: false,
                 },
             )
-        });
-    }
-
-    #[test]
-    #[ignore = "long"]
-    fn a_push_costs_no_more_with_more_refs_or_after_a_restart() {
-        Trial::run("push-costs", HOUR / 4, |trial| {
-            check_push_costs(trial, 8_000)
         });
     }
 }
