@@ -2,6 +2,9 @@
 
 use std::process::ExitCode;
 
+// Cargo cannot make a dependency conditional on debug assertions, and would report it as unused.
+#[cfg(not(debug_assertions))]
+use cap as _;
 use mimalloc::MiMalloc;
 
 #[cfg(not(debug_assertions))]

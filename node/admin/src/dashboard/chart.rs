@@ -1,6 +1,6 @@
 //! Bar charts of the traffic history, as inline SVG.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use weir_core::{
     report::Traffic,
     types::units::display::{bytes_text, duration_text, time_text},
@@ -64,7 +64,7 @@ const CHARTS: [Chart; 6] = [
 ];
 
 /// Renders all charts of a period, and links to the other periods.
-pub(super) fn charts(history: &History, shown: Period, now: u64) -> Markup {
+pub(super) fn charts(history: &History, shown: Period, now: u64) -> Html {
     let (series, total) = (history.series(shown, now), history.total(shown, now));
     html! {
         p.tabs {
@@ -83,7 +83,7 @@ pub(super) fn charts(history: &History, shown: Period, now: u64) -> Markup {
 }
 
 impl Chart {
-    fn bars(&self, series: &[(u64, Traffic)], period: Period) -> Markup {
+    fn bars(&self, series: &[(u64, Traffic)], period: Period) -> Html {
         let values = series
             .iter()
             .map(|(at, traffic)| (*at, (self.value)(traffic).unwrap_or(0.0)));

@@ -1,7 +1,7 @@
 //! The dashboard's search page, which shows where something is stored, who wrote it, or why it was
 //! removed.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use weir_api::ui::link::Link;
 use weir_core::{
     Digest,
@@ -16,7 +16,7 @@ use crate::dashboard::search::{Findings, Search};
 
 /// Renders the search form and its results. `pages` is the relative path from this page to the
 /// directory `/ui/`.
-pub(super) fn findings(search: &Search, found: Option<&Findings>, pages: &str) -> Markup {
+pub(super) fn findings(search: &Search, found: Option<&Findings>, pages: &str) -> Html {
     html! {
         h1 { @if search.pinned { "Pins" } @else { "Search" } }
         form action="search" {
@@ -38,7 +38,7 @@ pub(super) fn findings(search: &Search, found: Option<&Findings>, pages: &str) -
     }
 }
 
-fn list(found: &Findings, is_hash: bool, pages: &str) -> Markup {
+fn list(found: &Findings, is_hash: bool, pages: &str) -> Html {
     let cards = html! {
         @for failure in &found.failures {
             article.degraded { "Part of the search failed: " (failure.message()) }
@@ -57,9 +57,10 @@ fn list(found: &Findings, is_hash: bool, pages: &str) -> Markup {
             p { "More refs may match. " code { "weir ref list" } " lists all of them." }
         }
     };
+    let is_empty = cards.clone().into_string().is_empty();
     html! {
         (cards)
-        @if cards.0.is_empty() {
+        @if is_empty {
             p { "Nothing was found." }
             @if is_hash {
                 p.note { "A blob that no node has was evicted, or never uploaded to this instance." }
@@ -68,11 +69,11 @@ fn list(found: &Findings, is_hash: bool, pages: &str) -> Markup {
     }
 }
 
-fn instance(name: &str) -> Markup {
+fn instance(name: &str) -> Html {
     html! { @if !name.is_empty() { " in " (name) } }
 }
 
-fn present_ref(row: &RefRow, pages: &str) -> Markup {
+fn present_ref(row: &RefRow, pages: &str) -> Html {
     let link = |page: &str| Link::to(page).with("instance", &row.instance);
     let artifact = ArtifactName::of_uri(&row.uri);
     html! {
@@ -106,7 +107,7 @@ fn present_ref(row: &RefRow, pages: &str) -> Markup {
     }
 }
 
-fn blob(digest: Digest, holdings: &[(String, CopyStatus)], chunks: Option<ChunkStatus>) -> Markup {
+fn blob(digest: Digest, holdings: &[(String, CopyStatus)], chunks: Option<ChunkStatus>) -> Html {
     html! {
         article.unavailable[chunks.is_some_and(|it| it.missing > 0)] {
             h3 { "Blob of " (bytes_text(digest.size)) }
@@ -151,7 +152,7 @@ fn chunks_text(status: ChunkStatus) -> String {
     text
 }
 
-fn action(explained: &ExplainResultResponse, pages: &str) -> Markup {
+fn action(explained: &ExplainResultResponse, pages: &str) -> Html {
     html! {
         article.unavailable[!explained.found] {
             h3 { "Result of an action" }

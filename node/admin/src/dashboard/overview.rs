@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use weir_core::{
     clock::unix_now,
     report::VolumeState,
@@ -12,7 +12,7 @@ use weir_core::{
 use super::figure;
 use crate::status::{ClusterStatus, DataSizes, NodeStatus, forecast_text};
 
-pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules: &str) -> Markup {
+pub(super) fn overview(status: &ClusterStatus, charts: &Html, retention_rules: &str) -> Html {
     html! {
         header class=(status.health().name()) {
             h1 { "The cluster is " (status.state_text()) }
@@ -44,7 +44,7 @@ pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules:
 }
 
 /// Renders a line of the status, with the commands that it has in backticks as code.
-fn with_code(line: &str) -> Markup {
+fn with_code(line: &str) -> Html {
     html! {
         @for (index, part) in line.split('`').enumerate() {
             @if index % 2 == 0 { (part) } @else { code { (part) } }
@@ -53,7 +53,7 @@ fn with_code(line: &str) -> Markup {
 }
 
 /// Renders the progress of repair and drains across the cluster.
-fn transfer(status: &ClusterStatus) -> Markup {
+fn transfer(status: &ClusterStatus) -> Html {
     html! {
         @if status.bytes_left > 0 {
             p role="status" {
@@ -68,7 +68,7 @@ fn transfer(status: &ClusterStatus) -> Markup {
     }
 }
 
-fn zones(status: &ClusterStatus) -> Markup {
+fn zones(status: &ClusterStatus) -> Html {
     let mut zones: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for node in &status.nodes {
         zones.entry(&node.zone).or_default().push(node);
@@ -85,7 +85,7 @@ fn zones(status: &ClusterStatus) -> Markup {
     }
 }
 
-fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Markup {
+fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Html {
     let (health, state) = match (&*node.state, node.volume) {
         ("down", _) => ("unavailable", "down"),
         (_, VolumeState::Ok) if !node.raft_trouble.is_empty() => ("degraded", "not voting"),
@@ -123,7 +123,7 @@ fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Markup {
 }
 
 /// Renders the expiry of the certificate that a node presents to clients.
-fn certificate(node: &NodeStatus, now: u64) -> Markup {
+fn certificate(node: &NodeStatus, now: u64) -> Html {
     let renewal_fails = node.acme_trouble.as_ref().is_some_and(|it| !it.is_empty());
     html! {
         @if let Some(seconds @ 1..) = node.certificate_seconds {
@@ -136,7 +136,7 @@ fn certificate(node: &NodeStatus, now: u64) -> Markup {
     }
 }
 
-fn space(status: &ClusterStatus) -> Markup {
+fn space(status: &ClusterStatus) -> Html {
     let used = status.sum(|node| node.usage.used_bytes);
     let capacity = status.sum(|node| node.capacity_bytes);
     let (full_in, why) = match status.least(|node| node.usage.full_in_seconds) {
@@ -164,7 +164,7 @@ fn space(status: &ClusterStatus) -> Markup {
     }
 }
 
-fn savings(data: &DataSizes) -> Markup {
+fn savings(data: &DataSizes) -> Html {
     let deduplicated = match data.deduplication_counted_at {
         Some(_) => bytes_text(data.deduplication_saved_bytes),
         None => "–".into(),
@@ -192,7 +192,7 @@ fn savings(data: &DataSizes) -> Markup {
     }
 }
 
-fn retention(status: &ClusterStatus, rules: &str) -> Markup {
+fn retention(status: &ClusterStatus, rules: &str) -> Html {
     let usage = &status.retention;
     html! {
         article {
@@ -219,7 +219,7 @@ fn retention(status: &ClusterStatus, rules: &str) -> Markup {
 }
 
 /// Renders the archive and the upstreams, if there are any.
-fn external_sources(status: &ClusterStatus) -> Markup {
+fn external_sources(status: &ClusterStatus) -> Html {
     html! {
         @if let Some(archive) = &status.archive {
             article.degraded[!archive.troubles().is_empty()] {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::time::timeout;
 use weir_reapi::inspect::{Artifact, Part, log};
 use weir_state::refs::artifact_name::ArtifactName;
@@ -113,7 +113,7 @@ fn refs_of(
     Ok(refs)
 }
 
-async fn retention_reasons(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -> Markup {
+async fn retention_reasons(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -> Html {
     let (now, state) = (visit.browser().now(), visit.browser().state());
     let (mut rules, mut is_known) = (BTreeSet::new(), true);
     for it in refs {
@@ -142,7 +142,7 @@ async fn retention_reasons(visit: &Visit<'_>, instance: &Instance, refs: &[Artif
     }
 }
 
-fn other_parts(artifact: &Artifact, own: &ArtifactRef, link: &Link) -> Markup {
+fn other_parts(artifact: &Artifact, own: &ArtifactRef, link: &Link) -> Html {
     let mut parts = Vec::from(&Part::ALL[1..]);
     parts.retain(|part| artifact.tree(*part).is_ok());
     let dropped = Vec::from_iter(own.found.without.names());

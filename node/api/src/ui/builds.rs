@@ -1,7 +1,7 @@
 //! The page of recent builds, and the page that shows what one build looked up and pushed.
 
 use futures::{StreamExt, stream};
-use maud::{Markup, html};
+use maud::{Html, html};
 use weir_core::types::units::display::{bytes_text, duration_text};
 use weir_proto::cluster::{Build, BuildClient, BuildEntry, build_entry::Cache};
 use weir_server::build_log::{Class, NAMES_PER_CLASS};
@@ -63,7 +63,7 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
 }
 
 /// Renders the newest builds that the viewer may see, for the home page.
-pub(super) async fn recent(visit: &Visit<'_>) -> Markup {
+pub(super) async fn recent(visit: &Visit<'_>) -> Html {
     let mut builds = visit.browser().builds(visit.viewer).await;
     if let Some(instance) = &visit.query.instance {
         builds.found.retain(|build| build.instance == *instance);
@@ -77,7 +77,7 @@ pub(super) async fn recent(visit: &Visit<'_>) -> Markup {
     }
 }
 
-async fn table(visit: &Visit<'_>, builds: &[Build]) -> Markup {
+async fn table(visit: &Visit<'_>, builds: &[Build]) -> Html {
     let recounts = builds
         .iter()
         .map(|it| visit.browser().recounted(visit.viewer, it));
@@ -119,7 +119,7 @@ fn rejected_calls(build: &Build) -> u64 {
     build.rejected.iter().map(|calls| calls.count).sum()
 }
 
-fn row(build: &Build) -> Markup {
+fn row(build: &Build) -> Html {
     let client = client(build);
     let link = Link::to("build")
         .with("instance", &build.instance)
@@ -209,7 +209,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     Ok(Page::new("Build", content))
 }
 
-fn rejections(build: &Build) -> Markup {
+fn rejections(build: &Build) -> Html {
     html! {
         @if !build.rejected.is_empty() { h2 { "Rejected calls" } }
         @for calls in &build.rejected {
@@ -223,7 +223,7 @@ fn rejections(build: &Build) -> Markup {
 
 /// Renders the name of a lookup or push. A ref links to its artifact if that exists and otherwise
 /// to its element; an action links to its result.
-fn name(instance: &Instance, entry: &BuildEntry) -> Result<Markup, Failure> {
+fn name(instance: &Instance, entry: &BuildEntry) -> Result<Html, Failure> {
     Ok(match (entry.cache(), ArtifactName::of_uri(&entry.name)) {
         (Cache::Refs, Some(name)) if instance.artifact_ref(&name.to_string())?.is_some() => {
             widgets::artifact(instance, name)

@@ -1,7 +1,7 @@
 //! The lists of projects, elements and artifacts.
 
 use futures::future::{join_all, try_join_all};
-use maud::{Markup, html};
+use maud::{Html, html};
 use weir_core::BlobHash;
 use weir_reapi::inspect::Artifact;
 use weir_state::refs::artifact_name::ArtifactName;
@@ -34,7 +34,7 @@ pub(super) async fn projects(visit: &Visit<'_>, instance: &Instance) -> Result<P
     };
     let recent = match visit.query.after.is_empty() {
         true => builds::recent(visit).await,
-        false => Markup::default(),
+        false => Html::default(),
     };
     let content = html! {
         h1 { "Projects" }
@@ -122,12 +122,7 @@ pub(super) async fn elements(visit: &Visit<'_>, instance: &Instance) -> Result<P
     Ok(Page::new(title, content))
 }
 
-fn element_row(
-    instance: &Instance,
-    name: &str,
-    with_project: bool,
-    artifacts: &Artifacts,
-) -> Markup {
+fn element_row(instance: &Instance, name: &str, with_project: bool, artifacts: &Artifacts) -> Html {
     let newest = artifacts.listed.first().filter(|_| !artifacts.is_partial);
     html! {
         tr {
@@ -142,7 +137,7 @@ fn element_row(
     }
 }
 
-fn search_form(visit: &Visit<'_>, instance: &Instance, project: &str) -> Markup {
+fn search_form(visit: &Visit<'_>, instance: &Instance, project: &str) -> Html {
     html! {
         form action=(if project.is_empty() { "find" } else { "project" }) role="search" {
             input type="search" name="q" value=(visit.query.q) aria-label="Element, key or action"
@@ -206,7 +201,7 @@ fn artifact_row(
     listed: &ListedArtifact,
     artifact: Option<&Artifact>,
     index: usize,
-) -> Markup {
+) -> Html {
     let is_strong = |name: &&String| artifact.is_some_and(|it| it.strong_key == key_of(name));
     let name = listed
         .names

@@ -1,7 +1,7 @@
 //! Pages that explain why an element was rebuilt, and that list the elements that are not
 //! reproducible.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use weir_core::Digest;
 use weir_proto::cluster::{Rebuild, rebuild::Push};
 use weir_reapi::inspect::{
@@ -99,14 +99,14 @@ fn link(instance: &Instance, old: &str, new: &str) -> Link {
         .with("new", new)
 }
 
-fn side(instance: &Instance, name: &str, artifact: &Artifact) -> Markup {
+fn side(instance: &Instance, name: &str, artifact: &Artifact) -> Html {
     html! {
         a href=(Link::named(instance, "artifact", name)) { (short_key(&artifact.strong_key)) }
         @if !artifact.succeeded { " " (widgets::outcome(false)) }
     }
 }
 
-fn causes(instance: &Instance, comparison: &Comparison) -> Markup {
+fn causes(instance: &Instance, comparison: &Comparison) -> Html {
     let count = comparison.causes().len();
     let shown = || comparison.causes().take(MAX_CAUSES);
     let detailed = shown().filter(|it| !it.changed.differences.is_empty());
@@ -122,7 +122,7 @@ fn causes(instance: &Instance, comparison: &Comparison) -> Markup {
     }
 }
 
-fn cause_row(instance: &Instance, Cause { changed, rebuilds }: &Cause<'_>) -> Markup {
+fn cause_row(instance: &Instance, Cause { changed, rebuilds }: &Cause<'_>) -> Html {
     html! {
         tr {
             td {
@@ -143,7 +143,7 @@ fn cause_row(instance: &Instance, Cause { changed, rebuilds }: &Cause<'_>) -> Ma
     }
 }
 
-fn differences(changed: &Changed) -> Markup {
+fn differences(changed: &Changed) -> Html {
     let value = |value: &Option<String>| value.as_deref().map_or(html! { "–" }, widgets::lines);
     html! {
         article {
@@ -164,7 +164,7 @@ fn differences(changed: &Changed) -> Markup {
     }
 }
 
-fn files(visit: &Visit<'_>, changes: Result<Vec<FileChange>, inspect::Error>) -> Markup {
+fn files(visit: &Visit<'_>, changes: Result<Vec<FileChange>, inspect::Error>) -> Html {
     let changes = match changes {
         Ok(changes) => changes,
         Err(error) => return widgets::problem(&error),
@@ -198,7 +198,7 @@ fn prefix(name: &str) -> String {
 
 /// Renders a warning if an artifact of this project or element was built twice with different
 /// files.
-pub(super) async fn rebuild_warning(instance: &Instance, name: &str) -> Markup {
+pub(super) async fn rebuild_warning(instance: &Instance, name: &str) -> Html {
     let count = instance.rebuilds(&prefix(name)).await.found.len();
     html! {
         @if count > 0 {
@@ -229,7 +229,7 @@ pub(super) async fn rebuilds(visit: &Visit<'_>, instance: &Instance) -> Result<P
     Ok(Page::new("Not reproducible", content))
 }
 
-fn rebuild_row(instance: &Instance, rebuild: &Rebuild) -> Option<Markup> {
+fn rebuild_row(instance: &Instance, rebuild: &Rebuild) -> Option<Html> {
     let (first, second) = rebuild.first.as_ref().zip(rebuild.second.as_ref())?;
     let link = link(instance, &rebuild.name, &rebuild.name);
     let link = link

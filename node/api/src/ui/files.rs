@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::time::timeout;
 use weir_core::{BlobHash, Digest, types::units::display::bytes_text};
 use weir_reapi::inspect::{Artifact, Entry, Node, Source, read_directory, resolve, totals::Totals};
@@ -100,7 +100,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
 }
 
 /// Renders the first entries of a tree's root directory.
-pub(super) async fn preview(instance: &Instance, tree: &Tree) -> Markup {
+pub(super) async fn preview(instance: &Instance, tree: &Tree) -> Html {
     let entries = match read_directory(&*tree.source, tree.root).await {
         Ok(entries) => directories_first(entries),
         Err(error) => return html! { h2 { "Files" } (widgets::problem(&error)) },
@@ -120,7 +120,7 @@ pub(super) async fn listing(
     title: &str,
     (path, directory): (&str, Digest),
     entries: &[Entry],
-) -> Markup {
+) -> Html {
     let mut directories = vec![directory];
     directories.extend(entries.iter().filter_map(|entry| match entry.node {
         Node::Directory(digest) => Some(digest),

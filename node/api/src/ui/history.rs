@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::time::timeout;
 use weir_auth::access::Permission;
 use weir_core::Digest;
@@ -24,7 +24,7 @@ const MAX_ENTRIES: usize = 20;
 /// history first.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn section(visit: &Visit<'_>, instance: &Instance, key: &RefKey) -> Markup {
+pub(super) async fn section(visit: &Visit<'_>, instance: &Instance, key: &RefKey) -> Html {
     let Ok(Ok(entries)) = timeout(INDEX_TIMEOUT, instance.history(key, MAX_ENTRIES + 1)).await
     else {
         return html! { h2 { "History" } p.problem { "The history cannot be read now. Reload the page." } };
@@ -46,7 +46,7 @@ pub(super) async fn section(visit: &Visit<'_>, instance: &Instance, key: &RefKey
 }
 
 /// Renders one history entry. Only administrators see addresses and whole reasons, as in `weir history`.
-fn row(entry: &Entry, is_admin: bool) -> Markup {
+fn row(entry: &Entry, is_admin: bool) -> Html {
     let address = &entry.author.address;
     html! {
         tr {
@@ -79,13 +79,13 @@ fn row(entry: &Entry, is_admin: bool) -> Markup {
     }
 }
 
-fn value(found: &Ref) -> Markup {
+fn value(found: &Ref) -> Html {
     html! {
         (digest(found.value.digest)) " by " (text(displayed(found.origin().0)))
         @if found.is_failure() { " " span.tag.bad { "failed" } }
     }
 }
 
-fn digest(digest: Digest) -> Markup {
+fn digest(digest: Digest) -> Html {
     short_key(&digest.hash_hex())
 }

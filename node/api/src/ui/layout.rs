@@ -8,13 +8,13 @@ use bytes::Bytes;
 use http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use weir_auth::access::Identity;
 use weir_server::listen::{Port, caller::Connection};
 
 use super::{link::Link, widgets::text};
 
-const STYLE: &str = include_str!("style.css");
+const STYLE: Html = Html::from_already_escaped_const(include_str!("style.css"));
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; \
                       base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
 
@@ -35,7 +35,7 @@ const SECTIONS: [(&str, &str, &[&str]); 5] = [
 
 pub struct Page {
     title: String,
-    content: Markup,
+    content: Html,
     /// Interval at which the browser reloads the page, if any.
     pub refresh_seconds: Option<u32>,
     /// A clause about a current problem of the cluster, which is shown above the content.
@@ -53,7 +53,7 @@ pub struct Frame<'a> {
 }
 
 impl Page {
-    pub fn new(title: &str, content: Markup) -> Self {
+    pub fn new(title: &str, content: Html) -> Self {
         Self {
             title: title.to_owned(),
             content,
@@ -77,7 +77,7 @@ impl Frame<'_> {
                     }
                     title { "Weir: " (text(&page.title)) }
                     link rel="icon" href="data:,";
-                    style { (PreEscaped(STYLE)) }
+                    style { (STYLE) }
                 }
                 body {
                     a.skip href="#content" { "Skip to content" }
@@ -94,7 +94,7 @@ impl Frame<'_> {
         html.into_string()
     }
 
-    fn sections(&self) -> Markup {
+    fn sections(&self) -> Html {
         let (pages, dashboard) = if self.page.is_some() {
             ("", "../")
         } else {
@@ -125,7 +125,7 @@ impl Frame<'_> {
         }
     }
 
-    fn account(&self) -> Markup {
+    fn account(&self) -> Html {
         let access = self.viewer.access.as_ref();
         let name = match &self.viewer.identity {
             Identity::Person(it) => it.personal_name().into(),
@@ -157,6 +157,6 @@ pub fn response(html: Bytes) -> Response {
 }
 
 /// Renders a card that shows one statistic.
-pub fn figure(title: &str, value: &str, below: &Markup) -> Markup {
+pub fn figure(title: &str, value: &str, below: &Html) -> Html {
     html! { article { h3 { (title) } p.figure { (value) } (below) } }
 }

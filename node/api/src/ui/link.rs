@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use maud::Render;
 use url::form_urlencoded;
 
 use crate::browse::Instance;
@@ -60,11 +59,5 @@ impl fmt::Display for Link {
             "" => Ok(()),
             query => write!(f, "?{query}"),
         }
-    }
-}
-
-impl Render for Link {
-    fn render_to(&self, buffer: &mut String) {
-        self.to_string().render_to(buffer);
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{cmp::Reverse, collections::HashMap};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use weir_core::types::units::display::bytes_text;
 use weir_service::refs::without_secrets;
 use weir_state::refs::artifact_name::ArtifactName;
@@ -107,11 +107,11 @@ fn title(name: &str) -> &str {
     if name.is_empty() { "(unnamed)" } else { name }
 }
 
-pub(super) fn link(instance: &Instance, name: &str) -> Markup {
+pub(super) fn link(instance: &Instance, name: &str) -> Html {
     html! { a href=(Link::named(instance, "release", name)) { (text(title(name))) } }
 }
 
-pub(super) fn end(at: u64, now: u64) -> Markup {
+pub(super) fn end(at: u64, now: u64) -> Html {
     html! {
         @if at == u64::MAX { "never" } @else { (time(at)) }
         @if at <= now { " " span.tag.bad { "expired" } }

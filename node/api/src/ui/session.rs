@@ -16,7 +16,7 @@ use http::{
     request::Parts,
     uri::Authority,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use url::form_urlencoded;
 use weir_auth::access::{AccessSource, Identity};
@@ -98,7 +98,7 @@ pub(super) fn login_page(visit: &Visit<'_>) -> Page {
 }
 
 /// Renders the login form. After the login, the browser returns to the page that showed the form.
-pub(super) fn login_form(visit: &Visit<'_>) -> Markup {
+pub(super) fn login_form(visit: &Visit<'_>) -> Html {
     let returns = visit.head.method == Method::GET
         && !matches!(visit.page(), "login" | "download" | "signin" | "callback");
     let next = if returns { visit.here() } else { Link::to("") };

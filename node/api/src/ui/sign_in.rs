@@ -6,7 +6,7 @@ use http::{
     StatusCode,
     header::{CACHE_CONTROL, SET_COOKIE},
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use weir_auth::access::{Attempt, Channel, SignInError};
 
 use super::{
@@ -27,7 +27,7 @@ const MAX_NEXT_BYTES: usize = 1_024;
 
 /// Renders the link that begins a sign-in. It is absolute, since the cookie must be set for the
 /// address to which the provider returns.
-pub(super) fn link(visit: &Visit<'_>, next: &Link) -> Option<Markup> {
+pub(super) fn link(visit: &Visit<'_>, next: &Link) -> Option<Html> {
     let (name, url) = visit.viewer.access.as_ref()?.rules.login()?;
     let link = Link::to("signin").with("next", next.to_string());
     Some(html! { p { a #sign-in href={ (url) "/ui/" (link) } { "Sign in with " (name) } } })

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use weir_core::types::units::display::{bytes_text, duration_text};
 
 use super::{
@@ -75,7 +75,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     Ok(page)
 }
 
-fn summary(visit: &Visit<'_>, instance: &Instance, space: &Space) -> Markup {
+fn summary(visit: &Visit<'_>, instance: &Instance, space: &Space) -> Html {
     let whole = space.of(instance, Dimension::Instance).next();
     let (bytes, new_bytes) = whole.map_or((0, 0), |it| (it.bytes, it.new_bytes));
     let (state, store) = (visit.browser().state(), (visit.ui.parts.usage)());
@@ -98,7 +98,7 @@ fn summary(visit: &Visit<'_>, instance: &Instance, space: &Space) -> Markup {
     }
 }
 
-fn table(visit: &Visit<'_>, instance: &Instance, space: &Space) -> Markup {
+fn table(visit: &Visit<'_>, instance: &Instance, space: &Space) -> Html {
     let by = visit.query.by;
     let mut rows = Vec::from_iter(space.of(instance, by.dimension()));
     if by == Table::Growth {
@@ -138,7 +138,7 @@ fn table(visit: &Visit<'_>, instance: &Instance, space: &Space) -> Markup {
     }
 }
 
-fn name(instance: &Instance, row: &Usage) -> Markup {
+fn name(instance: &Instance, row: &Usage) -> Html {
     let name = &*row.group.name;
     let link = |page| html! { a href=(Link::named(instance, page, name)) { (text(name)) } };
     match row.group.dimension {

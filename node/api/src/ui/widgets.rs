@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use weir_core::types::{
     printable::{printable, printable_lines},
     units::display::{names_text, time_text},
@@ -25,11 +25,11 @@ pub(super) fn text(text: &str) -> Cow<'_, str> {
     printable(text)
 }
 
-pub(super) fn lines(text: &str) -> Markup {
+pub(super) fn lines(text: &str) -> Html {
     html! { pre { (printable_lines(text)) } }
 }
 
-pub(super) fn time(unix_second: u64) -> Markup {
+pub(super) fn time(unix_second: u64) -> Html {
     let exact = time_text(unix_second);
     html! { time datetime=(exact) { (exact.replace('T', " ").replace('Z', " UTC")) } }
 }
@@ -44,7 +44,7 @@ pub(super) fn number(count: u64) -> String {
 }
 
 /// Renders a cache key, abbreviated as in `bst show`.
-pub(super) fn short_key(key: &str) -> Markup {
+pub(super) fn short_key(key: &str) -> Html {
     html! { code { (text(key.get(..8).unwrap_or(key))) } }
 }
 
@@ -52,12 +52,12 @@ pub(super) fn key_of(artifact: &str) -> &str {
     artifact.rsplit('/').next().unwrap_or(artifact)
 }
 
-pub(super) fn outcome(succeeded: bool) -> Markup {
+pub(super) fn outcome(succeeded: bool) -> Html {
     html! { @if succeeded { span.tag.good { "succeeded" } } @else { span.tag.bad { "failed" } } }
 }
 
 /// Renders the name of an artifact as a link to its page.
-pub(super) fn artifact(instance: &Instance, name: ArtifactName<'_>) -> Markup {
+pub(super) fn artifact(instance: &Instance, name: ArtifactName<'_>) -> Html {
     html! {
         a href=(Link::named(instance, "artifact", &name.to_string())) {
             (text(name.project)) "/" (text(name.element)) " " (short_key(name.key))
@@ -67,7 +67,7 @@ pub(super) fn artifact(instance: &Instance, name: ArtifactName<'_>) -> Markup {
 
 /// Renders breadcrumb links to the instance, and to the project and element that `name` starts
 /// with.
-pub(super) fn trail(instance: &Instance, name: &str) -> Markup {
+pub(super) fn trail(instance: &Instance, name: &str) -> Html {
     let ends = name.match_indices('/').map(|(end, _)| end);
     html! {
         p.trail {
@@ -81,7 +81,7 @@ pub(super) fn trail(instance: &Instance, name: &str) -> Markup {
 }
 
 /// Renders links to the current page in other instances, if the viewer may see any.
-pub(super) async fn instances(visit: &Visit<'_>, current: &Instance) -> Result<Markup, Failure> {
+pub(super) async fn instances(visit: &Visit<'_>, current: &Instance) -> Result<Html, Failure> {
     let names = visit.browser().instances(visit.viewer).await?;
     Ok(html! {
         @if names.iter().any(|name| name != current.name()) {
@@ -96,12 +96,12 @@ pub(super) async fn instances(visit: &Visit<'_>, current: &Instance) -> Result<M
     })
 }
 
-pub(super) fn tab(link: Link, title: &str, is_current: bool) -> Markup {
+pub(super) fn tab(link: Link, title: &str, is_current: bool) -> Html {
     html! { a href=(link) aria-current=[is_current.then_some("page")] { (text(title)) } }
 }
 
 /// Returns the rows of the requested page, and links to the previous and next pages.
-pub(super) fn paged<'a, T>(visit: &Visit<'_>, rows: &'a [T]) -> (&'a [T], Markup) {
+pub(super) fn paged<'a, T>(visit: &Visit<'_>, rows: &'a [T]) -> (&'a [T], Html) {
     let last = rows.len().saturating_sub(1) / PAGE_ROWS;
     let page = visit.query.page.min(last);
     let (start, end) = (page * PAGE_ROWS, rows.len().min((page + 1) * PAGE_ROWS));
@@ -119,7 +119,7 @@ pub(super) fn paged<'a, T>(visit: &Visit<'_>, rows: &'a [T]) -> (&'a [T], Markup
 
 /// Renders the pagination links of a list of unknown length, whose next page starts after the name
 /// `next`.
-pub(super) fn continued(visit: &Visit<'_>, next: Option<&str>) -> Markup {
+pub(super) fn continued(visit: &Visit<'_>, next: Option<&str>) -> Html {
     html! {
         p.tabs.pager {
             @if !visit.query.after.is_empty() { a href=(visit.here().with("after", "")) { "First" } }
@@ -129,7 +129,7 @@ pub(super) fn continued(visit: &Visit<'_>, next: Option<&str>) -> Markup {
 }
 
 /// Explains how the sizes on the pages differ from those of commands.
-pub(super) fn size_note() -> Markup {
+pub(super) fn size_note() -> Html {
     html! {
         "Sizes are uncompressed, and count the chunks that large files share once. "
         code { "weir ref pins" } " and an export count whole files, and so may show more."
@@ -137,11 +137,11 @@ pub(super) fn size_note() -> Markup {
 }
 
 /// Renders an error that affects only one section of a page.
-pub(super) fn problem(error: &inspect::Error) -> Markup {
+pub(super) fn problem(error: &inspect::Error) -> Html {
     html! { p.problem { (text(&error.to_string())) } }
 }
 
-pub(super) fn log(title: &str, excerpt: Result<Excerpt, inspect::Error>, download: Link) -> Markup {
+pub(super) fn log(title: &str, excerpt: Result<Excerpt, inspect::Error>, download: Link) -> Html {
     let (content, part) = match &excerpt {
         Ok(Excerpt::Whole(content)) => (content, None),
         Ok(Excerpt::End(content)) => (content, Some("end")),
@@ -156,7 +156,7 @@ pub(super) fn log(title: &str, excerpt: Result<Excerpt, inspect::Error>, downloa
     }
 }
 
-pub(super) fn unresponsive_nodes(names: &[String]) -> Markup {
+pub(super) fn unresponsive_nodes(names: &[String]) -> Html {
     html! {
         @if !names.is_empty() {
             p.problem { "This may be incomplete: no response from " (names_text(names.to_vec())) "." }
@@ -165,7 +165,7 @@ pub(super) fn unresponsive_nodes(names: &[String]) -> Markup {
 }
 
 /// Renders when the statistics were last computed, and the progress or error of the latest scan.
-pub(super) fn count_status<T>(latest: &Latest<T>) -> Markup {
+pub(super) fn count_status<T>(latest: &Latest<T>) -> Html {
     html! {
         @if let Some(error) = &latest.error { p.problem { "The last scan of the refs failed: " (error) } }
         p.note role="status" {
