@@ -27,16 +27,6 @@ const FILES: &[&str] = &[
     "v1/upstream.proto",
 ];
 
-/// Fields of Weir's own messages that are not part of its stable Rust API.
-const HIDDEN_FIELDS: &[&str] = &[
-    "ArchiveUpdate.refs_left",
-    "GetBatchRequest.verify",
-    "RefFilter.with_fallback",
-    "RevertResponse.expected",
-    "VerifyRefsResponse.checked_bytes",
-    "VerifyRefsResponse.total_bytes",
-];
-
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=vendor");
     println!("cargo:rerun-if-changed=cluster");
@@ -48,11 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         file.source_code_info = None;
     }
     fs::write(out.join("descriptors.bin"), bare.encode_to_vec())?;
-    let hide = |builder: tonic_prost_build::Builder, field| {
-        builder.field_attribute(format!(".weir.cluster.v1.{field}"), "#[doc(hidden)]")
-    };
-    (HIDDEN_FIELDS.iter())
-        .fold(tonic_prost_build::configure(), hide)
+    tonic_prost_build::configure()
         .build_server(true)
         .build_client(true)
         .bytes(".")

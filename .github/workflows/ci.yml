@@ -41,6 +41,8 @@ jobs:
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
+          # The upgrade test builds the last release from the history.
+          fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
       - uses: ./.github/actions/cache

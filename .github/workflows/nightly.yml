@@ -4,6 +4,8 @@ on:
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
+  # A release requires the long suite.
+  workflow_call:
 
 permissions:
   contents: read

@@ -15,6 +15,9 @@ jobs:
   ci:
     uses: ./.github/workflows/ci.yml
 
+  long:
+    uses: ./.github/workflows/nightly.yml
+
   packages:
     strategy:
       matrix:
@@ -82,7 +85,7 @@ jobs:
 
   # Nothing is public until a person publishes the draft, which starts publish.yml.
   draft:
-    needs: [ci, packages, image]
+    needs: [ci, long, packages, image]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

@@ -21,22 +21,3 @@ pub mod harness;
 pub mod workloads;
 
 pub use self::harness::trial::Trial;
-// Former paths.
-#[doc(hidden)]
-pub use self::{
-    chaos::{cli, drill, mutants, run, scenario},
-    checkers::{history, invariants, oracle, tree},
-    faults::{nemesis, rig},
-    harness::{
-        balancer, conda, dev, docker, fleet, installed, last_release, next_version, ports, process,
-        program, pypi, random as rng, runtime, skip, sources, tools, trial, wait,
-    },
-    workloads::{
-        action, bazel, builds, buildstream, client, load, node_gate as gate, printed_config,
-    },
-};
-
-#[doc(hidden)]
-pub mod scene {
-    pub use crate::workloads::busy_cluster::{BUILD_LIMIT, BusyCluster as Scene};
-}

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, Status};
-pub use weir_core::testing::fuzzing::{Target, check_kept};
+use weir_core::testing::fuzzing::Target;
 use weir_core::{
     Digest, Error, NodeId,
     blob::{ChunkList, ListRecord, Version},
@@ -263,7 +263,7 @@ mod tests {
         #[test]
         #[ignore = "slow"]
         fn kept_inputs_and_changes_of_them_break_nothing() {
-            crate::fuzzing::check_kept(crate::fuzzing::TARGETS);
+            weir_core::testing::fuzzing::check_kept(crate::fuzzing::TARGETS);
         }
     }
 }

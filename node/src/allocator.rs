@@ -22,7 +22,6 @@ const LOW_LIMIT: u64 = 512 << 20;
 
 /// Returns the bytes that are allocated. A program sets it if its allocator counts them, and a node
 /// then logs them for the tests that look for leaks.
-#[doc(hidden)]
 pub static HEAP_COUNTER: OnceLock<fn() -> usize> = OnceLock::new();
 
 /// The allocator of the C library, which zstd and the TLS library use.

@@ -26,12 +26,12 @@ use weir_api::{
     http::Usage,
 };
 use weir_auth::access::{Access, AccessSource, Identity, StoredRules};
-use weir_cluster::fuzzing::{Damage, Target};
+use weir_cluster::fuzzing::Damage;
 use weir_core::{
     ClusterId, Digest, Error, NodeId,
     blob::{BlobStore, CheckedFrame, FRAME_BYTES, Frame, Verified, put_bytes},
     disk::Disk,
-    testing::{MemoryStore, SimDisk, sample},
+    testing::{MemoryStore, SimDisk, fuzzing::Target, sample},
     text_file,
 };
 use weir_proto::reapi::FindMissingBlobsRequest;
@@ -55,8 +55,8 @@ use crate::{
     assemble::{ClientPort, ClientPortParts},
     cli::{self, ClusterDocument},
     config::Config,
-    store::{Capacity, LocalStore, OpenError, StoreConfig, fsck},
 };
+use weir_store::{Capacity, LocalStore, OpenError, StoreConfig, fsck};
 
 /// The fuzz targets of this crate.
 pub const TARGETS: &[Target] = &[
@@ -437,7 +437,7 @@ mod tests {
         #[test]
         #[ignore = "slow"]
         fn kept_inputs_and_changes_of_them_break_nothing() {
-            weir_cluster::fuzzing::check_kept(crate::fuzzing::TARGETS);
+            weir_core::testing::fuzzing::check_kept(crate::fuzzing::TARGETS);
         }
     }
 }

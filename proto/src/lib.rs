@@ -8,7 +8,6 @@
 #![allow(clippy::all, missing_docs)]
 
 pub mod codec;
-#[doc(hidden)]
 pub mod fields;
 
 pub mod google {

@@ -8,7 +8,7 @@
 //!    ├── dev ── the cluster that `weir dev` starts
 //!    ├── docker, balancer, oidc_issuer, object_storage, casd ── other servers, one for each test
 //!    ├── link ── a network link with a latency and a speed
-//!    ├── program, last_release, next_version, sources ── builds of `weir`
+//!    ├── program, last_release, sources ── builds of `weir`
 //!    ├── installed, pypi, conda ── clients from npm, PyPI and conda-forge
 //!    ├── tools, skip ── missing programs, and the tests that are skipped without them
 //!    ├── support, archives, chaos_program ── helpers that tests of several tiers share
@@ -27,7 +27,6 @@ pub mod installed;
 pub mod last_release;
 pub mod link;
 pub mod local_proxy;
-pub mod next_version;
 pub mod object_storage;
 pub mod oidc_issuer;
 pub mod pebble;

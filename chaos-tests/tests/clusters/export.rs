@@ -20,7 +20,7 @@ use weir_chaos_tests::{
         load::content::Digest,
     },
 };
-use weir_cluster::{DigestFunction, Keyspace, state::refs::artifact_name};
+use weir_core::{DigestFunction, Keyspace};
 use weir_proto::{
     asset::{PushBlobRequest, push_client::PushClient},
     buildstream::v2::Artifact,
@@ -29,6 +29,7 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
+use weir_state::refs::artifact_name;
 
 /// Only a test that hangs reaches these timeouts.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -56,7 +57,7 @@ fn destination_options() -> Options {
 /// Pushes the ref `urn:LEN`, which points to a sample blob of that length.
 fn push(fleet: &Fleet, instance: &str, function: DigestFunction, len: usize) -> Result<()> {
     let data = sample(1, len);
-    let digest = weir_cluster::Digest::of_within(&data, Keyspace::SHARED.hashed_by(function));
+    let digest = weir_core::Digest::of_within(&data, Keyspace::SHARED.hashed_by(function));
     let digest = Some(reapi::Digest {
         hash: digest.hash_hex(),
         size_bytes: len as i64,

@@ -25,8 +25,8 @@ use weir_chaos_tests::{
     },
     workloads::{client::BlockingClient, load::content::Digest},
 };
-use weir_cluster::state::ClusterVersion;
 use weir_proto::reapi::{ActionResult, ExecutedActionMetadata};
+use weir_state::ClusterVersion;
 
 /// Only a test that hangs reaches these timeouts.
 const TIMEOUT: Duration = Duration::from_secs(300);

@@ -8,7 +8,6 @@ mod access;
 mod addresses;
 mod chunked_blobs;
 mod commands;
-mod compatibility;
 mod dev;
 mod dry_runs;
 mod environment;

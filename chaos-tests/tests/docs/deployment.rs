@@ -15,14 +15,14 @@ use std::{
 use anyhow::{Context, Result};
 use weir_chaos_tests::{
     Trial,
-    buildstream::{BuildStream, Release},
     harness::{
         docker::Docker,
         object_storage::{self, ObjectStorage},
         pebble::{DIRECTORY, FROM_CONTAINERS, Pebble},
+        program,
         tools::require,
     },
-    program,
+    workloads::buildstream::{BuildStream, Release},
 };
 
 use crate::{

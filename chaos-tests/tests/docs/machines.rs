@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::Command};
 
 use anyhow::Result;
-use weir_chaos_tests::{Trial, ports};
+use weir_chaos_tests::{Trial, harness::ports};
 
 use crate::runner::{MAX_MACHINES, Site, number, replace, zone};
 

@@ -37,11 +37,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
-    Trial, builds,
-    buildstream::{BuildStream, Release},
-    docker::Docker,
-    program,
-    skip::skip,
+    Trial,
+    harness::{docker::Docker, program, skip::skip},
+    workloads::{
+        builds,
+        buildstream::{BuildStream, Release},
+    },
 };
 
 use self::{

@@ -11,9 +11,7 @@ use std::{net::Ipv4Addr, process::Command, time::Duration};
 use anyhow::{Context, Result};
 use weir_chaos_tests::{
     Trial,
-    docker::Docker,
-    harness::{pebble::Pebble, process::Process},
-    program,
+    harness::{docker::Docker, pebble::Pebble, process::Process, program},
 };
 
 use crate::{copy_from_checkout, machines::DockerHost, read_page, root, runner::Runner};

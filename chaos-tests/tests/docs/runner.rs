@@ -9,7 +9,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use weir_chaos_tests::{Trial, buildstream::BuildStream, process, program};
+use weir_chaos_tests::{
+    Trial,
+    harness::{process, program},
+    workloads::buildstream::BuildStream,
+};
 
 use crate::{blocks::Block, scripts};
 

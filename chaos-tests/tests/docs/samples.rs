@@ -12,11 +12,14 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use weir_auth::access::Access;
 use weir_chaos_tests::{
-    Trial, mutants::table::Mutant, process, pypi, run::target::Target, tools::require,
+    Trial,
+    chaos::{mutants::table::Mutant, run::target::Target},
+    harness::{process, pypi, tools::require},
 };
-use weir_cluster::retention::rules::Rules;
-use weir_node::{access::Access, cli::ClusterDocument, config::Config};
+use weir_node::{cli::ClusterDocument, config::Config};
+use weir_replication::retention::rules::Rules;
 
 use crate::{TIMEOUT, blocks::Block, pages};
 

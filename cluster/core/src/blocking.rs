@@ -84,7 +84,6 @@ pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
 ///
 /// Once a task has used up its cooperative budget, every lock and channel returns `Pending` until
 /// the task yields. Blocking at that point would hang forever, so the budget is disabled.
-#[doc(hidden)]
 pub fn block_on<F: Future>(future: F) -> F::Output {
     futures::executor::block_on(unconstrained(future))
 }

@@ -54,21 +54,6 @@ impl TryRng for ThreadEntropy {
     }
 }
 
-/// [`NodeId::mint`](crate::types::ids::NodeId::mint) takes a generator with this trait.
-impl rand_core_09::RngCore for ThreadEntropy {
-    fn next_u32(&mut self) -> u32 {
-        draw(|rng| rng.next_u32())
-    }
-
-    fn next_u64(&mut self) -> u64 {
-        draw(|rng| rng.next_u64())
-    }
-
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        draw(|rng| rng.fill_bytes(bytes));
-    }
-}
-
 /// Seeded generator of a simulated thread.
 #[cfg(feature = "testing")]
 pub mod simulated {

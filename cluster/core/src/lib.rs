@@ -1,8 +1,5 @@
 //! Foundations that all of Weir's crates use: [`types`], the interfaces of [`blob`] stores, files
 //! ([`disk`], [`journal`]), and the only sources of time, randomness, threads and tasks.
-//!
-//! The stable paths of these items are those in `weir_cluster`. Items that `weir_cluster` hides or
-//! does not export are internal to Weir.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -12,7 +12,6 @@ use futures::FutureExt;
 use tokio::task::JoinHandle;
 
 /// The caller on whose behalf a task changes the cluster.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct Requester {
     pub identity: String,
@@ -21,7 +20,6 @@ pub struct Requester {
 
 tokio::task_local! {
     /// Set while an administrative request is handled, so that the history can name its caller.
-    #[doc(hidden)]
     pub static REQUESTER: Arc<Requester>;
 }
 

@@ -1,4 +1,4 @@
-//! Name lookups and TCP connections, for every call that Weir makes. Internal to Weir's crates.
+//! Name lookups and TCP connections, for every call that Weir makes.
 //!
 //! Connection attempts to a name's addresses run concurrently (RFC 8305). Trying them sequentially
 //! would spend the caller's whole timeout on a first address that drops packets, as happens with

@@ -1,8 +1,5 @@
 //! Connections: [`dial`] opens all of them, [`http2`] carries gRPC between nodes and from clients, and
 //! [`outbound`] reaches servers outside the cluster.
-//!
-//! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
-//! is internal to Weir.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

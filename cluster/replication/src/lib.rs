@@ -4,9 +4,6 @@
 //! - [`gateway`] sends a client's reads and writes to the owners of each blob;
 //! - [`chunking`] stores large blobs as chunks, and [`action_cache`] stores versioned records;
 //! - [`repair`] moves copies to their owners, and [`retention`] decides which are retained.
-//!
-//! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
-//! is internal to Weir.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -57,8 +57,8 @@ pub use startup::{Setup, Standing, StartError};
 pub use state_machine::StateCache;
 pub use transport::{Located, Reply, locate};
 
-pub use weir_core::clock::WallClock;
-pub use weir_state::consensus::{Consensus, RemovedRefs, RemovedRefsSink, Roles};
+use weir_core::clock::WallClock;
+use weir_state::consensus::{Consensus, RemovedRefs, RemovedRefsSink, Roles};
 
 /// An openraft instance with Weir's types and state machine.
 type Raft = openraft::Raft<types::TypeConfig, state_machine::StateMachine>;

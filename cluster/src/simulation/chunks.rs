@@ -8,11 +8,11 @@ use rand::{RngExt, seq::IndexedRandom};
 use tokio_util::sync::CancellationToken;
 use weir_core::{
     Digest, Error,
-    blob::{BlobStore, ByteRange, collect, put_bytes},
+    blob::{BlobStore, ByteRange, ChunkList, ListRecord, collect, put_bytes},
     entropy,
     testing::sample,
 };
-use weir_replication::chunking::{ChunkList, ChunkingConfig, ListRecord};
+use weir_replication::chunking::ChunkingConfig;
 
 use super::{
     Outcome,

@@ -46,7 +46,6 @@ pub fn is_blocked(consensus: &dyn Consensus, key: &RefKey, target: Digest) -> Re
 }
 
 /// Returns `key` or its [`alias`], whichever `target` is blocked under in this node's applied state.
-#[doc(hidden)]
 pub fn blocked_key(
     consensus: &dyn Consensus,
     key: &RefKey,

@@ -283,7 +283,6 @@ pub enum Command {
     Note,
     /// Atomically changes client tokens, and the access rules if `rules` is given. Rejected if the
     /// revision of the access rules is no longer `replaces`.
-    #[doc(hidden)]
     #[strum(serialize = "edit client tokens")]
     EditTokens {
         edit: TokenEdit,
@@ -291,7 +290,6 @@ pub enum Command {
         replaces: u64,
     },
     /// Adds the token of a person who has signed in.
-    #[doc(hidden)]
     SignIn {
         name: String,
         token: Arc<ClientToken>,
@@ -300,20 +298,16 @@ pub enum Command {
         checklist: Option<Arc<Checklist>>,
     },
     /// Records the Unix times at which tokens were used, or with `None` forgets their uses.
-    #[doc(hidden)]
     #[strum(serialize = "record uses of tokens")]
     TokensUsed { uses: Vec<(String, Option<u64>)> },
     /// Forgets the request IDs of the proposals that were applied before this log index.
-    #[doc(hidden)]
     #[strum(serialize = "expire request ids")]
     ExpireRequests { before: u64 },
     /// Lets rules retain refs that were pushed beyond the limit of the build reserve. Each ref has
     /// to have the given revision.
-    #[doc(hidden)]
     RetainRefs { refs: Vec<(RefKey, u64)> },
     /// Makes the quorums of action results and key-value entries independent of `write_quorum`. The
     /// leader proposes it once, when no node of an earlier release can be a member any more.
-    #[doc(hidden)]
     AdoptMajorities,
 }
 

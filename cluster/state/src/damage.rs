@@ -59,7 +59,6 @@ impl ClusterState {
 
     /// Returns `true` if the nodes may evict a ref's blobs because the archive has all of them.
     /// That is not known of any ref while more are damaged than the list holds.
-    #[doc(hidden)]
     #[must_use]
     pub fn leaves_to_archive(&self, key: &RefKey, found: &Ref) -> bool {
         let damaged = &self.retention.damaged;
@@ -72,7 +71,6 @@ impl ClusterState {
     }
 
     /// Returns `false` only if it is certain that no ref has ever been pinned.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_have_pins(&self) -> bool {
         self.retention.pinned > 0 || !self.has_deletion_proofs()
@@ -83,7 +81,6 @@ impl ClusterState {
     ///
     /// Only a pass that reaches every member checks them, so the request is left to the members
     /// that the last pass has missed. If those have been removed since, any node may request it.
-    #[doc(hidden)]
     #[must_use]
     pub fn needs_pin_check_from(&self, node: NodeId) -> bool {
         let retention = &self.retention;

@@ -4,9 +4,6 @@
 //! hold in memory, so they are stored as separate rows and read through [`RefRows`]. [`apply()`] is
 //! pure: the same state, rows and command give the same [`Effects`] on every node. [`ring`],
 //! [`placement`] and [`membership`], which derive decisions from the state, are pure too.
-//!
-//! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
-//! is internal to Weir.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -15,30 +12,22 @@ pub mod apply;
 pub mod archive;
 pub mod authority;
 pub mod blob_purges;
-#[doc(hidden)]
 pub mod blocks;
 mod chunk_purges;
-#[doc(hidden)]
 pub mod client_tokens;
 pub mod command;
 pub mod consensus;
 pub mod damage;
-#[doc(hidden)]
 pub mod history;
-#[doc(hidden)]
 pub mod identity;
-#[doc(hidden)]
 pub mod leader_loop;
 pub mod membership;
 pub mod pins;
 pub mod placement;
 pub mod purges;
-#[doc(hidden)]
 pub mod push;
-#[doc(hidden)]
 pub mod records;
 pub mod refs;
-#[doc(hidden)]
 pub mod releases;
 pub mod retention;
 pub mod ring;
@@ -107,16 +96,13 @@ pub struct ClusterState {
     /// Number of blocked values. While it is zero, pushes skip the lookup of blocks.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub blocks: u64,
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "client_tokens::ClientTokens::is_empty")]
     pub client_tokens: client_tokens::ClientTokens,
     /// The log index before which the request IDs of proposals have expired.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_zero")]
     pub first_request: u64,
     /// The first epoch in which action results and key-value entries use only majorities of their
     /// owners, once `Command::AdoptMajorities` has been applied.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub majorities_since: Option<Epoch>,
 }
@@ -239,7 +225,6 @@ pub struct Effects {
     /// Records to write or to delete.
     pub records: Vec<(RecordKey, Option<Record>)>,
     /// The refs that the command has removed, with the reason that the history gives.
-    #[doc(hidden)]
     pub removed: Vec<consensus::RemovedRefs>,
     pub response: Response,
 }

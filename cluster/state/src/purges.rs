@@ -123,7 +123,6 @@ impl Purges {
     }
 
     /// Adds a purge, replacing any existing purges that it subsumes.
-    #[doc(hidden)]
     pub fn add(&mut self, revision: u64, mut results: ResultFilter) -> Result<(), String> {
         results.actions.sort_unstable();
         results.actions.dedup();

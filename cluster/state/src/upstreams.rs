@@ -105,7 +105,6 @@ pub fn identity(name: &str) -> String {
 }
 
 /// Returns the name of the upstream that this identity denotes, or `None` for a client's identity.
-#[doc(hidden)]
 #[must_use]
 pub fn name_of(identity: &str) -> Option<&str> {
     identity.strip_prefix(IDENTITY_PREFIX)

@@ -18,14 +18,12 @@ impl ClusterState {
     }
 
     /// Returns `true` if the cluster version is at least [`ClusterVersion::TEAMS`].
-    #[doc(hidden)]
     #[must_use]
     pub fn has_teams(&self) -> bool {
         self.version >= ClusterVersion::TEAMS
     }
 
     /// Returns `true` if the cluster version is at least [`ClusterVersion::REF_PROTECTION`].
-    #[doc(hidden)]
     #[must_use]
     pub fn has_ref_protection(&self) -> bool {
         self.version >= ClusterVersion::REF_PROTECTION
@@ -50,7 +48,6 @@ impl ClusterState {
 
     /// Builds the command for a push or a copy from an upstream, in the form that the cluster
     /// version supports.
-    #[doc(hidden)]
     #[must_use]
     pub fn publishing(&self, push: Push) -> Command {
         if self.has_releases() {
@@ -67,7 +64,6 @@ impl ClusterState {
     }
 
     /// Fails with the reason if a command needs a newer cluster version.
-    #[doc(hidden)]
     pub fn check_version(&self, command: &Command) -> Result<(), String> {
         let needed = command.needs();
         if needed <= self.version {

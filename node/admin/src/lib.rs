@@ -8,8 +8,6 @@
 //! - a command that could lose the last copy of a blob is rejected with advice, unless the caller
 //!   says that the blob may be lost;
 //! - reading the status changes nothing, and costs one small message for each member at most.
-//!
-//! Internal to Weir, except for what `weir_node` exports.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -105,17 +103,12 @@ pub struct AdminParts {
     /// Directory that stores the traffic history across restarts.
     pub history_folder: Arc<dyn Disk>,
     /// Finds the results of the action cache.
-    #[doc(hidden)]
     pub results: ResultFinder,
-    #[doc(hidden)]
     pub upstreams: Arc<UpstreamClients>,
-    #[doc(hidden)]
     pub archive: Arc<Archive>,
-    #[doc(hidden)]
     pub transfers: Transfers,
     /// The client port's services for refs, which copy from upstreams and observe the build
     /// reserve.
-    #[doc(hidden)]
     pub client_refs: Option<(RefFinder, Publisher)>,
     /// Builds this node's own report.
     pub report: ReportSource,
@@ -124,7 +117,6 @@ pub struct AdminParts {
     pub readiness: Arc<Readiness>,
     pub metrics: Metrics,
     /// This node's copy of the cluster CA.
-    #[doc(hidden)]
     pub ca: Arc<NodeCa>,
 }
 
@@ -301,7 +293,6 @@ impl Admin {
 
     /// Adds the services with which clients explain their misses to the routes of a client port.
     /// [`PublicAdmin`] claims all other calls of these services.
-    #[doc(hidden)]
     pub fn add_for_clients(self: &Arc<Self>, routes: Routes, limits: &Arc<Limits>) -> Routes {
         let (service, history) = self.query_services();
         add_admitted(add_admitted(routes, service, limits), history, limits)
@@ -319,7 +310,6 @@ impl Admin {
     }
 
     /// Starts the task that records the last use of each client token.
-    #[doc(hidden)]
     pub fn record_token_uses(&self, access: AccessSource) {
         background::spawn("token-uses", |task| {
             configuration::tokens::record_uses(Arc::downgrade(&self.configuration), access, task)
@@ -327,7 +317,6 @@ impl Admin {
     }
 
     /// Returns the Pins service, which client ports serve as well as the admin port.
-    #[doc(hidden)]
     pub fn pins_service(
         self: &Arc<Self>,
     ) -> Attributed<InterceptedService<PinsServer<PinsService>, Admit>> {
@@ -338,26 +327,22 @@ impl Admin {
     }
 
     /// Returns the service on the peer port that executes the steps of a CA rotation.
-    #[doc(hidden)]
     pub fn ca_rotation_service(&self) -> CaRotationServer<CaRotationService> {
         self.members.ca_rotation_service()
     }
 
     /// Returns the service on the peer port that provides this node's build log.
-    #[doc(hidden)]
     pub fn build_logs_service(&self) -> BuildLogsServer<BuildLogsService> {
         self.monitor.build_logs_service()
     }
 
     /// Returns a handle that reads the build logs of all members.
-    #[doc(hidden)]
     #[must_use]
     pub fn build_logs(&self) -> Arc<dyn BuildLogs> {
         self.monitor.clone()
     }
 
     /// Returns a function that tells the web pages why pushes fail, if they do.
-    #[doc(hidden)]
     #[must_use]
     pub fn push_failure(&self) -> weir_api::ui::PushFailureSource {
         let monitor = Arc::clone(&self.monitor);

@@ -1,6 +1,5 @@
 //! The protocols of the client port, [`grpc`] and [`http`], and its web pages. Handlers decode a
-//! request, call `weir-service`, and encode the response. Internal to Weir, except for what
-//! `weir_node` exports.
+//! request, call `weir-service`, and encode the response.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -20,8 +20,6 @@
 //! - A pack is deleted only after Raft has recorded it as retired, and nothing new relies on a
 //!   retired pack. So a former leader's late requests do no harm.
 //! - No pack or backup is written or deleted while the bucket has later history than the cluster.
-//!
-//! Internal to Weir.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

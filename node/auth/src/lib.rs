@@ -1,5 +1,5 @@
 //! Authentication and authorization: [`tls`] handles certificates, and [`access`] evaluates the
-//! access rules. Internal to Weir, except for what `weir_node` exports.
+//! access rules.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

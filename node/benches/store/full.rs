@@ -15,11 +15,11 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use weir_cluster::{
+use weir_core::{
     blob::{BlobStore, Lease, Verified, put_bytes},
     disk::RealDisk,
 };
-use weir_node::store::{Capacity, Durability, LocalStore, StoreConfig};
+use weir_store::{Capacity, Durability, LocalStore, StoreConfig};
 
 use super::{fresh, resident_bytes};
 

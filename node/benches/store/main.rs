@@ -23,13 +23,13 @@ use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use weir_cluster::{
+use weir_core::{
     Digest,
     blob::{BlobStore, ByteRange, Lease, Verified, collect, put_bytes},
     disk::RealDisk,
     testing::sample,
 };
-use weir_node::store::{Capacity, Durability, LocalStore, StoreConfig};
+use weir_store::{Capacity, Durability, LocalStore, StoreConfig};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -150,8 +150,7 @@ fn large(c: &mut Criterion) {
             },
             |(digest, mut rest)| {
                 runtime.block_on(async {
-                    let weir_cluster::blob::Put::Upload(mut upload) =
-                        store.put(digest).await.unwrap()
+                    let weir_core::blob::Put::Upload(mut upload) = store.put(digest).await.unwrap()
                     else {
                         panic!("present though never stored");
                     };

@@ -12,8 +12,8 @@ use std::{
 };
 
 use tokio::runtime::Runtime;
-use weir_cluster::blob::{BlobStore, Lease, Verified, put_bytes};
-use weir_node::store::{Durability, LocalStore};
+use weir_core::blob::{BlobStore, Lease, Verified, put_bytes};
+use weir_store::{Durability, LocalStore};
 
 use super::{
     fresh,

@@ -1,4 +1,4 @@
-//! The proxy that runs beside a client of a distant cache. Internal to Weir.
+//! The proxy that runs beside a client of a distant cache.
 //!
 //! ```text
 //!  client ─► admission ─► routes ─┬─► downloads ◄─► disk

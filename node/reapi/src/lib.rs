@@ -1,6 +1,6 @@
 //! Parsers for the messages that clients store: [`digest`]s, directory [`tree`]s and BuildStream's
 //! [`artifact`]s. All of these are untrusted input. [`client`] calls other servers, and
-//! [`transfer`] fits blobs to their limits. This crate is internal to Weir.
+//! [`transfer`] fits blobs to their limits.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -1,5 +1,5 @@
 //! What happens to every request before and after its handler: [`listen`] accepts, identifies and
-//! admits it, and [`telemetry`] counts it. Internal to Weir, except for what `weir_node` exports.
+//! admits it, and [`telemetry`] counts it.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

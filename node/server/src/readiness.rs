@@ -63,7 +63,6 @@ impl Readiness {
     }
 
     /// Returns the routes of both checks, which need no credentials.
-    #[doc(hidden)]
     pub fn routes(self: &Arc<Self>) -> Router {
         let check = |why_not: fn(&Self) -> Option<&'static str>| {
             get(

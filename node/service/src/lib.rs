@@ -16,8 +16,6 @@
 //!
 //! on a miss: mirror, archived_refs ─ jobs ─ read_through ─► sources
 //! ```
-//!
-//! Internal to Weir, except for what `weir_node` exports.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -38,12 +38,10 @@ const MAX_FILE_BYTES: u64 = 32 << 20;
 const MAX_QUEUED_REMOVALS: usize = 1_024;
 
 /// The removals of each ref, oldest first.
-#[doc(hidden)]
 pub type Removals = BTreeMap<RefKey, Vec<Removal>>;
 
 /// One removal of a ref.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct Removal {
     /// Unix time in seconds.
     pub at: u64,
@@ -54,7 +52,6 @@ pub struct Removal {
 
 /// One line of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct RemovedRef {
     /// Unix time in seconds at which this node learned of the removal.
     pub at: u64,
@@ -118,7 +115,6 @@ impl RemovalLog {
     }
 
     /// Returns the removals of the refs that `fits` accepts.
-    #[doc(hidden)]
     pub async fn find(
         &self,
         consensus: &dyn Consensus,
@@ -129,7 +125,6 @@ impl RemovalLog {
 
     /// Returns the removals of these URIs in these instances. This is several times faster than
     /// [`Self::find`], because it parses only the lines that contain one of the URIs.
-    #[doc(hidden)]
     pub async fn find_uris(
         &self,
         consensus: &dyn Consensus,

@@ -39,8 +39,8 @@ use crate::{
     },
     config::Config,
     data_dir::{ACME_FILE, CA_FILE, DataDir, ISSUER_KEYS, PURGES, RAFT, REMOVED, STATE},
-    store::LocalStore,
 };
+use weir_store::LocalStore;
 
 /// This node's handles to the cluster. The services are built from them.
 pub(super) struct Cluster {

@@ -10,7 +10,7 @@ use weir_service::publish::RejectionSource;
 use weir_state::placement::view::View;
 
 use super::cluster::Cluster;
-use crate::store::LocalStore;
+use weir_store::LocalStore;
 
 /// Timeout for the reports. A node that does not respond is assumed to have free space.
 const TIMEOUT: Duration = Duration::from_secs(2);

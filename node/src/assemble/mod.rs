@@ -39,8 +39,6 @@ use weir_admin::public::PublicAdmin;
 use weir_core::task::{spawn, spawn_blocking};
 use weir_net::http2::WindowBudget;
 
-#[doc(hidden)]
-pub use self::raft_lifecycle::RaftLifecycle as Starting;
 pub use self::{
     client_port::{ClientPort, ClientPortParts, OutsideParts},
     raft_lifecycle::RaftLifecycle,
@@ -75,7 +73,6 @@ impl Node {
         Ok((Self { cluster, services }, routes, raft))
     }
 
-    #[doc(hidden)]
     pub fn take_part(&self, raft: RaftLifecycle) -> JoinHandle<anyhow::Error> {
         spawn(raft.run())
     }

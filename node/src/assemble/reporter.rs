@@ -24,9 +24,9 @@ use super::{cluster::Cluster, notices, raft_files::RaftFiles};
 use crate::{
     config::Config,
     data_dir::{DataDir, Origin},
-    store::LocalStore,
     telemetry,
 };
+use weir_store::LocalStore;
 
 /// Collects a [`Report`] from the components of a node.
 pub(super) struct Reporter {

@@ -11,8 +11,8 @@ use super::raft_files::RaftFiles;
 use crate::{
     config::Config,
     data_dir::{Boots, DataDir, DataDirError},
-    store::LocalStore,
 };
+use weir_store::LocalStore;
 
 /// The open files of a node, apart from the refs, which Raft opens in the background.
 pub(super) struct Storage {

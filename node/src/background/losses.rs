@@ -11,7 +11,7 @@ use weir_core::{Error, NodeId, background::Task};
 use weir_replication::repair::Repair;
 use weir_state::{ClusterState, Command, consensus::Consensus};
 
-use crate::store::LocalStore;
+use weir_store::LocalStore;
 
 /// The first request is made at once. The pause between further ones doubles from the first value
 /// to the second, because a failing disk would otherwise keep passes running all the time.

@@ -32,7 +32,7 @@ use weir_state::{
     consensus::{Consensus, cluster_now},
 };
 
-use crate::store::LocalStore;
+use weir_store::LocalStore;
 
 /// Name of the file that stores the [`Position`]. It is among the Raft files, so that it is moved
 /// aside with them.

@@ -33,7 +33,7 @@ use weir_state::{
     placement::view::View,
 };
 
-use crate::store::LocalStore;
+use weir_store::LocalStore;
 
 /// Capacity of the queue of offered blobs that wait for the next repair round. Later rounds find
 /// any blobs that did not fit.

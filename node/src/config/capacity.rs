@@ -30,7 +30,7 @@ fn volume_bytes(directory: &Path) -> io::Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Capacity;
+    use weir_store::Capacity;
 
     #[test]
     fn no_blob_is_announced_that_this_node_could_never_hold() {

@@ -14,9 +14,6 @@ use tracing_subscriber::{Layer, Registry, layer::SubscriberExt, util::Subscriber
 pub use self::log::{dropped_log_lines, raft_ends};
 use self::traces::Traces;
 use crate::config::Config;
-#[doc(hidden)]
-pub use crate::config::TraceConfig;
-pub use weir_server::telemetry::{MeteredStore, activity, metrics, peer_bytes, requests};
 
 /// A `tracing` layer that consumes events and spans, with its own filter.
 type BoxedLayer = Box<dyn Layer<Registry> + Send + Sync>;

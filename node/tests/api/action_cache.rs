@@ -4,17 +4,13 @@
 use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, transport::Channel};
-use weir_cluster::{
-    Digest,
-    blob::put_bytes,
-    raft::Consensus,
-    state::{Command, ContentHash, Settings},
-};
+use weir_core::{Digest, blob::put_bytes};
 use weir_node::config::ApiConfig;
 use weir_proto::reapi::{
     ActionResult, ExecutedActionMetadata, GetActionResultRequest, OutputDirectory, OutputFile,
     Tree, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
 };
+use weir_state::{Command, ContentHash, Settings, consensus::Consensus};
 
 use crate::{
     cluster::Cluster,
@@ -143,7 +139,7 @@ async fn a_result_comes_back_while_it_is_whole() {
     assert_eq!(code(missed), Code::NotFound);
 
     for blob in [in_file, in_tree, tree, stdout] {
-        let bytes = weir_cluster::blob::BlobStore::get_batch(&server.store.inner, &[blob]).await;
+        let bytes = weir_core::blob::BlobStore::get_batch(&server.store.inner, &[blob]).await;
         assert!(server.store.inner.remove(blob));
         let missed = client(&server).get_action_result(asked(action)).await;
         assert_eq!(code(missed), Code::NotFound, "{blob}");

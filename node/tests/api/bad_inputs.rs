@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tonic::{Code, Status, client::Grpc};
 use tonic_prost::ProstCodec;
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::{
     asset::{
@@ -16,6 +16,7 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
+use weir_state::Settings;
 
 use crate::{
     bytestream::{message, upload_name, write},
@@ -50,7 +51,7 @@ where
 impl Server {
     /// Returns the number of writes that consensus has applied since the cluster was created.
     fn consensus_refs(&self) -> u64 {
-        use weir_cluster::raft::Consensus;
+        use weir_state::consensus::Consensus;
         self.consensus.roles().last_applied - 3
     }
 }

@@ -4,11 +4,12 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, transport::Channel};
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::bytestream::{
     QueryWriteStatusRequest, ReadRequest, WriteRequest, byte_stream_client::ByteStreamClient,
 };
+use weir_state::Settings;
 
 use crate::{
     requests,

@@ -3,9 +3,10 @@
 
 use http::{Request, header::AUTHORIZATION};
 use tonic::Code;
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::bytestream::byte_stream_client::ByteStreamClient;
+use weir_state::Settings;
 
 use crate::{
     requests,

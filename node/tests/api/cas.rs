@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use tonic::Code;
-use weir_cluster::Digest;
+use weir_core::Digest;
 use weir_proto::reapi::{
     BatchReadBlobsRequest, BatchUpdateBlobsRequest, FindMissingBlobsRequest,
     batch_update_blobs_request::Request, capabilities_client::CapabilitiesClient,

@@ -3,20 +3,20 @@
 use bytes::Bytes;
 use prost::Message;
 use tonic::Code;
-use weir_cluster::{
+use weir_core::{
     Digest,
     blob::{BlobStore, ByteRange, collect},
-    raft::Consensus,
-    state::{
-        Settings,
-        refs::manifest::{self, ArtifactParts},
-    },
 };
 use weir_node::config::ApiConfig;
 use weir_proto::{
     asset::PushBlobRequest,
     buildstream::v2::{Artifact, artifact},
     reapi,
+};
+use weir_state::{
+    Settings,
+    consensus::Consensus,
+    refs::manifest::{self, ArtifactParts},
 };
 
 use crate::{

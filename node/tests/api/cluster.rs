@@ -4,17 +4,17 @@ use std::{ops::Deref, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
-use weir_cluster::{
-    Digest, NodeId,
-    blob::put_bytes,
-    raft::Consensus,
-    replication::Replicated,
+use weir_api::http::Usage;
+use weir_auth::access::Access;
+use weir_core::{Digest, NodeId, blob::put_bytes};
+use weir_node::{assemble::ClientPortParts, config::ApiConfig};
+use weir_proto::asset::{PushBlobRequest, push_client::PushClient};
+use weir_replication::{
+    gateway::Replicated,
     retention::{RetentionParts, RetentionTask},
-    state::{Command, Ref, RefKey, RefKind, Settings},
     testing::{TestCluster, TestNode},
 };
-use weir_node::{access::Access, assemble::ClientPortParts, config::ApiConfig, http::Usage};
-use weir_proto::asset::{PushBlobRequest, push_client::PushClient};
+use weir_state::{Command, Ref, RefKey, RefKind, Settings, consensus::Consensus};
 
 use crate::{
     asset::{push, uris},

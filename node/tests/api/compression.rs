@@ -6,7 +6,7 @@ use std::io::Read;
 use bytes::Bytes;
 use http::Request;
 use tonic::{Code, Status, transport::Channel};
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::{
     bytestream::WriteRequest,
@@ -16,6 +16,7 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient,
     },
 };
+use weir_state::Settings;
 
 use crate::{
     bytestream::{message, messages, read, status, upload_name, write},

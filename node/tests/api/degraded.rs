@@ -5,12 +5,7 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
 use tonic::Code;
-use weir_cluster::{
-    Digest, NodeId,
-    blob::put_bytes,
-    state::{ReadMode, Settings},
-    testing::Faults,
-};
+use weir_core::{Digest, NodeId, blob::put_bytes};
 use weir_node::config::ApiConfig;
 use weir_proto::{
     asset::{
@@ -26,6 +21,8 @@ use weir_proto::{
         action_cache_client::ActionCacheClient,
     },
 };
+use weir_replication::testing::Faults;
+use weir_state::{ReadMode, Settings};
 
 use crate::{
     asset::{fetch_from, uris},

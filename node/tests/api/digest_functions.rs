@@ -2,7 +2,7 @@
 //! never state their function.
 
 use tonic::Code;
-use weir_cluster::{Digest, DigestFunction, Keyspace, blob::BlobStore, state::Settings};
+use weir_core::{Digest, DigestFunction, Keyspace, blob::BlobStore};
 use weir_node::config::ApiConfig;
 use weir_proto::{
     asset::{
@@ -16,6 +16,7 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
+use weir_state::Settings;
 
 use crate::{
     requests,

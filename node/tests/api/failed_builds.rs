@@ -1,12 +1,9 @@
 //! Protects: a failed or differing build does not replace a good artifact, even one that an earlier
 //! release stored, and the pusher is informed without an error.
 
-use weir_cluster::{
-    Digest,
-    raft::Consensus,
-    state::{Command, refs::artifact_name::PREFIX},
-};
+use weir_core::Digest;
 use weir_reapi::inspect::testing::artifact_message;
+use weir_state::{Command, consensus::Consensus, refs::artifact_name::PREFIX};
 
 use crate::{
     asset::{fetch, push, pusher},

@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, Full};
 use prost::Message;
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt;
-use weir_cluster::{Digest, testing::frames::compressible};
+use weir_core::{Digest, testing::frames::compressible};
 use weir_proto::{bytestream::ReadResponse, reapi::BatchReadBlobsResponse};
 
 use crate::{

@@ -2,7 +2,7 @@
 //! reserved words.
 
 use tonic::Code;
-use weir_cluster::Digest;
+use weir_core::Digest;
 use weir_proto::{
     asset::{FetchBlobRequest, fetch_client::FetchClient},
     bytestream::QueryWriteStatusRequest,

@@ -11,12 +11,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, client::Grpc};
 use tonic_prost::ProstCodec;
-use weir_cluster::{Digest, blob::BlobStore, state::Settings};
+use weir_core::{Digest, blob::BlobStore};
 use weir_node::config::ApiConfig;
 use weir_proto::{
     bytestream::byte_stream_client::ByteStreamClient,
     reapi::{ActionResult, GetActionResultRequest},
 };
+use weir_state::Settings;
 
 use crate::{
     compression::{self, blob, compress},

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use http::Request;
 use prost::Message;
 use serde_json::{Value, json};
-use weir_cluster::Digest;
+use weir_core::Digest;
 use weir_proto::reapi::{
     ActionResult, ExecutedActionMetadata, GetActionResultRequest, OutputDirectory, OutputFile,
     UpdateActionResultRequest, action_cache_client::ActionCacheClient,

@@ -3,8 +3,9 @@
 
 use base64::{Engine, engine::general_purpose::URL_SAFE};
 use http::{Request, header::AUTHORIZATION};
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
+use weir_state::Settings;
 
 use crate::support::{Server, sample};
 

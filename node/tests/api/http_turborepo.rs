@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use http::{Request, Response, request::Builder};
 use serde_json::{Value, json};
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
+use weir_state::Settings;
 
 use crate::support::{Server, sample};
 

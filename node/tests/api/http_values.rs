@@ -7,12 +7,9 @@ use bytes::Bytes;
 use http::{Method, Request, Response, request::Builder};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use weir_cluster::{
-    Keyspace,
-    raft::Consensus,
-    state::{Command, ResultFilter, Settings},
-};
+use weir_core::Keyspace;
 use weir_node::config::ApiConfig;
+use weir_state::{Command, ResultFilter, Settings, consensus::Consensus};
 
 use crate::support::{Server, sample};
 
@@ -347,12 +344,7 @@ async fn a_nix_path_is_complete_or_absent_and_its_cache_always_exists() {
         put(&server, nar, archive.clone()).await;
         put(&server, narinfo, text.clone()).await;
         assert_eq!(get(&server, narinfo).await.unwrap(), text);
-        assert!(
-            server
-                .store
-                .inner
-                .remove(weir_cluster::Digest::of(&archive))
-        );
+        assert!(server.store.inner.remove(weir_core::Digest::of(&archive)));
         for method in ["GET", "HEAD"] {
             assert_eq!(status(&server, method, narinfo).await, 404, "{method}");
         }

@@ -8,12 +8,11 @@ use http::{Request, Response};
 use http_body_util::Full;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tonic::transport::Endpoint;
-use weir_cluster::{
-    NodeId,
-    state::Settings,
-    testing::{Faults, FaultyPeers, TestCluster},
-};
-use weir_node::{access::Access, config::ApiConfig};
+use weir_auth::access::Access;
+use weir_core::NodeId;
+use weir_node::config::ApiConfig;
+use weir_replication::testing::{Faults, FaultyPeers, TestCluster};
+use weir_state::Settings;
 
 use crate::{
     cluster::port_of,

@@ -4,15 +4,12 @@
 //! only complete refs.
 
 use tonic::{Code, Status};
-use weir_cluster::{
-    Digest,
-    raft::Consensus,
-    state::{Command, Settings},
-};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::asset::{
     FetchBlobRequest, FetchBlobResponse, PushBlobRequest, fetch_client::FetchClient,
 };
+use weir_state::{Command, Settings, consensus::Consensus};
 
 use crate::{
     asset::{push, pusher},

@@ -7,7 +7,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
-use weir_cluster::{BlobHash, Digest};
+use weir_core::{BlobHash, Digest};
 use weir_proto::reapi::ActionResult;
 
 use crate::support::{Server, sample};

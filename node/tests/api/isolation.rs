@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use http::Request;
 use tonic::{Code, Status};
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::{
     asset::{
@@ -17,6 +17,7 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
+use weir_state::Settings;
 
 use crate::{
     requests,

@@ -5,13 +5,14 @@ use bytes::Bytes;
 use http::Request;
 use prost::Message;
 use tonic::{Code, Status, transport::Channel};
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::reapi::{
     ActionResult, Directory, ExecutedActionMetadata, FileNode, GetActionResultRequest,
     OutputDirectory, OutputFile, Tree, action_cache_client::ActionCacheClient,
     content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
 };
+use weir_state::Settings;
 
 use crate::{
     requests,

@@ -17,7 +17,6 @@ mod discovery;
 mod downloads;
 mod evicted;
 mod failed_builds;
-mod former_names;
 mod grpc_encoding;
 mod gzip;
 mod hostile_names;

@@ -10,12 +10,13 @@ use tokio::{
     time::timeout,
 };
 use tonic::Code;
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::reapi::{
     ActionResult, OutputFile, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
     content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
 };
+use weir_state::Settings;
 
 use crate::{
     requests,

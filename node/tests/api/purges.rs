@@ -9,17 +9,20 @@ use http::Request;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tonic::Code;
-use weir_cluster::{
-    Digest, Error,
-    raft::{Consensus, Roles},
-    state::{ClusterState, Command, ContentHash, Ref, RefKey, Response},
-    testing::{MemoryConsensus, action_cache},
-};
-use weir_node::{access::Access, assemble::ClientPortParts, config::ApiConfig, http::Usage};
+use weir_api::http::Usage;
+use weir_auth::access::Access;
+use weir_core::{Digest, Error};
+use weir_node::{assemble::ClientPortParts, config::ApiConfig};
 use weir_proto::asset::push_client::PushClient;
 use weir_proto::reapi::{
     ActionResult, OutputDirectory, OutputFile,
     content_addressable_storage_client::ContentAddressableStorageClient,
+};
+use weir_replication::testing::action_cache;
+use weir_state::{
+    ClusterState, Command, ContentHash, Ref, RefKey, Response,
+    consensus::{Consensus, Roles},
+    testing::MemoryConsensus,
 };
 
 use crate::{

@@ -1,11 +1,7 @@
 //! Protects: the refs of BuildStream 1 are served under the names that its versions give them.
 
 use tonic::{Code, transport::Channel};
-use weir_cluster::{
-    Digest,
-    raft::Consensus,
-    state::{Command, Pin, Ref, RefKey, RefKind, Response, Settings, push::Block},
-};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::{
     asset::{FetchDirectoryRequest, PushDirectoryRequest, fetch_client::FetchClient},
@@ -14,6 +10,9 @@ use weir_proto::{
         reference_storage_client::ReferenceStorageClient,
     },
     reapi,
+};
+use weir_state::{
+    Command, Pin, Ref, RefKey, RefKind, Response, Settings, consensus::Consensus, push::Block,
 };
 
 use self::Version::{OneFour, OneSix};

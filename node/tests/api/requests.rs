@@ -4,7 +4,7 @@
 //! uses SHA-256. Set other fields with struct update syntax.
 
 use bytes::Bytes;
-use weir_cluster::Digest;
+use weir_core::Digest;
 use weir_proto::{
     asset::{FetchBlobRequest, FetchDirectoryRequest},
     bytestream::ReadRequest,

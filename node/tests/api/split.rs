@@ -6,19 +6,25 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tonic::{Code, Status, transport::Channel};
-use weir_cluster::{
+use weir_auth::access::Access;
+use weir_core::{
     Digest, DigestFunction, Keyspace, NodeId,
     blob::{BlobStore, ByteRange, collect, put_bytes},
-    chunking::Chunked,
-    raft::Consensus,
-    state::{ClusterState, ClusterVersion, Command, ContentHash, Settings},
-    testing::{Faults, FaultyPeers, MemoryConsensus, MemoryStore, TestCluster},
+    testing::MemoryStore,
 };
-use weir_node::{access::Access, config::ApiConfig};
+use weir_node::config::ApiConfig;
 use weir_proto::reapi::{
     self, BatchUpdateBlobsRequest, FastCdc2020Params, GetCapabilitiesRequest, SpliceBlobRequest,
     SplitBlobRequest, batch_update_blobs_request, capabilities_client::CapabilitiesClient,
     chunking_function, content_addressable_storage_client::ContentAddressableStorageClient as Cas,
+};
+use weir_replication::{
+    chunking::Chunked,
+    testing::{Faults, FaultyPeers, TestCluster},
+};
+use weir_state::{
+    ClusterState, ClusterVersion, Command, ContentHash, Settings, consensus::Consensus,
+    testing::MemoryConsensus,
 };
 
 use crate::{

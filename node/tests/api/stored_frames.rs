@@ -3,15 +3,14 @@
 use bytes::Bytes;
 use http::Request;
 use tonic::Code;
-use weir_cluster::{
+use weir_core::{
     blob::{FRAME_BYTES, Frame},
-    raft::Consensus,
-    state::{Command, ContentHash},
     testing::frames::{compressible, put_compressed},
 };
 use weir_proto::reapi::{
     BatchReadBlobsRequest, content_addressable_storage_client::ContentAddressableStorageClient,
 };
+use weir_state::{Command, ContentHash, consensus::Consensus};
 
 use crate::{
     bytestream::read,

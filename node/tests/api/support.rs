@@ -21,27 +21,32 @@ use tonic::{
 };
 use tonic_health::ServingStatus;
 use tower::BoxError;
-use weir_cluster::{
+use weir_api::http::Usage;
+use weir_auth::access::{Access, AccessSource};
+use weir_core::{
     BlobHash, ClusterId, Digest, Error, NodeId,
     blob::{
         BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, Upload, Verified,
         put_bytes,
     },
-    raft::Consensus,
-    state::{Command, Settings},
-    testing::{MemoryConsensus, MemoryStore, action_cache, init_cluster},
+    testing::MemoryStore,
     types::error::QuorumError,
 };
 use weir_node::{
-    access::{Access, AccessSource},
     assemble::{ClientPort, ClientPortParts},
     config::ApiConfig,
-    http::Usage,
-    listen::{Listener, PortSettings},
 };
 use weir_proto::reapi;
+use weir_replication::testing::action_cache;
+use weir_server::listen::{Listener, PortSettings};
+use weir_state::{
+    Command, Settings,
+    consensus::Consensus,
+    testing::{MemoryConsensus, init_cluster},
+};
 
-pub(crate) use weir_cluster::testing::{member, sample};
+pub(crate) use weir_core::testing::sample;
+pub(crate) use weir_state::testing::member;
 
 /// A node's client port.
 pub(crate) struct Server {

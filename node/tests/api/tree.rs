@@ -3,12 +3,13 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 use tonic::Code;
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::reapi::{
     GetTreeRequest, GetTreeResponse,
     content_addressable_storage_client::ContentAddressableStorageClient as Client,
 };
+use weir_state::Settings;
 
 use crate::{
     requests,

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
-use weir_cluster::{Digest, state::Settings};
+use weir_core::Digest;
 use weir_node::config::ApiConfig;
 use weir_proto::bytestream::WriteResponse;
+use weir_state::Settings;
 
 use crate::{
     bytestream::{client, message, messages, read, status, upload_name, write},

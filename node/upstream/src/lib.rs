@@ -10,8 +10,6 @@
 //! Every response is checked against its request, and bounded in size and time. Hashes are not
 //! checked here, but by `weir_service::read_through`. Requests are built from scratch, so no client
 //! header reaches an upstream.
-//!
-//! Internal to Weir.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

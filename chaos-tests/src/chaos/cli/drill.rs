@@ -1,8 +1,8 @@
 //! `chaos drill`: runs real builds through partial failures, and prints a table of their impact.
 
-use std::{path::PathBuf, time::Instant};
+use std::time::Instant;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 use clap::{Args, ValueEnum};
 
 use super::{conclude, print_line, smoke, workers::repeat_while_inconclusive};
@@ -46,14 +46,12 @@ pub(super) struct DrillArgs {
     /// With --routes: only these build tools.
     #[arg(long, value_delimiter = ',', requires = "routes")]
     clients: Vec<Client>,
-    /// With --routes: the `weir` to upgrade to. By default, a next version is built.
-    #[arg(long, value_name = "PROGRAM", requires = "routes")]
-    upgrade_to: Option<PathBuf>,
 }
 
 /// Runs the cases sequentially. Returns `true` if all passed.
 pub(super) fn run(args: &DrillArgs) -> Result<bool> {
-    let (cases, plans) = (args.cases()?, args.plans()?);
+    let cases = args.cases()?;
+    let plans = args.plans();
     rig::available().map_err(|reason| anyhow!("drills need networks and volumes: {reason}"))?;
     builds::available()?;
     smoke::prepare()?;
@@ -97,22 +95,14 @@ fn chosen<T: ValueEnum + PartialEq>(values: &[T]) -> Vec<T> {
 }
 
 impl DrillArgs {
-    fn plans(&self) -> Result<Vec<Plan>> {
-        let find = |path: &PathBuf| {
-            let found = path.canonicalize();
-            found.with_context(|| format!("cannot find {}", path.display()))
-        };
-        let upgrade_to = self.upgrade_to.as_ref().map(find).transpose()?;
+    fn plans(&self) -> Vec<Plan> {
         let mut plans = Vec::new();
         for route in self.routes.as_deref().map(chosen).unwrap_or_default() {
-            plans.extend(chosen(&self.clients).into_iter().map(|client| Plan {
-                route,
-                client,
-                events: chosen(&self.events),
-                upgrade_to: upgrade_to.clone(),
-            }));
+            for client in chosen(&self.clients) {
+                plans.extend(Plan::for_events(route, client, &chosen(&self.events)));
+            }
         }
-        Ok(plans)
+        plans
     }
 
     fn cases(&self) -> Result<Vec<Case>> {

@@ -109,7 +109,7 @@ mod tests {
 
     const LOG: &str = "\
 2026-01-01T00:00:00Z  INFO weir: listening
-2026-01-01T00:00:01Z ERROR weir_node::store: a file of this node failed error=no space
+2026-01-01T00:00:01Z ERROR weir_store: a file of this node failed error=no space
 {\"timestamp\":\"2026\",\"level\":\"ERROR\",\"fields\":{\"message\":\"odd\"}}
 thread 'main' panicked at node/src/main.rs:1:1:
 2026-01-01T00:00:02Z  WARN weir: ERROR is only a word here

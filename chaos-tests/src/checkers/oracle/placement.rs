@@ -232,11 +232,8 @@ fn water_fill(total: u64, mut containers: Vec<Container>) -> Vec<u64> {
 mod tests {
     use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
-    use weir_cluster::{
-        Epoch, NodeId, Slot,
-        placement::Placement,
-        state::{EpochPlan, Share},
-    };
+    use weir_core::{Epoch, NodeId, Slot};
+    use weir_state::{EpochPlan, Share, placement::Placement};
 
     use super::*;
 

@@ -100,6 +100,8 @@ pub struct Setup {
     pub has_wrong_ca: bool,
     /// `true` for nodes without TLS, on the route [`Route::Dns`].
     pub is_plain: bool,
+    /// A `weir` executable to use instead of the one built from these sources.
+    pub program: Option<PathBuf>,
 }
 
 /// A machine of the testbed that is not a node.
@@ -137,6 +139,7 @@ impl RoutedCluster {
             secure: !setup.is_plain,
             host_names: setup.is_plain,
             may_fill: true,
+            program: setup.program.clone(),
             volume: VolumeSpec {
                 bytes: VOLUME_BYTES,
                 ..VolumeSpec::default()

@@ -22,13 +22,13 @@ use weir_chaos_tests::{
     faults::rig::{self, Namespace, Volume, VolumeSpec},
     harness::skip::skip,
 };
-use weir_cluster::{
+use weir_core::{
     Digest,
     blob::{BlobStore, Lease, put_bytes},
     disk::RealDisk,
     testing::sample,
 };
-use weir_node::store::{Capacity, LocalStore, StoreConfig, fsck};
+use weir_store::{Capacity, LocalStore, StoreConfig, fsck};
 
 /// Timeout that only a hang reaches. A cut takes at most a second.
 const TIMEOUT: Duration = Duration::from_secs(600);

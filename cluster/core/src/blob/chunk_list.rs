@@ -79,7 +79,6 @@ impl ListRecord {
 impl ChunkList {
     /// Creates the list of the blob that consists of `chunks`. Also returns its table and its
     /// record, to be stored.
-    #[doc(hidden)]
     pub fn encode(blob: BlobHash, chunks: Vec<Digest>, is_partial: bool) -> (Self, [Verified; 2]) {
         let mut table = Vec::with_capacity(1 + chunks.len() * ENTRY_BYTES);
         table.push(VERSION);

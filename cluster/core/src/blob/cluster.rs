@@ -63,7 +63,6 @@ pub trait ClusterBlobs: BlobStore {
     /// Like [`Self::locate`] for distinct blobs, but only for copies stored under exactly these
     /// digests. If `read` is set, each holder also verifies its copies on disk and reports damage as
     /// [`Error::Corrupt`].
-    #[doc(hidden)]
     async fn check_copies(&self, stored: &[Digest], read: bool) -> Vec<Vec<CopyStatus>> {
         let mut copies = Vec::with_capacity(stored.len());
         for blob in stored {

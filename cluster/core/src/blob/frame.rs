@@ -159,7 +159,6 @@ impl Frame {
 
     /// Decompresses the frame on a blocking thread. A damaged frame is reported as corruption of
     /// `digest`.
-    #[doc(hidden)]
     pub async fn into_plain(self, digest: Digest) -> Result<Bytes, Error> {
         if let Self::Plain(bytes) = self {
             return Ok(bytes);
@@ -169,14 +168,12 @@ impl Frame {
     }
 
     /// Decompresses a stream of frames. A damaged frame yields [`Error::Corrupt`].
-    #[doc(hidden)]
     pub fn decompress_stream(digest: Digest, frames: FrameStream) -> BlobStream {
         Box::pin(frames.and_then(move |frame| frame.into_plain(digest)))
     }
 
     /// Applies [`Self::join`] to each blob of a batch, on a blocking thread if any frame is
     /// compressed.
-    #[doc(hidden)]
     pub async fn join_batch(
         digests: &[Digest],
         blobs: Vec<Result<Vec<Self>, Error>>,

@@ -65,7 +65,6 @@ pub struct Held {
 }
 
 /// A page of a store's small blobs, in an order in which its disk can read them sequentially.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScanPage {
     pub blobs: Vec<Held>,
@@ -97,20 +96,17 @@ pub trait Inventory: BlobStore {
     }
 
     /// Returns `true` if the volume is so slow that compressing an upload first would save time.
-    #[doc(hidden)]
     fn writes_slowly(&self) -> bool {
         false
     }
 
     /// Returns the seconds for which any node of the cluster has run, or 0 if they are not counted.
-    #[doc(hidden)]
     fn cluster_uptime(&self) -> u32 {
         0
     }
 
     /// Compares the cluster uptime with another node's. If this store has missed some of it, that
     /// time is added to the idle times of its blobs.
-    #[doc(hidden)]
     async fn follow_cluster_uptime(&self, _seconds: u32) -> Result<(), Error> {
         Ok(())
     }
@@ -123,7 +119,6 @@ pub trait Inventory: BlobStore {
 
     /// Lists a page of the small blobs in `slots` in disk order, roughly the newest first. The
     /// first page has position 0. Unlike [`Self::list`], a scan may omit or repeat blobs.
-    #[doc(hidden)]
     async fn scan(&self, _slots: &SlotSet, _position: u64) -> Result<ScanPage, Error> {
         Ok(ScanPage::default())
     }
@@ -159,14 +154,12 @@ pub trait Inventory: BlobStore {
     /// Reads the stored copy of a blob, bypassing all caches, and hashes it. Returns
     /// [`Error::Corrupt`] for a damaged copy. The default implementation is only correct for a
     /// store without caches.
-    #[doc(hidden)]
     async fn verify(&self, digest: Digest) -> Result<VerifySteps, Error> {
         let verified = verify_stream(digest, self.read(digest).await?);
         Ok(Box::pin(futures::stream::once(verified)))
     }
 
     /// Like [`Self::verify`] for each of many small blobs.
-    #[doc(hidden)]
     async fn verify_batch(&self, digests: &[Digest]) -> Vec<Result<(), Error>> {
         let mut results = Vec::with_capacity(digests.len());
         for digest in digests {

@@ -34,22 +34,18 @@ pub mod listing;
 pub mod stage;
 mod verification;
 
-#[doc(hidden)]
 pub use checked_frame::{CheckedFrame, MIN_COMPRESSED_BYTES, may_shrink};
 pub use chunk_list::{ChunkList, ListRecord};
 pub use cluster::{ClusterBlobs, CopyStatus, MarkOutcome, Presence, batch_len, batches_by_size};
 pub use copies::Copies;
-#[doc(hidden)]
 pub use copy_stream::copy_frames;
 pub use copy_stream::{CopyError, copy_stream};
 pub use frame::{FRAME_BYTES, Frame, FrameStream};
 pub use gather::Gathered;
-#[doc(hidden)]
 pub use inventory::ScanPage;
 pub use inventory::{Held, Inventory, OfferVerdict, Summaries, Summary, Version};
 pub use listing::{Listing, SlotQuery};
 pub use stage::{BufferedStage, Stage, Staged, Verified, VerifiedPieces};
-#[doc(hidden)]
 pub use verification::{VerifySteps, verify_stream};
 
 /// Maximum size of a blob that is sent in batches and stored in a segment. Larger blobs are
@@ -59,8 +55,6 @@ pub const SMALL_BLOB_BYTES: u64 = 1 << 20;
 /// Maximum size of one buffer in a stream. This is well below the 4 MiB message limit of gRPC
 /// clients.
 pub const STREAM_BUFFER_BYTES: usize = 1 << 20;
-#[doc(hidden)]
-pub use STREAM_BUFFER_BYTES as CHUNK_BYTES;
 
 /// Number of leading bytes of a streamed upload that are buffered, so that they can be resent to
 /// another node. The buffer is discarded once the upload exceeds this size.
@@ -86,12 +80,10 @@ pub struct Lease {
     /// Number of the retention pass that protects the blob until a later pass has ended, or 0 for
     /// none. See `weir_replication::retention`.
     pub pass: u32,
-    #[doc(hidden)]
     pub recency: Recency,
 }
 
 /// How a lease changes a blob's place in the eviction order. The numbers are sent between nodes.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Recency {
     /// The blob counts as used now, if the lease [is a use](Lease::is_use).
@@ -183,7 +175,6 @@ pub trait Upload: Send {
     async fn write(&mut self, buffer: Bytes) -> Result<(), Error>;
 
     /// Like [`Self::write`], but nodes send and store the frame's compressed form if it has one.
-    #[doc(hidden)]
     async fn write_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
         self.write(frame.into_plain()).await
     }
@@ -200,7 +191,6 @@ pub trait Upload: Send {
 
     /// Like [`Self::commit`], but returns the chunks that the upload has added, or `None` if it has
     /// stored the blob whole.
-    #[doc(hidden)]
     async fn commit_with_new_chunks(self: Box<Self>) -> Result<Option<Vec<Digest>>, Error> {
         self.commit().await.map(|()| None)
     }
@@ -259,7 +249,6 @@ impl Lease {
         }
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub const fn with(self, recency: Recency) -> Self {
         Self { recency, ..self }

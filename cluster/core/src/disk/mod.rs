@@ -138,7 +138,6 @@ pub trait DiskFile: Send + Sync + 'static {
 
     /// Starts reading these bytes into the page cache. The device gets all requests together, so it
     /// does not seek to other readers' data between them.
-    #[doc(hidden)]
     fn prefetch(&self, _offset: u64, _len: u64) {}
 
     /// Writes all of `data`, growing the file if need be.

@@ -36,7 +36,6 @@
 //!   kind. The latest mark of each kind is repeated at the start of every segment, so that old
 //!   segments can be deleted entirely.
 
-#[doc(hidden)]
 pub mod dry_run;
 mod record;
 mod recover;
@@ -61,9 +60,6 @@ use writer::{Command, Writer};
 
 use crate::disk::{Disk, DiskFile};
 pub use record::{FIRST_MARK, Position, Record};
-
-#[doc(hidden)]
-pub use crate::disk;
 
 /// Maximum payload size of a record. The largest Raft log entry (one client message) is far
 /// smaller.

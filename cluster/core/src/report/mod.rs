@@ -236,12 +236,8 @@ pub struct StoreUsage {
     pub full_in_seconds: Option<u64>,
 }
 
-#[doc(hidden)]
-pub use StoreUsage as Usage;
-
 impl StoreUsage {
     /// Returns how many more bytes may be retained, or `None` if there is no limit.
-    #[doc(hidden)]
     #[must_use]
     pub fn retainable_bytes(&self) -> Option<u64> {
         Some(

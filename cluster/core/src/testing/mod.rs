@@ -5,7 +5,6 @@ pub mod conformance;
 mod disk;
 pub mod frames;
 pub mod fuzzing;
-#[doc(hidden)]
 pub mod manual;
 mod store;
 

@@ -111,7 +111,6 @@ impl MemoryStore {
     }
 
     /// Makes each read take this long while it reports progress, like a disk with a long queue.
-    #[doc(hidden)]
     pub fn set_busy(&self, read_time: Duration) {
         self.content.lock().read_time = read_time;
     }
@@ -143,7 +142,6 @@ impl MemoryStore {
     }
 
     /// Returns every blob that was ever stored, in the order of the writes.
-    #[doc(hidden)]
     #[must_use]
     pub fn written(&self) -> Vec<Digest> {
         self.content.lock().written.clone()
@@ -168,7 +166,6 @@ impl MemoryStore {
     }
 
     /// Adds these digests without any content, for testing the cost of large inventories.
-    #[doc(hidden)]
     pub fn claim(&self, digests: impl IntoIterator<Item = Digest>) {
         let mut content = self.content.lock();
         let claimed = digests.into_iter().map(|digest| (digest, Bytes::new()));

@@ -32,7 +32,6 @@ pub struct UnsupportedVersion {
 
 impl ClusterVersion {
     /// The version of a cluster that is not yet created or not yet known. Every release accepts it.
-    #[doc(hidden)]
     pub const ANY: Self = Self(0);
     /// The oldest cluster version that this program supports. Only a new major release of weir may
     /// raise it.
@@ -40,23 +39,17 @@ impl ClusterVersion {
     /// The newest cluster version that this program supports. New clusters start at this version.
     pub const NEWEST: Self = Self(15);
     /// First version with retention rules, pins and passes.
-    #[doc(hidden)]
     pub const RETENTION: Self = Self(2);
     /// First version with the action cache and purges of its results.
-    #[doc(hidden)]
     pub const ACTION_CACHE: Self = Self(2);
     /// First version with preconditions on commands: that a ref to be removed or trimmed is not
     /// pinned, and that the settings are unchanged.
-    #[doc(hidden)]
     pub const PRECONDITIONS: Self = Self(3);
     /// First version in which join tokens can be revoked.
-    #[doc(hidden)]
     pub const REVOCATION: Self = Self(3);
     /// First version in which the leader sets the timestamp of a push.
-    #[doc(hidden)]
     pub const CLUSTER_TIME: Self = Self(4);
     /// First version with a running checksum of the applied log.
-    #[doc(hidden)]
     pub const CHECKSUMS: Self = Self(4);
     /// First version in which the cluster CA can be rotated.
     pub const CA_ROTATION: Self = Self(5);
@@ -87,11 +80,9 @@ impl ClusterVersion {
     /// the build reserve.
     pub const TEAMS: Self = Self(13);
     /// First version in which nodes forget the request IDs of proposals that nobody can resend.
-    #[doc(hidden)]
     pub const REQUEST_EXPIRY: Self = Self(14);
     /// First version in which what protects a ref holds across instances and keys: a revert's
     /// blocks apply in every instance, and a failed build takes no weak key from a successful one.
-    #[doc(hidden)]
     pub const REF_PROTECTION: Self = Self(15);
 
     /// Fails unless this program supports the version.

@@ -116,7 +116,6 @@ impl Digest {
 
     /// Computes the digests of several blobs, faster than calling [`Self::of_within`] on each.
     #[must_use]
-    #[doc(hidden)]
     pub fn of_all(blobs: &[(&[u8], Keyspace)]) -> Vec<Self> {
         Self::of_all_after(blobs, |_| ())
     }
@@ -260,7 +259,6 @@ pub fn hash_of_hex(digits: &[u8; 64]) -> Option<[u8; 32]> {
     is_valid.then_some(hash)
 }
 
-#[doc(hidden)]
 pub fn hex(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut out = String::with_capacity(bytes.len() * 2);

@@ -81,9 +81,6 @@ pub enum Mismatch {
     TooLong,
 }
 
-#[doc(hidden)]
-pub use QuorumError as Shortfall;
-
 /// Details of an operation for which too few nodes responded.
 #[derive(Debug, Clone)]
 pub struct QuorumError {

@@ -34,14 +34,14 @@ pub struct Slot(u16);
 
 impl NodeId {
     /// Generates a random, nonzero node ID.
-    pub fn mint(rng: &mut impl rand_core_09::RngCore) -> Self {
+    pub fn mint(rng: &mut impl rand::Rng) -> Self {
         Self(rng.next_u64().max(1))
     }
 }
 
 impl ClusterId {
     /// Generates a random cluster ID.
-    pub fn mint(rng: &mut impl rand_core_09::RngCore) -> Self {
+    pub fn mint(rng: &mut impl rand::Rng) -> Self {
         Self(u128::from(rng.next_u64()) | (u128::from(rng.next_u64()) << 64))
     }
 }

@@ -40,7 +40,6 @@ pub struct SocketProgress {
     /// Number of times the socket accepted bytes again after being blocked.
     resumptions: AtomicU64,
     /// The speed of the connection, or `None` if it is not measured.
-    #[doc(hidden)]
     pub speed: Option<Arc<LinkSpeed>>,
 }
 

@@ -32,7 +32,6 @@ const RATE_SECONDS: f64 = 0.25;
 
 /// The measurements of one connection. Only the connection's task records pings and writes.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct LinkSpeed {
     is_near: AtomicBool,
     slow_pings: AtomicU64,

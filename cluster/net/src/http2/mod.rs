@@ -30,7 +30,6 @@ mod window;
 
 use std::time::Duration;
 
-#[doc(hidden)]
 pub use self::{
     client::Client,
     client_link::{ClientLink, SocketProgress},
@@ -85,18 +84,6 @@ pub const BETWEEN_NODES: Http2Settings = Http2Settings {
 };
 
 impl Http2Settings {
-    #[doc(hidden)]
-    #[deprecated = "use `serve`"]
-    #[must_use]
-    pub fn server(self) -> tonic::transport::Server {
-        tonic::transport::Server::builder()
-            .initial_stream_window_size(self.stream_window)
-            .initial_connection_window_size(WINDOW_MAX)
-            .max_concurrent_streams(self.streams)
-            .http2_keepalive_interval(Some(self.ping_interval))
-            .http2_keepalive_timeout(Some(self.ping_timeout))
-    }
-
     /// Returns the connection-level window, which covers the windows of all streams. With a smaller
     /// window, blocked requests could hold back the data of the requests that they are waiting for.
     #[must_use]

@@ -169,7 +169,6 @@ impl ActionCache {
     }
 
     /// Like [`Self::put`], but returns the digest under which the record is stored.
-    #[doc(hidden)]
     pub async fn put_with_digest(
         &self,
         space: Keyspace,

@@ -52,7 +52,7 @@ use weir_state::{ClusterState, ClusterVersion, consensus::Consensus};
 
 pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES, chunk_lengths};
 use self::lists::ListCache;
-pub use weir_core::blob::{ChunkList, ListRecord};
+use weir_core::blob::{ChunkList, ListRecord};
 
 /// Maximum size of a chunked blob. The chunk list of such a blob takes about 50 MB of memory.
 const MAX_CHUNKED_BYTES: u64 = 256 << 30;
@@ -172,7 +172,6 @@ impl Chunked {
 
     /// Fails unless the nodes can make space for a blob of this size whose parts are spread over
     /// all of them. The owners of `probe` reserve their share, and release it at once.
-    #[doc(hidden)]
     pub async fn check_space(&self, probe: Digest) -> Result<(), weir_core::Error> {
         let (copies, nodes) = {
             let state = self.state.borrow();
@@ -189,7 +188,6 @@ impl Chunked {
     }
 
     /// Returns `true` if this gateway would chunk an upload of the blob.
-    #[doc(hidden)]
     #[must_use]
     pub fn should_chunk(&self, blob: Digest) -> bool {
         let is_large = self.config.above_bytes.is_some_and(|it| blob.size > it);

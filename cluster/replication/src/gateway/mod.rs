@@ -114,9 +114,6 @@ pub struct Replicated {
     gateway: Arc<GatewayState>,
 }
 
-#[doc(hidden)]
-pub use MissingReplica as Lacking;
-
 /// A report that an owner does not have a blob that it should hold, as observed by a read or write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MissingReplica {

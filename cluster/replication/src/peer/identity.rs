@@ -132,7 +132,6 @@ impl RemovalNotice {
         }
     }
 
-    #[doc(hidden)]
     pub fn report_successor(&self, cluster: ClusterId) {
         self.successor.send_replace(Some(cluster));
     }
@@ -160,7 +159,6 @@ impl RemovalNotice {
 }
 
 /// Parses the value of a metadata key. Returns `None` if it is absent or malformed.
-#[doc(hidden)]
 pub fn value<T: FromStr>(metadata: &MetadataMap, key: &str) -> Option<T> {
     metadata.get(key)?.to_str().ok()?.parse().ok()
 }

@@ -160,7 +160,6 @@ impl Link {
     }
 
     /// Lets the next call connect immediately, because the peer has shown that it is running.
-    #[doc(hidden)]
     pub fn end_backoff(&self) {
         self.failures.lock().until = None;
     }

@@ -11,7 +11,6 @@ mod batch;
 mod call;
 pub mod client;
 mod coalesce;
-#[doc(hidden)]
 pub mod codec;
 pub(crate) mod deadline;
 pub mod dial;
@@ -19,7 +18,6 @@ mod epoch_fence;
 mod foreground;
 mod heartbeats;
 pub mod identity;
-#[doc(hidden)]
 pub mod link;
 mod remote_store;
 mod repair_service;
@@ -30,12 +28,6 @@ mod tests;
 pub mod trace_context;
 pub(crate) mod write_probe;
 
-#[doc(hidden)]
-pub use codec::check_in::check_in_answer;
-#[doc(hidden)]
-pub use codec::check_in::check_in_message;
-#[doc(hidden)]
-pub use codec::report::report_of;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -46,6 +38,7 @@ use weir_core::{
         BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, ScanPage,
         SlotQuery, Summaries, Verified, Version, plain_frames, plain_frames_batch, verify_stream,
     },
+    report::Report,
     types::key::ActionKey,
 };
 use weir_state::{
@@ -53,17 +46,12 @@ use weir_state::{
     action_records::{ResultEvent, ResultPage},
 };
 
+pub use codec::{
+    check_in::{check_in_answer, check_in_message},
+    report::report_of,
+};
 pub(crate) use epoch_fence::EpochFenced;
 pub use foreground::Foreground;
-#[doc(hidden)]
-pub use weir_core::report::Usage;
-pub use weir_core::report::{
-    Census, CertificateReport, CompressionRatio, RepairReport, Report, ScrubReport, StoreUsage,
-    Traffic, VolumeState,
-};
-
-#[doc(hidden)]
-pub use weir_net::http2;
 
 /// Client interface to the other nodes of the cluster.
 #[async_trait]
@@ -134,7 +122,6 @@ pub trait Peers: Send + Sync + 'static {
 
     /// Checks that a node responds on a new connection. A changed firewall rule, DNS record or
     /// certificate does not affect the connections that are already open.
-    #[doc(hidden)]
     async fn probe(&self, to: NodeId) -> Result<(), Error> {
         self.report(to).await.map(drop)
     }
@@ -152,7 +139,6 @@ pub trait Peers: Send + Sync + 'static {
 
     /// Like [`Self::summaries`], but also exchanges the cluster uptime. The node has followed
     /// `uptime` when it responds with its own.
-    #[doc(hidden)]
     async fn summaries_and_uptime(
         &self,
         to: NodeId,
@@ -169,7 +155,6 @@ pub trait Peers: Send + Sync + 'static {
     async fn list(&self, to: NodeId, epoch: Epoch, slots: &[SlotQuery]) -> Result<Listing, Error>;
 
     /// Lists a page of a node's small blobs in disk order. A node that cannot returns no blobs.
-    #[doc(hidden)]
     async fn scan(&self, _to: NodeId, _slots: &SlotSet, _position: u64) -> Result<ScanPage, Error> {
         Ok(ScanPage::default())
     }
@@ -212,13 +197,11 @@ pub trait Peers: Send + Sync + 'static {
 
     /// Makes a node verify its stored copy of a blob. A damaged copy is reported as
     /// [`Error::Corrupt`].
-    #[doc(hidden)]
     async fn verify(&self, to: NodeId, digest: Digest) -> Result<(), Error> {
         verify_stream(digest, self.read(to, digest).await?).await
     }
 
     /// Like [`Self::verify`] for each of many small blobs.
-    #[doc(hidden)]
     async fn verify_batch(
         &self,
         to: NodeId,

@@ -25,7 +25,6 @@ pub fn set_source(source: ContextSource) {
 }
 
 /// Returns `true` if the span is exported.
-#[doc(hidden)]
 pub fn is_exported(span: &Span) -> bool {
     context_of(span).is_some()
 }

@@ -169,9 +169,6 @@ pub fn batches<T>(plan: Vec<T>, entries: impl Fn(&T) -> u64) -> Vec<Vec<T>> {
     batches
 }
 
-#[doc(hidden)]
-pub use batches as chunks;
-
 impl Comparison {
     #[must_use]
     pub fn entries(&self) -> u64 {

@@ -84,7 +84,6 @@ impl RetentionAdmin {
     }
 
     /// Sets the names under which surveys count the usage of instances.
-    #[doc(hidden)]
     #[must_use]
     pub fn listing_by(self, listed_name: ListedName) -> Self {
         Self {
@@ -138,7 +137,6 @@ impl RetentionAdmin {
 
     /// Like [`Self::read_batch`], but returns the stored frames of small blobs without verifying
     /// them, and omits purged blobs.
-    #[doc(hidden)]
     pub async fn read_frames_batch(&self, blobs: &[Digest]) -> HashMap<Digest, Vec<Frame>> {
         let mut read = self.blobs.peek_frames_batch(blobs).await;
         let state = self.state.borrow();
@@ -240,7 +238,6 @@ impl RetentionAdmin {
 
     /// Returns the status of each stored blob's copies, and verifies them if `read` is set. See
     /// [`ClusterBlobs::check_copies`].
-    #[doc(hidden)]
     pub async fn check_copies(&self, stored: &[Digest], read: bool) -> Vec<Vec<CopyStatus>> {
         self.blobs.check_copies(stored, read).await
     }
@@ -263,17 +260,5 @@ impl RetentionAdmin {
         RuleEvaluator::new(Arc::clone(rules), self.variants.clone())
             .evaluate(consensus, page, &idle, now)
             .await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `evaluate`"]
-    pub async fn judge(
-        &self,
-        consensus: &dyn Consensus,
-        rules: &Arc<Rules>,
-        page: &[(RefKey, Ref)],
-        now: u64,
-    ) -> Result<Vec<Kept>, Error> {
-        self.evaluate(consensus, rules, page, now).await
     }
 }

@@ -10,14 +10,12 @@ use super::rules::{Keep, Rule, Rules};
 
 impl Rules {
     /// Returns `true` if the two documents differ only in comments, layout or spelling.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_equivalent_to(&self, other: &Self) -> bool {
         self.rules == other.rules
     }
 
     /// Returns the names of the rules that protect something which `new` may not protect.
-    #[doc(hidden)]
     #[must_use]
     pub fn weakened_by(&self, new: &Self) -> Vec<&str> {
         let is_covered = |old: &Rule| new.rules.iter().any(|rule| rule.covers(old));

@@ -36,7 +36,6 @@ pub(super) struct Remarks {
 }
 
 /// The schema of the rules document, for files that embed it as a section.
-#[doc(hidden)]
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Document {

@@ -82,12 +82,6 @@ pub use self::{
 };
 use crate::peer::Peers;
 
-#[doc(hidden)]
-pub use self::{RetentionAdmin as Keeper, RetentionTask as Retention};
-
-#[doc(hidden)]
-pub use weir_core::{blob::CopyStatus as Holding, clock::WallClock as Clock};
-
 /// Interval between sweeps. A stale ref costs little, and is already served as a miss before it is
 /// removed.
 pub const INTERVAL: Duration = Duration::from_secs(3_600);
@@ -142,7 +136,6 @@ impl RetentionTask {
     }
 
     /// Like [`Self::start`], with the names under which the usage of instances is counted.
-    #[doc(hidden)]
     #[must_use]
     pub fn start_with(parts: RetentionParts, listed_name: survey::ListedName) -> Self {
         let (suspects, suspected) = mpsc::channel(MAX_QUEUED_SUSPECTS);
@@ -167,7 +160,6 @@ impl RetentionTask {
         self.removed.load(Ordering::Relaxed)
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn withdrawn(&self) -> u64 {
         self.removed_refs()

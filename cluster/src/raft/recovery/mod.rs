@@ -16,7 +16,7 @@ mod seed;
 #[cfg(test)]
 mod tests;
 
-pub use weir_state::refs::RefCounts;
+use weir_state::refs::RefCounts;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -155,7 +155,6 @@ impl Salvage {
     }
 
     /// Iterates over all refs and then all records, each in key order. Blocks.
-    #[doc(hidden)]
     pub fn into_rows(self) -> io::Result<impl Iterator<Item = io::Result<(RowKey, Row)>>> {
         Ok(with_changes(self.base.rows()?, self.changes))
     }

@@ -44,7 +44,6 @@ pub fn seed(
 }
 
 /// Like [`seed`], but `rows` may contain records after the refs.
-#[doc(hidden)]
 pub fn seed_rows(
     disk: Arc<dyn Disk>,
     voter: NodeId,

@@ -9,7 +9,6 @@ use weir_proto::cluster::{
 use super::{FoundResult, ResultEvent, ResultPage};
 use crate::{ResultFilter, identity::IdentityPattern, purges::ActionHash};
 
-#[doc(hidden)]
 pub fn action_key(packed: &[u8]) -> Result<ActionKey, Error> {
     let key = packed.try_into().map(ActionKey);
     key.map_err(|_| Error::Invalid(format!("{} bytes are not an action key", packed.len())))
@@ -41,7 +40,6 @@ pub fn filter_of(message: FilterMessage) -> Result<ResultFilter, Error> {
     })
 }
 
-#[doc(hidden)]
 pub fn encode_request(filter: &ResultFilter, after: Option<ActionKey>) -> FindResultsRequest {
     let actions = filter.actions.iter();
     FindResultsRequest {
@@ -56,7 +54,6 @@ pub fn encode_request(filter: &ResultFilter, after: Option<ActionKey>) -> FindRe
     }
 }
 
-#[doc(hidden)]
 pub fn decode_request(
     request: FindResultsRequest,
 ) -> Result<(ResultFilter, Option<ActionKey>), Error> {
@@ -64,7 +61,6 @@ pub fn decode_request(
     Ok((filter, optional_key(&request.after)?))
 }
 
-#[doc(hidden)]
 pub fn page_message(page: ResultPage) -> FindResultsResponse {
     let found = page.found.into_iter().map(|(key, found)| FoundMessage {
         action: key.0.to_vec().into(),
@@ -77,7 +73,6 @@ pub fn page_message(page: ResultPage) -> FindResultsResponse {
     }
 }
 
-#[doc(hidden)]
 pub fn page_of(message: FindResultsResponse) -> Result<ResultPage, Error> {
     let found = message.found.into_iter().map(|found| {
         let result = FoundResult {
@@ -102,7 +97,6 @@ pub fn event_messages(events: Vec<ResultEvent>) -> Vec<EventMessage> {
     events.collect()
 }
 
-#[doc(hidden)]
 pub fn events_of(message: ResultEventsResponse) -> Vec<ResultEvent> {
     let events = message.events.into_iter().map(|event| ResultEvent {
         at: event.at,

@@ -59,7 +59,6 @@ pub fn written(record: &ActionRecord) -> Option<WrittenResult<'_>> {
 }
 
 /// Returns the version number of an action result record, which is encoded in its digest.
-#[doc(hidden)]
 pub fn version_of(record: &Digest) -> u32 {
     let mut version = [0; 4];
     version.copy_from_slice(&record.hash[RECORD_HEAD_BYTES - 4..RECORD_HEAD_BYTES]);

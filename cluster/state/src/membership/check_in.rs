@@ -20,7 +20,6 @@ const RANDOM_BITS: u32 = 24;
 /// entirely random IDs of releases up to 1.2.
 const MAX_GENERATION: u64 = 1 << 28;
 
-#[doc(hidden)]
 impl Start {
     /// Number of boots from which a data directory begins to forget the oldest.
     pub const MAX_KNOWN_BOOTS: usize = 256;

@@ -23,7 +23,6 @@
 
 mod auto_remove;
 mod check_in;
-#[doc(hidden)]
 pub mod labels;
 
 use std::collections::{BTreeMap, BTreeSet};

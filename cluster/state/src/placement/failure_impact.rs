@@ -31,14 +31,11 @@ pub struct FailureImpact {
     /// `true` if new blobs would be stored in fewer zones than before.
     pub fewer_zones: bool,
     /// Number of slots whose action results and key-value entries could not be looked up.
-    #[doc(hidden)]
     pub slots_without_lookups: u64,
     /// Number of slots whose action results and key-value entries could not be written. These include
     /// the slots without lookups.
-    #[doc(hidden)]
     pub slots_without_updates: u64,
     /// `true` if blobs that were just uploaded may be lost, because one copy acknowledges an upload.
-    #[doc(hidden)]
     pub newest_lost: bool,
 }
 
@@ -139,7 +136,6 @@ pub fn last_copies(
 
 /// Returns `true` if every action result and key-value entry can be looked up while only the nodes
 /// in `responding` respond, and be written while only those in `storing` store it.
-#[doc(hidden)]
 #[must_use]
 pub fn serves_records(
     view: &View,

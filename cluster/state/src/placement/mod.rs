@@ -26,7 +26,6 @@ pub mod preview;
 #[cfg(test)]
 mod preview_tests;
 pub mod quorum_size;
-#[doc(hidden)]
 pub mod record_quorum;
 mod shares;
 #[cfg(test)]
@@ -139,7 +138,6 @@ impl Placement {
             .map(|number| self.nodes[usize::from(*number)].id)
     }
 
-    #[doc(hidden)]
     pub fn stand_ins(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
         self.fallbacks(slot)
     }

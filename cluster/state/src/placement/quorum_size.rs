@@ -44,7 +44,6 @@ impl QuorumSize {
 /// as one, both in the requirement and in the acknowledgements. A cluster with more than 64 zones
 /// may therefore require less spread, but an acknowledgement is never overcounted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[doc(hidden)]
 pub struct ZoneSet(u64);
 
 impl ZoneSet {

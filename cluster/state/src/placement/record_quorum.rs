@@ -70,7 +70,6 @@ impl RecordQuorum {
 impl ClusterState {
     /// Returns `true` if lookups need more owners than overlap a majority, because an earlier release
     /// may have written records to fewer owners than a majority.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_minority_records(&self) -> bool {
         self.epochs.iter().any(|plan| {

@@ -152,7 +152,6 @@ impl View {
         fallbacks.collect()
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn stand_ins(&self, digest: Digest) -> Vec<NodeId> {
         self.fallbacks(digest)

@@ -8,9 +8,7 @@ use super::{RefKey, RefKind};
 
 /// Number of hex digits in a full cache key, and in the shortest accepted abbreviation, which is
 /// the one that `bst show` prints.
-#[doc(hidden)]
 pub const KEY_DIGITS: usize = 64;
-#[doc(hidden)]
 pub const SHORT_KEY_DIGITS: usize = 8;
 
 /// The prefix of the artifact name in a BuildStream 2 URI.
@@ -81,7 +79,6 @@ impl std::fmt::Display for ArtifactName<'_> {
 ///
 /// BuildStream 1.6 names an artifact by a URN, and older versions by a ReferenceStorage key. Both
 /// keys name one ref, which is stored under the key of its first push.
-#[doc(hidden)]
 #[must_use]
 pub fn alias(key: &RefKey) -> Option<RefKey> {
     let (kind, prefix, name) = match key.kind {
@@ -94,7 +91,6 @@ pub fn alias(key: &RefKey) -> Option<RefKey> {
 }
 
 /// Returns `true` if `fits` accepts the URI of a ref, or that of its [`alias`].
-#[doc(hidden)]
 pub fn any_uri(key: &RefKey, fits: impl Fn(&str) -> bool) -> bool {
     fits(&key.uri) || alias(key).is_some_and(|alias| fits(&alias.uri))
 }

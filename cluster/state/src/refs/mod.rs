@@ -3,12 +3,9 @@
 //! A cluster may have millions of refs, so their serialized field names are short.
 
 pub mod artifact_name;
-#[doc(hidden)]
 pub mod closure;
 pub mod manifest;
-#[doc(hidden)]
 pub mod metadata;
-#[doc(hidden)]
 pub mod rows;
 
 use std::collections::BTreeMap;
@@ -192,7 +189,6 @@ impl Ref {
     /// Returns a key that orders refs by the first push of their current targets. The revision
     /// decides between pushes within one second. A ref that was pushed again has lost its first
     /// revision, and counts as the earliest of its second.
-    #[doc(hidden)]
     #[must_use]
     pub fn first_pushed(&self) -> (u64, u64) {
         match &self.first_push {

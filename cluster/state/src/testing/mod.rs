@@ -2,7 +2,6 @@
 
 mod archive;
 mod consensus;
-#[doc(hidden)]
 pub mod states;
 
 pub use archive::{archive_config, set_archive};

@@ -126,7 +126,6 @@ impl ArchiveStatus {
 
     /// Returns the problems that need an operator's attention. They make the cluster degraded, but
     /// it keeps serving.
-    #[doc(hidden)]
     pub fn troubles(&self) -> Vec<String> {
         let error = self.error.as_deref().map(printable);
         let mut lines = Vec::from_iter(error.map(String::from));

@@ -97,7 +97,6 @@ pub struct ClusterStatus {
     pub safe_to_stop: Vec<String>,
     /// Names of the nodes that would be safe to stop, except that the settings do not let action
     /// results and key-value entries do without them. Waiting does not change that.
-    #[doc(hidden)]
     #[serde(default)]
     pub safe_except_results: Vec<String>,
     /// Statistics of the last retention pass.
@@ -298,7 +297,6 @@ pub struct EpochStatus {
     pub waiting: Vec<String>,
 }
 
-#[doc(hidden)]
 pub use self::{
     DegradedGuarantee as DegradedPromise,
     guarantees::{
@@ -320,7 +318,6 @@ pub struct DegradedGuarantee {
     /// The condition that ends the degradation.
     pub until: String,
     /// What an operator can do about it. Empty if the remedy of another degradation covers it.
-    #[doc(hidden)]
     #[serde(default)]
     pub remedy: String,
 }

@@ -3,7 +3,6 @@
 use std::fmt::Display;
 
 /// Formats a count with a noun whose plural adds "s", or replaces a final "y" with "ies".
-#[doc(hidden)]
 pub fn count_text(count: impl Display, noun: &str) -> String {
     let plural = match noun.strip_suffix('y') {
         Some(stem) => format!("{stem}ies"),
@@ -13,7 +12,6 @@ pub fn count_text(count: impl Display, noun: &str) -> String {
 }
 
 /// Formats a count with the phrase that agrees with it, such as "ref is" or "refs are".
-#[doc(hidden)]
 pub fn count_phrase(count: impl Display, singular: &str, plural: &str) -> String {
     let count = count.to_string();
     let phrase = if count == "1" { singular } else { plural };

@@ -28,7 +28,6 @@ impl Health {
 
     /// Reports all services as serving once the node is ready, and [`QUORUM`] while the node has a
     /// quorum. Returns when the node stops.
-    #[doc(hidden)]
     pub async fn follow(self, readiness: Arc<Readiness>) {
         if !readiness.wait().await {
             return;

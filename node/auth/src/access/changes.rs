@@ -53,7 +53,6 @@ impl AccessChanges {
 
 impl Access {
     /// Returns `true` if both documents are valid, and differ only in comments, layout or spelling.
-    #[doc(hidden)]
     #[must_use]
     pub fn are_equivalent(one: &str, other: &str) -> bool {
         let meaning = |text: &str| {

@@ -29,7 +29,6 @@ impl Access {
     /// A token is sent as `Bearer` credentials or as the `Basic` password, which may also be in the
     /// URL (`grpcs://user:password@host`). If there are no rules, credentials that are not a token
     /// of this cluster are ignored, because they may be intended for a reverse proxy.
-    #[doc(hidden)]
     pub fn identify(&self, connection: &Identity, headers: &HeaderMap, uri: &Uri) -> Identity {
         match credentials(headers, uri) {
             Some(token) => self.identify_token(connection, token.as_deref()),
@@ -39,7 +38,6 @@ impl Access {
 
     /// Returns the identity of a caller that sent credentials. `token` is `None` if the credentials
     /// could not be parsed.
-    #[doc(hidden)]
     pub fn identify_token(&self, connection: &Identity, token: Option<&str>) -> Identity {
         match token.map(|token| self.authenticate(token)) {
             Some(Ok(identity)) => identity,
@@ -56,7 +54,6 @@ impl Access {
     /// Handles a rejected token whose signing key the issuer may have published since the last
     /// fetch. Returns a future that completes when the request should be authenticated again, or
     /// `None` if waiting would not help.
-    #[doc(hidden)]
     pub fn missing_key(&self, headers: &HeaderMap, uri: &Uri) -> Option<BoxFuture<'static, ()>> {
         jwt::missing_key(&self.issuers, &credentials(headers, uri)??)
     }

@@ -61,7 +61,6 @@ pub enum Denied {
 
 impl Access {
     /// Evaluates the rules for a caller that accesses `instance` through `port`.
-    #[doc(hidden)]
     pub fn decide(&self, identity: &Identity, port: u16, instance: &str) -> Verdict {
         let is_excluded = self.excludes(identity);
         if is_excluded || self.rules.is_empty() {
@@ -126,7 +125,6 @@ impl Access {
 
     /// Returns `true` if access is unrestricted: there are no rules, and anonymous callers are
     /// allowed.
-    #[doc(hidden)]
     pub fn is_open(&self) -> bool {
         self.rules.is_empty() && !self.denies_anonymous
     }
@@ -143,7 +141,6 @@ impl Access {
 
     /// Returns `true` if the caller's rule for an instance applies to specific callers, not to
     /// `anyone`.
-    #[doc(hidden)]
     pub fn names(&self, identity: &Identity, port: u16, instance: &str) -> bool {
         let (rule, _) = self.first_rule(identity, port, instance);
         rule.is_some_and(|it| !it.who.contains(&Who::Anyone))
@@ -164,7 +161,6 @@ impl Access {
     }
 
     /// Returns the highest permission that the caller has in any instance.
-    #[doc(hidden)]
     pub fn highest_permission(&self, identity: &Identity, port: u16) -> Option<Permission> {
         if self.excludes(identity) {
             return None;

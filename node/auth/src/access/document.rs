@@ -35,7 +35,6 @@ pub struct Access {
     /// All client tokens, keyed in the same way as `tokens`.
     pub(super) credentials: HashMap<[u8; 32], Credential>,
     /// `true` if nodes before cluster version 13 cannot read the document.
-    #[doc(hidden)]
     pub needs_teams: bool,
     /// Per-instance settings, such as whether an instance's blobs are isolated.
     pub(super) instances: Vec<Instance>,
@@ -43,7 +42,6 @@ pub struct Access {
     pub(super) denies_anonymous: bool,
     /// A description of the first key or spelling in the document that nodes before cluster
     /// version 6 would reject.
-    #[doc(hidden)]
     pub newer_syntax: Option<String>,
 }
 
@@ -65,7 +63,6 @@ pub enum DocumentError {
 }
 
 /// The schema of the access rules document, for files that embed it as a section.
-#[doc(hidden)]
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Document {
@@ -97,7 +94,6 @@ impl Access {
 
     /// Like [`Self::parse`], for the rules of a cluster, which may name tokens that they do not
     /// define.
-    #[doc(hidden)]
     pub fn read(text: &str) -> Result<Self, DocumentError> {
         let document: Document = toml::from_str(text)
             .map_err(|error| DocumentError::Toml(toml_message(&error, text)))?;
@@ -168,7 +164,6 @@ impl Access {
     /// Rejects rules whose instance looks like a pattern. Such a rule never matches, so a deny rule
     /// would silently have no effect. Call this only for new documents, because a node that cannot
     /// parse the committed rules denies all requests.
-    #[doc(hidden)]
     pub fn check_instances(self) -> Result<Self, DocumentError> {
         for rule in &self.rules {
             if let Some(name) = &rule.instance
@@ -188,14 +183,12 @@ impl Access {
     }
 
     /// Returns `true` if any rule sets a rate limit or a pin quota.
-    #[doc(hidden)]
     pub fn limits_callers(&self) -> bool {
         self.rules
             .iter()
             .any(|rule| rule.limits != CallerLimits::default())
     }
 
-    #[doc(hidden)]
     pub fn limits_pins(&self) -> bool {
         self.rules
             .iter()
@@ -203,13 +196,11 @@ impl Access {
     }
 
     /// Returns the names of the document's tokens, in arbitrary order.
-    #[doc(hidden)]
     pub fn token_names(&self) -> impl Iterator<Item = &str> {
         self.tokens.values().map(String::as_str)
     }
 
     /// Returns `true` if `token` is the secret of a client token.
-    #[doc(hidden)]
     pub fn has_secret(&self, token: &str) -> bool {
         self.credentials.contains_key(&sha256(token))
     }

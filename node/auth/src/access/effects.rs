@@ -31,7 +31,6 @@ impl Access {
     ///
     /// The existing tokens are compared too, since somebody in two groups is affected by
     /// combinations of rules that no example has.
-    #[doc(hidden)]
     pub fn effects_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = Vec<Effect>> {
         let mut tokens: BTreeMap<_, _> = [old, self]
             .iter()

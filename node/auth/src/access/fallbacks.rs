@@ -9,7 +9,6 @@ use super::{Access, Identity, isolation::SPACES};
 impl Access {
     /// Returns the name under which lists show an instance. For an instance with a fallback, that is
     /// the name of the `[[instance]]` entry that gives it the fallback.
-    #[doc(hidden)]
     #[must_use]
     pub fn listed_name<'a>(&self, instance: &'a str) -> &'a str {
         if self.fallback(instance).is_none() {
@@ -21,7 +20,6 @@ impl Access {
 
     /// Returns the names at which, in sorted order, the fallback of an instance or the permission
     /// of `identity` can change. A listing may skip from one of them to the next.
-    #[doc(hidden)]
     #[must_use]
     pub fn boundaries(&self, identity: &Identity) -> BTreeSet<String> {
         let of_rules = self.rules.iter().filter_map(|it| it.instance_of(identity));

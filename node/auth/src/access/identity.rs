@@ -197,7 +197,6 @@ impl Identity {
     }
 
     /// Returns the [stored form](weir_state::identity), which has every name that a rule can match.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_aliases(&self) -> String {
         match self {

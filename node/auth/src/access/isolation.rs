@@ -153,14 +153,12 @@ fn namespace(name: &str) -> u32 {
 
 impl Access {
     /// Returns the namespaces of all instances, including the shared namespace.
-    #[doc(hidden)]
     pub fn namespaces(&self) -> BTreeSet<u32> {
         let isolated = self.instances.iter().map(|instance| instance.namespace);
         isolated.chain([0]).collect()
     }
 
     /// Returns the isolated instances among `prefix` itself and the entries below it.
-    #[doc(hidden)]
     pub fn isolated_instances_within<'a>(
         &'a self,
         prefix: &'a str,
@@ -174,7 +172,6 @@ impl Access {
 
     /// Returns the percentage of each node's store that isolated instances may use, keyed by
     /// namespace.
-    #[doc(hidden)]
     pub fn shares(&self) -> HashMap<u32, u8> {
         let instances = self.instances.iter();
         instances
@@ -183,20 +180,17 @@ impl Access {
     }
 
     /// Returns `true` if both documents have the same `[[instance]]` entries.
-    #[doc(hidden)]
     pub fn has_instances_of(&self, other: &Self) -> bool {
         self.instances == other.instances
     }
 
     /// Returns `true` if any instance sets `share` or `max_age`.
-    #[doc(hidden)]
     pub fn has_limits(&self) -> bool {
         let mut instances = self.instances.iter();
         instances.any(|instance| instance.share.is_some() || instance.max_age.is_some())
     }
 
     /// Returns the keyspace of an instance's blobs, using the instance's default digest function.
-    #[doc(hidden)]
     pub fn keyspace(&self, instance: &str) -> Keyspace {
         self.nearest(instance).map_or(Keyspace::SHARED, |known| {
             Keyspace::of_namespace(known.namespace).hashed_by(known.function)
@@ -204,14 +198,12 @@ impl Access {
     }
 
     /// Returns the age at which the entries of a key-value space become cache misses.
-    #[doc(hidden)]
     pub fn max_age(&self, instance: &str) -> Option<Duration> {
         self.nearest(instance)?.max_age
     }
 
     /// Returns the instance in which a miss in `instance` is looked up again. The key-value space
     /// of an instance's name falls back in the same way.
-    #[doc(hidden)]
     pub fn fallback(&self, instance: &str) -> Option<String> {
         let nearest = |name| {
             self.enclosing(name)
@@ -229,7 +221,6 @@ impl Access {
     }
 
     /// Returns the instance that a client's name stands for, which differs only for nested spaces.
-    #[doc(hidden)]
     #[must_use]
     pub fn canonical_instance(&self, name: String) -> String {
         let nested = (is_within(&name, SPACES) && name.contains(SPACE_SEPARATOR))

@@ -155,14 +155,12 @@ impl LoginEntry {
 
 impl Access {
     /// Returns the name of the identity provider and the cluster's URL, if people can sign in.
-    #[doc(hidden)]
     #[must_use]
     pub fn login(&self) -> Option<(&str, &str)> {
         self.login.as_ref().map(|it| (&*it.name, &*it.url))
     }
 
     /// Tries a provider or a secret file that `previous` does not have, and returns why it fails.
-    #[doc(hidden)]
     pub async fn try_new_login(&self, previous: &Self) -> Option<String> {
         let login = self.login.as_ref()?;
         let is_same = |it: &Arc<Login>| {

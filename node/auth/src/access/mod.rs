@@ -28,7 +28,6 @@ pub mod edit;
 mod effects;
 mod fallbacks;
 #[cfg(any(test, fuzzing))]
-#[doc(hidden)]
 pub mod fuzzing;
 mod grpc_status;
 pub mod https;
@@ -68,9 +67,6 @@ pub use sign_in::{Attempt, Channel, SignIn, SignInError, SignedIn};
 pub use source::{AccessSource, AppliedAccess};
 pub use tokens::{Credential, new_token};
 
-#[doc(hidden)]
-pub use Permission as Right;
-
 /// A permission level. Each level includes all the levels listed before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -89,7 +85,6 @@ pub enum Permission {
 impl Permission {
     /// Parses a permission name, ignoring case. Returns `None` for `nothing`. `read` is an alias of
     /// `pull`, and `write` of `push`.
-    #[doc(hidden)]
     pub fn parse(text: &str) -> Result<Option<Self>, String> {
         Ok(Some(match text.trim().to_ascii_lowercase().as_str() {
             "nothing" | "none" => return Ok(None),

@@ -9,7 +9,6 @@ use super::{Access, CallerLimits, Identity, changes::places, jwt::Issuer, strang
 
 impl Access {
     /// Describes each consequence of replacing `old` with these rules that needs confirmation.
-    #[doc(hidden)]
     #[must_use]
     pub fn risks_since(&self, old: &Self) -> Vec<String> {
         let places = places(old, self).into_iter();
@@ -36,7 +35,6 @@ impl Access {
     }
 
     /// Returns `true` if anonymous callers may pull in this instance or in one below it.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_public_within(&self, prefix: &str) -> bool {
         places(self, self).into_iter().any(|(port, named)| {

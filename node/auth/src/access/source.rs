@@ -69,7 +69,6 @@ impl AccessSource {
 
     /// Like [`Self::follow_with_key_cache`]. A private node denies anonymous callers under any
     /// rules.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_node(
         mut states: watch::Receiver<Arc<ClusterState>>,
@@ -106,14 +105,12 @@ impl AccessSource {
     }
 
     /// Returns the counter of uploads and pushes that were acknowledged but discarded.
-    #[doc(hidden)]
     pub fn skipped(&self) -> Counter {
         self.skipped.clone()
     }
 
     /// Returns the current rules, or `None` if this node has not received them or cannot parse
     /// them.
-    #[doc(hidden)]
     pub fn now(&self) -> Option<AppliedAccess> {
         match &*self.rules.borrow() {
             Rules::Known(rules) => Some(AppliedAccess {
@@ -126,7 +123,6 @@ impl AccessSource {
 
     /// Waits briefly for the rules that have a client token, which another node may have just
     /// created.
-    #[doc(hidden)]
     pub async fn with_token(&self, token: &str) -> Option<AppliedAccess> {
         let mut rules = self.rules.clone();
         let known = rules.wait_for(|it| matches!(it, Rules::Known(it) if it.has_secret(token)));
@@ -136,7 +132,6 @@ impl AccessSource {
 
     /// Like [`Self::now`], but first waits a few seconds if the node has not received the rules
     /// yet.
-    #[doc(hidden)]
     pub async fn soon(&self) -> Option<AppliedAccess> {
         let mut rules = self.rules.clone();
         let known = rules.wait_for(|rules| !matches!(rules, Rules::Unknown));

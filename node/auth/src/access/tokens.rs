@@ -61,13 +61,11 @@ impl Credential {
 
 impl Access {
     /// Returns a cluster's rules with all its tokens.
-    #[doc(hidden)]
     pub fn of_state(state: &ClusterState) -> Result<Self, DocumentError> {
         Ok(Self::read(&state.access.text)?.with_tokens(&state.client_tokens))
     }
 
     /// Adds the tokens that are stored beside the document.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_tokens(mut self, tokens: &ClientTokens) -> Self {
         for (name, token) in tokens.by_name.iter() {
@@ -109,12 +107,10 @@ impl Access {
     }
 
     /// Returns all client tokens, in arbitrary order.
-    #[doc(hidden)]
     pub fn credentials(&self) -> impl Iterator<Item = &Credential> {
         self.credentials.values()
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn credential(&self, name: &str) -> Option<&Credential> {
         self.credentials().find(|it| it.name == name)
@@ -140,7 +136,6 @@ impl Access {
 
     /// Rejects rules that name an unknown token, and two tokens with the same name. Call this only
     /// for new documents.
-    #[doc(hidden)]
     pub fn check_token_names(self) -> Result<Self, DocumentError> {
         let mut names = HashSet::new();
         let stored = self
@@ -177,7 +172,6 @@ impl Access {
     }
 
     /// Validates the tokens that an operator adds.
-    #[doc(hidden)]
     pub fn check_edit(edit: &TokenEdit) -> Result<(), DocumentError> {
         for (name, token) in &edit.add {
             let fault = match hash_of(&token.sha256) {

@@ -134,7 +134,6 @@ impl NodeTls {
 
     /// Returns the tracker of calls from other clusters that expect one of their members at this
     /// node's address.
-    #[doc(hidden)]
     pub fn claims(&self) -> Arc<Claims> {
         Arc::clone(&self.claims)
     }

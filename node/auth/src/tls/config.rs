@@ -26,7 +26,6 @@ pub struct TlsConfig {
     /// The certificate revocation lists of the CAs in `client_ca`.
     pub client_crl: Option<PathBuf>,
     /// Self-signed client certificates, each of which is accepted as itself and never as a CA.
-    #[doc(hidden)]
     pub client_certificates: Option<PathBuf>,
     /// Allows uploads, pushes and cluster changes from other machines without TLS. Set it if a
     /// proxy in front of this node terminates TLS, or if you trust everybody on the network. Anyone
@@ -54,14 +53,12 @@ pub enum PeerTlsMode {
 
 impl TlsConfig {
     /// Returns `true` if the node's only certificate for clients is the one that it issues itself.
-    #[doc(hidden)]
     pub fn is_issued(&self) -> bool {
         self.certificate.is_none() && !self.names.is_empty()
     }
 
     /// Returns the keys that are set without another key that they depend on, each with an error
     /// message.
-    #[doc(hidden)]
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         let has_certificate = self.certificate.is_some() || self.is_issued();
         let faults = [

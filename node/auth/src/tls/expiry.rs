@@ -26,7 +26,6 @@ pub(super) fn earliest_expiry(certificates: &[CertificateDer<'_>]) -> Option<u64
 impl Tls {
     /// Returns the expiry times of the certificates in use, and the number of failed reloads since
     /// startup.
-    #[doc(hidden)]
     pub fn report(&self) -> CertificateReport {
         let (loaded, now) = (self.current.load(), unix_now());
         let file = loaded

@@ -62,7 +62,6 @@ pub use node_ca::NodeCa;
 pub use server_names::IssuedNames;
 pub use weir_net::pem::{TlsError, read_certificates};
 
-#[doc(hidden)]
 pub use self::config::{PeerTlsMode, TlsConfig};
 
 /// Returns the default rustls provider with AES-128 preferred. AES-128 takes a fifth less CPU than
@@ -164,14 +163,12 @@ impl Tls {
     }
 
     /// Returns the server configuration for the next handshake.
-    #[doc(hidden)]
     pub fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.current.load().server)
     }
 
     /// Returns a future that completes when a connected client's certificate is no longer accepted.
     /// `used` is the configuration with which the handshake was made.
-    #[doc(hidden)]
     pub fn watch(&self, chain: &[CertificateDer<'_>], used: &Arc<ServerConfig>) -> Revocation {
         let ends = chain
             .iter()

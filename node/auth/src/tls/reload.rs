@@ -34,7 +34,6 @@ struct Watch {
 impl Tls {
     /// Polls the files for changes forever, and reloads them immediately on SIGHUP. Each poll also
     /// closes the connections of clients whose certificate has expired since the previous poll.
-    #[doc(hidden)]
     pub async fn follow(self: Arc<Self>, task: Task) {
         let Ok(mut hangup) = signal(SignalKind::hangup()) else {
             tracing::error!("cannot listen for SIGHUP; changed TLS files will not be reloaded");

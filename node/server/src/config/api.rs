@@ -124,7 +124,6 @@ impl Default for ApiConfig {
 
 impl ApiConfig {
     /// Returns the default settings for a node with a memory limit of `limit` bytes.
-    #[doc(hidden)]
     pub fn within(limit: u64) -> Self {
         Self {
             max_blob_bytes: 64 << 30,
@@ -154,7 +153,6 @@ impl ApiConfig {
     }
 
     /// Returns how this process's memory limit is divided into shares.
-    #[doc(hidden)]
     pub fn memory_shares(&self) -> MemoryShares {
         MemoryShares::of_process(self.memory_bytes)
     }
@@ -177,7 +175,6 @@ impl ApiConfig {
 
     /// Returns the key and the expected range of every value that would disable a limit or reject
     /// every request.
-    #[doc(hidden)]
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         const DAY_SECONDS: u64 = 86_400;
         let closure_digests = self.closure_digests as u64;
@@ -266,12 +263,10 @@ impl ApiConfig {
         Duration::from_secs(self.stall_seconds)
     }
 
-    #[doc(hidden)]
     pub fn closure_trust(&self) -> Duration {
         Duration::from_secs(self.closure_trust_seconds)
     }
 
-    #[doc(hidden)]
     pub fn resume(&self) -> Duration {
         Duration::from_secs(self.resume_seconds)
     }

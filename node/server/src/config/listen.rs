@@ -67,7 +67,6 @@ impl Default for ListenConfig {
 
 impl ListenConfig {
     /// Returns every listen address with its configuration key.
-    #[doc(hidden)]
     pub fn all(&self) -> Vec<(&'static str, SocketAddr)> {
         let extra = self.client_extra.iter();
         let extra = extra.map(|address| ("listen.client_extra", *address));
@@ -81,7 +80,6 @@ impl ListenConfig {
 
     /// Returns the configuration errors: addresses whose port is taken by an earlier one, gzip
     /// ports that are not client ports, and contradictory proxy entries.
-    #[doc(hidden)]
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         let all = self.all();
         let clashes = all

@@ -78,7 +78,6 @@ impl ProxyMechanism {
 
 impl TrustedProxy {
     /// Returns a warning if this entry has an effect that the operator is unlikely to want.
-    #[doc(hidden)]
     pub fn warning(&self) -> Option<String> {
         let local = [
             IpAddr::from(Ipv4Addr::LOCALHOST),

@@ -33,17 +33,14 @@ impl Default for ShutdownConfig {
 }
 
 impl ShutdownConfig {
-    #[doc(hidden)]
     pub fn delay(self) -> Duration {
         Duration::from_secs(self.delay_seconds)
     }
 
-    #[doc(hidden)]
     pub fn grace(self) -> Duration {
         Duration::from_secs(self.grace_seconds)
     }
 
-    #[doc(hidden)]
     pub fn faults(self) -> Vec<(&'static str, String)> {
         let times = [
             ("shutdown.delay_seconds", self.delay_seconds),

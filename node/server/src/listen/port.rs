@@ -216,7 +216,6 @@ impl PortSettings {
 
     /// Sets whether credentials on this client port can have an operator's permissions.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_public_admin(self, public_admin: bool) -> Self {
         Self {
             public_admin,
@@ -226,7 +225,6 @@ impl PortSettings {
 
     /// Closes each new connection for which `filter` returns `false`.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_filter(self, filter: ConnectionFilter) -> Self {
         let filter = Some(filter);
         Self { filter, ..self }
@@ -244,7 +242,6 @@ impl PortSettings {
     /// Sets the connection limits and the stall timeout of a client port. All client ports share
     /// the budget for `unread` bytes.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_client_limits(
         self,
         connections: ConnectionLimits,

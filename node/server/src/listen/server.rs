@@ -54,7 +54,6 @@ impl Listener {
 
     /// Enables TLS for the connections of other nodes.
     #[must_use]
-    #[doc(hidden)]
     pub fn between_nodes(self, tls: Arc<NodeTls>) -> Self {
         let settings = self.settings.between_nodes(tls);
         Self { settings, ..self }

@@ -79,7 +79,6 @@ impl Default for Activity {
 }
 
 impl Activity {
-    #[doc(hidden)]
     pub fn new(builds: Option<Arc<BuildLog>>) -> Self {
         Self(Arc::new(ActivityState {
             durations: Default::default(),
@@ -90,13 +89,11 @@ impl Activity {
     }
 
     /// Returns the build log, or `None` if builds are not recorded.
-    #[doc(hidden)]
     pub fn builds(&self) -> Option<Arc<BuildLog>> {
         self.0.builds.clone()
     }
 
     /// Subscribes to the requests that start from now on. Each is reported when it ends.
-    #[doc(hidden)]
     pub fn tail(&self) -> broadcast::Receiver<RequestRow> {
         self.0.live.subscribe()
     }

@@ -38,7 +38,6 @@ pub struct Metrics {
     pub requests: RequestTimes,
     pub activity: Activity,
     pub lookups: Lookups,
-    #[doc(hidden)]
     pub dropped_pushes: DroppedPushes,
     pub sizes: BlobSizes,
     /// Counts the uploads and pushes that were acknowledged but discarded because of an access
@@ -46,13 +45,11 @@ pub struct Metrics {
     pub skipped: Counter,
     pub connections: ConnectionCounts,
     pub peer_bytes: PeerBytes,
-    #[doc(hidden)]
     pub load: Load,
 }
 
 impl Metrics {
     /// Returns the totals of client traffic since startup.
-    #[doc(hidden)]
     pub fn traffic(&self) -> Traffic {
         let (hits, lookups) = match self.activity.builds() {
             Some(builds) => builds.hits_and_lookups(),
@@ -71,13 +68,11 @@ impl Metrics {
     }
 
     /// Registers all these metrics in a registry.
-    #[doc(hidden)]
     pub fn register(&self, page: &mut Registry) {
         self.register_for(page, &|_| true);
     }
 
     /// Like [`Self::register`], without the instances that the reader may not see.
-    #[doc(hidden)]
     pub fn register_for(&self, page: &mut Registry, may_see: &dyn Fn(&str) -> bool) {
         page.register(
             "requests_seconds",

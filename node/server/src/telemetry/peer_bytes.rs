@@ -10,14 +10,11 @@ use prometheus_client::{
 #[derive(Clone, Debug)]
 pub struct PeerBytes {
     series: Family<[(&'static str, &'static str); 2], Counter>,
-    #[doc(hidden)]
     pub same_zone: ZoneBytes,
-    #[doc(hidden)]
     pub other_zone: ZoneBytes,
 }
 
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct ZoneBytes {
     pub sent: Counter,
     pub received: Counter,

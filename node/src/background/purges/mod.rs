@@ -24,7 +24,7 @@ pub(super) use self::chunk_lists::ChunkLists;
 use weir_admin::purges::chunk_search::{ChunkSearch, SearchError};
 
 use self::chunk_lists::ErasedChunks;
-use crate::store::LocalStore;
+use weir_store::LocalStore;
 
 /// Pause before the report of an erasure is proposed again.
 const REPORT_RETRY: Duration = Duration::from_secs(1);

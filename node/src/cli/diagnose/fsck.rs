@@ -22,8 +22,8 @@ use crate::{
         },
     },
     data_dir::DataDir,
-    store::fsck::{self, FsckReport, Holdings, Place},
 };
+use weir_store::fsck::{self, FsckReport, Holdings, Place};
 
 /// Exit status for damage. 1 and 2 mean that the check itself failed.
 const DAMAGED: Exit = Exit(3);

@@ -21,8 +21,8 @@ use crate::{
     cli::{duration, shared::terminal::note},
     config::Config,
     data_dir::{BLOBS, DataDir, Founding, Origin},
-    store::reset_retention_marks,
 };
+use weir_store::reset_retention_marks;
 
 /// Arguments for a secret with which the other nodes of a new cluster join.
 #[derive(Args)]
@@ -121,7 +121,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::store::{Capacity, LocalStore};
+    use weir_store::{Capacity, LocalStore};
 
     #[tokio::test]
     async fn kept_blobs_lose_the_marks_of_the_lost_cluster() {

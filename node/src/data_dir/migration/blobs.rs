@@ -12,10 +12,8 @@ use weir_core::{
 };
 
 use super::progress::Progress;
-use crate::{
-    data_dir::format1::blobs::{Segment, Store},
-    store::{Capacity, Durability, LocalStore, StoreConfig},
-};
+use crate::data_dir::format1::blobs::{Segment, Store};
+use weir_store::{Capacity, Durability, LocalStore, StoreConfig};
 
 /// Maximum number of small blobs written with one sync.
 const WRITE_BATCH: usize = 4_096;

@@ -6,7 +6,8 @@ use tempfile::TempDir;
 use weir_core::{Slot, blob::Inventory};
 
 use super::*;
-use crate::{data_dir::DataDir, store::LocalStore};
+use crate::data_dir::DataDir;
+use weir_store::LocalStore;
 
 const ARCHIVE: &str = "../chaos-tests/data-directories/format-1/7b22a1f-single.tar.gz";
 

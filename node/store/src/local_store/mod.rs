@@ -217,7 +217,6 @@ impl LocalStore {
     }
 
     /// Names the cluster with whose nodes the store compares the ages of blobs. Blocks.
-    #[doc(hidden)]
     pub fn set_cluster(&self, cluster: ClusterId) {
         self.uptime.begin(cluster);
     }
@@ -255,13 +254,11 @@ impl LocalStore {
 
     /// Sets the percentage of this store that is not for retained blobs. The store only reports the
     /// limit.
-    #[doc(hidden)]
     pub fn set_build_reserve(&self, percent: u64) {
         self.index.set_build_reserve(percent);
     }
 
     /// Counts the retained bytes for the report, with a scan of the index. This blocks.
-    #[doc(hidden)]
     pub fn count_retained(&self) {
         self.index.count_retained();
     }
@@ -335,14 +332,12 @@ impl LocalStore {
     /// Returns the number of the latest event that may have lost a blob, unless it has been
     /// checked. Such events are a damaged replica, and a start that cannot prove that the store is
     /// complete. They are remembered across restarts.
-    #[doc(hidden)]
     #[must_use]
     pub fn unchecked_loss(&self) -> Option<u64> {
         self.quarantine.unchecked_loss()
     }
 
     /// Records that a check has ended which began after [`Self::unchecked_loss`] returned `loss`.
-    #[doc(hidden)]
     pub fn set_checked(&self, loss: u64) {
         self.quarantine.set_checked(loss);
     }

@@ -16,11 +16,11 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 use weir_core::{
     Digest, Error, Keyspace, NodeId, Slot,
-    blob::{BlobStore, ClusterBlobs, Held, Inventory, Verified, put_bytes},
+    blob::{BlobStore, ChunkList, ClusterBlobs, Held, Inventory, Verified, put_bytes},
     testing::{SimDisk, sample},
 };
 use weir_replication::{
-    chunking::{ChunkList, Chunked, ChunkingConfig, MAX_CHUNK_BYTES},
+    chunking::{Chunked, ChunkingConfig, MAX_CHUNK_BYTES},
     gateway::Replicated,
     retention::{RetentionAdmin, RetentionParts, RulesSource, rules::Rules, sweep_now},
     testing::{Faults, FaultyPeers},

@@ -8,11 +8,7 @@ use flate2::{Compression, write::GzEncoder};
 use prost::Message;
 use sha2::{Digest as _, Sha512};
 use tonic::{Code, Request, Status, metadata::MetadataValue};
-use weir_cluster::{
-    Digest, DigestFunction,
-    raft::Consensus,
-    state::{Command, ContentHash, RefFlags, RefKey, RefKind, Settings},
-};
+use weir_core::{Digest, DigestFunction};
 use weir_node::config::ApiConfig;
 use weir_proto::{
     asset::{
@@ -20,6 +16,7 @@ use weir_proto::{
     },
     reapi,
 };
+use weir_state::{Command, ContentHash, RefFlags, RefKey, RefKind, Settings, consensus::Consensus};
 
 use self::origin::Origin;
 use crate::{

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tonic::Status;
-use weir_cluster::ClusterId;
+use weir_core::ClusterId;
 use weir_proto::{
     asset::{FetchBlobRequest, FetchBlobResponse, fetch_client::FetchClient},
     reapi::{

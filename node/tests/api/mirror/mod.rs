@@ -10,14 +10,14 @@ use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message;
 use tonic::Code;
-use weir_cluster::{
-    Digest,
-    raft::Consensus,
-    state::{Command, ContentHash, Pin, Ref, RefKey, RefKind, refs::manifest, upstreams::Upstream},
-};
+use weir_core::Digest;
 use weir_proto::{
     buildstream::v2::Artifact,
     reapi::{ActionResult, content_addressable_storage_client::ContentAddressableStorageClient},
+};
+use weir_state::{
+    Command, ContentHash, Pin, Ref, RefKey, RefKind, consensus::Consensus, refs::manifest,
+    upstreams::Upstream,
 };
 
 use crate::{

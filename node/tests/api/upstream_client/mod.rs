@@ -16,11 +16,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::net::TcpListener;
 use tonic::{Code, Status};
-use weir_cluster::{
-    Digest,
-    raft::Consensus,
-    state::{Command, upstreams::Upstream},
-};
+use weir_core::Digest;
 use weir_proto::{
     asset::{FetchBlobRequest, FetchBlobResponse, Qualifier, fetch_client::FetchClient},
     bytestream::{ReadRequest, ReadResponse, byte_stream_client::ByteStreamClient},
@@ -31,6 +27,7 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient,
     },
 };
+use weir_state::{Command, consensus::Consensus, upstreams::Upstream};
 
 use crate::{
     action_cache::{asked, client},

@@ -19,7 +19,7 @@ pub enum Event {
     SilentPull,
     /// Each node restarts as soon as it is safe to stop.
     Restart,
-    /// Each node restarts with the next version, and the upgrade is then finalized.
+    /// Each node is upgraded from the last release, and the upgrade is then finalized.
     Upgrade,
     /// A fourth node joins.
     Join,

@@ -1,7 +1,7 @@
 //! Runs the events of one route and one client, on one cluster.
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -25,7 +25,7 @@ use crate::{
     faults::rig::{Link, switch::Layer, testbed::both},
     harness::{
         fleet::Fleet,
-        next_version,
+        last_release, program,
         routes::{Host, Route, RoutedCluster, Setup},
     },
     workloads::{
@@ -34,7 +34,7 @@ use crate::{
     },
 };
 
-/// Timeout of a whole plan, including the time to build the next version.
+/// Timeout of a whole plan, including the time to build the last release.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(2400);
 
 /// Timeout for a build to start transferring its file.
@@ -49,8 +49,21 @@ pub struct Plan {
     pub client: Client,
     /// The events, in the declaration order of [`Event`].
     pub events: Vec<Event>,
-    /// The program to upgrade to; by default, the next version is built.
-    pub upgrade_to: Option<PathBuf>,
+}
+
+impl Plan {
+    /// Returns the plans that run these events. An upgrade gets a cluster of its own, because that
+    /// must start on the last release, and all other events test this version.
+    #[must_use]
+    pub fn for_events(route: Route, client: Client, events: &[Event]) -> Vec<Plan> {
+        let (upgrade, others) = events.iter().partition(|event| **event == Event::Upgrade);
+        let plans = [others, upgrade].map(|events| Plan {
+            route,
+            client,
+            events,
+        });
+        Vec::from_iter(plans.into_iter().filter(|plan| !plan.events.is_empty()))
+    }
 }
 
 /// Returns an outcome for each event, and passes each to `report` as soon as it is known.
@@ -87,13 +100,11 @@ fn run_events(trial: &Trial, plan: &Plan, mut record: impl FnMut(Outcome)) -> Re
         Client::Bst => Tool::buildstream(trial)?,
         Client::Bazel => Tool::bazel(trial, Version::Nine)?,
     };
-    let mut next = plan.upgrade_to.clone();
-    if !plan.events.contains(&Event::Upgrade) {
-        next = None;
-    } else if next.is_none() {
-        next = Some(next_version::build(trial)?);
+    let mut setup = Setup::default();
+    if plan.events.contains(&Event::Upgrade) {
+        setup.program = Some(last_release::program(trial)?);
     }
-    let mut cluster = RoutedCluster::start(trial, plan.route, &Setup::default())?;
+    let mut cluster = RoutedCluster::start(trial, plan.route, &setup)?;
     let host = cluster.add_host()?;
     let mut builder = Builder {
         transfers: Transfers::new(&cluster, &host, &tool, FILE_BYTES)?,
@@ -104,7 +115,6 @@ fn run_events(trial: &Trial, plan: &Plan, mut record: impl FnMut(Outcome)) -> Re
     let mut drill = Drill {
         cluster: &mut cluster,
         host,
-        next,
     };
     drill.limit_rate()?;
     let baseline = Baseline::measure(&mut builder, &drill, plan.client)?;
@@ -178,8 +188,6 @@ struct Drill<'a> {
     cluster: &'a mut RoutedCluster,
     /// The build machine.
     host: Host,
-    /// The program of the upgrade, if there is one.
-    next: Option<PathBuf>,
 }
 
 impl Drill<'_> {
@@ -249,7 +257,8 @@ impl Drill<'_> {
         let fleet = &mut self.cluster.fleet;
         match event {
             Event::Upgrade => {
-                restart_each(fleet, self.next.as_deref())?;
+                let present = program::weir(fleet.trial())?;
+                restart_each(fleet, Some(&present))?;
                 fleet.weir(0, &["finalize"], COMMAND_TIMEOUT).map(drop)
             }
             Event::Join => self.join(),
@@ -268,8 +277,6 @@ impl Drill<'_> {
     fn join(&mut self) -> Result<()> {
         let fleet = &mut self.cluster.fleet;
         let number = fleet.make()?;
-        // The upgrade comes before all joins.
-        fleet.set_program(number, self.next.as_deref());
         fleet.join(number)?;
         fleet.start_all(&[number])?;
         self.limit_rate()?;

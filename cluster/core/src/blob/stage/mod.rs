@@ -62,7 +62,6 @@ impl Stage {
 
     /// Like [`Self::update`], but also computes the digests of `chunks` in the same pass.
     /// `on_stage_ready` receives the stage as soon as it is ready for the next bytes.
-    #[doc(hidden)]
     pub fn update_with_chunks(
         mut self,
         bytes: &[u8],
@@ -141,7 +140,6 @@ impl BufferedStage {
     }
 
     /// Like [`Self::update`], but also buffers the compressed form.
-    #[doc(hidden)]
     pub fn update_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
         let (plain, offset) = (frame.plain().clone(), self.stage.received);
         if frame.storable_at(offset, self.stage.digest.size).is_some() {

@@ -49,7 +49,6 @@ impl Verified {
     /// Verifies several blobs, faster than calling [`Self::check`] on each. Errors in the input are
     /// passed through at the same position.
     #[must_use]
-    #[doc(hidden)]
     pub fn check_all(blobs: Vec<Result<(Digest, Bytes), Error>>) -> Vec<Result<Self, Error>> {
         let messages = blobs.iter().flatten();
         let messages = messages.map(|(digest, bytes)| (&bytes[..], digest.space));
@@ -65,7 +64,6 @@ impl Verified {
     /// Like [`Self::check_all`], for small blobs that arrive as frames. Retains the frames if they
     /// are in a form that can be stored.
     #[must_use]
-    #[doc(hidden)]
     pub fn check_all_frames(
         blobs: &[Result<(Digest, Vec<Frame>), Error>],
     ) -> Vec<Result<Self, Error>> {
@@ -98,7 +96,6 @@ impl Verified {
     /// Returns `true` if [`Self::compress`] is likely to shrink the blob. The test takes
     /// microseconds.
     #[must_use]
-    #[doc(hidden)]
     pub fn may_shrink(&self) -> bool {
         (MIN_COMPRESSED_BYTES as u64..=SMALL_BLOB_BYTES).contains(&self.digest.size)
             && self.frames.is_empty()
@@ -106,7 +103,6 @@ impl Verified {
     }
 
     /// Adds the compressed form of a small blob.
-    #[doc(hidden)]
     pub fn compress(&mut self) {
         let parts = self.bytes.chunks(FRAME_BYTES);
         let frames = parts.map(|part| CheckedFrame::compress(self.bytes.slice_ref(part)));
@@ -116,14 +112,12 @@ impl Verified {
     /// Returns the blob's compressed form for storage, with one frame per [`FRAME_BYTES`]. The
     /// slice is empty if only the plain form is known.
     #[must_use]
-    #[doc(hidden)]
     pub fn frames(&self) -> &[Frame] {
         &self.frames
     }
 
     /// Computes the digests of several blobs, faster than calling [`Self::of_within`] on each.
     #[must_use]
-    #[doc(hidden)]
     pub fn of_all(blobs: Vec<Bytes>, space: Keyspace) -> Vec<Self> {
         Self::of_all_after(blobs, space, |_| ())
     }
@@ -178,7 +172,6 @@ impl VerifiedPieces {
 
     /// Returns the blob's compressed form, if known. See [`Verified::frames`].
     #[must_use]
-    #[doc(hidden)]
     pub fn frames(&self) -> &[Frame] {
         &self.frames
     }

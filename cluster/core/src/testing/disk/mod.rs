@@ -135,7 +135,6 @@ impl SimDisk {
     }
 
     /// Returns the number of reads from files that have started since the disk was created.
-    #[doc(hidden)]
     #[must_use]
     pub fn reads(&self) -> u64 {
         self.state.lock().reads
@@ -143,7 +142,6 @@ impl SimDisk {
 
     /// Simulates a slow disk with nothing cached: `count` more reads finish, each after a
     /// millisecond, and later ones block until the next call.
-    #[doc(hidden)]
     pub fn allow_reads(&self, count: u64) {
         self.state.lock().allowed_reads = Some(count);
         self.thawed.notify_all();
@@ -213,7 +211,6 @@ impl SimDisk {
     }
 
     /// Makes truncations need space too, as on btrfs, so that [`Self::set_full`] fails them.
-    #[doc(hidden)]
     pub fn copy_on_write(&self) {
         self.state.lock().copies_on_write = true;
     }

@@ -66,7 +66,6 @@ pub fn time_text(unix_second: u64) -> String {
 
 /// Formats names as an alphabetical list. A long list is cut off and ends with the number of
 /// omitted names.
-#[doc(hidden)]
 #[must_use]
 pub fn names_text(mut names: Vec<String>) -> String {
     const LISTED: usize = 8;

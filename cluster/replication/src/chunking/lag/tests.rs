@@ -16,10 +16,8 @@ use weir_state::{
 };
 
 use super::*;
-use crate::{
-    chunking::{ListRecord, MAX_CHUNK_BYTES},
-    gateway::tests::network::Network,
-};
+use crate::{chunking::MAX_CHUNK_BYTES, gateway::tests::network::Network};
+use weir_core::blob::ListRecord;
 
 const BEFORE_CHUNKING: ClusterVersion = ClusterVersion(ClusterVersion::CHUNKING.0 - 1);
 

@@ -60,13 +60,11 @@ impl ChunkPurger {
     }
 
     /// Makes [`Self::is_searching`] true on this node until the returned value is dropped.
-    #[doc(hidden)]
     #[must_use]
     pub fn announce_search(&self) -> impl Send + use<> {
         Arc::clone(self.0.chunk_searches())
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn is_searching(&self) -> bool {
         Arc::strong_count(self.0.chunk_searches()) > 1

@@ -1,6 +1,5 @@
 //! Connection setup between nodes: name lookup, transport settings and the hook for TLS.
 
-mod deprecated;
 mod renewal;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -19,10 +18,6 @@ use weir_net::{
 };
 
 pub use self::renewal::{BodyObserver, RenewableChannel, Renewal};
-
-#[doc(hidden)]
-#[allow(deprecated, reason = "they are only exported")]
-pub use self::deprecated::{by, endpoint};
 
 /// Interval between HTTP/2 keepalive pings on idle connections, and the timeout for their
 /// responses. A peer that disappears silently is detected within ten seconds.
@@ -110,7 +105,6 @@ impl Dialer {
 }
 
 /// Fails a connection attempt that exceeds [`CONNECT_DEADLINE`].
-#[doc(hidden)]
 pub async fn within_deadline<T>(
     attempt: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {

@@ -87,7 +87,6 @@ impl Transport {
 
 impl RenewableChannel {
     /// Creates a channel over another transport, such as a simulated network. It is never renewed.
-    #[doc(hidden)]
     pub fn over(send: impl Fn(Request<Body>) -> Responding + Send + Sync + 'static) -> Self {
         Self {
             transport: Transport::Other(Arc::new(send)),

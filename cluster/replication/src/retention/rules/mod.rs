@@ -219,7 +219,6 @@ impl Rules {
 
     /// Returns the strongest protection against pushes that the rules give a successful artifact
     /// under this key, regardless of its age.
-    #[doc(hidden)]
     #[must_use]
     pub fn protection(&self, key: &RefKey) -> Option<Protection> {
         let name = ArtifactName::of(key);
@@ -263,13 +262,11 @@ impl Rules {
     }
 
     /// Returns the names of the rules under which `keep_last` decides whether a ref is retained.
-    #[doc(hidden)]
     pub fn relying_on_keep_last(&self) -> impl Iterator<Item = &str> {
         let relies = |rule: &&Rule| rule.keep_last > 0 && rule.keep != Some(Keep::Forever);
         self.rules.iter().filter(relies).map(|rule| &*rule.name)
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn judge(&self, subject: &Subject<'_>, now: u64) -> Kept {
         self.evaluate(subject, now)

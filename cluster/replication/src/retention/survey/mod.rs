@@ -64,7 +64,6 @@ struct ArchivedClosures {
 
 /// Maps an instance to the name of its row, which is a prefix of its own name. The access rules
 /// decide which instances share a row, and this crate cannot read those.
-#[doc(hidden)]
 #[derive(Clone, Default)]
 pub struct ListedName(Option<Arc<NameFunction>>);
 

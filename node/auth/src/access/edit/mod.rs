@@ -268,27 +268,23 @@ fn finish(text: Text) -> anyhow::Result<String> {
 }
 
 impl Access {
-    #[doc(hidden)]
     pub fn has_token(&self, name: &str) -> bool {
         self.token_names().any(|known| known == name)
     }
 
     /// Returns `true` if a rule other than one for `anyone` matches this token.
-    #[doc(hidden)]
     pub fn names_token(&self, token: &Identity) -> bool {
         let mut patterns = self.rules.iter().flat_map(|rule| &rule.who);
         patterns.any(|who| *who != Who::Anyone && who.matches(token))
     }
 
     /// Returns `true` if the document has at least one rule.
-    #[doc(hidden)]
     pub fn has_rules(&self) -> bool {
         !self.rules.is_empty()
     }
 
     /// Returns the rules that apply to a token in some instance and on some port, in document
     /// order.
-    #[doc(hidden)]
     pub fn rules_for_token(&self, token: &Identity) -> Vec<TokenRule> {
         let describe = |rule: &Rule| TokenRule {
             rule: rule.number,

@@ -184,7 +184,6 @@ impl Access {
 
     /// Fetches keys once from each URL that is not in `previous`. Returns one message for each
     /// failure.
-    #[doc(hidden)]
     pub async fn try_new_key_urls(&self, previous: &Self) -> Vec<String> {
         let attempts = self.issuers.iter().map(|issuer| async move {
             let fetched = issuer.fetched()?;

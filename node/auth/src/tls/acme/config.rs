@@ -42,7 +42,6 @@ impl AcmeConfig {
 
     /// Returns the configuration keys whose values would prevent obtaining a certificate, each with
     /// the reason.
-    #[doc(hidden)]
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         let domains = self.domains.iter().filter_map(|it| domain_fault(it));
         let mut faults = Vec::from_iter(domains.map(|fault| ("acme.domains", fault)));

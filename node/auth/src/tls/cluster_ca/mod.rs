@@ -74,7 +74,6 @@ impl ClusterCa {
     }
 
     /// Parses the text of `ca.pem`. A joining node receives the CA in the same format.
-    #[doc(hidden)]
     pub fn from_pem(text: String) -> Self {
         let (mut current, mut next, mut previous, mut clients) = Default::default();
         let mut section: &mut Section = &mut current;
@@ -95,7 +94,6 @@ impl ClusterCa {
     }
 
     /// Returns the text of `ca.pem`, including the private keys.
-    #[doc(hidden)]
     pub fn pem(&self) -> String {
         let mut text = self.current.0.clone();
         let others = [
@@ -112,7 +110,6 @@ impl ClusterCa {
     }
 
     /// Returns the fingerprint of the current CA.
-    #[doc(hidden)]
     pub fn id(&self) -> anyhow::Result<CaId> {
         self.current.id()
     }
@@ -124,7 +121,6 @@ impl ClusterCa {
     }
 
     /// Returns the certificate of the current CA in PEM format.
-    #[doc(hidden)]
     pub fn public_pem(&self) -> &str {
         self.current.public_pem()
     }
@@ -137,7 +133,6 @@ impl ClusterCa {
     }
 
     /// Returns `true` if the PEM text in `certificates` includes the current CA.
-    #[doc(hidden)]
     pub fn is_in(&self, certificates: &str) -> bool {
         let current = self.current.certificate().ok();
         let mut all = CertificateDer::pem_slice_iter(certificates.as_bytes()).flatten();
@@ -145,7 +140,6 @@ impl ClusterCa {
     }
 
     /// Returns `true` if a former CA still signs the certificates for `tls.names`.
-    #[doc(hidden)]
     pub fn has_former_client_ca(&self) -> bool {
         self.clients.is_some()
     }

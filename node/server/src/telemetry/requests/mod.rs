@@ -116,7 +116,6 @@ impl RequestLayer {
 }
 
 /// Returns `true` if a request is a gRPC call.
-#[doc(hidden)]
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
@@ -155,9 +154,6 @@ where
     }
 }
 
-#[doc(hidden)]
-pub use PendingResponse as Answering;
-
 pin_project! {
     /// The future of a response whose call is being measured.
     pub struct PendingResponse<F> {
@@ -195,7 +191,6 @@ where
 /// An extension of a gRPC response that is OK although some blobs in it failed. The call is counted
 /// with the worst of their status codes.
 #[derive(Clone, Default)]
-#[doc(hidden)]
 pub struct FailedBlobs(BTreeMap<&'static str, u64>);
 
 impl FailedBlobs {

@@ -108,7 +108,7 @@ mod tests {
         ] {
             assert_eq!(redactor.text(text), redacted);
         }
-        let plain = "08:00:00.1Z weir_node::store: 0.4.1 http://127.0.0.1:8982 0.0.0.0:1\n";
+        let plain = "08:00:00.1Z weir_store: 0.4.1 http://127.0.0.1:8982 0.0.0.0:1\n";
         assert_eq!(redactor.text(plain), plain);
     }
 

@@ -9,7 +9,8 @@ use std::{
 use anyhow::{Context, bail};
 
 use super::Dev;
-use crate::{cli::NodeArgs, config::Config, store::Capacity};
+use crate::{cli::NodeArgs, config::Config};
+use weir_store::Capacity;
 
 pub(super) struct Layout {
     pub(super) dir: PathBuf,
