@@ -96,13 +96,10 @@ struct Arguments {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Topic {
     /// Two nights of an operating system with BuildStream, and commands on its release
-    #[value(alias = "files")]
     System,
     /// Weir compared with its peers
-    #[value(alias = "throughput")]
     Peers,
     /// Weir alone
-    #[value(aliases = ["latency", "tls"])]
     Alone,
     /// Repair after the loss or the addition of a node; one round, without TLS
     Heal,

@@ -34,7 +34,13 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates the token `ci`, and returns the file that contains it.
 fn new_token(fleet: &Fleet) -> Result<PathBuf> {
-    let create = ["access", "token", "ci", "--node", &fleet.node(0).admin];
+    let create = [
+        "client-token",
+        "create",
+        "ci",
+        "--node",
+        &fleet.node(0).admin,
+    ];
     let token = fleet.node(0).dir.join("token");
     // The secret is on the last line, below the instructions.
     let printed = fleet.weir(0, &create, STEP_TIMEOUT)?;
@@ -44,7 +50,7 @@ fn new_token(fleet: &Fleet) -> Result<PathBuf> {
     );
     fleet.weir(
         0,
-        &["token", "--token", secret, "--write", &file],
+        &["client-token", "write", &file, "--token", secret],
         STEP_TIMEOUT,
     )?;
     Ok(token)

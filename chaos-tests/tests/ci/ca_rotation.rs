@@ -32,7 +32,7 @@ use weir_proto::bytestream::{WriteRequest, byte_stream_client::ByteStreamClient}
 const TIMEOUT: Duration = Duration::from_secs(600);
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-const ROTATE: [&str; 2] = ["certs", "rotate"];
+const ROTATE: [&str; 2] = ["cluster-ca", "rotate"];
 
 fn ca_file(fleet: &Fleet, node: usize) -> PathBuf {
     fleet.node(node).data().join("ca.pem")
@@ -106,7 +106,7 @@ fn the_volume_of_a_removed_node_is_useless_after_a_rotation() {
     Trial::run("ca-removed", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
         let old = common_ca(&fleet)?;
-        let token = run_weir(&fleet, 0, &["token", "create"])?;
+        let token = run_weir(&fleet, 0, &["join-token", "create"])?;
         fleet.kill(2);
         let has_leader = |status: &serde_json::Value| status["leader"].is_string();
         fleet.wait_status(0, "a leader", has_leader)?;
@@ -202,7 +202,10 @@ mod long {
             trial.step("a new cluster starts with the CA file of an unfinished rotation");
             let founder = fleet.make()?;
             let mut init = fleet.with_config("init", founder);
-            init.extend(["--ca".into(), ca_file(&fleet, 0).display().to_string()]);
+            init.extend([
+                "--cluster-ca".into(),
+                ca_file(&fleet, 0).display().to_string(),
+            ]);
             fleet.weir(founder, &init, STEP_TIMEOUT)?;
             let founder_ca = fs::read_to_string(ca_file(&fleet, founder))?;
             ensure!(founder_ca.contains(serial) && !founder_ca.contains("# previous"));

@@ -59,7 +59,7 @@ fn commands_show_requests_and_health_and_report_without_secrets() {
         ensure!(shown["instance"] == "", "{shown}");
         ensure!(shown["name"] == "urn:never" && shown["outcome"] == "absent");
 
-        let token = weir(&fleet, &["access", "token", "ci"])?;
+        let token = weir(&fleet, &["client-token", "create", "ci"])?;
         let hash = Digest::of(token.lines().last().unwrap_or_default().as_bytes()).hex();
         let backup = trial.dir().join("backup.json");
         weir(&fleet, &["backup", &backup.to_string_lossy()])?;

@@ -195,7 +195,15 @@ fn the_token_of_a_github_job_is_renewed_while_the_job_runs() {
         // The build ends when the file has a token other than the first.
         issuer.state.lock().lifetimes = vec![3];
         let build = "cp new/token first; while cmp -s first new/token; do sleep 0.1; done; exit 7";
-        let words = ["token", "--write", "new/token", "--", "sh", "-c", build];
+        let words = [
+            "client-token",
+            "write",
+            "new/token",
+            "--",
+            "sh",
+            "-c",
+            build,
+        ];
         let mut build = Process::spawn(trial, "job", job(trial, &variables, &words)?, &log)?;
         ensure!(
             build.wait(STEP_TIMEOUT)?.code() == Some(7),

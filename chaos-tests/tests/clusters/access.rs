@@ -32,19 +32,19 @@ fn client_tokens_are_created_listed_rotated_and_revoked_by_commands() {
             ))?)?)
         };
         let create = |options: &str| {
-            let created = json(&format!("access token create {options}"))?;
+            let created = json(&format!("client-token create {options}"))?;
             anyhow::Ok(created["token"].as_str().context("no token")?.to_owned())
         };
         let rejects = |line: &str, reason: &str| match run(line) {
             Err(error) if error.to_string().contains(reason) => Ok(()),
             other => bail!("{line}: {other:?}"),
         };
-        rejects("access token create ci --may push", "--others pull")?;
+        rejects("client-token create ci --may push", "--others pull")?;
         let first = create("ci --may push --others pull")?;
         ensure!(put_and_get(&fleet, &first)? == [200, 200]);
         let laptops = create("laptops --may store")?;
         ensure!(put_and_get(&fleet, &laptops)? == [403, 200]);
-        let listed = json("access token list")?;
+        let listed = json("client-token list")?;
         ensure!(
             listed[1]["name"] == "laptops" && listed[1]["rules"][0]["may"] == "store",
             "{listed}"
@@ -53,9 +53,8 @@ fn client_tokens_are_created_listed_rotated_and_revoked_by_commands() {
 
         let second = create("ci --replace")?;
         ensure!(put_and_get(&fleet, &first)? == [401, 401]);
-        rejects("token revoke ci", "weir client-token revoke")?;
         ensure!(put_and_get(&fleet, &second)? == [200, 200]);
-        run("access token revoke ci")?;
+        run("client-token revoke ci")?;
         ensure!(put_and_get(&fleet, &second)? == [401, 401]);
         ensure!(put_and_get(&fleet, &laptops)? == [403, 200]);
         Ok(())
@@ -87,7 +86,7 @@ fn a_stale_copy_of_the_rules_is_rejected_however_it_was_edited() {
                 );
             }
         }
-        run_weir(&fleet, 0, &["access", "token", "colleague"])?;
+        run_weir(&fleet, 0, &["client-token", "create", "colleague"])?;
         set(
             "access",
             &format!("[[token]]\nname = 'own'\nsha256 = '{:064}'", 1),

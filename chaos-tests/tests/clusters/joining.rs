@@ -61,7 +61,7 @@ fn a_join_token_admits_one_node() {
         let mut fleet = Fleet::on_loopback(trial, options)?;
         let (second, third) = (fleet.make()?, fleet.make()?);
         let admin = fleet.node(0).admin.clone();
-        let create = ["token", "create", "--node", &admin];
+        let create = ["join-token", "create", "--node", &admin];
         let token = fleet.weir(0, &create, COMMAND_TIMEOUT)?;
         let token = token.trim();
         fleet.join_with(second, &[token])?;
@@ -120,7 +120,7 @@ mod slow {
             let admin = fleet.node(first).admin.clone();
             fleet.weir(
                 first,
-                &["token", "revoke", "--node", &admin],
+                &["join-token", "revoke", "--node", &admin],
                 COMMAND_TIMEOUT,
             )?;
             fleet.kill(first);
@@ -131,7 +131,7 @@ mod slow {
             ensure_join_is_rejected(&fleet, second, &by_secret, "was revoked")?;
             let token = fleet.weir(
                 first,
-                &["token", "create", "--node", &admin],
+                &["join-token", "create", "--node", &admin],
                 COMMAND_TIMEOUT,
             )?;
             fleet.join_with(second, &[token.trim()]).map(drop)

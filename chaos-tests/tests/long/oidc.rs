@@ -52,7 +52,7 @@ fn buildstream_pushes_after_its_first_token_has_expired() {
             .job_variables()
             .map(|(name, value)| format!("{name}='{value}'"));
         let script = format!(
-            "#!/bin/sh\nexec env {} {:?} token --write {token:?} -- {:?} \"$@\"\n",
+            "#!/bin/sh\nexec env {} {:?} client-token write {token:?} -- {:?} \"$@\"\n",
             variables.join(" "),
             program::weir(trial)?,
             bst.bst,

@@ -28,7 +28,6 @@ use futures::FutureExt;
 use rustix::fs::Mode;
 use weir_core::types::units::parse_duration as duration;
 
-#[doc(hidden)]
 pub use self::cluster::ClusterDocument;
 #[cfg(any(test, fuzzing))]
 pub(crate) use self::contents::key_list;
@@ -62,13 +61,8 @@ enum Command {
     Serve(run::Serve),
     Init(run::Init),
     Join(run::Join),
-    #[command(mut_args = security::hide_writing)]
-    JoinToken(security::Token),
+    JoinToken(security::JoinToken),
     ClientToken(security::ClientToken),
-    #[command(hide = true)]
-    Token(security::Token),
-    #[command(hide = true)]
-    PushToken(security::PushToken),
     Status(diagnose::Status),
     Tail(diagnose::Tail),
     Ready(scripts::Ready),
@@ -157,8 +151,8 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Import(command) => return runner::run_on_all_cores(command.run().boxed_local()),
 
         // These commands use only local files, and need no runtime.
-        Command::PushToken(command) => return command.run(),
         Command::CheckConfig(command) => return command.run(),
+        Command::Certs(command) => return command.run(),
         Command::Fsck(command) => return command.run(),
         Command::Completions(command) => return command.run(),
         Command::Man(command) => return command.run(),
@@ -166,7 +160,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Dev(command) => command.run().boxed_local(),
         Command::Init(command) => command.run().boxed_local(),
         Command::Join(command) => command.run().boxed_local(),
-        Command::JoinToken(command) | Command::Token(command) => command.run().boxed_local(),
+        Command::JoinToken(command) => command.run().boxed_local(),
         Command::ClientToken(command) => command.run().boxed_local(),
         Command::Status(command) => command.run().boxed_local(),
         Command::Tail(command) => command.run().boxed_local(),
@@ -195,7 +189,6 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Login(command) => command.run().boxed_local(),
         Command::Whoami(command) => command.run().boxed_local(),
         Command::Get(command) => command.run().boxed_local(),
-        Command::Certs(command) => command.run().boxed_local(),
         Command::ClusterCa(command) => command.run().boxed_local(),
         Command::Support(command) => command.run().boxed_local(),
     })
@@ -231,6 +224,28 @@ mod tests {
         root.build();
         walk("", &root, &mut found);
         found
+    }
+
+    #[test]
+    fn no_command_is_hidden_or_has_a_hidden_alias() {
+        let mut pending = vec![Cli::command()];
+        while let Some(command) = pending.pop() {
+            let name = command.get_name();
+            assert!(!command.is_hide_set(), "{name} is hidden");
+            assert_eq!(command.get_aliases().next(), None, "{name}");
+            for arg in command.get_arguments() {
+                let aliases = arg.get_aliases().unwrap_or_default();
+                assert!(aliases.is_empty(), "{name} accepts {aliases:?}");
+            }
+            pending.extend(command.get_subcommands().cloned());
+        }
+    }
+
+    /// Whoever passes a name means a client token, and must not revoke all join tokens instead.
+    #[test]
+    fn revoking_join_tokens_takes_no_name() {
+        assert!(Cli::try_parse_from(["weir", "join-token", "revoke"]).is_ok());
+        assert!(Cli::try_parse_from(["weir", "join-token", "revoke", "ci"]).is_err());
     }
 
     #[test]

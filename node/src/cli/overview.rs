@@ -103,11 +103,10 @@ mod tests {
         let grouped = GROUPS.iter().flat_map(|(_, commands)| *commands);
         let mut listed: Vec<_> = grouped.map(|(name, _)| *name).chain(PLUMBING).collect();
         let root = command();
-        let visible = root.get_subcommands().filter(|it| !it.is_hide_set());
-        let mut visible: Vec<_> = visible.map(Command::get_name).collect();
+        let mut defined: Vec<_> = root.get_subcommands().map(Command::get_name).collect();
         listed.sort_unstable();
-        visible.sort_unstable();
-        assert_eq!(listed, visible);
+        defined.sort_unstable();
+        assert_eq!(listed, defined);
     }
 
     #[test]

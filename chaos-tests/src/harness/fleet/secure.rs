@@ -27,12 +27,13 @@ impl Fleet {
     /// Returns the token that allows pushes.
     pub fn push_token(&self) -> Result<String> {
         let config = self.node(0).config().display().to_string();
-        token_in(&self.weir(0, &["push-token", "--config", &config], TIMEOUT)?)
+        let words = ["client-token", "initial", "--config", &config];
+        token_in(&self.weir(0, &words, TIMEOUT)?)
     }
 
     /// Joins with a token that a member creates.
     pub(crate) fn join_by_token(&self, number: usize, through: usize) -> Result<String> {
-        let token = token_in(&self.weir(through, &["token", "create"], TIMEOUT)?)?;
+        let token = token_in(&self.weir(through, &["join-token", "create"], TIMEOUT)?)?;
         let mut words = self.with_config("join", number);
         words.push(token);
         self.weir(number, &words, TIMEOUT)

@@ -148,7 +148,10 @@ impl Cache {
 
     fn require_credentials_to_push(&mut self) -> Result<()> {
         self.fleet.certs(&["client", "ci"])?;
-        self.token = self.weir(&["access", "token", "ci"])?.trim().to_owned();
+        self.token = self
+            .weir(&["client-token", "create", "ci"])?
+            .trim()
+            .to_owned();
         let file = self.fleet.trial().dir().join("access.toml");
         fs::write(&file, self.weir(&["access"])? + RULES)?;
         let file = file.to_str().context("the path is not UTF-8")?;

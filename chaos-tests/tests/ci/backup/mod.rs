@@ -265,7 +265,12 @@ mod long {
             }
             let ca = fleet.node(0).data().join("ca.pem");
             let trusted = fs::read(&ca)?;
-            let words = ["--keep-blobs", "--setting", "initial_nodes=3", "--ca"];
+            let words = [
+                "--keep-blobs",
+                "--setting",
+                "initial_nodes=3",
+                "--cluster-ca",
+            ];
             fleet.init_with(0, &[&words[..], &[&ca.display().to_string()]].concat())?;
             ensure!(fs::read(&ca)? == trusted, "clients trust another CA");
             fleet.start_node(0)?;

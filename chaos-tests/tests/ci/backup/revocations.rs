@@ -17,7 +17,7 @@ const CANNOT_KNOW: &str = "cannot know of purges and revocations";
 
 /// Creates a token, and returns its secret.
 fn create_token(fleet: &Fleet, words: &[&str]) -> Result<String> {
-    let printed = run_weir(fleet, 0, &[&["access", "token", "create"], words].concat())?;
+    let printed = run_weir(fleet, 0, &[&["client-token", "create"], words].concat())?;
     let secret = printed.split_whitespace().max_by_key(|word| word.len());
     Ok(secret.context("no token was printed")?.to_owned())
 }
@@ -44,7 +44,7 @@ fn a_restore_names_the_revocations_that_it_undoes_and_the_tokens_that_it_revokes
         let file = trial.dir().join("backup.json").display().to_string();
         run_weir(&fleet, 0, &["backup", &file])?;
         let revoke = || {
-            run_weir(&fleet, 0, &["access", "token", "revoke", "leaked"])?;
+            run_weir(&fleet, 0, &["client-token", "revoke", "leaked"])?;
             create_token(&fleet, &["rotated", "--replace"])?;
             create_token(&fleet, &["successor"])?;
             add_first_rule(&fleet, "who = 'certificate:stolen'\nmay = 'nothing'")

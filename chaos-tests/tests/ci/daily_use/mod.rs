@@ -89,7 +89,7 @@ fn secured_node(trial: &Trial, settings: &[&str]) -> Result<Fleet> {
         fs::copy(fleet.certificate(file), trial.dir().join(file))?;
     }
     let node = format!("WEIR_NODE={}", fleet.node(0).admin);
-    let token = weir(trial, &format!("{node} access token ci"))?.out;
+    let token = weir(trial, &format!("{node} client-token create ci"))?.out;
     fs::write(trial.dir().join("ci.token"), token)?;
     let printed = weir(trial, &format!("{node} access"))?.out;
     let tokens = printed.split("[[rule]]").next().unwrap_or_default();

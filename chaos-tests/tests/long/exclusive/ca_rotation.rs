@@ -29,7 +29,7 @@ use weir_chaos_tests::{
 const TIMEOUT: Duration = Duration::from_secs(600);
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-const ROTATE: [&str; 2] = ["certs", "rotate"];
+const ROTATE: [&str; 2] = ["cluster-ca", "rotate"];
 
 /// Runs `action` while a client uploads, pushes and reads through a node, without retries.
 fn under_load<T>(url: &str, action: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -112,13 +112,13 @@ fn builds_continue_through_rotations_and_clients_move_to_the_new_ca() {
         weir_fails(
             &fleet,
             1,
-            &["certs", "switch", &old],
+            &["cluster-ca", "switch", &old],
             "does not contain the current",
         )?;
         let both = print_ca(&fleet, "both.pem")?;
         let whoami = |ca| ["whoami", &url, "--ca", ca];
         fleet.weir(0, &whoami(&both), STEP_TIMEOUT)?;
-        run_weir(&fleet, 1, &["certs", "switch", &both])?;
+        run_weir(&fleet, 1, &["cluster-ca", "switch", &both])?;
         fleet.weir_rejected(0, &whoami(&old), "not trusted", STEP_TIMEOUT)?;
         pull("moved", &both)?;
         let new = print_ca(&fleet, "new.pem")?;

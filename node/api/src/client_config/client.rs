@@ -38,7 +38,6 @@ pub enum Role {
 pub enum Auth {
     None,
     Token,
-    #[value(alias = "cert")]
     Certificate,
 }
 

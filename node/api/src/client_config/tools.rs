@@ -20,10 +20,9 @@ use super::{
 pub enum Tool {
     /// BuildStream 2
     #[default]
-    #[value(name = "bst", alias = "buildstream")]
+    #[value(name = "bst")]
     BuildStream,
     /// Bazel 8.6 and later
-    #[value(alias = "bazel9")]
     Bazel,
     /// Bazel 7 to 8.5
     Bazel7,
@@ -38,7 +37,6 @@ pub enum Tool {
     Sccache,
     Gradle,
     /// Turborepo
-    #[value(alias = "turborepo")]
     Turbo,
     Nx,
     /// A binary cache for Nix

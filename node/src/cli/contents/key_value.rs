@@ -34,9 +34,7 @@ pub(crate) struct KeyValue {
 
 #[derive(Subcommand)]
 enum KvCommand {
-    #[command(aliases = ["ls", "show"])]
     List(List),
-    #[command(aliases = ["purge", "rm", "remove"])]
     Clear(Clear),
 }
 

@@ -44,7 +44,6 @@ pub(crate) struct Retention {
 #[derive(Subcommand)]
 enum RetentionCommand {
     /// Print the retention rules, as `weir retention` alone does
-    #[command(aliases = ["list", "ls", "get"])]
     Show(Show),
     Set(Set),
     Plan(Plan),

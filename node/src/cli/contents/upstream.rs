@@ -41,10 +41,8 @@ enum UpstreamCommand {
     /// List the upstreams, and check that the node can use them
     ///
     /// The counts are those of the responding node, since it started.
-    #[command(alias = "ls")]
     List,
     /// Remove an upstream; what was copied from it stays
-    #[command(alias = "rm")]
     Remove {
         /// Name of the upstream
         name: String,

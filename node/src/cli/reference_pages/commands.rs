@@ -198,7 +198,7 @@ impl Argument {
 
 fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     let all = command.get_subcommands();
-    all.filter(|command| !command.is_hide_set() && command.get_name() != "help")
+    all.filter(|command| command.get_name() != "help")
 }
 
 fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {

@@ -92,7 +92,7 @@ pub(crate) struct Init {
 
     /// Reuse this cluster CA instead of creating one: the ca.pem in a node's data
     /// directory. Clients that trust it keep working
-    #[arg(long = "cluster-ca", alias = "ca", value_name = "FILE")]
+    #[arg(long = "cluster-ca", value_name = "FILE")]
     ca: Option<PathBuf>,
 
     #[command(flatten)]

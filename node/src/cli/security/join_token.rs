@@ -1,21 +1,13 @@
-//! `weir join-token`: creates and revokes join tokens. Under its former name, `weir token`, it also
-//! writes a client's token to a file.
+//! `weir join-token`: creates and revokes join tokens.
 
-use std::{ffi::OsString, path::PathBuf, time::Duration};
+use std::time::Duration;
 
-use anyhow::bail;
-use clap::{Arg, Args, Subcommand};
+use clap::{Args, Subcommand};
 use serde_json::json;
 use weir_proto::cluster::RevokeJoinTokensRequest;
 
 use crate::cli::{
-    NodeArgs, Output, duration,
-    founding::join_token::create,
-    shared::{
-        client_tokens::{github::GithubArgs, write},
-        removal::Immediate,
-        terminal::json_help,
-    },
+    NodeArgs, Output, duration, founding::join_token::create, shared::removal::Immediate,
 };
 
 /// Create and revoke the tokens with which machines join the cluster
@@ -26,20 +18,10 @@ use crate::cli::{
 /// Example:
 ///   (umask 077; weir join-token create --uses 2 > join.token)
 #[derive(Args)]
-#[command(verbatim_doc_comment, arg_required_else_help = true)]
-#[command(mut_args = json_help("Print the result of create or revoke as JSON"))]
-pub(crate) struct Token {
+#[command(verbatim_doc_comment)]
+pub(crate) struct JoinToken {
     #[command(subcommand)]
-    command: Option<TokenCommand>,
-    /// Write the token in WEIR_TOKEN to a file that only you can read, for BuildStream's
-    /// access-token
-    #[arg(long, value_name = "FILE")]
-    write: Option<PathBuf>,
-    #[command(flatten)]
-    github: GithubArgs,
-    /// Program to run once the file is written, with its arguments; weir exits with its code
-    #[arg(last = true, value_name = "PROGRAM", requires = "write")]
-    program: Vec<OsString>,
+    command: Command,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -47,22 +29,16 @@ pub(crate) struct Token {
 }
 
 #[derive(Subcommand)]
-enum TokenCommand {
+enum Command {
     /// Print a new join token, for `weir join` on the new machine
     Create(Create),
     /// Revoke all join tokens, and the secret of `weir init --secure --join-secret`
     ///
     /// Nodes that have already joined remain members. Tokens created afterwards are valid.
     Revoke {
-        /// Exists only to point to the command for client tokens.
-        #[arg(hide = true)]
-        name: Option<String>,
         #[command(flatten)]
         removal: Immediate,
     },
-    /// Exists only to point to the command that lists client tokens.
-    #[command(hide = true)]
-    List,
 }
 
 #[derive(Args)]
@@ -73,50 +49,22 @@ struct Create {
     /// How long nodes may join with it, e.g. 30m
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "1h")]
     valid: Duration,
-    /// Exists only to point to the command for client tokens.
-    #[arg(hide = true)]
-    name: Option<String>,
 }
 
-/// Hides the options that `weir client-token write` has replaced.
-pub(crate) fn hide_writing(arg: Arg) -> Arg {
-    match ["write", "github_audience", "program"].contains(&arg.get_id().as_str()) {
-        true => arg.hide(true),
-        false => arg,
-    }
-}
-
-impl Token {
+impl JoinToken {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
-        let for_clients = |command: &str| {
-            format!(
-                "join tokens have no names; for client tokens use `weir client-token {command}`"
-            )
-        };
-        let (key, text) = match (self.command, self.write) {
-            (Some(TokenCommand::Create(Create { name: Some(_), .. })), None) => {
-                bail!(for_clients("create NAME"))
-            }
-            (Some(TokenCommand::Revoke { name: Some(_), .. }), None) => {
-                bail!(for_clients("revoke NAME"))
-            }
-            (Some(TokenCommand::List), None) => bail!(for_clients("list")),
-            (Some(TokenCommand::Create(Create { uses, valid, .. })), None) => {
+        let (key, text) = match self.command {
+            Command::Create(Create { uses, valid }) => {
                 ("token", create(&self.node, uses, valid).await?)
             }
-            (Some(TokenCommand::Revoke { removal, .. }), None) if removal.dry_run => {
+            Command::Revoke { removal } if removal.dry_run => {
                 let status = self.node.status().await?;
                 let cluster = status.cluster;
                 let text =
                     format!("All join tokens and secrets of cluster {cluster} would be revoked.");
                 ("message", text)
             }
-            (Some(TokenCommand::Revoke { .. }), None) => ("message", revoke(&self.node).await?),
-            (None, Some(file)) => {
-                return write::run(&file, &self.node.credentials, &self.github, &self.program)
-                    .await;
-            }
-            _ => bail!("expected one of `create`, `revoke` and `--write FILE`"),
+            Command::Revoke { .. } => ("message", revoke(&self.node).await?),
         };
         self.output.report(&text, &json!({ key: text }));
         Ok(())

@@ -9,11 +9,6 @@ mod join_token;
 mod revert;
 
 pub(super) use self::{
-    access::Access,
-    certs::Certs,
-    client_token::{ClientToken, initial::PushToken},
-    cluster_ca::ClusterCa,
-    history::History,
-    join_token::{Token, hide_writing},
-    revert::Revert,
+    access::Access, certs::Certs, client_token::ClientToken, cluster_ca::ClusterCa,
+    history::History, join_token::JoinToken, revert::Revert,
 };

@@ -79,7 +79,7 @@ impl SecureCluster {
             cluster.weir(HEALTHY).map(drop)
         })?;
         cluster.weir("client-config --print-ca > ca.pem")?;
-        cluster.weir("push-token --config 0.toml > push.token")?;
+        cluster.weir("client-token initial --config 0.toml > push.token")?;
         Ok(cluster)
     }
 

@@ -11,9 +11,9 @@ use weir_chaos_tests::{
     Trial,
     harness::{
         process::Process,
+        program,
         wait::{eventually, until},
     },
-    program,
 };
 
 use super::{
@@ -282,7 +282,7 @@ impl Cluster {
     fn store_value(&self) -> Result<String> {
         self.await_healthy()?;
         let ca = self.tools.file(self.weir("client-config --print-ca")?)?;
-        let token = self.weir("push-token")?;
+        let token = self.weir("client-token initial")?;
         let token = self.tools.file(format!("Authorization: Bearer {token}"))?;
         let upload = format!("--cacert {ca} --request PUT --data kept --header @{token}");
         self.request("pod/weir-a-0", "weir", "value", &upload)?;

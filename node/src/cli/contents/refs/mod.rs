@@ -63,7 +63,7 @@ enum RefsCommand {
     Verify(verify::Verify),
     Export(Export),
     /// Remove refs, and list them. Pinned refs remain
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm(Remove),
 }
 

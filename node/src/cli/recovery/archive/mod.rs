@@ -42,7 +42,6 @@ pub(crate) struct Archive {
 enum ArchiveCommand {
     Set(Box<Set>),
     /// Show the archive's options, what it holds, and any problems
-    #[command(alias = "show")]
     Status,
     /// Archive all waiting refs, write a backup and collect garbage now
     ///

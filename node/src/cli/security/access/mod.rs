@@ -1,7 +1,5 @@
 //! `weir access`: shows and changes the access rules.
 
-mod tokens;
-
 use std::{path::PathBuf, sync::Arc};
 
 use clap::{Args, Subcommand};
@@ -50,11 +48,8 @@ pub(crate) struct Access {
 #[derive(Subcommand)]
 enum AccessCommand {
     /// Print the rules, as `weir access` alone does
-    #[command(aliases = ["list", "get"])]
     Show,
     Set(Set),
-    #[command(alias = "tokens", hide = true)]
-    Token(tokens::Tokens),
     Keys(Keys),
     Explain(Explain),
 }
@@ -149,7 +144,6 @@ impl Access {
         match self.command {
             None | Some(AccessCommand::Show) => show(node, output).await,
             Some(AccessCommand::Set(set)) => set.run(node, output).await,
-            Some(AccessCommand::Token(tokens)) => tokens.run(node, output).await,
             Some(AccessCommand::Keys(keys)) => keys.run(node, output).await,
             Some(AccessCommand::Explain(explain)) => explain.run(node, output).await,
         }

@@ -19,7 +19,7 @@ use weir_net::pem::read_certificates;
 
 use crate::cli::{
     Output, duration, say, say_json,
-    shared::{ca_rotation, removal::Immediate, terminal::note},
+    shared::{removal::Immediate, terminal::note},
 };
 
 /// With `--keep`, a certificate is renewed once it expires within this many seconds.
@@ -75,12 +75,7 @@ enum CertsCommand {
         removal: Immediate,
     },
     /// List certificates with their expiry
-    #[command(aliases = ["list", "ls"])]
     Show,
-    #[command(hide = true)]
-    Rotate(ca_rotation::Rotate),
-    #[command(hide = true)]
-    Switch(ca_rotation::Switch),
 }
 
 #[derive(Args)]
@@ -135,16 +130,13 @@ fn name(text: &str) -> Result<String, String> {
 }
 
 impl Certs {
-    pub(crate) async fn run(self) -> anyhow::Result<()> {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
         match &self.command {
-            CertsCommand::Server(Names { names, validity }) => self.server(names, validity)?,
-            CertsCommand::Client(Name { name, validity }) => self.client(name, validity)?,
-            CertsCommand::Revoke { name, removal } => self.revoke(name, removal.dry_run)?,
-            CertsCommand::Show => show::show(&self.dir, self.output)?,
-            CertsCommand::Rotate(command) => command.run(self.output).await?,
-            CertsCommand::Switch(command) => command.run(self.output).await?,
+            CertsCommand::Server(Names { names, validity }) => self.server(names, validity),
+            CertsCommand::Client(Name { name, validity }) => self.client(name, validity),
+            CertsCommand::Revoke { name, removal } => self.revoke(name, removal.dry_run),
+            CertsCommand::Show => show::show(&self.dir, self.output),
         }
-        Ok(())
     }
 
     /// Opens the CA. If there is none, creates it and prints a note.

@@ -1,6 +1,6 @@
 //! `weir client-token`: the tokens of build tools and CI.
 
-pub(crate) mod initial;
+mod initial;
 
 use std::{ffi::OsString, path::PathBuf};
 
@@ -50,7 +50,6 @@ enum Command {
         call: Call,
     },
     /// List the tokens with their permissions, expiry and last use
-    #[command(alias = "ls")]
     List(Call),
     /// Revoke a token
     ///

@@ -69,7 +69,13 @@ fn the_default_pushes_only_where_a_push_without_credentials_succeeds() {
         ("--push", PLAIN, OPEN, Push, Auth::None),
         ("--push", TLS, PUBLIC, Push, Auth::Token),
         ("--push,--auth,none", TLS, PUBLIC, Push, Auth::None),
-        ("--push,--auth,cert", TLS, PUBLIC, Push, Auth::Certificate),
+        (
+            "--push,--auth,certificate",
+            TLS,
+            PUBLIC,
+            Push,
+            Auth::Certificate,
+        ),
         ("ccache,--push", PLAIN, PUBLIC, Push, Auth::Token),
     ] {
         let (client, _) = output(args, url, anonymous).unwrap();
@@ -109,7 +115,10 @@ fn a_proxy_with_a_public_certificate_needs_no_ca_file() {
 fn each_tool_gets_the_settings_that_it_needs() {
     for (args, expected) in [
         ("bst,--push", "access-token-reload-interval: 1"),
-        ("bst,--auth,cert", "client-key: ~/.config/weir/client.key\n"),
+        (
+            "bst,--auth,certificate",
+            "client-key: ~/.config/weir/client.key\n",
+        ),
         ("bst,--credentials-dir,/a b/", "cert: \"/a b/ca.pem\"\n"),
         ("bazel", "--grpc_keepalive_time=10s\n"),
         ("bst", "keepalive-time: 10\n"),
@@ -129,7 +138,7 @@ fn each_tool_gets_the_settings_that_it_needs() {
         ("moon,--instance,it's", "instanceName: \"it's\"\n"),
         ("recc,--instance,a b", "RECC_INSTANCE='a b'\n"),
         ("gradle,--instance,$a \"b", "/kv/%24a%20%22b/\")\n"),
-        ("turborepo", "TURBO_TOKEN=anonymous\n"),
+        ("turbo", "TURBO_TOKEN=anonymous\n"),
         ("nx", "_SERVER=https://cache.example:8980/kv/nx\n"),
     ] {
         let text = settings(args);
@@ -205,8 +214,8 @@ fn every_file_and_variable_that_a_configuration_needs_is_used_in_it() {
 fn settings_that_cannot_work_are_rejected_with_the_cause() {
     for (args, url, cause) in [
         ("--push,--read-only", TLS, "cannot be used with"),
-        ("nx,--auth,cert", TLS, "use --auth token"),
-        ("bazel,--auth,cert", PLAIN, "needs TLS"),
+        ("nx,--auth,certificate", TLS, "use --auth token"),
+        ("bazel,--auth,certificate", PLAIN, "needs TLS"),
         ("bst,--auth,token", PLAIN, "only over TLS"),
         ("bazel,--push", "https://[::1]:1", "host name"),
         ("bazel,--storage,http://a:1", TLS, "for BuildStream"),

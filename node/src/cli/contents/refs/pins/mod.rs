@@ -71,7 +71,7 @@ pub(super) struct Add {
     #[arg(long)]
     name: Option<String>,
     /// When the pin expires: a date, a time, or 90d for 90 days from now. Default: never
-    #[arg(long, alias = "expires", value_name = "TIME", value_parser = End::parse)]
+    #[arg(long, value_name = "TIME", value_parser = End::parse)]
     until: Option<End>,
     /// Free-text reason for the pin
     #[arg(long, default_value = "", hide_default_value = true)]
