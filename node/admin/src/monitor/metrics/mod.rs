@@ -5,7 +5,6 @@
 //! upstreams, never nodes or clients.
 
 mod cluster;
-mod deprecated;
 mod sources;
 
 use std::collections::BTreeMap;
@@ -54,7 +53,6 @@ pub(crate) fn text(
     }
     page.tasks();
     page.repair(own);
-    page.deprecated(own);
     page.cluster(me, reports);
     page.data(reports);
     page.retention(&reports.view.state().retention.usage);
