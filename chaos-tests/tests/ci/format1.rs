@@ -47,7 +47,6 @@ fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
         }
         let mut fleet = Fleet::on_loopback(trial, options("new", None))?;
         let node = fleet.make()?;
-        use_old_config(&fleet, node, "")?;
         let data = fleet.node(node).data();
         unpack(trial, &archive, &data)?;
         let fsck = ["fsck", &data.to_string_lossy()].map(str::to_owned);

@@ -14,7 +14,6 @@ pub struct StoreConfig {
     /// as `"500GiB"`. It must be at least 8 times `segment_bytes`. When it is used up, the least
     /// recently used blobs are evicted; if all blobs are leased, uploads are rejected. If the
     /// volume has less space than this, the store limits itself to what is available.
-    #[serde(alias = "capacity_bytes")]
     pub capacity: Capacity,
 
     /// The durability of an acknowledged upload. With the default, `"fsync"`, its bytes survive a

@@ -217,7 +217,7 @@ fn capacity_follows_the_volume_and_the_memory_request_follows_the_limit() {
             ("storage: {size: 2.5Ti}", gib(2304), "4Gi"),
             ("storage: {size: 500Mi}", json!("90%"), "4Gi"),
             ("settings: {store: {capacity: 80%}}", json!("80%"), "4Gi"),
-            ("settings: {store: {capacity_bytes: 9GiB}}", gib(9), "4Gi"),
+            ("settings: {store: {capacity: 9GiB}}", gib(9), "4Gi"),
             ("resources: {limits: {memory: 2Gi}}", gib(450), "2Gi"),
             ("resources: {requests: {memory: 3Gi}}", gib(450), "3Gi"),
             ("resources: {limits: null}", gib(450), "1Gi"),

@@ -13,7 +13,7 @@ own and keeps that default. So do volumes below 1Gi, where only a share adapts t
   {{- $isDerived := ge $bytes 1073741824 -}}
   {{- $variables := (lookup "v1" "ConfigMap" .Release.Namespace .Release.Name).data | default dict | keys -}}
   {{- range include "weir.podVariables" . | fromYamlArray }}{{ $variables = append $variables .name }}{{ end -}}
-  {{- if or (has "WEIR_STORE__CAPACITY" $variables) (has "WEIR_STORE__CAPACITY_BYTES" $variables) -}}
+  {{- if has "WEIR_STORE__CAPACITY" $variables -}}
     {{- $isDerived = false -}}
   {{- end -}}
   {{- range $ordinal := until (ternary (int .Values.nodesPerZone) 0 $isDerived) -}}
