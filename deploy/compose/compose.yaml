@@ -27,10 +27,8 @@ services:
       - /etc/weir:/run/secrets:ro
     env_file: .env
     environment:
-      # On an empty volume, the node waits for `weir init --private` or a join token. The second line
-      # keeps images up to version 1.2 from creating a cluster.
+      # On an empty volume, the node waits for `weir init --private` or a join token.
       - WEIR_JOIN_ONLY=true
-      - WEIR_CREATE=false
       - WEIR_JOIN_TOKEN=${WEIR_JOIN_TOKEN:-}
       - WEIR_LISTEN__CLIENT=${WEIR_LISTEN__CLIENT:-[::]:443}
       - WEIR_LISTEN__PEER=${PRIVATE_ADDRESS:?set it in .env}:8981
