@@ -1,5 +1,7 @@
-//! Reads text files in the encodings that editors and shells produce: UTF-8 with or without a byte
-//! order mark, and the UTF-16 that PowerShell's `>` writes.
+//! Turns the files that users write into text. A file is UTF-8, unless a byte order mark declares
+//! UTF-16, as in the files that PowerShell's `>` writes. Nothing is guessed or repaired.
+//!
+//! Lines may end in LF or CRLF. Errors never quote the file, which may contain a secret.
 
 use std::{
     fs::File,
@@ -7,7 +9,9 @@ use std::{
     path::Path,
 };
 
-/// Maximum size of a file with configuration, rules, keys, tokens or certificates.
+use encoding_rs::UTF_8;
+
+/// Maximum size of a file with configuration, rules, keys or tokens.
 pub const MAX_BYTES: u64 = 16 << 20;
 
 /// Reads a text file of at most [`MAX_BYTES`]. Errors do not include the path.
@@ -25,37 +29,28 @@ pub fn read_from(source: impl Read, limit: u64) -> io::Result<String> {
     decode(&bytes)
 }
 
-/// Decodes text and removes byte order marks at the start of any line, since concatenated files
-/// have one for each original file. Converts CR line endings to LF if the text contains no LF.
+/// Decodes text, without its byte order mark. Rejects what a parser could misread without noticing,
+/// such as a line that it would skip because of a second mark.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, 1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, 0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,
-        _ => utf8(bytes)?.to_owned(),
-    };
-    let text = match text.contains('\n') {
-        true => text,
-        false => text.replace('\r', "\n"),
-    };
-    let lines = text.split_inclusive('\n');
-    Ok(lines
-        .map(|line| line.trim_start_matches('\u{feff}'))
-        .collect())
-}
-
-fn utf8(bytes: &[u8]) -> io::Result<&str> {
-    std::str::from_utf8(bytes).map_err(|error| {
-        let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n');
-        let line = line.count();
-        invalid(format!("line {line} is not UTF-8; save the file as UTF-8"))
-    })
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    let (pairs, rest) = bytes.as_chunks();
-    let units: Vec<_> = pairs.iter().copied().map(unit).collect();
-    let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-    text.ok_or_else(|| invalid("it is not valid UTF-16; save the file as UTF-8".into()))
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    for (index, line) in text.lines().enumerate() {
+        let fault = if is_malformed && line.contains(char::REPLACEMENT_CHARACTER) {
+            format!("is not {}", encoding.name())
+        } else if line.contains('\0') {
+            "has a zero byte, like UTF-16 without a byte order mark".to_owned()
+        } else if line.starts_with('\u{feff}') {
+            "starts with a second byte order mark, as if files were joined".to_owned()
+        } else if line.trim_end().contains('\r') {
+            "ends in CR instead of LF or CRLF".to_owned()
+        } else {
+            continue;
+        };
+        let number = index + 1;
+        return Err(invalid(format!(
+            "line {number} {fault}; save the file as plain UTF-8"
+        )));
+    }
+    Ok(text.into_owned())
 }
 
 fn invalid(message: String) -> io::Error {
@@ -65,36 +60,31 @@ fn invalid(message: String) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::saved_forms::saved_forms;
 
     #[test]
     fn every_ordinary_encoding_reads_like_clean_text() {
-        let text = "key = \"größe\"\nnext\n";
-        let marked = format!("\u{feff}{text}");
-        let wide = |text: &str, bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
-            text.encode_utf16().flat_map(bytes).collect()
-        };
-        for bytes in [
-            text.as_bytes().to_vec(),
-            marked.clone().into_bytes(),
-            text.replace('\n', "\r").into_bytes(),
-            marked.replace("next", "\u{feff}next").into_bytes(),
-            wide(&marked, u16::to_le_bytes),
-            wide(&marked, u16::to_be_bytes),
-            wide(text, u16::to_le_bytes),
-            wide(text, u16::to_be_bytes),
-        ] {
-            assert_eq!(decode(&bytes).unwrap(), text, "{bytes:?}");
+        let clean = "key = \"größe \u{fffd}\"\nnext\n";
+        for (form, bytes) in saved_forms(clean) {
+            assert!(decode(&bytes).unwrap().lines().eq(clean.lines()), "{form}");
         }
     }
 
     #[test]
-    fn what_is_not_text_is_rejected_with_its_cause() {
+    fn anything_else_is_rejected_with_its_line_and_cause() {
         for (bytes, cause) in [
-            (&b"a\n# gr\xf6\xdfe\n"[..], "line 2 is not UTF-8"),
-            (b"\xff\xfea\0b", "not valid UTF-16"),
+            (&b"s3cret\n# gr\xf6\xdfe\n"[..], "line 2 is not UTF-8"),
+            (b"\xff\xfea\0b", "line 1 is not UTF-16LE"),
+            (b"a\0b\0\n\0", "line 1 has a zero byte"),
+            (b"\xff\xfe\0\0a\0\0\0", "line 1 has a zero byte"),
+            (b"a\n\xef\xbb\xbfs3cret\n", "line 2 starts with a second"),
+            (b"# comment\rs3cret\r", "line 1 ends in CR"),
         ] {
             let error = decode(bytes).unwrap_err().to_string();
-            assert!(error.contains(cause), "{error}");
+            assert!(
+                error.contains(cause) && !error.contains("s3cret"),
+                "{error}"
+            );
         }
         let error = read_from(io::repeat(b'a'), 1 << 20).unwrap_err();
         assert_eq!(error.to_string(), "it is larger than 1 MiB");

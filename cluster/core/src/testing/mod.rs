@@ -6,6 +6,7 @@ mod disk;
 pub mod frames;
 pub mod fuzzing;
 pub mod manual;
+pub mod saved_forms;
 mod store;
 
 use bytes::Bytes;

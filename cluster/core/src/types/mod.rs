@@ -13,5 +13,4 @@ pub mod instance_name;
 pub mod key;
 pub mod printable;
 pub mod slot_set;
-pub mod toml_error;
 pub mod units;

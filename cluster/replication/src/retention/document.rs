@@ -5,7 +5,6 @@ use weir_core::types::{
     glob::Glob,
     instance_name::unlikely_instance,
     printable::printable,
-    toml_error::toml_message,
     units::{is_basic_duration, parse_duration},
 };
 use weir_state::refs::{artifact_name::normal_element, manifest::ArtifactParts};
@@ -74,8 +73,8 @@ enum Since {
 }
 
 pub(super) fn parse(text: &str) -> Result<Rules, DocumentError> {
-    let document: Document =
-        toml::from_str(text).map_err(|error| DocumentError::Toml(toml_message(&error, text)))?;
+    let document: Document = toml::from_str(text)
+        .map_err(|error| DocumentError::Toml(error.to_string().trim_end().to_owned()))?;
     if document.rules.len() > MAX_RULES {
         return Err(DocumentError::TooMany(document.rules.len()));
     }

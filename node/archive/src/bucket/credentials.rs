@@ -120,8 +120,11 @@ fn parse(text: &str, profile: &str) -> anyhow::Result<AwsCredential> {
 /// Returns a value without its quotes or, if it is unquoted, without a trailing comment.
 fn unquoted(text: &str) -> &str {
     let text = text.trim();
-    for (open, close) in [('"', '"'), ('\'', '\''), ('“', '”')] {
-        if let Some((inside, _)) = text.strip_prefix(open).and_then(|it| it.split_once(close)) {
+    for quote in ['"', '\''] {
+        if let Some((inside, _)) = text
+            .strip_prefix(quote)
+            .and_then(|rest| rest.split_once(quote))
+        {
             return inside;
         }
     }

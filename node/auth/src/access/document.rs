@@ -4,7 +4,6 @@ use std::{collections::HashMap, sync::Arc};
 
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use weir_core::types::toml_error::toml_message;
 
 use super::{
     Credential,
@@ -96,7 +95,7 @@ impl Access {
     /// define.
     pub fn read(text: &str) -> Result<Self, DocumentError> {
         let document: Document = toml::from_str(text)
-            .map_err(|error| DocumentError::Toml(toml_message(&error, text)))?;
+            .map_err(|error| DocumentError::Toml(error.to_string().trim_end().to_owned()))?;
         let newer_syntax = document.newer_syntax();
         let needs_teams = document.login.is_some()
             || document.rules.iter().any(RuleEntry::needs_teams)

@@ -28,12 +28,11 @@ use rcgen::{
 use rustls::pki_types::CertificateDer;
 use weir_core::{
     clock::{system_now, unix_now},
+    text_file,
     types::units::display::time_text,
 };
-use x509_parser::{
-    parse_x509_certificate, parse_x509_crl, pem::parse_x509_pem,
-    revocation_list::CertificateRevocationList,
-};
+use weir_net::pem::PemFile;
+use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 use super::{CertificateNames, expiry::earliest_expiry, read_certificates};
 
@@ -244,9 +243,8 @@ impl Authority {
     }
 
     fn revoked_before(&self) -> anyhow::Result<Vec<RevokedCertParams>> {
-        let text = read(&self.revoked())?;
-        let (_, pem) = parse_x509_pem(text.as_bytes())?;
-        let (_, list): (_, CertificateRevocationList<'_>) = parse_x509_crl(&pem.contents)?;
+        let lists = PemFile::read(&self.revoked())?.crls()?;
+        let (_, list) = parse_x509_crl(&lists[0])?;
         let revoked = list
             .iter_revoked_certificates()
             .map(|revoked| RevokedCertParams {
@@ -289,7 +287,8 @@ fn set_validity(params: &mut CertificateParams, lifetime: Duration) {
 
 /// Reads a file as text, and adds its path to any error.
 pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
-    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+    let text = fs::read(path).and_then(|bytes| text_file::decode(&bytes));
+    text.with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Writes a file atomically and durably, with the permissions in `mode`.

@@ -1,16 +1,15 @@
 //! Protects: certificates and keys are read in every ordinary form, and for any other form the
-//! error names the cause and a command that works. Needs `openssl`.
+//! error names the file and the cause. Needs `openssl`.
 
 use std::{fs, path::PathBuf, process::Command};
 
-use base64::{Engine, prelude::BASE64_STANDARD};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, date_time_ymd,
 };
 use tempfile::TempDir;
 use time::OffsetDateTime;
-use weir_core::clock::unix_now;
+use weir_core::{clock::unix_now, testing::saved_forms::saved_forms};
 
 use super::{
     Tls,
@@ -18,8 +17,6 @@ use super::{
     certificate_expiry, check, read_certificates, read_identity,
 };
 use crate::tls::TlsConfig;
-
-const BOM: &str = "\u{feff}";
 
 /// A leaf, an intermediate CA and a root, with the key of the leaf.
 struct Chain {
@@ -77,68 +74,37 @@ impl Chain {
     }
 }
 
-fn utf16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
-    text.encode_utf16().flat_map(order).collect()
-}
-
 mod slow {
     use super::*;
 
     #[test]
     #[ignore = "slow"]
     fn pem_is_read_however_it_was_saved_and_in_any_order() {
-        type Save = fn(&str) -> Vec<u8>;
-        let forms: [(&str, Save); 11] = [
-            ("plain", |text| text.into()),
-            ("BOM", |text| format!("{BOM}{text}").into()),
-            ("CRLF", |text| text.replace('\n', "\r\n").into()),
-            ("UTF-16 LE", |text| {
-                utf16(&format!("{BOM}{text}"), u16::to_le_bytes)
-            }),
-            ("UTF-16 BE", |text| {
-                utf16(&format!("{BOM}{text}"), u16::to_be_bytes)
-            }),
-            ("escaped", |text| text.replace('\n', "\\n").into()),
-            ("JSON string", |text| {
-                format!("{:?}\n", text.replace('\n', "\r\n")).into()
-            }),
-            ("one line", |text| text.replace('\n', " ").into()),
-            ("indented", |text| {
-                format!("  {}", text.replace('\n', "\n  ")).into()
-            }),
-            ("no final newline", |text| text.trim_end().into()),
-            ("text before", |text| {
-                format!("subject=CN = größe\n{text}").into()
-            }),
-        ];
         let chain = Chain::new(|_| {});
         let expected = Vec::from_iter(chain.links.iter().map(|link| link.der().clone()));
-        for (form, save) in forms {
-            for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2], [0, 2, 1]] {
-                // The certificates were saved separately, and then joined with `cat`.
-                let joined = order.map(|index| save(&chain.links[index].pem())).concat();
-                let config = chain.config();
-                let file = chain.put("leaf.pem", joined);
-                let key = chain.put("key.pem", save(&chain.key.serialize_pem()));
+        for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2], [0, 2, 1]] {
+            let joined = order.map(|index| chain.links[index].pem()).concat();
+            let chains = saved_forms(joined.trim_end());
+            let keys = saved_forms(&chain.key.serialize_pem());
+            for ((form, saved_chain), (_, saved_key)) in chains.into_iter().zip(keys) {
+                let file = chain.put("leaf.pem", saved_chain);
+                let key = chain.put("key.pem", saved_key);
                 let (read, key) = read_identity(&file, &key).expect(form);
                 assert_eq!(read, expected, "{form} {order:?}");
                 assert_eq!(key.secret_der(), chain.key.serialize_der(), "{form}");
-                assert!(Tls::load(&config, None).expect(form).is_some());
+                assert!(Tls::load(&chain.config(), None).expect(form).is_some());
             }
         }
     }
 
     #[test]
     #[ignore = "slow"]
-    fn der_and_base64_are_read() {
+    fn der_is_read() {
         let chain = Chain::new(|_| {});
-        let (der, pem) = (chain.links[0].der(), chain.links[0].pem());
+        let der = chain.links[0].der();
         let key = chain.put("key.der", chain.key.serialize_der());
-        let encoded = [BASE64_STANDARD.encode(pem), BASE64_STANDARD.encode(der)];
-        for bytes in [der.as_ref(), encoded[0].as_bytes(), encoded[1].as_bytes()] {
-            let (read, _) = read_identity(&chain.put("leaf", bytes), &key).unwrap();
-            assert_eq!(read, std::slice::from_ref(der));
-        }
+        let (read, _) = read_identity(&chain.put("leaf.der", der), &key).unwrap();
+        assert_eq!(read, std::slice::from_ref(der));
         let ca = Authority::open(&chain.path("ca")).unwrap();
         chain.run("openssl crl -in ca/crl.pem -outform DER -out crl.der");
         let config = TlsConfig {
@@ -155,7 +121,7 @@ mod slow {
         let chain = Chain::new(|_| {});
         let [_, old, new] = chain.links.each_ref().map(Certificate::pem);
         let every_line: String = old.lines().map(|line| format!("# {line}\n")).collect();
-        for old in [every_line, format!("#{old}"), format!("old: {old}")] {
+        for old in [every_line, format!("#{old}")] {
             let read = read_certificates(&chain.put("cas.pem", old + &new)).unwrap();
             assert_eq!(read, [chain.links[2].der().clone()]);
         }
@@ -163,7 +129,7 @@ mod slow {
 
     #[test]
     #[ignore = "slow"]
-    fn an_unusable_file_gets_its_cause_and_a_command_that_converts_it() {
+    fn an_unusable_file_is_named_with_its_cause() {
         let chain = Chain::new(|_| {});
         let request = "openssl req -new -key key.pem -subj /CN=a";
         let version_1 = format!("{request} | openssl x509 -req -signkey key.pem");
@@ -181,27 +147,23 @@ mod slow {
                 "openssl ec -in key.pem -aes128 -passout pass:word",
                 "encrypted",
             ),
-            (
-                true,
-                "openssl pkey -in key.pem -pubout",
-                "only a public key",
-            ),
+            (true, "openssl pkey -in key.pem -pubout", "PUBLIC KEY"),
             (true, "openssl genrsa 1024", "unsupported type"),
-            (true, "cat leaf.pem", "only certificates"),
+            (true, "cat leaf.pem", "CERTIFICATE"),
             (
                 false,
                 "openssl pkcs12 -export -in leaf.pem -inkey key.pem -passout pass:word",
                 "PKCS#12",
             ),
-            (false, bundle, "PKCS#7"),
+            (false, bundle, "PKCS7"),
             (false, &bundle_der, "PKCS#7"),
             (
                 false,
                 "openssl x509 -in leaf.pem -trustout",
-                "trust settings",
+                "TRUSTED CERTIFICATE",
             ),
-            (false, request, "signing request"),
-            (false, "cat key.pem", "only a private key"),
+            (false, request, "CERTIFICATE REQUEST"),
+            (false, "cat key.pem", "PRIVATE KEY"),
             (false, "head -n 3 leaf.pem", "no END line"),
             (false, "sed '2s/./?/' leaf.pem", "not valid base64"),
             (false, "sed 3d leaf.pem", "damaged"),
@@ -223,14 +185,8 @@ mod slow {
                 "{create}: {error}"
             );
             if let Some((_, command)) = error.split_once("convert it with `") {
-                let needs_password = matches!(cause, "encrypted" | "PKCS#12");
-                let password = if needs_password {
-                    " -passin pass:word"
-                } else {
-                    ""
-                };
                 let command = command.trim_end_matches('`');
-                chain.run(&format!("{command}{password}"));
+                chain.run(&format!("{command} -passin pass:word"));
                 read(command.rsplit(' ').next().unwrap()).expect(command);
             }
         }

@@ -1,10 +1,11 @@
 //! The target file: a cluster's addresses, and the commands that inject and heal faults.
 
-use std::{fs::File, io::Read, ops::RangeInclusive, path::Path, time::Duration};
+use std::{fs::File, ops::RangeInclusive, path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use rand::{SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use serde::Deserialize;
+use weir_core::text_file;
 
 use crate::chaos::scenario::Reads;
 
@@ -201,16 +202,7 @@ impl From<ReadMode> for Reads {
 }
 
 fn read(file: &Path) -> Result<String> {
-    let mut bytes = Vec::new();
-    let mut limited = File::open(file)?.take(MAX_FILE_BYTES + 1);
-    limited.read_to_end(&mut bytes)?;
-    ensure!(
-        bytes.len() as u64 <= MAX_FILE_BYTES,
-        "it is larger than 1 MiB"
-    );
-    let text = String::from_utf8(bytes).ok();
-    let text = text.filter(|text| !text.contains('\0'));
-    let text = text.context("it is not UTF-8; save the file as UTF-8")?;
+    let text = text_file::read_from(File::open(file)?, MAX_FILE_BYTES)?;
     // In a multi-line command, the shell would treat each CR as part of a word.
     Ok(text.replace("\r\n", "\n"))
 }
@@ -221,47 +213,4 @@ fn check_seconds(key: &str, seconds: f64, min: f64) -> Result<()> {
         "{key} is {seconds}; expected {min} to {MAX_SECONDS}"
     );
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NODE: &str = "[[node]]\nclient = 'http://a:1'\n";
-
-    fn fault(name: &str) -> String {
-        format!("[[fault]]\nname = '{name}'\ninject = 'false'\nheal = 'true'\n")
-    }
-
-    #[test]
-    fn faults_run_in_order_unless_random_rounds_are_requested() {
-        let names = |head: &str, has_scenario| {
-            let text = format!("{head}\n{NODE}{}{}", fault("a"), fault("b"));
-            let target = Target::parse(&text).unwrap();
-            let faults = target.schedule(7, has_scenario);
-            faults.iter().map(|it| &*it.name).collect::<String>()
-        };
-        assert_eq!(names("", false), "ab");
-        assert_eq!(names("", true).len(), 4);
-        assert_eq!(names("rounds = 9", false).len(), 9);
-        assert_eq!(names("rounds = 9", false), names("rounds = 9", true));
-    }
-
-    #[test]
-    fn an_invalid_file_is_rejected_with_its_cause() {
-        let fault = fault("a");
-        for (text, cause) in [
-            (String::new(), "neither a route nor"),
-            (format!("{NODE}port = 3"), "unknown field `port`"),
-            (format!("route = 'a'\n{fault}"), "`healthy` command"),
-            (format!("healthy = ' '\n{NODE}"), "is empty"),
-            (format!("instance = ''\n{NODE}"), "instance is"),
-            (format!("write_limit_mib = 0\n{NODE}"), "1 to 2048"),
-            (format!("settle_seconds = nan\n{NODE}"), "settle_seconds"),
-            (format!("{NODE}{fault}hold_seconds = -1"), "hold_seconds"),
-        ] {
-            let error = format!("{:#}", Target::parse(&text).unwrap_err());
-            assert!(error.contains(cause), "{error}");
-        }
-    }
 }

@@ -17,6 +17,7 @@ use rustls::{
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
+use weir_core::text_file;
 use weir_net::pem::{PemFile, TlsError};
 use x509_parser::{certificate::X509Certificate, parse_x509_certificate, x509::X509Version};
 
@@ -185,10 +186,10 @@ impl ClientCertVerifier for ClientVerifier {
 /// Returns the certificates in the file `tls.client_certificates`. It may be empty, or else a reload
 /// could not remove the last client.
 pub(super) fn listed_in(file: &PemFile) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    match file.bytes.trim_ascii().is_empty() {
-        true => Ok(Vec::new()),
-        false => file.certificates(),
+    if text_file::decode(&file.bytes).is_ok_and(|text| text.trim().is_empty()) {
+        return Ok(Vec::new());
     }
+    file.certificates()
 }
 
 fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {

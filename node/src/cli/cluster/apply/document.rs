@@ -7,7 +7,6 @@ use serde::Deserialize;
 use toml::{Table, Value};
 use toml_edit::{DocumentMut, Item};
 use weir_admin::sources::archive::to_message;
-use weir_core::types::toml_error::hidden_cause;
 use weir_proto::cluster::{
     ApplyRequest,
     apply_request::{Access, Upstreams},
@@ -131,11 +130,7 @@ fn locate(error: &toml::de::Error, text: &str) -> anyhow::Error {
         }
         _ => "",
     };
-    anyhow!(
-        "line {line}: {}{advice}{}",
-        error.message(),
-        hidden_cause(error, text)
-    )
+    anyhow!("line {line}: {}{advice}", error.message())
 }
 
 /// Returns a section of rules, with its comments, as a standalone TOML document.

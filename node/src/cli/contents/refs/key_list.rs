@@ -45,7 +45,7 @@ pub(super) fn read(file: &Path) -> anyhow::Result<KeyList> {
 pub(crate) fn parse(text: &str) -> anyhow::Result<KeyList> {
     let text = anstream::adapter::strip_str(text).to_string();
     let (mut entries, mut elements) = (BTreeSet::new(), Vec::new());
-    for (number, line) in text.replace("\r\n", "\n").split(['\n', '\r']).enumerate() {
+    for (number, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default();
         let words = line.split(|c: char| c.is_whitespace() || ",;\"'[]".contains(c));
         let words: Vec<_> = words.filter(|word| !word.is_empty()).map(entry).collect();
@@ -109,6 +109,8 @@ pub(super) fn not_found(entry: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weir_core::testing::saved_forms::saved_forms;
+
     use super::*;
 
     #[test]
@@ -117,10 +119,10 @@ mod tests {
         let urn = "urn:fdc:buildstream.build:2020:artifact:";
         for (text, expected) in [
             ("KEY\n", "KEY"),
-            ("\u{feff}KEY\r\n\r\n  KEY  \r\n", "KEY"),
+            ("KEY\r\n\r\n  KEY  \r\n", "KEY"),
             ("\x1b[33mKEY\x1b[0m\n", "KEY"),
             ("\x1b[2m\x1b[33m3710ab12\x1b[0m\n", "3710ab12"),
-            ("3710AB12\rffffffff", "3710ab12 ffffffff"),
+            ("3710AB12\nffffffff", "3710ab12 ffffffff"),
             ("# release 4.2\nKEY # the base\n", "KEY"),
             ("      cached KEY base.bst \n", "KEY"),
             ("fetch needed 3710ab12 sdk.bst:a/b/c.bst\n", "3710ab12"),
@@ -132,10 +134,12 @@ mod tests {
             ("KEY 3710ab1z\n", "KEY 3710ab1z"),
             ("0f\n", "0f"),
         ] {
-            let text = text_file::decode(text.replace("KEY", &key).as_bytes()).unwrap();
             let expected = expected.replace("KEY", &key);
             let expected: BTreeSet<_> = expected.split(' ').map(str::to_owned).collect();
-            assert_eq!(parse(&text).unwrap().entries, expected, "{text:?}");
+            for (form, bytes) in saved_forms(&text.replace("KEY", &key)) {
+                let text = text_file::decode(&bytes).unwrap();
+                assert_eq!(parse(&text).unwrap().entries, expected, "{form}: {text:?}");
+            }
         }
     }
 
