@@ -10,13 +10,16 @@
 
 mod advertise;
 mod capacity;
-mod correct;
+mod complete;
+mod log_filter;
 mod read;
 mod start;
 mod trace;
+mod warnings;
 
 use std::{
     env,
+    net::IpAddr,
     path::{Path, PathBuf},
 };
 
@@ -25,11 +28,10 @@ use weir_cluster::raft::RaftConfig;
 use weir_state::membership::labels::{check_label, check_weight};
 
 pub use advertise::{Addresses, AdvertiseConfig};
-pub(crate) use correct::log_filter;
+pub(crate) use log_filter::parse_log_filter;
 use read::Override;
 pub use read::{ConfigError, Fault};
 pub(crate) use start::PRIVATE_RULES;
-#[doc(hidden)]
 pub use start::StartOptions;
 pub use trace::TraceConfig;
 pub use weir_auth::tls::{PeerTlsMode, TlsConfig, acme::AcmeConfig};
@@ -38,7 +40,7 @@ pub use weir_server::config::{ApiConfig, ListenConfig, ShutdownConfig, TrustedPr
 
 use weir_core::{memory, text_file, types::units::deserialize::bytes};
 
-use crate::store::StoreConfig;
+use weir_store::StoreConfig;
 
 /// Maximum number of addresses in `node.seeds`. A node without a leader calls all of them once a
 /// second.
@@ -63,11 +65,10 @@ pub struct Config {
     pub shutdown: ShutdownConfig,
     pub log: LogConfig,
     pub trace: TraceConfig,
-    /// Warnings about values that were corrected or are probably not what was intended.
+    /// Warnings about values that are probably not what was intended.
     #[serde(skip)]
     pub warnings: Vec<Fault>,
     #[serde(skip)]
-    #[doc(hidden)]
     pub start: StartOptions,
 }
 
@@ -189,7 +190,8 @@ impl Config {
         if !given[1] {
             config.api.max_result_bytes = defaults.max_result_bytes;
         }
-        let warnings = correct::correct(&mut config, env::home_dir().as_deref()).into_iter();
+        let unexpanded = complete::complete(&mut config, env::home_dir().as_deref());
+        let warnings = unexpanded.into_iter().chain(warnings::warnings(&config));
         let warnings = warnings.map(|(key, message)| Fault::new(place, key, message));
         config.warnings = warnings.collect();
         faults.extend(config.check(place));
@@ -268,6 +270,11 @@ impl Config {
             let message = format!("{seed:?}: expected host:port, such as cache-1.example:8981");
             expect(is_host_and_port(seed), "node.seeds", message);
         }
+        for name in &self.tls.names {
+            let message =
+                format!("{name:?}: expected one name or IP address, without scheme or port");
+            expect(is_one_name(name), "tls.names", message);
+        }
         let message = format!("expected at most {MAX_SEEDS} addresses");
         expect(self.node.seeds.len() <= MAX_SEEDS, "node.seeds", message);
         let limit = self.node.memory_limit;
@@ -278,12 +285,8 @@ impl Config {
             "node.memory_limit",
             message,
         );
-        if let Err(error) = tracing_subscriber::EnvFilter::try_new(&self.log.filter) {
-            expect(
-                false,
-                "log.filter",
-                format!("{:?}: {error}", self.log.filter),
-            );
+        if let Err(message) = parse_log_filter(&self.log.filter) {
+            expect(false, "log.filter", message);
         }
         if let Err(error) = self.store.check() {
             expect(false, "store", error.to_string());
@@ -302,8 +305,16 @@ impl Config {
 }
 
 fn is_host_and_port(text: &str) -> bool {
-    text.rsplit_once(':')
-        .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0))
+    text.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty()
+            && !host.contains(['/', ' '])
+            && port.parse::<u16>().is_ok_and(|port| port > 0)
+    })
+}
+
+/// Returns `false` for a URL, an address with a port, or several names.
+fn is_one_name(text: &str) -> bool {
+    text.parse::<IpAddr>().is_ok() || !text.contains([':', '/', '[', ',', ' '])
 }
 
 /// Returns the machine's host name (`uname -n`), or "localhost" if it has none.

@@ -2,13 +2,7 @@
 
 use std::{ffi::OsString, fmt, io, path::Path};
 
-use weir_core::types::toml_error::hidden_cause;
-
 use super::Config;
-
-/// Former keys, and their current names within the same section. Each is also a serde alias, which
-/// is enough for the file; an override has to replace the value under the current name.
-const RENAMED: [(&str, &str); 1] = [("store.capacity_bytes", "capacity")];
 
 /// All errors found in a configuration.
 #[derive(Debug)]
@@ -61,7 +55,7 @@ pub(super) fn parse(place: &str, text: &str) -> (Config, Vec<Fault>) {
         let fault = Fault {
             place: format!("{place}:{line}"),
             key,
-            message: one_line(&error) + &hidden_cause(&error, &text),
+            message: one_line(&error),
         };
         faults.push((line, fault));
         if faulty.trim().is_empty() {
@@ -143,8 +137,6 @@ fn override_key(config: &Config, text: &str) -> Result<Config, String> {
     let form = "expected section.key=value";
     let (path, value) = text.split_once('=').ok_or(form)?;
     let (section, key) = path.split_once('.').ok_or(form)?;
-    let renamed = RENAMED.iter().find(|(old, _)| *old == path);
-    let key = renamed.map_or(key, |(_, new)| new);
     let table = toml::Table::try_from(config).map_err(|error| error.to_string())?;
     let with = |value: toml::Value| {
         let mut table = table.clone();

@@ -3,7 +3,7 @@ use std::ffi::OsString;
 use weir_state::ring::WEIGHT_LIMIT;
 
 use super::*;
-use crate::store::Capacity;
+use weir_store::Capacity;
 
 fn faults(text: &str, overrides: &[&str]) -> Vec<(String, String)> {
     let overrides: Vec<_> = overrides.iter().map(|text| (*text).to_owned()).collect();
@@ -23,28 +23,36 @@ fn an_empty_file_is_a_configuration() {
 }
 
 #[test]
-fn capacity_bytes_is_an_alias_of_capacity() {
-    let capacity =
-        |text, overrides: &[String]| Config::parse("x", text, overrides).unwrap().store.capacity;
-    let (old, new) = (
-        "[store]\ncapacity_bytes = 1073741824",
-        "[store]\ncapacity = '50%'",
-    );
-    assert_eq!(capacity(old, &[]), Capacity::Bytes(1 << 30));
-    assert_eq!(
-        capacity(old, &["store.capacity=50%".into()]),
-        Capacity::Percent(50)
-    );
-    assert_eq!(
-        capacity(new, &["store.capacity_bytes=1073741824".into()]),
-        Capacity::Bytes(1 << 30)
-    );
-    let both = faults(&format!("{old}\ncapacity = '50%'"), &[]);
-    assert!(
-        both.iter()
-            .any(|(_, message)| message.contains("duplicate")),
-        "{both:?}"
-    );
+fn an_unknown_key_of_the_store_is_rejected_in_the_file_and_as_an_override() {
+    let in_file = faults("[store]\ncapacity_bytes = 1073741824", &[]);
+    let as_override = faults("", &["store.capacity_bytes=1073741824"]);
+    for found in [in_file, as_override] {
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found[0].0.ends_with(" store.capacity_bytes"), "{found:?}");
+    }
+}
+
+#[test]
+fn a_value_in_the_wrong_form_is_rejected_with_the_expected_form() {
+    for (key, value, expected) in [
+        ("advertise.client", "'https://cache:1/'", "host:port"),
+        ("node.seeds", "['http://a:1']", "host:port"),
+        ("tls.names", "['cache:8980']", "one name"),
+        ("tls.names", "['https://cache/']", "one name"),
+        ("tls.names", "['[::1]:8980']", "one name"),
+        ("tls.names", "['a, b']", "one name"),
+        ("log.filter", "'warning'", "warn, info"),
+        ("log.filter", "'info,h2=warning'", "h2=warning"),
+    ] {
+        let found = faults(&format!("{key} = {value}"), &[]);
+        let [(place, message)] = &found[..] else {
+            panic!("{key} = {value}: {found:?}");
+        };
+        assert!(
+            place.ends_with(key) && message.contains(expected),
+            "{found:?}"
+        );
+    }
 }
 
 #[test]
@@ -226,8 +234,7 @@ fn the_memory_limit_sets_the_budget_for_requests_unless_that_is_given() {
 fn acme_needs_only_a_domain_and_the_terms_and_rejects_what_no_ca_would_issue() {
     let parse = |keys: &str| Config::parse("weir.toml", &format!("[acme]\n{keys}"), &[]);
     assert!(!parse("").unwrap().acme.is_enabled());
-    let typed =
-        "accept_terms = true\ndomains = ['https://Cache.Example.com./', 'cache.example.com']";
+    let typed = "accept_terms = true\ndomains = ['Cache.Example.com.', 'cache.example.com']";
     let config = parse(typed).unwrap();
     assert_eq!(config.acme.domains, ["cache.example.com"]);
     assert_eq!(config.addresses().client, "cache.example.com:443");
@@ -241,6 +248,7 @@ fn acme_needs_only_a_domain_and_the_terms_and_rejects_what_no_ca_would_issue() {
             "domains = ['a.example']",
             "acme.accept_terms: expected true",
         ),
+        ("domains = ['https://a.example/']", "expected a DNS name"),
         ("domains = ['*.example']", "a wildcard"),
         ("domains = ['192.0.2.1']", "belong in tls.names"),
         ("domains = ['bücher.example']", "xn--"),

@@ -27,11 +27,10 @@ use tracing_subscriber::{
 use super::{
     BoxedLayer,
     log_queue::LogQueue,
-    log_targets::with_moved_targets,
     repeats::{self, Repeats, WithoutRepeats},
 };
 use crate::{
-    config::{LogConfig, LogFormat, log_filter},
+    config::{LogConfig, LogFormat, parse_log_filter},
     panics::abort_on_panic,
 };
 
@@ -93,13 +92,16 @@ pub(super) fn flush() {
 }
 
 /// Builds the logging layer from the configuration. The variable `WEIR_LOG` overrides the
-/// configured filter.
+/// configured filter, unless it is invalid.
 pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
     let variable = env::var("WEIR_LOG").ok().filter(|text| !text.is_empty());
-    let parse = |text: &str| EnvFilter::try_new(with_moved_targets(text)).ok();
-    let filter = variable
-        .and_then(|text| parse(&log_filter(&text).0))
-        .or_else(|| parse(&config.filter))
+    let from_variable = variable.and_then(|text| {
+        parse_log_filter(&text)
+            .inspect_err(|cause| write_line(&format!("weir: WEIR_LOG is ignored: {cause}")))
+            .ok()
+    });
+    let filter = from_variable
+        .or_else(|| parse_log_filter(&config.filter).ok())
         .unwrap_or_else(|| EnvFilter::new("info"))
         .and(without_raft_shutdown_errors(&RAFT_IS_STOPPING));
     let layer = fmt::layer().with_writer(|| &QUEUE);

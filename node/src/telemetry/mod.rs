@@ -5,7 +5,6 @@
 
 mod log;
 mod log_queue;
-mod log_targets;
 mod repeats;
 mod traces;
 

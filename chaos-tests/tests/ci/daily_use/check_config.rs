@@ -28,11 +28,12 @@ fn check_config_reports_settings_that_would_stop_the_node_or_lock_clients_out() 
             ("--access broken.toml", 1, "broken.toml"),
             ("--retention broken.toml", 1, "broken.toml"),
             ("--set tls.names=[]", 0, "can pull but not push"),
-            ("--set tls.names=cache:8980", 0, "is read as"),
+            ("--set tls.names=cache:8980", 1, "without scheme or port"),
             ("--set node.data=weir.toml", 0, "is not a directory"),
             ("--set node.data=certs", 0, "is not empty"),
             ("--set listen.peer=192.0.2.1:8981", 0, "cannot listen"),
-            ("--set log.filter=loud", 0, "hides all"),
+            ("--set log.filter=loud", 1, "warn, info"),
+            ("--set log.filter=h2=debug", 0, "hides all"),
             (
                 "--set tls.certificate=certs/other.example.pem",
                 0,
@@ -70,13 +71,19 @@ fn alternative_spellings_encodings_and_the_printed_config_parse_to_the_same_conf
         let typed = "\u{feff}node.data = '~/weir'\r\nlisten.client = ':9000'\r\n\
                      listen.admin = 'localhost:9002'\r\nstore.capacity = '1.5 TiB'\r\n\
                      raft.election_max_ms = '1.5s'\r\napi.stall_seconds = '2 minutes'\r\n\
-                     log.filter = 'Warning'";
-        let utf16: Vec<_> = typed.encode_utf16().flat_map(u16::to_le_bytes).collect();
+                     log.filter = 'warn'";
+        let little: Vec<_> = typed.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<_> = typed.encode_utf16().flat_map(u16::to_be_bytes).collect();
         let expected = printed(clean.as_bytes())?;
-        for form in [typed.as_bytes(), &utf16, expected.as_bytes()] {
+        for form in [typed.as_bytes(), &little, &big, expected.as_bytes()] {
             let read = printed(form)?;
             ensure!(read == expected, "{read}");
         }
+        // Without its byte order mark, UTF-16 is rejected.
+        fs::write(trial.dir().join("weir.toml"), &little[2..])?;
+        let unmarked = weir(trial, "check-config")?;
+        unmarked.ensure_exit(1, "weir.toml")?;
+        unmarked.ensure_exit(1, "line 1 has a zero byte")?;
         Ok(())
     });
 }

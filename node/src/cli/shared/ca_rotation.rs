@@ -1,4 +1,4 @@
-//! The steps of a rotation of the cluster CA. `weir certs` accepts them under their former names.
+//! The steps of a rotation of the cluster CA.
 
 use std::{
     path::{Path, PathBuf},

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::cli::{NodeArgs, Output, say, say_json};
 
-#[derive(Args, Default, PartialEq, Eq)]
+#[derive(Args)]
 pub(crate) struct CreateOptions {
     /// Grant this permission through a rule: pull, store, push or admin
     #[arg(long, value_name = "PERMISSION", value_parser = permission)]
@@ -45,11 +45,11 @@ pub(crate) struct CreateOptions {
     expires: Option<Expiry>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 struct Others(Option<Permission>);
 
 /// A Unix time, or `None` for never.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 struct Expiry(Option<u64>);
 
 fn expiry(text: &str) -> Result<Expiry, String> {
