@@ -102,9 +102,21 @@ impl Load {
         outcome.unwrap_or(Outcome::Failed)
     }
 
+    /// Returns the outcomes of the load's call, once that has finished.
+    fn finished(&self) -> Option<&HashMap<Digest, Outcome>> {
+        Some(self.outcomes.as_ref()?.peek()?)
+    }
+
     fn has_failed(&self) -> bool {
-        let finished = self.outcomes.as_ref().and_then(Shared::peek);
-        finished.is_some_and(|outcomes| !outcomes.contains_key(&self.blob))
+        self.finished()
+            .is_some_and(|outcomes| !outcomes.contains_key(&self.blob))
+    }
+
+    fn is_unchunked(&self) -> bool {
+        let outcome = self
+            .finished()
+            .and_then(|outcomes| outcomes.get(&self.blob));
+        matches!(outcome, Some(Outcome::Unchunked))
     }
 }
 
@@ -165,7 +177,9 @@ impl Reader {
         for &blob in blobs {
             let entry = table.peek(&(self.instance.id, blob));
             let is_whole = confirm == Confirm::No || self.is_small(&blob);
-            match entry.filter(|entry| entry.is_usable()) {
+            // A blob without chunks is stored while it is streamed, and then needs no second stream.
+            let is_outdated = |entry: &Entry| stored.contains(&blob) && entry.load.is_unchunked();
+            match entry.filter(|entry| entry.is_usable() && !is_outdated(entry)) {
                 Some(entry) => drop(loads.insert(blob, entry.load.clone())),
                 None if !is_whole
                     && self.instance.features.has_split
