@@ -289,8 +289,11 @@ mod slow {
                 let missing = store.find_missing(&stored, Lease::SHORT).await.unwrap();
                 assert!(missing.is_empty());
             }
+            // The full journal has requested a checkpoint, which the background thread may or may
+            // not have attempted yet. It does not fit, and must not fence the volume.
+            store.write_checkpoint();
             let reason = store.volume.fenced();
-            assert_eq!(store.report().volume, VolumeState::Ok, "{reason:?}");
+            assert_eq!(store.report().volume, VolumeState::Refusing, "{reason:?}");
         };
         renew(&store).await;
         drop(store);
