@@ -8,13 +8,12 @@ use std::{
 use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, Status};
-use weir_core::testing::fuzzing::Target;
 use weir_core::{
     Digest, Error, NodeId,
     blob::{ChunkList, ListRecord, Version},
     disk::Disk,
     journal::{FIRST_MARK, Journal, JournalConfig, JournalError, Record},
-    testing::{Keep, SimDisk},
+    testing::{Keep, SimDisk, fuzzing::Target},
     text_file,
     types::digest::pack,
 };

@@ -1,4 +1,5 @@
-//! Implementation of [`Consensus`] with openraft. No other module uses that crate.
+//! Implementation of [`Consensus`](weir_state::consensus::Consensus) with openraft. No other module
+//! uses that crate.
 //!
 //! ```text
 //!   consensus        Consensus over Raft: proposals, read barriers, state
@@ -56,9 +57,6 @@ pub(crate) use ref_store::memory::{Applied, MemoryRefStore};
 pub use startup::{Setup, Standing, StartError};
 pub use state_machine::StateCache;
 pub use transport::{Located, Reply, locate};
-
-use weir_core::clock::WallClock;
-use weir_state::consensus::{Consensus, RemovedRefs, RemovedRefsSink, Roles};
 
 /// An openraft instance with Weir's types and state machine.
 type Raft = openraft::Raft<types::TypeConfig, state_machine::StateMachine>;

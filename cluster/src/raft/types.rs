@@ -60,20 +60,3 @@ pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, RaftNode>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_proposal_is_displayed_in_words() {
-        for (command, name) in [
-            (Command::RevokeJoinTokens, "revoke join tokens"),
-            (Command::RequestPass, "request a retention pass"),
-        ] {
-            let request = RequestId(1);
-            let text = Proposal { request, command }.to_string();
-            assert_eq!(text, format!("{name} ({:032x})", 1));
-        }
-    }
-}

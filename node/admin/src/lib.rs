@@ -292,7 +292,7 @@ impl Admin {
     }
 
     /// Adds the services with which clients explain their misses to the routes of a client port.
-    /// [`PublicAdmin`] claims all other calls of these services.
+    /// `PublicAdmin` claims all other calls of these services.
     pub fn add_for_clients(self: &Arc<Self>, routes: Routes, limits: &Arc<Limits>) -> Routes {
         let (service, history) = self.query_services();
         add_admitted(add_admitted(routes, service, limits), history, limits)

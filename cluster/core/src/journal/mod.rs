@@ -1,6 +1,6 @@
 //! Journal (write-ahead log): append-only files of checksummed records.
 //!
-//! [`disk`] is the thin layer under everything that writes files.
+//! [`crate::disk`] is the thin layer under everything that writes files.
 //!
 //! A [`Journal`] is a directory of segments named `<sequence>.segment`. Each is padded with zeros
 //! after its records, so that a sync rarely has to update the file's length as well:
@@ -58,7 +58,7 @@ use parking_lot::RwLock;
 use tokio::sync::{Semaphore, mpsc};
 use writer::{Command, Writer};
 
-use crate::disk::{Disk, DiskFile};
+use crate::disk::{Disk, DiskFile, read_exact_at};
 pub use record::{FIRST_MARK, Position, Record};
 
 /// Maximum payload size of a record. The largest Raft log entry (one client message) is far
@@ -307,7 +307,7 @@ impl Journal {
                 io::ErrorKind::NotFound.into(),
             )
         })?;
-        let bytes = disk::read_exact_at(&*file, position.stored_len(), position.offset.into())
+        let bytes = read_exact_at(&*file, position.stored_len(), position.offset.into())
             .map_err(|error| shared.io("read", &path, error))?;
         let payload = record::check(position.segment, position.offset, &bytes)
             .filter(|found| found.payload.len() == position.len as usize)

@@ -45,14 +45,13 @@ use std::{
 use tokio::sync::{Semaphore, watch};
 use weir_core::{
     BlobHash, Digest,
-    blob::{ClusterBlobs, Lease},
+    blob::{ChunkList, ClusterBlobs, Lease, ListRecord},
     types::key::BlobKind,
 };
 use weir_state::{ClusterState, ClusterVersion, consensus::Consensus};
 
 pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES, chunk_lengths};
 use self::lists::ListCache;
-use weir_core::blob::{ChunkList, ListRecord};
 
 /// Maximum size of a chunked blob. The chunk list of such a blob takes about 50 MB of memory.
 const MAX_CHUNKED_BYTES: u64 = 256 << 30;

@@ -16,8 +16,6 @@ mod seed;
 #[cfg(test)]
 mod tests;
 
-use weir_state::refs::RefCounts;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     io, iter,
@@ -28,8 +26,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 use weir_core::{ClusterId, NodeId, disk::Disk};
 use weir_state::{
-    ClusterState, Ref, RefKey,
+    ClusterState,
     records::{Row, RowKey},
+    refs::RefCounts,
 };
 
 use self::{base::Base, replay::Replayed};
@@ -143,15 +142,6 @@ impl Salvage {
             base,
             changes: replayed.rows,
         })
-    }
-
-    /// Iterates over all refs in key order. Blocks.
-    pub fn into_refs(self) -> io::Result<impl Iterator<Item = io::Result<(RefKey, Ref)>>> {
-        Ok(self.into_rows()?.map_while(|row| match row {
-            Ok((RowKey::Ref(key), Row::Ref(found))) => Some(Ok((key, found))),
-            Ok(_) => None,
-            Err(error) => Some(Err(error)),
-        }))
     }
 
     /// Iterates over all refs and then all records, each in key order. Blocks.

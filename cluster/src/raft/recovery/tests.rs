@@ -11,7 +11,7 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::task::coop::{consume_budget, has_budget_remaining};
 use weir_core::testing::SimDisk;
 use weir_state::{
-    Command, Document, MemberStatus, NewPin, Pin, PinId, RequestId, history::Author,
+    Command, Document, MemberStatus, NewPin, Pin, PinId, Ref, RequestId, history::Author,
     records::MemoryRows, testing::states::state_of,
 };
 

@@ -138,10 +138,6 @@ impl Placement {
             .map(|number| self.nodes[usize::from(*number)].id)
     }
 
-    pub fn stand_ins(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
-        self.fallbacks(slot)
-    }
-
     fn find_fallbacks(&self, slot: Slot) -> Box<[u16]> {
         let owners = self.owner_numbers(slot);
         let zone_of = |number: &u16| self.nodes[usize::from(*number)].zone;

@@ -152,11 +152,6 @@ impl View {
         fallbacks.collect()
     }
 
-    #[must_use]
-    pub fn stand_ins(&self, digest: Digest) -> Vec<NodeId> {
-        self.fallbacks(digest)
-    }
-
     /// Returns the owners of a blob that are still members. A replaced node nominally remains an
     /// owner of the current epoch until its successor starts the next one.
     pub fn live_owners(&self, digest: Digest) -> impl Iterator<Item = NodeId> + Clone + '_ {

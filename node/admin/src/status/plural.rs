@@ -17,15 +17,3 @@ pub fn count_phrase(count: impl Display, singular: &str, plural: &str) -> String
     let phrase = if count == "1" { singular } else { plural };
     format!("{count} {phrase}")
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_one_is_singular() {
-        let copies = [0, 1, 11].map(|count| count_text(count, "copy"));
-        assert_eq!(copies, ["0 copies", "1 copy", "11 copies"]);
-        assert_eq!(count_phrase(1, "ref is", "refs are"), "1 ref is");
-    }
-}

@@ -26,7 +26,7 @@ impl Health {
         Self { reporter, names }
     }
 
-    /// Reports all services as serving once the node is ready, and [`QUORUM`] while the node has a
+    /// Reports all services as serving once the node is ready, and `QUORUM` while the node has a
     /// quorum. Returns when the node stops.
     pub async fn follow(self, readiness: Arc<Readiness>) {
         if !readiness.wait().await {

@@ -2,13 +2,8 @@
 
 use clap::{Args, Subcommand};
 
-use crate::cli::{
-    Output,
-    shared::{
-        ca_rotation::{Rotate, Switch},
-        terminal::json_help,
-    },
-};
+use super::ca_rotation::{Rotate, Switch};
+use crate::cli::{Output, shared::terminal::json_help};
 
 /// Replace the CA between the nodes
 ///

@@ -1,6 +1,7 @@
 //! The commands for permissions, credentials and the history of changes.
 
 mod access;
+mod ca_rotation;
 mod certs;
 mod client_token;
 mod cluster_ca;

@@ -7,7 +7,6 @@ pub(super) mod backups;
 pub(super) mod blob_directory;
 pub(super) mod bucket_args;
 pub(super) mod ca_option;
-pub(super) mod ca_rotation;
 pub(super) mod changes;
 pub(super) mod client_tokens;
 pub(super) mod connection;

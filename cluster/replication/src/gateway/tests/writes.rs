@@ -14,7 +14,7 @@ use weir_state::{
 
 use super::network::Network;
 use crate::{
-    gateway::{FINISHING_BYTES, Lacking, Replicated},
+    gateway::{FINISHING_BYTES, MissingReplica, Replicated},
     testing::Faults,
 };
 
@@ -239,7 +239,7 @@ async fn a_straggler_that_is_given_up_behind_the_answer_is_reported_to_repair() 
         tokio::time::sleep(Duration::from_secs(wait_seconds)).await;
         let (owner, digest) = (node(2), Digest::of(&bytes));
         let mut notes = gateway.take_lacking().unwrap();
-        assert_eq!(notes.try_recv(), Ok(Lacking { owner, digest }));
+        assert_eq!(notes.try_recv(), Ok(MissingReplica { owner, digest }));
         assert!(notes.try_recv().is_err(), "the others have it");
     }
 }

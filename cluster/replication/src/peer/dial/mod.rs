@@ -104,7 +104,7 @@ impl Dialer {
     }
 }
 
-/// Fails a connection attempt that exceeds [`CONNECT_DEADLINE`].
+/// Fails a connection attempt that exceeds `CONNECT_DEADLINE`.
 pub async fn within_deadline<T>(
     attempt: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {

@@ -8,9 +8,8 @@ use tonic::Status;
 use weir_proto::cluster as proto;
 use weir_state::archive::{ArchiveConfig, ArchiveId, BucketConfig, CredentialSource};
 
-/// Two of the names in [`CredentialSource::NAMED`].
+/// One of the names in [`CredentialSource::NAMED`].
 pub const ENVIRONMENT: &str = "environment";
-pub const INSTANCE_METADATA: &str = "instance-metadata";
 
 /// Converts a failure of the bucket or of the cluster's blob store to a gRPC status.
 fn failure(error: impl Into<anyhow::Error>) -> Status {
