@@ -2,8 +2,8 @@
 //! and a short chaos selection.
 //!
 //! Nodes are unoptimised, and several clusters run in parallel. A test that depends on timing
-//! belongs in `exclusive`. Put one into a module `long` if it takes more than about 20 seconds, or
-//! needs the last release.
+//! belongs in `exclusive`. Put one into a module `long` if it takes more than about 20 seconds of CPU
+//! time.
 
 mod access;
 mod acme;
@@ -37,7 +37,6 @@ mod oidc;
 mod operating_system;
 mod pin_upgrade;
 mod printed_config;
-mod process;
 mod proxy;
 mod purge;
 mod purge_chunks;

@@ -80,6 +80,13 @@ fn buildstream_uses_casd_through_the_proxy() {
     });
 }
 
+#[test]
+fn buildstream_gets_right_bytes_and_keeps_its_pushes_under_each_fault() {
+    Trial::run("proxy-faults-bst", TIMEOUT, |trial| {
+        check_proxy_under_faults(trial, &Tool::buildstream(trial)?, 1)
+    });
+}
+
 /// Pushes through one proxy, and pulls through another: with an empty directory, and from its disk.
 fn push_and_pull(trial: &Trial, server: &str) -> Result<()> {
     let bst = BuildStream::install(trial, Release::Two)?;
@@ -119,7 +126,6 @@ mod long {
     #[ignore = "long"]
     fn buildstream_uses_the_last_release_through_the_proxy() {
         Trial::run("proxy-last-release", TIMEOUT, |trial| {
-            last_release::available()?;
             let options = Options {
                 program: Some(last_release::program(trial)?),
                 ..one_node(false)

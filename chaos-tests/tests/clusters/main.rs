@@ -1,7 +1,8 @@
 //! First tier: clusters of real `weir` processes on loopback.
 //!
-//! These tests need no root, no network and no installed client, are never skipped, and take a few
-//! seconds each. Any other test belongs in `tests/ci` or `tests/long`. Each tier is one binary,
+//! These tests need no root, no network and no installed client, and take a few seconds each. Only
+//! `mixed_versions` can be skipped, because it builds the last release from the Git history.
+//! Any other test belongs in `tests/ci` or `tests/long`. Each tier is one binary,
 //! because every additional binary takes time to link.
 
 mod access;
@@ -18,6 +19,7 @@ mod history;
 mod interruptions;
 mod joining;
 mod leaks;
+mod mixed_versions;
 mod observability;
 mod outbound;
 mod pins;

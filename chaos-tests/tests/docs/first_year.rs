@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    harness::{docker::Docker, last_release, object_storage, program, tools::require},
+    harness::{docker::Docker, last_release, object_storage, tools::require},
     workloads::bazel::{self, Version},
 };
 
@@ -133,7 +133,6 @@ fn guide(runner: &Runner<Deployment>) -> Result<()> {
 
 fn year(trial: &Trial, engine: Option<&Docker>) -> Result<()> {
     require("prometheus", "prometheus")?;
-    last_release::available()?;
     let old = last_release::program(trial)?;
     // Nodes trust the mock of GitLab only on loopback, which real containers do not share.
     let has_team = engine.is_none();
@@ -283,20 +282,6 @@ fn check_secrets(runner: &Runner<Deployment>) -> Result<()> {
 
 mod long {
     use super::*;
-
-    #[test]
-    #[ignore = "long"]
-    fn the_last_release_builds_without_replacing_this_one() {
-        Trial::run("docs-last-release", YEAR_TIMEOUT, |trial| {
-            last_release::available()?;
-            let (new, old) = (program::weir(trial)?, last_release::program(trial)?);
-            ensure!(
-                fs::read(old)? != fs::read(new)?,
-                "the programs are the same"
-            );
-            Ok(())
-        });
-    }
 
     #[test]
     #[ignore = "long"]

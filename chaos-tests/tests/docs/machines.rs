@@ -1,11 +1,11 @@
 //! The sites for the quick start, the systemd page and the Docker page.
 
-use std::{path::PathBuf, process::Command};
+use std::{fs, net::TcpStream, path::PathBuf, process::Command};
 
 use anyhow::Result;
 use weir_chaos_tests::{Trial, harness::ports};
 
-use crate::runner::{MAX_MACHINES, Site, number, replace, zone};
+use crate::runner::{MAX_MACHINES, Runner, Site, number, replace, zone};
 
 /// A developer's machine. It runs `weir dev` with three nodes.
 pub(crate) const LAPTOP: &str = "laptop";
@@ -79,6 +79,32 @@ impl Site for Machines {
         shell.env("WEIR_NODE", format!("http://127.0.0.1:{admin}"));
         shell.env("DEV_PORT", self.first_port.to_string());
         Ok(())
+    }
+}
+
+/// Prints what explains a failed block: each running node's own view of the cluster, and the
+/// warnings and Raft events of all nodes in the order of time. The ends of the logs, which every
+/// failed trial prints, may have none of them.
+pub(crate) fn describe_nodes(runner: &Runner<Machines>) {
+    let nodes = 0..DEV_NODES + u16::from(MAX_MACHINES);
+    let admin_ports = nodes.map(|node| runner.site.first_port + node * PORTS_PER_NODE + 2);
+    let running = admin_ports.filter(|port| TcpStream::connect(("127.0.0.1", *port)).is_ok());
+    // The next script would append to the log of the failed one.
+    let dir = runner.trial.dir();
+    let _ = fs::rename(dir.join("block.log"), dir.join("failed-block.log"));
+    let mut script = String::from("set +e; date -u\n");
+    for port in running {
+        script += &format!(
+            "echo '--- status at port {port}'; timeout 20 weir status --tasks --node http://127.0.0.1:{port}\n"
+        );
+    }
+    script += "echo '--- events'; cd ..; grep -rE --include='*.log' '^20.* (WARN|ERROR|weir_cluster::raft)' cache-* laptop |\n\
+               sort -t : -k 2 | tail -n 100";
+    match runner.run(LAPTOP, &script) {
+        Ok(printed) => runner.trial.step(printed),
+        Err(error) => runner
+            .trial
+            .step(format!("the nodes cannot be described: {error:#}")),
     }
 }
 

@@ -94,12 +94,14 @@ fn commands_in_the_documents_work() {
             let default = first.map_or(FIRST_NODE, |(_, machine)| machine);
             for block in &page.blocks {
                 if has_bst || block.notes("on").next().unwrap_or(default) != LAPTOP {
-                    runner.run_block(default, block)?;
+                    let ran = runner.run_block(default, block);
+                    ran.inspect_err(|_| machines::describe_nodes(&runner))?;
                 }
             }
             if path == SYSTEMD_PAGE {
                 let open = "await 'healthy · 3 nodes'; open-cluster cache-1 cache-2 cache-3; await-healthy";
-                runner.run(FIRST_NODE, open)?;
+                let opened = runner.run(FIRST_NODE, open);
+                opened.inspect_err(|_| machines::describe_nodes(&runner))?;
             }
         }
         Ok(())

@@ -14,7 +14,6 @@ mod lifecycle;
 mod membership;
 mod memory;
 mod mirror_faults;
-mod mixed_versions;
 mod nemesis;
 mod oidc;
 mod peers;

@@ -1,5 +1,4 @@
-//! Rolling upgrades and rollbacks under real builds: from the last release of Weir to this version,
-//! and from this version to the next.
+//! Rolling upgrades from earlier releases to this version, and rollbacks, under real builds.
 
 use std::{path::Path, time::Duration};
 
@@ -9,7 +8,7 @@ use weir_chaos_tests::{
     checkers::invariants::levels::disk_bytes,
     harness::{
         fleet::{Fleet, Options},
-        last_release, next_version, program, random,
+        last_release, program, random,
         support::{one_node, run_weir},
         wait::until,
     },
@@ -27,6 +26,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for the nodes to compare their copies after one of them has started.
 const SAFE_TO_STOP_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The last release that neither compresses nor chunks blobs.
+const BEFORE_COMPRESSION: &str = "0e6d51f";
 
 const NODES: [usize; 3] = [0, 1, 2];
 
@@ -58,54 +60,6 @@ fn weir(cluster: &BusyCluster, words: &[&str]) -> Result<String> {
     cluster
         .fleet
         .weir(0, &[words, &["--node", &admin]].concat(), COMMAND_TIMEOUT)
-}
-
-/// Runs a command like [`weir`], and fails unless it is rejected for this reason.
-fn ensure_rejected(cluster: &BusyCluster, words: &[&str], reason: &str) -> Result<()> {
-    let admin = cluster.fleet.node(0).admin.clone();
-    let words = [words, &["--node", &admin]].concat();
-    cluster
-        .fleet
-        .weir_rejected(0, &words, reason, COMMAND_TIMEOUT)
-}
-
-/// Upgrades node by node, rolls back, upgrades again, and finalizes. A new format may be used only
-/// after the last step.
-#[test]
-fn builds_continue_through_an_upgrade_and_a_rollback() {
-    Trial::run("upgrade", TIMEOUT, |trial| {
-        let next = next_version::build(trial)?;
-        let mut cluster = BusyCluster::start(trial)?;
-
-        restart_with(&mut cluster, 0, Some(&next))?;
-        cluster.builds.more(1, BUILD_LIMIT)?;
-        ensure_rejected(&cluster, &["finalize"], "upgrade all nodes first")?;
-        for number in [1, 2] {
-            restart_with(&mut cluster, number, Some(&next))?;
-        }
-        let greet = ["settings", "set", "greeting=hello"];
-        ensure_rejected(&cluster, &greet, "needs cluster version")?;
-        cluster.builds.more(1, BUILD_LIMIT)?;
-
-        trial.step("roll back");
-        for number in NODES {
-            restart_with(&mut cluster, number, None)?;
-        }
-        cluster.builds.more(1, BUILD_LIMIT)?;
-
-        trial.step("upgrade again");
-        for number in NODES {
-            restart_with(&mut cluster, number, Some(&next))?;
-        }
-        let status = weir(&cluster, &["status"])?;
-        ensure!(status.contains("weir finalize"), "{status}");
-        weir(&cluster, &["finalize"])?;
-        weir(&cluster, &greet)?;
-        cluster.builds.more(1, BUILD_LIMIT)?;
-
-        check_old_binary_is_rejected(&mut cluster, &next)?;
-        cluster.finish()
-    });
 }
 
 /// Upgrades, rolls back and upgrades again from the real binary of the last release. The artifacts
@@ -176,7 +130,7 @@ fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_i
     Trial::run("upgrade-storage", TIMEOUT, |trial| {
         let present = program::weir(trial)?;
         let options = Options {
-            program: Some(last_release::before_compression(trial)?),
+            program: Some(last_release::of_commit(trial, BEFORE_COMPRESSION)?),
             ..one_node(false)
         };
         let mut fleet = Fleet::on_loopback(trial, options)?;

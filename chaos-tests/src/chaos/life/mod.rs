@@ -9,7 +9,7 @@
 mod bucket_costs;
 mod builds;
 mod costs;
-mod logs;
+pub mod logs;
 
 use std::time::Duration;
 
@@ -71,7 +71,6 @@ struct Life {
 /// Runs the simulation. Fails if a release is lost, or if the cluster gets worse or more expensive
 /// with age.
 pub fn live(trial: &Trial, span: Span) -> Result<()> {
-    last_release::available()?;
     let time = SteppedTime::new(trial)?;
     let bucket = MemoryBucket::start(&time)?;
     let builder = Builder::build(trial)?;

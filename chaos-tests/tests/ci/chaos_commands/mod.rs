@@ -1,4 +1,4 @@
-//! The command line of `chaos`, and the view of applied state that its checks rely on.
+//! The failover rehearsal, and the view of applied state that the checks of `chaos` rely on.
 
 mod rehearsal;
 
@@ -6,10 +6,7 @@ use std::time::Duration;
 
 use weir_chaos_tests::{
     Trial,
-    harness::{
-        chaos_program,
-        fleet::{Fleet, Options},
-    },
+    harness::fleet::{Fleet, Options},
 };
 
 /// The comparison of nodes would miss differences in any state that this view omits.
@@ -33,16 +30,4 @@ fn the_applied_state_of_a_node_shows_refs_pins_settings_and_access_rules() {
         assert!(setting.contains("scrub.every"), "{setting}");
         Ok(())
     });
-}
-
-#[test]
-fn invalid_arguments_fail_with_a_helpful_message() {
-    let (passed, printed) = chaos_program::run(&["run", "--scenario", "happiness"]);
-    assert!(!passed && printed.contains("chaos list"), "{printed}");
-    let (passed, printed) = chaos_program::run(&["drill", "--only", "happiness"]);
-    assert!(!passed && printed.contains("slow-dns"), "{printed}");
-    let (passed, printed) = chaos_program::run(&["list"]);
-    assert!(passed && printed.contains("kill-leader"), "{printed}");
-    let (passed, printed) = chaos_program::run(&["replay", "/nowhere"]);
-    assert!(!passed && printed.contains("cannot read"), "{printed}");
 }

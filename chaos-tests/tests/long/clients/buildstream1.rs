@@ -77,11 +77,13 @@ fn artifacts_pushed_to_one_node_are_pulled_from_another() {
     });
 }
 
-/// The last release runs the import, so the refs that it stores must produce hits unchanged.
+/// The last release that accepts BuildStream 1's server as an upstream.
+const BEFORE_UPSTREAM_CHECK: &str = "d73f2149";
+
+/// An earlier release runs the import, so the refs that it stores must produce hits unchanged.
 #[test]
 fn imported_artifacts_are_hits_for_all_buildstream_1_versions() {
     Trial::run("bst1-import", TIMEOUT + RELEASE_BUILD_TIMEOUT, |trial| {
-        last_release::available()?;
         let old = BuildStream::install(trial, Release::OneFour)?;
         let new = BuildStream::install(trial, Release::One)?;
         trial.step("project of seed 1002");
@@ -96,7 +98,7 @@ fn imported_artifacts_are_hits_for_all_buildstream_1_versions() {
         let built = builder.checkout(&project, "app.bst")?;
 
         let options = Options {
-            program: Some(last_release::program(trial)?),
+            program: Some(last_release::of_commit(trial, BEFORE_UPSTREAM_CHECK)?),
             ..one_node(false)
         };
         let mut fleet = Fleet::on_loopback(trial, options)?;

@@ -36,7 +36,6 @@ const INSTALLATION: [&str; 2] = ["Try it on one machine", "Create the cluster"];
 #[ignore = "starts a Kubernetes cluster"]
 fn the_last_release_is_installed_upgraded_and_resized() {
     Trial::run("kubernetes-manual", TRIAL_TIMEOUT, |trial| {
-        last_release::available()?;
         let cluster = Cluster::start(trial, &[(images::LAST, last_release::program(trial)?)])?;
         let mut operator = Operator::new(&cluster, images::LAST)?;
         operator.follow(&read_page(INSTALLATION_PAGE)?.blocks)?;

@@ -2,7 +2,7 @@
 //!
 //! Protects: each version is elected by the other, replicates pushes to it and sends it a snapshot.
 //! Repair and the verification of copies work between them. Nodes return to the last release with
-//! the log that this version wrote.
+//! the log and the pins that this version wrote, and each node serves as soon as it has restarted.
 
 use std::{fs, ops::Range, path::Path, time::Duration};
 
@@ -30,43 +30,66 @@ const LAGGING: usize = 2;
 /// 80.
 const MISSED_PUSHES: u64 = 120;
 
-#[test]
-fn either_version_leads_the_other_and_sends_it_a_snapshot() {
-    Trial::run("mixed-versions", TRIAL_TIMEOUT, |trial| {
-        last_release::available()?;
-        let (old, new) = (last_release::program(trial)?, program::weir(trial)?);
-        let mut options = Options {
-            program: Some(old.clone()),
-            ..Options::plain()
-        };
-        options.settings.push("raft.snapshot_entries=10".into());
-        let mut fleet = Fleet::on_loopback(trial, options)?;
-        until("all nodes to vote", STEP_TIMEOUT, || {
-            Ok((fleet.voters()?.len() == 3).then_some(()))
-        })?;
+mod slow {
+    use super::*;
 
-        trial.step("the last release leads this version");
-        run_with(&mut fleet, [&old, &new, &new])?;
-        let pushed = lead(&mut fleet, 0)?;
+    /// Upgrades three nodes one by one, and rolls them back. On each way, one version leads the other.
+    #[test]
+    #[ignore = "slow"]
+    fn a_rolling_upgrade_from_the_last_release_and_a_rollback_lose_nothing() {
+        Trial::run("mixed-versions", TRIAL_TIMEOUT, |trial| {
+            let old = last_release::program(trial)?;
+            let new = program::weir(trial)?;
+            ensure!(
+                fs::read(&old)? != fs::read(&new)?,
+                "the programs are the same"
+            );
+            let mut options = Options {
+                program: Some(old.clone()),
+                ..Options::plain()
+            };
+            options.settings.push("raft.snapshot_entries=10".into());
+            let mut fleet = Fleet::on_loopback(trial, options)?;
+            push(&fleet, LEADER, 0..1)?;
+            pin(&fleet, "before-the-upgrade")?;
 
-        trial.step("this version leads two nodes that were rolled back");
-        run_with(&mut fleet, [&new, &old, &old])?;
-        let pushed = lead(&mut fleet, pushed)?;
+            trial.step("the last release leads this version");
+            let pushed = restart_with(&mut fleet, &[VOTER, LAGGING], &new, 1)?;
+            let pushed = lead(&mut fleet, pushed)?;
 
-        trial.step("all nodes are rolled back");
-        run_with(&mut fleet, [&old, &old, &old])?;
-        pull(&fleet, LEADER, 0..pushed)
-    });
+            trial.step("all nodes are upgraded");
+            let pushed = restart_with(&mut fleet, &[LEADER], &new, pushed)?;
+            pin(&fleet, "after-the-upgrade")?;
+
+            trial.step("this version leads two nodes that were rolled back");
+            let pushed = restart_with(&mut fleet, &[VOTER, LAGGING], &old, pushed)?;
+            let pushed = lead(&mut fleet, pushed)?;
+
+            trial.step("all nodes are rolled back");
+            let pushed = restart_with(&mut fleet, &[LEADER], &old, pushed)?;
+            pull(&fleet, LEADER, 0..pushed)?;
+            let pins = run_weir(&fleet, LEADER, &["ref", "show", &uri(0)])?;
+            ensure_contains(&pins, "before-the-upgrade")?;
+            ensure_contains(&pins, "after-the-upgrade")
+        });
+    }
 }
 
-/// Restarts the nodes one by one with these programs.
-fn run_with(fleet: &mut Fleet, programs: [&Path; 3]) -> Result<()> {
-    for (node, program) in programs.into_iter().enumerate() {
+/// Restarts these nodes one by one with another program. Each must then serve a ref that was pushed
+/// while it was down. The refs are numbered from `first`. Returns the next unused number.
+fn restart_with(fleet: &mut Fleet, nodes: &[usize], weir: &Path, first: u64) -> Result<u64> {
+    for (number, &node) in (first..).zip(nodes) {
         fleet.stop(node)?;
-        fleet.set_program(node, Some(program));
+        push(fleet, (node + 1) % 3, number..number + 1)?;
+        fleet.set_program(node, Some(weir));
         fleet.start_all(&[node])?;
+        pull(fleet, node, number..number + 1)?;
     }
-    Ok(())
+    Ok(first + nodes.len() as u64)
+}
+
+fn pin(fleet: &Fleet, name: &str) -> Result<()> {
+    run_weir(fleet, LEADER, &["ref", "pin", &uri(0), "--name", name]).map(drop)
 }
 
 /// Takes [`LEADER`] through an election, pushes, a snapshot and a restart. The refs that it pushes
