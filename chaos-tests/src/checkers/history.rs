@@ -89,24 +89,6 @@ impl Operation {
     }
 }
 
-#[cfg(test)]
-impl Operation {
-    /// Returns a successful operation on key 1, for histories in unit tests.
-    pub(crate) fn done(kind: Kind, value: u64, start: u64, end: u64) -> Operation {
-        Operation {
-            process: 0,
-            key: 1,
-            kind,
-            outcome: Outcome::Ok,
-            node: 0,
-            uri: 0,
-            start,
-            end,
-            value,
-        }
-    }
-}
-
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Operation {
@@ -218,63 +200,4 @@ pub fn load(path: &Path) -> Result<Vec<Operation>> {
         line.clear();
     }
     Ok(history)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn sample(number: u64) -> Operation {
-        Operation {
-            process: 3,
-            key: number as u32,
-            kind: Kind::Write,
-            outcome: Outcome::Unknown,
-            node: 1,
-            uri: 0,
-            start: number * 10,
-            end: number * 10 + 5,
-            value: number + 1,
-        }
-    }
-
-    #[test]
-    fn a_saved_history_loads_unchanged() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("history.jsonl");
-        let history: Vec<_> = (0..1000).map(sample).collect();
-        save(&path, &history).unwrap();
-        assert_eq!(load(&path).unwrap(), history);
-    }
-
-    #[test]
-    fn a_parse_error_includes_the_line_number() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("history.jsonl");
-        save(&path, &[sample(1)]).unwrap();
-        let mut text = std::fs::read_to_string(&path).unwrap();
-        text.push_str("{\"process\":1\n");
-        std::fs::write(&path, text).unwrap();
-        let error = format!("{:#}", load(&path).unwrap_err());
-        assert!(error.contains("line 2"), "{error}");
-    }
-
-    #[test]
-    fn an_operation_takes_at_most_40_bytes() {
-        assert!(size_of::<Operation>() <= 40);
-    }
-
-    #[test]
-    fn an_operation_precedes_another_only_if_it_is_known_to_have_ended() {
-        assert!(!sample(1).before(&sample(9)));
-        let done = Operation {
-            outcome: Outcome::Ok,
-            ..sample(1)
-        };
-        assert!(done.before(&sample(9)));
-        assert!(!done.before(&Operation {
-            start: done.end,
-            ..sample(9)
-        }));
-    }
 }

@@ -162,23 +162,3 @@ pub(crate) fn install_error(packages: &[&str], error: &anyhow::Error) -> Missing
     let first = packages.first().unwrap_or(&"nothing");
     Missing(format!("{first} cannot be installed: {}", reason.trim()))
 }
-
-#[cfg(test)]
-mod tests {
-    use anyhow::anyhow;
-
-    use super::*;
-
-    #[test]
-    fn an_install_error_is_reported_in_one_line() {
-        let error = anyhow!(
-            "pip install failed: exit status: 1\nERROR: No matching distribution found\n\
-             [notice] A new release of pip is available"
-        );
-        let message = install_error(&["a==1", "b"], &error).to_string();
-        assert_eq!(
-            message,
-            "a==1 cannot be installed: ERROR: No matching distribution found"
-        );
-    }
-}

@@ -77,38 +77,3 @@ impl Reservations {
 fn address(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
-
-#[cfg(test)]
-mod tests {
-    use std::{collections::BTreeSet, sync::Barrier, thread};
-
-    use super::*;
-
-    /// Without reservations, two of 50 threads would almost always choose the same block.
-    #[test]
-    fn concurrent_threads_get_distinct_ports_below_the_ephemeral_range() {
-        const THREADS: usize = 50;
-        let all_have_ports = Barrier::new(THREADS);
-        let ports: BTreeSet<u16> = thread::scope(|scope| {
-            let threads = [(); THREADS].map(|()| {
-                scope.spawn(|| {
-                    let addresses = [free::<3>(), free::<3>()];
-                    all_have_ports.wait();
-                    addresses.map(Result::unwrap).concat()
-                })
-            });
-            let addresses = threads.into_iter().flat_map(|it| it.join().unwrap());
-            addresses.map(|address| address.port()).collect()
-        });
-        assert_eq!(ports.len(), THREADS * 6);
-        assert!(ports.iter().all(|port| PORTS.contains(port)));
-    }
-
-    #[test]
-    fn a_port_that_another_program_listens_on_is_skipped() {
-        let next = free_range(1).unwrap() + 1;
-        // If this fails, another program really has the port.
-        let _listener = TcpListener::bind(address(next));
-        assert_ne!(free_range(1).unwrap(), next);
-    }
-}

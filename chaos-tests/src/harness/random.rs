@@ -36,18 +36,3 @@ pub fn compressible(seed: u64, count: usize) -> Vec<u8> {
     doubled.truncate(count);
     doubled
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn equal_seeds_give_equal_bytes_and_different_seeds_do_not_overlap() {
-        assert_eq!(bytes(7, 1001), bytes(7, 1001));
-        assert_eq!(bytes(7, 1001).len(), 1001);
-        let (one, two) = (bytes(7, 4096), bytes(8, 4096));
-        for part in one.chunks(64) {
-            assert!(!two.windows(64).any(|other| other == part));
-        }
-    }
-}

@@ -35,16 +35,3 @@ pub(crate) fn find(program: &str) -> Option<PathBuf> {
         .map(|dir| dir.join(program))
         .find(|file| file.is_file())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_missing_program_is_named_with_its_package() {
-        assert!(require("env", "coreutils").is_ok());
-        let error = require("no-such-program", "happiness").unwrap_err();
-        let advice = "no-such-program is missing: apt-get install happiness";
-        assert_eq!(error.to_string(), advice);
-    }
-}

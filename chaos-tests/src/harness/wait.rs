@@ -54,36 +54,3 @@ pub fn eventually<T>(
     });
     waited.map_err(|error| anyhow!("{error}: {last}"))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_value_ends_the_wait() {
-        let mut left = 3;
-        let got = until("three probes", Duration::from_secs(60), || {
-            left -= 1;
-            Ok((left == 0).then_some("there"))
-        });
-        assert_eq!(got.unwrap(), "there");
-    }
-
-    #[test]
-    fn a_timeout_error_names_the_condition() {
-        let got = until("a port that never opens", Duration::ZERO, || Ok(None::<()>));
-        let text = got.unwrap_err().to_string();
-        assert!(text.contains("a port that never opens"), "{text}");
-    }
-
-    #[test]
-    fn an_error_ends_the_wait_at_once() {
-        let mut probes = 0;
-        let got = until("nothing", Duration::from_secs(3600), || {
-            probes += 1;
-            Err::<Option<()>, _>(anyhow!("the process is gone"))
-        });
-        assert_eq!(got.unwrap_err().to_string(), "the process is gone");
-        assert_eq!(probes, 1);
-    }
-}

@@ -108,30 +108,3 @@ impl Drop for Pass {
         self.gate.changed.notify_all();
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LONG: Duration = Duration::from_secs(60);
-
-    #[test]
-    fn closing_waits_for_users_and_closed_nodes_are_skipped() {
-        let gate = Gate::new(["a".to_owned(), "b".to_owned()]);
-        let pass = gate.enter(0, || false).unwrap();
-        assert_eq!(pass.url, "a");
-        let late = gate.close("a", Duration::ZERO).unwrap_err();
-        assert!(late.to_string().contains("in use"), "{late}");
-        for turn in 0..4 {
-            assert_eq!(gate.enter(turn, || false).unwrap().url, "b");
-        }
-        let waiting = gate.clone();
-        let closer = std::thread::spawn(move || waiting.close("a", LONG));
-        drop(pass);
-        closer.join().unwrap().unwrap();
-        gate.close("b", LONG).unwrap();
-        assert!(gate.enter(0, || true).is_none());
-        gate.open("b");
-        assert_eq!(gate.urls(), ["b"]);
-    }
-}

@@ -3,11 +3,11 @@
 mod drill;
 mod failover;
 mod histories;
-mod mutants;
+pub mod mutants;
 mod rehearsal;
 mod smoke;
 mod soak;
-mod workers;
+pub mod workers;
 
 use std::{
     fmt::Display,
@@ -342,7 +342,7 @@ fn have_all_passed(summary: &Summary) -> Result<bool> {
 
 /// Returns `true` if no run failed. If none failed but some were inconclusive, returns an error,
 /// which exits with the code for "could not run".
-fn conclude(failed: u64, inconclusive: u64) -> Result<bool> {
+pub fn conclude(failed: u64, inconclusive: u64) -> Result<bool> {
     ensure!(
         failed > 0 || inconclusive == 0,
         "inconclusive: this machine was too busy to check the time limits of {inconclusive} of the runs"
@@ -394,29 +394,4 @@ fn minutes(minutes: f64) -> Result<Duration> {
         "expected a positive number of minutes, not {minutes}"
     );
     Ok(Duration::from_secs_f64(minutes * 60.0))
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-
-    use super::*;
-
-    #[test]
-    fn the_command_line_definition_is_valid() {
-        Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn an_inconclusive_run_neither_passes_nor_hides_a_failure() {
-        assert!(conclude(0, 0).unwrap());
-        assert!(conclude(0, 1).is_err());
-        assert!(!conclude(1, 1).unwrap());
-    }
-
-    #[test]
-    fn minutes_must_be_a_positive_number() {
-        assert_eq!(minutes(1.5).unwrap(), Duration::from_secs(90));
-        assert!(minutes(f64::NAN).is_err() && minutes(0.0).is_err());
-    }
 }

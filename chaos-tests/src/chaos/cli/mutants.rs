@@ -198,7 +198,7 @@ fn check_scenario(weir: &Path, mutant: &Mutant, wanted: &JudgedScenario) -> Resu
 
 /// Fails unless the mutant was reached and `judge` reported a problem. A startup failure or a
 /// problem from another checker does not count.
-fn verdict(report: &Report, is_reached: bool, judge: &str) -> Result<()> {
+pub fn verdict(report: &Report, is_reached: bool, judge: &str) -> Result<()> {
     let others = || report.first_problems(2);
     ensure!(is_reached, "no node reached the mutant\n{}", others());
     let is_from_checker = |problem: &String| {
@@ -208,36 +208,4 @@ fn verdict(report: &Report, is_reached: bool, judge: &str) -> Result<()> {
     let has_found = report.problems.iter().any(is_from_checker);
     ensure!(has_found, "{judge} found nothing\n{}", others());
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_known_mutants_are_chosen() {
-        let mutants = table::load(program::workspace()).unwrap();
-        assert_eq!(chosen(&mutants, &[]).unwrap().len(), mutants.len());
-        let named = chosen(&mutants, &["UrisOneByOne".into()]).unwrap();
-        assert_eq!(named.len(), 1);
-        assert!(chosen(&mutants, &["Happiness".into()]).is_err());
-    }
-
-    #[test]
-    fn a_mutant_is_caught_only_if_it_is_reached_and_its_checker_fails() {
-        let is_caught = |problem: &str, is_reached| {
-            let report = Report {
-                problems: vec![problem.into()],
-                ..Report::default()
-            };
-            verdict(&report, is_reached, "refs").is_ok()
-        };
-        let good = "refs: 1 keys have a violation";
-        assert!(is_caught(good, true));
-        assert!(!is_caught(good, false));
-        assert!(!is_caught("the run: n1 ended early", true));
-        assert!(!is_caught("availability: refs: nobody answered", true));
-        assert!(!is_caught("refsx: 1 keys", true));
-        assert!(verdict(&Report::default(), true, "refs").is_err());
-    }
 }

@@ -75,7 +75,7 @@ pub(super) fn run_all(
 }
 
 /// Replaces an inconclusive outcome with that of another run, at most [`MAX_REPEATS`] times.
-pub(super) fn repeat_while_inconclusive<T>(
+pub fn repeat_while_inconclusive<T>(
     mut outcome: T,
     verdict: impl Fn(&T) -> Verdict,
     mut repeat: impl FnMut(&T) -> T,
@@ -134,22 +134,4 @@ fn attempt(task: Task, prepare: impl FnOnce(&mut Command)) -> Result<Report> {
         fs::copy(&output, kept.join("output.log"))?;
     }
     Ok(report)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{Verdict::*, *};
-
-    #[test]
-    fn only_inconclusive_runs_are_repeated_and_only_twice() {
-        let last = |verdicts: &[Verdict]| {
-            let mut runs = verdicts.iter().copied();
-            let mut run = || runs.next().unwrap();
-            repeat_while_inconclusive(run(), |verdict| *verdict, |_| run())
-        };
-        assert_eq!(last(&[Failed, Passed]), Failed);
-        assert_eq!(last(&[Inconclusive, Failed, Passed]), Failed);
-        assert_eq!(last(&[Inconclusive, Inconclusive, Passed]), Passed);
-        assert_eq!(last(&[Inconclusive; 3]), Inconclusive);
-    }
 }

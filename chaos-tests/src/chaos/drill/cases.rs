@@ -148,23 +148,3 @@ impl fmt::Display for Case {
         )
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::faults::nemesis;
-
-    #[test]
-    fn every_fault_exists_and_the_short_selection_has_every_kind_of_cluster() {
-        for drill in DRILLS {
-            nemesis::find(drill.fault).unwrap();
-        }
-        let short: Vec<_> = DRILLS.iter().filter_map(|drill| drill.short).collect();
-        for size in SIZES {
-            assert!(short.iter().any(|(nodes, _)| *nodes == size), "{size}");
-        }
-        for wanted in [Equal, Unequal] {
-            assert!(short.iter().any(|(_, volumes)| *volumes == wanted));
-        }
-    }
-}

@@ -19,7 +19,7 @@ mod execute;
 mod outcome;
 pub mod routes;
 mod safe_to_stop;
-mod service;
+pub mod service;
 mod setup;
 
 pub use self::{

@@ -135,29 +135,3 @@ fn longest<'a>(cases: impl Iterator<Item = &'a Outcome>) -> String {
         Some(Some(outage)) => format!("{:.1} s", outage.as_secs_f64()),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::chaos::drill::{DRILLS, Volumes};
-
-    #[test]
-    fn the_table_sums_builds_and_shows_the_longest_outage() {
-        let outcome = |drill: usize, failed_builds, seconds: Option<u64>| Outcome {
-            builds: 2,
-            failed_builds,
-            outage: seconds.map(Duration::from_secs),
-            ..Outcome::new(DRILLS[drill].case(3, Volumes::Equal, 1))
-        };
-        let outcomes = [
-            outcome(0, 1, Some(7)),
-            outcome(0, 0, Some(2)),
-            outcome(1, 0, Some(1)),
-            outcome(1, 0, None),
-        ];
-        let table = Table(&outcomes).to_string();
-        let rows: Vec<_> = table.lines().skip(2).collect();
-        assert!(rows[0].contains("| 1 of 4 | 7.0 s | - |"), "{table}");
-        assert!(rows[1].contains("| 0 of 4 | not resumed | - |"), "{table}");
-    }
-}

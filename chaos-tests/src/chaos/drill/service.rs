@@ -114,7 +114,7 @@ impl Log {
 }
 
 /// Returns the longest gap in the sequence of `since` and the ascending `times` after it.
-fn longest_gap(since: Instant, times: impl Iterator<Item = Instant>) -> Duration {
+pub fn longest_gap(since: Instant, times: impl Iterator<Item = Instant>) -> Duration {
     let mut last = since;
     let later = times.filter(|time| *time >= since);
     let gaps = later.map(|time| time - std::mem::replace(&mut last, time));
@@ -183,18 +183,4 @@ pub(super) fn read_back_once(fleet: &Fleet, nodes: &[usize], pushes: &[Pushed]) 
 async fn read(connection: &Connection, push: &Pushed) -> Result<()> {
     verify::ref_target(connection, &push.uri, push.blob).await?;
     Ok(verify::streamed(connection, push.blob).await?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_outage_counts_even_if_the_first_pushes_succeed() {
-        let start = Instant::now();
-        let at = |seconds| start + Duration::from_secs(seconds);
-        let gap = |times: &[u64]| longest_gap(at(10), times.iter().map(|time| at(*time)));
-        assert_eq!(gap(&[1, 14, 15]).as_secs(), 4);
-        assert_eq!(gap(&[1, 11, 12, 19, 20]).as_secs(), 7);
-    }
 }

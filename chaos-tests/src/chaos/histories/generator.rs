@@ -142,18 +142,3 @@ fn select_choices(rng: &mut SmallRng, nodes: usize) -> Vec<(u32, Vec<Step>)> {
     }
     choices
 }
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn generation_is_deterministic_and_covers_all_verbs() {
-        assert_eq!(generate(1, 30), generate(1, 30));
-        let generated = (0..200).flat_map(|seed| generate(seed, 30).steps);
-        let generated: BTreeSet<_> = generated.map(Step::verb).collect();
-        assert_eq!(generated, Step::all().into_iter().map(Step::verb).collect());
-    }
-}

@@ -13,11 +13,11 @@ use super::step::{MAX_MEMBERS, Step};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {
     /// The initial number of members.
-    pub(super) nodes: usize,
+    pub nodes: usize,
     /// `true` if the archive's grace period ends during `collect`; otherwise it ends only during
     /// `wait`.
-    pub(super) has_short_grace: bool,
-    pub(super) steps: Vec<Step>,
+    pub has_short_grace: bool,
+    pub steps: Vec<Step>,
 }
 
 impl History {
@@ -26,11 +26,11 @@ impl History {
     }
 
     /// Returns `true` if the history has a `wait` step. Such a history cannot also set the clocks.
-    pub(super) fn skips_time(&self) -> bool {
+    pub fn skips_time(&self) -> bool {
         self.steps.iter().any(|it| matches!(it, Step::Wait(_)))
     }
 
-    pub(super) fn with_steps(&self, steps: impl IntoIterator<Item = Step>) -> History {
+    pub fn with_steps(&self, steps: impl IntoIterator<Item = Step>) -> History {
         History {
             steps: steps.into_iter().collect(),
             ..*self
@@ -82,32 +82,5 @@ impl FromStr for History {
             has_short_grace: grace == "short",
             steps: steps.collect::<Result<_>>()?,
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_step_is_parsed_from_its_text() {
-        let history = History {
-            nodes: 3,
-            has_short_grace: true,
-            steps: Step::all(),
-        };
-        assert_eq!(history.to_string().parse::<History>().unwrap(), history);
-    }
-
-    #[test]
-    fn a_malformed_history_is_rejected_with_the_cause() {
-        for (text, cause) in [
-            ("push a", "expected \"nodes"),
-            ("nodes 9, grace long: push a", "1 to 4 nodes"),
-            ("nodes 1, grace long: push z", "unknown step \"push z\""),
-        ] {
-            let error = text.parse::<History>().unwrap_err().to_string();
-            assert!(error.contains(cause), "{error}");
-        }
     }
 }

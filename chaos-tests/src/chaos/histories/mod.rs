@@ -24,13 +24,13 @@
 
 mod failure;
 mod generator;
-mod history;
-mod model;
+pub mod history;
+pub mod model;
 mod operator;
-mod releases;
+pub mod releases;
 mod run;
 mod shrink;
-mod step;
+pub mod step;
 
 pub(super) use self::operator::buildstream::Builder;
 pub use self::{

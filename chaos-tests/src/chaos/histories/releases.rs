@@ -61,17 +61,17 @@ static CONTENTS: LazyLock<Vec<(File, Content)>> = LazyLock::new(|| {
 });
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Release(usize);
+pub struct Release(usize);
 
-pub(super) type Releases = BTreeSet<Release>;
+pub type Releases = BTreeSet<Release>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct File(&'static str);
+pub struct File(&'static str);
 
 /// One of the artifacts that are pushed under the keys of a release. Every successful build has all
 /// files of the release, and a small file of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Build {
+pub enum Build {
     Original,
     Rebuilt,
     /// A successful build that comes from a leaked token.
@@ -87,31 +87,31 @@ struct Content {
 
 impl Release {
     /// The release that real BuildStream builds and pulls, as the element `h.img.bst`.
-    pub(super) const BUILT: Release = Release(7);
+    pub const BUILT: Release = Release(7);
 
-    pub(super) fn all() -> impl Iterator<Item = Release> + Clone {
+    pub fn all() -> impl Iterator<Item = Release> + Clone {
         (0..RELEASES.len()).map(Release)
     }
 
-    pub(super) fn files(self) -> impl Iterator<Item = File> {
+    pub fn files(self) -> impl Iterator<Item = File> {
         RELEASES[self.0].1.iter().copied()
     }
 
-    pub(super) fn own_file(self) -> File {
+    pub fn own_file(self) -> File {
         self.files().last().expect("a release has files")
     }
 
     /// Returns the element with the release's cache keys, if the release is one of the
-    /// [`ELEMENTS`].
-    pub(super) fn element(self) -> Option<Element> {
+    /// `ELEMENTS`.
+    pub fn element(self) -> Option<Element> {
         self.is_element().then(|| Element::named(&self.to_string()))
     }
 
-    pub(super) fn is_element(self) -> bool {
+    pub fn is_element(self) -> bool {
         ELEMENTS.contains(&RELEASES[self.0].0)
     }
 
-    pub(super) fn builds(self) -> impl Iterator<Item = Build> {
+    pub fn builds(self) -> impl Iterator<Item = Build> {
         let others = self
             .is_element()
             .then_some([Build::Rebuilt, Build::Bad, Build::Failed]);
@@ -121,7 +121,7 @@ impl Release {
     }
 
     /// Returns the URI that is pinned, or for [`BUILT`](Self::BUILT) the prefix of its URIs.
-    pub(super) fn uri(self) -> String {
+    pub fn uri(self) -> String {
         match self.element() {
             Some(element) => element.strong_uri(),
             None if self == Release::BUILT => format!("{ARTIFACT_PREFIX}os/"),
@@ -129,7 +129,7 @@ impl Release {
         }
     }
 
-    pub(super) fn artifact(self, build: Build) -> &'static SyntheticArtifact {
+    pub fn artifact(self, build: Build) -> &'static SyntheticArtifact {
         &ARTIFACTS[&(self, build)]
     }
 
@@ -146,31 +146,31 @@ impl Release {
 
 impl File {
     /// The files that histories purge. The second is stored as chunks.
-    pub(super) const SECRETS: [File; 2] = [File("key"), File("disk")];
+    pub const SECRETS: [File; 2] = [File("key"), File("disk")];
 
-    pub(super) fn all() -> impl Iterator<Item = File> {
+    pub fn all() -> impl Iterator<Item = File> {
         CONTENTS.iter().map(|(file, _)| *file)
     }
 
-    pub(super) fn releases(self) -> Releases {
+    pub fn releases(self) -> Releases {
         let has_it = |release: &Release| release.files().any(|file| file == self);
         Release::all().filter(has_it).collect()
     }
 
     /// Returns `true` if this file has exactly the bytes of one chunk of `other`.
-    pub(super) fn is_chunk_of(self, other: File) -> bool {
+    pub fn is_chunk_of(self, other: File) -> bool {
         (self, other) == (File("zeros"), File("disk"))
     }
 
-    pub(super) fn bytes(self) -> Bytes {
+    pub fn bytes(self) -> Bytes {
         self.content().bytes.clone()
     }
 
-    pub(super) fn is_small(self) -> bool {
+    pub fn is_small(self) -> bool {
         self.content().bytes.len() == SMALL_BYTES
     }
 
-    pub(super) fn markers(self) -> &'static [String] {
+    pub fn markers(self) -> &'static [String] {
         &self.content().markers
     }
 

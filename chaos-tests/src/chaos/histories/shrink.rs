@@ -83,22 +83,3 @@ fn without_impossible_steps(history: &History) -> History {
         is_possible
     }))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_steps_that_cause_the_failure_and_their_preconditions_remain() {
-        let history = "nodes 3, grace long: release a, fill, snapshot, release b, stop 2, push c, \
-                       start, rollback, fill, release b, rollback, unpin a, backup";
-        let fails = |history: &History| {
-            let position = |text| history.steps.iter().position(|it| it.to_string() == text);
-            let (release, rollback) = (position("release b")?, position("rollback")?);
-            (release < rollback).then_some(rollback + 1)
-        };
-        let shrunk = shrink(&history.parse().unwrap(), 8, fails);
-        let expected = "nodes 1, grace long: snapshot, release b, rollback";
-        assert_eq!(shrunk.to_string(), expected);
-    }
-}

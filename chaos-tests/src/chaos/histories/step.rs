@@ -5,7 +5,7 @@ use std::fmt;
 use super::releases::{Build, File, Release, Releases};
 
 /// One more than the number of replicas, so that blobs move between nodes.
-pub(super) const MAX_MEMBERS: usize = 4;
+pub const MAX_MEMBERS: usize = 4;
 
 /// The offset of a skewed clock. S3 accepts requests with a skew of up to 15 minutes.
 const CLOCK_SECONDS: i64 = 600;
@@ -15,7 +15,7 @@ const WAIT_HOURS: [u32; 4] = [5, 2 * 24, 40 * 24, 270 * 24];
 /// One action of a history. Nodes are identified by their position among the members, starting at
 /// 1, so a step keeps its meaning when earlier steps are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub enum Step {
     /// Pushes the original build.
     Push(Release),
     PushFailure(Release),
@@ -123,7 +123,7 @@ pub(super) enum Step {
 
 /// A stage of a round of archiving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub enum Stage {
     WritePack,
     ReadPack,
     WriteBackup,
@@ -131,7 +131,7 @@ pub(super) enum Stage {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub enum Fault {
     KillLeader,
     PauseLeader,
     KillFollower,
@@ -142,7 +142,7 @@ pub(super) enum Fault {
 
 /// A retention rule for all releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rules {
+pub enum Rules {
     None,
     Keep,
     Archive,
@@ -151,7 +151,7 @@ pub(super) enum Rules {
 
 impl Step {
     /// Returns every step with every possible argument.
-    pub(super) fn all() -> Vec<Step> {
+    pub fn all() -> Vec<Step> {
         use Step::*;
         let mut all = vec![
             Fill, Check, Start, Join, Remove, Replace, Snapshot, Rollback, Revert, Lift,
@@ -216,12 +216,12 @@ impl Step {
     }
 
     /// Returns the name of the variant in kebab case.
-    pub(super) fn verb(self) -> String {
+    pub fn verb(self) -> String {
         kebab_case(self)
     }
 
     /// Returns the step that has the same effect on the guarantees.
-    pub(super) fn effect(self) -> Step {
+    pub fn effect(self) -> Step {
         match self {
             Step::Interrupt(Fault::LoseVolumes) => Step::Rebuild,
             Step::Interrupt(_) => Step::Collect,
@@ -231,20 +231,20 @@ impl Step {
 
     /// Returns `true` if a request to the bucket stays held during this step, which does not wait
     /// for the archive.
-    pub(super) fn keeps_hold(self) -> bool {
+    pub fn keeps_hold(self) -> bool {
         use Step::*;
         matches!(self, Push(_) | Pin(_) | Release(_) | Unpin(_))
     }
 
     /// Returns the release that the step names, or the releases that contain the file that it
     /// names.
-    pub(super) fn releases(self) -> Releases {
+    pub fn releases(self) -> Releases {
         let of_file = self.file().map(File::releases).unwrap_or_default();
         of_file.into_iter().chain(self.release()).collect()
     }
 
     /// Returns the position of the member that the step acts on.
-    pub(super) fn position(self) -> Option<usize> {
+    pub fn position(self) -> Option<usize> {
         use Step::*;
         match self {
             Stop(it) | Kill(it) | Restart(it) | Drain(it) | Recover(it) => Some(it),
@@ -253,7 +253,7 @@ impl Step {
     }
 
     /// Returns the build that a client pushes in this step.
-    pub(super) fn pushed(self) -> Option<(Release, Build)> {
+    pub fn pushed(self) -> Option<(Release, Build)> {
         match self {
             Step::Push(it) | Step::Release(it) => Some((it, Build::Original)),
             Step::PushFailure(it) => Some((it, Build::Failed)),
@@ -264,7 +264,7 @@ impl Step {
     }
 
     /// Returns the build that a merge request pushes in this step.
-    pub(super) fn merge_request(self) -> Option<(Release, Build)> {
+    pub fn merge_request(self) -> Option<(Release, Build)> {
         match self {
             Step::MergeRequest(it) => Some((it, Build::Rebuilt)),
             Step::MergeRequestFailure(it) => Some((it, Build::Failed)),

@@ -21,7 +21,7 @@ const MAX_REPORTED: usize = 10;
 
 /// Something that the test does to the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outage {
+pub enum Outage {
     /// The clocks step forward, which makes calls in flight time out and ends the Raft term.
     TimeStep,
     /// A node is stopped, killed or replaced.
@@ -85,15 +85,15 @@ const EXPLAINED: &[(Outage, &str, &[&str])] = &[
 
 /// The outages that the test has caused, in stepped time.
 #[derive(Default)]
-pub(super) struct Outages(Vec<(Outage, Range<SystemTime>)>);
+pub struct Outages(Vec<(Outage, Range<SystemTime>)>);
 
 impl Outages {
-    pub(super) fn record(&mut self, outage: Outage, period: Range<SystemTime>) {
+    pub fn record(&mut self, outage: Outage, period: Range<SystemTime>) {
         self.0.push((outage, period.start..period.end + AFTERMATH));
     }
 
     /// Returns `true` if a line of a log warns of an outage that was in progress at its time.
-    fn explain(&self, line: &str) -> Result<bool> {
+    pub fn explain(&self, line: &str) -> Result<bool> {
         let time = line.split(' ').next().unwrap_or_default();
         let time = humantime::parse_rfc3339(time).with_context(|| format!("no time in {line}"))?;
         // The clocks step every night.
@@ -137,28 +137,4 @@ pub(super) fn violations(life: &Life, checks_warnings: bool) -> Result<Vec<Strin
         found.push(format!("only {passes} retention passes in {nights} nights"));
     }
     Ok(found)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_warning_needs_its_own_outage_at_its_own_time() {
-        let time = |text| humantime::parse_rfc3339(text).unwrap();
-        let mut outages = Outages::default();
-        let period = time("2030-03-01T00:00:00Z")..time("2030-03-10T00:00:00Z");
-        outages.record(Outage::NodeDown, period);
-        let explains = |day: &str, text: &str| {
-            let line = format!("2030-{day}T12:00:00.000001Z  WARN weir: {text}");
-            outages.explain(&line).unwrap()
-        };
-        let peer_is_down = "n3 did not respond: Connection refused";
-        assert!(explains("03-05", peer_is_down));
-        assert!(!explains("02-27", peer_is_down));
-        assert!(!explains("03-20", peer_is_down));
-        assert!(explains("02-27", "archiving has failed: timed out"));
-        assert!(!explains("03-05", "archiving has failed: access denied"));
-        assert!(!explains("03-05", "the disk does not respond"));
-    }
 }

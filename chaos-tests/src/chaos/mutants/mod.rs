@@ -12,8 +12,6 @@
 pub mod copy;
 pub mod fit;
 pub mod suites;
-#[cfg(test)]
-mod switch;
 pub mod table;
 
 /// Environment variable that enables a mutant in a program built from the copy.
@@ -23,30 +21,4 @@ pub const VARIABLE: &str = "WEIR_MUTANT";
 #[must_use]
 pub fn reached(name: &str) -> String {
     format!("mutant reached: {name}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{suites::TestProgram, *};
-
-    /// Fails if its mutant is enabled. The next test runs it that way.
-    #[test]
-    fn probe() {
-        assert!(!switch::mutant("Probe"));
-    }
-
-    #[test]
-    fn only_the_named_mutant_is_enabled_and_reports_being_reached() {
-        let own = TestProgram {
-            program: std::env::current_exe().unwrap(),
-            dir: env!("CARGO_MANIFEST_DIR").into(),
-        };
-        let probe = "chaos::mutants::tests::probe";
-        let run = |name: &str| own.run(probe, &[(VARIABLE, name.into())]).unwrap();
-        let (on, other) = (run("Probe"), run("Another"));
-        assert!(!on.has_passed && on.output.contains(&reached("Probe")));
-        assert!(other.has_passed && !other.output.contains("mutant reached"));
-        let error = own.run("chaos::mutants::tests::none", &[]).err().unwrap();
-        assert!(error.to_string().contains("there is no test"), "{error}");
-    }
 }

@@ -180,38 +180,3 @@ fn expected(hits: &[Hit<'_>]) -> Option<Expected> {
     isolated.retain(|number| !otherwise.contains(number));
     Some(Expected { states, isolated })
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::faults::nemesis;
-
-    #[test]
-    fn the_table_lists_known_faults_and_the_most_severe_state_is_expected() {
-        for (number, (fault, _)) in TABLE.iter().enumerate() {
-            nemesis::find(fault).unwrap();
-            assert!(TABLE[..number].iter().all(|(other, _)| other != fault));
-        }
-        assert!(
-            ISOLATING_FAULTS
-                .iter()
-                .all(|fault| TABLE.contains(&(fault, Reported::Down)))
-        );
-        let hit = |fault, victims| Hit { fault, victims };
-        let full = hit("disk-full", &[0, 1][..]);
-        let worst = expected(&[hit("kill", &[1]), full]).unwrap();
-        assert_eq!(
-            Vec::from_iter(worst.states),
-            [(0, Reported::Full), (1, Reported::Down)]
-        );
-        assert!(worst.isolated.is_empty());
-        assert_eq!(expected(&[full, hit("churn", &[3])]), None);
-        let alone = hit("isolate", &[1, 2][..]);
-        let expected = expected(&[alone, hit("pause", &[1])]).unwrap();
-        assert_eq!(
-            Vec::from_iter(expected.isolated),
-            [2],
-            "a paused node cannot report"
-        );
-    }
-}

@@ -17,23 +17,23 @@ use crate::{
 
 /// The facts about a run that a checker needs in addition to the history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Terms {
+pub struct Terms {
     /// `true` if refs were read with linearizable consistency.
-    pub(super) linearizable: bool,
+    pub linearizable: bool,
     /// `true` if no fault was injected.
-    pub(super) undisturbed: bool,
+    pub undisturbed: bool,
     /// The responses that the checkers must ignore.
-    pub(super) unreliable: UnreliableSpans,
+    pub unreliable: UnreliableSpans,
     /// Lease of blobs and refs in microseconds. `None` means that they never expire.
     #[serde(default)]
-    pub(super) lease: Option<u64>,
+    pub lease: Option<u64>,
     /// The intervals of the faults, in which a node may be missing a quorum or a closure.
     #[serde(default)]
-    pub(super) faults: Vec<Range<u64>>,
+    pub faults: Vec<Range<u64>>,
 }
 
 impl Terms {
-    pub(super) fn new(
+    pub fn new(
         reads: Reads,
         faults: Vec<Range<u64>>,
         unreliable: UnreliableSpans,
@@ -50,7 +50,7 @@ impl Terms {
 }
 
 /// Checks the history of one workload.
-pub(super) fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict {
+pub fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict {
     let mut history = terms.unreliable.discount(history);
     match kind {
         Kind::Refs | Kind::Artifacts => {
@@ -98,30 +98,4 @@ fn drop_unleased_reads(
         let is_evictable_read = op.kind == Call::Read && may_be_evicted(op);
         !is_evictable_read || pushes.get(&op.key).is_some_and(|all| all.iter().any(holds))
     });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_ref_may_be_missing_only_after_its_lease_has_ended() {
-        let write = Operation::done(Call::Write, 1, 10, 19);
-        let miss = |start, end| Operation::done(Call::Read, ABSENT, start, end);
-        let judged = |miss, lease| {
-            let terms = Terms::new(
-                Reads::Available,
-                Vec::new(),
-                UnreliableSpans::default(),
-                lease,
-            );
-            let verdict = judge(Kind::Refs, &terms, &[write, miss]);
-            verdict.ensure_passed().is_ok()
-        };
-        let lease = Some(Duration::from_micros(100));
-        assert!(!judged(miss(20, 29), lease));
-        assert!(!judged(miss(90, 110), lease));
-        assert!(judged(miss(90, 111), lease));
-        assert!(!judged(miss(90, 111), None));
-    }
 }

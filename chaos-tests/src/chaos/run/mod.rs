@@ -21,17 +21,17 @@ pub mod cluster_under_test;
 pub mod contention;
 mod execute;
 mod fault_visibility;
-mod judge;
+pub mod judge;
 mod on_fleet;
 mod read_back;
-mod record;
-mod report;
-mod step_checks;
-mod stopped_volumes;
+pub mod record;
+pub mod report;
+pub mod step_checks;
+pub mod stopped_volumes;
 mod summary;
 pub mod target;
 mod timeline;
-mod workloads;
+pub mod workloads;
 
 pub use self::{
     contention::busy,

@@ -89,27 +89,3 @@ fn walk(
     report.reads += read.len() as u64;
     Ok(read)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::workloads::load::{content::Digest, ledger::Acknowledged};
-
-    #[test]
-    fn entries_expire_only_if_there_is_a_lease() {
-        let entry = |at| Entry {
-            at,
-            node: 0,
-            what: Acknowledged::Blob(Digest::of(b"anything")),
-        };
-        let clock = Clock::start();
-        let second = Duration::from_secs(1);
-        let mut entries = vec![
-            entry(0),
-            entry(MAX_DURATION.as_micros() as u64 + 60_000_000),
-        ];
-        assert_eq!(ended(&mut entries, None, clock), []);
-        assert_eq!(ended(&mut entries, Some(second), clock), [entry(0)]);
-        assert_eq!(entries.len(), 1);
-    }
-}

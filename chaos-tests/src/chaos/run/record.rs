@@ -16,23 +16,23 @@ const FILE: &str = "run.json";
 
 /// The facts needed to check a run again.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Record {
-    pub(super) scenario: String,
-    pub(super) seed: u64,
-    pub(super) terms: Terms,
+pub struct Record {
+    pub scenario: String,
+    pub seed: u64,
+    pub terms: Terms,
     /// Kinds of the workloads, with one history each.
-    pub(super) kinds: Vec<Kind>,
+    pub kinds: Vec<Kind>,
 }
 
 impl Record {
-    pub(super) fn save(&self, dir: &Path) -> Result<()> {
+    pub fn save(&self, dir: &Path) -> Result<()> {
         let text = serde_json::to_string_pretty(self)?;
         Ok(fs::write(dir.join(FILE), text)?)
     }
 }
 
 /// Writes the history of one workload.
-pub(super) fn save_history(dir: &Path, kind: Kind, history: &[Operation]) -> Result<()> {
+pub fn save_history(dir: &Path, kind: Kind, history: &[Operation]) -> Result<()> {
     history::save(&dir.join(file_of(kind)), history)
 }
 
@@ -60,51 +60,4 @@ pub fn replay(dir: &Path) -> Result<(Vec<String>, Vec<String>)> {
         }
     }
     Ok((lines, problems))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::checkers::{
-        history::{ABSENT, Kind as Call},
-        oracle::unreliable::UnreliableSpans,
-    };
-
-    fn operation(kind: Call, start: u64, value: u64) -> Operation {
-        Operation::done(kind, value, start, start + 5)
-    }
-
-    #[test]
-    fn a_saved_run_can_be_replayed_with_each_checker() {
-        let good = [operation(Call::Write, 10, 1), operation(Call::Read, 20, 1)];
-        let lost = [
-            operation(Call::Write, 10, 1),
-            operation(Call::Read, 20, ABSENT),
-        ];
-        let kinds = [Kind::Refs, Kind::Artifacts, Kind::Blobs, Kind::Presence];
-        for linearizable in [false, true] {
-            for (history, wrong) in [(&good, 0), (&lost, kinds.len())] {
-                let dir = tempfile::tempdir().unwrap();
-                let record = Record {
-                    scenario: "calm".into(),
-                    seed: 1,
-                    terms: Terms {
-                        linearizable,
-                        undisturbed: true,
-                        unreliable: UnreliableSpans::default(),
-                        lease: None,
-                        faults: Vec::new(),
-                    },
-                    kinds: kinds.to_vec(),
-                };
-                record.save(dir.path()).unwrap();
-                for kind in kinds {
-                    save_history(dir.path(), kind, history).unwrap();
-                }
-                let (lines, problems) = replay(dir.path()).unwrap();
-                assert_eq!((lines.len(), problems.len()), (5, wrong), "{problems:?}");
-            }
-        }
-        assert!(replay(Path::new("/nowhere")).is_err());
-    }
 }

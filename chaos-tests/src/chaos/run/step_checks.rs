@@ -17,7 +17,7 @@ const ZONE_LOSS: &str = "zone-loss";
 
 /// State of the cluster between two steps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Snapshot {
+pub struct Snapshot {
     /// The Raft term, from the status.
     term: u64,
     nodes: BTreeMap<String, Held>,
@@ -40,7 +40,7 @@ impl Snapshot {
         Snapshot::of(&status.context("no member returns a status")?)
     }
 
-    fn of(status: &Value) -> Result<Snapshot> {
+    pub fn of(status: &Value) -> Result<Snapshot> {
         let rows = status["nodes"]
             .as_array()
             .context("the status has no nodes")?;
@@ -63,7 +63,7 @@ impl Snapshot {
     }
 
     /// Returns a message for each node that has fetched more bytes than it has gained.
-    fn fetched_again(&self, earlier: &Snapshot) -> Vec<String> {
+    pub fn fetched_again(&self, earlier: &Snapshot) -> Vec<String> {
         let again = |(name, now): (&String, &Held)| {
             let before = earlier.nodes.get(name)?;
             let gained = now.bytes.saturating_sub(before.bytes);
@@ -108,35 +108,4 @@ pub(super) fn judge(
         }
     }
     Ok(after)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn snapshot(term: u64, bytes: u64, fetched: u64) -> Snapshot {
-        let repair = json!({"fetched_bytes": fetched});
-        let node = json!({"name": "n1", "bytes": bytes, "repair": repair});
-        Snapshot::of(&json!({"term": term, "nodes": [node]})).unwrap()
-    }
-
-    #[test]
-    fn fetching_data_that_a_node_already_had_is_detected() {
-        let before = snapshot(1, 10 << 20, 5 << 20);
-        assert_eq!(
-            snapshot(1, 12 << 20, 3 << 20).fetched_again(&before).len(),
-            0
-        );
-        assert_eq!(
-            snapshot(1, 12 << 20, 8 << 20).fetched_again(&before).len(),
-            1
-        );
-        // The node has evicted blobs in the meantime.
-        assert_eq!(snapshot(1, 9 << 20, 0).fetched_again(&before).len(), 0);
-        let node = json!({"name": "n1", "bytes": 1, "uncompressed_bytes": 12 << 20,
-            "repair": {"fetched_bytes": 3 << 20}});
-        let compressed = Snapshot::of(&json!({"term": 1, "nodes": [node]})).unwrap();
-        assert_eq!(compressed.fetched_again(&before).len(), 0);
-        assert!(Snapshot::of(&json!({"nodes": []})).is_err());
-    }
 }

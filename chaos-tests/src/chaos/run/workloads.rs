@@ -57,7 +57,7 @@ const BUILD_TIMEOUT: Duration = Duration::from_secs(240);
 /// The kind of a workload, which determines its checker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Kind {
+pub enum Kind {
     Refs,
     Blobs,
     Artifacts,

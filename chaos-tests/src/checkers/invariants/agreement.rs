@@ -24,7 +24,7 @@ pub fn wait(fleet: &Fleet, limit: Duration) -> Result<()> {
 }
 
 /// Fails unless all states are equal. Each state is paired with the name of its node.
-fn check(states: &[(&str, BTreeSet<String>)]) -> Result<()> {
+pub fn check(states: &[(&str, BTreeSet<String>)]) -> Result<()> {
     let items: BTreeSet<_> = states.iter().flat_map(|(_, state)| state).collect();
     let differences = items.into_iter().filter_map(|item| {
         let holders = states.iter().filter(|(_, state)| state.contains(item));
@@ -36,23 +36,4 @@ fn check(states: &[(&str, BTreeSet<String>)]) -> Result<()> {
     let listed = differences[..count.min(MAX_LISTED)].join("\n");
     ensure!(count == 0, "{count} items differ\n{listed}");
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_item_that_is_missing_or_different_on_one_node_is_found() {
-        let state = |items: &[&str]| items.iter().map(ToString::to_string).collect();
-        let with_third = |third| {
-            let same = ["access: 1", "ref a"];
-            check(&[("n1", state(&same)), ("n2", state(&same)), ("n3", third)])
-        };
-        with_third(state(&["access: 1", "ref a"])).unwrap();
-        let missing = with_third(state(&["access: 1"])).unwrap_err().to_string();
-        assert!(missing.contains("only on n1, n2: ref a"), "{missing}");
-        let other = with_third(state(&["access: 2", "ref a"])).unwrap_err();
-        assert!(other.to_string().contains("only on n3: access: 2"));
-    }
 }

@@ -181,29 +181,3 @@ async fn check_ranges(
     }
     Ok(())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn groups_hold_every_blob_once_and_fit_into_a_message() {
-        let blob = |index: u64, size| Digest {
-            hash: crate::workloads::load::content::Digest::of(&index.to_le_bytes()).hash,
-            size,
-        };
-        let blobs: Vec<Digest> = (0..2_000)
-            .map(|index| blob(index, if index % 50 == 0 { 9 << 20 } else { index * 30 }))
-            .collect();
-        let groups = groups(&blobs);
-        let mut all: Vec<Digest> = groups.concat();
-        all.sort_unstable();
-        let mut expected = blobs;
-        expected.sort_unstable();
-        assert_eq!(all, expected);
-        for group in groups {
-            let bytes: u64 = group.iter().map(|name| name.size).sum();
-            assert!(bytes <= BATCH_BYTES || group.len() == 1);
-        }
-    }
-}

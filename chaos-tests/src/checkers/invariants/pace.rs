@@ -8,7 +8,7 @@ use std::ops::Range;
 use anyhow::{Result, ensure};
 
 /// The minimum number of responses outside the faults for a meaningful baseline.
-const MIN_RESPONSES: usize = 30;
+pub const MIN_RESPONSES: usize = 30;
 
 /// Fails unless the throughput during `faults` is at least the fraction `min_ratio` of the
 /// throughput in the rest of `work`. `ends` holds the end times of successful requests. All times
@@ -32,30 +32,4 @@ pub fn check(ends: &[u64], work: &Range<u64>, faults: &Range<u64>, min_ratio: f6
          expected a ratio of at least {min_ratio:.2}"
     );
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn throughput_below_the_minimum_ratio_is_rejected() {
-        let work = 0..10_000_000;
-        let faults = 4_000_000..8_000_000;
-        // Ten responses per second, and `during` responses in total while the faults last.
-        let ends = |during: u64| -> Vec<u64> {
-            let baseline = (0..100_u64).map(|at| at * 100_000 + 1);
-            let mut ends: Vec<u64> = baseline.filter(|end| !faults.contains(end)).collect();
-            ends.extend((0..during).map(|at| 4_000_000 + at * 4_000_000 / during));
-            ends
-        };
-        check(&ends(40), &work, &faults, 0.8).unwrap();
-        check(&ends(33), &work, &faults, 0.8).unwrap();
-        assert!(check(&ends(30), &work, &faults, 0.8).is_err());
-        assert!(check(&ends(1), &work, &faults, 0.8).is_err());
-        check(&ends(10), &work, &faults, 0.2).unwrap();
-        assert!(check(&[], &work, &faults, 0.0).is_err());
-        let only_during = [faults.start; 2 * MIN_RESPONSES];
-        assert!(check(&only_during, &work, &faults, 0.8).is_err());
-    }
 }

@@ -30,7 +30,7 @@ const RULE: &str = "no order of the operations explains this response";
 
 /// Result of the search.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Outcome {
+pub enum Outcome {
     Possible,
     Impossible(Box<Violation>),
     Undecided,
@@ -52,7 +52,7 @@ struct Search<'a> {
 
 /// Searches for a valid order of the operations of one key. Operations with an unknown outcome must
 /// end at `u64::MAX`.
-pub(super) fn search(operations: &[Operation]) -> Outcome {
+pub fn search(operations: &[Operation]) -> Outcome {
     let mut search = Search {
         operations,
         open: [None; MAX_OPEN],

@@ -10,17 +10,15 @@
 //!  members    ──► placement  the owners of each slot
 //! ```
 //!
-//! Each oracle is a pure function. Its tests include histories that it must reject, which shows
-//! that it can detect violations.
+//! Each oracle is a pure function. Its tests in `tests/checkers` include histories that it must
+//! reject, which shows that it can detect violations.
 
 pub mod available;
 pub mod blobs;
 pub mod degraded;
-mod frontier;
+pub mod frontier;
 pub mod linear;
 pub mod placement;
-#[cfg(test)]
-mod simulated;
 pub mod unreliable;
 mod zones;
 

@@ -263,18 +263,3 @@ pub static KINDS: &[Kind] = &[
     lossy("raft-deleted", Processes, |seed| Box::new(RaftDeleted::new(seed, Others::Running))),
     lossy("raft-deleted-behind", Processes, |seed| Box::new(RaftDeleted::new(seed, Others::Behind))),
 ];
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fault_names_are_unique() {
-        for kind in KINDS {
-            let same = KINDS.iter().filter(|other| other.name == kind.name);
-            assert_eq!(same.count(), 1, "{}", kind.name);
-            assert!(find(kind.name).is_ok());
-        }
-        assert!(find("happiness").is_err());
-    }
-}

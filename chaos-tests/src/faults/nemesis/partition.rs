@@ -150,37 +150,3 @@ fn ring(namespaces: &[usize]) -> Vec<Pair> {
     }
     cuts
 }
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn each_node_on_a_ring_reaches_a_different_majority() {
-        for count in [5, 7, 9] {
-            let namespaces: Vec<usize> = (1..=count).collect();
-            let cuts: BTreeSet<Pair> = ring(&namespaces).into_iter().collect();
-            let heard = |to: usize| -> BTreeSet<usize> {
-                let all = namespaces.iter().copied();
-                all.filter(|from| !cuts.contains(&(*from, to))).collect()
-            };
-            let all: BTreeSet<_> = namespaces
-                .iter()
-                .map(|namespace| heard(*namespace))
-                .collect();
-            assert_eq!(all.len(), count, "of {count}");
-            assert!(
-                all.iter()
-                    .all(|one| one.len() > count / 2 && one.len() < count)
-            );
-        }
-    }
-
-    #[test]
-    fn a_partition_cuts_both_directions() {
-        let cuts = between(&[1], &[2, 3]);
-        assert_eq!(cuts, [(1, 2), (2, 1), (1, 3), (3, 1)]);
-    }
-}

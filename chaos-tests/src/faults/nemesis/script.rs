@@ -243,30 +243,3 @@ impl fmt::Display for Step {
         write!(out, " for {} ms", self.hold_ms)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::faults::nemesis::KINDS;
-
-    #[test]
-    fn a_script_is_determined_by_its_seed_and_round_trips_through_json() {
-        let names: Vec<_> = KINDS.iter().map(|kind| kind.name).collect();
-        let draw = |seed| Script::draw(seed, 200, 3, Duration::from_secs(4), &names).unwrap();
-        let script = draw(5);
-        assert_eq!(script, draw(5));
-        assert_ne!(script, draw(6));
-        let again: Script = serde_json::from_value(json!(script)).unwrap();
-        assert_eq!(again, script);
-        let mut used = std::collections::BTreeSet::new();
-        for step in &script.steps {
-            assert!((1..=3).contains(&step.orders.len()));
-            assert!((2000..=4000).contains(&step.hold_ms));
-            let loses = |order: &&Order| find(&order.fault).unwrap().loses_copies;
-            assert!(step.orders.iter().filter(loses).count() <= 1);
-            used.extend(step.orders.iter().map(|order| order.fault.clone()));
-        }
-        assert!(used.len() > names.len() / 2, "{used:?}");
-        assert!(Script::draw(1, 1, 1, Duration::ZERO, &["happiness"]).is_err());
-    }
-}

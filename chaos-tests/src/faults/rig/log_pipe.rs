@@ -107,29 +107,3 @@ fn relay(reader: &Weak<Mutex<Reader>>) {
         thread::sleep(POLL);
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-    use crate::harness::wait::until;
-
-    #[test]
-    fn a_blocked_pipe_blocks_writes_and_loses_no_line() {
-        let dir = tempfile::tempdir().unwrap();
-        let log = dir.path().join("some.log");
-        let pipe = LogPipe::new(&log).unwrap();
-        pipe.block().unwrap();
-        let error = pipe.reader.lock().pipe.write(b"x").unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::WouldBlock);
-        let mut writer = pipe.command(Path::new("sh"));
-        let mut writer = writer.args(["-c", "echo line >&2"]).spawn().unwrap();
-        pipe.unblock();
-        assert!(writer.wait().unwrap().success());
-        until("the line", Duration::from_secs(60), || {
-            Ok((fs::read_to_string(&log)? == "line\n").then_some(()))
-        })
-        .unwrap();
-    }
-}

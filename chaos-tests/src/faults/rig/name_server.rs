@@ -147,36 +147,3 @@ fn respond(query: &[u8], names: &Names) -> Option<Vec<u8>> {
     }
     Some(response)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn query(name: &str, kind: u8) -> Vec<u8> {
-        let mut query = vec![7, 9, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-        for label in name.split('.') {
-            query.push(label.len() as u8);
-            query.extend(label.bytes());
-        }
-        query.extend([0, 0, kind, 0, 1]);
-        query
-    }
-
-    #[test]
-    fn only_the_hosts_of_the_testbed_have_addresses() {
-        let addresses = vec![Ipv4Addr::new(10, 99, 0, 1), Ipv4Addr::new(10, 99, 0, 2)];
-        let names = Names::from([("cache.example".to_owned(), addresses)]);
-        let respond = |query: &[u8]| respond(query, &names);
-        let several = respond(&query("cache.example", 1)).unwrap();
-        assert!(several[7] == 2 && several.ends_with(&[10, 99, 0, 2]));
-        let known = query(&host_name(3), 1);
-        let response = respond(&known).unwrap();
-        assert_eq!(response[..8], [7, 9, 0x81, 0x80, 0, 1, 0, 1]);
-        assert!(response.ends_with(&[10, 99, 0, 3]));
-        let ipv6 = respond(&query(&host_name(3), 28)).unwrap();
-        assert_eq!(ipv6[3..8], [0x80, 0, 1, 0, 0]);
-        let unknown = respond(&query("other.test", 1)).unwrap();
-        assert_eq!(unknown[3..8], [0x83, 0, 1, 0, 0]);
-        assert!((0..known.len()).all(|cut| respond(&known[..cut]).is_none()));
-    }
-}

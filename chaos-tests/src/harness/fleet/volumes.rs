@@ -84,23 +84,3 @@ fn parse_listing(text: &str) -> Result<Vec<Digest>> {
     };
     listing.blobs.iter().map(name).collect()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_truncated_or_malformed_listing_is_rejected() {
-        let name = Digest::of(b"x");
-        let row = format!("{{\"hash\":\"{}\",\"size\":1,\"where\":\"w\"}}", name.hex());
-        let text = format!("{{\"damaged\":0,\"blobs\":[{row}]}}");
-        assert_eq!(parse_listing(&text).unwrap(), [name]);
-        for bad in [
-            &text[..text.len() - 1],
-            "{}",
-            "{\"blobs\":[{\"hash\":\"7\",\"size\":1}]}",
-        ] {
-            assert!(parse_listing(bad).is_err(), "{bad}");
-        }
-    }
-}

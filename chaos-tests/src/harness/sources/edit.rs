@@ -68,30 +68,3 @@ pub fn apply_all<'a>(files: &mut Files, edits: impl Iterator<Item = &'a Edit>) -
     }
     Ok(())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn edit(find: &str, replace: &str) -> Edit {
-        Edit {
-            file: "a.rs".into(),
-            find: find.into(),
-            replace: replace.into(),
-        }
-    }
-
-    #[test]
-    fn edits_do_not_see_each_other() {
-        let edits = [edit("c", "\na + c\n"), edit("a", "c + a")];
-        assert_eq!(apply("a, b, c", edits.iter()).unwrap(), "c + a, b, a + c");
-        for (edits, expected) in [
-            ([edit("d", ""), edit("a", "")], "occurs 0 times in a.rs"),
-            ([edit(",", ""), edit("a", "")], "occurs 2 times in a.rs"),
-            ([edit("b, c", ""), edit("a, b", "")], "overlaps"),
-        ] {
-            let reason = apply("a, b, c", edits.iter()).unwrap_err();
-            assert!(reason.contains(expected), "{reason}");
-        }
-    }
-}

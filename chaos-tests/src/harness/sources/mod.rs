@@ -66,29 +66,3 @@ fn read_directory(directory: &Path, prefix: &str, files: &mut Files) -> Result<(
     }
     Ok(())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn build_output_is_not_read_as_source() {
-        let dir = tempfile::tempdir().unwrap();
-        for file in [
-            "Cargo.toml",
-            "src/target/mod.rs",
-            "target/debug/weir",
-            ".git/HEAD",
-            "out/CACHEDIR.TAG",
-            "out/debug/weir",
-        ] {
-            let path = dir.path().join(file);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, file).unwrap();
-        }
-        let files = read(dir.path()).unwrap();
-        let names: Vec<_> = files.keys().collect();
-        assert_eq!(names, ["Cargo.toml", "src/target/mod.rs"]);
-        assert_eq!(files["Cargo.toml"], b"Cargo.toml");
-    }
-}

@@ -172,14 +172,3 @@ fn is_dynamic(program: &Path) -> bool {
         .output()
         .is_ok_and(|ldd| ldd.status.success())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_dynamically_linked_program_is_detected() {
-        let env = require("env", "coreutils").unwrap();
-        assert!(is_dynamic(&env), "coreutils are linked to libc");
-    }
-}

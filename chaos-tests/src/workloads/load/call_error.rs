@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 use crate::checkers::history::Outcome;
 
 /// Metadata key of a NOT_FOUND for which the node had no quorum, or could not read the closure.
-const UNCONFIRMED_KEY: &str = "weir-unconfirmed";
+pub const UNCONFIRMED_KEY: &str = "weir-unconfirmed";
 
 /// Prefix of the error message for an unconfirmed miss.
 const UNCONFIRMED_MISS: &str = "unconfirmed miss";
@@ -106,38 +106,3 @@ impl fmt::Display for CallError {
 }
 
 impl Error for CallError {}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_unconfirmed_miss_does_not_count_as_absence() {
-        let mut status = Status::not_found("");
-        assert!(!CallError::from(&status).is_unconfirmed_miss());
-        let reason = "no_quorum".parse().unwrap();
-        status.metadata_mut().insert(UNCONFIRMED_KEY, reason);
-        let rejection = CallError::from(&status);
-        assert!(rejection.is_unconfirmed_miss() && !rejection.is_absence());
-    }
-
-    #[test]
-    fn status_codes_map_to_the_guaranteed_outcomes() {
-        for (status, expected) in [
-            (Status::unavailable(""), Outcome::Unknown),
-            (Status::deadline_exceeded(""), Outcome::Unknown),
-            (Status::cancelled("timeout expired"), Outcome::Unknown),
-            (Status::unknown("transport error"), Outcome::Unknown),
-            (Status::internal("h2 protocol error"), Outcome::Unknown),
-            (Status::not_found(""), Outcome::Failed),
-            (Status::invalid_argument(""), Outcome::Failed),
-            (Status::resource_exhausted(""), Outcome::Failed),
-            (
-                Status::from_error("connection reset".into()),
-                Outcome::Unknown,
-            ),
-        ] {
-            assert_eq!(CallError::from(&status).outcome, expected, "{status}");
-        }
-    }
-}

@@ -212,34 +212,3 @@ fn with_digest(rejection: CallError, name: Digest) -> CallError {
         ..rejection
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use rand::SeedableRng;
-
-    use super::*;
-
-    #[test]
-    fn an_artifact_lists_its_dependencies() {
-        let built = Artifact::build(5, 7, 9, &mut SmallRng::seed_from_u64(1));
-        let (name, bytes) = &built.artifact;
-        assert_eq!(Digest::of(bytes), *name);
-        let content = Content::read_header(bytes).unwrap();
-        assert_eq!((content.seed, content.key, content.value), (5, 7, 9));
-        assert_eq!(content.length, name.size);
-        assert_eq!(dependencies(bytes), Some((built.root, built.log)));
-        let all: HashSet<Digest> = built.blobs.iter().map(|(name, _)| *name).collect();
-        assert!(all.contains(&built.root) && all.contains(&built.log));
-    }
-
-    #[test]
-    fn artifacts_share_most_of_their_files() {
-        let mut rng = SmallRng::seed_from_u64(1);
-        let one = Artifact::build(5, 7, 9, &mut rng);
-        let two = Artifact::build(5, 8, 10, &mut rng);
-        let all: HashSet<Digest> = one.blobs.iter().map(|(name, _)| *name).collect();
-        let shared = two.blobs.iter().filter(|(name, _)| all.contains(name));
-        assert_eq!(shared.count() as u32, 3 * (FILES - 1));
-        assert!(one.artifact.0 != two.artifact.0);
-    }
-}

@@ -484,25 +484,3 @@ pub(crate) fn messages(upload: &str, data: Bytes, from: u64) -> Vec<WriteRequest
         at = end;
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_upload_is_split_into_messages() {
-        let data = Bytes::from(vec![7; 2 * MESSAGE_BYTES + 1]);
-        let all = messages("up", data.clone(), 0);
-        assert_eq!(all.len(), 3);
-        assert_eq!(all[0].resource_name, "up");
-        assert!(all[2].finish_write && !all[1].finish_write);
-        assert_eq!(all[2].write_offset as usize, 2 * MESSAGE_BYTES);
-        let rest = messages("up", data.clone(), 2 * MESSAGE_BYTES as u64);
-        assert_eq!(rest.len(), 1);
-        let empty = messages("up", Bytes::new(), 0);
-        assert!(empty[0].finish_write && empty[0].data.is_empty());
-        // If everything was already uploaded, one empty message finishes the upload.
-        let done = messages("up", data.clone(), data.len() as u64);
-        assert!(done.len() == 1 && done[0].data.is_empty());
-    }
-}

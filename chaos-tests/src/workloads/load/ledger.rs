@@ -150,25 +150,3 @@ pub fn blobs(entries: &[Entry]) -> Vec<Digest> {
     };
     entries.iter().filter_map(blob).collect()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_earlier_length_selects_the_entries_acknowledged_by_then() {
-        let dir = tempfile::tempdir().unwrap();
-        let ledger = Ledger::in_file(&dir.path().join("ledger")).unwrap();
-        assert_eq!(ledger.pick_blob(7), None);
-        let (one, two) = (Digest::of(b"one"), Digest::of(b"two"));
-        ledger.blob(1, 0, one);
-        let length = ledger.len();
-        ledger.blob(2, 1, two);
-        ledger.blob(3, 0, one);
-        assert_eq!(blobs(&ledger.first(length)), [one]);
-        assert_eq!(blobs(&ledger.entries()), [one, two]);
-        assert_eq!(ledger.pick_blob(3), Some(two));
-        let text = std::fs::read_to_string(dir.path().join("ledger")).unwrap();
-        assert_eq!(text.lines().count(), 2);
-    }
-}

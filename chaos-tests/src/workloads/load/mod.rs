@@ -24,11 +24,7 @@ pub mod closure;
 pub mod connection;
 pub mod content;
 pub mod context;
-#[cfg(test)]
-mod judge_tests;
 pub mod ledger;
-#[cfg(test)]
-mod lying_server;
 pub mod meter;
 mod presence;
 mod refs;

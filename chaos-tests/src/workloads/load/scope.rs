@@ -146,23 +146,3 @@ impl Scope {
         confined.written.lock().uris.extend(uris);
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn blobs_count_once_and_never_exceed_the_limit() {
-        let scope = Scope::confined(Terms {
-            instance: "rehearsal/1".into(),
-            dialers: Vec::new(),
-            limit_bytes: 10,
-            expire_at: 7,
-        });
-        let admit = |data: &[u8]| scope.admit_blob(Digest::of(data)).is_ok();
-        assert!(admit(b"123456") && admit(b"123456") && !scope.is_exhausted());
-        assert!(!admit(b"12345") && scope.is_exhausted());
-        assert!(admit(b"1234"));
-        assert_eq!(scope.written_bytes(), 10);
-    }
-}

@@ -9,7 +9,7 @@
 mod builder;
 mod event;
 mod execute;
-mod outcome;
+pub mod outcome;
 mod probe;
 
 pub use self::{

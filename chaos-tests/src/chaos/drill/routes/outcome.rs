@@ -8,22 +8,22 @@ use crate::harness::routes::Route;
 /// The result of one event.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    pub(super) route: Route,
-    pub(super) client: Client,
-    pub(super) event: Event,
-    pub(super) builds: usize,
+    pub route: Route,
+    pub client: Client,
+    pub event: Event,
+    pub builds: usize,
     /// Errors of the builds that failed, or that did not push or pull.
-    pub(super) failed_builds: Vec<String>,
-    pub(super) requests: usize,
-    pub(super) failed_requests: Vec<String>,
+    pub failed_builds: Vec<String>,
+    pub requests: usize,
+    pub failed_requests: Vec<String>,
     /// The longest delay of a build.
-    pub(super) delay: Duration,
+    pub delay: Duration,
     /// The reason why the drill itself did not complete.
-    pub(super) error: Option<String>,
+    pub error: Option<String>,
 }
 
 impl Outcome {
-    pub(super) fn new(route: Route, client: Client, event: Event) -> Outcome {
+    pub fn new(route: Route, client: Client, event: Event) -> Outcome {
         Outcome {
             route,
             client,
@@ -110,21 +110,5 @@ impl fmt::Display for Table<'_> {
             writeln!(out)?;
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_failed_request_fails_only_planned_work_behind_a_balancer() {
-        let outcome = |route, event| Outcome {
-            failed_requests: vec!["Write: unavailable".into()],
-            ..Outcome::new(route, Client::Bst, event)
-        };
-        assert!(outcome(Route::Dns, Event::Restart).has_passed());
-        assert!(outcome(Route::Nginx, Event::KillPush).has_passed());
-        assert!(!outcome(Route::Nginx, Event::Restart).has_passed());
     }
 }

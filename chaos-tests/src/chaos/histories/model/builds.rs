@@ -1,7 +1,7 @@
 //! Tracks the build that each key points to.
 //!
 //! The operator lists the refs after every step. If the listing meets the model's
-//! [expectations](super::expectations), the model adopts it. A step with several correct results
+//! expectations, the model adopts it. A step with several correct results
 //! therefore does not weaken the checks of later steps.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,89 +13,89 @@ use crate::chaos::histories::{
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::chaos::histories) enum Key {
+pub enum Key {
     Strong,
     Weak,
 }
 
 /// The refs of the releases that have several builds.
 #[derive(Clone, Default, PartialEq)]
-pub(in crate::chaos::histories) struct Listing {
-    pub(in crate::chaos::histories) builds: BTreeMap<(Release, Key), Build>,
+pub struct Listing {
+    pub builds: BTreeMap<(Release, Key), Build>,
     /// The pinned releases. A restore can bring back pins that the model does not guarantee.
-    pub(in crate::chaos::histories) pinned: Releases,
+    pub pinned: Releases,
 }
 
 /// The part of a cluster's state that decides what a push or a revert does.
 #[derive(Clone, Default, PartialEq)]
-pub(super) struct ClusterBuilds {
-    pub(super) listing: Listing,
+pub struct ClusterBuilds {
+    pub listing: Listing,
     /// The keys whose current build comes from the leaked token, and the build that each had before.
-    pub(super) poisoned: BTreeMap<(Release, Key), Option<Build>>,
+    pub poisoned: BTreeMap<(Release, Key), Option<Build>>,
     /// The releases whose bad build is certainly blocked.
-    pub(super) blocked: Releases,
-    pub(super) may_have_blocks: bool,
-    pub(super) is_immutable: bool,
-    pub(super) may_be_immutable: bool,
+    pub blocked: Releases,
+    pub may_have_blocks: bool,
+    pub is_immutable: bool,
+    pub may_be_immutable: bool,
 }
 
 /// What has happened to builds in any cluster of the history.
 #[derive(Clone, Default, PartialEq)]
-pub(super) struct PastBuilds {
-    pub(super) pushed: BTreeSet<(Release, Build)>,
-    pub(super) pinned: BTreeSet<(Release, Build)>,
+pub struct PastBuilds {
+    pub pushed: BTreeSet<(Release, Build)>,
+    pub pinned: BTreeSet<(Release, Build)>,
     /// The build that each release had when it was last archived.
-    pub(super) archived: BTreeMap<Release, Build>,
+    pub archived: BTreeMap<Release, Build>,
     /// The poisoned releases whose previous build is certainly still on the nodes.
-    pub(super) restorable: Releases,
-    pub(super) had_blocks: bool,
+    pub restorable: Releases,
+    pub had_blocks: bool,
     had_immutable_rule: bool,
     had_evictions: bool,
 }
 
 impl Key {
     /// Returns both keys of every release that has several builds.
-    pub(super) fn all() -> impl Iterator<Item = (Release, Key)> {
+    pub fn all() -> impl Iterator<Item = (Release, Key)> {
         let elements = Release::all().filter(|it| it.is_element());
         elements.flat_map(|it| [(it, Key::Strong), (it, Key::Weak)])
     }
 }
 
 impl Listing {
-    pub(in crate::chaos::histories) fn get(&self, release: Release, key: Key) -> Option<Build> {
+    pub fn get(&self, release: Release, key: Key) -> Option<Build> {
         self.builds.get(&(release, key)).copied()
     }
 }
 
 impl Cluster {
     /// Returns the build that a pull of a release must get, if it is a hit.
-    pub(in crate::chaos::histories) fn build(&self, release: Release) -> Build {
+    pub fn build(&self, release: Release) -> Build {
         self.held(release, Key::Strong).unwrap_or(Build::Original)
     }
 
     /// Returns the pinned releases that have the bad build. A revert must not change them.
-    pub(in crate::chaos::histories) fn pinned_bad_builds(&self) -> Releases {
+    pub fn pinned_bad_builds(&self) -> Releases {
         Release::all()
             .filter(|it| self.is_pinned(*it) && self.build(*it) == Build::Bad)
             .collect()
     }
 
     /// Returns `true` if the leaked token has certainly set the strong key of a release.
-    pub(in crate::chaos::histories) fn is_poisoned(&self, release: Release) -> bool {
+    pub fn is_poisoned(&self, release: Release) -> bool {
         self.builds.poisoned.contains_key(&(release, Key::Strong))
     }
 
-    pub(super) fn held(&self, release: Release, key: Key) -> Option<Build> {
+    pub fn held(&self, release: Release, key: Key) -> Option<Build> {
         self.builds.listing.get(release, key)
     }
 
-    pub(super) fn is_pinned(&self, release: Release) -> bool {
+    pub fn is_pinned(&self, release: Release) -> bool {
         self.pins.contains(&release) || self.builds.listing.pinned.contains(&release)
     }
 }
 
 impl ClusterBuilds {
-    pub(super) fn from_bucket(past: &PastBuilds) -> ClusterBuilds {
+    pub fn from_bucket(past: &PastBuilds) -> ClusterBuilds {
         let mut builds = ClusterBuilds::default();
         for (release, build) in &past.archived {
             builds
@@ -108,7 +108,7 @@ impl ClusterBuilds {
     }
 
     /// Records a restore, which may bring back any earlier rule or block.
-    pub(super) fn merge(&mut self, past: &PastBuilds) {
+    pub fn merge(&mut self, past: &PastBuilds) {
         (self.is_immutable, self.may_be_immutable) = (false, past.had_immutable_rule);
         self.may_have_blocks = past.had_blocks;
     }
@@ -116,13 +116,13 @@ impl ClusterBuilds {
 
 impl Model {
     /// Returns the build of an archived release that the bucket must contain.
-    pub(in crate::chaos::histories) fn archived_build(&self, release: Release) -> Build {
+    pub fn archived_build(&self, release: Release) -> Build {
         self.past.archived[&release]
     }
 
     /// Ends the guarantees for the builds that a step has replaced, and adds them for the new
     /// builds.
-    pub(super) fn follow_builds(&mut self, step: Step, outcome: &Outcome, listing: &Listing) {
+    pub fn follow_builds(&mut self, step: Step, outcome: &Outcome, listing: &Listing) {
         for (release, key) in Key::all() {
             let new = listing.get(release, key);
             if new != self.cluster.held(release, key) {
@@ -160,12 +160,12 @@ impl Model {
 
     /// Returns `true` if a member that is down may have the last copy of a previous build, because
     /// the others may have evicted it. A revert then cannot finish.
-    pub(in crate::chaos::histories) fn may_defer_revert(&self) -> bool {
+    pub fn may_defer_revert(&self) -> bool {
         self.down.is_some() && self.past.had_evictions
     }
 
     /// Adopts a listing as the state of the current cluster, which the step may have replaced.
-    pub(super) fn adopt(&mut self, listing: Listing) {
+    pub fn adopt(&mut self, listing: Listing) {
         let builds = &mut self.cluster.builds;
         builds
             .poisoned
@@ -179,7 +179,7 @@ impl Model {
 
     /// Ends the bucket's guarantees for bad builds that a revert may have blocked, because a
     /// restore does not bring those back. A build that the cluster has pinned keeps its guarantees.
-    pub(super) fn forget_blocked_builds(&mut self) {
+    pub fn forget_blocked_builds(&mut self) {
         if !self.cluster.builds.may_have_blocks {
             return;
         }

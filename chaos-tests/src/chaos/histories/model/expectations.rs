@@ -18,12 +18,7 @@ type Allowed = Vec<Option<Build>>;
 
 impl Model {
     /// Checks the listing that follows a step. Call it before the step is applied.
-    pub(in crate::chaos::histories) fn check_builds(
-        &self,
-        step: Step,
-        outcome: &Outcome,
-        listing: &Listing,
-    ) -> Result<()> {
+    pub fn check_builds(&self, step: Step, outcome: &Outcome, listing: &Listing) -> Result<()> {
         for (release, key) in Key::all() {
             let (old, new) = (self.cluster.held(release, key), listing.get(release, key));
             let allowed = self.allowed(step, outcome, release, key);
@@ -44,23 +39,19 @@ impl Model {
     }
 
     /// Returns `true` if the strong key must point to a build after that build is pushed.
-    pub(in crate::chaos::histories) fn must_store(&self, release: Release, build: Build) -> bool {
+    pub fn must_store(&self, release: Release, build: Build) -> bool {
         !self.tainted.contains(&release) && !self.may_block_push(release, build)
     }
 
     /// Returns `true` if a pin or a rule may prevent a push from setting the strong key.
-    pub(in crate::chaos::histories) fn may_block_push(
-        &self,
-        release: Release,
-        build: Build,
-    ) -> bool {
+    pub fn may_block_push(&self, release: Release, build: Build) -> bool {
         self.may_drop(release, build)
             || (self.cluster.is_pinned(release) && self.cluster.build(release) != build)
     }
 
     /// Returns the builds that a merge request may get under a key. `own` is the build that its
     /// instance lists under that key.
-    pub(in crate::chaos::histories) fn served_to_merge_requests(
+    pub fn served_to_merge_requests(
         &self,
         release: Release,
         key: Key,
@@ -81,7 +72,7 @@ impl Model {
         }
     }
 
-    pub(super) fn likely_listing(&self, step: Step, outcome: &Outcome) -> Listing {
+    pub fn likely_listing(&self, step: Step, outcome: &Outcome) -> Listing {
         let likeliest = |(release, key)| {
             Some((
                 (release, key),
@@ -94,13 +85,7 @@ impl Model {
         }
     }
 
-    pub(super) fn allowed(
-        &self,
-        step: Step,
-        outcome: &Outcome,
-        release: Release,
-        key: Key,
-    ) -> Allowed {
+    pub fn allowed(&self, step: Step, outcome: &Outcome, release: Release, key: Key) -> Allowed {
         let held = self.cluster.held(release, key);
         let held_by = |copy: &Option<Cluster>| copy.as_ref()?.held(release, key);
         let is_pinned_in = |copy: &Option<Cluster>| {

@@ -5,17 +5,17 @@
 //! only an operator's decision or damage to a release's own data ends it. If the result of a step
 //! is uncertain, the model guarantees nothing.
 //!
-//! [`builds`] tracks which build each key points to, and [`expectations`] defines how a step may
+//! [`builds`] tracks which build each key points to, and `expectations` defines how a step may
 //! change that.
 
-mod builds;
+pub mod builds;
 mod expectations;
 mod preconditions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::builds::{ClusterBuilds, PastBuilds};
-pub(super) use self::builds::{Key, Listing};
+pub use self::builds::{Key, Listing};
 use super::{
     history::History,
     releases::{Build, File, Release, Releases},
@@ -26,79 +26,79 @@ use super::{
 const REPLICAS: usize = 3;
 
 #[derive(Clone, Default, PartialEq)]
-pub(super) struct Model {
-    pub(super) cluster: Cluster,
+pub struct Model {
+    pub cluster: Cluster,
     /// The position of the member that is down.
-    pub(super) down: Option<usize>,
+    pub down: Option<usize>,
     /// The number of members of former clusters that still have their blobs.
     outsiders: usize,
     clock: i64,
-    pub(super) waited_hours: u32,
+    pub waited_hours: u32,
     snapshot: Option<Cluster>,
     backup: Option<Cluster>,
     standby: Option<Cluster>,
-    pub(super) exports: BTreeMap<Release, Build>,
+    pub exports: BTreeMap<Release, Build>,
     past: PastBuilds,
 
-    pub(super) has_short_grace: bool,
+    pub has_short_grace: bool,
     bucket_is_used: bool,
     bucket_has_backup: bool,
-    pub(super) bucket_is_damaged: bool,
+    pub bucket_is_damaged: bool,
     /// `true` if the cluster owns the archive and knows its entire history.
-    pub(super) writes_bucket: bool,
+    pub writes_bucket: bool,
     /// `true` if a request to the bucket is held, or the next one of its stage will be.
     is_holding: bool,
     /// Releases that a cluster which starts from the bucket must serve.
-    pub(super) archived: Releases,
+    pub archived: Releases,
     /// Releases that were archived within the grace period.
-    pub(super) recoverable: Releases,
+    pub recoverable: Releases,
 
     /// Releases that have ever been pushed.
     pushed: Releases,
     /// Builds that merge requests have ever pushed.
-    pub(super) merge_requests: BTreeSet<(Release, Build)>,
+    pub merge_requests: BTreeSet<(Release, Build)>,
     /// Releases that are present even without protection, because no store has had to evict them.
     cached: Releases,
     was_filled: bool,
     /// Releases that contain a purged file, or may depend on damaged data in the bucket. Nothing is
     /// guaranteed for them.
-    pub(super) tainted: Releases,
+    pub tainted: Releases,
     /// `true` if a recovery may have lost chunk lists. A purge cannot find chunks that are in no
     /// list.
-    pub(super) has_unlisted_chunks: bool,
+    pub has_unlisted_chunks: bool,
 }
 
 /// The guarantees that are part of a cluster's state, and are therefore copied with it.
 #[derive(Clone, Default, PartialEq)]
-pub(super) struct Cluster {
-    pub(super) members: usize,
+pub struct Cluster {
+    pub members: usize,
     /// Releases that must be listed as pinned, even if they are damaged.
-    pub(super) pins: Releases,
+    pub pins: Releases,
     /// Releases for which a pull must succeed.
-    pub(super) pullable: Releases,
+    pub pullable: Releases,
     /// Releases that were pushed under the current retention rule.
     retained: Releases,
     has_rule: bool,
-    pub(super) purges: BTreeSet<File>,
-    pub(super) has_archive: bool,
+    pub purges: BTreeSet<File>,
+    pub has_archive: bool,
     builds: ClusterBuilds,
 }
 
 /// What the operator learned from a step. The default is plain success.
 #[derive(Default)]
-pub(super) struct Outcome {
+pub struct Outcome {
     /// `true` if the command failed, which is allowed in this state, or the fault had no target.
-    pub(super) has_failed: bool,
+    pub has_failed: bool,
     /// `true` if the operator followed the advice to restore the bucket's newest backup.
-    pub(super) has_merged: bool,
+    pub has_merged: bool,
     /// Releases that a restore reported as lost, or whose bytes a fault damaged.
-    pub(super) lost: Releases,
+    pub lost: Releases,
     /// The refs after the step. Without them, the model assumes the likeliest result.
-    pub(super) listing: Option<Listing>,
+    pub listing: Option<Listing>,
 }
 
 impl Model {
-    pub(super) fn new(history: &History) -> Model {
+    pub fn new(history: &History) -> Model {
         let mut model = Model::default();
         model.cluster.members = history.nodes;
         model.has_short_grace = history.has_short_grace;
@@ -106,11 +106,11 @@ impl Model {
     }
 
     /// Returns `true` if pinning the release must succeed.
-    pub(super) fn can_pin(&self, release: Release) -> bool {
+    pub fn can_pin(&self, release: Release) -> bool {
         self.cached.contains(&release) || self.cluster.pullable.contains(&release)
     }
 
-    pub(super) fn apply(&mut self, step: Step, outcome: &Outcome) {
+    pub fn apply(&mut self, step: Step, outcome: &Outcome) {
         self.is_holding = matches!(step, Step::Hold(_)) || (self.is_holding && step.keeps_hold());
         let step = step.effect();
         let was_pullable = self.cluster.pullable.clone();
@@ -332,6 +332,3 @@ impl Cluster {
         (self.has_rule, self.retained) = (false, Releases::new());
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -8,7 +8,7 @@ use crate::chaos::histories::{
 
 impl Model {
     /// Returns `true` if the manual permits the step in this state, and the step has a target.
-    pub(in crate::chaos::histories) fn allows(&self, step: Step) -> bool {
+    pub fn allows(&self, step: Step) -> bool {
         let Cluster {
             members,
             pins,

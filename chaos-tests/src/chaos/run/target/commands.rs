@@ -151,38 +151,3 @@ impl Healer<'_> {
         healed
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-    use crate::harness::wait::until;
-
-    const LIMIT: Duration = Duration::from_secs(60);
-
-    #[test]
-    fn a_failed_command_is_quoted_and_a_hung_one_is_killed() -> Result<()> {
-        let dir = tempfile::tempdir()?;
-        let shell = Shell::new(dir.path(), LIMIT, Interrupt::default())?;
-        let failed = shell.run(r"printf 'no\033route' >&2; exit 3").unwrap_err();
-        assert!(failed.to_string().ends_with("3): no route"), "{failed}");
-        let hung = shell.run_at_most("sleep 600", POLL).unwrap_err();
-        assert!(hung.to_string().contains("was killed"), "{hung}");
-        Ok(())
-    }
-
-    #[test]
-    fn a_fault_is_healed_once_even_if_its_healer_is_lost() -> Result<()> {
-        let dir = tempfile::tempdir()?;
-        let shell = Shell::new(dir.path(), LIMIT, Interrupt::default())?;
-        let file = dir.path().join("healed");
-        let command = format!("echo x >> '{}'", file.display());
-        shell.healer(&command)?.heal()?;
-        assert_eq!(fs::read_to_string(&file)?, "x\n");
-        drop(shell.healer(&command)?);
-        until("the watchdog", LIMIT, || {
-            Ok((fs::read_to_string(&file)? == "x\nx\n").then_some(()))
-        })
-    }
-}

@@ -54,7 +54,7 @@ pub(super) fn judge(operations: &[Operation]) -> frontier::Outcome {
 
 /// Returns the operations that constrain the order. Those with an unknown outcome get the end time
 /// `u64::MAX`.
-fn relevant_operations(operations: &[Operation]) -> Vec<Operation> {
+pub fn relevant_operations(operations: &[Operation]) -> Vec<Operation> {
     let reads = || {
         operations
             .iter()
@@ -87,6 +87,3 @@ fn has_unique_values(operations: &[Operation]) -> bool {
         .filter(|op| op.kind != Kind::Read)
         .all(|op| op.value != ABSENT && values.insert(op.value))
 }
-
-#[cfg(test)]
-mod tests;

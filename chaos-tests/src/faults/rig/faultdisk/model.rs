@@ -97,29 +97,3 @@ impl Model {
         completion
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn latency_iops_bandwidth_and_seeks_each_limit_a_device() {
-        for (device, bytes, stride, is_serial, expected_ms) in [
-            (Device::CLOUD, 4_096, 1 << 20, true, 600),
-            (Device::CLOUD, 4_096, 1 << 20, false, 99),
-            (Device::CLOUD, 1_000_000, 1 << 20, false, 2_400),
-            (Device::SPINNING, 15_000, 15_000, true, 30),
-            (Device::SPINNING, 15_000, 1 << 20, false, 2_023),
-        ] {
-            let mut now = Instant::now();
-            let mut model = Model::new(device, now);
-            for number in 0..300 {
-                let completion = model.submit(now, number * stride, bytes);
-                if is_serial {
-                    now = completion + Duration::from_secs(1);
-                }
-            }
-            assert_eq!(model.usage.busy.as_millis(), expected_ms);
-        }
-    }
-}

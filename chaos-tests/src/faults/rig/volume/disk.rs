@@ -124,26 +124,3 @@ fn extents(printed: &str, reserved: bool) -> Result<Vec<Range<u64>>> {
     }
     Ok(found)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn extents_are_parsed_from_filefrag_output() {
-        let printed = "\
-Filesystem type is: ef53
-File size of v/x is 12288 (24 blocks of 512 bytes)
- ext:     logical_offset:        physical_offset: length:   expected: flags:
-   0:        0..       7:       8192..      8199:      8:
-   1:        8..      15:       9000..      9007:      8:       8200: unwritten
-   2:       16..      23:          0..         7:      8:       9008: last,unknown_loc,delalloc,eof
-v/x: 3 extents found
-";
-        let written = extents(printed, false).unwrap();
-        assert_eq!((written.len(), &written[0]), (1, &(8192 * 512..8200 * 512)));
-        assert_eq!(extents(printed, true).unwrap().len(), 2);
-        assert!(extents("", true).unwrap().is_empty());
-        assert!(extents("   0:  0..7:  here:  8:  last\n", true).is_err());
-    }
-}

@@ -1,10 +1,16 @@
-use std::time::Instant;
+//! Protects: the oracle accepts exactly the linearizable histories.
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use weir_chaos_tests::checkers::{
+    history::{Kind, Operation},
+    oracle::{
+        frontier,
+        linear::{check, relevant_operations},
+    },
+};
 
-use super::*;
-use crate::checkers::oracle::simulated::{
-    Shape, corrupt, delete, hit, is_possible, miss, simulate, write,
+use crate::operations::{
+    Shape, Variants, corrupt, delete, hit, is_possible, miss, simulate, write,
 };
 
 fn assert_all_methods_agree(history: &[Operation], good: bool, what: &str) {
@@ -269,10 +275,7 @@ mod long {
             deletes: 0,
         };
         let mut history = simulate(shape, &mut SmallRng::seed_from_u64(1));
-        let start = Instant::now();
         check(&history).ensure_passed().unwrap();
-        let took = start.elapsed();
-        crate::harness::trial::print(format_args!("{} operations in {took:?}", history.len()));
         let stale = history
             .iter()
             .rposition(|op| op.kind == Kind::Read)

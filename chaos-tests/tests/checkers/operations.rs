@@ -3,67 +3,89 @@
 
 use rand::{RngExt, rngs::SmallRng};
 
-use crate::checkers::history::{ABSENT, Kind, Operation, Outcome};
+use weir_chaos_tests::checkers::history::{ABSENT, Kind, Operation, Outcome};
 
 /// An offset for the times in tests, because time 0 precedes every operation.
 const FIRST: u64 = 1;
 
-fn operation(kind: Kind, value: u64, start: u64, end: u64) -> Operation {
-    Operation::done(kind, value, start + FIRST, end + FIRST)
+/// Returns a successful operation on key 1.
+pub(crate) fn done(kind: Kind, value: u64, start: u64, end: u64) -> Operation {
+    Operation {
+        process: 0,
+        key: 1,
+        kind,
+        outcome: Outcome::Ok,
+        node: 0,
+        uri: 0,
+        start,
+        end,
+        value,
+    }
 }
 
-pub(super) fn write(value: u64, start: u64, end: u64) -> Operation {
+fn operation(kind: Kind, value: u64, start: u64, end: u64) -> Operation {
+    done(kind, value, start + FIRST, end + FIRST)
+}
+
+pub(crate) fn write(value: u64, start: u64, end: u64) -> Operation {
     operation(Kind::Write, value, start, end)
 }
 
-pub(super) fn delete(start: u64, end: u64) -> Operation {
+pub(crate) fn delete(start: u64, end: u64) -> Operation {
     operation(Kind::Delete, ABSENT, start, end)
 }
 
-pub(super) fn hit(value: u64, start: u64, end: u64) -> Operation {
+pub(crate) fn hit(value: u64, start: u64, end: u64) -> Operation {
     operation(Kind::Read, value, start, end)
 }
 
-pub(super) fn miss(start: u64, end: u64) -> Operation {
+pub(crate) fn miss(start: u64, end: u64) -> Operation {
     operation(Kind::Read, ABSENT, start, end)
 }
 
-pub(super) fn query(value: u64, start: u64, end: u64) -> Operation {
+pub(crate) fn query(value: u64, start: u64, end: u64) -> Operation {
     operation(Kind::Ask, value, start, end)
 }
 
-impl Operation {
-    pub(super) fn unknown(self) -> Operation {
+/// Changes one field of an operation.
+pub(crate) trait Variants {
+    fn unknown(self) -> Operation;
+    fn failed(self) -> Operation;
+    fn uri(self, uri: u8) -> Operation;
+}
+
+impl Variants for Operation {
+    fn unknown(self) -> Operation {
         let outcome = Outcome::Unknown;
         Operation { outcome, ..self }
     }
 
-    pub(super) fn failed(self) -> Operation {
+    fn failed(self) -> Operation {
         let outcome = Outcome::Failed;
         Operation { outcome, ..self }
     }
 
-    pub(super) fn uri(self, uri: u8) -> Operation {
+    fn uri(self, uri: u8) -> Operation {
         Operation { uri, ..self }
     }
 }
 
 /// Size of a simulated history.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shape {
-    pub(super) keys: usize,
+pub(crate) struct Shape {
+    pub(crate) keys: usize,
     /// The number of clients per key.
-    pub(super) clients: usize,
+    pub(crate) clients: usize,
     /// The number of operations per client.
-    pub(super) rounds: usize,
+    pub(crate) rounds: usize,
     /// The percentage of writes with an unknown outcome, and also of writes that fail.
-    pub(super) unknown: usize,
+    pub(crate) unknown: usize,
     /// Percentage of deletes.
-    pub(super) deletes: usize,
+    pub(crate) deletes: usize,
 }
 
 /// Returns a random history of correct registers.
-pub(super) fn simulate(shape: Shape, rng: &mut SmallRng) -> Vec<Operation> {
+pub(crate) fn simulate(shape: Shape, rng: &mut SmallRng) -> Vec<Operation> {
     let mut history = Vec::new();
     for key in 0..shape.keys {
         history.extend(simulate_key(key as u32, shape, rng));
@@ -124,7 +146,7 @@ fn simulate_key(key: u32, shape: Shape, rng: &mut SmallRng) -> Vec<Operation> {
 }
 
 /// Changes one operation so that the history may have become impossible.
-pub(super) fn corrupt(history: &mut [Operation], rng: &mut SmallRng) {
+pub(crate) fn corrupt(history: &mut [Operation], rng: &mut SmallRng) {
     let other = history[rng.random_range(0..history.len())];
     let index = rng.random_range(0..history.len());
     let op = &mut history[index];
@@ -143,7 +165,7 @@ pub(super) fn corrupt(history: &mut [Operation], rng: &mut SmallRng) {
 
 /// Returns `true` if a history is linearizable, by trying every order. This is obviously correct,
 /// but feasible only for a few operations.
-pub(super) fn is_possible(history: &[Operation]) -> bool {
+pub(crate) fn is_possible(history: &[Operation]) -> bool {
     let counted: Vec<Operation> = history
         .iter()
         .filter(|op| match op.kind {

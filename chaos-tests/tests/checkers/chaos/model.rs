@@ -1,4 +1,12 @@
-use super::*;
+//! Protects: the model of operator histories demands what Weir guarantees, and no less.
+
+use std::collections::BTreeSet;
+
+use weir_chaos_tests::chaos::histories::{
+    history::History,
+    model::{Model, Outcome, builds::Key},
+    releases::{Build, Release},
+};
 
 /// Returns the pinned, the pullable and the archived releases after these steps.
 fn guarantees(nodes: usize, steps: &str) -> [String; 3] {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio_stream::{Stream, wrappers::TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming, transport::Server};
+use weir_chaos_tests::workloads::load::content::Digest;
 use weir_proto::{
     asset::{
         FetchBlobRequest, FetchBlobResponse, FetchDirectoryRequest, FetchDirectoryResponse,
@@ -26,8 +27,6 @@ use weir_proto::{
     },
     rpc,
 };
-
-use super::content::Digest;
 
 /// A kind of wrong response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

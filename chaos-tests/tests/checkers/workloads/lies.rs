@@ -2,15 +2,19 @@
 
 use std::time::Duration;
 
-use super::{
-    Artifacts, Blobs, Load, LoadResult, Nodes, Options, Presence, Refs, Results, Workload, ledger,
-    lying_server::{Lie, LyingServers},
+use weir_chaos_tests::{
+    checkers::{
+        history::Operation,
+        invariants::durable,
+        oracle::{Verdict, blobs, linear},
+    },
+    workloads::load::{
+        Artifacts, Blobs, Load, LoadResult, Nodes, Options, Presence, Refs, Results, Workload,
+        ledger,
+    },
 };
-use crate::checkers::{
-    history::Operation,
-    invariants::durable,
-    oracle::{Verdict, blobs, linear},
-};
+
+use super::lying_server::{Lie, LyingServers};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
