@@ -50,13 +50,13 @@ use weir_state::{
     Settings,
     testing::{MemoryConsensus, member},
 };
+use weir_store::{Capacity, LocalStore, OpenError, StoreConfig, fsck};
 
 use crate::{
     assemble::{ClientPort, ClientPortParts},
     cli::{self, ClusterDocument},
     config::Config,
 };
-use weir_store::{Capacity, LocalStore, OpenError, StoreConfig, fsck};
 
 /// The fuzz targets of this crate.
 pub const TARGETS: &[Target] = &[

@@ -27,6 +27,7 @@ use weir_state::{
     consensus::Consensus,
     placement::view::{self, View},
 };
+use weir_store::LocalStore;
 
 use super::{
     RaftLifecycle, peer_bytes::PeerMeter, raft_files::RaftFiles, raft_lifecycle, replay,
@@ -40,7 +41,6 @@ use crate::{
     config::Config,
     data_dir::{ACME_FILE, CA_FILE, DataDir, ISSUER_KEYS, PURGES, RAFT, REMOVED, STATE},
 };
-use weir_store::LocalStore;
 
 /// This node's handles to the cluster. The services are built from them.
 pub(super) struct Cluster {

@@ -8,9 +8,9 @@ use weir_core::NodeId;
 use weir_replication::peer::Peers;
 use weir_service::publish::RejectionSource;
 use weir_state::placement::view::View;
+use weir_store::LocalStore;
 
 use super::cluster::Cluster;
-use weir_store::LocalStore;
 
 /// Timeout for the reports. A node that does not respond is assumed to have free space.
 const TIMEOUT: Duration = Duration::from_secs(2);

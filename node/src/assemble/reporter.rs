@@ -19,6 +19,7 @@ use weir_replication::{
 };
 use weir_server::telemetry::metrics::Metrics;
 use weir_state::ClusterVersion;
+use weir_store::LocalStore;
 
 use super::{cluster::Cluster, notices, raft_files::RaftFiles};
 use crate::{
@@ -26,7 +27,6 @@ use crate::{
     data_dir::{DataDir, Origin},
     telemetry,
 };
-use weir_store::LocalStore;
 
 /// Collects a [`Report`] from the components of a node.
 pub(super) struct Reporter {

@@ -6,13 +6,13 @@ use anyhow::Context;
 use tracing::warn;
 use weir_cluster::raft::{CatchUp, LogStore, StateCache};
 use weir_core::{disk::RealDisk, task::spawn_blocking};
+use weir_store::LocalStore;
 
 use super::raft_files::RaftFiles;
 use crate::{
     config::Config,
     data_dir::{Boots, DataDir, DataDirError},
 };
-use weir_store::LocalStore;
 
 /// The open files of a node, apart from the refs, which Raft opens in the background.
 pub(super) struct Storage {

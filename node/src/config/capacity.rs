@@ -29,8 +29,9 @@ fn volume_bytes(directory: &Path) -> io::Result<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weir_store::Capacity;
+
+    use super::*;
 
     #[test]
     fn no_blob_is_announced_that_this_node_could_never_hold() {

@@ -25,7 +25,9 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weir_cluster::raft::RaftConfig;
+use weir_core::{memory, text_file, types::units::deserialize::bytes};
 use weir_state::membership::labels::{check_label, check_weight};
+use weir_store::StoreConfig;
 
 pub use advertise::{Addresses, AdvertiseConfig};
 pub(crate) use log_filter::parse_log_filter;
@@ -37,10 +39,6 @@ pub use trace::TraceConfig;
 pub use weir_auth::tls::{PeerTlsMode, TlsConfig, acme::AcmeConfig};
 pub use weir_net::outbound::OutboundConfig;
 pub use weir_server::config::{ApiConfig, ListenConfig, ShutdownConfig, TrustedProxy};
-
-use weir_core::{memory, text_file, types::units::deserialize::bytes};
-
-use weir_store::StoreConfig;
 
 /// Maximum number of addresses in `node.seeds`. A node without a leader calls all of them once a
 /// second.

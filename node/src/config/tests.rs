@@ -1,9 +1,9 @@
 use std::ffi::OsString;
 
 use weir_state::ring::WEIGHT_LIMIT;
+use weir_store::Capacity;
 
 use super::*;
-use weir_store::Capacity;
 
 fn faults(text: &str, overrides: &[&str]) -> Vec<(String, String)> {
     let overrides: Vec<_> = overrides.iter().map(|text| (*text).to_owned()).collect();

@@ -23,8 +23,9 @@ use weir_state::{BlobPurges, ClusterState, Command, Response, consensus::Consens
 pub(super) use self::chunk_lists::ChunkLists;
 use weir_admin::purges::chunk_search::{ChunkSearch, SearchError};
 
-use self::chunk_lists::ErasedChunks;
 use weir_store::LocalStore;
+
+use self::chunk_lists::ErasedChunks;
 
 /// Pause before the report of an erasure is proposed again.
 const REPORT_RETRY: Duration = Duration::from_secs(1);

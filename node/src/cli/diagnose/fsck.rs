@@ -12,6 +12,7 @@ use clap::Args;
 use serde::Serialize;
 use weir_cluster::raft;
 use weir_core::{Digest, disk::RealDisk};
+use weir_store::fsck::{self, FsckReport, Holdings, Place};
 
 use crate::{
     cli::{
@@ -23,7 +24,6 @@ use crate::{
     },
     data_dir::DataDir,
 };
-use weir_store::fsck::{self, FsckReport, Holdings, Place};
 
 /// Exit status for damage. 1 and 2 mean that the check itself failed.
 const DAMAGED: Exit = Exit(3);

@@ -15,6 +15,7 @@ use weir_auth::tls::ClusterCa;
 use weir_core::entropy;
 use weir_core::{ClusterId, NodeId, clock::unix_now};
 use weir_state::{JoinToken, Settings};
+use weir_store::reset_retention_marks;
 
 use self::join::read_secret;
 use crate::{
@@ -22,7 +23,6 @@ use crate::{
     config::Config,
     data_dir::{BLOBS, DataDir, Founding, Origin},
 };
-use weir_store::reset_retention_marks;
 
 /// Arguments for a secret with which the other nodes of a new cluster join.
 #[derive(Args)]
@@ -119,9 +119,9 @@ mod tests {
         disk::RealDisk,
         testing::sample,
     };
+    use weir_store::{Capacity, LocalStore};
 
     use super::*;
-    use weir_store::{Capacity, LocalStore};
 
     #[tokio::test]
     async fn kept_blobs_lose_the_marks_of_the_lost_cluster() {

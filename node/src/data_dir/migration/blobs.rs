@@ -10,10 +10,10 @@ use weir_core::{
     blob::{Held, Inventory, Put, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, Stage, Verified},
     disk::RealDisk,
 };
+use weir_store::{Capacity, Durability, LocalStore, StoreConfig};
 
 use super::progress::Progress;
 use crate::data_dir::format1::blobs::{Segment, Store};
-use weir_store::{Capacity, Durability, LocalStore, StoreConfig};
 
 /// Maximum number of small blobs written with one sync.
 const WRITE_BATCH: usize = 4_096;

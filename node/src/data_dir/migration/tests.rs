@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use tempfile::TempDir;
 use weir_core::{Slot, blob::Inventory};
+use weir_store::LocalStore;
 
 use super::*;
 use crate::data_dir::DataDir;
-use weir_store::LocalStore;
 
 const ARCHIVE: &str = "../chaos-tests/data-directories/format-1/7b22a1f-single.tar.gz";
 

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use weir_core::{
     ClusterId, Digest, Error, NodeId,
-    blob::{BlobStore, ByteRange, Lease, collect, put_bytes},
+    blob::{BlobStore, ByteRange, Lease, ListRecord, collect, put_bytes},
     testing::sample,
 };
 use weir_state::{
@@ -17,7 +17,6 @@ use weir_state::{
 
 use super::*;
 use crate::{chunking::MAX_CHUNK_BYTES, gateway::tests::network::Network};
-use weir_core::blob::ListRecord;
 
 const BEFORE_CHUNKING: ClusterVersion = ClusterVersion(ClusterVersion::CHUNKING.0 - 1);
 

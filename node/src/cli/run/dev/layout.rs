@@ -7,10 +7,10 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use weir_store::Capacity;
 
 use super::Dev;
 use crate::{cli::NodeArgs, config::Config};
-use weir_store::Capacity;
 
 pub(super) struct Layout {
     pub(super) dir: PathBuf,
