@@ -10,6 +10,7 @@ mod mutant_verdict;
 mod outages;
 mod overload;
 mod refetching;
+mod rehearsal;
 mod repeats;
 mod replay;
 mod routes;

@@ -34,7 +34,7 @@ const QUOTED_BYTES: u64 = 400;
 /// A shell script that runs its argument if its input ends before it has read a line.
 const WATCHDOG: &str = r#"read -r _ || exec sh -c "$1""#;
 
-pub(super) struct Shell {
+pub struct Shell {
     log: File,
     log_path: PathBuf,
     timeout: Duration,
@@ -43,14 +43,14 @@ pub(super) struct Shell {
 
 /// A guard that ensures that a fault is healed. If this process dies first, even by SIGKILL, a
 /// watchdog process sees its input end and runs the heal command.
-pub(super) struct Healer<'a> {
+pub struct Healer<'a> {
     shell: &'a Shell,
     command: &'a str,
     watchdog: Child,
 }
 
 impl Shell {
-    pub(super) fn new(dir: &Path, timeout: Duration, interrupt: Interrupt) -> Result<Shell> {
+    pub fn new(dir: &Path, timeout: Duration, interrupt: Interrupt) -> Result<Shell> {
         let log_path = dir.join("commands.log");
         let log = File::options().create(true).append(true).open(&log_path);
         Ok(Shell {
@@ -62,17 +62,17 @@ impl Shell {
     }
 
     /// Runs a command until it ends or times out, or until shortly after an interruption.
-    pub(super) fn run(&self, command: &str) -> Result<()> {
+    pub fn run(&self, command: &str) -> Result<()> {
         self.run_within(command, self.timeout, true)
     }
 
     /// Works like [`run`](Self::run), with a timeout that may be shorter.
-    pub(super) fn run_at_most(&self, command: &str, timeout: Duration) -> Result<()> {
+    pub fn run_at_most(&self, command: &str, timeout: Duration) -> Result<()> {
         self.run_within(command, timeout.min(self.timeout), true)
     }
 
     /// Starts the watchdog for a heal command. Call this before injecting the fault.
-    pub(super) fn healer<'a>(&'a self, command: &'a str) -> Result<Healer<'a>> {
+    pub fn healer<'a>(&'a self, command: &'a str) -> Result<Healer<'a>> {
         let mut watchdog = self.sh(&[WATCHDOG, "sh", command])?;
         Ok(Healer {
             shell: self,
@@ -134,7 +134,7 @@ impl Shell {
 
 impl Healer<'_> {
     /// Runs the heal command, whether or not the run is interrupted.
-    pub(super) fn heal(mut self) -> Result<()> {
+    pub fn heal(mut self) -> Result<()> {
         let shell = self.shell;
         let attempt = || shell.run_within(self.command, shell.timeout, false);
         let mut healed = attempt();

@@ -138,7 +138,7 @@ impl Target {
         draws.collect()
     }
 
-    fn parse(text: &str) -> Result<Target> {
+    pub fn parse(text: &str) -> Result<Target> {
         let target: Target = toml::from_str(text)?;
         target.check()?;
         Ok(target)

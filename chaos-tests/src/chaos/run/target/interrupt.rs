@@ -13,7 +13,7 @@ use tokio::{
 };
 
 #[derive(Clone, Default)]
-pub(super) struct Interrupt(watch::Sender<bool>);
+pub struct Interrupt(watch::Sender<bool>);
 
 impl Interrupt {
     /// Handles SIGINT, SIGTERM and SIGHUP from now on.

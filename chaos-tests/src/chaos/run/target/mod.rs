@@ -12,10 +12,10 @@
 
 mod cleanup;
 mod cluster;
-mod commands;
+pub mod commands;
 mod course;
 mod file;
-mod interrupt;
+pub mod interrupt;
 mod journal;
 mod outcome;
 mod picture;
