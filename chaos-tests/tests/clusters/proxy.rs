@@ -259,7 +259,10 @@ fn no_state_of_the_directory_fails_a_read() {
         wait_until_on_disk(&mut proxy)?;
 
         trial.step("the directory is deleted");
-        fs::remove_dir_all(proxy.dir())?;
+        // The removal fails if the proxy adds a file meanwhile.
+        until("the removal", STEP_TIMEOUT, || {
+            Ok(fs::remove_dir_all(proxy.dir()).ok())
+        })?;
         read_all(&proxy)?;
         until("a new directory", STEP_TIMEOUT, || {
             Ok(proxy.dir().exists().then_some(()))
