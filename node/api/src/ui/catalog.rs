@@ -32,9 +32,10 @@ pub(super) async fn projects(visit: &Visit<'_>, instance: &Instance) -> Result<P
         }
         Some(_) => NamePage::default(),
     };
-    let recent = match visit.query.after.is_empty() {
-        true => builds::recent(visit).await,
-        false => Html::default(),
+    let recent = if visit.query.after.is_empty() {
+        builds::recent(visit).await
+    } else {
+        Html::default()
     };
     let content = html! {
         h1 { "Projects" }
