@@ -25,6 +25,7 @@ const FILES: &[&str] = &[
     "v1/pins.proto",
     "v1/result.proto",
     "v1/upstream.proto",
+    "v1/withdrawals.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -38,11 +39,13 @@ fn main() -> Result<(), Box<dyn Error>> {
         file.source_code_info = None;
     }
     fs::write(out.join("descriptors.bin"), bare.encode_to_vec())?;
+    let mut config = tonic_prost_build::Config::new();
+    config.enable_type_names();
     tonic_prost_build::configure()
         .build_server(true)
         .build_client(true)
         .bytes(".")
         .codec_path("crate::codec::ReservingCodec")
-        .compile_fds(files)?;
+        .compile_fds_with_config(files, config)?;
     Ok(())
 }

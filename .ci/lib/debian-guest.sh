@@ -49,14 +49,14 @@ first_boot() {
 
     echo '--- the node serves on port 443'
     printf '[listen]\nclient_extra = ["0.0.0.0:443"]\n[tls]\nnames = ["localhost"]\n' >>$config
-    runuser -u weir -- weir init --config $config --secure
+    runuser -u weir -- weir init --config $config
     systemctl enable --now weir
     await weir ready --quorum
     local pid token
     pid=$(systemctl show weir --property MainPID --value)
     test "$(stat --format %U "/proc/$pid")" = weir
     weir client-config --print-ca >/ca.pem
-    token=$(runuser -u weir -- weir client-token initial --config $config)
+    token=$(weir client-token create ci --may push)
     request --oauth2-bearer "$token" --upload-file $sample "$blob"
 
     echo '--- a reload and an upgrade keep the process'

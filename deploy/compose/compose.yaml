@@ -27,12 +27,12 @@ services:
       - /etc/weir:/run/secrets:ro
     env_file: .env
     environment:
-      # On an empty volume, the node waits for `weir init --private` or a join token.
+      # On an empty volume, the node waits for `weir init` or a join token.
       - WEIR_JOIN_ONLY=true
       - WEIR_JOIN_TOKEN=${WEIR_JOIN_TOKEN:-}
       - WEIR_LISTEN__CLIENT=${WEIR_LISTEN__CLIENT:-[::]:443}
       - WEIR_LISTEN__PEER=${PRIVATE_ADDRESS:?set it in .env}:8981
-      # Clients without credentials are denied, whatever the access rules say.
+      # Keeps a cluster of version 1.4 closed through its upgrade. Later, only the access rules decide.
       - WEIR_PRIVATE=${WEIR_PRIVATE:-true}
       # Metrics, the dashboard and admin commands are served on port 443, to credentials only.
       - WEIR_LISTEN__PUBLIC_ADMIN=${WEIR_LISTEN__PUBLIC_ADMIN-true}

@@ -7,8 +7,8 @@
 # Grafana is at http://localhost:3000 and alerts are at http://localhost:9090/alerts. Neither
 # requires a password, so both are reachable only from this machine.
 
-# Opens the admin port to the container networks without publishing it. The initial access
-# rules make it read-only.
+# Opens the admin port to the container networks without publishing it. Prometheus needs an
+# access rule for this port, which README.md shows.
 x-scraped: &scraped
   environment: {WEIR_LISTEN__ADMIN: "0.0.0.0:8982"}
 

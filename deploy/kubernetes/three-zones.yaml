@@ -27,13 +27,16 @@ spec:
     ports:
     - {port: 8982, protocol: TCP}
 ---
-# Allows one eviction at a time. It checks readiness, not whether a node is safe to stop.
+# Allows one eviction at a time, and none while a pod is fetching its blobs.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: "weir"
 spec:
-  maxUnavailable: 1
+  # One less than the number of nodes. maxUnavailable would not count a StatefulSet that has no pod.
+  minAvailable: 2
+  # Removes the field from the budget of an earlier version.
+  maxUnavailable: null
   selector:
     matchLabels: {app: "weir"}
 ---
@@ -56,7 +59,7 @@ data:
   WEIR_JOIN_USES: "1000"
   WEIR_JOIN_VALID: 3650d
   WEIR_ADVERTISE__CLIENT: "weir:8980"
-  # For /metrics. The initial access rules make this port read-only.
+  # For /metrics. The access rules apply to this port too.
   WEIR_LISTEN__ADMIN: 0.0.0.0:8982
   # The names in the self-issued certificates.
   WEIR_TLS__NAMES: weir,weir.default.svc,weir.default.svc.cluster.local,weir-reads,weir-reads.default.svc,weir-reads.default.svc.cluster.local,weir-reads-headless,weir-reads-headless.default.svc,weir-reads-headless.default.svc.cluster.local
@@ -73,7 +76,7 @@ spec:
   ports:
   - {name: clients, port: 8980}
 ---
-# The addresses of all pods, for pulls without a quorum. Clients try one after another.
+# The addresses of all pods, for pulls from a node that serves alone. Clients try one after another.
 apiVersion: v1
 kind: Service
 metadata:
@@ -163,6 +166,7 @@ spec:
         - {name: WEIR_STORE__CAPACITY, value: "460800MiB"}
         - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "5"}
         - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "15"}
+        - {name: WEIR_PRIVATE, value: "true"}
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
@@ -181,9 +185,10 @@ spec:
           periodSeconds: 20
           timeoutSeconds: 15
           failureThreshold: 6
+        # A pod on a new volume is not ready until it has its blobs, so no other pod is evicted meanwhile.
         readinessProbe:
           exec:
-            command: [/usr/bin/weir, ready, --quorum]
+            command: [/usr/bin/weir, ready, --filled]
           periodSeconds: 5
           timeoutSeconds: 5
         resources:
@@ -286,6 +291,7 @@ spec:
         - {name: WEIR_STORE__CAPACITY, value: "460800MiB"}
         - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "5"}
         - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "15"}
+        - {name: WEIR_PRIVATE, value: "true"}
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
@@ -304,9 +310,10 @@ spec:
           periodSeconds: 20
           timeoutSeconds: 15
           failureThreshold: 6
+        # A pod on a new volume is not ready until it has its blobs, so no other pod is evicted meanwhile.
         readinessProbe:
           exec:
-            command: [/usr/bin/weir, ready, --quorum]
+            command: [/usr/bin/weir, ready, --filled]
           periodSeconds: 5
           timeoutSeconds: 5
         resources:
@@ -409,6 +416,7 @@ spec:
         - {name: WEIR_STORE__CAPACITY, value: "460800MiB"}
         - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "5"}
         - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "15"}
+        - {name: WEIR_PRIVATE, value: "true"}
         ports:
         - {name: clients, containerPort: 8980}
         - {name: nodes, containerPort: 8981}
@@ -427,9 +435,10 @@ spec:
           periodSeconds: 20
           timeoutSeconds: 15
           failureThreshold: 6
+        # A pod on a new volume is not ready until it has its blobs, so no other pod is evicted meanwhile.
         readinessProbe:
           exec:
-            command: [/usr/bin/weir, ready, --quorum]
+            command: [/usr/bin/weir, ready, --filled]
           periodSeconds: 5
           timeoutSeconds: 5
         resources:

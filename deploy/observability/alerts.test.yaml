@@ -303,6 +303,16 @@ tests:
 - interval: 1m
   input_series:
   - *up
+  - {series: 'weir_ref_bytes{kind="used"}', values: 76x10}
+  - {series: 'weir_ref_bytes{kind="limit"}', values: 100x10}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 5m
+    exp_samples: [{labels: '{alertname="WeirRefsTakeTooMuch"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
   - {series: 'weir_raft_reserve_lacking_bytes', values: 4096x10}
   promql_expr_test:
   - expr: *firing

@@ -290,6 +290,16 @@ groups:
       summary: "Retention rules and pins keep {{ $value | humanizePercentage }} of the space"
       runbook_url: docs/operations/alerts.md#weirruleskeeptoomuch
 
+  # Refs take more than three quarters of [their limit](../known-issues.md#refs), at which new ones are no longer stored.
+  # Find who pushes them with `weir ref list`. Remove those that you do not need, or enlarge the smallest volume.
+  - alert: WeirRefsTakeTooMuch
+    expr: max by (cluster) (weir_ref_bytes{kind="used"}) > 0.75 * min by (cluster) (weir_ref_bytes{kind="limit"})
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "Refs take {{ $value | humanize1024 }}B, which is near their limit"
+      runbook_url: docs/operations/alerts.md#weirrefstaketoomuch
+
   # Other files on a node's volume occupy the space that is reserved for Raft. Remove those files, or enlarge the
   # volume. **Do not delete anything in the data directory.**
   - alert: WeirDiskIsFull

@@ -45,7 +45,7 @@ http:
       service: weir
 
   services:
-    # Prefer nodes with a quorum, which accept pushes. Without any, the others still serve reads.
+    # Prefer nodes with a quorum, which accept pushes. Without any, the others give misses, not errors.
     weir:
       failover:
         service: weir-quorum

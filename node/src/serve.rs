@@ -85,14 +85,14 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     // clients.
     let counted = |callers| RequestLayer::new(node.metrics(), callers);
     let others = counted(Callers::Others);
-    let open_access = AccessSource::fixed(Access::default());
+    let no_rules = AccessSource::fixed(Access::default());
     let access = node.access();
     let [peer, admin] = [listeners.peer, listeners.admin]
         .map(|listener| listener.counted(node.metrics().connections.clone()));
     let peer = peer
         .between_nodes(node.peer_tls())
         .with_window_budget(node.window_budget());
-    let peer = peer.serve(others.layer(routes.peer), open_access);
+    let peer = peer.serve(others.layer(routes.peer), no_rules);
     let admin = admin.serve(others.layer(routes.admin), access.clone());
     // Operators' requests are counted separately, or scrapes and long commands would look like slow
     // clients.
@@ -189,7 +189,9 @@ impl Listeners {
         let window = config.api.upload_window_bytes;
         let peer = PortSettings::peer(listen.peer).with_upload_window(window);
         let outside = |port: PortSettings| {
-            let port = port.with_tls(&config.tls, tls);
+            let port = port
+                .with_tls(&config.tls, tls)
+                .with_names(config.host_names());
             port.with_trusted_proxies(&listen.trusted_proxies)
         };
         let admin = outside(PortSettings::admin(listen.admin));

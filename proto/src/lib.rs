@@ -8,7 +8,11 @@
 #![allow(clippy::all, missing_docs)]
 
 pub mod codec;
+pub mod entries;
 pub mod fields;
+
+/// Metadata key that marks a NOT_FOUND as not proving absence. Its value is the reason.
+pub const UNCONFIRMED_KEY: &str = "weir-unconfirmed";
 
 pub mod google {
     pub mod bytestream {

@@ -33,6 +33,8 @@ pub struct DevNode {
     pub pid: u32,
     /// The URL for clients.
     pub client: String,
+    /// The URL of the admin port.
+    pub admin: String,
 }
 
 #[derive(Deserialize)]

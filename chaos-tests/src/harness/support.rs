@@ -27,8 +27,8 @@ use crate::{
     },
 };
 
-/// Timeout for a command that hangs.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a command that hangs. A withdrawal waits a minute for a node that is down.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs a test with a fleet in a testbed. Skips it if this machine does not support testbeds.
 pub fn in_a_testbed(
@@ -105,27 +105,47 @@ pub fn write_rules_with_token(trial: &Trial, name: &str) -> Result<String> {
     write_file(trial, "access.toml", &rules)
 }
 
-/// Writes and then reads one value with a token, and returns both HTTP statuses. Any 2xx status is
-/// returned as 200.
+/// Writes and then reads one value with a token, and returns both HTTP statuses.
 pub fn put_and_get(fleet: &Fleet, token: &str) -> Result<[u16; 2]> {
-    let status = |method: &str| -> Result<u16> {
-        let mut stream = TcpStream::connect(fleet.node(0).client.trim_start_matches("http://"))?;
-        stream.set_read_timeout(Some(COMMAND_TIMEOUT))?;
-        let body = if method == "PUT" { "value" } else { "" };
-        let request = format!(
-            "{method} /kv/test/key HTTP/1.1\r\nhost: weir\r\nauthorization: Bearer {token}\r\n\
-             content-length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        stream.write_all(request.as_bytes())?;
-        let mut line = String::new();
-        BufReader::new(stream).read_line(&mut line)?;
-        match line.split(' ').nth(1).context("no status")?.parse()? {
-            200..300 => Ok(200),
-            other => Ok(other),
-        }
+    let status = |request, body| {
+        http_status(
+            &fleet.node(0).client,
+            request,
+            "localhost",
+            Some(token),
+            body,
+        )
     };
-    Ok([status("PUT")?, status("GET")?])
+    Ok([
+        status("PUT /kv/test/key", "value")?,
+        status("GET /kv/test/key", "")?,
+    ])
+}
+
+/// Sends a method and a path to the port at `url`, and returns the status of the response. Any 2xx
+/// status is returned as 200.
+pub fn http_status(
+    url: &str,
+    request: &str,
+    host: &str,
+    token: Option<&str>,
+    body: &str,
+) -> Result<u16> {
+    let mut stream = TcpStream::connect(url.trim_start_matches("http://"))?;
+    stream.set_read_timeout(Some(COMMAND_TIMEOUT))?;
+    let credentials = token.map(|it| format!("authorization: Bearer {it}\r\n"));
+    let request = format!(
+        "{request} HTTP/1.1\r\nhost: {host}\r\n{}content-length: {}\r\n\r\n{body}",
+        credentials.unwrap_or_default(),
+        body.len()
+    );
+    stream.write_all(request.as_bytes())?;
+    let mut line = String::new();
+    BufReader::new(stream).read_line(&mut line)?;
+    match line.split(' ').nth(1).context("no status")?.parse()? {
+        200..300 => Ok(200),
+        other => Ok(other),
+    }
 }
 
 /// Returns the options for a single node, with or without TLS for clients.

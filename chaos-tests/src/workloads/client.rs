@@ -57,13 +57,18 @@ impl BlockingClient {
 
     /// Returns a client whose blobs and refs are those of a named instance.
     pub fn of_instance(node: &Node, instance: &str) -> Result<BlockingClient> {
+        BlockingClient::of_instance_at(&node.client, instance)
+    }
+
+    /// Like [`of_instance`](Self::of_instance), for the port with this URL.
+    pub fn of_instance_at(url: &str, instance: &str) -> Result<BlockingClient> {
         let scope = Scope::confined(Terms {
             instance: instance.into(),
             dialers: Vec::new(),
             limit_bytes: u64::MAX,
             expire_at: YEAR_3000,
         });
-        BlockingClient::within(&scope, &node.client, CALL_TIMEOUT)
+        BlockingClient::within(&scope, url, CALL_TIMEOUT)
     }
 
     fn within(scope: &Scope, url: &str, timeout: Duration) -> Result<BlockingClient> {

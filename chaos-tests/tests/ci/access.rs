@@ -59,7 +59,7 @@ fn new_token(fleet: &Fleet) -> Result<PathBuf> {
 const EVERYBODY_PULLS: &str = "[[rule]]\nwho = 'token:ci'\nmay = 'push'\n\
                                [[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
 
-/// A joining node replays the log, whose first entries leave the cluster open to anyone.
+/// A joining node replays the log, whose first entries admit the local operator.
 #[test]
 fn a_joining_node_applies_no_earlier_rules() {
     Trial::run("rights-join", TIMEOUT, |trial| {
@@ -70,7 +70,7 @@ fn a_joining_node_applies_no_earlier_rules() {
             first.push(&format!("urn:earlier:{number}"), blob)?;
         }
         let mut words = vec!["client-token", "create", "ci", "--may", "push"];
-        words.extend(["--others", "nothing", "--node", &fleet.node(0).admin]);
+        words.extend(["--node", &fleet.node(0).admin]);
         fleet.weir(0, &words, STEP_TIMEOUT)?;
 
         let new = fleet.make()?;

@@ -39,7 +39,7 @@ mod long {
             let mut fleet = Fleet::on_loopback(trial, options)?;
             fleet.set("build_reserve=60%")?;
             fleet.set("lease=5s")?;
-            fleet.set_retention("[[rule]]\nname = 'all'\nkeep = 'forever'\n")?;
+            fleet.set_retention("[[rule]]\nname = 'all'\nkeep = '30d'\n")?;
             let client = BlockingClient::of(fleet.node(0))?;
             // All versions share a weak key.
             let version = |it| {
@@ -121,6 +121,12 @@ mod long {
                     "cached but not retained",
                 )
             })?;
+            let release = Element::named("release").success([sample(22, 100)]);
+            let rules = "[[rule]]\nname = 'releases'\nuri = '*release*'\nkeep = 'forever'\n\
+                         [[rule]]\nname = 'all'\nkeep = '30d'\n";
+            fleet.set_retention(rules)?;
+            let failure = release.push(&client).err().map(|it| format!("{it:#}"));
+            ensure_contains(&failure.unwrap_or_default(), "build_reserve")?;
             let late = Element::named("late").success([sample(21, 100_000)]);
             late.push(&client)?;
             let is_flagged = || {

@@ -101,8 +101,8 @@ fn a_full_cache_fails_no_build_with_the_printed_configuration() {
 mod long {
     use super::*;
 
-    /// The last node of three serves what was pushed, even after a restart, and reports other refs
-    /// as misses. A build that tries to push gets a warning, and succeeds.
+    /// When told to, the last node of three serves what was pushed, even after a restart, and reports
+    /// other refs as misses. A build that tries to push gets a warning, and succeeds.
     #[test]
     #[ignore = "long"]
     fn a_build_succeeds_through_the_last_node() {
@@ -130,6 +130,11 @@ mod long {
             run_weir(&fleet, 0, &["ready", "--wait", "60s"])?;
             ensure!(fleet.get(0, "/readyz/quorum")?.0 == 503);
             ensure!(run_weir(&fleet, 0, &["ready", "--quorum"]).is_err());
+            run_weir(
+                &fleet,
+                0,
+                &["settings", "set", "refs.reads=available", "--local"],
+            )?;
 
             reader
                 .build(&project, "app.bst")?

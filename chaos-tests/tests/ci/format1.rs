@@ -17,8 +17,8 @@ use weir_chaos_tests::{
         archives::{LIVES, SNAPSHOT_ENTRIES, content, pack, refs, unpack},
         fleet::{Fleet, Options, row},
         program,
-        support::run_weir,
-        wait::until,
+        support::{ensure_contains, run_weir, write_file},
+        wait::{eventually, until},
     },
     workloads::{
         buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes},
@@ -115,6 +115,17 @@ fn a_cluster_is_migrated_whose_nodes_stopped_at_different_positions() {
 
         // The node that is missing the later refs starts first.
         fleet.start_all(&[2, 1, 0])?;
+        // The cluster had no rules, so the upgrade closes it to other machines.
+        let open = write_file(
+            trial,
+            "open.toml",
+            "rule = [{ who = 'anyone', may = 'admin' }]",
+        )?;
+        eventually("the rule that denies everybody", COMMAND_TIMEOUT, || {
+            let explained = fleet.weir(0, &["access", "explain", "anonymous"], COMMAND_TIMEOUT)?;
+            ensure_contains(&explained, "do nothing: rule 1")
+        })?;
+        fleet.weir(0, &["access", "set", &open], COMMAND_TIMEOUT)?;
         for node in NODES {
             check(&fleet, node)?;
         }

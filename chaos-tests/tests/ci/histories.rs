@@ -33,6 +33,11 @@ fn a_pin_that_a_node_missed_survives_recovery_from_that_node() {
 }
 
 #[test]
+fn a_member_that_is_cut_off_serves_nothing_that_was_withdrawn() {
+    check("nodes 3, grace long: release a, partition 2");
+}
+
+#[test]
 fn merge_requests_hide_no_build_of_main_and_are_not_pinned() {
     check(
         "nodes 1, grace long: merge-request-failure a, release a, merge-request a, push b, push-bad b, merge-request-relay b, revert, merge-request-relay b",

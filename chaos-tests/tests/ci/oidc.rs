@@ -57,7 +57,8 @@ fn follow_recipe(trial: &Trial, fleet: &Fleet, recipe: &Recipe, subject: &str) -
     let parts = rules.split("\n\n");
     let for_jobs = parts.filter(|it| !it.contains("[login]") && !it.contains("person:"));
     let rules = Vec::from_iter(for_jobs).join("\n\n");
-    let rules = rules.replace(recipe.space, "kv/test");
+    let entry = "\n[[instance]]\nname = 'kv/test'\ncas = 'isolated'\n";
+    let rules = rules.replace(recipe.space, "kv/test") + entry;
     let entry = &rules.parse::<toml::Table>()?["jwt"][0];
     let value = |key: &str| entry[key].as_str().context("the recipe is missing a key");
     let issuer = Issuer::start(trial, value("issuer")?, subject)?;

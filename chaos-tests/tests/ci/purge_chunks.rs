@@ -93,7 +93,7 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
         ensure!(erased > 0 && shared > 0, "{erased} erased, {shared} shared");
         let (hash, admin) = (Digest::of(&leaky).hex(), fleet.node(0).admin.clone());
         let purge = ["blob", "purge", &hash, "--yes", "--node", &admin];
-        let (status, printed) = fleet.spawn_weir(0, &purge)?.end(STEP_TIMEOUT)?;
+        let (status, printed) = fleet.spawn_weir(0, &purge)?.end(TIMEOUT)?;
         ensure!(status.code() == Some(3), "{status}: {printed}");
         ensure_contains(&printed, &format!("{}: pending", fleet.node(2).name))?;
         ensure_contains(

@@ -298,7 +298,7 @@ fn upstreams_are_restored_from_a_backup() {
         run_weir(&mirror, 0, &["upstream", "remove", NAME])?;
         let fetched = BlockingClient::of(mirror.node(0))?.fetch(&artifact.uri);
         ensure!(fetched.is_err(), "a removed upstream is still queried");
-        run_weir(&mirror, 0, &["restore", &file])?;
+        run_weir(&mirror, 0, &["restore", &file, "--configuration"])?;
         ensure!(list(&mirror)? == before, "{} was {before}", list(&mirror)?);
 
         trial.step("into a new cluster");

@@ -5,7 +5,7 @@
 
 use std::{fs, time::Duration};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use serde_json::Value;
 use tonic::Code;
 use weir_chaos_tests::{
@@ -35,12 +35,7 @@ fn client_tokens_are_created_listed_rotated_and_revoked_by_commands() {
             let created = json(&format!("client-token create {options}"))?;
             anyhow::Ok(created["token"].as_str().context("no token")?.to_owned())
         };
-        let rejects = |line: &str, reason: &str| match run(line) {
-            Err(error) if error.to_string().contains(reason) => Ok(()),
-            other => bail!("{line}: {other:?}"),
-        };
-        rejects("client-token create ci --may push", "--others pull")?;
-        let first = create("ci --may push --others pull")?;
+        let first = create("ci --may push")?;
         ensure!(put_and_get(&fleet, &first)? == [200, 200]);
         let laptops = create("laptops --may store")?;
         ensure!(put_and_get(&fleet, &laptops)? == [403, 200]);

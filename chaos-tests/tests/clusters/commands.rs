@@ -261,7 +261,7 @@ mod slow {
             let nowhere = ["serve", "--config", "/nowhere/weir.toml"].map(String::from);
             for (words, reason) in [
                 (nowhere.to_vec(), "name the file with --config"),
-                (serve.clone(), "run `weir init --secure`"),
+                (serve.clone(), "run `weir init`"),
                 (with("serve", &["--set", "node.weight=0"]), "from 1 to 64"),
                 (
                     with("init", &["--setting", "write_quorum=4"]),
@@ -277,7 +277,7 @@ mod slow {
                         .to_vec(),
                     "unless listen.admin says otherwise",
                 ),
-                (serve.clone(), "run `weir init --secure`"),
+                (serve.clone(), "run `weir init`"),
             ] {
                 fleet.weir_rejected(node, &words, reason, COMMAND_TIMEOUT)?;
             }
@@ -356,7 +356,7 @@ mod slow {
             ensure_contains(&operator.run(&["plan"])?, "nothing moves")?;
             operator.rejects(&["plan", "drain", "zonk"], "there are n1, n2, n3")?;
             let too_many = ["plan", "settings", "replicas=99"];
-            operator.rejects(&too_many, "expected a number from 1 to 9")?;
+            operator.rejects(&too_many, "expected a number from 1 to 7")?;
 
             let change = ["settings", "set", "lease=1h", "repair.rate=20MiB"];
             ensure_contains(&operator.run(&change)?, "lease: 3h -> 1h")?;
@@ -431,12 +431,7 @@ mod slow {
                 join.extend(["--set", setting]);
                 operator.rejects(&join, reason)?;
                 let serve = fleet.with_config("serve", duplicate);
-                fleet.weir_rejected(
-                    duplicate,
-                    &serve,
-                    "run `weir init --secure`",
-                    COMMAND_TIMEOUT,
-                )?;
+                fleet.weir_rejected(duplicate, &serve, "run `weir init`", COMMAND_TIMEOUT)?;
             }
 
             // Once n2 is dead, a new node with an empty data directory can take its place.

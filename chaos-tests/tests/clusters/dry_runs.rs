@@ -37,15 +37,7 @@ fn unpinning_and_revoking_change_nothing_in_a_dry_run() {
             "no pin",
         )?;
 
-        let create = [
-            "client-token",
-            "create",
-            "ci",
-            "--may",
-            "push",
-            "--others",
-            "nothing",
-        ];
+        let create = ["client-token", "create", "ci", "--may", "push"];
         let created = documents(&fleet, &create)?.remove(0);
         let token = created["token"].as_str().unwrap_or_default();
         ensure_contains(

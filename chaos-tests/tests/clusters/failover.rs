@@ -26,7 +26,12 @@ const ALL: [usize; 3] = [0, 1, 2];
 #[test]
 fn acknowledged_pushes_survive_the_kill_of_the_leader_and_of_all_nodes() {
     Trial::run("failover", TIMEOUT, |trial| {
-        let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        // This test also runs under qemu-user, where a node cannot recognise its local operator.
+        let options = Options {
+            open: true,
+            ..Options::plain()
+        };
+        let mut fleet = Fleet::on_loopback(trial, options)?;
         let leader = fleet.wait_leader()?;
         push(&fleet, leader, 0..5)?;
 

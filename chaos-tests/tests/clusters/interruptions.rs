@@ -89,7 +89,11 @@ async fn upload_in_attempts(nodes: &[Connection], data: &Bytes, step: usize) -> 
 #[test]
 fn a_resumed_upload_advances_through_any_node() {
     Trial::run("resume-anywhere", TIMEOUT, |trial| {
-        let fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let options = Options {
+            open: true,
+            ..Options::plain()
+        };
+        let fleet = Fleet::on_loopback(trial, options)?;
         let runtime = Runtime::new()?;
         let _inside = runtime.enter();
         let connect = |node| Connection::at(0, &fleet.node(node).client, TIMEOUT);

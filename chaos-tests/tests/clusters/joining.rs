@@ -6,11 +6,12 @@
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        support::sample,
+        support::{run_weir, sample},
     },
     workloads::client::BlockingClient,
 };
@@ -76,8 +77,55 @@ fn a_join_token_admits_one_node() {
     });
 }
 
+/// The node cannot write its identity, which has the effect of a kill after the cluster's response.
+#[test]
+fn a_node_that_was_interrupted_after_its_admission_joins_with_the_same_token() {
+    Trial::run("join-interrupted", TIMEOUT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, nodes(1))?;
+        let second = fleet.make()?;
+        let token = run_weir(&fleet, 0, &["join-token", "create"])?;
+        let obstacle = fleet.node(second).data().join("node.json.tmp");
+        fs::create_dir_all(&obstacle)?;
+        ensure!(fleet.join_with(second, &[token.trim()]).is_err());
+        let has_both = |status: &Value| status["nodes"].as_array().is_some_and(|it| it.len() == 2);
+        fleet.wait_status(0, "the admission", has_both)?;
+
+        fs::remove_dir(obstacle)?;
+        fleet.join_with(second, &[token.trim()])?;
+        fleet.start_node(second)?;
+        fleet.wait_members()?;
+        ensure!(has_both(&fleet.status(0)?));
+        Ok(())
+    });
+}
+
 mod slow {
     use super::*;
+
+    /// Kubernetes evicts the next pod as soon as this check passes.
+    #[test]
+    #[ignore = "slow"]
+    fn a_new_node_is_filled_only_once_it_has_its_blobs() {
+        Trial::run("join-filled", TIMEOUT, |trial| {
+            let mut fleet = Fleet::on_loopback(trial, nodes(1))?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            let uploads = (0..16).map(|seed| client.upload(sample(seed, 400_000)));
+            let blobs: Vec<_> = uploads.collect::<Result<_, _>>()?;
+            fleet.set("repair.rate=1MiB/s")?;
+            let second = fleet.make()?;
+            fleet.join(second)?;
+            fleet.start_node(second)?;
+            run_weir(&fleet, second, &["ready", "--filled", "--wait", "100s"])?;
+            fleet.kill_all(&[0, second])?;
+            let held = fleet.blobs(&[second])?.concat();
+            ensure!(
+                blobs.iter().all(|it| held.contains(it)),
+                "{} blobs",
+                held.len()
+            );
+            Ok(())
+        });
+    }
 
     #[test]
     #[ignore = "slow"]
@@ -124,8 +172,12 @@ mod slow {
                 COMMAND_TIMEOUT,
             )?;
             fleet.kill(first);
-            fleet.start_node(first)?;
-            fleet.wait_members()?;
+            fleet.start_with(first, &["--create", "--join-secret", &secret])?;
+            fleet.wait_status(first, "a notice", |status| {
+                status
+                    .to_string()
+                    .contains("cannot rejoin after losing its volume")
+            })?;
             let founder = fleet.node(first).peer().to_owned();
             let by_secret = ["--secret", &secret, "--peer", &founder];
             ensure_join_is_rejected(&fleet, second, &by_secret, "was revoked")?;

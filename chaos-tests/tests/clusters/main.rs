@@ -1,7 +1,7 @@
 //! First tier: clusters of real `weir` processes on loopback.
 //!
 //! These tests need no root, no network and no installed client, and take a few seconds each. Only
-//! `mixed_versions` can be skipped, because it builds the last release from the Git history.
+//! the modules `slow` need more: the Git history, from which they build the last release, and root.
 //! Any other test belongs in `tests/ci` or `tests/long`. Each tier is one binary,
 //! because every additional binary takes time to link.
 
@@ -15,6 +15,7 @@ mod environment;
 mod export;
 mod failover;
 mod formats;
+mod guard;
 mod history;
 mod interruptions;
 mod joining;
@@ -25,7 +26,7 @@ mod outbound;
 mod pins;
 mod proxy;
 mod savings;
-mod secure_advice;
+mod strangers;
 mod tasks;
 mod tls;
 mod unattended;

@@ -83,10 +83,11 @@ async fn tunnel(
 }
 
 fn outside_cluster(trial: &Trial) -> Result<(Fleet, TunnelProxy)> {
-    let options = Options {
+    let mut options = Options {
         directory: "outside",
         ..one_node(false)
     };
+    options.settings.push("listen.names=origin.test".into());
     let outside = Fleet::on_loopback(trial, options)?;
     let proxy = TunnelProxy::start(&outside.node(0).client)?;
     Ok((outside, proxy))

@@ -324,7 +324,8 @@ fn browsers_and_operators_are_not_served() {
         let address = proxy.url.trim_start_matches("http://");
         for (target, header, expected) in [
             ("PUT /kv/a/b", "host: localhost", "200"),
-            ("GET /kv/a/b", "host: page.example", "403"),
+            ("GET /kv/a/b", "host: page.example", "421"),
+            ("GET /kv/a/b", "host: 192.0.2.1", "403"),
             (
                 "GET /kv/a/b",
                 "host: localhost\r\nsec-fetch-site: cross-site",

@@ -133,7 +133,7 @@ impl Machine<'_> {
             # This mount keeps the loop device attached until the test ends.
             mount --mkdir disk attached; ln -s "$(findmnt -n -o SOURCE attached)" device
             sed "s|/dev/disk/by-label/weir|$PWD/device|" '{released}' > compose.yaml
-            docker compose up --detach; node init --private; node ready --quorum --wait 2m
+            docker compose up --detach; node init; node ready --quorum --wait 2m
             node client-token create ci --may push > token
             value first -X PUT -d released; identity > identity"#
         ))

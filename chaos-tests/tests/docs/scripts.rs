@@ -104,12 +104,10 @@ sed -n '/^mkdir/,/^chmod/p' | sh -e
 
 /// `check-container`: checks what the Docker page says in prose about the container `cache`.
 const CHECK_CONTAINER: &str = r#"#!/bin/sh -ex
-docker exec cache weir client-token initial >push.token
-test "$(docker logs cache 2>&1 | grep -c -F -f push.token)" = 0
-docker logs cache 2>/dev/null | follow-log
-cmp push.token ~/.config/weir/token
+docker logs cache 2>/dev/null | sed 's/ create ci / create first /' | follow-log
+test "$(docker logs cache 2>&1 | grep -c -F -f ~/.config/weir/token)" = 0
 docker exec cache weir client-config bazel | grep -F -e --remote_cache=grpcs://localhost:8980
-curl --fail --silent --show-error http://localhost:8982/ | grep '<title>'
+curl --fail --silent --show-error --user ":$(cat ~/.config/weir/token)" http://localhost:8982/ | grep '<title>'
 docker cp cache:/usr/share/doc/weir/licenses .
 grep '^======== Weir' licenses
 grep '^======== openraft' licenses

@@ -36,7 +36,7 @@ fn an_empty_volume_creates_no_unnoticed_second_cluster() {
 
             let in_use = "a cluster already responds under cache.example.com, at 10.0.2.5:443";
             check(runner, "restart-empty cache-1", &[in_use])?;
-            check(runner, "! weir init --private", &[in_use])?;
+            check(runner, "! weir init", &[in_use])?;
 
             // DNS no longer reveals the other node, but that node still connects to this one.
             runner.site.set_records("cache.example.com cache-1")?;
@@ -48,36 +48,29 @@ fn an_empty_volume_creates_no_unnoticed_second_cluster() {
 }
 
 #[test]
-fn options_for_a_new_cluster_are_enforced_or_reported_on_a_used_volume() {
+fn options_for_a_new_cluster_are_reported_on_a_used_volume() {
     Trial::run("docs-start-options", TIMEOUT, |trial| {
         with_machines(trial, None, None, |runner| {
             runner.site.set_records("cache.example.com cache-1")?;
-            let open =
-                "format-volume cache-1; run-container 1 weir; weir ready --certificate --wait 2m
-                await 'initial token is on the volume'; ! check-closed";
+            let open = "format-volume cache-1; run-container 1 --env=WEIR_PUBLIC=true weir
+                weir ready --certificate --wait 2m; await 'clients may pull'; ! check-closed";
             check(runner, open, &["anonymous clients may pull"])?;
 
             let restart = "echo '# other rules' > ../cache-1/secrets/rules
                 run-container 1 --env=WEIR_PRIVATE=true --env=WEIR_SETTINGS=lease=7h \\
                     --env=WEIR_ACCESS=/run/secrets/rules --env=WEIR_JOIN_TOKEN=unused weir
-                weir ready --quorum --wait 2m; await 'WEIR_PRIVATE denies'; check-closed
-                WEIR_TOKEN=$(weir client-token initial) command weir whoami https://cache.example.com";
+                weir ready --quorum --wait 2m; await WEIR_PRIVATE";
             let expected = [
-                "anonymous clients may do nothing",
+                "WEIR_PRIVATE applies only to a new cluster",
                 "does not have lease=7h",
                 "WEIR_ACCESS applies only to a new cluster",
                 "WEIR_JOIN_TOKEN has no effect",
-                "token:push may push",
             ];
             check(runner, restart, &expected)?;
 
-            let advice = "weir client-token create push --replace";
-            check(runner, "weir cluster-ca rotate", &[advice])?;
-            let resolve = format!(
-                "{advice}; weir settings set lease=7h
-                while weir status | grep -q -e 'initial token' -e lease=; do sleep 0.2; done; weir status"
-            );
-            check(runner, &resolve, &["WEIR_PRIVATE denies"])
+            let resolve = "weir settings set lease=7h
+                while weir status | grep -q lease=; do sleep 0.2; done; weir status";
+            check(runner, resolve, &["WEIR_ACCESS"])
         })
     });
 }
@@ -88,8 +81,8 @@ fn a_cluster_that_was_created_private_can_be_opened_by_its_rules() {
         with_machines(trial, None, None, |runner| {
             let open = r#"format-volume cache-1; run-container 1 --env=WEIR_PRIVATE=true weir
                 weir ready --quorum --wait 2m; check-closed
-                echo 'rule = [{ who = "anyone", may = "pull" }]' | weir access set -
-                await 'WEIR_PRIVATE only chose the first access rules'; ! check-closed"#;
+                echo 'rule = [{ who = "anyone", may = "pull" }]' | weir access set - --yes
+                await 'WEIR_PRIVATE applies only'; ! check-closed"#;
             check(runner, open, &["anonymous clients may pull"])
         })
     });

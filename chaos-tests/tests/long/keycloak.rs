@@ -65,9 +65,13 @@ fn the_example_of_the_manual_works_with_keycloak() {
             )
         })?;
         for account in ["developer", "architect"] {
-            let token = eventually("a sign-in", STEP_TIMEOUT, || {
+            let cookie = eventually("a sign-in", STEP_TIMEOUT, || {
                 sign_in(trial, url, account)?.map_err(anyhow::Error::msg)
             })?;
+            let token = fleet
+                .sessions()?
+                .open(&cookie)
+                .context("the cookie has no token")?;
             ensure!(put_and_get(&fleet, &token)? == [403, 404]);
             run_weir(
                 &fleet,

@@ -6,7 +6,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicBool};
 
 use futures::FutureExt;
 use tokio::task::JoinHandle;
@@ -16,6 +16,8 @@ use tokio::task::JoinHandle;
 pub struct Requester {
     pub identity: String,
     pub address: String,
+    /// Set once the request has withdrawn something from clients.
+    pub has_withdrawn: AtomicBool,
 }
 
 tokio::task_local! {

@@ -1,6 +1,6 @@
-//! Read-only offline check of the Raft journal and snapshot, for `weir fsck`.
+//! Read-only offline check of the Raft journal, the snapshot and the applied state, for `weir fsck`.
 
-use std::{io, sync::Arc};
+use std::{io, path::Path, sync::Arc};
 
 use openraft::storage::RaftLogStorage;
 use weir_core::{
@@ -10,6 +10,7 @@ use weir_core::{
 };
 
 use super::{LogConfig, LogStore, snapshot::Snapshots};
+use crate::raft::{recovery::base::copy_tree, ref_store::RefStoreDirectory};
 
 /// Checks the Raft files of a stopped node, and returns one line for each problem. The normal
 /// leftovers of a crash are not reported. Set `has_run` if the node must have a journal. Blocks.
@@ -49,6 +50,17 @@ pub fn check_files(disk: Arc<dyn Disk>, has_run: bool) -> io::Result<Vec<String>
         None => {}
     }
     Ok(damages)
+}
+
+/// Checks the applied state in `dir` as a starting node would, and also reads every ref. Returns a
+/// line about its damage, if it has any. sled writes to what it opens, so this works on a copy in
+/// the empty directory `scratch`. Blocks.
+pub fn check_applied_state(dir: &Path, scratch: &Path) -> io::Result<Option<String>> {
+    copy_tree(dir, scratch)?;
+    let damage = RefStoreDirectory::open(scratch)?.find_damage()?;
+    Ok(damage.map(|error| {
+        format!("Applied state: {error}; the node rebuilds it from the snapshot and the journal")
+    }))
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ use weir_replication::peer::identity::RemovalNotice;
 use weir_state::{
     ClusterState, Command, Ref, RefKey, RequestId, Response,
     consensus::{Consensus, Roles},
+    freshness::Freshness,
     history::Author,
     records::{Record, RecordKey},
 };
@@ -33,8 +34,10 @@ use weir_state::{
 use crate::raft::{
     Raft,
     clock::Clocks,
+    confirmation::Grants,
     membership::{
         addresses::Addresses,
+        audit::Audit,
         contact::Contact,
         gate::{Gate, Stage, UnknownVoter},
         leader_liveness::LeaderLiveness,
@@ -75,6 +78,9 @@ pub struct RaftConsensus {
     pub(crate) contact: Contact,
     pub(crate) addresses: Addresses,
     pub(crate) clocks: Clocks,
+    pub(crate) grants: Grants,
+    /// What the last comparison of this node's rows with those of the voters has found.
+    pub(crate) audit: Mutex<Audit>,
     pub(crate) unknown_voter: UnknownVoter,
     pub(crate) removal_notice: RemovalNotice,
     /// Minimum election timeout. After a majority has responded to this leader, no other node can
@@ -133,7 +139,8 @@ impl RaftConsensus {
             addresses: self.addresses.clone(),
             clocks: self.clocks.clone(),
             in_flight: self.in_flight.clone(),
-            pacing: self.network.pacing(),
+            network: self.network.clone(),
+            grants: self.grants.clone(),
             receiving: Arc::clone(&self.receiving),
         }
     }
@@ -167,12 +174,21 @@ impl RaftConsensus {
             return Some(format!("Raft has stopped on the node; restart it: {error}"));
         }
         let restriction = self.gate.stage().restriction().map(String::from);
-        restriction.or_else(|| self.contact.fault().map(|(_, fault)| fault.to_string()))
+        restriction
+            .or_else(|| self.audit.lock().trouble().map(String::from))
+            .or_else(|| self.contact.fault().map(|(_, fault)| fault.to_string()))
     }
 
     /// Fails while this node's refs are missing or may differ from the cluster's.
     pub(crate) fn check_refs(&self) -> Result<(), Error> {
-        self.network.require(Stage::serves_refs)
+        self.network.require(Stage::serves_refs)?;
+        match *self.audit.lock() {
+            damaged @ Audit::Damaged => Err(Error::Unreachable {
+                node: self.me,
+                cause: damaged.trouble().unwrap_or_default().into(),
+            }),
+            Audit::Agreed | Audit::Undecided => Ok(()),
+        }
     }
 
     /// Returns the id of the last log entry that has been flushed to this node's disk.
@@ -298,6 +314,29 @@ impl Consensus for RaftConsensus {
         self.submit("confirm a read", &self.barriers, |responder| responder)
             .instrument(tracing::debug_span!("read_barrier"))
             .await
+    }
+
+    fn freshness(&self) -> Freshness {
+        let state = self.machine.state();
+        self.machine
+            .confirmation()
+            .freshness(self.me, &state.borrow())
+    }
+
+    fn serve_alone(&self) {
+        self.machine.confirmation().waive();
+    }
+
+    async fn enforced(&self) -> Result<(), Error> {
+        self.wait_for_members().await
+    }
+
+    async fn compacted(&self) {
+        self.machine.wait_compacted().await;
+    }
+
+    fn ref_bytes(&self) -> u64 {
+        self.machine.ref_bytes()
     }
 
     fn applied_ref(&self, key: &RefKey) -> Result<Option<Ref>, Error> {

@@ -1,8 +1,8 @@
 //! A [`Consensus`] implementation that is usable while Raft is still starting.
 //!
 //! The time to open the ref store grows with the number of refs, and reaches minutes if it must be
-//! rebuilt after a power failure. Blob requests do not need it: they are served from the start,
-//! using the cached cluster state ([`StateCache`]). Calls that need refs or a majority wait for
+//! rebuilt after a power failure. Other nodes' requests for blobs do not need it: they are served from
+//! the start, using the cached cluster state ([`StateCache`]). Calls that need refs or a majority wait for
 //! Raft, with the same timeout as during an election. They then fail with an error that directs the
 //! caller to another node.
 
@@ -15,6 +15,7 @@ use weir_proto::cluster::raft_server::RaftServer;
 use weir_state::{
     ClusterState, Command, Ref, RefKey, Response,
     consensus::{Consensus, Roles},
+    freshness::Freshness,
     membership::{CheckIn, Start},
     records::{Record, RecordKey},
 };
@@ -107,6 +108,33 @@ impl Consensus for DeferredConsensus {
 
     async fn opened(&self) -> Result<(), Error> {
         self.wait().await?.opened().await
+    }
+
+    fn freshness(&self) -> Freshness {
+        let StateCache {
+            state,
+            confirmation,
+            ..
+        } = &self.state_cache;
+        confirmation.freshness(self.me, &state.borrow())
+    }
+
+    fn serve_alone(&self) {
+        self.state_cache.confirmation.waive();
+    }
+
+    async fn enforced(&self) -> Result<(), Error> {
+        self.wait().await?.enforced().await
+    }
+
+    async fn compacted(&self) {
+        if let Some(raft) = self.raft() {
+            raft.compacted().await;
+        }
+    }
+
+    fn ref_bytes(&self) -> u64 {
+        self.raft().map_or(0, |raft| raft.ref_bytes())
     }
 
     fn applied_ref(&self, key: &RefKey) -> Result<Option<Ref>, Error> {

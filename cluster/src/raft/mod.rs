@@ -7,6 +7,7 @@
 //!   deferred         Consensus of a process whose Raft is still starting
 //!   proposals/       sends proposals and read barriers to the leader
 //!   membership/      check-in, addresses, comparison with the leader, voters, leadership
+//!   confirmation     how long a node serves without a quorum, and the wait for all nodes
 //!   clock            cluster time, from the voters' clocks
 //!   log/             log and vote on disk; log compaction
 //!   state_machine/   applies committed entries
@@ -23,6 +24,7 @@ mod check;
 mod clock;
 mod codec;
 mod config;
+mod confirmation;
 mod consensus;
 mod deferred;
 #[cfg(any(test, feature = "testing"))]
@@ -42,7 +44,7 @@ mod state_machine;
 mod transport;
 mod types;
 
-pub use check::check_files;
+pub use check::{check_applied_state, check_files};
 pub use config::RaftConfig;
 pub use consensus::RaftConsensus;
 pub use deferred::DeferredConsensus;

@@ -26,14 +26,16 @@ use crate::raft::{
     Divergence, LogStore, Raft,
     clock::Clocks,
     config::RaftConfig,
+    confirmation,
     consensus::{QUEUE_LIMIT, RaftConsensus},
     log::compaction,
     membership::{
         addresses::{Addresses, Location},
+        audit,
         contact::Contact,
         gate::{CatchUp, Gate, Stage, UnknownVoter},
         leader_liveness::LeaderLiveness,
-        reconciler, search,
+        reach, reconciler, search,
     },
     proposals::{self, in_flight::InFlight, read_index, relay},
     snapshot::repair,
@@ -257,6 +259,8 @@ impl RaftConsensus {
             contact,
             addresses,
             clocks,
+            grants: confirmation::Grants::default(),
+            audit: Mutex::default(),
             unknown_voter: UnknownVoter::default(),
             removal_notice,
             election_min,
@@ -282,6 +286,9 @@ impl RaftConsensus {
         background::spawn("leader-search", |task| search::run(Arc::clone(&this), task));
         spawn(proposals::expiry::run(Arc::clone(&this)));
         spawn(relay::run(Arc::clone(&this)));
+        spawn(confirmation::renew(Arc::clone(&this)));
+        spawn(audit::run(Arc::clone(&this)));
+        spawn(reach::run(Arc::clone(&this)));
         Ok(this)
     }
 

@@ -25,7 +25,7 @@ pub(super) async fn run(cluster: &Cluster, duration: Duration) {
     }
 }
 
-async fn one(cluster: &Cluster) {
+pub(super) async fn one(cluster: &Cluster) {
     let running = cluster.running();
     let Some(node) = running.choose(&mut entropy::rng()).copied() else {
         return;

@@ -16,7 +16,8 @@
 //! throughout the run (`recorder`), and the responses to clients at the end (`history`).
 //!
 //! The same run with the chunking layer and near-duplicate large blobs is in `chunks`. Runs with
-//! other replication settings and zones are in `plans`.
+//! other replication settings and zones are in `plans`, and withdrawals during partitions are in
+//! `withdrawals`.
 //!
 //! Scripted scenarios use the same simulated nodes. Those that test Raft are in `raft`.
 //!
@@ -43,6 +44,7 @@ mod recorder;
 mod results;
 mod scale;
 mod tests;
+mod withdrawals;
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},

@@ -103,6 +103,12 @@ impl Volume {
         }
     }
 
+    /// Returns the volume with a ref missing from its applied state, unknown to the node itself.
+    pub(super) fn without_a_ref(mut self) -> Self {
+        self.rows.lose_ref();
+        self
+    }
+
     pub(super) fn with_standing(self, standing: Standing) -> Self {
         Self { standing, ..self }
     }

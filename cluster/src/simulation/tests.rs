@@ -20,6 +20,7 @@ use super::{
     older_copy,
     plans::{self, Case},
     power_cuts, run,
+    withdrawals::in_a_partition,
 };
 
 /// Environment variable that selects the seeds: a count of seeds starting at 0, or a range such as
@@ -117,7 +118,7 @@ mod slow {
         plans_hold(0, cases.map(case));
     }
 
-    /// Guarantees P1 to P4, P8 and P9 hold under network faults, power cuts and membership changes.
+    /// Guarantees P1 to P4 and P9 hold under network faults, power cuts and membership changes.
     #[test]
     #[ignore = "slow"]
     fn seeds_of_faults_break_no_promise() {
@@ -179,7 +180,7 @@ mod slow {
         );
     }
 
-    /// Guarantees P1, P2, P5, P7 and P8 hold for chunked blobs. Each run transfers many megabytes,
+    /// Guarantees P1, P2, P5 and P7 hold for chunked blobs. Each run transfers many megabytes,
     /// so only every eighth seed is used.
     #[test]
     #[ignore = "slow"]
@@ -193,6 +194,13 @@ mod slow {
                 "{SEED_VARIABLE}={seed}: {violations:#?}"
             );
         }
+    }
+
+    /// Guarantee P8: no node serves a token, a ref or a blob once its withdrawal has ended.
+    #[test]
+    #[ignore = "slow"]
+    fn withdrawals_are_in_force_on_a_node_that_is_cut_off() {
+        all_hold(0..3, in_a_partition);
     }
 
     /// Guarantee P3: acknowledged data survives a simultaneous power cut of all nodes, even if the
@@ -224,6 +232,12 @@ mod long {
         assert_eq!(once.len(), again.len());
     }
 
+    #[test]
+    #[ignore = "long"]
+    fn withdrawals_are_in_force_under_many_faults() {
+        all_hold(3..60, in_a_partition);
+    }
+
     /// Guarantee P1: an upload acknowledged while a single node grows into a cluster has a write
     /// quorum of copies.
     #[test]
@@ -247,7 +261,7 @@ mod long {
         all_hold(0..4, journal_error);
     }
 
-    /// Guarantee P8: reachable data can be read even if the previous connections have broken.
+    /// Guarantee P2: reachable data can be read even if the previous connections have broken.
     #[test]
     #[ignore = "long"]
     fn broken_connections_cost_no_read() {

@@ -344,6 +344,27 @@ impl Command {
         )
     }
 
+    /// Returns `true` if the command may take something away from clients, so that its author has to
+    /// know when it is in force on every node.
+    #[must_use]
+    pub fn withdraws(&self) -> bool {
+        match self.inner() {
+            Self::EditTokens { edit, .. } => !edit.remove.is_empty(),
+            Self::BlockPushes { block, .. } => block.is_some(),
+            Self::SetUpstream { upstream, .. } => upstream.is_none(),
+            command => matches!(
+                command,
+                Self::SetAccess { .. }
+                    | Self::RemoveRefs { .. }
+                    | Self::ReplaceRefs { .. }
+                    | Self::PurgeResults { .. }
+                    | Self::PurgeResultsAt { .. }
+                    | Self::PurgeBlob { .. }
+                    | Self::PurgeChunkedBlobs { .. }
+            ),
+        }
+    }
+
     /// Replaces the proposer's timestamps with the cluster time. The leader calls this before
     /// appending the command to the log.
     pub fn set_time(&mut self, time: ClusterTime) {
@@ -412,6 +433,11 @@ impl Command {
                 upstream: Some(upstream),
                 ..
             } if upstream.drop_absent => ClusterVersion::RELEASES,
+            Self::ChangeSettings { settings, .. }
+                if settings.ref_reads == super::ReadMode::Available =>
+            {
+                ClusterVersion::CONFIRMED_READS
+            }
             Self::ChangeSettings { settings, .. } if settings.build_reserve_percent > 0 => {
                 ClusterVersion::TEAMS
             }

@@ -8,6 +8,7 @@ use weir_core::{Error, NodeId, clock::unix_now};
 
 use crate::{
     ClusterState, Command, Ref, RefKey, Response,
+    freshness::Freshness,
     records::{Record, RecordKey},
 };
 
@@ -24,6 +25,30 @@ pub trait Consensus: Send + Sync + 'static {
     /// Read barrier: when it returns, everything acknowledged anywhere before the
     /// call is applied on this node.
     async fn barrier(&self) -> Result<(), Error>;
+
+    /// Returns whether this node's state is recent enough to serve clients from.
+    fn freshness(&self) -> Freshness {
+        Freshness::Current
+    }
+
+    /// Makes this node serve clients without a quorum, until it has one again or restarts.
+    fn serve_alone(&self) {}
+
+    /// Waits until no member serves clients without the changes that were acknowledged before the
+    /// call. With `refs.reads = "available"`, a member that does not respond may serve without them
+    /// forever, and is not waited for.
+    async fn enforced(&self) -> Result<(), Error> {
+        self.barrier().await
+    }
+
+    /// Waits some seconds while this node's refs take too much space until their next compaction. Even
+    /// a removal takes space at first, so a long series of them could fill the disk otherwise.
+    async fn compacted(&self) {}
+
+    /// Returns the size of all refs on this node, as a snapshot stores them.
+    fn ref_bytes(&self) -> u64 {
+        0
+    }
 
     /// Waits until refs can be read on this node, which takes a while after startup.
     async fn opened(&self) -> Result<(), Error> {

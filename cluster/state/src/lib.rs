@@ -18,6 +18,7 @@ pub mod client_tokens;
 pub mod command;
 pub mod consensus;
 pub mod damage;
+pub mod freshness;
 pub mod history;
 pub mod identity;
 pub mod leader_loop;

@@ -99,7 +99,8 @@ impl Purges {
         unknown.any(|purge| purge.results.fits(result))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

@@ -26,9 +26,9 @@ storage:
 # An existing Secret whose key `secret` lets nodes join. Default: RELEASE-join.
 joinSecret: ""
 
-# Deny clients without credentials, whatever the access rules say. A new cluster then has no push
-# token: create tokens with `weir client-token create`.
-private: false
+# With false, anyone may pull from a new cluster. Afterwards, only the access rules decide. With true,
+# an upgrade from version 1.4 removes anonymous access from those rules.
+private: true
 
 # The address for clients outside Kubernetes.
 external:

@@ -6,7 +6,7 @@
 
 use std::{
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll},
 };
 
@@ -41,6 +41,9 @@ pub(crate) async fn propose(
     consensus: &dyn Consensus,
     mut command: Command,
 ) -> Result<weir_state::Response, Error> {
+    if command.withdraws() {
+        let _ = REQUESTER.try_with(|it| it.has_withdrawn.store(true, Relaxed));
+    }
     if let Some(author) = author() {
         let state = consensus.state().borrow().clone();
         command = state.attributed(command, author, cluster_now(consensus));
@@ -113,5 +116,6 @@ fn requester(connection: &Connection) -> Requester {
             identity => identity.with_aliases(),
         },
         address: address.map(|it| it.to_string()).unwrap_or_default(),
+        ..Requester::default()
     }
 }

@@ -1,8 +1,8 @@
 //! The admin listener: dashboard, status, metrics, health, and every change that an
 //! operator makes.
 //!
-//! Anyone who can connect to it may change the cluster, so it listens on loopback unless
-//! `listen.admin` names another address. Client ports can serve it too ([`public`]). Invariants:
+//! It listens on loopback unless `listen.admin` names another address. Client ports can serve it
+//! too ([`public`]). Invariants:
 //!
 //! - a change is decided on state that is as new as the call: each begins with a read barrier;
 //! - a command that could lose the last copy of a blob is rejected with advice, unless the caller
@@ -17,6 +17,8 @@ mod caveats;
 mod cluster_handle;
 mod configuration;
 mod dashboard;
+mod enforcement;
+pub mod guard;
 mod history;
 pub mod joining;
 mod members;
@@ -181,10 +183,7 @@ impl Admin {
         });
         let (finder, publisher) = parts.client_refs.unzip();
         if let Some(publisher) = publisher {
-            let monitor = Arc::downgrade(&monitor);
-            publisher.limit_retention(move || {
-                monitor.upgrade().is_some_and(|it| it.is_retention_full())
-            });
+            publisher.set_limits(Arc::<Monitor>::downgrade(&monitor));
         }
         let refs = Arc::new(Refs {
             finder,
@@ -244,6 +243,9 @@ impl Admin {
                 monitor::build_logs::announce_starts(weak(), log, task)
             });
         }
+        background::spawn("private-upgrade", |task| {
+            members::private_upgrade::run(Arc::downgrade(&members), task)
+        });
         background::spawn("hidden-pins", |task| {
             monitor::hidden_pins::search_in_background(weak(), task)
         });
@@ -287,8 +289,11 @@ impl Admin {
             .add_service(history)
             .add_service(backups)
             .add_service(self.pins_service());
-        // The layer covers all routes, so a new service cannot omit it.
-        Routes::from(routes.into_axum_router().layer(layer_fn(Attributed)))
+        // The layers cover all routes, so a new service cannot omit them.
+        let consensus = Arc::clone(&self.cluster.consensus);
+        let waiting = axum::middleware::from_fn_with_state(consensus, enforcement::wait_for_nodes);
+        let routes = routes.into_axum_router().layer(waiting);
+        Routes::from(routes.layer(layer_fn(Attributed)))
     }
 
     /// Adds the services with which clients explain their misses to the routes of a client port.
@@ -306,6 +311,7 @@ impl Admin {
     ) {
         let (service, admit) = (AdminService::new(Arc::clone(self)), service::admit as Admit);
         let history = HistoryServer::with_interceptor(self.history.clone(), admit);
+        let admit = service::admit_monitoring as Admit;
         (AdminServer::with_interceptor(service, admit), history)
     }
 
@@ -313,6 +319,17 @@ impl Admin {
     pub fn record_token_uses(&self, access: AccessSource) {
         background::spawn("token-uses", |task| {
             configuration::tokens::record_uses(Arc::downgrade(&self.configuration), access, task)
+        });
+    }
+
+    /// Starts the task that erases the parts in which clients upload purged blobs again.
+    pub fn erase_returned_parts(
+        &self,
+        returned: tokio::sync::mpsc::Receiver<weir_service::parts::Returned>,
+    ) {
+        let search = self.purges.chunk_search();
+        background::spawn("purge-returned-parts", |task| {
+            purges::returned::erase(search, returned, task)
         });
     }
 

@@ -20,16 +20,20 @@ pub(crate) fn routes() -> Router<Arc<Admin>> {
     Router::new()
         .route("/status", get(status_page))
         .route("/metrics", get(metrics_page))
-        .route_layer(middleware::from_fn(check_pull))
+        .route_layer(middleware::from_fn_with_state(Permission::Monitor, admit))
         .merge(dashboard::routes())
         .route("/healthz", get(|| async { "ok\n" }))
 }
 
-/// Middleware that admits only callers who may view the cluster. For other callers, a browser
+/// Middleware that admits only callers with a permission for the whole cluster. For other callers, a browser
 /// prompts for a token.
-pub(crate) async fn check_pull(request: Request, next: Next) -> AxumResponse {
+pub(crate) async fn admit(
+    State(needed): State<Permission>,
+    request: Request,
+    next: Next,
+) -> AxumResponse {
     let connection = request.extensions().get::<Connection>();
-    match connection.map(|connection| connection.check_operator(Permission::Pull)) {
+    match connection.map(|connection| connection.check_operator(needed)) {
         Some(Ok(())) => next.run(request).await,
         Some(Err(denied)) => Rejection::from(denied).into_response(),
         None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
@@ -47,6 +51,9 @@ async fn metrics_page(
     State(admin): State<Arc<Admin>>,
     Extension(viewer): Extension<Connection>,
 ) -> ([(&'static str, &'static str); 1], String) {
-    let text = admin.monitor.metrics_text(|it| viewer.may_see(it)).await;
+    let text = admin
+        .monitor
+        .metrics_text(|it| viewer.may_monitor(it))
+        .await;
     ([("content-type", metrics::CONTENT_TYPE)], text)
 }

@@ -6,7 +6,7 @@ use weir_core::types::printable::printable;
 use weir_proto::cluster::NamedPin;
 use weir_server::listen::caller::Connection;
 
-use crate::{Admin, status::ClusterStatus};
+use crate::{Admin, monitor::rule_faults, status::ClusterStatus};
 
 /// The text that replaces a name.
 const PRIVATE: &str = "(private)";
@@ -23,6 +23,14 @@ impl Admin {
             .instances
             .retain(|row| viewer.may_see(&row.name));
         hide_refs(&mut status, viewer);
+        for promise in status
+            .promises
+            .iter_mut()
+            .filter(|it| it.what == rule_faults::CAUSE)
+        {
+            promise.remedy =
+                "run `weir status` as an admin, which prints the change to make".into();
+        }
         for setting in status
             .settings
             .iter_mut()

@@ -85,7 +85,7 @@ impl PublicAdmin {
         }
         match (path, path.strip_prefix("/ui/")) {
             ("/metrics", _) => true,
-            ("/status", _) => may(Permission::Pull),
+            ("/status", _) => may(Permission::Monitor),
             (_, Some("dashboard" | "search")) => self.claim_dashboard(head),
             // A path with more segments belongs to an instance that is named `ui`.
             (_, Some(page)) => !self.has_pages && !page.contains('/') && may(Permission::Admin),
@@ -109,7 +109,7 @@ impl PublicAdmin {
 /// Middleware that rejects callers who are not operators, before they take any of the memory that
 /// is reserved for operators.
 async fn admit(Extension(caller): Extension<Connection>, request: Request, next: Next) -> Response {
-    let Err(denied) = caller.check_operator(Permission::Pull) else {
+    let Err(denied) = caller.check_operator(Permission::Monitor) else {
         return next.run(request).await;
     };
     match (caller.route.has_public_admin, is_grpc(request.headers())) {

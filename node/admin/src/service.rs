@@ -29,6 +29,7 @@ use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
 use crate::{
     Admin, caveats,
     configuration::apply::apply,
+    guard::{Consent, Guard},
     privacy,
     progress::{Updates, with_progress},
     refs::pins::Actor,
@@ -52,6 +53,13 @@ type RefRows = Updates<RefRow>;
 pub(crate) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
     reject_web_pages(&request)?;
     reader(&request)?;
+    Ok(request)
+}
+
+/// Like [`admit`], for the service that also has the status.
+pub(crate) fn admit_monitoring(request: Request<()>) -> Result<Request<()>, Status> {
+    reject_web_pages(&request)?;
+    operator(&request, Permission::Monitor).or_else(|_| reader(&request))?;
     Ok(request)
 }
 
@@ -95,6 +103,14 @@ fn change_response(operator: Connection) -> impl FnOnce(String) -> Response<Chan
     }
 }
 
+/// Like [`change_response`], but logs nothing for a dry run.
+fn guarded_response(guard: Guard) -> impl FnOnce(String) -> Response<ChangeResponse> {
+    move |message| match guard.consent {
+        Consent::DryRun => Response::new(ChangeResponse { message }),
+        Consent::Unconfirmed | Consent::Confirmed => change_response(guard.operator)(message),
+    }
+}
+
 fn json(document: &impl Serialize) -> Result<String, Status> {
     serde_json::to_string_pretty(document).map_err(|error| Status::internal(error.to_string()))
 }
@@ -105,7 +121,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        let viewer = operator(&request, Permission::Pull)?;
+        let viewer = operator(&request, Permission::Monitor)?;
         let json = json(&self.admin.status_for(&viewer).await)?;
         let mut response = StatusResponse {
             json,
@@ -147,9 +163,13 @@ impl AdminApi for AdminService {
         &self,
         request: Request<AddUpstreamRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Permission::Admin)?;
-        let added = self.admin.sources.add_upstream(request.into_inner()).await;
-        added.map(change_response(operator))
+        let guard = Guard::of(&request)?;
+        let added = self
+            .admin
+            .sources
+            .add_upstream(request.into_inner(), &guard)
+            .await;
+        added.map(guarded_response(guard))
     }
 
     async fn remove_upstream(
@@ -193,9 +213,13 @@ impl AdminApi for AdminService {
         &self,
         request: Request<SetArchiveRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Permission::Admin)?;
-        let set = self.admin.sources.set_archive(request.into_inner()).await;
-        set.map(change_response(operator))
+        let guard = Guard::of(&request)?;
+        let set = self
+            .admin
+            .sources
+            .set_archive(request.into_inner(), &guard)
+            .await;
+        set.map(guarded_response(guard))
     }
 
     type RemoveArchiveStream = Updates<ArchiveUpdate>;
@@ -204,7 +228,9 @@ impl AdminApi for AdminService {
         &self,
         request: Request<RemoveArchiveRequest>,
     ) -> Result<Response<Self::RemoveArchiveStream>, Status> {
-        let operator = operator(&request, Permission::Admin)?;
+        let guard = Guard::of(&request)?;
+        let risk = "the cluster stops using its archive, and writes no more backups".to_owned();
+        let operator = guard.removal(&[risk])?;
         let force = request.into_inner().force;
         tracing::info!(%operator, force, "an operator is removing the archive");
         Ok(Response::new(self.admin.sources.remove_archive(force)))
@@ -311,10 +337,25 @@ impl AdminApi for AdminService {
         &self,
         request: Request<SettleRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Permission::Admin)?;
-        let settings = &request.get_ref().settings;
-        let changed = self.admin.configuration.change_settings(settings).await;
-        changed.map(change_response(operator))
+        let guard = Guard::of(&request)?;
+        let SettleRequest {
+            settings,
+            serve_alone,
+        } = request.get_ref();
+        if *serve_alone {
+            let operator = guard.removal(&[])?;
+            return self
+                .admin
+                .configuration
+                .serve_alone()
+                .map(change_response(operator));
+        }
+        let changed = self
+            .admin
+            .configuration
+            .change_settings(settings, &guard)
+            .await;
+        changed.map(guarded_response(guard))
     }
 
     type ApplyStream = Updates<ApplyResponse>;
@@ -326,8 +367,10 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let (sources, request) = (Arc::clone(&self.admin.sources), request.into_inner());
         let run = |_| async move {
-            let state = sources.cluster.fresh_state().await?;
-            let caveats = caveats::of_request(&state, &request);
+            let caveats = request
+                .retention_rules
+                .as_deref()
+                .and_then(caveats::of_retention);
             let mut response = apply(&sources, request, &operator).await?;
             response.warnings.extend(caveats);
             Ok(response)
@@ -362,11 +405,13 @@ impl AdminApi for AdminService {
     type RemoveRefsStream = RefRows;
 
     async fn remove_refs(&self, request: Request<RefFilter>) -> Result<Response<RefRows>, Status> {
-        let operator = operator(&request, Permission::Admin)?;
+        let guard = Guard::of(&request)?;
+        let consent = guard.consent;
+        let operator = guard.removal(&[])?;
         let filter = request.into_inner();
         tracing::info!(%operator, ?filter, "an operator removes refs");
         let why = format!("an operator removed it: {operator}");
-        let rows = self.admin.refs.remove(filter, why).await?;
+        let rows = self.admin.refs.remove(filter, why, consent).await?;
         Ok(Response::new(Box::pin(rows)))
     }
 
@@ -546,15 +591,13 @@ impl AdminApi for AdminService {
         &self,
         request: Request<Rules>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Permission::Admin)?;
+        let guard = Guard::of(&request)?;
         let changed = self
             .admin
             .configuration
-            .set_access(request.into_inner())
+            .set_access(request.into_inner(), &guard)
             .await;
-        let caveats = caveats::of_upstreams(&self.admin.cluster.consensus.state().borrow());
-        let changed = changed.map(|message| caveats::append(message, caveats));
-        changed.map(change_response(operator))
+        changed.map(guarded_response(guard))
     }
 
     async fn get_tokens(
@@ -573,13 +616,13 @@ impl AdminApi for AdminService {
         &self,
         request: Request<EditTokensRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Permission::Admin)?;
+        let guard = Guard::of(&request)?;
         let changed = self
             .admin
             .configuration
-            .edit_tokens(request.into_inner(), &operator.identity)
+            .edit_tokens(request.into_inner(), &guard)
             .await;
-        changed.map(change_response(operator))
+        changed.map(guarded_response(guard))
     }
 
     async fn get_retention(
@@ -599,12 +642,12 @@ impl AdminApi for AdminService {
         &self,
         request: Request<Rules>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let operator = operator(&request, Permission::Admin)?;
+        let guard = Guard::of(&request)?;
         let rules = request.into_inner();
         let caveat = caveats::of_retention(&rules.text);
-        let changed = self.admin.configuration.set_retention(rules).await;
+        let changed = self.admin.configuration.set_retention(rules, &guard).await;
         let changed = changed.map(|message| caveats::append(message, caveat));
-        changed.map(change_response(operator))
+        changed.map(guarded_response(guard))
     }
 
     type PlanRetentionStream = Updates<PlanRetentionResponse>;

@@ -11,7 +11,10 @@
 use std::{mem, sync::Arc};
 
 use anyhow::bail;
-use weir_core::{task::spawn_blocking, types::printable::printable};
+use weir_core::{
+    task::spawn_blocking,
+    types::printable::{printable, shell_word},
+};
 use weir_state::{
     ClusterState, RefFlags, RefKey,
     archive::{ArchiveConfig, ArchiveId, ArchiveProgress},
@@ -104,10 +107,8 @@ impl Archive {
         let Some(sequence) = foreign.first().map(|newest| newest.id.sequence) else {
             return Ok((listed, None));
         };
-        let (url, unmerged) = (
-            &config.bucket.url,
-            self.unmerged(bucket, config, &foreign).await?,
-        );
+        let url = shell_word(&config.bucket.url);
+        let unmerged = self.unmerged(bucket, config, &foreign).await?;
         let discard =
             format!("to discard it, add --discard-later-history to `weir archive set {url}`");
         let Some(unmerged) = unmerged else {

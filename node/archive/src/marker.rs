@@ -8,7 +8,10 @@ use std::{cmp::Ordering, future::ready};
 use anyhow::{Context, bail, ensure};
 use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
-use weir_core::{ClusterId, types::printable::printable};
+use weir_core::{
+    ClusterId,
+    types::printable::{printable, shell_word},
+};
 use weir_state::{
     ClusterState,
     archive::{ArchiveConfig, ArchiveId},
@@ -140,7 +143,10 @@ pub(super) async fn check_owner(
     state: &ClusterState,
 ) -> anyhow::Result<()> {
     let cluster = state.cluster.context("there is no cluster yet")?;
-    let take_over = format!("`weir archive set {} --take-over`", config.bucket.url);
+    let take_over = format!(
+        "`weir archive set {} --take-over`",
+        shell_word(&config.bucket.url)
+    );
     match Marker::read(bucket).await? {
         Some(marker) if marker.id != config.id => bail!("the bucket holds another archive"),
         Some(marker) if marker.is_owned_by(cluster) => {

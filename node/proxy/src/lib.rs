@@ -41,7 +41,7 @@ use std::{
 use futures::FutureExt;
 use weir_auth::access::{Access, AccessSource};
 use weir_core::blob::BlobStore;
-use weir_server::listen::{Listener, PortSettings, RunningServer};
+use weir_server::listen::{Listener, PortSettings, RunningServer, local_user::Stranger};
 
 pub use self::link::{Opened, Server};
 use self::{
@@ -119,14 +119,16 @@ impl Proxy {
         port: u16,
     ) -> anyhow::Result<(SocketAddr, RunningServer)> {
         let host = Arc::clone(&self.host);
-        let filter = move |client, own| {
-            admission::user::is_admitted(client, own).unwrap_or_else(|reason| {
-                host.warn(&reason);
-                false
-            })
+        let report = move |stranger: &Stranger| {
+            if !matches!(stranger, Stranger::Absent) {
+                host.warn(&format!(
+                    "a connection was rejected, because {stranger}; the proxy serves only its own \
+                     user and root"
+                ));
+            }
         };
         let settings = PortSettings::client((Ipv4Addr::LOCALHOST, port).into())
-            .with_filter(Arc::new(filter))
+            .for_own_user(Arc::new(report))
             .with_stop_limit(STOP_TIMEOUT);
         let (listener, this) = (Listener::bind(settings).await?, Arc::clone(self));
         let address = listener.address()?;

@@ -33,7 +33,12 @@ impl Blobs {
         caller: &Caller,
         digests: &[Digest],
     ) -> Result<Vec<Result<Bytes, BlobError>>, Error> {
-        caller.check_pull()?;
+        if !caller.is_served()? {
+            return Ok(digests
+                .iter()
+                .map(|it| Err(BlobError::NotFound(*it)))
+                .collect());
+        }
         let digests = &*within(caller, digests);
         let store = self.sources.store_for(caller);
         let is_small = |digest: &Digest| digest.size <= SMALL_BLOB_BYTES;

@@ -97,8 +97,10 @@ impl Blobs {
         caller: &Caller,
         digests: &[Digest],
     ) -> Result<Vec<Digest>, Error> {
-        caller.check_pull()?;
         let digests = within(caller, digests);
+        if !caller.is_served()? {
+            return Ok(digests.into_owned());
+        }
         let lease = lease_for(caller, self.settings.lease());
         let missing = self.store.find_missing(&digests, lease).await?;
         let missing = missing.into_iter();

@@ -1,7 +1,7 @@
 //! Errors of the services. Each protocol has one place where it turns them into its codes.
 
 use weir_auth::access::Denied;
-use weir_core::Digest;
+use weir_core::{Digest, types::printable::shell_word};
 use weir_reapi::digest::InvalidDigest;
 use weir_server::listen::admission::memory_budget::Overloaded;
 
@@ -31,11 +31,14 @@ pub enum Error {
     #[error(
         "blob {digest} is missing; upload it before the push that refers to it. If other \
          servers store the blobs and this cluster is only their index, run: \
-         weir settings set refs.index_only='{}'",
-        index_setting(instance)
+         weir settings set refs.index_only+={}",
+        shell_word(index_setting(instance))
     )]
     TargetAbsent { digest: Digest, instance: String },
 
+    /// There is no space for a push that a rule archives, makes immutable or keeps forever.
+    #[error("this push is a release, and cannot be stored because {0}; see `weir status`")]
+    ReleaseNotStored(&'static str),
     /// An action result exceeds the maximum size that this node stores.
     #[error(
         "the action result is over the limit of {0} bytes; raise api.max_result_bytes, or declare \

@@ -20,15 +20,16 @@ use crate::{
 impl From<crate::Error> for Status {
     fn from(error: crate::Error) -> Self {
         use crate::Error::{
-            Cluster, Denied, NotResumable, OutputAbsent, Overloaded, ResultTooLarge, RootAbsent,
-            TargetAbsent, TooLarge,
+            Cluster, Denied, NotResumable, OutputAbsent, Overloaded, ReleaseNotStored,
+            ResultTooLarge, RootAbsent, TargetAbsent, TooLarge,
         };
         match &error {
             Cluster(error) => from_error(error),
             Denied(error) => error.clone().into(),
             Overloaded(error) => (*error).into(),
             TargetAbsent { .. } | RootAbsent(_) => Self::not_found(error.to_string()),
-            OutputAbsent(_) => Self::failed_precondition(error.to_string()),
+            // On RESOURCE_EXHAUSTED, a client may skip the release and report success.
+            OutputAbsent(_) | ReleaseNotStored(_) => Self::failed_precondition(error.to_string()),
             TooLarge(_) | ResultTooLarge(_) => Self::invalid_argument(error.to_string()),
             // On this code, clients call QueryWriteStatus.
             NotResumable(_) => Self::aborted(error.to_string()),

@@ -68,6 +68,7 @@ mod jobs;
 mod leaderless;
 mod mirror;
 pub mod origin;
+pub mod parts;
 pub mod publish;
 mod purge_filter;
 mod read_repair;
@@ -88,6 +89,7 @@ pub mod split;
 pub mod tree;
 pub(crate) mod uploads;
 pub mod values;
+pub mod withdrawals;
 
 pub use error::Error;
 
@@ -116,10 +118,13 @@ pub struct Services {
     pub values: Values,
     pub downloads: downloads::Downloads,
     pub transfers: Transfers,
+    pub splitter: split::Splitter,
+    pub withdrawals: withdrawals::Withdrawals,
 }
 
 impl Services {
-    pub fn new(parts: ServiceParts<'_>) -> Self {
+    /// Also returns the queue of the purged blobs whose parts have to be erased again.
+    pub fn new(parts: ServiceParts<'_>) -> (Self, mpsc::Receiver<parts::Returned>) {
         let ServiceParts {
             store,
             chunked,
@@ -206,10 +211,14 @@ impl Services {
             settings: settings.clone(),
             consensus: Arc::clone(&consensus),
         };
+        let (part_lists, returned) = parts::PartLists::new(results.clone());
+        let splitter = split::Splitter::new(blobs.clone(), part_lists.clone(), config);
+        let withdrawals = withdrawals::Withdrawals::new(results.clone());
         let values = Values::new(
             results.clone(),
             reads.clone(),
             blobs.demotions.clone(),
+            part_lists,
             config.max_blob_bytes,
         );
         let results = ActionResults::new(results, blobs.clone(), closures, reads, config);
@@ -221,7 +230,9 @@ impl Services {
             settings,
             consensus,
         });
-        Self {
+        let services = Self {
+            splitter,
+            withdrawals,
             blobs,
             finder,
             publisher,
@@ -229,6 +240,7 @@ impl Services {
             values,
             downloads,
             transfers,
-        }
+        };
+        (services, returned)
     }
 }

@@ -1,6 +1,6 @@
 //! Readability check: can every one of these blobs be read from some node?
 //!
-//! Refs, action results and values are served if they pass this check (guarantee P8). The response
+//! Refs, action results and values are served if they pass this check (guarantee P7). The response
 //! does not depend on any write; blobs with too few copies are stored again in the background.
 
 use std::{sync::Arc, time::Duration};

@@ -20,12 +20,6 @@ const EXECUTION_METADATA: u32 = 9;
 const PATH: u32 = 1;
 const CONTENTS: u32 = 5;
 
-/// Returns the number of fields in an encoded message, up to the first malformed one. The error is
-/// reported later, when the message is decoded.
-pub(super) fn count_fields(message: &Bytes) -> usize {
-    fields(message).flatten().count()
-}
-
 /// Adds empty execution metadata to a result that has none, because Buck2 requires the field.
 pub(super) fn with_metadata(result: Bytes) -> Result<Bytes, DecodeError> {
     let mut has_metadata = false;

@@ -151,7 +151,9 @@ impl ResultFinder {
         manifest: Option<Digest>,
     ) -> Result<(), Error> {
         record.manifest = manifest.map_or_else(Bytes::new, |it| digest::pack(&[it]).into());
-        if record.result.len() + RECORD_OVERHEAD_BYTES > MAX_RECORD_BYTES {
+        if record.result.len() + RECORD_OVERHEAD_BYTES > MAX_RECORD_BYTES
+            && !self.settings.inlines_purged(&record)
+        {
             let result = Verified::of_within(std::mem::take(&mut record.result), action.space);
             let blob = put_blob(&*self.store, result).await?;
             record.result_blob = digest::pack(&[blob]).into();
@@ -159,6 +161,18 @@ impl ResultFinder {
         let key = ActionKey::of(&record.instance, action);
         let record = self.encode(&record);
         self.cache.put_optimistic(action.space, key, record).await
+    }
+
+    /// Stores the record of a value, and returns the digest under which it is stored.
+    pub(super) async fn write(
+        &self,
+        key: BlobHash,
+        record: &ActionRecord,
+    ) -> Result<Option<Digest>, Error> {
+        let action = ActionKey::of(&record.instance, key);
+        self.cache
+            .put_with_digest(key.space, action, self.encode(record))
+            .await
     }
 
     /// Returns the newest record of an action, even if it is removed or incomplete.
@@ -234,8 +248,7 @@ impl ResultFinder {
         let outputs = outputs(&result, action.space)?.into_iter();
         let mut needed: Vec<_> = outputs.map(|output| output.digest).collect();
         if let Some(blob) = manifest {
-            let decode = |bytes: Option<&[u8]>| closure::listed(blob, bytes, ArtifactParts::all());
-            let Some(listed) = decode_manifest(&*self.store, Some(blob), decode).await? else {
+            let Some(listed) = listed_in(&*self.store, blob).await? else {
                 return Ok(Finding::Incomplete { record, blob });
             };
             needed.extend(listed);
@@ -251,6 +264,15 @@ impl ResultFinder {
     }
 }
 
+/// Returns all blobs that a manifest lists, or `None` if it is absent or corrupt.
+pub(super) async fn listed_in(
+    store: &dyn BlobStore,
+    manifest: Digest,
+) -> Result<Option<Vec<Digest>>, Error> {
+    let decode = |bytes: Option<&[u8]>| closure::listed(manifest, bytes, ArtifactParts::all());
+    decode_manifest(store, Some(manifest), decode).await
+}
+
 /// Returns the memory needed to check and send the result of a record. That covers the result, its
 /// digests and its copy in the response, and the manifest as bytes, as digests and in calls to
 /// owners.
@@ -260,7 +282,7 @@ pub(super) fn memory_bytes(record: &ActionRecord) -> u64 {
     3 * result_bytes + 3 * size(&record.manifest)
 }
 
-fn packed(digest: &Bytes) -> Result<Option<Digest>, Error> {
+pub(super) fn packed(digest: &Bytes) -> Result<Option<Digest>, Error> {
     let malformed = |error| Error::Internal(format!("a digest in a record: {error}"));
     Ok(digest::unpack(digest).map_err(malformed)?.pop())
 }

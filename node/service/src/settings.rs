@@ -72,6 +72,14 @@ impl ClusterSettings {
         lease
     }
 
+    /// Returns `true` if the rules make one of these names a release, whether or not there is space
+    /// to retain it.
+    pub(crate) fn is_release(&self, names: &[PushedName]) -> bool {
+        let rules = self.rules.rules();
+        let mut names = names.iter();
+        names.any(|it| rules.is_release(&it.key, it.flags - RefFlags::OVER_LIMIT))
+    }
+
     /// Returns the keys of a push, each with the protection that the retention rules give it.
     pub(crate) fn pushed_names(&self, keys: Vec<RefKey>, flags: RefFlags) -> Vec<PushedName> {
         let rules = self.rules.rules();

@@ -1,6 +1,6 @@
 //! Interfaces of the external sources from which a miss can be served: upstreams and the archive.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -10,6 +10,8 @@ use weir_core::{BlobHash, Digest, Error};
 use weir_proto::reapi::ActionResult;
 use weir_server::listen::caller::Caller;
 use weir_state::{RefKind, upstreams::Upstream};
+
+use crate::withdrawals::CopyDescription;
 
 /// Maximum total size of the blobs in one [`BlobSource::read_batch`] call.
 pub const SOURCE_BATCH_BYTES: u64 = 4 << 20;
@@ -91,9 +93,6 @@ pub trait BlobSource: Send + Sync + 'static {
 /// Metadata key with which Weir confirms that a NOT_FOUND does not stem from an outage.
 pub const ABSENT_KEY: &str = "weir-absent";
 
-/// Metadata key that marks a NOT_FOUND as not proving absence. Its value is the reason.
-pub const UNCONFIRMED_KEY: &str = "weir-unconfirmed";
-
 /// The outcome of looking up a ref or an action result.
 pub type Reply<T> = Result<T, Miss>;
 
@@ -138,6 +137,13 @@ pub trait UpstreamCache: BlobSource {
         action: BlobHash,
         size: Option<u64>,
     ) -> Result<Reply<ActionResult>, SourceError>;
+
+    /// Returns a time in which the upstream has withdrawn nothing, as of a few seconds ago. Returns
+    /// `None` if no withdrawal is known, as with every server other than Weir.
+    async fn quiet_time(&self) -> Option<Duration>;
+
+    /// Asks a Weir upstream whether it has reverted, removed or purged what a copy holds.
+    async fn has_withdrawn(&self, copy: &CopyDescription) -> Result<bool, SourceError>;
 }
 
 /// The upstreams of the cluster.

@@ -23,6 +23,7 @@ use weir_server::{
 };
 use weir_service::{
     ServiceParts, Services,
+    parts::Returned,
     publish::{Publisher, RejectionSource},
     read_through::Transfers,
     refs::RefFinder,
@@ -70,6 +71,7 @@ pub struct ClientPort {
     pub(crate) upstreams: Arc<UpstreamClients>,
     pub(crate) transfers: Transfers,
     pub(crate) refs: (RefFinder, Publisher),
+    pub(crate) returned: mpsc::Receiver<Returned>,
     /// Admission control, for services that are added to the routes.
     pub(crate) limits: Arc<Limits>,
 }
@@ -80,7 +82,7 @@ impl ClientPort {
         let config = &parts.config;
         let limits = Limits::for_clients(config, parts.outside.spool.clone());
         let upstreams = UpstreamClients::new(parts.consensus.state());
-        let services = Services::new(ServiceParts {
+        let (services, returned) = Services::new(ServiceParts {
             store: parts.store,
             chunked: parts.chunked,
             consensus: parts.consensus,
@@ -124,6 +126,7 @@ impl ClientPort {
             upstreams,
             transfers,
             refs,
+            returned,
             limits,
         })
     }

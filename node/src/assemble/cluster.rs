@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 use weir_auth::{
-    access::AccessSource,
+    access::{AccessSource, Sessions},
     tls::{
         NodeCa, NodeTls, Tls,
         acme::{Acme, AcmeParts},
@@ -90,8 +90,10 @@ impl Cluster {
             data.path().join(ISSUER_KEYS),
             config.start.is_private(identity),
         );
-        let access = AccessSource::of_node(enforced.clone(), Some(key_cache), is_private);
         let (peer_tls, ca) = peer_tls(config, data, client_tls.clone(), &consensus)?;
+        let access =
+            AccessSource::of_node(consensus.clone(), enforced.clone(), key_cache, is_private)
+                .with_sessions(Sessions::of_cluster(Arc::clone(&peer_tls)));
         let acme = Acme::start(AcmeParts {
             config: config.acme.clone(),
             cluster: identity.cluster,

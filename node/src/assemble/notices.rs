@@ -1,25 +1,30 @@
 //! Warnings for the log and the status about start options and labels that differ from the
-//! cluster's, and about a secret that is still on the volume.
+//! cluster's.
 
-use std::{fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use tokio::sync::watch;
-use weir_auth::access::{Access, AnonymousAccess, INITIAL_TOKEN, StoredRules};
+use weir_admin::joining::JoinSecret;
+use weir_auth::access::{Access, StoredRules, edit};
 use weir_core::{
     NodeId,
+    clock::unix_now,
     task::{spawn, spawn_blocking},
     text_file,
     types::printable::printable,
 };
-use weir_state::{ClusterState, Settings};
+use weir_state::{ClusterState, ClusterVersion, Settings};
 
 use crate::{
     config::{Config, NodeConfig, StartOptions},
-    data_dir::{DataDir, Founding, INITIAL_TOKEN_FILE, Origin},
+    data_dir::{DataDir, Founding, Origin},
 };
 
 /// Maximum delay before the notices reflect a file that was edited or deleted.
 const FILE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long before the expiry of its join secret a node says so, in seconds.
+const REJOIN_NOTICE_SECONDS: u64 = 30 * 86_400;
 
 /// Keeps the notices of this node up to date, and logs each when it appears.
 pub(super) fn watch(
@@ -32,12 +37,10 @@ pub(super) fn watch(
         me,
         node: config.node.clone(),
         options: options.clone(),
-        is_private: options.is_private(data.identity()),
         founding: match &data.identity().origin {
             Origin::Founder(founding) => Some(founding.clone()),
             Origin::Joined => None,
         },
-        token_file: data.path().join(INITIAL_TOKEN_FILE),
     });
     let (sender, receiver) = watch::channel(Vec::new());
     spawn(async move {
@@ -53,6 +56,7 @@ pub(super) fn watch(
             let changed = states.wait_for(|now| {
                 now.access != state.access
                     || now.settings != state.settings
+                    || now.join_tokens != state.join_tokens
                     || now.members.get(&me) != state.members.get(&me)
             });
             if let Ok(Err(_)) = tokio::time::timeout(FILE_INTERVAL, changed).await {
@@ -68,26 +72,32 @@ struct Checks {
     me: NodeId,
     node: NodeConfig,
     options: StartOptions,
-    is_private: bool,
     /// The initial state with which this node created its cluster, if it did. An option that
     /// matches it has already taken effect.
     founding: Option<Founding>,
-    token_file: PathBuf,
 }
 
 impl Checks {
     /// Returns the notices for a state of the cluster. This reads files, and so may block.
     fn run(&self, state: &ClusterState) -> Vec<String> {
         let mut notices = Vec::new();
-        if let Ok(access) = Access::read(&state.access.text) {
-            notices.extend(self.private(&access));
-            notices.extend(self.initial_token(&access));
+        let is_public = || Access::read(&state.access.text).is_ok_and(|it| it.is_public_within(""));
+        if self.options.private
+            && state.version >= ClusterVersion::PRIVATE_BY_DEFAULT
+            && is_public()
+        {
+            notices.push(
+                "WEIR_PRIVATE applies only to a new cluster, and the access rules let anonymous \
+                 clients pull; change the rules, or set it to false"
+                    .into(),
+            );
         }
         notices.extend(self.access_file(&StoredRules::parse(&state.access.text).text));
         let settings = self.options.settings.iter();
         notices.extend(settings.filter_map(|text| self.setting(text, &state.settings)));
         let labels = self.options.given_labels.iter();
         notices.extend(labels.filter_map(|key| self.label(key, state)));
+        notices.extend(self.rejoining(state));
         if self.options.has_join_token && self.founding.is_some() {
             notices.push(
                 "WEIR_JOIN_TOKEN has no effect, because this volume holds the node that created \
@@ -96,6 +106,28 @@ impl Checks {
             );
         }
         notices
+    }
+
+    /// Says if this node could not rejoin by itself after losing its volume, now or soon.
+    fn rejoining(&self, state: &ClusterState) -> Option<String> {
+        let text = text_file::read(self.options.join_secret.as_ref()?);
+        let secret = text.ok().and_then(|text| JoinSecret::parse(&text).ok());
+        let problem = match secret.map(|it| state.join_tokens.get(&it.name())) {
+            None => "cannot be read",
+            Some(None) => "is unknown to the cluster, or has expired",
+            Some(Some(token)) if token.nodes.len() >= token.uses as usize => {
+                "is revoked or used up"
+            }
+            Some(Some(token)) if token.expires_at <= unix_now() => "has expired",
+            Some(Some(token)) if token.expires_at <= unix_now() + REJOIN_NOTICE_SECONDS => {
+                "expires within 30 days"
+            }
+            Some(Some(_)) => return None,
+        };
+        Some(format!(
+            "the secret in WEIR_JOIN_SECRET {problem}, and without it this node cannot rejoin after \
+             losing its volume; store that of a new token from `weir join-token create`"
+        ))
     }
 
     /// Compares a label with the node table. The table takes precedence, or a restart would undo
@@ -125,33 +157,9 @@ impl Checks {
         })
     }
 
-    fn private(&self, access: &Access) -> Option<String> {
-        // Everyone who may read the status sees the notices, so they name no instance.
-        let AnonymousAccess { may, text } = AnonymousAccess::for_viewer(access, |_| false);
-        (self.options.private && may.is_some()).then(|| match self.is_private {
-            true => format!(
-                "WEIR_PRIVATE denies anonymous clients, although the access rules let them {text}; \
-                 change the rules, or set it to false"
-            ),
-            false => format!(
-                "WEIR_PRIVATE only chose the first access rules, and the present ones let anonymous \
-                 clients {text}"
-            ),
-        })
-    }
-
-    fn initial_token(&self, access: &Access) -> Option<String> {
-        let token = fs::read_to_string(&self.token_file).ok()?;
-        access.has_secret(token.trim()).then(|| {
-            format!(
-                "the initial token is on the volume in plain text; delete {INITIAL_TOKEN_FILE} \
-                 there, or replace the token: weir client-token create {INITIAL_TOKEN} --replace"
-            )
-        })
-    }
-
     fn access_file(&self, current: &str) -> Option<String> {
         let is_applied = text_file::read(self.options.access.as_ref()?).is_ok_and(|text| {
+            let text = edit::complete(&text).unwrap_or(text);
             let first = self.founding.as_ref().map(|it| it.access.trim());
             [Some(current.trim()), first].contains(&Some(text.trim()))
         });

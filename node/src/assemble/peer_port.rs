@@ -148,9 +148,9 @@ mod tests {
         let settings = PortSettings::peer(([127, 0, 0, 1], 0).into());
         let listener = Listener::bind(settings).await.unwrap().between_nodes(tls);
         let address = listener.address().unwrap();
-        let open_access = AccessSource::fixed(Access::default());
+        let no_rules = AccessSource::fixed(Access::default());
         let services = for_nodes(Routes::default());
-        (address, listener.serve(services, open_access))
+        (address, listener.serve(services, no_rules))
     }
 
     /// Returns the status codes of two calls: a peer call made as node `from`, and a join call.

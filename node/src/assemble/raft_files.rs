@@ -13,10 +13,10 @@ use std::{
 
 use anyhow::{Context, anyhow};
 use arc_swap::ArcSwap;
-use weir_cluster::raft::{LogStore, StartError, StateCache};
+use weir_cluster::raft::{LogConfig, LogStore, StartError, StateCache};
 use weir_core::{
     background::{self, Task},
-    disk::{RealDisk, is_shortage},
+    disk::{Disk, RealDisk, is_shortage},
     journal::{JournalError, reserve::ReservedDisk},
     task::spawn_blocking,
 };
@@ -26,12 +26,17 @@ use crate::data_dir::{self, DataDir, RAFT};
 /// Interval at which the disk space reserved for Raft is refilled.
 const REFILL_INTERVAL: Duration = Duration::from_secs(10);
 
+/// A snapshot is due when new entries take the volume's size divided by this number, at the latest.
+const LOG_DIVISOR: u64 = 64;
+
 /// The directory `raft/` of a running node.
 pub(super) struct RaftFiles {
     data: PathBuf,
     name: String,
     disk: ArcSwap<ReservedDisk>,
     replaced: AtomicU64,
+    /// The size of the file system, which an operator may enlarge at any time.
+    volume_bytes: AtomicU64,
 }
 
 impl RaftFiles {
@@ -42,6 +47,7 @@ impl RaftFiles {
         let files = Arc::new(Self {
             data: data.path().to_owned(),
             name,
+            volume_bytes: AtomicU64::new(disk.total_bytes().unwrap_or(0)),
             disk: ArcSwap::from_pointee(disk),
             replaced: AtomicU64::new(0),
         });
@@ -72,14 +78,23 @@ impl RaftFiles {
         self.replaced.load(Relaxed)
     }
 
+    pub(super) fn volume_bytes(&self) -> u64 {
+        self.volume_bytes.load(Relaxed)
+    }
+
     /// Refills the reserve when the disk has space again.
     async fn refill_reserve(self: Arc<Self>, task: Task) {
         loop {
             tokio::time::sleep(REFILL_INTERVAL).await;
             let (_run, disk) = (task.begin(), self.disk());
             // A refill blocks on a file system call.
-            if spawn_blocking(move || disk.refill()).await.is_err() {
-                return;
+            let refilling = spawn_blocking(move || {
+                disk.refill();
+                disk.total_bytes()
+            });
+            match refilling.await {
+                Ok(total) => self.volume_bytes.store(total.unwrap_or(0), Relaxed),
+                Err(_) => return,
             }
         }
     }
@@ -95,7 +110,12 @@ async fn open(dir: &Path, name: &str) -> anyhow::Result<(ReservedDisk, StateCach
         // Check the cached cluster version first, because the log of a newer version may contain
         // entries that this program does not know.
         let state_cache = StateCache::load(&disk)?;
-        let log = LogStore::open(Arc::new(disk.clone()), Default::default())?;
+        let mut config = LogConfig::default();
+        let share = disk.total_bytes().map_or(u64::MAX, |it| it / LOG_DIVISOR);
+        config.snapshot_bytes = config
+            .snapshot_bytes
+            .min(share.max(config.journal.segment_bytes));
+        let log = LogStore::open(Arc::new(disk.clone()), config)?;
         Ok((disk, state_cache, log))
     };
     let opened = spawn_blocking(opening).await?;

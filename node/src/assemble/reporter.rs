@@ -18,7 +18,7 @@ use weir_replication::{
     retention::RetentionTask,
 };
 use weir_server::telemetry::metrics::Metrics;
-use weir_state::ClusterVersion;
+use weir_state::{ClusterVersion, consensus::Consensus, freshness::Freshness};
 use weir_store::LocalStore;
 
 use super::{cluster::Cluster, notices, raft_files::RaftFiles};
@@ -86,7 +86,12 @@ impl Reporter {
 
     fn report(&self) -> Report {
         let (uploads, store) = (self.chunked.counters(), self.store.report());
+        let freshness = self.consensus.freshness();
         Report {
+            is_cut_off: freshness == Freshness::Expired,
+            serves_alone: freshness == Freshness::Waived,
+            ref_bytes: self.consensus.ref_bytes(),
+            volume_bytes: self.raft_files.volume_bytes(),
             chunked_upload_bytes: uploads.uploaded_bytes,
             chunked_upload_new_bytes: uploads.new_bytes,
             traffic: self.metrics.traffic(),

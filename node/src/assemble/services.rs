@@ -141,6 +141,7 @@ impl Services {
         });
 
         admin.record_token_uses(access.clone());
+        admin.erase_returned_parts(client.returned);
 
         let pages = UiParts {
             sign_in: SignIn::new(access.clone(), Arc::clone(consensus) as _),

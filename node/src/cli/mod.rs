@@ -45,11 +45,14 @@ use crate::config::{Config, ConfigError};
 ///
 /// To try it, run `weir dev`: a cluster of three nodes on this machine.
 ///
-/// For a real cluster, write a weir.toml for each machine. Then run `weir init --private`
-/// and `weir serve` on the first machine, `weir join` and `weir serve` on the others. With
-/// `--private`, pulls and pushes need a token.
+/// For a real cluster, write a weir.toml on each machine with the host names that clients use:
+///   tls.names = ["cache.example"]
+/// Run `weir init` and `weir serve` on the first machine, and `weir join` and `weir serve` on the
+/// others. The cluster is private, so give each client a token and the CA:
+///   weir client-token create ci --may push > token
+///   weir client-config --print-ca > ca.pem
 #[derive(Parser)]
-#[command(name = "weir", version, max_term_width = 100)]
+#[command(name = "weir", version, verbatim_doc_comment, max_term_width = 100)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -144,6 +147,19 @@ pub fn main() -> ExitCode {
 
 fn run(command: Command) -> anyhow::Result<()> {
     Outbound::of_command()?.install();
+    // These run programs that would inherit the umask, or write files that are meant for others.
+    let writes_for_others = matches!(
+        command,
+        Command::Proxy(_)
+            | Command::ClientToken(_)
+            | Command::Certs(_)
+            | Command::Man(_)
+            | Command::Completions(_)
+    );
+    if !writes_for_others {
+        // Data directories, backups and exports contain keys and build results.
+        rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    }
     runner::run(match command {
         // A node builds its own runtime.
         Command::Serve(command) => return command.run(),
@@ -192,12 +208,6 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::ClusterCa(command) => command.run().boxed_local(),
         Command::Support(command) => command.run().boxed_local(),
     })
-}
-
-/// Makes the files that this process creates unreadable for other users, because a data directory
-/// contains keys and build results.
-fn create_files_for_owner_alone() {
-    rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
 #[cfg(test)]

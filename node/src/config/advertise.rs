@@ -45,9 +45,15 @@ impl Config {
     /// `tls.names` is empty.
     #[must_use]
     pub fn certificate_names(&self) -> Option<Vec<String>> {
-        if self.tls.names.is_empty() {
-            return None;
-        }
+        (!self.tls.names.is_empty()).then(|| self.own_names())
+    }
+
+    /// Returns the host names that the ports serve without TLS.
+    pub(crate) fn host_names(&self) -> Vec<String> {
+        [self.own_names(), self.listen.names.clone()].concat()
+    }
+
+    fn own_names(&self) -> Vec<String> {
         let Addresses {
             client,
             peer,
@@ -71,7 +77,7 @@ impl Config {
                 all.push(name);
             }
         }
-        Some(all)
+        all
     }
 }
 

@@ -4,20 +4,21 @@ use std::path::PathBuf;
 
 use crate::data_dir::{Identity, Origin};
 
-/// The access rules with which `--private` creates a cluster.
+/// The access rules of a new cluster.
 pub(crate) const PRIVATE_RULES: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"nothing\"\n";
 
 /// The keys that a node takes from its configuration only when it is created.
 pub(super) const LABEL_KEYS: [&str; 4] = ["node.name", "node.zone", "node.host", "node.weight"];
 
 /// The options with which the node was started. A container passes them at every start, so
-/// operators treat them as configuration. The node therefore enforces `--private`, and warns if the
-/// cluster differs from the other options.
+/// operators treat them as configuration. The node therefore warns if the cluster differs from them.
 #[derive(Clone, Debug, Default)]
 pub struct StartOptions {
     pub(crate) private: bool,
     pub(crate) join_only: bool,
     pub(crate) has_join_token: bool,
+    /// The file with the secret with which the node would join again after losing its volume.
+    pub(crate) join_secret: Option<PathBuf>,
     /// The values of `--setting`, each as `name=value`.
     pub(crate) settings: Vec<String>,
     pub(crate) access: Option<PathBuf>,
@@ -26,7 +27,8 @@ pub struct StartOptions {
 }
 
 impl StartOptions {
-    /// Returns `true` if the node denies anonymous clients regardless of the access rules.
+    /// Returns `true` if a release before 2.0 denied anonymous clients on this node, regardless of
+    /// the access rules.
     ///
     /// If this node created the cluster with `--private`, the flag only set the initial rules,
     /// which operators may change. With `--join-only` it is always enforced, because all nodes must

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use weir_core::{ClusterId, NodeId};
+use weir_core::{ClusterId, NodeId, types::printable::shell_word};
 
 use super::FORMAT;
 
@@ -14,7 +14,7 @@ use super::FORMAT;
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error(
-        "{path} holds no node yet; run `weir init --secure` to create a cluster, or `weir join` \
+        "{path} holds no node yet; run `weir init` to create a cluster, or `weir join` \
          to join an existing one"
     )]
     Empty { path: PathBuf },
@@ -70,7 +70,8 @@ pub enum DataDirError {
     #[error(
         "the cluster of this node was recovered on another node, as cluster {successor}. To rejoin \
          with its blobs, run `weir join-token create` there, and `weir join --keep-blobs TOKEN` here. \
-         To save refs that only this node has: weir backup --data {path} FILE"
+         To save refs that only this node has: weir backup --data {} FILE",
+        shell_word(&path.to_string_lossy())
     )]
     Recovered { path: PathBuf, successor: ClusterId },
     #[error("{path}: {cause}. Copy the file from the data directory of another node")]

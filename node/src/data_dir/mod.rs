@@ -39,7 +39,8 @@ use std::{
 use rustix::fs::FlockOperation;
 use weir_core::{
     ClusterId, NodeId,
-    disk::{Disk, RealDisk},
+    disk::{Disk, RealDisk, replace_file},
+    entropy,
 };
 
 pub use boots::Boots;
@@ -80,10 +81,13 @@ pub(crate) const PURGES: &str = "purges";
 /// Directory of the keys that were fetched from token issuers.
 pub(crate) const ISSUER_KEYS: &str = "jwks";
 pub(crate) const ACME_FILE: &str = "acme.json";
-/// File that contains the initial push token, on the node that created the cluster.
-pub(crate) const INITIAL_TOKEN_FILE: &str = "push.token";
+/// The first push token, which releases before 2.0 wrote.
+const INITIAL_TOKEN_FILE: &str = "push.token";
 /// Directory that preserves the state of clusters that the node has left.
 const LEFT: &str = "left";
+
+/// The id with which the node tries to join. The cluster may have spent a token on it.
+const JOINING_FILE: &str = "joining";
 
 const IDENTITY_FILE: &str = "node.json";
 pub(crate) const CA_FILE: &str = "ca.pem";
@@ -149,6 +153,8 @@ impl DataDir {
             "ca.new",
             CA_FILE,
             "node.json.tmp",
+            JOINING_FILE,
+            "joining.tmp",
             INITIAL_TOKEN_FILE,
             replacement::UNFINISHED,
             BLOBS,
@@ -213,7 +219,34 @@ impl DataDir {
         let _lock = lock(path)?;
         let file = path.join(CA_FILE);
         ca.write(&file).map_err(|error| ca_error(&file, &error))?;
-        identity.write(path)
+        identity.write(path)?;
+        Self::forget_joining_id(path)
+    }
+
+    /// Returns the id for a node that is going to join. It is stored first, so that the node can
+    /// repeat its request after it has been killed.
+    pub(crate) fn joining_id(path: &Path) -> Result<NodeId, DataDirError> {
+        Self::prepare(path)?;
+        let file = path.join(JOINING_FILE);
+        if let Some(stored) = fs::read(&file).ok().and_then(|it| it.try_into().ok()) {
+            return Ok(NodeId(u64::from_be_bytes(stored)));
+        }
+        let id = NodeId::mint(&mut entropy::rng());
+        let written = replace_file(
+            &RealDisk::new(path),
+            Path::new(JOINING_FILE),
+            &id.0.to_be_bytes(),
+        );
+        written.map(|()| id).map_err(|source| failed(&file, source))
+    }
+
+    /// Makes the next attempt to join use a new id.
+    pub(crate) fn forget_joining_id(path: &Path) -> Result<(), DataDirError> {
+        let file = path.join(JOINING_FILE);
+        match fs::remove_file(&file) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(&file, error)),
+            _ => Ok(()),
+        }
     }
 
     #[must_use]
@@ -421,7 +454,7 @@ mod tests {
                 assert!(error.contains(advice), "{error}");
             };
             let open = || DataDir::open(dir.path()).map(drop);
-            assert_rejected(open(), "run `weir init --secure`");
+            assert_rejected(open(), "run `weir init`");
             create(dir.path()).unwrap();
             assert_rejected(create(dir.path()), "start it with `weir serve`");
             let held = DataDir::open(dir.path()).unwrap();

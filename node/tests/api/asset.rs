@@ -297,8 +297,28 @@ async fn a_ref_that_is_pushed_just_after_the_oldest_accepted_time_is_a_hit() {
 }
 
 #[tokio::test]
-async fn available_reads_serve_hits_without_a_quorum_and_confirm_misses() {
+async fn hits_are_confirmed_like_misses() {
     let server = Server::start().await;
+    let digest = server.put(sample(1, 10)).await;
+    pusher(&server)
+        .push_blob(push(&["x"], digest))
+        .await
+        .unwrap();
+    fetch(&server, &["x"]).await.unwrap();
+    assert_eq!(code(fetch(&server, &["none"]).await), Code::NotFound);
+    assert_eq!(server.consensus.barriers(), 2);
+    server.consensus.set_quorum(false);
+    let reason = unconfirmed(fetch(&server, &["x"]).await);
+    assert_eq!(reason.as_deref(), Some("no_quorum"));
+}
+
+#[tokio::test]
+async fn available_reads_serve_hits_without_a_quorum_and_confirm_misses() {
+    let settings = Settings {
+        ref_reads: ReadMode::Available,
+        ..Settings::default()
+    };
+    let server = Server::with(ApiConfig::default(), settings).await;
     let digest = server.put(sample(1, 10)).await;
     pusher(&server)
         .push_blob(push(&["x"], digest))

@@ -207,7 +207,8 @@ async fn a_client_may_be_read_to_its_end_before_the_early_answer() {
 /// HAProxy turns a response into CANCELLED if it comes before the end of its request.
 #[tokio::test]
 async fn behind_a_proxy_every_response_follows_the_end_of_its_request() {
-    let server = Server::start().await;
+    let rules = "rule = [{ who = 'anyone', may = 'push' }]";
+    let server = Server::with_rules(Default::default(), Default::default(), rules).await;
     let bytes = sample(1, 3_000_000);
     let present = upload_name(server.put(bytes.clone()).await);
     for (name, expected) in [(&*present, Code::Ok), ("no/upload", Code::InvalidArgument)] {

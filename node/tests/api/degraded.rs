@@ -56,8 +56,12 @@ async fn http(cluster: &Cluster, method: &str, path: &str, body: Bytes) -> u16 {
 }
 
 #[tokio::test]
-async fn the_last_node_serves_a_ref_that_it_has_never_checked() {
-    let cluster = Cluster::start(3).await;
+async fn with_available_reads_the_last_node_serves_a_ref_that_it_has_never_checked() {
+    let settings = Settings {
+        ref_reads: ReadMode::Available,
+        ..Settings::default()
+    };
+    let cluster = Cluster::with(3, ApiConfig::default(), settings).await;
     let [small, _] = push_artifact(&cluster).await;
     settle(&cluster).await;
     (2..=3).for_each(|node| cluster.down(NodeId(node)));
@@ -219,6 +223,7 @@ mod slow {
     #[ignore = "slow"]
     async fn a_node_that_is_cut_off_stops_trusting_its_earlier_checks() {
         for (ref_reads, expected) in [
+            (ReadMode::Confirmed, Code::NotFound),
             (ReadMode::Available, Code::NotFound),
             (ReadMode::Linearizable, Code::Unavailable),
         ] {

@@ -50,10 +50,10 @@ async fn an_index_takes_refs_whose_blobs_are_elsewhere() {
         assert_eq!(hit.expires_at, None, "nobody here knows");
     }
     assert_eq!(server.store.questions(), 0);
-    for (instance, value) in [("", "'*'"), ("indexes", "'indexes'")] {
+    for (instance, value) in [("", "'*'"), ("indexes", "indexes")] {
         let rejected = push_to(&server, instance, elsewhere).await.unwrap_err();
         assert_eq!(rejected.code(), Code::NotFound);
-        let advice = format!("weir settings set refs.index_only={value}");
+        let advice = format!("weir settings set refs.index_only+={value}");
         assert!(rejected.message().contains(&advice), "{rejected}");
         assert_eq!(code(fetch_from(&server, instance).await), Code::NotFound);
     }

@@ -174,6 +174,15 @@ async fn values_and_results_that_contain_a_purged_blob_are_misses() {
     }
 }
 
+#[tokio::test]
+async fn a_purged_value_of_several_pieces_cannot_be_written_again() {
+    let (server, secret) = (Server::start().await, sample(1, 5 << 20));
+    put(&server, "/kv/s/key", "older").await;
+    purge(&server, Digest::of(&secret)).await;
+    put(&server, "/kv/s/key", secret).await;
+    assert_eq!(get(&server, "/kv/s/key").await, 404);
+}
+
 /// Commits a purge just before each push, when the gateway has checked the closure already.
 struct PurgeBeforePush(Arc<MemoryConsensus>, ContentHash);
 

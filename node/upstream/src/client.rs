@@ -10,7 +10,7 @@ use weir_state::upstreams::Upstream;
 
 use super::{
     blob_stream, features::Announced, link::Link, rate::RateLimit, rejections::RejectedLookups,
-    transport::MAX_STREAMS,
+    transport::MAX_STREAMS, withdrawals::LastWithdrawal,
 };
 
 /// Maximum number of concurrent transfers for background copies, on a large node. This leaves most
@@ -41,6 +41,8 @@ pub struct Client {
     /// held only to copy the value.
     pub(super) features: Mutex<Option<Announced>>,
     pub(super) rejected_lookups: RejectedLookups,
+    /// An async mutex, held while the upstream is queried.
+    pub(super) last_withdrawal: tokio::sync::Mutex<LastWithdrawal>,
 }
 
 /// The request counters of one upstream since the node started.
@@ -73,6 +75,7 @@ impl Client {
                 memory::scaled(BACKGROUND_TRANSFERS).max(2),
             )),
             downloads: Semaphore::new(DOWNLOADS),
+            last_withdrawal: Default::default(),
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
             decoder_mib: Arc::new(Semaphore::new(blob_stream::decoder_mib())),
             features: Mutex::default(),

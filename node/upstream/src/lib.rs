@@ -28,6 +28,7 @@ mod lookups;
 mod rate;
 mod rejections;
 mod transport;
+mod withdrawals;
 
 use std::sync::Arc;
 
@@ -87,7 +88,8 @@ impl Upstreams for UpstreamClients {
             // transfers of the two clusters would block each other.
             let cluster = client.features.lock().and_then(|it| it.cluster);
             let is_on_route = cluster.is_some_and(|cluster| caller.via().contains(cluster));
-            client.config.covers(caller.instance()) && !is_on_route
+            let is_shared = caller.shares_upstreams(&client.config.instance);
+            client.config.covers(caller.instance()) && is_shared && !is_on_route
         });
         if clients.is_empty() {
             return Vec::new();

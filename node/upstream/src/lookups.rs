@@ -15,6 +15,7 @@ use weir_reapi::client::{Client, Fetched};
 use weir_service::{
     downloads::{CHECKSUM, is_web_url},
     sources::{Miss, Reply, SourceError, UpstreamCache, UpstreamRef},
+    withdrawals::CopyDescription,
 };
 use weir_state::{RefKind, upstreams::Upstream};
 
@@ -81,6 +82,14 @@ impl UpstreamCache for RemoteInstance {
     ) -> Result<Reply<ActionResult>, SourceError> {
         self.lookup("action results", self.first_result(action, size))
             .await
+    }
+
+    async fn quiet_time(&self) -> Option<Duration> {
+        self.time_since_withdrawal().await
+    }
+
+    async fn has_withdrawn(&self, copy: &CopyDescription) -> Result<bool, SourceError> {
+        Ok(self.is_withdrawn(copy).await?)
     }
 }
 

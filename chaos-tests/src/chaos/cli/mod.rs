@@ -55,7 +55,7 @@ const MAX_LISTED_PROBLEMS: usize = 5;
 /// needs neither root, `weir` nor the sources.
 ///
 /// Examples:
-///   chaos run --target rehearsal.toml --ca cache-ca.pem --token-file push.token
+///   chaos run --target rehearsal.toml --ca cache-ca.pem --token-file ci.token
 ///   chaos list
 ///   chaos run --scenario kill-leader
 ///   chaos run --scenario mixed-two --seed 7

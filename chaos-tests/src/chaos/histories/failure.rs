@@ -19,6 +19,8 @@ pub enum Kind {
     NotRestorable,
     /// A release that was archived within the grace period cannot be restored.
     NotRecoverable,
+    /// A node serves what was withdrawn by a command that has ended.
+    WithdrawalIgnored,
     SecretOnDisk,
     SecretInBucket,
     /// A pinned release cannot be pulled, and the status does not report it.

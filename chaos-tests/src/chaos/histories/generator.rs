@@ -40,6 +40,7 @@ const FEATURES: &[Feature] = &[
     ([0.9, 0.45], &[("archive", 12), ("sync", 6), ("collect", 4), ("take-over", 3), ("bring-back", 2)]),
     ([0.5, 0.3], &[("standby", 3), ("fail-over", 1), ("rebuild", 1)]),
     ([0.4, 0.3], &[("flip", 2), ("truncate", 2), ("delete", 1), ("truncate-backup", 1), ("repair", 6)]),
+    ([0.1, 0.3], &[("partition", 4)]),
 ];
 
 /// The probability that a selected step is kept although it changes nothing in the model.

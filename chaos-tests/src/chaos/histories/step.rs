@@ -60,6 +60,8 @@ pub enum Step {
     Start,
     /// Kills a member and restarts it immediately.
     Restart(usize),
+    /// Cuts a member off, and meanwhile withdraws a token, a ref and a blob that only this step uses.
+    Partition(usize),
     Join,
     /// Drains a member and removes it.
     Drain(usize),
@@ -210,7 +212,14 @@ impl Step {
             all.extend([Flip(it), Truncate(it), Delete(it)]);
         }
         for it in 1..=MAX_MEMBERS {
-            all.extend([Stop(it), Kill(it), Restart(it), Drain(it), Recover(it)]);
+            all.extend([
+                Stop(it),
+                Kill(it),
+                Restart(it),
+                Partition(it),
+                Drain(it),
+                Recover(it),
+            ]);
         }
         all
     }
@@ -247,7 +256,7 @@ impl Step {
     pub fn position(self) -> Option<usize> {
         use Step::*;
         match self {
-            Stop(it) | Kill(it) | Restart(it) | Drain(it) | Recover(it) => Some(it),
+            Stop(it) | Kill(it) | Restart(it) | Partition(it) | Drain(it) | Recover(it) => Some(it),
             _ => None,
         }
     }

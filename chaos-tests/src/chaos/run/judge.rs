@@ -18,8 +18,7 @@ use crate::{
 /// The facts about a run that a checker needs in addition to the history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Terms {
-    /// `true` if refs were read with linearizable consistency.
-    pub linearizable: bool,
+    pub reads: Reads,
     /// `true` if no fault was injected.
     pub undisturbed: bool,
     /// The responses that the checkers must ignore.
@@ -40,7 +39,7 @@ impl Terms {
         lease: Option<Duration>,
     ) -> Terms {
         Terms {
-            linearizable: reads == Reads::Linearizable,
+            reads,
             undisturbed: faults.is_empty(),
             faults,
             unreliable,
@@ -54,7 +53,7 @@ pub fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict {
     let mut history = terms.unreliable.discount(history);
     match kind {
         Kind::Refs | Kind::Artifacts => {
-            let excused = if terms.linearizable {
+            let excused = if terms.reads == Reads::Linearizable {
                 &[][..]
             } else {
                 &terms.faults
@@ -63,9 +62,9 @@ pub fn judge(kind: Kind, terms: &Terms, history: &[Operation]) -> Verdict {
             if let Some(lease) = terms.lease {
                 drop_unleased_reads(&mut history, lease, |read| read.value == ABSENT);
             }
-            match terms.linearizable {
-                true => linear::check(&history),
-                false => available::check(&history),
+            match terms.reads {
+                Reads::Confirmed | Reads::Linearizable => linear::check(&history),
+                Reads::Available => available::check(&history),
             }
         }
         Kind::Results => {

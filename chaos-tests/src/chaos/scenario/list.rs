@@ -104,7 +104,13 @@ const ALL: Work = Work {
     presence: 4.0,
     results: 10.0,
     builds: false,
+    reads: Reads::Confirmed,
+};
+
+/// All workloads, in a cluster whose nodes serve without a quorum.
+const ALL_AVAILABLE: Work = Work {
     reads: Reads::Available,
+    ..ALL
 };
 
 const REFS: Work = Work {
@@ -160,7 +166,7 @@ const FILES: Work = Work {
 /// A workload that constantly fetches names that have not been pushed yet.
 const NEW_NAMES: Work = Work {
     names: 400,
-    reads: Reads::Available,
+    reads: Reads::Confirmed,
     ..REFS
 };
 
@@ -324,7 +330,7 @@ pub static SCENARIOS: &[Scenario] = &[
         "the leader is killed; ref reads are linearizable"),
     scenario("kill-leaders", &[2], (FIVE, REFS_AND_READS, LEADER), turns!(10: ["kill-leader"] 2500),
         "the leader is killed repeatedly, each time after pushes have resumed"),
-    scenario("kill-leader-available", &[2], (THREE, ALL, LEADER), turns!(2: ["kill-leader"] 1000),
+    scenario("kill-leader-available", &[2], (THREE, ALL_AVAILABLE, LEADER), turns!(2: ["kill-leader"] 1000),
         "the leader is killed under all workloads"),
     scenario("stop-leader", &[3], (THREE, REFS, ONE.slowest_push(Duration::from_secs(1))), turns!(2: ["stop-leader"] 1000),
         "the leader shuts down gracefully and transfers leadership"),
@@ -409,7 +415,7 @@ pub static SCENARIOS: &[Scenario] = &[
         "the leader cannot receive packets, and then cannot send them"),
     scenario("unreachable-leader", &[18], (THREE, ALL, limits(12, 20)), turns!(1: ["unreachable-leader"] 8000),
         "no node can call the leader, but its own calls succeed"),
-    scenario("majority-down", &[1, 17], (THREE, ALL, ANY), turns!(1: ["majority-down"] 5000),
+    scenario("majority-down", &[1, 17], (THREE, ALL_AVAILABLE, ANY), turns!(1: ["majority-down"] 5000),
         "two of three nodes are killed, and the last one serves what it has"),
     scenario("ring", &[19], (FIVE, REFS, ANY), turns!(1: ["ring"] 5000),
         "each node reaches a different majority"),

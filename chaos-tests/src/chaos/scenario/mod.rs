@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use serde::{Deserialize, Serialize};
 
 pub use self::{
     list::{SCENARIOS, SMOKE},
@@ -34,8 +35,12 @@ use crate::{
 };
 
 /// The consistency of ref reads, which determines their checker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Reads {
+    /// Like `Linearizable`, but a read that cannot be confirmed is a miss that says so.
+    #[default]
+    Confirmed,
     /// A hit may be stale, but a miss is confirmed.
     Available,
     /// Reads behave as if a single machine served them.
@@ -47,6 +52,7 @@ impl Reads {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
+            Reads::Confirmed => "confirmed",
             Reads::Available => "available",
             Reads::Linearizable => "linearizable",
         }

@@ -1,6 +1,6 @@
 //! Availability during faults: the fraction of requests that succeed, and the longest outage.
 //!
-//! Source: P4 (ref requests wait for an election instead of failing), P8 (reads continue), P11
+//! Source: P4 (ref requests wait for an election instead of failing), P2 (reads continue), P11
 //! (overload is reported, and does not count as a failure). The scenario sets the limits.
 
 use std::time::Duration;

@@ -6,7 +6,7 @@
 //!  complete       P7           the closure of a visible ref is present
 //!  acknowledged   P1, P6, P7   both of the above, for one load through one node
 //!  replicas       P2           every blob is on exactly its owners
-//!  availability   P4, P8       longest outage, and success rate of requests
+//!  availability   P2, P4       longest outage, and success rate of requests
 //!  pace           P1, P3       throughput while one node is slow
 //!  bounds         P11          memory, files and threads of the nodes
 //!  levels         P11          files, threads and disk space stop growing in a long run

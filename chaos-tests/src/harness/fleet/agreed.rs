@@ -6,6 +6,7 @@ use anyhow::{Context, Result, anyhow};
 use futures::TryStreamExt;
 use serde_json::json;
 use tonic::transport::Channel;
+use weir_admin::guard::Consent;
 use weir_proto::{
     asset::push_client::PushClient,
     cluster::{
@@ -80,10 +81,17 @@ impl Fleet {
                 let pinned = admin.pin_refs(pin.clone()).await?.into_inner();
                 pinned.try_collect::<Vec<_>>().await?;
                 let (settings, text) = (settings.clone(), text.clone());
-                admin.settle(SettleRequest { settings }).await?;
+                admin
+                    .settle(SettleRequest {
+                        settings,
+                        serve_alone: false,
+                    })
+                    .await?;
                 let access = admin.get_access(GetAccessRequest {}).await?;
                 let revision = access.get_ref().revision;
-                admin.set_access(Rules { text, revision }).await?;
+                admin
+                    .set_access(Consent::Confirmed.request(Rules { text, revision }))
+                    .await?;
                 Ok(())
             })
         })?;

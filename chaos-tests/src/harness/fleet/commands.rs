@@ -5,25 +5,37 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use serde_json::json;
 
 use super::Fleet;
 use crate::{chaos::mutants, harness::process::Process};
 
+/// What a command prints to ask for consent, and the option that gives it.
+const CONSENTS: [(&str, &str); 2] = [
+    ("repeat the command with --yes", "--yes"),
+    ("or add --unverified", "--unverified"),
+];
+
 impl Fleet {
-    /// Runs a `weir` command in a node's namespace, and returns its output.
+    /// Runs a `weir` command in a node's namespace, and returns its output. Like an operator who
+    /// means the change, it repeats a command that asks for one of the [`CONSENTS`].
     pub fn weir(
         &self,
         number: usize,
         words: &[impl AsRef<str>],
         timeout: Duration,
     ) -> Result<String> {
-        let begun = self.spawn_weir(number, words)?;
-        let words = begun.words.clone();
-        let (status, text) = begun.end(timeout)?;
-        ensure!(status.success(), "weir {words}: {status}: {text}");
-        Ok(text)
+        let mut words = Vec::from_iter(words.iter().map(AsRef::as_ref));
+        loop {
+            let (status, text) = self.spawn_weir(number, &words)?.end(timeout)?;
+            let is_asked = |it: &&(&str, &str)| text.contains(it.0) && !words.contains(&it.1);
+            match CONSENTS.iter().find(is_asked) {
+                _ if status.success() => return Ok(text),
+                Some((_, option)) => words.push(option),
+                None => bail!("weir {}: {status}: {text}", words.join(" ")),
+            }
+        }
     }
 
     /// Runs a `weir` command that must fail, and checks that its output contains this reason,
@@ -67,7 +79,6 @@ impl Fleet {
         let log = self.dir().join(format!("weir-{count}.log"));
         Ok(RunningCommand {
             process: node.namespace.spawn(&self.trial, "weir", &command, &log)?,
-            words: words.join(" "),
         })
     }
 
@@ -81,7 +92,6 @@ impl Fleet {
 /// A running `weir` command.
 pub struct RunningCommand {
     process: Process,
-    words: String,
 }
 
 impl RunningCommand {

@@ -27,8 +27,14 @@ impl Fleet {
     /// Starts a node on its data directory. Does not wait until it serves, because some tests
     /// expect that it cannot.
     pub fn start_node(&mut self, number: usize) -> Result<()> {
+        self.start_with(number, &[])
+    }
+
+    /// Like [`start_node`](Self::start_node), with additional arguments of `weir serve`.
+    pub fn start_with(&mut self, number: usize, arguments: &[&str]) -> Result<()> {
         let clocks = self.options.clocks;
         let mut serve = self.serve_command(number);
+        serve.args(arguments);
         let node = &mut self.nodes[number];
         ensure!(node.process.is_none(), "{} is already started", node.name);
         if clocks {

@@ -21,16 +21,27 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(40);
 /// Pause between two rounds of retries.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+const OPEN_RULES: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"admin\"\n";
+
 impl Fleet {
     /// Runs `weir init`, which creates the cluster on this node.
     pub fn init(&mut self, number: usize) -> Result<()> {
         self.init_with(number, &[])
     }
 
-    /// Like [`init`](Self::init), with additional arguments.
+    /// Like [`init`](Self::init), with additional arguments. Unless they choose the access rules,
+    /// the clients of the test need no credentials.
     pub fn init_with(&mut self, number: usize, arguments: &[&str]) -> Result<()> {
         let mut words = self.with_config("init", number);
         words.extend(arguments.iter().copied().map(String::from));
+        let choices = ["--access", "--private", "--public", "--restore"];
+        if !arguments.iter().any(|it| choices.contains(it)) {
+            // On loopback, this process is the operator whom a cluster without rules admits.
+            let is_open = self.has_testbed() || self.options.open;
+            let file = self.node(number).dir.join("first-rules.toml");
+            fs::write(&file, if is_open { OPEN_RULES } else { "" })?;
+            words.extend(["--access".into(), file.display().to_string()]);
+        }
         // The log of a command leaves these out, and a scenario may have chosen them at random.
         self.events
             .enter("settings", serde_json::json!(self.options.cluster));

@@ -35,6 +35,8 @@ pub struct Options {
     /// `true` for the secure cluster of the deployment guide. It needs a testbed, and no nodes at
     /// the start: see [`RoutedCluster`](crate::harness::routes::RoutedCluster).
     pub secure: bool,
+    /// `true` if the access rules let anyone do everything on loopback too, as they do in a testbed.
+    pub open: bool,
     /// `true` if wall clocks can be stepped, which needs libfaketime.
     pub clocks: bool,
     /// The clock of all nodes and commands, if time passes in steps. It cannot be combined with
@@ -71,6 +73,7 @@ impl Default for Options {
             may_fill: false,
             tls: false,
             secure: false,
+            open: false,
             clocks: false,
             time: None,
             seed: 1,

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use weir_auth::{access::Sessions, tls::ClusterCa};
 
 use super::Fleet;
 
@@ -24,11 +25,19 @@ impl Fleet {
         self.weir(0, &["client-config", "--print-ca"], TIMEOUT)
     }
 
-    /// Returns the token that allows pushes.
-    pub fn push_token(&self) -> Result<String> {
-        let config = self.node(0).config().display().to_string();
-        let words = ["client-token", "initial", "--config", &config];
-        token_in(&self.weir(0, &words, TIMEOUT)?)
+    /// Creates a client token with these options, and returns its secret.
+    pub fn create_token(&self, number: usize, name: &str, options: &[&str]) -> Result<String> {
+        let mut words = [&["client-token", "create", name], options].concat();
+        if !self.has_testbed() {
+            words.extend(["--node", &self.node(number).admin]);
+        }
+        token_in(&self.weir(number, &words, TIMEOUT)?)
+    }
+
+    /// Returns what seals and opens the cluster's login cookies.
+    pub fn sessions(&self) -> Result<Sessions> {
+        let ca = ClusterCa::read(&self.node(0).data_outside().join("ca.pem"))?;
+        Ok(Sessions::of_ca(ca))
     }
 
     /// Joins with a token that a member creates.

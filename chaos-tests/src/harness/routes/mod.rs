@@ -133,9 +133,12 @@ impl RoutedCluster {
     pub fn start(trial: &Trial, route: Route, setup: &Setup) -> Result<RoutedCluster> {
         require("curl", "curl")?;
         let proxy = Proxy::install(trial, route)?;
+        let names = setup
+            .is_plain
+            .then(|| format!("listen.names={CLUSTER_NAME}"));
         let options = Options {
             nodes: 0,
-            settings: setup.settings.clone(),
+            settings: setup.settings.iter().cloned().chain(names).collect(),
             secure: !setup.is_plain,
             host_names: setup.is_plain,
             may_fill: true,
@@ -180,7 +183,7 @@ impl RoutedCluster {
                 true => fleet.certificate("ca.pem"),
                 false => cluster_ca,
             },
-            token: fleet.push_token()?,
+            token: fleet.create_token(0, "push", &["--may", "push"])?,
             fleet,
         };
         let options: &[&str] = if setup.has_wrong_ca { &[] } else { &["--fail"] };
@@ -270,7 +273,7 @@ fn add_host(fleet: &mut Fleet) -> Result<Host> {
 
 fn start_nodes(fleet: &mut Fleet) -> Result<()> {
     let first = fleet.make()?;
-    fleet.init_with(first, &["--secure"])?;
+    fleet.init_with(first, &["--public"])?;
     fleet.start_all(&[first])?;
     for _ in 0..2 {
         let number = fleet.make()?;

@@ -11,11 +11,9 @@
 use std::{error::Error, fmt, iter};
 
 use tonic::{Code, Status};
+use weir_proto::UNCONFIRMED_KEY;
 
 use crate::checkers::history::Outcome;
-
-/// Metadata key of a NOT_FOUND for which the node had no quorum, or could not read the closure.
-pub const UNCONFIRMED_KEY: &str = "weir-unconfirmed";
 
 /// Prefix of the error message for an unconfirmed miss.
 const UNCONFIRMED_MISS: &str = "unconfirmed miss";

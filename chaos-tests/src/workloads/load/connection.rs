@@ -10,7 +10,7 @@ use http_body_util::{BodyExt, Full};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
-    Response, Status,
+    Code, Response, Status,
     body::Body,
     metadata::{AsciiMetadataValue, errors::InvalidMetadataValue},
     service::{Interceptor, interceptor::InterceptedService},
@@ -19,6 +19,7 @@ use tonic::{
 use tower::ServiceExt;
 use weir_node::cli::Authorization;
 use weir_proto::{
+    UNCONFIRMED_KEY,
     asset::{
         FetchBlobRequest, PushBlobRequest, fetch_client::FetchClient, push_client::PushClient,
     },
@@ -218,7 +219,14 @@ impl Connection {
             instance_name: self.scope.instance().into(),
             ..requests::batch_read(names)
         };
-        let call = async { self.cas().batch_read_blobs(request).await };
+        let call = async {
+            let response = self.cas().batch_read_blobs(request).await?;
+            if response.metadata().contains_key(UNCONFIRMED_KEY) {
+                let metadata = response.metadata().clone();
+                return Err(Status::with_metadata(Code::NotFound, "no blob", metadata));
+            }
+            Ok(response)
+        };
         let replies = self.measured(Rpc::BatchRead, call).await?.responses;
         let outcome = |name: &Digest| {
             let wire = name.to_wire();

@@ -28,7 +28,7 @@ pub fn check_full_setup(trial: &Trial) -> Result<()> {
     let rules = write_file(
         trial,
         "retention.toml",
-        "[[rule]]\nname = 'all'\nkeep = 'forever'\n",
+        "[[rule]]\nname = 'all'\nkeep = '30d'\n",
     )?;
     weir(&team, &["retention", "set", &rules])?;
     // This leaves less space for retained refs than the compiler needs.

@@ -30,7 +30,7 @@ const BUILD_ON_EXECUTOR: &str = r#"command=$(sed -n 's/^# \$ //p' ~/.config/buil
 /// Copies gcc and recc with their libraries into the sandbox, whose assembler adds a random symbol.
 const STAGE_COMPILER: &str = r#"
     mkdir -p base/tmp base/usr/include base/usr/bin
-    for it in env cat cut tr xargs sha256sum sleep; do ln -s busybox base/bin/$it; done
+    for it in env cat chmod grep mkdir mktemp mv stat tr sha256sum sleep; do ln -sf busybox base/bin/$it; done
     recc=$(realpath "$(command -v recc)"); programs="/usr/bin/gcc /usr/bin/as $(gcc -print-prog-name=cc1)"
     libraries=$({ ldd $programs; sed 's/--library-path/--list &/' "$recc" | sh; } | grep -o '/[^ ]* (' | tr -d '(' | sort -u)
     cp -L --parents $programs $libraries "${recc%/bin/recc}/root/usr/bin/recc" base

@@ -68,6 +68,8 @@ impl<'a> Team<'a> {
         // The printed configuration caches sources only if anonymous clients cannot pull.
         let rules = weir(&["access"])?.replace("\"anyone\"", "\"token:developer\"");
         weir(&["access", "set", &write_file(trial, "access.toml", &rules)?])?;
+        // Without TLS, Weir prints a configuration with a token only on request.
+        let auth = setup.is_plain.then_some("--auth=token");
         let print = |role, options: &[&str]| {
             let words = [
                 "client-config",
@@ -77,7 +79,7 @@ impl<'a> Team<'a> {
                 "--instance=team",
                 &cluster.config_option(),
             ];
-            let json = weir(&[&words, options].concat())?;
+            let json = weir(&[&words, options, auth.as_slice()].concat())?;
             serde_json::from_str(&json).context(json)
         };
         let (ci, developer) = (

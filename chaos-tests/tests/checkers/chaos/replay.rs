@@ -3,10 +3,13 @@
 use std::path::Path;
 
 use weir_chaos_tests::{
-    chaos::run::{
-        judge::Terms,
-        record::{Record, replay, save_history},
-        workloads::Kind,
+    chaos::{
+        run::{
+            judge::Terms,
+            record::{Record, replay, save_history},
+            workloads::Kind,
+        },
+        scenario::Reads,
     },
     checkers::{
         history::{ABSENT, Kind as Call, Operation},
@@ -28,14 +31,14 @@ fn a_saved_run_can_be_replayed_with_each_checker() {
         operation(Call::Read, 20, ABSENT),
     ];
     let kinds = [Kind::Refs, Kind::Artifacts, Kind::Blobs, Kind::Presence];
-    for linearizable in [false, true] {
+    for reads in [Reads::Confirmed, Reads::Linearizable, Reads::Available] {
         for (history, wrong) in [(&good, 0), (&lost, kinds.len())] {
             let dir = tempfile::tempdir().unwrap();
             let record = Record {
                 scenario: "calm".into(),
                 seed: 1,
                 terms: Terms {
-                    linearizable,
+                    reads,
                     undisturbed: true,
                     unreliable: UnreliableSpans::default(),
                     lease: None,

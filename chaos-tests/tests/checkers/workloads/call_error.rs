@@ -1,10 +1,8 @@
 //! Protects: only a definite response counts as a failed call, or as an absent blob.
 
 use tonic::Status;
-use weir_chaos_tests::{
-    checkers::history::Outcome,
-    workloads::load::call_error::{CallError, UNCONFIRMED_KEY},
-};
+use weir_chaos_tests::{checkers::history::Outcome, workloads::load::call_error::CallError};
+use weir_proto::UNCONFIRMED_KEY;
 
 #[test]
 fn an_unconfirmed_miss_does_not_count_as_absence() {

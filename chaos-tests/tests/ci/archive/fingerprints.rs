@@ -66,6 +66,18 @@ fn restores_check_backups_before_and_after_a_take_over() {
         run_weir(&old, 0, &["restore", &file, "--fingerprint", &first])?;
         drop(old);
 
+        let stranger = Fleet::on_loopback(
+            trial,
+            Options {
+                directory: "stranger",
+                ..one_node(false)
+            },
+        )?;
+        let unidentified = [&["restore", &url], &args[..]].concat();
+        weir_fails(&stranger, 0, &unidentified, "or add --unverified")?;
+        ensure!(stranger.refs(0)?.is_empty());
+        drop(stranger);
+
         let init = |directory, url: &str| {
             let words = [&["--restore", url, "--fingerprint", &first], &args[..]].concat();
             Fleet::restored(

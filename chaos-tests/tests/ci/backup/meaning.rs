@@ -159,7 +159,7 @@ fn a_release_that_a_failure_replaced_is_restored_from_old_format_backups() {
         let new = Fleet::on_loopback(trial, another_node())?;
         let (client, restore) = (
             BlockingClient::of(new.node(0))?,
-            [&["restore"], &bucket_args[..]].concat(),
+            [&["restore", "--unverified"], &bucket_args[..]].concat(),
         );
         for name in [&uri, "1.0"] {
             run_weir(&new, 0, &["ref", "rm", &uri, "--allow-empty"])?;

@@ -295,7 +295,7 @@ mod long {
             let words = ["restore", &damaged, "--node", &admin];
             fleet.weir_rejected(0, &words, "it is damaged", COMMAND_TIMEOUT)?;
 
-            let printed = weir(&fleet, &["restore", &file])?;
+            let printed = weir(&fleet, &["restore", &file, "--configuration"])?;
             ensure!(
                 printed.contains(&format!("{REFS} refs were restored")),
                 "{printed}"

@@ -37,12 +37,13 @@ fn add_first_rule(fleet: &Fleet, rule: &str) -> Result<()> {
 fn a_restore_names_the_revocations_that_it_undoes_and_the_tokens_that_it_revokes() {
     Trial::run("backup-revocations", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        let leaked = create_token(&fleet, &["leaked", "--may", "push", "--others", "pull"])?;
+        let leaked = create_token(&fleet, &["leaked", "--may", "push"])?;
         create_token(&fleet, &["rotated"])?;
         create_token(&fleet, &["unchanged"])?;
         add_first_rule(&fleet, "who = 'certificate:*'\nmay = 'push'")?;
         let file = trial.dir().join("backup.json").display().to_string();
         run_weir(&fleet, 0, &["backup", &file])?;
+        let restore = ["restore", &file, "--configuration", "--yes"];
         let revoke = || {
             run_weir(&fleet, 0, &["client-token", "revoke", "leaked"])?;
             create_token(&fleet, &["rotated", "--replace"])?;
@@ -51,7 +52,7 @@ fn a_restore_names_the_revocations_that_it_undoes_and_the_tokens_that_it_revokes
         };
 
         revoke()?;
-        let printed = run_weir(&fleet, 0, &["restore", &file])?;
+        let printed = run_weir(&fleet, 0, &restore)?;
         ensure_contains(&printed, "does not have them: rotated, successor")?;
         ensure_contains(&printed, "revoked or replaced: leaked, rotated")?;
         ensure_contains(&printed, "certificate:stolen may push")?;
@@ -67,7 +68,7 @@ fn a_restore_names_the_revocations_that_it_undoes_and_the_tokens_that_it_revokes
             ]),
             json!([[], [], []]),
         ] {
-            let (exit, done) = report(&fleet, 0, &["restore", &file])?;
+            let (exit, done) = report(&fleet, 0, &restore)?;
             let lists = ["revoked_tokens", "revived_tokens", "regained_access"];
             let lists = json!(lists.map(|name| &done[name]));
             ensure!(exit.success() && lists == expected, "{exit}: {done}");
@@ -123,7 +124,7 @@ fn a_new_cluster_applies_or_lists_the_purges_of_a_backup_and_warns_about_later_o
             CANNOT_KNOW,
             "1 purge of blobs stays",
             "1 pinned ref is",
-            "no access rules, so",
+            "no access rules",
         ] {
             ensure_contains(&printed, expected)?;
         }

@@ -13,6 +13,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::Fleet,
         support::{in_a_testbed, one_node},
+        wait::eventually,
     },
 };
 
@@ -103,13 +104,18 @@ fn every_command_takes_the_same_credentials_in_every_form() {
 }
 
 #[test]
-fn a_token_for_a_remote_node_without_tls_comes_with_a_warning() {
+fn a_token_goes_to_a_remote_node_without_tls_only_on_request() {
     let mut options = one_node(false);
     options.nodes = 2;
     in_a_testbed("plain-token", TIMEOUT, options, |fleet: &mut Fleet| {
         let remote = fleet.node(1).admin.replace("http://", "");
-        let words = ["settings", "--node", &remote, "--token", "secret"];
-        let printed = fleet.weir(0, &words, COMMAND_TIMEOUT)?;
+        let token = fleet.create_token(0, "operator", &["--may", "admin"])?;
+        let words =
+            |address: &str| ["settings", "--node", address, "--token", &token].map(String::from);
+        fleet.weir_rejected(0, &words(&remote), "does not speak TLS", COMMAND_TIMEOUT)?;
+        let printed = eventually("the token on the other node", COMMAND_TIMEOUT, || {
+            fleet.weir(0, &words(&format!("http://{remote}")), COMMAND_TIMEOUT)
+        })?;
         ensure!(printed.contains("without encryption"), "{printed}");
         ensure!(printed.contains("replicas"), "{printed}");
         Ok(())

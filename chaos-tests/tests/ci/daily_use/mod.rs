@@ -95,7 +95,8 @@ fn secured_node(trial: &Trial, settings: &[&str]) -> Result<Fleet> {
     let tokens = printed.split("[[rule]]").next().unwrap_or_default();
     let rules = "[[rule]]\nwho = 'anyone'\ninstance = 'closed'\nmay = 'nothing'\n\
                  [[rule]]\nwho = ['token:ci', 'certificate:ci']\nmay = 'push'\n\
-                 [[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
+                 [[rule]]\nwho = 'anyone'\nmay = 'pull'\n\
+                 [[instance]]\nname = 'closed'\ncas = 'isolated'\n";
     let file = trial.dir().join("access.toml");
     fs::write(&file, format!("{tokens}\n{rules}"))?;
     run_weir(&fleet, 0, &["access", "set", &file.to_string_lossy()])?;

@@ -45,7 +45,7 @@ fn the_client_port_serves_operators_only_with_the_setting_and_credentials() {
         };
         let (bearer, cookie) = (
             &*format!("--oauth2-bearer {token}"),
-            &*format!("--cookie weir_token={token}"),
+            &*format!("--cookie weir_token={}", fleet.sessions()?.seal(&token)),
         );
         run("status --token-file admin.token")?.ensure_exit(1, "listen.public_admin")?;
         ensure_contains(&get(bearer, "/metrics")?, "listen.public_admin")?;
@@ -140,7 +140,7 @@ fn commands_work_through_a_name_with_unusable_addresses() {
                 ..one_node(true)
             },
         )?;
-        create_admin_token(trial, &fleet, "--others nothing")?;
+        create_admin_token(trial, &fleet, "")?;
         let ca = |fleet: &Fleet| fs::read_to_string(fleet.certificate("ca.pem"));
         fs::write(trial.dir().join("ca.pem"), ca(&fleet)? + &ca(&foreign)?)?;
         let (dead, silent, other, [a, b, c]) = (16, 17, 18, [21, 22, 23]);

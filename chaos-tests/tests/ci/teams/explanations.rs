@@ -17,7 +17,11 @@ use weir_chaos_tests::{
 use super::{STEP_TIMEOUT, TIMEOUT, Visitor, start_public};
 
 const RULES: &str = "
-instance = [{ name = 'firmware', cas = 'isolated' }, { name = 'firmware/mr', fallback = 'firmware' }]
+instance = [
+    { name = 'os', cas = 'shared' },
+    { name = 'firmware', cas = 'isolated' },
+    { name = 'firmware/mr', fallback = 'firmware' },
+]
 rule = [
   { who = 'token:ci:*', claims = { ref_protected = true }, instance = ['os', 'firmware'], may = 'push' },
   { who = 'token:ci:*', claims = { project_id = 22 }, instance = 'firmware', may = 'pull' },

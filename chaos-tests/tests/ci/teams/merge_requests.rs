@@ -137,7 +137,7 @@ fn lookups_fall_back_but_writes_and_pins_do_not() {
             request.get("/kv/os~mr~7/key")?.status() == 404
                 && main.get("/kv/os/key")?.status() == 200
         );
-        ensure!(outsider.get("/kv/os~mr~8/key")?.status() == 404);
+        ensure!(outsider.get("/kv/os~mr~8/key")?.status() == 403);
 
         for command in ["pin", "verify"] {
             weir_fails(

@@ -165,8 +165,9 @@ fn sign_in(
     let ended = Visitor::of(fleet, fleet.nodes().len() - 1)?
         .with_cookie(&attempt)
         .get(&path)?;
+    let sessions = fleet.sessions()?;
     Ok(cookie(&ended)
-        .map(|it| it.replace("weir_token=", ""))
+        .and_then(|it| sessions.open(it.strip_prefix("weir_token=")?))
         .ok_or(ended.into_body()))
 }
 

@@ -54,6 +54,7 @@ const ROUTES: &[(Scope, Level, &str)] = &[
          POST:/ui/logout"),
     (Instance, Pull, "ContentAddressableStorage FindMissingBlobs BatchReadBlobs GetTree SplitBlob ByteStream Read
          ActionCache GetActionResult Fetch FetchBlob FetchDirectory ReferenceStorage GetReference
+         Withdrawals CheckCopy
          GET:/@/cas/# HEAD:/@/cas/# GET:/@/ac/# HEAD:/@/ac/# GET:/kv/@/a HEAD:/kv/@/a
          PROPFIND:/kv/@/a GET:/kv/@/v8/artifacts/# GET:/kv/@/v8/artifacts/status"),
     (Instance, Store, "ContentAddressableStorage BatchUpdateBlobs SpliceBlob ByteStream Write QueryWriteStatus
@@ -80,7 +81,11 @@ const ROUTES: &[(Scope, Level, &str)] = &[
 const UNSERVED: [&str; 2] = ["Execution", "Operations"];
 
 const RULES: &str = "
-instance = [{ name = 'skunk', cas = 'isolated' }, { name = 'own/mr', fallback = 'own' }]
+instance = [
+  { name = 'skunk', cas = 'isolated' },
+  { name = 'own', cas = 'shared' },
+  { name = 'own/mr', fallback = 'own' },
+]
 rule = [
   { who = 'token:ci:*', claims = { project_id = 5 }, instance = ['skunk', 'kv/skunk'], may = 'push' },
   { who = 'anyone', instance = ['skunk', 'kv/skunk'], may = 'nothing' },
@@ -187,7 +192,7 @@ fn message(path: &str, instance: &str) -> Vec<u8> {
     let (name, digest) = (field(1, instance), field(1, &hash));
     match path.rsplit('/').next().unwrap_or_default() {
         "ListPins" => field(4, instance),
-        "ExplainResult" => name,
+        "ExplainResult" | "CheckCopy" => name,
         "AddPin" | "RemovePins" | "PreviewRemovePins" => {
             field(1, [field(1, uri), field(4, instance)].concat())
         }
@@ -291,7 +296,8 @@ fn every_kind_of_caller_has_its_permissions_on_every_route() {
             ("operator", anonymous()?.with_token(&operator), Admin, Admin),
             (
                 "cookie",
-                anonymous()?.with_cookie(&format!("weir_token={operator}")),
+                anonymous()?
+                    .with_cookie(&format!("weir_token={}", fleet.sessions()?.seal(&operator))),
                 Admin,
                 Admin,
             ),
@@ -364,9 +370,10 @@ fn the_name_of_an_instance_is_hidden_from_callers_who_may_not_pull_from_it() {
         fleet.set_retention("[[rule]]\nname = 'month'\ninstance = 'skunk'\nkeep = '30d'")?;
 
         // Ending the isolation hides the release, which the status then reports.
-        let rules = RULES
-            .replace(", cas = 'isolated'", "")
-            .replace("\n]", "\n{ who = 'anyone', may = 'pull' }]");
+        let rules = RULES.replace("'isolated'", "'shared'").replace(
+            "'pull' },\n]",
+            "'pull' },\n{ who = 'anyone', may = 'pull' }]",
+        );
         let file = trial.dir().join("rules.toml").display().to_string();
         fs::write(&file, trusting(&fleet, &provider) + &rules)?;
         for more in [&["--dry-run"][..], &[]] {

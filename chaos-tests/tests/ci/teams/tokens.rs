@@ -179,8 +179,7 @@ fn concurrently_created_tokens_share_a_rule_and_are_restored() {
         let mut commands = Vec::new();
         for number in 0..24 {
             let (may, node) = (["push", "pull"][number % 2], &fleet.node(number % 3).admin);
-            let line =
-                format!("client-token create t{number} --may {may} --others nothing --node {node}");
+            let line = format!("client-token create t{number} --may {may} --node {node}");
             commands.push(fleet.spawn_weir(0, &Vec::from_iter(line.split(' ')))?);
         }
         let mut tokens = Vec::new();
@@ -206,7 +205,7 @@ fn concurrently_created_tokens_share_a_rule_and_are_restored() {
         run_weir(&fleet, 0, &["backup", &backup])?;
         run_weir(&fleet, 0, &["client-token", "revoke", "t0"])?;
         let later = create_token(&fleet, 0, "t100 --may push")?;
-        let (_, restored) = report(&fleet, 0, &["restore", &backup])?;
+        let (_, restored) = report(&fleet, 0, &["restore", &backup, "--configuration", "--yes"])?;
         ensure!(
             restored["revived_tokens"] == json!(["t0"])
                 && restored["revoked_tokens"] == json!(["t100"])
@@ -230,7 +229,7 @@ fn the_status_warns_before_a_token_in_use_expires() {
                 ..one_node(false)
             },
         )?;
-        let token = create_token(&fleet, 0, "ci --may admin --others pull --expires 30d")?;
+        let token = create_token(&fleet, 0, "ci --may admin --expires 30d")?;
         create_token(&fleet, 0, "unused --may push --expires 30d")?;
         ensure!(put_and_get(&fleet, &token)? == [200, 200]);
         eventually("the last use", STEP_TIMEOUT, || {
@@ -261,7 +260,7 @@ fn the_status_warns_before_a_token_in_use_expires() {
         })?;
 
         fleet.skip_time(10 * DAY)?;
-        ensure!(put_and_get(&fleet, &token)? == [401, 200]);
+        ensure!(put_and_get(&fleet, &token)? == [401, 401]);
         eventually("the report", STEP_TIMEOUT, || {
             ensure_contains(&status()?, "token:ci expired at")
         })?;

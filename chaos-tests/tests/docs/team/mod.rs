@@ -56,7 +56,7 @@ artifacts:
   servers:
   - url: https://sdk.example:11001
     push: true
-    auth: {server-cert: $HOME/hq-ca.pem, access-token: $TRIAL/upstream/data/push.token}
+    auth: {server-cert: $HOME/hq-ca.pem, access-token: $TRIAL/upstream/push.token}
 END
 XDG_CACHE_HOME=$(mktemp -d) bst --config sdk.conf -C ../shared-runner/builds/os/deploy/example build hello.bst"#;
 

@@ -28,6 +28,10 @@ pub struct Report {
     /// The last deduplication statistics that this node computed as leader.
     pub census: Option<Census>,
     pub capacity_bytes: u64,
+    /// Size of the file system with the data directory; 0 from release 1.4.0.
+    pub volume_bytes: u64,
+    /// Size of all refs, as a snapshot stores them.
+    pub ref_bytes: u64,
     pub volume: VolumeState,
     /// Reason why the volume rejects uploads or is out of use; empty if it does
     /// neither.
@@ -60,6 +64,10 @@ pub struct Report {
     pub rejects_over_share: bool,
     /// `true` if the node knows of no leader that a majority follows.
     pub leaderless: bool,
+    /// `true` if the node gives clients only misses, because no quorum has confirmed its state.
+    pub is_cut_off: bool,
+    /// `true` if an operator has told the node to serve without a quorum.
+    pub serves_alone: bool,
     /// Members that did not respond to the node's last poll, each with the error.
     pub unreachable: BTreeMap<NodeId, String>,
     /// Number of times since the node started that it set aside its applied state and reloaded it

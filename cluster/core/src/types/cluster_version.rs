@@ -37,7 +37,7 @@ impl ClusterVersion {
     /// raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest cluster version that this program supports. New clusters start at this version.
-    pub const NEWEST: Self = Self(15);
+    pub const NEWEST: Self = Self(16);
     /// First version with retention rules, pins and passes.
     pub const RETENTION: Self = Self(2);
     /// First version with the action cache and purges of its results.
@@ -84,6 +84,12 @@ impl ClusterVersion {
     /// First version in which what protects a ref holds across instances and keys: a revert's
     /// blocks apply in every instance, and a failed build takes no weak key from a successful one.
     pub const REF_PROTECTION: Self = Self(15);
+
+    /// First version in which the access rules alone decide who gets in, and in which they can
+    /// grant the permission `monitor`.
+    pub const PRIVATE_BY_DEFAULT: Self = Self(16);
+    /// First version in which reads without a quorum are a choice, which the settings record.
+    pub const CONFIRMED_READS: Self = Self(16);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use weir_core::types::{
     glob::Glob,
-    instance_name::unlikely_instance,
+    instance_name::{impossible_instance, invisible_character, unlikely_instance},
     printable::printable,
     units::{is_basic_duration, parse_duration},
 };
@@ -28,6 +28,7 @@ pub enum DocumentError {
 /// Warnings about a valid rules document, and the version-dependent features that it uses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Remarks {
+    pub(super) faults: Vec<String>,
     pub(super) warnings: Vec<String>,
     pub(super) new_syntax: Option<String>,
     pub(super) has_archive_key: bool,
@@ -120,6 +121,10 @@ impl RuleEntry {
         remarks.has_archive_key |= self.archive.is_some();
         remarks.has_release_keys |= self.failed.is_some() || self.immutable.is_some();
         let rule = format!("rule {:?}", self.name);
+        let dead = self.impossible_names();
+        remarks
+            .faults
+            .extend(dead.map(|it| format!("{rule}: {it}")));
         let mut warn = |text: String| remarks.warnings.push(format!("{rule}: {text}"));
         if printable(&self.name) != self.name {
             warn("the name has control characters, which are shown escaped".into());
@@ -158,6 +163,24 @@ impl RuleEntry {
                 remarks.new_syntax.get_or_insert(value);
             }
         }
+    }
+
+    /// Describes each name in the rule that no client can send.
+    fn impossible_names(&self) -> impl Iterator<Item = String> {
+        let names = [
+            ("instance", &self.instance),
+            ("project", &self.project),
+            ("element", &self.element),
+            ("uri", &self.uri),
+        ];
+        names.into_iter().filter_map(|(key, name)| {
+            let name = name.as_deref()?;
+            let reason = match key {
+                "instance" => impossible_instance(name)?,
+                _ => invisible_character(name)?.into(),
+            };
+            Some(format!("{key} = {name:?} never matches, because {reason}"))
+        })
     }
 
     /// Returns a warning for each condition of the rule that no BuildStream or Bazel ref can meet.

@@ -18,6 +18,7 @@ use crate::raft::{
     transport::{
         LocateRequest, LocateResponse,
         messages::{ForwardResponse, ReadIndexResponse},
+        progress::{Progress, ProgressRequest},
     },
     types::{Proposal, StoredMembership},
 };
@@ -59,6 +60,8 @@ plain!(
     Comparison,
     LocateRequest,
     LocateResponse,
+    ProgressRequest,
+    Progress,
 );
 
 type StoredForm = <StoredMembership as Codec>::OwnedForm;

@@ -38,6 +38,9 @@ pub(crate) struct History {
     pub(crate) applied: Option<Checkpoint>,
     /// `true` if a majority must confirm the leader even when the histories match.
     pub(crate) confirm: bool,
+    /// `true` if an [audit](super::audit) has found the node's rows damaged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_damaged: bool,
 }
 
 /// The result of comparing a node's [`History`] with the responder's own.
@@ -139,6 +142,9 @@ fn difference(
     (term, leader): (u64, u64),
     ours: Option<Checkpoint>,
 ) -> Option<String> {
+    if theirs.is_damaged {
+        return Some("its refs differ from those of a majority of the voters".into());
+    }
     let followed = theirs.leader.map_or(0, |(term, _)| term);
     let newest = followed.max(theirs.last_term);
     if newest > term {
@@ -163,7 +169,7 @@ fn difference(
     if contradict((theirs.term, index), (ours.term, ours.index)) {
         return Some(format!("its entry {index} is from another term"));
     }
-    (index == ours.index && theirs != ours)
+    (index == ours.index && !theirs.has_log_of(&ours))
         .then(|| format!("its log has another checksum at entry {index}"))
 }
 
@@ -206,6 +212,7 @@ mod tests {
             term,
             index,
             checksum,
+            rows: None,
         })
     }
 
@@ -235,6 +242,7 @@ mod tests {
                 last_term,
                 applied,
                 confirm: false,
+                is_damaged: false,
             };
             let why = difference(&theirs, LEADER, ours).unwrap_or_default();
             let is_right = why.contains(expected) && why.is_empty() == expected.is_empty();

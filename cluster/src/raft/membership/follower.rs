@@ -14,6 +14,7 @@ use weir_core::{Error, NodeId};
 use weir_state::{consensus::Consensus, membership::Start};
 
 use super::{
+    audit::Audit,
     check_in::{Barred, Divergence},
     comparison::{Comparison, History, LeaderStatus},
     contact::FollowerFault,
@@ -214,6 +215,7 @@ impl RaftConsensus {
             last_term: self.last_flushed().map_or(0, |last| last.leader_id.term),
             applied: self.machine.checkpoint_near(u64::MAX),
             confirm: !self.gate.stage().serves_refs(),
+            is_damaged: *self.audit.lock() == Audit::Damaged,
         };
         let call = self
             .network

@@ -3,6 +3,7 @@
 //! The policy is in [`weir_state::membership`]. This module executes it.
 
 pub(crate) mod addresses;
+pub(crate) mod audit;
 pub(crate) mod check_in;
 pub(crate) mod comparison;
 pub(crate) mod contact;
@@ -10,5 +11,6 @@ mod follower;
 pub(crate) mod gate;
 mod handover;
 pub(crate) mod leader_liveness;
+pub(crate) mod reach;
 pub(crate) mod reconciler;
 pub(crate) mod search;

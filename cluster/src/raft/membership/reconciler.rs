@@ -192,8 +192,16 @@ impl Observed {
 
 /// Returns `true` if the node has responded to this leader within [`SILENCE_TIMEOUT`].
 pub(crate) fn is_responsive(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
+    has_responded_within(metrics, id, SILENCE_TIMEOUT)
+}
+
+pub(super) fn has_responded_within(
+    metrics: &RaftMetrics<TypeConfig>,
+    id: u64,
+    time: Duration,
+) -> bool {
     let heard = last_heard(metrics, id);
-    heard.is_some_and(|at| TypeConfig::now().saturating_duration_since(at) <= SILENCE_TIMEOUT)
+    heard.is_some_and(|at| TypeConfig::now().saturating_duration_since(at) <= time)
 }
 
 /// Returns the time at which this leader sent the latest heartbeat that the node responded to.

@@ -4,7 +4,7 @@
 //! (guarantee P10), so it must know who owns them. With a frozen view, all other nodes would reject
 //! it from the next epoch on, and every handoff would wait for its report. It therefore polls the
 //! others for the node table, the settings and the epochs, and commits its own changes to these
-//! through them. Refs are not relayed: pushes fail on this node, and misses cannot be confirmed.
+//! through them. Refs are not relayed: pushes fail on this node, and lookups cannot be confirmed.
 //!
 //! The tempting alternative is to exit and be restarted. But if the disk is permanently broken,
 //! that makes the blobs that are still readable unavailable.
@@ -19,7 +19,7 @@ use weir_state::{Command, RequestId, Response};
 use super::pause;
 use crate::raft::{
     consensus::{LEADER_DEADLINE, RaftConsensus},
-    transport::messages::{ForwardResponse, Forwarded},
+    transport::messages::{ForwardResponse, Forwarded, ReadIndexResponse},
     types::Proposal,
 };
 
@@ -31,6 +31,11 @@ const INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) fn is_needed(this: &RaftConsensus) -> bool {
     let state = this.metrics().running_state;
     !matches!(state, Ok(()) | Err(Fatal::Stopped))
+}
+
+/// Returns `true` once this Raft instance has been shut down.
+pub(crate) fn has_shut_down(this: &RaftConsensus) -> bool {
+    matches!(this.metrics().running_state, Err(Fatal::Stopped))
 }
 
 /// Waits until Raft fails on this node, and then keeps the cluster state up to date by polling.
@@ -52,15 +57,29 @@ pub(crate) async fn run(this: Arc<RaftConsensus>) {
     }
 }
 
-/// Adopts the cluster state of another node, if that is newer.
-async fn catch_up(this: &RaftConsensus, from: u64) {
-    match this.network.agreed_state(from, LEADER_DEADLINE).await {
-        Ok(agreed) => {
-            let machine = this.machine.clone();
-            // After an error, the next poll fetches the state again.
-            let _ = blocking::run(move || machine.adopt(agreed)).await;
-        }
-        Err(error) => tracing::debug!(%error, "cannot get the cluster state from another node"),
+/// Adopts the cluster state of another node, if that is newer. Returns the log index of that state.
+async fn catch_up(this: &RaftConsensus, from: u64) -> Option<u64> {
+    let agreed = this.network.agreed_state(from, LEADER_DEADLINE).await;
+    let log = |error: &_| tracing::debug!(%error, "cannot get the cluster state from another node");
+    let agreed = agreed.inspect_err(log).ok()?;
+    let (machine, index) = (this.machine.clone(), agreed.index);
+    blocking::run(move || machine.adopt(agreed)).await.ok()?;
+    Some(index)
+}
+
+/// Does for the cluster state what a read barrier does, and returns `true` if that has worked.
+pub(crate) async fn confirm(this: &RaftConsensus) -> bool {
+    let Some(mut node) = this.probable_leader() else {
+        return false;
+    };
+    let mut response = this.network.read_index(node, None, LEADER_DEADLINE).await;
+    if let Ok(ReadIndexResponse::NotLeader(Some(leader))) = response {
+        node = leader;
+        response = this.network.read_index(node, None, LEADER_DEADLINE).await;
+    }
+    match response {
+        Ok(ReadIndexResponse::Index(index)) => catch_up(this, node).await >= Some(index),
+        _ => false,
     }
 }
 

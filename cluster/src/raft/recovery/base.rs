@@ -85,7 +85,7 @@ impl Base {
     }
 }
 
-fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+pub(in crate::raft) fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     let entries = fs::read_dir(from)?;
     fs::create_dir_all(to)?;
     for entry in entries {

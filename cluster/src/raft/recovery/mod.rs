@@ -10,7 +10,7 @@
 //! Reading does not modify the node's files. Only the log and the refs that it touches are held in
 //! memory.
 
-mod base;
+pub(super) mod base;
 mod replay;
 mod seed;
 #[cfg(test)]

@@ -17,8 +17,8 @@ use weir_core::{
 use weir_state::records::{Row, RowKey};
 
 use super::{
-    decode,
-    key_codec::{encode_key, encode_record_key},
+    RowSum, decode,
+    row_sum::encode_row,
     table::{Table, TableWriter},
 };
 use crate::raft::{
@@ -30,6 +30,9 @@ use crate::raft::{
 pub(super) const NAME: &str = "refs.table";
 /// File name of the base table while it is being written. Such a file may be removed at any time.
 const TEMPORARY: &str = "refs.temporary";
+
+/// The key of the table's last entry, which is the sum of its rows. No row has such a key.
+const SUM: &[u8] = &[0xff];
 
 /// An immutable table of the refs as of one log index.
 pub(super) struct Base {
@@ -48,6 +51,7 @@ pub(crate) struct DamagedBase(io::Error);
 /// Writes a new base table. If it is dropped before it is finished, the partial file is removed.
 pub(super) struct BaseWriter {
     table: TableWriter,
+    sum: RowSum,
     directory: TemporaryFileGuard,
 }
 
@@ -80,6 +84,13 @@ impl Base {
     /// Reads the header of the table's snapshot.
     pub(super) fn head(&self) -> io::Result<SnapshotHeader> {
         decode(&self.table.head()?)
+    }
+
+    /// Reads the sum of the table's rows, unless a release before 2.0 has written the table.
+    pub(super) fn sum(&self) -> io::Result<Option<RowSum>> {
+        let mut cursor = self.table.seek(SUM)?;
+        let entry = cursor.next()?;
+        Ok(entry.and_then(|(_, sum)| Some(RowSum::split_off(sum)?.0)))
     }
 
     /// Returns `true` if a read of the table has failed.
@@ -128,26 +139,25 @@ impl BaseWriter {
     pub(super) fn create(dir: &Path) -> io::Result<Self> {
         let directory = TemporaryFileGuard(RealDisk::new(dir));
         let table = TableWriter::new(directory.0.create(Path::new(TEMPORARY))?);
-        Ok(Self { table, directory })
+        Ok(Self {
+            table,
+            sum: RowSum::default(),
+            directory,
+        })
     }
 
     /// Appends rows, which must be in ascending key order.
     pub(super) fn extend(&mut self, rows: &[(RowKey, Row)]) -> io::Result<()> {
         rows.iter().try_for_each(|(key, row)| {
-            let key = match key {
-                RowKey::Ref(key) => encode_key(key),
-                RowKey::Record(key) => encode_record_key(key),
-            };
-            let row = match row {
-                Row::Ref(found) => codec::encode(found),
-                Row::Record(record) => codec::encode(record),
-            };
+            let (key, row) = encode_row(key, row);
+            self.sum.add_encoded(&key, &row);
             self.table.push(&key, &row)
         })
     }
 
     /// Finishes the file, and durably installs it as the base table of its directory.
-    pub(super) fn finish(self, head: &SnapshotHeader) -> io::Result<Base> {
+    pub(super) fn finish(mut self, head: &SnapshotHeader) -> io::Result<Base> {
+        self.table.push(SUM, &self.sum.to_bytes())?;
         let table = self.table.finish(&codec::encode(head))?;
         let directory = &self.directory.0;
         directory.rename(Path::new(TEMPORARY), Path::new(NAME))?;

@@ -45,6 +45,8 @@ pub(crate) struct MarkerState {
     pub(crate) dir_name: String,
     /// The reason why the database cannot be trusted, or `None` if it can.
     pub(crate) distrust: Option<&'static str>,
+    /// `true` if the database was fully synced, and not written since.
+    pub(crate) is_closed: bool,
     /// Number of consecutive attempts to open the database that did not finish.
     attempts: u32,
 }
@@ -82,7 +84,8 @@ impl CleanMarker {
             }
             _ => return Ok(None),
         };
-        let distrust = if words[0] != "closed" && (boot != self.boot || boot.is_empty()) {
+        let is_closed = words[0] == "closed";
+        let distrust = if !is_closed && (boot != self.boot || boot.is_empty()) {
             Some("the machine lost power while it was in use")
         } else if attempts >= ATTEMPTS_LIMIT {
             Some("the process exited during each attempt to open it")
@@ -93,6 +96,7 @@ impl CleanMarker {
         Ok(Some(MarkerState {
             dir_name,
             distrust,
+            is_closed,
             attempts,
         }))
     }

@@ -6,7 +6,8 @@
 //!   sled's trees
 //!     changes  RowKey (order-preserving)   → log index:u64, then the row unless it is removed
 //!     recent   last log index of a batch   → its requests, for deduplication
-//!     meta     "position"                  → 128, length of state.changes:u64, Position
+//!     meta     "position"                  → 129, checksum of the two trees:u64, RowSum,
+//!                                            length of state.changes:u64, Position
 //!              "base"                      → log index of the oldest usable base
 //! ```
 //!
@@ -16,12 +17,15 @@
 //!
 //! Batches are atomic without using sled's transactions, each of which writes sled's log out twice.
 //! Readers wait until a batch is complete, and "position" is empty from its first write to its
-//! last. sled recovers writes in order, so if a position is found at startup, all batches are
-//! complete. `state.changes` may be ahead of sled, and counts only as far as the position says.
+//! last. `state.changes` may be ahead of sled, and counts only as far as the position says.
 //!
-//! Releases up to 1.3 stored a bare position, and the whole cluster state under "state". Such a
-//! database is used as it is until its replacement. Those releases cannot decode a position that
-//! begins with 128, so they start again from the table and the journal, as after a power cut.
+//! sled skips the rest of a damaged segment without an error, and keeps the later ones. So what it
+//! recovers is verified against the checksum in the position.
+//!
+//! Release 1.4 stored 128 and no sums in the position. Earlier ones stored a bare position, and the
+//! whole cluster state under "state". The sums of such a database are computed when it is opened.
+//! Those releases cannot decode a later position, so they start again from the table and the
+//! journal, as after a power cut.
 
 use std::{
     io,
@@ -36,16 +40,17 @@ use std::{
 use parking_lot::{Mutex, RwLock};
 use weir_core::disk::{Disk, DiskFile, RealDisk, read_exact_at};
 use weir_state::{
-    ClusterState,
-    records::{Row, RowKey},
+    ClusterState, Ref,
+    records::{Record, Row, RowKey},
 };
 
 use super::{
-    Batch, Position, RequestBatch,
+    Batch, Position, RequestBatch, RowSum,
     base::{Base, BaseWriter},
     decode,
     directory::DatabaseDir,
-    key_codec::{encode_key, encode_record_key},
+    key_codec::{RECORDS, encode_key, encode_record_key},
+    row_sum::hash,
     sled_handle::SledHandle,
 };
 use crate::raft::{
@@ -69,7 +74,11 @@ const STATE: &[u8] = b"state";
 const BASE: &[u8] = b"base";
 
 /// The first byte of a stored position. It differs from [`codec::VERSION`].
-const LAYOUT: u8 = 128;
+const LAYOUT: u8 = 129;
+const LAYOUT_WITHOUT_SUMS: u8 = 128;
+
+/// Number of rows that are read at once to compute their sum.
+const SUM_PAGE_ROWS: usize = 256;
 
 /// One on-disk database of applied state. Dropping it can be slow, so do that in the background.
 pub(super) struct Database {
@@ -95,6 +104,9 @@ pub(super) struct Database {
 struct Latest {
     position: Position,
     state: ClusterState,
+    sum: RowSum,
+    /// The checksum of sled's trees `changes` and `recent`.
+    tree_checksum: u64,
     /// Length of the part of `state.changes` that leads to `state`.
     state_bytes: u64,
     /// Number of bytes written since the size of the changes was measured.
@@ -102,6 +114,17 @@ struct Latest {
     /// Set while rows of another database are missing. No position is stored meanwhile, because
     /// sled may recover any prefix of its writes from a damaged file.
     is_copying: bool,
+}
+
+impl Latest {
+    /// Writes to one of the trees that the checksum covers.
+    fn insert(&mut self, tree: &sled::Tree, key: &[u8], value: &[u8]) -> io::Result<()> {
+        let replaced = tree.insert(key, value)?.map_or(0, |old| hash(key, &old));
+        let added = self.tree_checksum.wrapping_add(hash(key, value));
+        self.tree_checksum = added.wrapping_sub(replaced);
+        self.unmeasured_bytes += key.len() + value.len();
+        Ok(())
+    }
 }
 
 impl Database {
@@ -140,7 +163,10 @@ impl Database {
 
     /// Initializes a new database from the snapshot header of its base table.
     fn begin_at(&self, head: &SnapshotHeader) -> io::Result<()> {
+        let stored = self.base().map(Base::sum).transpose()?.flatten();
+        let sum = stored.map_or_else(|| self.sum_rows(), Ok)?;
         let mut latest = self.latest.write();
+        latest.sum = sum;
         latest.state.clone_from(&head.state);
         self.meta
             .insert(BASE, &head.position.index().to_be_bytes())?;
@@ -150,14 +176,23 @@ impl Database {
 
     /// Loads and checks what sled holds. `state` is the cluster state of the base table.
     fn resume(&self, mut state: ClusterState) -> io::Result<()> {
-        let (state_bytes, position) = match self.meta.get(POSITION)?.as_deref() {
-            None => (0, Position::default()),
+        let positioned = |bytes: &[u8]| -> io::Result<(u64, Position)> {
+            Ok((number_at(bytes)?, decode(&bytes[size_of::<u64>()..])?))
+        };
+        let (sums, (state_bytes, position)) = match self.meta.get(POSITION)?.as_deref() {
+            None => (Some(Default::default()), (0, Position::default())),
             Some([]) => {
                 let reason = "the node stopped in the middle of a batch";
                 return Err(io::Error::other(reason));
             }
-            Some([LAYOUT, rest @ ..]) => (number_at(rest)?, decode(&rest[size_of::<u64>()..])?),
-            Some(bare) => (0, decode(bare)?),
+            Some([LAYOUT, rest @ ..]) => {
+                let tree_checksum = number_at(rest)?;
+                let split = RowSum::split_off(&rest[size_of::<u64>()..]);
+                let (sum, rest) = split.ok_or_else(|| invalid("the sum of the rows"))?;
+                (Some((tree_checksum, sum)), positioned(rest)?)
+            }
+            Some([LAYOUT_WITHOUT_SUMS, rest @ ..]) => (None, positioned(rest)?),
+            Some(bare) => (None, (0, decode(bare)?)),
         };
         let oldest = self.meta.get(BASE)?.map(|bytes| number_at(&bytes));
         if !(oldest.unwrap_or(Ok(0))?..=position.index()).contains(&self.base_index()) {
@@ -171,16 +206,60 @@ impl Database {
         let records = read_exact_at(&*self.state_changes, state_bytes as usize, 0)?;
         state_changes::replay(&mut state, &records)?;
         // Read all of sled's data now, because corruption that is found later may end the process.
-        for tree in [&self.recent, &self.changes] {
-            tree.iter().try_for_each(|row| row.map(drop))?;
+        let mut tree_checksum = 0_u64;
+        for row in self.recent.iter().chain(&self.changes) {
+            let (key, value) = row?;
+            tree_checksum = tree_checksum.wrapping_add(hash(&key, &value));
         }
+        let sum = match sums {
+            Some((stored, sum)) if stored == tree_checksum => sum,
+            Some(_) => return Err(mismatch("the changes of refs")),
+            None => self.sum_rows()?,
+        };
         *self.latest.write() = Latest {
             position,
             state,
+            sum,
+            tree_checksum,
             state_bytes,
             ..Latest::default()
         };
         self.measure(state_bytes)
+    }
+
+    /// Reads all rows, and fails unless they have the recorded sum. Nothing may be written meanwhile.
+    pub(super) fn check_rows(&self) -> io::Result<()> {
+        match self.sum_rows()? == self.sum() {
+            true => Ok(()),
+            false => Err(mismatch("the refs")),
+        }
+    }
+
+    fn sum_rows(&self) -> io::Result<RowSum> {
+        let mut sum = RowSum::default();
+        self.add_rows::<Ref>(&mut sum, Vec::new(), RECORDS)?;
+        self.add_rows::<Record>(&mut sum, vec![RECORDS], RECORDS + 1)?;
+        Ok(sum)
+    }
+
+    /// Adds the rows from the key `start` to the keys that begin with `end`. They are encoded again,
+    /// because an earlier release may have stored the same row in other bytes.
+    fn add_rows<V: Codec>(&self, sum: &mut RowSum, mut start: Vec<u8>, end: u8) -> io::Result<()> {
+        loop {
+            let keys = &start[..]..&[end][..];
+            let page: Vec<(_, V)> = self.page(keys, SUM_PAGE_ROWS, |key| Ok(key.to_vec()))?;
+            for (key, row) in &page {
+                sum.add_encoded(key, &codec::encode(row));
+            }
+            match page.last() {
+                Some((last, _)) => start = [&last[..], &[0]].concat(),
+                None => return Ok(()),
+            }
+        }
+    }
+
+    pub(super) fn sum(&self) -> RowSum {
+        self.latest.read().sum
     }
 
     pub(super) fn base(&self) -> Option<&Base> {
@@ -232,21 +311,18 @@ impl Database {
     /// Clears the position and writes a batch, which [`Self::end_batch`] completes.
     fn begin_batch(&self, latest: &mut Latest, batch: &Batch, index: u64) -> io::Result<()> {
         self.meta.insert(POSITION, Vec::new())?;
-        let mut insert = |tree: &sled::Tree, key: &[u8], value: Vec<u8>| {
-            latest.unmeasured_bytes += key.len() + value.len();
-            tree.insert(key, value).map(drop)
-        };
+        latest.sum = batch.sum;
         for (key, record) in &batch.records {
             let change = encode_change(index, record.as_ref());
-            insert(&self.changes, &encode_record_key(key), change)?;
+            latest.insert(&self.changes, &encode_record_key(key), &change)?;
         }
         for (key, row) in &batch.refs {
             let change = encode_change(index, row.as_ref());
-            insert(&self.changes, &encode_key(key), change)?;
+            latest.insert(&self.changes, &encode_key(key), &change)?;
         }
         if let Some((last, _)) = batch.requests.last() {
             let requests = codec::encode(&batch.requests);
-            insert(&self.recent, &last.to_be_bytes(), requests)?;
+            latest.insert(&self.recent, &last.to_be_bytes(), &requests)?;
         }
         if let Some(state) = &batch.state {
             let record = state_changes::record(&latest.state, state, index);
@@ -265,10 +341,14 @@ impl Database {
 
     fn store_position(&self, latest: &Latest) -> io::Result<()> {
         if !latest.is_copying {
-            let state_bytes = latest.state_bytes.to_be_bytes();
-            let position = codec::encode(&latest.position);
-            let stored = [&[LAYOUT][..], &state_bytes, &position].concat();
-            self.meta.insert(POSITION, stored)?;
+            let stored = [
+                &[LAYOUT][..],
+                &latest.tree_checksum.to_be_bytes(),
+                &latest.sum.to_bytes(),
+                &latest.state_bytes.to_be_bytes(),
+                &codec::encode(&latest.position),
+            ];
+            self.meta.insert(POSITION, stored.concat())?;
         }
         Ok(())
     }
@@ -287,6 +367,7 @@ impl Database {
         self.latest.write().is_copying = true;
         let batch = Batch {
             state: Some(old.state()),
+            sum: old.sum(),
             ..Batch::default()
         };
         self.write(&batch, &old.position())
@@ -303,14 +384,14 @@ impl Database {
         for row in old.recent.range((base + 1).to_be_bytes()..) {
             proceed()?;
             let (last, requests) = row?;
-            self.recent.insert(last, requests)?;
+            self.latest.write().insert(&self.recent, &last, &requests)?;
         }
         for row in &old.changes {
             proceed()?;
             let (key, change) = row?;
-            if number_at(&change)? > base {
-                let absent = None::<&[u8]>;
-                let _ = self.changes.compare_and_swap(key, absent, Some(change))?;
+            let mut latest = self.latest.write();
+            if number_at(&change)? > base && !self.changes.contains_key(&key)? {
+                latest.insert(&self.changes, &key, &change)?;
             }
         }
         let mut latest = self.latest.write();
@@ -402,6 +483,11 @@ impl Database {
         self.changes.len()
     }
 
+    /// Loses one change, as sled does after damage.
+    pub(super) fn lose_change(&self) {
+        self.changes.pop_min().unwrap().unwrap();
+    }
+
     /// Makes the next change of the cluster state fail, while sled continues to work.
     pub(super) fn break_state_changes(&self) {
         self.latest.write().state_bytes = u64::MAX;
@@ -430,6 +516,11 @@ fn decode_change<T: Codec>(change: &[u8]) -> io::Result<Option<T>> {
 fn number_at(bytes: &[u8]) -> io::Result<u64> {
     let number = bytes.first_chunk().ok_or_else(|| invalid("a number"))?;
     Ok(u64::from_be_bytes(*number))
+}
+
+fn mismatch(what: &str) -> io::Error {
+    let message = format!("{what} do not match their checksum");
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 fn invalid(what: &str) -> io::Error {

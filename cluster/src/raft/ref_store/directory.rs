@@ -92,6 +92,20 @@ impl RefStoreDirectory {
         }
     }
 
+    /// Reads the whole current database, and returns the damage that it has. One that a crash has
+    /// left unusable is not damaged. This writes to the directory, so call it on a copy.
+    pub(crate) fn find_damage(&self) -> io::Result<Option<io::Error>> {
+        let Some(state) = self.marker.read()?.filter(|it| it.distrust.is_none()) else {
+            return Ok(None);
+        };
+        Ok(
+            match SledRefStore::open(self.database_dir(state.dir_name)) {
+                Ok(rows) => rows.database().check_rows().err(),
+                Err(error) => state.is_closed.then_some(error),
+            },
+        )
+    }
+
     pub(super) fn create_current(&self) -> io::Result<SledRefStore> {
         let in_use = self.in_use.lock().take();
         let marked = self.marker.read()?.map(|state| state.dir_name);

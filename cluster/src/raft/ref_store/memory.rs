@@ -9,7 +9,7 @@ use weir_state::{
     records::{Record, RecordKey, Row, RowKey},
 };
 
-use super::{Batch, Position, RequestBatch, RowStore, RowStores};
+use super::{Batch, Position, RequestBatch, RowStore, RowStores, RowSum};
 use crate::raft::snapshot::{Reader, SnapshotHeader};
 
 /// A callback that receives the applied state after each transaction.
@@ -30,6 +30,7 @@ type Content = Arc<Mutex<Applied>>;
 #[derive(Clone, Default)]
 pub(crate) struct Applied {
     position: Position,
+    sum: RowSum,
     pub(crate) state: ClusterState,
     recent: BTreeMap<u64, RequestBatch>,
     pub(crate) refs: BTreeMap<RefKey, Ref>,
@@ -39,6 +40,12 @@ pub(crate) struct Applied {
 impl Applied {
     pub(crate) fn index(&self) -> u64 {
         self.position.index()
+    }
+
+    /// Removes a ref, as damage that has gone into the sum of the rows.
+    pub(crate) fn lose_ref(&mut self) {
+        let (key, found) = self.refs.pop_first().expect("there is a ref");
+        self.sum.remove(&RowKey::Ref(key), &Row::Ref(found));
     }
 }
 
@@ -103,6 +110,10 @@ impl RowStore for MemoryRefStore {
         Ok(self.content.lock().state.clone())
     }
 
+    fn sum(&self) -> RowSum {
+        self.content.lock().sum
+    }
+
     fn recent(&self) -> io::Result<Vec<RequestBatch>> {
         Ok(self.content.lock().recent.values().cloned().collect())
     }
@@ -129,6 +140,7 @@ impl RowStore for MemoryRefStore {
             applied.state.clone_from(state);
         }
         applied.position.clone_from(position);
+        applied.sum = batch.sum;
         (self.watcher)(&applied);
         Ok(())
     }
@@ -136,6 +148,7 @@ impl RowStore for MemoryRefStore {
     fn fill(&self, rows: Vec<(RowKey, Row)>) -> io::Result<()> {
         let mut applied = self.content.lock();
         for row in rows {
+            applied.sum.add(&row.0, &row.1);
             match row {
                 (RowKey::Ref(key), Row::Ref(found)) => applied.refs.extend([(key, found)]),
                 (RowKey::Record(key), Row::Record(record)) => {
@@ -189,6 +202,10 @@ impl RowStore for MemoryRefStore {
     }
 
     fn is_damaged(&self) -> bool {
+        false
+    }
+
+    fn is_bloated(&self) -> bool {
         false
     }
 

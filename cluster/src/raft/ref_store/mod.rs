@@ -25,6 +25,7 @@ mod directory;
 mod key_codec;
 #[cfg(all(test, tokio_unstable))]
 pub(crate) mod memory;
+mod row_sum;
 mod sled_handle;
 mod sled_store;
 mod table;
@@ -48,6 +49,7 @@ pub(crate) use base::DamagedBase;
 pub(crate) use directory::RefStoreDirectory;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use key_codec::{decode_key, decode_record_key, encode_key, encode_record_key};
+pub(crate) use row_sum::RowSum;
 
 /// The last applied log entry, and the Raft membership as of that entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -74,6 +76,8 @@ pub(crate) struct Batch {
     pub(crate) requests: Vec<(u64, RequestId)>,
     /// The cluster state, if it changed.
     pub(crate) state: Option<ClusterState>,
+    /// The sum of all rows after the batch.
+    pub(crate) sum: RowSum,
 }
 
 /// The last log index of a batch, and its request ids with their log indices.
@@ -84,6 +88,9 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
     fn position(&self) -> io::Result<Position>;
 
     fn state(&self) -> io::Result<ClusterState>;
+
+    /// Returns the sum of all rows, without reading them.
+    fn sum(&self) -> RowSum;
 
     /// Returns the ids of recently applied requests, grouped by batch and in log order. Expired
     /// ones are included until the next compaction.
@@ -134,6 +141,9 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
 
     /// Returns `true` if a read has found damage that [`Self::compact`] can repair.
     fn is_damaged(&self) -> bool;
+
+    /// Returns `true` if the store takes too much space until its next compaction. Does not block.
+    fn is_bloated(&self) -> bool;
 
     /// Returns `true` if the store takes too much space, and only a snapshot after the one at log
     /// index `newest` would let [`Self::compact`] free it. Does not block.

@@ -23,7 +23,7 @@ use weir_state::{
 };
 
 use super::{
-    Batch, Position, RequestBatch, RowStore,
+    Batch, Position, RequestBatch, RowStore, RowSum,
     base::Base,
     database::Database,
     directory::DatabaseDir,
@@ -148,6 +148,10 @@ impl RowStore for SledRefStore {
         Ok(self.database().state())
     }
 
+    fn sum(&self) -> RowSum {
+        self.database().sum()
+    }
+
     fn recent(&self) -> io::Result<Vec<RequestBatch>> {
         self.database().recent()
     }
@@ -197,6 +201,10 @@ impl RowStore for SledRefStore {
 
     fn is_damaged(&self) -> bool {
         self.database().base().is_some_and(Base::is_damaged)
+    }
+
+    fn is_bloated(&self) -> bool {
+        self.database().is_bloated()
     }
 
     fn needs_snapshot(&self, newest: u64) -> bool {

@@ -11,7 +11,7 @@ use weir_state::records::{Row, RowKey};
 
 use super::format::SnapshotHeader;
 use crate::raft::{
-    ref_store::{Batch, RowStore},
+    ref_store::{Batch, RowStore, RowSum},
     state_machine::MachineState,
 };
 
@@ -35,6 +35,7 @@ pub(crate) struct BeforeImages {
 pub(crate) struct SnapshotStart {
     pub(crate) id: u64,
     pub(crate) head: SnapshotHeader,
+    pub(crate) sum: RowSum,
     pub(crate) rows: Arc<dyn RowStore>,
 }
 
@@ -58,6 +59,7 @@ impl MachineState {
         Some(SnapshotStart {
             id,
             head: applied.head(),
+            sum: applied.rows.sum(),
             rows: Arc::clone(&applied.rows),
         })
     }

@@ -61,6 +61,12 @@ impl MachineState {
         }
         let mut writer = self.snapshots.write(&start.head)?;
         self.write_rows(start, &mut writer)?;
+        // The snapshot would replace the entries from which the rows can be rebuilt, and other nodes
+        // would load it.
+        if writer.sum != start.sum {
+            let reason = "the refs do not match their checksum";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason).into());
+        }
         let written = writer.finish()?;
         Ok(self.snapshots.publish(&start.head.position, written)?)
     }

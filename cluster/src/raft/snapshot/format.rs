@@ -30,7 +30,7 @@ use weir_state::{
 use super::TemporarySnapshot;
 use crate::raft::{
     codec::{self, Codec},
-    ref_store::{Position, RequestBatch},
+    ref_store::{Position, RequestBatch, RowSum},
 };
 
 const MAGIC: &[u8; 8] = b"WEIRSNAP";
@@ -74,6 +74,8 @@ pub(crate) struct Writer {
     pub(super) written: TemporarySnapshot,
     pub(super) refs: Vec<(RefKey, Ref)>,
     pub(super) records: Vec<(RecordKey, Record)>,
+    /// The sum of the rows that were pushed.
+    pub(super) sum: RowSum,
 }
 
 /// Reads and verifies one snapshot file, and yields its rows one frame at a time. Damage is
@@ -106,6 +108,7 @@ impl Writer {
 
     /// Appends a row. Rows must be added in ascending key order.
     pub(crate) fn push(&mut self, row: (RowKey, Row)) -> io::Result<()> {
+        self.sum.add(&row.0, &row.1);
         match row {
             (RowKey::Ref(key), Row::Ref(found)) => self.refs.push((key, found)),
             (RowKey::Record(key), Row::Record(record)) => self.records.push((key, record)),

@@ -190,6 +190,7 @@ impl Snapshots {
             },
             refs: Vec::new(),
             records: Vec::new(),
+            sum: Default::default(),
         })
     }
 

@@ -11,7 +11,7 @@ use weir_core::Error;
 use weir_state::{
     ClusterState, Ref, RefKey, RefRows, Response,
     consensus::{RemovedRefs, RemovedRefsSink},
-    records::{Record, RecordKey},
+    records::{Record, RecordKey, Row, RowKey},
 };
 
 use super::{
@@ -112,7 +112,7 @@ impl AppliedState {
         let (mut recent, start) = (rows.recent()?, window_start(&state, position.index()));
         recent.retain(|(last, _)| *last >= start);
         Ok(Self {
-            checkpoints: Checkpoint::of(&position).into_iter().collect(),
+            checkpoints: Checkpoint::of(&position, rows.sum()).into_iter().collect(),
             removed: Vec::new(),
             position,
             recent: AppliedRequests::restore(recent),
@@ -143,7 +143,10 @@ impl AppliedState {
         let mut position = self.position.clone();
         let mut overlay = Overlay {
             rows: &*self.rows,
-            batch: Batch::default(),
+            batch: Batch {
+                sum: self.rows.sum(),
+                ..Batch::default()
+            },
         };
         let (mut responses, mut checkpoints, mut removed) = (Vec::new(), Vec::new(), Vec::new());
         for entry in entries {
@@ -168,8 +171,8 @@ impl AppliedState {
                             weir_state::apply(&mut state, &overlay, index, proposal.command)
                                 .map_err(io::Error::other)?;
                         changed |= effects.changed;
-                        overlay.batch.refs.extend(effects.rows);
-                        overlay.batch.records.extend(effects.records);
+                        let written = overlay.write(effects.rows, effects.records);
+                        written.map_err(io::Error::other)?;
                         removed.extend(effects.removed);
                         // A rejected command changed nothing, so a retry may be evaluated again.
                         if matches!(effects.response, Response::Done { .. }) {
@@ -180,7 +183,7 @@ impl AppliedState {
                 }
             });
             position.checksum = checksum.or_else(|| trail::begin(&state));
-            checkpoints.extend(Checkpoint::of(&position));
+            checkpoints.extend(Checkpoint::of(&position, overlay.batch.sum));
         }
         let mut batch = overlay.batch;
         let forget = self.recent.outdated(window_start(&state, position.index()));
@@ -202,6 +205,32 @@ impl AppliedState {
 struct Overlay<'a> {
     rows: &'a dyn RowStore,
     batch: Batch,
+}
+
+impl Overlay<'_> {
+    /// Adds the rows that one command has changed to the batch.
+    fn write(
+        &mut self,
+        refs: Vec<(RefKey, Option<Ref>)>,
+        records: Vec<(RecordKey, Option<Record>)>,
+    ) -> Result<(), Error> {
+        for (key, new) in refs {
+            let versions = [self.get(&key)?, new.clone()].map(|it| it.map(Row::Ref));
+            self.count(&RowKey::Ref(key.clone()), versions);
+            self.batch.refs.insert(key, new);
+        }
+        for (key, new) in records {
+            let versions = [self.record(&key)?, new.clone()].map(|it| it.map(Row::Record));
+            self.count(&RowKey::Record(key.clone()), versions);
+            self.batch.records.insert(key, new);
+        }
+        Ok(())
+    }
+
+    fn count(&mut self, key: &RowKey, [old, new]: [Option<Row>; 2]) {
+        old.inspect(|row| self.batch.sum.remove(key, row));
+        new.inspect(|row| self.batch.sum.add(key, row));
+    }
 }
 
 impl RefRows for Overlay<'_> {

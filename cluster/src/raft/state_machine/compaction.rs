@@ -12,7 +12,22 @@ use super::{StateMachine, rebuild::APPLY_HEADROOM_BYTES};
 /// Pause after a failed compaction, because each attempt may write all refs.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
+/// Maximum time that one write of a series waits for a compaction, which may be slow or failing.
+const MAX_WRITE_DELAY: Duration = Duration::from_secs(10);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 impl StateMachine {
+    /// Implements [`Consensus::compacted`](weir_state::consensus::Consensus::compacted).
+    pub(crate) async fn wait_compacted(&self) {
+        let waiting = async {
+            while self.shared.rows().is_some_and(|rows| rows.is_bloated()) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(MAX_WRITE_DELAY, waiting).await;
+    }
+
     /// Verifies the ref store once, and then compacts it whenever that is due. Runs until Raft
     /// stops.
     pub(crate) async fn run_compaction(self, task: Task) {

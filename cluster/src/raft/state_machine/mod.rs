@@ -23,7 +23,14 @@ pub(super) mod state_file;
 mod tests;
 mod trail;
 
-use std::{io, path::Path, sync::Arc};
+use std::{
+    io,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
 
 use applied::EntryReader;
 use apply_thread::ApplyThread;
@@ -39,6 +46,7 @@ use weir_core::{
 use weir_state::{
     ClusterState, Ref, RefKey, Response,
     consensus::RemovedRefsSink,
+    freshness::Confirmation,
     records::{Record, RecordKey},
 };
 
@@ -84,6 +92,8 @@ pub(crate) struct MachineState {
     state_cache: StateCache,
     /// Index of the last entry applied.
     applied: watch::Sender<u64>,
+    /// Size of all refs after that entry.
+    ref_bytes: AtomicU64,
     /// Recent log checkpoints. A blocking mutex, held only for short synchronous sections.
     trail: Mutex<Trail>,
     removed_refs: RemovedRefsSink,
@@ -138,6 +148,7 @@ impl StateMachine {
             compaction_due: Notify::new(),
             state_cache: history.state_cache,
             applied: watch::Sender::new(0),
+            ref_bytes: AtomicU64::new(0),
             trail: Mutex::default(),
             removed_refs: history.removed_refs,
             applied_state: Mutex::new(None),
@@ -157,6 +168,14 @@ impl StateMachine {
     /// Returns a watch channel with the index of the last applied entry.
     pub(crate) fn applied(&self) -> watch::Receiver<u64> {
         self.shared.applied.subscribe()
+    }
+
+    pub(crate) fn ref_bytes(&self) -> u64 {
+        self.shared.ref_bytes.load(Relaxed)
+    }
+
+    pub(crate) fn confirmation(&self) -> &Confirmation {
+        &self.shared.state_cache.confirmation
     }
 
     pub(crate) async fn wait_applied(&self, index: u64) {
@@ -307,6 +326,7 @@ impl MachineState {
         let index = applied.position.index();
         self.publish_state(index, &applied.state);
         self.trail.lock().extend(&applied.checkpoints);
+        self.ref_bytes.store(applied.rows.sum().ref_bytes, Relaxed);
         self.applied.send_replace(index);
     }
 

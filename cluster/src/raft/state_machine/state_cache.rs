@@ -15,7 +15,7 @@ use std::{io, path::Path, sync::Arc};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use weir_core::disk::Disk;
-use weir_state::ClusterState;
+use weir_state::{ClusterState, freshness::Confirmation};
 
 use super::state_file::{CommittedState, NAME, StateFile};
 use crate::raft::Divergence;
@@ -25,6 +25,8 @@ use crate::raft::Divergence;
 #[derive(Clone, Default)]
 pub struct StateCache {
     pub(crate) state: watch::Sender<Arc<ClusterState>>,
+    /// When a quorum last confirmed `state`. It is not stored.
+    pub(crate) confirmation: Confirmation,
     /// The log position of the published state. A blocking mutex, held on blocking threads while
     /// the cache file is written.
     published: Arc<Mutex<Published>>,
@@ -63,6 +65,7 @@ impl StateCache {
         Ok(match CommittedState::read(disk) {
             Ok(CommittedState { index, state }) => Self {
                 state: watch::Sender::new(Arc::new(state)),
+                confirmation: Confirmation::default(),
                 published: Published::at(index),
                 written: Arc::new(Mutex::new(Written { index, file: None })),
             },
@@ -85,6 +88,7 @@ impl StateCache {
         self.state.send_replace(Arc::new(state));
         Self {
             state: self.state.clone(),
+            confirmation: self.confirmation.clone(),
             published: Published::at(index),
             written: Arc::default(),
         }

@@ -10,28 +10,41 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use weir_state::{ClusterState, ClusterVersion};
 
-use crate::raft::{codec, ref_store::Position, types::Entry};
+use crate::raft::{
+    codec,
+    ref_store::{Position, RowSum},
+    types::Entry,
+};
 
-/// Maximum number of retained checkpoints, which take 256 KiB. A follower that is further behind is
+/// Maximum number of retained checkpoints, which take 384 KiB. A follower that is further behind is
 /// compared once it has caught up.
 const MAX_CHECKPOINTS: usize = 8_192;
 
-/// The id of an applied entry, and the checksum of the log up to that entry.
+/// The id of an applied entry, and the checksums of the log and of the rows up to that entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
     pub(crate) term: u64,
     pub(crate) index: u64,
     pub(crate) checksum: Option<u64>,
+    /// The checksum of all rows after the entry. Release 1.4.0 has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rows: Option<u64>,
 }
 
 impl Checkpoint {
     /// Returns the checkpoint for `position`, or `None` if no entry has been applied.
-    pub(crate) fn of(position: &Position) -> Option<Self> {
+    pub(crate) fn of(position: &Position, sum: RowSum) -> Option<Self> {
         position.last.map(|last| Self {
             term: last.leader_id.term,
             index: last.index,
             checksum: position.checksum,
+            rows: Some(sum.checksum),
         })
+    }
+
+    /// Returns `true` if both checkpoints follow the same entries, whatever their rows are.
+    pub(crate) fn has_log_of(&self, other: &Self) -> bool {
+        (self.term, self.index, self.checksum) == (other.term, other.index, other.checksum)
     }
 }
 
@@ -92,6 +105,7 @@ mod tests {
             term: 1,
             index,
             checksum: None,
+            rows: None,
         };
         indices.map(checkpoint).collect()
     }

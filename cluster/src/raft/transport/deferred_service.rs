@@ -62,6 +62,10 @@ impl RaftApi for DeferredService {
         self.raft()?.compare(request).await
     }
 
+    async fn progress(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
+        self.raft()?.progress(request).await
+    }
+
     async fn locate(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         self.raft()?.locate(request).await
     }

@@ -8,6 +8,7 @@ mod network;
 mod pacing;
 mod peer;
 mod pipeline;
+pub(crate) mod progress;
 mod send_snapshot;
 mod server;
 

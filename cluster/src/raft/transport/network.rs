@@ -52,6 +52,8 @@ use crate::raft::{
     types::{Proposal, RaftNode, TypeConfig},
 };
 
+pub(super) type Client = RaftClient<Channel>;
+
 /// Connections to the other nodes. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -225,9 +227,7 @@ impl Network {
         deadline: Duration,
     ) -> Result<CommittedState, Error> {
         let nothing = Empty::new();
-        let fetch = |mut peer: RaftClient<Channel>, message| async move {
-            peer.agreed_state(message).await
-        };
+        let fetch = |mut peer: Client, message| async move { peer.agreed_state(message).await };
         self.call(from, "", deadline, &nothing, fetch).await
     }
 
@@ -273,7 +273,7 @@ impl Network {
         first_address: &str,
         deadline: Duration,
         message: &M,
-        send: impl FnOnce(RaftClient<Channel>, Request<Message>) -> F,
+        send: impl FnOnce(Client, Request<Message>) -> F,
     ) -> Result<A, Error>
     where
         F: Future<Output = Result<Response<Message>, Status>>,
@@ -292,7 +292,7 @@ impl Network {
         first_address: &str,
         deadline: Duration,
         message: M,
-        send: impl FnOnce(RaftClient<Channel>, Request<M>) -> F,
+        send: impl FnOnce(Client, Request<M>) -> F,
     ) -> Result<Message, Error>
     where
         F: Future<Output = Result<Response<Message>, Status>>,
@@ -368,7 +368,7 @@ impl Network {
     }
 }
 
-fn client(channel: Channel) -> RaftClient<Channel> {
+fn client(channel: Channel) -> Client {
     RaftClient::new(channel)
         .max_decoding_message_size(MESSAGE_LIMIT_BYTES)
         .max_encoding_message_size(MESSAGE_LIMIT_BYTES)

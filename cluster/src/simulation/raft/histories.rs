@@ -62,6 +62,55 @@ async fn start_elsewhere(cluster: &Cluster, number: usize, volume: Volume) -> no
     started.expect("the copy can be read")
 }
 
+mod slow {
+    use super::*;
+
+    /// The logs are equal, so only the checksums of the rows differ.
+    #[test]
+    #[ignore = "slow"]
+    fn a_node_that_lacks_a_ref_reloads_even_if_it_leads() {
+        for leads in [false, true] {
+            check(|cluster| async move {
+                cluster.begin(3).await;
+                let keys = push(&cluster, "kept", 3).await;
+                let (leading, victim) = (
+                    raft_of(&cluster, leader(&cluster)),
+                    (leader(&cluster) + 1) % 3,
+                );
+                until("all vote", async || leading.roles().voters.len() == 3).await;
+                let damaged = volume_of(&cluster, victim).without_a_ref();
+                cluster.end(victim, false);
+                let identity = Arc::clone(&cluster.nodes()[&victim].identity);
+                let process =
+                    node::start(&identity, damaged, &cluster.network, &Recorder::new()).await;
+                let process = process.unwrap();
+                if leads {
+                    until("it leads", async || {
+                        leading.hand_over_to(&[identity.id.0].into()).await;
+                        process.consensus.leader() == Some(identity.id.0)
+                    })
+                    .await;
+                }
+
+                until("it notices", async || process.barred().is_some()).await;
+                let Some(Barred::Diverged(divergence)) = process.barred() else {
+                    panic!("{:?}", process.barred());
+                };
+                assert!(process.consensus.applied_ref(&keys[0]).is_err());
+                let emptied = process.end(false).emptied();
+                cluster.change_volume(victim, |_| {
+                    emptied.with_standing(Standing::after(&divergence))
+                });
+                cluster.start(victim).await;
+                for number in 0..3 {
+                    has_caught_up(&cluster, number, &keys).await;
+                }
+                cluster.check_barred();
+            });
+        }
+    }
+}
+
 mod long {
     use super::*;
 

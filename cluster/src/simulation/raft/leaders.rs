@@ -11,6 +11,34 @@ use crate::simulation::node::BEGAN;
 
 const DAY: u64 = 86_400;
 
+mod slow {
+    use super::*;
+
+    /// The leader keeps its majority, so Raft alone would leave the follower without one for good.
+    #[test]
+    #[ignore = "slow"]
+    fn a_follower_that_cannot_reach_the_leader_gets_one_that_it_reaches() {
+        check(|cluster| async move {
+            cluster.begin(3).await;
+            let old = leader(&cluster);
+            let (apart, between) = ((old + 1) % 3, (old + 2) % 3);
+            let follower = raft_of(&cluster, apart);
+            until("all vote", async || follower.roles().voters.len() == 3).await;
+            cluster.network.cut(old, apart);
+            cluster.network.cut(apart, old);
+            let (key, push) = set_ref("after", 1);
+            cluster.agree(push).await;
+
+            until("it confirms", async || follower.barrier().await.is_ok()).await;
+            assert!(follower.applied_ref(&key).unwrap().is_some());
+            let roles = follower.roles();
+            assert_eq!(roles.leader, Some(id_of(&cluster, between)));
+            sleep(Duration::from_secs(10)).await;
+            assert_eq!(follower.roles().term, roles.term, "the leadership moves on");
+        });
+    }
+}
+
 mod long {
     use super::*;
 

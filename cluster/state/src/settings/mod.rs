@@ -14,8 +14,8 @@ pub use text::SettingError;
 use self::downloads::Downloads;
 use super::refs::is_within;
 
-/// Maximum value of the `replicas` setting. Beyond it, the cost of each write outweighs the added
-/// protection.
+/// Maximum stored value of the `replicas` setting. Placement treats more than
+/// [`REPLICA_LIMIT`](crate::placement::REPLICA_LIMIT) as that number, which is all that can be set.
 pub const MAX_REPLICAS: u32 = 9;
 
 /// Maximum number of nodes that the first placement may wait for. A number that is never reached
@@ -78,15 +78,20 @@ pub struct Settings {
     pub build_reserve_percent: u64,
 }
 
-/// Consistency of ref reads (guarantee P4).
+/// What a node confirms with a quorum before it serves it (guarantees P4 and P8).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadMode {
-    /// Hits are served from the local applied state. A miss is reported only after a read barrier.
+    /// Every lookup of a ref waits for a read barrier, and is a miss if that fails. It is stored
+    /// under the name of the default of release 1.4, so that an upgraded cluster has it.
     #[default]
-    Available,
-    /// Every read waits for a read barrier.
+    #[serde(rename = "available")]
+    Confirmed,
+    /// Like `Confirmed`, but a lookup that cannot be confirmed is an error.
     Linearizable,
+    /// A node serves what it has, however long it has had no quorum. Only misses are confirmed.
+    #[serde(rename = "minority")]
+    Available,
 }
 
 impl ReadMode {
@@ -94,6 +99,7 @@ impl ReadMode {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
+            Self::Confirmed => "confirmed",
             Self::Available => "available",
             Self::Linearizable => "linearizable",
         }
@@ -187,7 +193,7 @@ impl Default for Settings {
             replicas: 3,
             write_quorum: 2,
             lease_seconds: 3 * 60 * 60,
-            ref_reads: ReadMode::Available,
+            ref_reads: ReadMode::Confirmed,
             ref_patience_ms: 5_000,
             initial_nodes: 1,
             auto_remove_seconds: 0,

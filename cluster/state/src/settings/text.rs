@@ -6,10 +6,10 @@ use weir_core::types::units::{
 };
 
 use super::{
-    ALL_INSTANCES, MAX_INDEX_PREFIXES, MAX_INITIAL_NODES, MAX_REF_PATIENCE_MS, MAX_REPLICAS,
+    ALL_INSTANCES, MAX_INDEX_PREFIXES, MAX_INITIAL_NODES, MAX_REF_PATIENCE_MS,
     MIN_AUTO_REMOVE_SECONDS, MIN_REPAIR_RATE, MIN_SCRUB_SECONDS, ReadMode, Settings, downloads,
 };
-use crate::ClusterVersion;
+use crate::{ClusterVersion, placement::REPLICA_LIMIT};
 
 /// Number of seconds that `1y` is parsed as.
 const YEAR_SECONDS: u32 = 365 * 86_400 + 86_400 / 4;
@@ -55,17 +55,33 @@ impl Settings {
         "refs.index_only",
     ];
 
-    /// Parses the value of a setting and sets it.
+    /// Adds the entries in `value` to a setting that is a list.
+    fn add(&mut self, name: &str, value: &str) -> Result<(), SettingError> {
+        let current = self.list().into_iter().find(|(it, _)| *it == name);
+        let current = current.map(|(_, list)| list).filter(|it| it != "off");
+        let mut entries: Vec<_> = current.iter().flat_map(|it| it.split(',')).collect();
+        for entry in value.split(',').map(str::trim) {
+            if !entries.contains(&entry) {
+                entries.push(entry);
+            }
+        }
+        self.set(name, &entries.join(","))
+    }
+
+    /// Parses the value of a setting and sets it. A `+` after the name of a list adds to the list.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), SettingError> {
         let invalid_value = |expected| SettingError::Value {
             value: value.into(),
             expected,
         };
         let copies = || match value.parse() {
-            Ok(number @ 1..=MAX_REPLICAS) => Ok(number),
-            _ => Err(invalid_value("a number from 1 to 9")),
+            Ok(number @ 1..=REPLICA_LIMIT) => Ok(number as u32),
+            _ => Err(invalid_value("a number from 1 to 7")),
         };
         match name {
+            "refs.index_only+" | "downloads.allow+" => {
+                self.add(name.trim_end_matches('+'), value)?
+            }
             "replicas" => self.replicas = copies()?,
             "write_quorum" => self.write_quorum = copies()?,
             "lease" => match parse_seconds(value)? {
@@ -81,9 +97,10 @@ impl Settings {
             },
             "refs.reads" => {
                 self.ref_reads = match value {
+                    "confirmed" => ReadMode::Confirmed,
                     "available" => ReadMode::Available,
                     "linearizable" => ReadMode::Linearizable,
-                    _ => return Err(invalid_value("available or linearizable")),
+                    _ => return Err(invalid_value("confirmed, linearizable or available")),
                 }
             }
             "refs.patience" => match u32::try_from(parse_duration_ms(value)?) {

@@ -55,7 +55,7 @@ WEIR_JOIN_SECRET: /run/secrets/weir/secret
 WEIR_JOIN_USES: "1000"
 WEIR_JOIN_VALID: 3650d
 WEIR_ADVERTISE__CLIENT: {{ include "weir.clientAddress" . | quote }}
-# For /metrics. The initial access rules make this port read-only.
+# For /metrics. The access rules apply to this port too.
 WEIR_LISTEN__ADMIN: 0.0.0.0:8982
 # The names in the self-issued certificates.
 WEIR_TLS__NAMES: {{ concat (include "weir.serviceNames" . | fromJsonArray) (include "weir.externalNames" . | fromJsonArray) | join "," }}
@@ -68,9 +68,7 @@ whose container restarts, which may have an older image or lack a mounted file.
 {{- define "weir.podVariables" -}}
 - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "{{ int .Values.shutdown.delaySeconds }}"}
 - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "{{ int .Values.shutdown.graceSeconds }}"}
-{{- if .Values.private }}
-- {name: WEIR_PRIVATE, value: "true"}
-{{- end }}
+- {name: {{ ternary "WEIR_PRIVATE" "WEIR_PUBLIC" .Values.private }}, value: "true"}
 {{- with .Values.trustedProxies }}
 - {name: WEIR_LISTEN__TRUSTED_PROXIES, value: {{ join "," . | quote }}}
 {{- end }}

@@ -1,11 +1,14 @@
 {{- $name := quote .Release.Name -}}
-# Allows one eviction at a time. It checks readiness, not whether a node is safe to stop.
+# Allows one eviction at a time, and none while a pod is fetching its blobs.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
 spec:
-  maxUnavailable: 1
+  # One less than the number of nodes. maxUnavailable would not count a StatefulSet that has no pod.
+  minAvailable: {{ sub (mul (len .Values.zones) (int .Values.nodesPerZone)) 1 }}
+  # Removes the field from the budget of an earlier version.
+  maxUnavailable: null
   selector:
     matchLabels: {app: {{ $name }}}
 ---

@@ -13,7 +13,7 @@ spec:
   ports:
   - {name: clients, port: 8980}
 ---
-# The addresses of all pods, for pulls without a quorum. Clients try one after another.
+# The addresses of all pods, for pulls from a node that serves alone. Clients try one after another.
 apiVersion: v1
 kind: Service
 metadata:

@@ -87,9 +87,10 @@ spec:
           periodSeconds: 20
           timeoutSeconds: 15
           failureThreshold: 6
+        # A pod on a new volume is not ready until it has its blobs, so no other pod is evicted meanwhile.
         readinessProbe:
           exec:
-            command: [/usr/bin/weir, ready, --quorum]
+            command: [/usr/bin/weir, ready, --filled]
           periodSeconds: 5
           timeoutSeconds: 5
         {{- with .Values.resources }}

@@ -17,17 +17,18 @@ use weir_proto::cluster::{
 use weir_replication::retention::rules::Rules as RetentionRules;
 use weir_server::listen::caller::Connection;
 use weir_state::{
-    ClusterState, Command, Response, Settings,
+    ClusterState, Command, Settings,
     archive::{ArchiveConfig, DEFAULT_SCRUB_BYTES},
-    history::describe,
-    records::MemoryRows,
     upstreams::MAX_UPSTREAMS,
 };
 
-use super::{access_change, change::Change, effects, retention_change, risks, settings_change};
-use crate::sources::{
-    Sources,
-    archive::{configure::ArchiveChange, from_message},
+use super::{access_change, change::Change, effects, retention_change, settings_change};
+use crate::{
+    guard::{self, risks},
+    sources::{
+        Sources,
+        archive::{configure::ArchiveChange, from_message},
+    },
 };
 
 const ACCESS: &str = "access rules";
@@ -98,7 +99,10 @@ impl<'a> Plan<'a> {
         match request.access {
             Some(AccessPart::AccessRules(text)) => plan.add_access(&text).await?,
             Some(AccessPart::AccessPreview(rules)) if request.dry_run => {
-                plan.add(ACCESS, access_change(&state, rules).await)?;
+                plan.add(
+                    ACCESS,
+                    access_change(&state, &state.client_tokens, rules).await,
+                )?;
             }
             Some(_) => return Err(Status::invalid_argument("access_preview needs dry_run")),
             None => {}
@@ -128,7 +132,7 @@ impl<'a> Plan<'a> {
         let text = edit::with_tokens_of(&StoredRules::parse(&state.access.text).text, rules);
         let text = text.map_err(|error| Status::invalid_argument(format!("{ACCESS}: {error}")))?;
         let revision = state.access.revision;
-        let change = access_change(&state, Rules { text, revision }).await;
+        let change = access_change(&state, &state.client_tokens, Rules { text, revision }).await;
         self.add(ACCESS, change.map(|it| ignoring_layout(&state, it)))?;
 
         let [old, new] = [&*state, &self.after].map(|it| Access::of_state(it).unwrap_or_default());
@@ -257,13 +261,8 @@ impl<'a> Plan<'a> {
 
     /// Applies a command to the copy of the state, and records its diff.
     fn simulate(&mut self, name: &str, command: Command) -> Result<(), Status> {
-        let rejected = |reason| Status::failed_precondition(format!("{name}: {reason}"));
-        self.after.check_version(&command).map_err(rejected)?;
-        let diff = describe(&self.after, &command).unwrap_or_default();
-        let effects = weir_state::apply(&mut self.after, &MemoryRows::default(), 0, command);
-        if let Response::Refused { reason } = effects.map_err(crate::to_status)?.response {
-            return Err(rejected(reason));
-        }
+        let diff = guard::simulate(&mut self.after, command)
+            .map_err(|it| Status::new(it.code(), format!("{name}: {}", it.message())))?;
         self.parts.push(Part {
             name: name.into(),
             changed: true,

@@ -1,9 +1,9 @@
 //! A change of the configuration that has been validated, but not yet proposed.
 
 use tonic::Status;
-use weir_state::Command;
+use weir_state::{ClusterState, Command};
 
-use crate::cluster_handle::ClusterHandle;
+use crate::{cluster_handle::ClusterHandle, guard::Guard};
 
 #[derive(Default)]
 pub(crate) struct Change {
@@ -30,10 +30,19 @@ impl Change {
         }
     }
 
-    /// Proposes the command. Returns the message, followed by one line for each effect and warning.
-    pub(crate) async fn commit(self, cluster: &ClusterHandle) -> Result<String, Status> {
+    /// Proposes the command if the guard lets it pass in `state`. Returns the message, followed by
+    /// one line for each effect and warning.
+    pub(crate) async fn commit(
+        mut self,
+        cluster: &ClusterHandle,
+        state: &ClusterState,
+        guard: &Guard,
+    ) -> Result<String, Status> {
         if let Some(command) = self.command {
-            cluster.propose(command).await?;
+            match guard.check(state, &command)? {
+                Some(preview) => self.message = preview,
+                None => cluster.propose(command).await?,
+            }
         }
         let message = [vec![self.message], self.effects]
             .concat()

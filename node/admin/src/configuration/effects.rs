@@ -6,7 +6,7 @@ use std::{
 };
 
 use tokio::time::Instant;
-use weir_auth::access::{Access, Effect};
+use weir_auth::access::{Access, Effect, Permission};
 use weir_core::{Error, types::printable::printable};
 use weir_service::refs::visibility::Viewpoint;
 use weir_state::{
@@ -88,7 +88,7 @@ impl Comparison<'_> {
     ) -> Result<Vec<String>, Error> {
         let losers: Vec<_> = effects
             .iter()
-            .filter(|it| it.after.is_none() && !it.until_sign_in)
+            .filter(|it| it.after < Some(Permission::Pull) && !it.until_sign_in)
             .collect();
         if !self.state.may_have_pins()
             || (losers.is_empty() && self.old.has_instances_of(&self.new))
@@ -153,8 +153,7 @@ impl Comparison<'_> {
     /// Names the callers who can no longer pull in an instance.
     fn excluded_from(&self, instance: &str, losers: &[&Effect]) -> String {
         let may_pull = |it: &Effect| {
-            [&self.old, &self.new]
-                .map(|rules| rules.decide(&it.example, it.port, instance).may.is_some())
+            [&self.old, &self.new].map(|rules| rules.may_pull(&it.example, it.port, instance))
         };
         let excluded = losers.iter().filter(|it| may_pull(it) == [true, false]);
         abridged(

@@ -6,22 +6,22 @@ pub(crate) mod apply;
 pub(crate) mod change;
 mod effects;
 pub(crate) mod retention;
-mod risks;
 pub(crate) mod tokens;
 
 use std::sync::Arc;
 
 use tonic::Status;
-use weir_auth::access::{Access, StoredRules};
+use weir_auth::access::{Access, Fault, StoredRules};
 use weir_core::types::units::display::duration_text;
 use weir_proto::cluster::Rules;
 use weir_replication::retention::RetentionAdmin;
 use weir_state::{
-    ClusterState, ClusterVersion, Command, Document, Settings, settings::SettingError,
+    ClusterState, ClusterVersion, Command, Document, Settings, client_tokens::ClientTokens,
+    freshness::Freshness, settings::SettingError,
 };
 
 use self::change::Change;
-use crate::{cluster_handle::ClusterHandle, monitor::Monitor};
+use crate::{cluster_handle::ClusterHandle, guard::Guard, monitor::Monitor};
 
 const UNCHANGED: &str = "nothing changes: the cluster has these rules already";
 
@@ -34,26 +34,50 @@ pub(crate) struct Configuration {
 
 impl Configuration {
     /// Atomically changes the settings given as `name=value`. Other settings stay unchanged.
-    pub(crate) async fn change_settings(&self, pairs: &[String]) -> Result<String, Status> {
+    pub(crate) async fn change_settings(
+        &self,
+        pairs: &[String],
+        guard: &Guard,
+    ) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
-        settings_change(&state, pairs)?.commit(&self.cluster).await
+        settings_change(&state, pairs)?
+            .commit(&self.cluster, &state, guard)
+            .await
+    }
+
+    /// Lets this node serve without a quorum, until it has one again.
+    pub(crate) fn serve_alone(&self) -> Result<String, Status> {
+        let consensus = &self.cluster.consensus;
+        if consensus.roles().leader.is_some() && consensus.freshness() != Freshness::Expired {
+            return Err(Status::failed_precondition(
+                "this node has a quorum, and serves its clients; --local is for one that has none",
+            ));
+        }
+        consensus.serve_alone();
+        Ok("this node serves what it has, until it has a quorum again or restarts".into())
     }
 
     /// Replaces the access rules, if the new rules are valid and nobody else has changed the
     /// current ones.
-    pub(crate) async fn set_access(&self, rules: Rules) -> Result<String, Status> {
+    pub(crate) async fn set_access(&self, rules: Rules, guard: &Guard) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
-        let mut change = access_change(&state, rules).await?;
+        let mut change = access_change(&state, &state.client_tokens, rules).await?;
         if let Some(Command::SetAccess { text, .. }) = &change.command {
             change.effects = effects::of(&self.cluster, &state, text).await;
         }
-        change.commit(&self.cluster).await
+        change.commit(&self.cluster, &state, guard).await
     }
 
     /// Replaces the retention rules, under the same conditions as [`Self::set_access`].
-    pub(crate) async fn set_retention(&self, rules: Rules) -> Result<String, Status> {
+    pub(crate) async fn set_retention(
+        &self,
+        rules: Rules,
+        guard: &Guard,
+    ) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
-        retention_change(&state, rules)?.commit(&self.cluster).await
+        retention_change(&state, rules)?
+            .commit(&self.cluster, &state, guard)
+            .await
     }
 }
 
@@ -85,14 +109,16 @@ fn settings_change(state: &ClusterState, pairs: &[String]) -> Result<Change, Sta
     ))
 }
 
-async fn access_change(state: &ClusterState, mut rules: Rules) -> Result<Change, Status> {
+/// Validates new access rules, which go with `tokens`.
+async fn access_change(
+    state: &ClusterState,
+    tokens: &ClientTokens,
+    mut rules: Rules,
+) -> Result<Change, Status> {
     let stored = StoredRules::parse(&state.access.text);
     rules.text = stored.replaced_by(&rules.text);
-    let access = Access::read(&rules.text).and_then(|it| {
-        it.with_tokens(&state.client_tokens)
-            .check_token_names()?
-            .check_instances()
-    });
+    let access =
+        Access::read(&rules.text).and_then(|it| it.with_tokens(tokens).check_token_names());
     let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
     // A node of the previous version could not parse these rules, and would deny everything.
     if access.has_limits() && !state.has_retention() {
@@ -120,8 +146,21 @@ async fn access_change(state: &ClusterState, mut rules: Rules) -> Result<Change,
              the upgrade: nodes of the previous version cannot read them",
         ));
     }
+    let is_finalized = state.version >= ClusterVersion::PRIVATE_BY_DEFAULT;
+    if access.grants_monitor() && !is_finalized {
+        return Err(Status::failed_precondition(
+            "the permission monitor needs `weir finalize` after the upgrade: nodes of the previous \
+             version cannot read it",
+        ));
+    }
     if is_applied(&rules, &state.access, "access")? {
         return Ok(Change::none(UNCHANGED));
+    }
+    let previous = Access::of_state(state).unwrap_or_default();
+    // The faults of the stored rules must not hold up a revocation.
+    let (faults, stored_faults) = (access.faults(), previous.faults());
+    if let Some(text) = Fault::describe(faults.difference(&stored_faults)) {
+        return Err(Status::invalid_argument(text));
     }
     let revived = stored.revived_by(&rules.text);
     let (text, replaces) = (rules.text, rules.revision);
@@ -137,7 +176,13 @@ async fn access_change(state: &ClusterState, mut rules: Rules) -> Result<Change,
             revived.join(", ")
         ));
     }
-    let previous = Access::read(&stored.text).unwrap_or_default();
+    if !is_finalized && access.is_public_within("") && !previous.is_public_within("") {
+        change.warnings.push(
+            "until `weir finalize`, a node that runs with WEIR_PRIVATE=true closes these rules to \
+             anonymous clients again"
+                .into(),
+        );
+    }
     change
         .warnings
         .extend(access.try_new_login(&previous).await);
@@ -154,6 +199,7 @@ fn retention_change(state: &ClusterState, rules: Rules) -> Result<Change, Status
     if is_applied(&rules, &state.retention.rules, "retention")? {
         return Ok(Change::none(UNCHANGED));
     }
+    retention::check_names(state, &rules.text)?;
     let (text, replaces) = (rules.text, rules.revision);
     Ok(Change::new(
         Command::SetRetention { text, replaces },

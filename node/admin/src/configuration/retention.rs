@@ -46,6 +46,14 @@ pub(super) fn check_rule_syntax(state: &ClusterState, text: &str) -> Result<(), 
     }
 }
 
+/// Fails if the rules add a name that no client can send.
+pub(super) fn check_names(state: &ClusterState, text: &str) -> Result<(), Status> {
+    let [old, new] =
+        [&state.retention.rules.text, text].map(|it| Rules::parse(it).unwrap_or_default());
+    let added = new.faults().iter().find(|it| !old.faults().contains(it));
+    added.map_or(Ok(()), |fault| Err(Status::invalid_argument(fault)))
+}
+
 impl Configuration {
     /// Computes what the rules would retain, and streams the progress and then the plan. Dropping
     /// the stream cancels the work.

@@ -11,11 +11,12 @@ use weir_auth::access::{Access, AccessSource, Identity};
 use weir_core::background::Task;
 use weir_proto::cluster::{EditTokensRequest, GetTokensResponse, Rules};
 use weir_state::{
-    ClusterState, Command,
+    Command,
     client_tokens::{ClientTokens, TokenEdit},
 };
 
-use super::{Configuration, access_change};
+use super::{Configuration, access_change, change::Change};
+use crate::guard::Guard;
 
 /// A use is recorded if the recorded one is older than this, because every change of the cluster
 /// state writes all of it.
@@ -61,7 +62,7 @@ impl Configuration {
     pub(crate) async fn edit_tokens(
         &self,
         request: EditTokensRequest,
-        operator: &Identity,
+        guard: &Guard,
     ) -> Result<String, Status> {
         let edit: TokenEdit = serde_json::from_str(&request.edit)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -69,13 +70,13 @@ impl Configuration {
         let rules = request
             .rules
             .ok_or_else(|| Status::invalid_argument("the rules are missing"))?;
-        let mut state = ClusterState::clone(&*self.cluster.fresh_state().await?);
-        check_renewal(&state.client_tokens, &edit, operator)?;
-        state.client_tokens = state
+        let state = self.cluster.fresh_state().await?;
+        check_renewal(&state.client_tokens, &edit, &guard.operator.identity)?;
+        let tokens = state
             .client_tokens
             .edited(&edit)
             .map_err(Status::failed_precondition)?;
-        let rules = match access_change(&state, rules).await?.command {
+        let rules = match access_change(&state, &tokens, rules).await?.command {
             Some(Command::SetAccess { text, .. }) => Some(text),
             _ => None,
         };
@@ -89,11 +90,9 @@ impl Configuration {
             rules,
             replaces: state.access.revision,
         };
-        state
-            .check_version(&command)
-            .map_err(Status::failed_precondition)?;
-        self.cluster.propose(command).await?;
-        Ok(message)
+        Change::new(command, message)
+            .commit(&self.cluster, &state, guard)
+            .await
     }
 }
 

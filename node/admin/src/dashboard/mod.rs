@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use axum::{
     Extension, Router,
-    extract::{Query, Request, State},
+    extract::{Query, State},
     middleware,
     response::Response,
     routing::get,
@@ -18,14 +18,13 @@ use axum::{
 use http::request::Parts;
 use weir_api::ui::{
     layout::{self, Frame, Page, figure},
-    session::{self, distrust_foreign_name},
+    session,
 };
+use weir_auth::access::Permission;
 use weir_core::clock::unix_now;
 use weir_server::listen::{Port, caller::Connection};
 
-use crate::{
-    Admin, dashboard::search::Search, monitor::history::Period, pages::check_pull, privacy,
-};
+use crate::{Admin, dashboard::search::Search, monitor::history::Period, pages, privacy};
 
 /// Interval at which the browser reloads the overview.
 const REFRESH_SECONDS: u32 = 30;
@@ -42,16 +41,10 @@ pub(crate) fn routes() -> Router<Arc<Admin>> {
         .route("/search", get(search_page))
         .route("/ui/dashboard", get(overview_page))
         .route("/ui/search", get(search_page))
-        .route_layer(middleware::from_fn(check_pull))
-        .route_layer(middleware::map_request(distrust_foreign_names))
-}
-
-async fn distrust_foreign_names(request: Request) -> Request {
-    let (mut head, body) = request.into_parts();
-    if let Some(connection) = head.extensions.get_mut::<Connection>() {
-        distrust_foreign_name(connection, &head.headers);
-    }
-    Request::from_parts(head, body)
+        .route_layer(middleware::from_fn_with_state(
+            Permission::Pull,
+            pages::admit,
+        ))
 }
 
 async fn overview_page(

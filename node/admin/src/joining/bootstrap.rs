@@ -72,9 +72,9 @@ impl Bootstrap {
             missing,
         };
         let routes = service.into_routes();
-        let everybody = AccessSource::fixed(Access::default());
+        let no_rules = AccessSource::fixed(Access::default());
         Ok(Self {
-            server: port.between_nodes(tls).serve(routes, everybody),
+            server: port.between_nodes(tls).serve(routes, no_rules),
             missing: watched,
         })
     }

@@ -48,6 +48,9 @@ pub enum JoinError {
     Unavailable(anyhow::Error),
     #[error("{0}")]
     Rejected(String),
+    /// The node's id belongs to a member that was removed, has started, or has another name.
+    #[error("{0}")]
+    IdTaken(String),
 }
 
 /// Requests to join the cluster through the node at this peer address.
@@ -84,6 +87,7 @@ fn join_error(status: Status) -> JoinError {
         Code::Unavailable | Code::Cancelled | Code::Unknown | Code::DeadlineExceeded => {
             JoinError::Unavailable(anyhow::anyhow!("{}", status.message()))
         }
+        Code::AlreadyExists => JoinError::IdTaken(status.message().to_owned()),
         _ => JoinError::Rejected(status.message().to_owned()),
     }
 }

@@ -75,6 +75,11 @@ impl JoinSecret {
         JoinKey(hash.chain_update(&self.0).finalize().into())
     }
 
+    /// Returns the name under which a cluster stores the token of this secret.
+    pub fn name(&self) -> u64 {
+        token_name(&self.key())
+    }
+
     /// Creates the join token for this secret. It admits `uses` nodes, and expires `valid` after
     /// the Unix time `now`.
     pub fn token(&self, uses: u32, now: u64, valid: Duration) -> JoinToken {

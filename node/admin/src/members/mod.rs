@@ -6,6 +6,7 @@
 
 pub(crate) mod join_tokens;
 pub(crate) mod plan;
+pub(crate) mod private_upgrade;
 pub(crate) mod rotate_ca;
 pub(crate) mod upgrade;
 
@@ -56,6 +57,12 @@ impl Members {
         let supported = state.version.check_within(oldest, newest);
         supported.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let (id, name) = (NodeId(request.node_id), request.token);
+        let is_other = |known: &Member| known.name != request.name || known.boot != 0;
+        if state.removed.contains(&id) || state.members.get(&id).is_some_and(is_other) {
+            return Err(Status::already_exists(format!(
+                "the id {id} was used already"
+            )));
+        }
         let spend = Command::SpendJoinToken { name, id };
         let member = Member {
             name: request.name,

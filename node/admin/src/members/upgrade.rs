@@ -9,7 +9,7 @@ impl Members {
     /// Raises the cluster version. This is rejected while a node is down, because it may run an
     /// older release and would then be unable to return.
     pub(crate) async fn finalize(&self) -> Result<String, Status> {
-        self.cluster.fresh_state().await?;
+        let state = self.cluster.fresh_state().await?;
         let reports = MemberReports::collect(&self.poller).await;
         let version = reports.view.state().version;
         let unresponsive = reports.members().keys().filter(|id| !reports.is_up(**id));
@@ -27,6 +27,7 @@ impl Members {
         let Some(common) = newest.min().filter(|common| *common > version) else {
             return unchanged(&reports, version);
         };
+        self.keep_closed(&state, &reports).await?;
         self.cluster
             .propose(Command::RaiseVersion { version: common })
             .await?;

@@ -65,7 +65,7 @@ impl Monitor {
 
     /// Returns `true` if some node may retain no more. The other nodes are assumed to have gained
     /// as much as this one since their last reports, so that no push waits for them.
-    pub(crate) fn is_retention_full(&self) -> bool {
+    pub(crate) fn is_at_retention_limit(&self) -> bool {
         if !self.has_build_reserve() {
             return false;
         }
@@ -88,7 +88,7 @@ pub(super) fn degraded(reports: &MemberReports) -> Option<Degraded> {
         .responding()
         .find(|(_, it)| it.usage.retainable_bytes() == Some(0))?;
     let what = format!(
-        "new pins are rejected, and new pushes are cached but not retained: {} retains {}, and \
+        "new pins and releases are rejected, and other pushes are cached but not retained: {} retains {}, and \
          build_reserve allows {}",
         reports.name(id),
         bytes_text(report.usage.retained_bytes?),

@@ -39,6 +39,8 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     degradations.extend(each(shortage));
     degradations.extend(each(outside_raft));
     degradations.extend(no_leader(reports));
+    degradations.extend(each(without_quorum));
+    degradations.extend(super::ref_limit::degraded(reports));
     degradations.extend(reports.view.degraded_promises());
     if let Some(moving) = degradations.iter_mut().find(|entry| entry.key == MOVING) {
         moving.until = until_moved(reports);
@@ -52,6 +54,7 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     degradations.extend(super::build_reserve::waiting_refs(reports));
     degradations.extend(damaged_refs(reports));
     degradations.extend(reports.hidden_pins.degraded());
+    degradations.extend(super::rule_faults::degraded(reports));
     degradations.extend(each(marks_missing));
     degradations.extend(each(bucket_unreadable));
     degradations.extend(each(certificate_expired));
@@ -104,6 +107,31 @@ fn no_leader(reports: &MemberReports) -> Option<Degraded> {
         ),
     };
     Some(Degraded::new("leader", "P3, P4", what, until))
+}
+
+/// Reports a node whose state no quorum has confirmed for a minute.
+fn without_quorum(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let (report, name) = (reports.report(id)?, reports.name(id));
+    let (kind, what) = if report.serves_alone {
+        (
+            "alone",
+            "serves without a quorum, and may serve what has been withdrawn",
+        )
+    } else if report.is_cut_off && !reports.is_starting(id) {
+        (
+            "cut-off",
+            "gives clients only misses, because it has had no quorum for a minute or since its start",
+        )
+    } else {
+        return None;
+    };
+    let until = format!("{name} has a quorum again");
+    Some(Degraded::new(
+        format!("{kind}:{id}"),
+        "P8",
+        format!("{name} {what}"),
+        until,
+    ))
 }
 
 /// Reports a node that responds, but does not participate in Raft or knows no leader.

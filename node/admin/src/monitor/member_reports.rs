@@ -43,6 +43,8 @@ pub(crate) struct MemberReports {
     pub(crate) hidden_pins: Arc<super::hidden_pins::HiddenPins>,
     /// The refs that this node has found to wait for space under `build_reserve`.
     pub(crate) waiting: super::build_reserve::Waiting,
+    /// The faults of the stored rules, with their fixes.
+    pub(crate) rule_faults: Option<String>,
 }
 
 /// Bytes that owners still have to fetch, and their transfer rate.
@@ -79,6 +81,7 @@ impl MemberReports {
             roles: poller.consensus.roles(),
             view,
             hidden_pins: Arc::default(),
+            rule_faults: None,
             waiting: Default::default(),
         };
         reports.estimate_missing_bytes();

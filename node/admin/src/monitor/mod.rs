@@ -13,7 +13,9 @@ pub(crate) mod history;
 pub(crate) mod links;
 pub(crate) mod member_reports;
 pub(crate) mod metrics;
+pub(crate) mod ref_limit;
 mod remedies;
+pub(crate) mod rule_faults;
 pub(crate) mod safe_to_stop;
 pub(crate) mod scrub;
 pub(crate) mod status_document;
@@ -161,6 +163,7 @@ impl Monitor {
         let mut reports = MemberReports::collect(&self.poller).await;
         reports.hidden_pins = self.tracker.hidden_pins();
         reports.waiting = self.tracker.waiting();
+        reports.rule_faults = self.tracker.rule_faults.of(reports.view.state());
         if let Some(Ok(own)) = reports.by_node.get_mut(&self.poller.me) {
             own.unreachable.extend(self.links.unconnectable());
         }

@@ -34,6 +34,10 @@ pub(super) fn remedy(reports: &MemberReports, entry: &Degraded) -> String {
         ("reserve", _) => format!("remove other files from the disk of {name}, or enlarge it"),
         ("shortage", _) => format!("raise that limit on {name}, or reduce its load"),
         ("raft", _) => format!("stop no other voter until {until}; its log has the details"),
+        ("cut-off", _) => format!(
+            "to let {name} serve without a quorum, run on its machine: \
+             weir settings set refs.reads=available --local"
+        ),
         ("marks", _) => "start the nodes that are down, or remove them".into(),
         ("bucket", _) => format!("check the credentials of {name}, and its route to the bucket"),
         ("certificate", _) => format!("renew the certificate of {name}"),
@@ -46,8 +50,12 @@ pub(super) fn remedy(reports: &MemberReports, entry: &Degraded) -> String {
             format!("erase {name} and join it to the other cluster, or stop that cluster's nodes")
         }
         ("lacking", _) => format!("let {name} catch up, which lasts until {until}"),
+        (super::rule_faults::KEY, _) => reports.rule_faults.clone().unwrap_or_default(),
         ("crowded", _) => String::new(),
-        (MOVING | "begin" | "gone" | "leader" | "outside" | "unchecked" | "voters", _) => {
+        (
+            MOVING | "alone" | "begin" | "gone" | "leader" | "outside" | "unchecked" | "voters",
+            _,
+        ) => {
             format!("wait until {until}")
         }
         _ => format!("make sure that {until}"),

@@ -113,13 +113,11 @@ pub(crate) fn document(
     }
 }
 
-/// Describes what anonymous clients may do. The access rules decide that, unless every node is
-/// private. A node without readable rules denies everything.
+/// Describes what anonymous clients may do. A node without readable rules denies everything.
 fn anonymous(reports: &MemberReports) -> AnonymousStatus {
     let state = reports.view.state();
-    let follows_rules = reports.by_node.values().flatten().any(|it| !it.private);
     let AnonymousAccess { may, text } = match Access::read(&state.access.text) {
-        Ok(access) if follows_rules && state.cluster.is_some() => AnonymousAccess::of(&access),
+        Ok(access) if state.cluster.is_some() => AnonymousAccess::of(&access),
         _ => AnonymousAccess::everywhere(None),
     };
     AnonymousStatus {
@@ -276,6 +274,7 @@ fn row(
         archive_trouble: report.archive_trouble,
         acme_trouble: report.acme_trouble,
         acme_domains: report.acme_domains,
+        serves_alone: report.serves_alone,
         state_reloads: report.state_reloads,
         dropped_log_lines: report.dropped_log_lines,
         notices: report.notices,

@@ -18,6 +18,7 @@ pub(crate) struct Tracker {
     hidden_pins: Mutex<Arc<HiddenPins>>,
     // A blocking mutex: held to copy or replace the value.
     waiting: Mutex<Waiting>,
+    pub(super) rule_faults: super::rule_faults::RuleFaults,
 }
 
 impl Tracker {

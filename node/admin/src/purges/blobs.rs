@@ -4,7 +4,9 @@
 //! find the other hashes ─► search refs ─► (confirmed, no pins) ─► purge ─► search again, remove
 //! ```
 //!
-//! Blobs that may be stored as chunks are purged through `chunk_search`.
+//! Blobs that may be stored as chunks are purged through `chunk_search`. Last, the records of the
+//! action cache are searched for [other forms](weir_service::parts) of the blobs, and the purge is
+//! repeated if there are any. Gateways notice the forms that are uploaded after the first purge.
 //!
 //! The second search finds what was pushed during the first. Later pushes are discarded by their
 //! gateway (`service::publish`). From the purge on, the refs are misses even before they are
@@ -26,7 +28,11 @@ use weir_proto::cluster::{
     BlobHashes, PurgeBlobsRequest, PurgeBlobsResponse, purge_blobs_response::Event,
 };
 use weir_replication::chunking::purge::ChunkSurvey;
-use weir_state::{ClusterState, ClusterVersion, Command, ContentHash, Ref, RefKey};
+use weir_service::parts::Forms;
+use weir_state::{
+    ClusterState, ClusterVersion, Command, ContentHash, Ref, RefKey, ResultFilter,
+    purges::MAX_PURGED_ACTIONS,
+};
 
 use crate::{
     progress::{UpdateSender, Updates, run_to_completion},
@@ -51,6 +57,8 @@ struct Run {
     events: UpdateSender<PurgeBlobsResponse>,
     /// The hashes of all blobs, and of the chunked blobs that have one of them as a chunk.
     hashes: BTreeSet<ContentHash>,
+    /// The parts that the operator has computed from the files.
+    known_forms: Forms,
     /// Revisions of refs that contain none of the blobs.
     clean: HashSet<u64>,
 }
@@ -88,6 +96,14 @@ impl Purges {
             trial.add(hashes, 0).map_err(Status::failed_precondition)?;
         }
         let sizes = request.blobs.iter().map(|blob| blob.size).collect();
+        let parts = request
+            .blobs
+            .iter()
+            .flat_map(|blob| blob.parts.as_chunks().0);
+        let known_forms = Forms {
+            parts: parts.copied().collect(),
+            ..Forms::default()
+        };
         let job = Arc::clone(self);
         Ok(run_to_completion(MAX_QUEUED_EVENTS, |events| async move {
             let mut run = Run {
@@ -96,6 +112,7 @@ impl Purges {
                 include_pinned: request.include_pinned,
                 events,
                 hashes: BTreeSet::new(),
+                known_forms,
                 clean: HashSet::new(),
             };
             run.run(&state, blobs, sizes, request.confirmed).await
@@ -140,13 +157,13 @@ impl Run {
         &mut self,
         state: &ClusterState,
         mut blobs: Vec<BTreeSet<ContentHash>>,
-        sizes: Vec<Option<u64>>,
+        mut sizes: Vec<Option<u64>>,
         confirmed: bool,
     ) -> Result<(), Status> {
         let access = Access::read(&state.access.text).unwrap_or_default();
         let namespaces = access.namespaces();
         let mut are_all_small = true;
-        for (hashes, given_size) in blobs.iter_mut().zip(sizes) {
+        for (hashes, given_size) in blobs.iter_mut().zip(&mut sizes) {
             *hashes = state.blob_purges.with_aliases(hashes);
             let stored = self.job.find_by_hash(hashes, &namespaces).await;
             if let Some(blob) = stored.filter(|_| hashes.len() < DigestFunction::ALL.len()) {
@@ -160,8 +177,14 @@ impl Run {
             self.hashes.extend(hashes.iter());
             let hashes = hashes.iter().map(ContentHash::to_string).collect();
             let size = stored.map(|blob| blob.size);
-            are_all_small &= size.or(given_size).is_some_and(|it| it <= SMALL_BLOB_BYTES);
-            self.send(Event::Blob(BlobHashes { hashes, size })).await;
+            *given_size = size.or(*given_size);
+            are_all_small &= given_size.is_some_and(|it| it <= SMALL_BLOB_BYTES);
+            self.send(Event::Blob(BlobHashes {
+                hashes,
+                size,
+                ..BlobHashes::default()
+            }))
+            .await;
         }
         let has_chunking = state.version >= ClusterVersion::CHUNKING;
         let mut survey = match has_chunking {
@@ -189,7 +212,9 @@ impl Run {
             }
         }
         if has_chunking && !are_all_small {
-            survey = search.purge(&blobs, self.job.cluster.now()).await?;
+            survey = search
+                .purge(&blobs, &self.known_forms, self.job.cluster.now())
+                .await?;
             blobs.iter().for_each(|hashes| self.log_purge(hashes));
         } else {
             for blob in &blobs {
@@ -202,20 +227,66 @@ impl Run {
             }
         }
         self.send_chunks(&survey).await;
-        self.remove_refs().await.map_err(|status| {
-            let message = format!(
-                "the blobs are purged, but not all of their refs are removed; run the command again: {}",
-                status.message()
-            );
-            Status::new(status.code(), message)
-        })
+        let unfinished = |what| {
+            move |status: Status| {
+                let message = format!(
+                    "the blobs are purged, but not all of their {what}; run the command again: {}",
+                    status.message()
+                );
+                Status::new(status.code(), message)
+            }
+        };
+        self.remove_refs()
+            .await
+            .map_err(unfinished("refs are removed"))?;
+        let erased = self.erase_other_forms(&blobs, &sizes).await;
+        erased.map_err(unfinished("parts are erased"))
+    }
+
+    /// Removes the values and results that hold one of the purged blobs in another form, and has the
+    /// nodes erase that.
+    async fn erase_other_forms(
+        &self,
+        blobs: &[BTreeSet<ContentHash>],
+        sizes: &[Option<u64>],
+    ) -> Result<(), Status> {
+        let (job, hashes) = (&self.job, blobs.iter().flatten().copied().collect());
+        let mut forms = job
+            .finder
+            .forms_of(&hashes, sizes)
+            .await
+            .map_err(to_status)?;
+        for actions in forms.actions.chunks(MAX_PURGED_ACTIONS) {
+            let results = ResultFilter {
+                actions: actions.to_vec(),
+                ..ResultFilter::default()
+            };
+            let at = job.cluster.now();
+            job.cluster
+                .propose(Command::PurgeResultsAt { results, at })
+                .await?;
+        }
+        forms
+            .parts
+            .retain(|it| !self.known_forms.parts.contains(it));
+        if !forms.parts.is_empty() || !forms.containers.is_empty() {
+            job.chunk_search()
+                .purge(blobs, &forms, job.cluster.now())
+                .await?;
+        }
+        Ok(())
     }
 
     /// Surveys the chunks that the purge affects. Small blobs have no chunks, so their purge
     /// proceeds even if the survey fails. It then misses only the refs of chunked blobs that have a
     /// purged blob as a chunk.
     async fn first_survey(&self, are_all_small: bool) -> Result<ChunkSurvey, Status> {
-        match self.job.chunk_search().survey(&self.hashes).await {
+        match self
+            .job
+            .chunk_search()
+            .survey(&self.hashes, &self.known_forms.parts)
+            .await
+        {
             Err(error) if are_all_small => {
                 tracing::warn!(%error, "cannot check whether a purged blob is a chunk");
                 Ok(ChunkSurvey::default())

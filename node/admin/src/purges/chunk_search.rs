@@ -11,6 +11,7 @@ use weir_replication::{
     chunking::purge::{ChunkPurger, ChunkSurvey, erasure_list::MAX_HASHES},
     retention::{PAGE_REFS, RetentionAdmin, closure_batch_len},
 };
+use weir_service::parts::Forms;
 use weir_state::{
     ChunkProof, ClusterState, Command, ContentHash, Ref, RefKey, Response, consensus::Consensus,
 };
@@ -48,9 +49,10 @@ impl ChunkSearch {
     pub(crate) async fn survey(
         &self,
         hashes: &BTreeSet<ContentHash>,
+        parts: &BTreeSet<[u8; 32]>,
     ) -> Result<ChunkSurvey, SearchError> {
         let state = self.fresh_state().await?;
-        let survey = self.chunks.survey(hashes, &state.blob_purges).await;
+        let survey = self.chunks.survey(hashes, parts, &state.blob_purges).await;
         survey.map_err(|it| SearchError::Blobs("cannot determine which blobs use which chunks", it))
     }
 
@@ -138,17 +140,18 @@ impl ChunkSearch {
         }
     }
 
-    /// Atomically purges blobs, together with the chunks that only they use. `at` is the Unix time
+    /// Atomically purges blobs, together with the chunks and `forms` that only they use. `at` is the Unix time
     /// of the purge.
     pub async fn purge(
         &self,
         blobs: &[BTreeSet<ContentHash>],
+        forms: &Forms,
         at: u64,
     ) -> Result<ChunkSurvey, SearchError> {
         let _announced = self.chunks.announce_search();
         let search = self.propose(Command::BeginChunkSearch).await?;
         tracing::info!("searching for the chunks of purged blobs; large uploads are stored whole");
-        let outcome = self.search_and_purge(search, blobs, at).await;
+        let outcome = self.search_and_purge(search, blobs, forms, at).await;
         if outcome.is_err() {
             // If this fails too, the leader ends the search.
             let _ = self.propose(Command::EndChunkSearch { search }).await;
@@ -160,11 +163,20 @@ impl ChunkSearch {
         &self,
         search: u64,
         blobs: &[BTreeSet<ContentHash>],
+        forms: &Forms,
         at: u64,
     ) -> Result<ChunkSurvey, SearchError> {
         tokio::time::sleep(SUSPENSION_DELAY).await;
-        let hashes = blobs.iter().flatten().copied().collect();
-        let mut survey = self.survey(&hashes).await?;
+        let hashes = blobs
+            .iter()
+            .flatten()
+            .chain(&forms.containers)
+            .copied()
+            .collect();
+        let mut survey = self.survey(&hashes, &forms.parts).await?;
+        for erased in [&mut survey.erased, &mut survey.all] {
+            erased.extend(forms.containers.iter().map(|it| it.0));
+        }
         let pinned = self.spare_files(&mut survey, &hashes).await?;
         let state = self.fresh_state().await?;
         let unfinished = state

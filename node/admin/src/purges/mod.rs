@@ -3,6 +3,7 @@
 pub(crate) mod blobs;
 pub mod chunk_search;
 pub(crate) mod chunks;
+pub(crate) mod returned;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

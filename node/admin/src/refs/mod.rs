@@ -37,8 +37,8 @@ use weir_state::{
 use self::filter::Filter;
 pub(crate) use self::selection::{Selected, Selection};
 use crate::{
-    cluster_handle::ClusterHandle, monitor::Monitor, privacy::hide_pin_details, refs::pins::Actor,
-    to_status,
+    cluster_handle::ClusterHandle, guard::Consent, monitor::Monitor, privacy::hide_pin_details,
+    refs::pins::Actor, to_status,
 };
 pub(crate) use weir_state::refs::rows::row;
 
@@ -74,13 +74,19 @@ impl Refs {
         self: &Arc<Self>,
         mut filter: RefFilter,
         why: String,
+        consent: Consent,
     ) -> Result<impl Stream<Item = Result<RefRow, Status>> + Send + use<>, Status> {
         filter.stale = false;
         let judged = filter.judged;
+        let names_refs =
+            !filter.keys.is_empty() || !(filter.uri.is_empty() || filter.uri.contains('*'));
         let selection = self.selection(filter, Actor::Operator).await?;
         let job = Arc::clone(self);
         let checked = async move {
             job.check_selection(&selection, None).await?;
+            if !names_refs && consent != Consent::Confirmed {
+                consent.require(job.retained_among(&selection).await?.as_slice())?;
+            }
             Ok::<_, Status>(job.pages(&selection, judged))
         };
         let job = Arc::clone(self);
@@ -93,6 +99,24 @@ impl Refs {
             }
         });
         Ok(pages.try_flatten())
+    }
+
+    /// Describes the first selected ref that a retention rule keeps, and that no pin protects.
+    async fn retained_among(
+        self: &Arc<Self>,
+        selection: &Arc<Selection>,
+    ) -> Result<Option<String>, Status> {
+        let mut pages = pin!(self.pages(selection, true));
+        while let Some(page) = pages.try_next().await? {
+            let now = self.cluster.now();
+            let mut removable = page.iter().filter(|it| !it.found.is_pinned_at(now));
+            if let Some(rule) = removable.find_map(|it| it.kept_by.first()) {
+                return Ok(Some(format!(
+                    "refs that the retention rule {rule:?} keeps are removed"
+                )));
+            }
+        }
+        Ok(None)
     }
 
     /// Streams the refs that match a filter, as far as the viewer may see them.
@@ -304,6 +328,7 @@ impl Refs {
                 }
             }
             if !refs.is_empty() {
+                self.cluster.consensus.compacted().await;
                 self.cluster
                     .propose(state.removal(refs, why, Some(now)))
                     .await?;

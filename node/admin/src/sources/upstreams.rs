@@ -5,17 +5,23 @@ use std::{ops::RangeInclusive, path::Path};
 use anyhow::{Context, ensure};
 use futures::future::join_all;
 use tonic::Status;
-use weir_core::conversions;
+use weir_auth::access::Access;
+use weir_core::{
+    conversions,
+    types::{
+        instance_name::{InstanceScope, is_unprintable},
+        units::display::names_text,
+    },
+};
 use weir_net::pem;
 use weir_proto::cluster::{self as proto, AddUpstreamRequest, ListUpstreamsResponse, UpstreamRow};
-use weir_server::listen::instance::{InstanceScope, is_unprintable};
 use weir_state::{
     ClusterState, ClusterVersion, Command,
     upstreams::{self, Upstream},
 };
 use weir_upstream::{Address, CheckError, Client};
 
-use crate::{caveats, configuration::change::Change, sources::Sources};
+use crate::{configuration::change::Change, guard::Guard, sources::Sources};
 
 const REFRESH_SECONDS: RangeInclusive<u32> = 1..=365 * 86_400;
 const TIMEOUT_MS: RangeInclusive<u32> = 100..=60_000;
@@ -25,12 +31,14 @@ const TIMEOUT_MS: RangeInclusive<u32> = 100..=60_000;
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
 impl Sources {
-    pub(crate) async fn add_upstream(&self, request: AddUpstreamRequest) -> Result<String, Status> {
+    pub(crate) async fn add_upstream(
+        &self,
+        request: AddUpstreamRequest,
+        guard: &Guard,
+    ) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
         let change = self.upstream_change(&state, request).await?;
-        let message = change.commit(&self.cluster).await?;
-        let state = self.cluster.consensus.state().borrow().clone();
-        Ok(caveats::append(message, caveats::of_upstreams(&state)))
+        change.commit(&self.cluster, &state, guard).await
     }
 
     /// Validates an upstream and, if it is new or different, checks that this node can use it.
@@ -82,6 +90,16 @@ impl Sources {
             rejects_unknown_instances = services.rejects_unknown_instances;
         }
         message.extend(instance_note(&config, rejects_unknown_instances));
+        let access = Access::read(&state.access.text).unwrap_or_default();
+        let excluded = access.excluded_from_upstream(&config.instance);
+        let excluded = Vec::from_iter(excluded.map(|it| format!("{it:?}")));
+        if !excluded.is_empty() {
+            message += &format!(
+                "\nnote: an isolated instance uses only the upstreams that are added with its \
+                 --instance, so this one is not asked for {}",
+                names_text(excluded)
+            );
+        }
         let exposed = servers.iter().find(|it| !it.is_tls && !it.is_loopback());
         let exposed = exposed.filter(|_| config.token_file.is_some());
         let upstream = Some(Box::new(config));

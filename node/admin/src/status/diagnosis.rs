@@ -146,10 +146,19 @@ impl ClusterStatus {
         PushFailure::of(self.leader.is_some(), &volumes, quorum as usize)
     }
 
+    /// Returns `true` if the node that was asked can serve no ref, for lack of a quorum.
     fn ref_reads_fail(&self) -> bool {
-        let mut settings = self.settings.iter();
+        let is_alone = self.node(&self.seen_by).is_some_and(|it| it.serves_alone);
         self.leader.is_none()
-            && settings.any(|it| it.name == "refs.reads" && it.value == "linearizable")
+            && match self.read_mode() {
+                "available" => false,
+                mode => !is_alone && (self.nodes.len() > 1 || mode == "linearizable"),
+            }
+    }
+
+    fn read_mode(&self) -> &str {
+        let setting = self.settings.iter().find(|it| it.name == "refs.reads");
+        setting.map_or("available", |it| &it.value)
     }
 
     fn degrades(&self, number: &str) -> bool {
@@ -194,9 +203,12 @@ impl ClusterStatus {
 
     fn pulls_text(&self) -> String {
         match (self.unreadable_slots(), self.damaged_refs.len()) {
-            _ if self.ref_reads_fail() => {
-                "pulls of artifacts fail, because refs.reads is linearizable".into()
-            }
+            _ if self.ref_reads_fail() => match self.read_mode() {
+                "linearizable" => {
+                    "pulls of artifacts fail, because refs.reads is linearizable".into()
+                }
+                _ => "pulls of artifacts miss, and after a minute all others too".into(),
+            },
             (0, 0) => "pulls work".into(),
             (0, refs) => {
                 let refs = count_phrase(refs, "pinned or archived ref", "pinned or archived refs");

@@ -9,7 +9,7 @@ pub const GUARANTEES: [(&str, &str); 14] = [
     ("P5", "verified bytes"),
     ("P6", "present means readable"),
     ("P7", "complete or absent"),
-    ("P8", "minority reads"),
+    ("P8", "withdrawals"),
     ("P9", "safe membership changes"),
     ("P10", "fail stop"),
     ("P11", "bounded resources"),

@@ -250,6 +250,9 @@ pub struct NodeStatus {
     /// no problem, and `None` if the node does not use ACME.
     #[serde(default)]
     pub acme_trouble: Option<String>,
+    /// `true` if an operator has told the node to serve without a quorum.
+    #[serde(default)]
+    pub serves_alone: bool,
     /// Time since the node's process started; 0 if the node is down.
     #[serde(default)]
     pub up_seconds: u64,

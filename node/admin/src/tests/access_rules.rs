@@ -7,6 +7,7 @@ use weir_state::{
 };
 
 use super::{Cluster, NOT_NOW, assert_rejected, member};
+use crate::tests::confirmed;
 
 #[tokio::test]
 async fn newer_syntax_is_refused_until_the_upgrade_is_finalized() {
@@ -22,12 +23,13 @@ async fn newer_syntax_is_refused_until_the_upgrade_is_finalized() {
     let added = consensus.propose(Command::AddMember { id, member });
     added.await.unwrap();
     let cluster = Cluster::on(consensus, 1);
+    let guard = confirmed();
     let set = |text: &str| {
         let (text, revision) = (text.into(), cluster.state().access.revision);
         cluster
             .admin
             .configuration
-            .set_access(Rules { text, revision })
+            .set_access(Rules { text, revision }, &guard)
     };
     let write = "rule = [{ who = 'anyone', may = 'write' }]";
     for newer in [

@@ -24,7 +24,8 @@ async fn only_a_remote_operator_can_be_locked_out() {
         let response = apply(&cluster.admin.sources, read_only_rules(), &operator).await;
         let risks = response.unwrap().risks.concat();
         assert_eq!(risks.contains("lose the admin permission"), is_remote);
-        assert_eq!(cluster.state().access.text.is_empty(), is_remote);
+        assert!(risks.contains("anonymous callers may pull"));
+        assert_eq!(cluster.state().access.text, "");
     }
 }
 

@@ -9,7 +9,7 @@ use weir_api::{
     browse::{Browser, BrowserParts},
     ui::{self, UiParts, link::Link},
 };
-use weir_auth::access::{Access, AccessSource, Identity, token_hash};
+use weir_auth::access::{Access, AccessSource, Identity, Sessions, token_hash};
 use weir_core::{Digest, blob::put_bytes, types::key::ActionKey};
 use weir_proto::cluster::{
     BuildClient, BuildEntry, Rules,
@@ -28,6 +28,7 @@ use weir_state::{
 };
 
 use super::*;
+use crate::tests::confirmed;
 
 /// Returns access rules under which the token `secret` may pull in `team`, and anybody in `public`.
 fn rules() -> String {
@@ -39,7 +40,8 @@ fn rules() -> String {
     )
 }
 
-const COOKIE: (&str, &str) = ("cookie", "other=1; weir_token=secret");
+/// Stands for the cookie of a browser that has logged in with the token `secret`.
+const LOGGED_IN: (&str, &str) = ("session", "secret");
 
 struct Site {
     cluster: Cluster,
@@ -54,6 +56,8 @@ struct Reply {
     headers: HeaderMap,
     body: String,
 }
+
+const OPEN: &str = "rule = [{ who = 'anyone', may = 'admin' }]";
 
 impl Site {
     fn new(rules: &str) -> Self {
@@ -182,8 +186,18 @@ impl Site {
         });
     }
 
+    fn sessions(&self) -> &Sessions {
+        &self.viewer.access.as_ref().unwrap().sessions
+    }
+
     async fn send(&self, request: Builder, headers: &[(&str, &str)], body: &str) -> Reply {
-        let request = (headers.iter()).fold(request, |it, (name, value)| it.header(*name, *value));
+        let request = headers.iter().fold(request, |it, header| match *header {
+            ("session", token) => {
+                let sealed = self.sessions().seal(token);
+                it.header("cookie", format!("other=1; weir_token={sealed}"))
+            }
+            (name, value) => it.header(name, value),
+        });
         let request = request
             .header("host", "cache.example")
             .extension(self.viewer.clone());
@@ -285,14 +299,14 @@ mod slow {
                     .as_u16()
             };
             let statuses = [
-                status("team", &[COOKIE][..]).await,
+                status("team", &[LOGGED_IN][..]).await,
                 status("team", &[]).await,
-                status("hidden", &[COOKIE]).await,
+                status("hidden", &[LOGGED_IN]).await,
             ];
             assert_eq!(statuses, [200, 403, 403], "{page}");
         }
         for page in ["", "builds", "space", "releases"] {
-            let body = site.get_with(page, &[COOKIE]).await.body;
+            let body = site.get_with(page, &[LOGGED_IN]).await.body;
             assert!(!body.contains("instance=hidden"), "{page}");
             assert!(
                 body.contains("token:dev") && !body.contains("Log in"),
@@ -316,7 +330,7 @@ mod slow {
         assert!(site.get(&builds[0]).await.contains("never pushed"));
         let other = builds[0].replace("192.0.2.7", "192.0.2.9");
         assert_eq!(site.get_with(&other, &[]).await.status, 404);
-        assert_eq!(site.get_with(&other, &[COOKIE]).await.status, 200);
+        assert_eq!(site.get_with(&other, &[LOGGED_IN]).await.status, 200);
     }
 
     #[tokio::test]
@@ -349,7 +363,9 @@ mod slow {
     #[tokio::test]
     #[ignore = "slow"]
     async fn a_merge_request_is_compared_with_the_builds_of_its_fallback() {
-        let site = Site::new("instance = [{ name = 'os/mr', fallback = 'os' }]");
+        let site = Site::new(&format!(
+            "instance = [{{ name = 'os/mr', fallback = 'os' }}]\n{OPEN}"
+        ));
         site.push("os", ("app", "aa"), &[("bin", "main")], 1).await;
         site.push("os/mr/7", ("app", "bb"), &[("bin", "changed")], 2)
             .await;
@@ -364,7 +380,7 @@ mod slow {
     #[tokio::test]
     #[ignore = "slow"]
     async fn a_miss_is_explained_by_what_happened_before_it() {
-        let site = Site::new("");
+        let site = Site::new(OPEN);
         let mut expected = Vec::new();
         for (name, why, reason) in [
             ("urn:a", "one of its blobs was evicted: no rule", "evicted"),
@@ -405,7 +421,7 @@ mod slow {
     async fn a_viewer_without_refs_starts_at_the_builds() {
         let site = Site::new(&rules());
         assert_eq!(
-            site.get_with("", &[COOKIE]).await.headers["location"],
+            site.get_with("", &[LOGGED_IN]).await.headers["location"],
             "builds"
         );
         assert_eq!(site.get_with("", &[]).await.status, 403);
@@ -417,10 +433,7 @@ mod slow {
         let site = Site::new(&rules());
         for (headers, note) in [
             (&[][..], "Log in to see this page"),
-            (
-                &[("cookie", "weir_token=revoked")],
-                "Your session has ended",
-            ),
+            (&[("session", "revoked")], "Your session has ended"),
         ] {
             let Reply { status, body, .. } = site.get_with("space?instance=team", headers).await;
             assert_eq!(status, 403);
@@ -436,7 +449,7 @@ mod slow {
     #[tokio::test]
     #[ignore = "slow"]
     async fn the_home_page_says_when_pushes_fail() {
-        let site = Site::new("");
+        let site = Site::new(OPEN);
         for (volume, expected) in [
             (VolumeState::Fenced, Some("pushes and uploads fail")),
             (VolumeState::Refusing, Some("the cache is full")),
@@ -462,8 +475,11 @@ mod slow {
         let own = [("origin", "https://cache.example")];
         let reply = log_in(&own, "token=+secret%0A&page=space&query=instance%3Dteam").await;
         assert_eq!(reply.headers["location"], "./space?instance=team");
-        let cookie = "weir_token=secret; Max-Age=604800; HttpOnly; SameSite=Lax; Secure";
-        assert_eq!(reply.headers["set-cookie"], cookie);
+        let cookie = reply.headers["set-cookie"].to_str().unwrap();
+        let (cookie, attributes) = cookie.split_once("; ").unwrap();
+        assert_eq!(attributes, "Max-Age=604800; HttpOnly; SameSite=Lax; Secure");
+        let sealed = cookie.strip_prefix("weir_token=").unwrap();
+        assert_eq!(site.sessions().open(sealed).unwrap(), "secret");
         let elsewhere = log_in(&own, "token=secret&page=%2F%2Fevil.example").await;
         assert_eq!(elsewhere.headers["location"], "./");
         for (header, form) in [
@@ -482,7 +498,7 @@ mod slow {
     #[tokio::test]
     #[ignore = "slow"]
     async fn what_clients_wrote_stays_text_on_every_page() {
-        let site = Site::new("");
+        let site = Site::new(OPEN);
         let hostile = "<i>\"'&\u{202e}";
         let files = [
             (&*format!("{hostile}/{hostile}.html"), "<i>"),
@@ -531,7 +547,7 @@ mod slow {
     #[tokio::test]
     #[ignore = "slow"]
     async fn lists_have_each_name_once_whatever_lies_between() {
-        let site = Site::new("");
+        let site = Site::new(OPEN);
         // As keys, `e1-x/` sorts before `e1/`, and `e10/` directly after it.
         let names = (0..60).flat_map(|number| [format!("e{number}"), format!("e{number}-x")]);
         let mut expected = Vec::new();
@@ -558,7 +574,7 @@ mod slow {
     #[tokio::test]
     #[ignore = "slow"]
     async fn artifacts_are_listed_by_date_and_only_the_newest_are_kept_as_last() {
-        let site = Site::new("");
+        let site = Site::new(OPEN);
         let key = |number: u64| Digest::of(&number.to_le_bytes()).hash_hex();
         for number in 0..60 {
             site.push("", ("app", &key(number)), &[], number).await;
@@ -571,7 +587,7 @@ mod slow {
         site.cluster
             .admin
             .configuration
-            .set_retention(Rules { text, revision: 0 })
+            .set_retention(Rules { text, revision: 0 }, &confirmed())
             .await
             .unwrap();
         for (age, link) in listed.iter().enumerate() {
@@ -599,7 +615,7 @@ mod slow {
 
 #[tokio::test]
 async fn an_artifact_shows_its_own_history_as_text() {
-    let site = Site::new("");
+    let site = Site::new(OPEN);
     let page = "artifact?name=os/app/aa";
     for (instance, content) in [("", "1"), ("team", "1"), ("team", "2")] {
         site.push(instance, ("app", "aa"), &[("file", content)], 1)

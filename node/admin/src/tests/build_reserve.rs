@@ -12,6 +12,7 @@ use weir_state::{
 };
 
 use super::Cluster;
+use crate::tests::confirmed;
 
 const LIMIT: u64 = 100_000;
 
@@ -22,7 +23,11 @@ impl Cluster {
     /// Sets the reserve and the rules of a one-node cluster, which is then at its limit.
     async fn at_limit(self) -> Self {
         let pairs = ["build_reserve=50%".into()];
-        let changed = self.admin.configuration.change_settings(&pairs).await;
+        let changed = self
+            .admin
+            .configuration
+            .change_settings(&pairs, &confirmed())
+            .await;
         changed.unwrap();
         let (text, replaces) = (RULES.into(), 0);
         self.run(Command::SetRetention { text, replaces }).await;

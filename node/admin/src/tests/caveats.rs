@@ -1,18 +1,14 @@
-//! Protects: operators are told what an upstream learns and what `keep_last` cannot tell apart,
-//! with every command and in every order of set-up.
+//! Protects: operators are told which instances an upstream leaves out, and what `keep_last` cannot
+//! tell apart.
 
 use futures::TryStreamExt;
 use tonic::Request;
 use weir_auth::access::Access;
-use weir_proto::cluster::{
-    AddUpstreamRequest, ApplyRequest, Rules,
-    admin_server::Admin as _,
-    apply_request::{Access::AccessRules, Upstreams},
-};
+use weir_proto::cluster::{AddUpstreamRequest, ApplyRequest, Rules, admin_server::Admin as _};
 use weir_state::upstreams::Upstream;
 
 use super::{Cluster, rights::anybody};
-use crate::{service::AdminService, sources::upstreams::to_message};
+use crate::{guard::Consent, service::AdminService, sources::upstreams::to_message};
 
 const ACCESS: &str = "instance = [{ name = 'os/mr', fallback = 'os' }, \
                       { name = 'firmware', cas = 'isolated' }, \
@@ -20,7 +16,7 @@ const ACCESS: &str = "instance = [{ name = 'os/mr', fallback = 'os' }, \
                       rule = [{ who = 'anyone', may = 'admin' }]";
 
 fn request<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
+    let mut request = Consent::Confirmed.request(message);
     let operator = anybody("127.0.0.1:1", Access::default());
     request.extensions_mut().insert(operator);
     request
@@ -56,46 +52,18 @@ async fn warnings_of(service: &AdminService, document: ApplyRequest) -> String {
 }
 
 #[tokio::test]
-async fn an_upstream_that_covers_an_isolated_instance_is_reported_in_either_order() {
-    for (scope, isolated) in [
-        ("", Some("firmware")),
-        ("firmware", Some("firmware")),
-        ("firmware/a", Some("firmware/a")),
-        ("os", None),
-        ("firm", None),
-    ] {
-        let check = |said: String| match isolated {
-            Some(name) => assert!(said.contains(&format!("instance {name:?};")), "{said}"),
-            None => assert!(!said.contains("isolated"), "{said}"),
-        };
-        let access = ApplyRequest {
-            access: Some(AccessRules(ACCESS.into())),
-            ..ApplyRequest::default()
-        };
-        let entries = vec![upstream(scope)];
-        let upstreams = ApplyRequest {
-            upstreams: Some(Upstreams { entries }),
-            ..ApplyRequest::default()
-        };
-        let clusters = [Cluster::of(1, 1, 1), Cluster::of(1, 1, 1)];
-        let [first, second] = clusters
-            .each_ref()
-            .map(|it| AdminService::new(it.admin.clone()));
-
-        let both = ApplyRequest {
-            access: access.access.clone(),
-            ..upstreams.clone()
-        };
-        check(warnings_of(&first, both).await);
-        first.add_upstream(request(upstream(scope))).await.unwrap();
-        check(warnings_of(&first, access).await);
-        let set = first.set_access(rules(ACCESS)).await;
-        check(set.unwrap().into_inner().message);
-
-        second.set_access(rules(ACCESS)).await.unwrap();
-        check(warnings_of(&second, upstreams).await);
-        let added = second.add_upstream(request(upstream(scope))).await;
-        check(added.unwrap().into_inner().message);
+async fn adding_an_upstream_names_the_isolated_instances_that_it_leaves_out() {
+    let cluster = Cluster::of(1, 1, 1);
+    let service = AdminService::new(cluster.admin.clone());
+    service.set_access(rules(ACCESS)).await.unwrap();
+    for (scope, is_left_out) in [("", true), ("firmware", false), ("os", false)] {
+        let added = service.add_upstream(request(upstream(scope))).await;
+        let said = added.unwrap().into_inner().message;
+        assert_eq!(
+            said.contains("not asked for \"firmware\""),
+            is_left_out,
+            "{said}"
+        );
     }
 }
 

@@ -44,6 +44,7 @@ use weir_state::{
 
 use crate::{
     Admin, AdminParts,
+    guard::{Consent, Guard},
     joining::{JoinSecret, token_name},
     monitor::{degraded, member_reports::MemberReports, tracker::Tracker},
 };
@@ -79,6 +80,14 @@ impl Deref for Cluster {
 
     fn deref(&self) -> &TestCluster {
         &self.nodes
+    }
+}
+
+/// Returns the guard of an operator on the node's own machine who confirms every change.
+fn confirmed() -> Guard {
+    Guard {
+        operator: rights::anybody("127.0.0.1:1", Access::default()),
+        consent: Consent::Confirmed,
     }
 }
 
@@ -160,7 +169,11 @@ impl Cluster {
     }
 
     async fn remove_refs(&self, filter: RefFilter) -> Result<Vec<RefRow>, Status> {
-        let rows = self.admin.refs.remove(filter, "a test".into()).await?;
+        let rows = self
+            .admin
+            .refs
+            .remove(filter, "a test".into(), Consent::Confirmed)
+            .await?;
         rows.try_collect().await
     }
 
@@ -400,7 +413,11 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
         (pairs(&["write_quorum=4"]), "expected 1 to replicas (3)"),
         (pairs(&[]), "specify what to change"),
     ] {
-        let outcome = cluster.admin.configuration.change_settings(&wrong).await;
+        let outcome = cluster
+            .admin
+            .configuration
+            .change_settings(&wrong, &confirmed())
+            .await;
         assert_rejected(outcome, Code::InvalidArgument, advice);
     }
     assert_eq!(cluster.state().settings.lease_seconds, 10_800);
@@ -408,7 +425,7 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
     let said = cluster
         .admin
         .configuration
-        .change_settings(&both)
+        .change_settings(&both, &confirmed())
         .await
         .unwrap();
     assert!(

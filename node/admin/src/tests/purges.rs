@@ -18,7 +18,11 @@ const SECRET: &[u8] = b"secret";
 fn named(content: &[u8]) -> Vec<BlobHashes> {
     let hashes = vec![Digest::of(content).hash_hex()];
     let size = Some(content.len() as u64);
-    vec![BlobHashes { hashes, size }]
+    vec![BlobHashes {
+        hashes,
+        size,
+        ..BlobHashes::default()
+    }]
 }
 
 /// Pushes a ref that contains a blob, with its manifest on one node.
@@ -209,7 +213,12 @@ async fn a_blob_that_may_be_chunked_is_not_purged_while_a_write_quorum_of_nodes_
     // The node may also fail between the two searches.
     let hashes = [ContentHash(Digest::of(SECRET).hash)].into();
     let search = cluster.admin.purges.chunk_search();
-    assert!(search.purge(&[hashes], 1).await.is_err());
+    assert!(
+        search
+            .purge(&[hashes], &Default::default(), 1)
+            .await
+            .is_err()
+    );
     let state = cluster.state();
     assert!(state.blob_purges.is_empty() && !state.blob_purges.suspends_chunking());
 }
@@ -219,7 +228,7 @@ async fn requests_without_a_valid_blob_are_rejected() {
     let cluster = Cluster::of(1, 1, 1);
     let malformed = vec![BlobHashes {
         hashes: vec!["abc".into()],
-        size: None,
+        ..BlobHashes::default()
     }];
     for (blobs, code) in [
         (Vec::new(), Code::InvalidArgument),

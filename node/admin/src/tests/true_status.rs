@@ -213,11 +213,12 @@ mod slow {
         scene.reports.roles.leader = None;
         let text = scene.status().to_text();
         let places = [
-            "weir  read-only",
+            "weir  partly unavailable",
             "cause:  n2 is down",
             "the volume of n3 is not in use",
             "no leader is known",
-            "builds: pulls work; pushes and uploads fail",
+            "builds: pulls of artifacts miss",
+            "pushes and uploads fail",
             "action results and key-value entries may miss",
             "to do:  start n2",
             "restart n3 on a healthy volume",

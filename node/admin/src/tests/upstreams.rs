@@ -5,7 +5,7 @@ use weir_proto::cluster::AddUpstreamRequest;
 use weir_state::upstreams::Upstream;
 
 use super::{Cluster, assert_rejected};
-use crate::sources::upstreams::to_message;
+use crate::{sources::upstreams::to_message, tests::confirmed};
 
 type Edit = fn(&mut Upstream);
 
@@ -18,7 +18,11 @@ async fn add(cluster: &Cluster, edit: Edit, replace: bool) -> Result<String, Sta
         replace,
         skip_check: true,
     };
-    cluster.admin.sources.add_upstream(request).await
+    cluster
+        .admin
+        .sources
+        .add_upstream(request, &confirmed())
+        .await
 }
 
 #[tokio::test]

@@ -3,10 +3,12 @@
 use std::fmt::Write;
 
 use weir_auth::access::Permission;
+use weir_core::types::printable::shell_word;
 use weir_service::publish::index_setting;
 
-use super::client::{
-    Auth, CA, CERTIFICATE, Client, KEY, OtherServer, TOKEN, quoted, shell_word, yaml_path,
+use super::{
+    client::{Auth, CA, CERTIFICATE, Client, KEY, OtherServer, TOKEN, quoted, yaml_path},
+    recc_wrapper,
 };
 
 /// Idle time in seconds after which a client pings Weir, to detect a node that has lost its
@@ -43,18 +45,26 @@ const SCHEDULER: &str = "scheduler:
   pushers: 16
 ";
 
-/// The settings of a project that compiles with recc. A project can patch its compiler without
-/// changing the version, so the key has the hash of the programs.
-const RECC: &str = r#"# For recc, add this to project.conf, and write commands as: "%{with-recc} make CC='recc gcc'"
+/// Returns the settings of a project that compiles with recc, as a comment.
+fn recc() -> String {
+    let variable = format!(
+        r#"env RECC_SERVER=unix:/tmp/casd.sock RECC_CACHE_ONLY=1 RECC_FALLBACK_TO_LOCAL=1 RECC_SKIP_CACHE=1 \
+RECC_CACHE_UPLOAD_LOCAL_BUILD=1 RECC_CACHE_UPLOAD_FAILED_BUILD=0 RECC_DEPS_GLOBAL_PATHS=1 \
+PATH="$(mkdir -p /tmp/weir-recc && cd /tmp/weir-recc && cat > recc << 'END' && chmod 755 recc && pwd
+{}END
+):$PATH""#,
+        recc_wrapper::SCRIPT
+    );
+    let variable = String::from_iter(variable.lines().flat_map(|it| ["#       ", it, "\n"]));
+    format!(
+        r#"# For recc, add this to project.conf, and write commands as: "%{{with-recc}} make CC='recc gcc'"
 #   sandbox:
-#     remote-apis-socket: {path: /tmp/casd.sock, action-cache-enable-update: true}
+#     remote-apis-socket: {{path: /tmp/casd.sock, action-cache-enable-update: true}}
 #   variables:
-#     with-recc: >-
-#       env RECC_SERVER=unix:/tmp/casd.sock RECC_CACHE_ONLY=1 RECC_FALLBACK_TO_LOCAL=1
-#       RECC_CACHE_UPLOAD_LOCAL_BUILD=1 RECC_CACHE_UPLOAD_FAILED_BUILD=0 RECC_DEPS_GLOBAL_PATHS=1
-#       RECC_REMOTE_PLATFORM_compiler="$(for it in gcc cc1 cc1plus as; do
-#       command -v "$(gcc -print-prog-name=$it)" || true; done | xargs cat | sha256sum | cut -c -64)"
-"#;
+#     with-recc: |-
+{variable}"#
+    )
+}
 
 /// One entry of a `servers` list.
 struct Server<'a> {
@@ -78,7 +88,7 @@ pub(super) fn config(client: &Client) -> String {
     };
     let entries = |push| -> String { servers.iter().map(|it| entry(it, push)).collect() };
     // Where anyone may push too, only the network protects the cache, so it has no public.
-    let is_public = client.anonymous.is_some_and(|it| it < Permission::Push);
+    let is_public = matches!(client.anonymous, Some(Permission::Pull | Permission::Store));
     let pushes_sources = client.executor.is_some() && !is_public;
     let (artifacts, sources) = match client.pushes() {
         // BuildStream probes only the server that stores the refs.
@@ -93,10 +103,10 @@ pub(super) fn config(client: &Client) -> String {
         out = format!(
             "# {} stores the refs, and {} stores the blobs.\n\
              # Run this once on the cluster that stores the refs:\n\
-             #   weir settings set refs.index_only='{}'\n",
+             #   weir settings set refs.index_only+={}\n",
             index.url,
             storage.url,
-            index_setting(&client.instance)
+            shell_word(index_setting(&client.instance))
         );
     }
     let mut cache = String::from(if client.pushes() && is_public {
@@ -125,8 +135,9 @@ pub(super) fn remote_execution(client: &Client) -> String {
         return format!(
             "remote-execution:\n  execution-service:\n{service}  action-cache-service:\n{service}\
              # Start the executor with this command. Whoever reaches its address can run commands and push.\n\
-             # $ {}\n{RECC}",
-            casd_command(client, executor)
+             # $ {}\n{}",
+            casd_command(client, executor),
+            recc()
         );
     }
     if client.other.is_some() || !client.pushes() {
@@ -161,7 +172,7 @@ fn casd_command(client: &Client, executor: &str) -> String {
     if !client.instance.is_empty() {
         let _ = write!(
             command,
-            " --instance {0} --proxy-instance {0}",
+            " --instance={0} --proxy-instance={0}",
             shell_word(&client.instance)
         );
     }

@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 use serde::Serialize;
 use weir_auth::access::Permission;
+use weir_core::types::printable::shell_word;
 
 /// Default directory of a client's CA, token and certificate files.
 pub const DEFAULT_DIR: &str = "~/.config/weir";
@@ -137,15 +138,6 @@ impl Client {
             Some(below) => format!("\"$HOME\"/{}", shell_word(below)),
             None => shell_word(&path),
         }
-    }
-}
-
-/// Quotes one word for a POSIX shell or a `.bazelrc`, if it needs quotes.
-pub fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:%@+,".contains(c);
-    match text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }
 

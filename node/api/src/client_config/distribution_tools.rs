@@ -3,8 +3,10 @@
 
 use std::fmt::Write;
 
+use weir_core::types::printable::shell_word;
+
 use super::{
-    client::{Auth, CA, Client, TOKEN, shell_word},
+    client::{Auth, CA, Client, TOKEN},
     shell::{BUNDLE, define_bundle, define_netrc},
 };
 
@@ -62,12 +64,17 @@ pub(super) fn nix(client: &Client, space: &str) -> String {
         out += &define_bundle(client, "nix-ca-bundle.pem");
         settings += "ssl-cert-file = $(weir_bundle \"$(weir_setting ssl-cert-file)\")\n";
     }
-    let mut renew_token = String::new();
+    let mut renew_token = "";
     if client.auth == Auth::Token {
         out += &define_netrc(client);
-        let _ = writeln!(out, "weir_netrc \"$(weir_setting netrc-file)\" {netrc}");
-        let _ = writeln!(settings, "netrc-file = $(realpath {netrc})");
-        renew_token = format!("weir_netrc {netrc} {netrc}\n  ");
+        let _ = writeln!(
+            out,
+            "# A job's own token goes into a file that no other job reads.\n\
+             : \"${{weir_tokens:=$([ -n \"${{WEIR_TOKEN:-}}\" ] && mktemp || realpath {netrc})}}\"\n\
+             weir_netrc \"$(weir_setting netrc-file)\" \"$weir_tokens\""
+        );
+        settings += "netrc-file = $weir_tokens\n";
+        renew_token = "weir_netrc \"$weir_tokens\" \"$weir_tokens\"\n  ";
     }
     let _ = writeln!(
         out,

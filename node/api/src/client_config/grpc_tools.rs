@@ -3,10 +3,11 @@
 
 use std::{fmt::Write, net::IpAddr};
 
+use weir_core::types::printable::shell_word;
+
 use super::{
-    client::{
-        Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, KEY, TOKEN, quoted, shell_word, yaml_path,
-    },
+    client::{Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, KEY, TOKEN, quoted, yaml_path},
+    recc_wrapper::SCRIPT,
     shell::trust_ca,
 };
 
@@ -25,22 +26,21 @@ build --remote_download_all
 ";
 
 /// The part of recc's configuration that decides which machines share results.
-///
-/// recc's default key has the `PATH` and the locale, but not the compiler. This one has the content
-/// of the compiler's programs, wherever they are installed and by whichever name they are called.
-/// It also has the version, because most of Clang is in libraries. `sha256sum` would delay each new
-/// shell by a second.
 const RECC_KEY: &str = r#"# The cache key has the system headers, the variables that change the output, and the compiler.
-# Set CC and CXX first unless it is gcc or cc, and run these lines again whenever it changes.
 export RECC_DEPS_GLOBAL_PATHS=1
 export RECC_ENV_TO_READ="${RECC_ENV_TO_READ:-CPATH,C_INCLUDE_PATH,CPLUS_INCLUDE_PATH,OBJC_INCLUDE_PATH,\
 OBJCPLUS_INCLUDE_PATH,LIBRARY_PATH,COMPILER_PATH,GCC_EXEC_PREFIX,GCC_COMPARE_DEBUG,SOURCE_DATE_EPOCH,\
 DEPENDENCIES_OUTPUT,SUNPRO_DEPENDENCIES}"
-export RECC_REMOTE_PLATFORM_compiler="$(set +e; export LC_ALL=C; exec 2> /dev/null
-  for it in "${CC:-gcc}" "${CC:-cc}" "${CXX:-g++}" "${CXX:-c++}"; do
-    it=${it#*recc }; sh -c "$it -v" 2>&1 | grep ' version '; command -v "${it%% *}"
-    for part in cc1 cc1plus as; do command -v "$(sh -c "$it -print-prog-name=$part")"; done
-  done | sort -u | while read -r it; do cksum < "$it" || echo "$it"; done | sort -u | sha256sum | cut -c -64)"
+# This wrapper adds the compiler to it. A recc that is called by its full path gets no hits.
+export RECC_SKIP_CACHE=1
+weir_recc="${XDG_CACHE_HOME:-$HOME/.cache}/weir-recc"; mkdir -p "$weir_recc"
+weir_new=$(mktemp "$weir_recc/XXXXXX"); cat > "$weir_new" << 'END'
+"#;
+
+/// Ends the wrapper's text, and puts it in place while other shells may be using the old one.
+const RECC_INSTALLATION: &str = r#"END
+chmod 755 "$weir_new"; mv -f "$weir_new" "$weir_recc/recc"
+case $PATH in "$weir_recc":*) ;; *) export PATH="$weir_recc:$PATH" ;; esac
 "#;
 
 /// Returns the part of `.bazelrc` that is the same for all Bazel versions. It does not set `--jobs`,
@@ -119,7 +119,7 @@ pub(super) fn recc(client: &Client) -> String {
          export RECC_SERVER={}\n\
          export RECC_INSTANCE={}\n\
          export RECC_CACHE_ONLY=1\n\
-         {RECC_KEY}\
+         {RECC_KEY}{SCRIPT}{RECC_INSTALLATION}\
          # A compiler can fail for a local reason, such as a lack of memory.\n\
          export RECC_CACHE_UPLOAD_FAILED_BUILD=0\n\
          # Every file pays for these timeouts again, so give up soon and compile locally.\n\

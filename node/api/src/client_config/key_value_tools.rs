@@ -3,9 +3,10 @@
 use std::fmt::Write;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use weir_core::types::printable::shell_word;
 
 use super::{
-    client::{Auth, CA, Client, IDENTITY_PKCS12, quoted, shell_word},
+    client::{Auth, CA, Client, IDENTITY_PKCS12, quoted},
     shell::{self, BUNDLE},
 };
 
@@ -18,14 +19,17 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 /// Shell commands that start sccache. Its start timeout can be set only in a file.
-const SCCACHE_START: &str = r#"# A running server would keep its old settings and token.
-sccache --stop-server > /dev/null 2>&1 || true
-# sccache does not start without its cache, and then every compilation fails. This starts it for
-# good, with time to pass over a silent node, and falls back to a local cache if all are down:
+const SCCACHE_START: &str = r#"# A server keeps the token with which it was started, so each job has its own. It stops after an
+# hour without work, or when this shell runs these lines again.
+[ -z "${weir_sccache:-}" ] || SCCACHE_SERVER_UDS=$weir_sccache sccache --stop-server > /dev/null 2>&1 || true
+weir_sccache=$(mktemp -d)/sccache
+export SCCACHE_SERVER_UDS="$weir_sccache"
+# sccache does not start without its cache, and then every compilation fails. This starts it with
+# time to pass over a silent node, and falls back to a local cache if all are down:
 weir_conf=$(mktemp)
 echo 'server_startup_timeout_ms = 90000' > "$weir_conf"
 grep -sv server_startup_timeout_ms "${SCCACHE_CONF:-${XDG_CONFIG_HOME:-$HOME/.config}/sccache/config}" >> "$weir_conf" || true
-SCCACHE_CONF=$weir_conf SCCACHE_IDLE_TIMEOUT=0 sccache --zero-stats > /dev/null || unset SCCACHE_WEBDAV_ENDPOINT
+SCCACHE_CONF=$weir_conf SCCACHE_IDLE_TIMEOUT=3600 sccache --zero-stats > /dev/null || unset SCCACHE_WEBDAV_ENDPOINT
 rm -f "$weir_conf"
 "#;
 

@@ -10,6 +10,7 @@ mod distribution_tools;
 mod grpc_tools;
 mod key_value_tools;
 mod limits;
+mod recc_wrapper;
 mod shell;
 pub mod tools;
 

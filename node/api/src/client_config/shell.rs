@@ -3,7 +3,9 @@
 //! It can be run twice, and by two jobs at once: each file is replaced by a rename. It needs only
 //! coreutils and grep, because images for Nix have neither sed nor awk.
 
-use super::client::{CA, Client, TOKEN, shell_word};
+use weir_core::types::printable::shell_word;
+
+use super::client::{CA, Client, TOKEN};
 
 /// The file for `SSL_CERT_FILE`. Other settings have their own, as they may trust other CAs.
 pub(super) const BUNDLE: &str = "ca-bundle.pem";

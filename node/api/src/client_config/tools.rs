@@ -5,12 +5,11 @@ use anyhow::ensure;
 use clap::ValueEnum;
 use serde::Serialize;
 use weir_auth::access::{Permission, SPACES};
+use weir_core::types::printable::shell_word;
 
 use super::{
     buildstream,
-    client::{
-        Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, IDENTITY_PKCS12, KEY, Role, TOKEN, shell_word,
-    },
+    client::{Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, IDENTITY_PKCS12, KEY, Role, TOKEN},
     distribution_tools::{self, NIX_PUBLIC_KEY, NIX_SECRET_KEY},
     grpc_tools, key_value_tools, limits,
 };
@@ -298,7 +297,7 @@ impl Tool {
         let mut words = vec!["weir doctor".to_owned(), shell_word(&client.url)];
         let instance = self.instance(&client.instance);
         if !instance.is_empty() {
-            words.push(format!("--instance {}", shell_word(&instance)));
+            words.push(format!("--instance={}", shell_word(&instance)));
         }
         for (flag, file) in [
             ("--ca", CA),

@@ -63,6 +63,11 @@ struct Update {
     digest_function: i32,
 }
 
+impl prost::Name for Update {
+    const NAME: &'static str = "Update";
+    const PACKAGE: &'static str = module_path!();
+}
+
 /// An ActionResult that is already encoded.
 #[derive(Clone, PartialEq, Default, Debug)]
 struct Encoded(Bytes);

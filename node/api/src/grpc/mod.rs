@@ -24,10 +24,11 @@ use tower::{Service, ServiceExt};
 use weir_proto::{
     asset::{fetch_server::FetchServer, push_server::PushServer},
     buildstream::v2::reference_storage_server::ReferenceStorageServer,
+    cluster::withdrawals_server::WithdrawalsServer,
     reapi::capabilities_server::CapabilitiesServer,
 };
 use weir_server::{config::ApiConfig, listen::admission::Limits};
-use weir_service::{Services, settings::ClusterSettings, split::Splitter};
+use weir_service::{Services, settings::ClusterSettings};
 
 use self::{
     action_cache::ActionCacheService,
@@ -57,6 +58,7 @@ mod reference_storage;
 mod reflection;
 pub mod resource_name;
 pub(crate) mod status;
+mod withdrawals;
 
 pub use admission::{admit_operators, with_permit};
 pub use health::Health;
@@ -78,14 +80,16 @@ pub async fn routes(
         publisher,
         downloads,
         transfers: _,
+        splitter,
+        withdrawals,
         results,
         // Key-value entries are served over HTTP only.
         values: _,
     } = services;
     let results = ActionCacheService(results);
     let settings = ClusterSettings::of(&blobs);
-    let splitter = Splitter::new(blobs.clone(), config);
-    let cas = Cas::new(blobs.clone(), limits.clone(), config);
+    let withdrawals = WithdrawalsServer::new(withdrawals::WithdrawalsService(withdrawals));
+    let cas = Cas::new(blobs.clone(), splitter.clone(), limits.clone(), config);
     let cas_message_bytes = cas.message_bytes();
     let cas = CasService(Arc::new(cas));
     let bytestream = ByteStreamService(Arc::new(ByteStream::new(blobs, limits.clone(), config)));
@@ -123,6 +127,7 @@ pub async fn routes(
         .add_service(Admission::new(fetch, limits, MAX_REQUEST_BYTES))
         .add_service(Admission::new(push, limits, MAX_REQUEST_BYTES))
         .add_service(Admission::new(references, limits, MAX_REQUEST_BYTES))
+        .add_service(Admission::new(withdrawals, limits, MAX_REQUEST_BYTES))
         .add_service(Admission::new(health_server, limits, MAX_REQUEST_BYTES));
     Ok((reflection::add(routes, limits, &names)?, health))
 }

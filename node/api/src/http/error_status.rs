@@ -14,7 +14,7 @@ use weir_auth::access::Denied;
 use weir_core::Error;
 use weir_server::listen::{
     admission::{calls::TooManyCalls, request::RequestError},
-    instance::InstanceError,
+    caller::InvalidInstance,
 };
 
 use super::whole;
@@ -111,13 +111,14 @@ impl Rejection {
 impl From<weir_service::Error> for Rejection {
     fn from(error: weir_service::Error) -> Self {
         use weir_service::Error::{
-            Cluster, Denied, NotResumable, OutputAbsent, Overloaded, ResultTooLarge, RootAbsent,
-            TargetAbsent, TooLarge,
+            Cluster, Denied, NotResumable, OutputAbsent, Overloaded, ReleaseNotStored,
+            ResultTooLarge, RootAbsent, TargetAbsent, TooLarge,
         };
         let status = match error {
             Cluster(error) => return error.into(),
             Denied(error) => return error.into(),
             Overloaded(_) => StatusCode::SERVICE_UNAVAILABLE,
+            ReleaseNotStored(_) => StatusCode::INSUFFICIENT_STORAGE,
             TooLarge(_) | ResultTooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             // The upload is well-formed, and a retry may succeed once the missing blob has been
             // uploaded.
@@ -162,7 +163,10 @@ impl From<Denied> for Rejection {
     fn from(error: Denied) -> Self {
         let reject = |status| Self::new(status, error.to_string());
         match error {
-            Denied::NoRules => reject(StatusCode::SERVICE_UNAVAILABLE),
+            Denied::NoRules | Denied::CutOff { is_miss: false } => {
+                reject(StatusCode::SERVICE_UNAVAILABLE)
+            }
+            Denied::CutOff { is_miss: true } => reject(StatusCode::NOT_FOUND),
             Denied::Forbidden(_) | Denied::Insecure => reject(StatusCode::FORBIDDEN),
             Denied::Unauthenticated(_) => reject(StatusCode::UNAUTHORIZED)
                 .with_advice(
@@ -181,8 +185,8 @@ impl From<Denied> for Rejection {
     }
 }
 
-impl From<InstanceError> for Rejection {
-    fn from(error: InstanceError) -> Self {
+impl From<InvalidInstance> for Rejection {
+    fn from(error: InvalidInstance) -> Self {
         Self::new(StatusCode::BAD_REQUEST, error.to_string())
     }
 }

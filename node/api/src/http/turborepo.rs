@@ -19,10 +19,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::json;
 use weir_auth::access::Identity;
 use weir_proto::cluster::StoredHeader;
-use weir_server::listen::{
-    caller::{Caller, Connection},
-    instance::InstanceError,
-};
+use weir_server::listen::caller::{Caller, Connection, InvalidInstance};
 use weir_service::values::ValueKey;
 
 use super::{
@@ -59,7 +56,7 @@ pub(super) fn caller(
     connection: &Connection,
     instance: String,
     headers: &HeaderMap,
-) -> Result<Caller, InstanceError> {
+) -> Result<Caller, InvalidInstance> {
     let is_placeholder = matches!(connection.identity, Identity::Rejected(_))
         && headers.get(AUTHORIZATION).is_some_and(|it| it == "Bearer anonymous")
         // Requests sent by web pages are still rejected.
@@ -120,7 +117,7 @@ pub(super) fn error_response(rejection: Rejection) -> Response<Body> {
 /// Returns a constant response. Only a missing permission is an error: a node that is not ready yet
 /// behaves like an empty cache.
 fn fixed(caller: &Caller, json: &'static str) -> Result<Response<Body>, Rejection> {
-    match caller.check_pull().map_err(Rejection::from) {
+    match caller.is_served().map_err(Rejection::from) {
         Err(rejection) if !rejection.is_cluster_fault() => Err(rejection),
         _ => Ok(whole(StatusCode::OK, JSON, json)),
     }

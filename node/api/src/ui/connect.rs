@@ -4,7 +4,8 @@ use axum::{body::Body, response::Response};
 use clap::ValueEnum;
 use maud::html;
 use weir_auth::access::Identity;
-use weir_server::listen::{Port, instance::InstanceScope};
+use weir_core::types::instance_name::InstanceScope;
+use weir_server::listen::Port;
 
 use super::{
     Failure, Visit,

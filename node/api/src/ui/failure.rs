@@ -106,7 +106,9 @@ impl From<Overloaded> for Failure {
 impl From<weir_service::Error> for Failure {
     fn from(error: weir_service::Error) -> Self {
         match error {
-            weir_service::Error::Denied(Denied::NoRules) => Self::unavailable(error),
+            weir_service::Error::Denied(Denied::NoRules | Denied::CutOff { .. }) => {
+                Self::unavailable(error)
+            }
             weir_service::Error::Denied(Denied::Unauthenticated(_)) => Self {
                 needs_login: true,
                 ..Self::new(StatusCode::FORBIDDEN, error)

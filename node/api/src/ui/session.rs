@@ -1,17 +1,15 @@
 //! Identifies the viewer of a page, and handles login and logout.
 //!
-//! The cookie holds the token itself. So any node accepts it, and a revoked or expired token ends
-//! the session. Only the read-only pages below `/ui/` accept it, so it authorises no change.
-
-use std::net::IpAddr;
+//! The cookie holds the token in [sealed](weir_auth::access::Sessions) form. Only the read-only
+//! pages below `/ui/` open it, so it authorises nothing else.
 
 use axum::{
     body::{Body, to_bytes},
     response::{IntoResponse, Redirect, Response},
 };
-use headers::{Cookie, HeaderMapExt, Host, Origin};
+use headers::{Cookie, HeaderMapExt, Origin};
 use http::{
-    HeaderMap, Method, StatusCode,
+    Method, StatusCode,
     header::{AUTHORIZATION, HOST, ORIGIN, SET_COOKIE},
     request::Parts,
     uri::Authority,
@@ -20,7 +18,7 @@ use maud::{Html, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use url::form_urlencoded;
 use weir_auth::access::{AccessSource, Identity};
-use weir_server::listen::{Port, caller::Connection};
+use weir_server::listen::caller::Connection;
 
 use super::{Failure, Visit, layout::Page, link::Link, sign_in};
 
@@ -36,29 +34,17 @@ const MAX_FORM_BYTES: usize = 32 << 10;
 /// has other credentials.
 pub fn viewer(head: &Parts) -> Option<Connection> {
     let mut viewer = head.extensions.get::<Connection>()?.clone();
-    distrust_foreign_name(&mut viewer, &head.headers);
     if let Some((token, access)) = token(head).zip(viewer.access.as_ref()) {
         viewer.identity = access.rules.identify_token(&viewer.identity, Some(&token));
     }
     Some(viewer)
 }
 
-/// Removes the privileges of local connections from an admin port request whose `Host` is neither
-/// `localhost` nor an IP address. Any page in an operator's browser can make its own host name
-/// resolve to this machine (DNS rebinding).
-pub fn distrust_foreign_name(connection: &mut Connection, headers: &HeaderMap) {
-    let is_foreign = headers.contains_key(HOST)
-        && headers.typed_get::<Host>().is_none_or(|host| {
-            let name = host.hostname().trim_matches(['[', ']']);
-            name != "localhost" && name.parse::<IpAddr>().is_err()
-        });
-    if is_foreign && connection.port == Port::Admin {
-        connection.address = None;
-    }
-}
-
 pub fn token(head: &Parts) -> Option<String> {
-    cookie_value(head, COOKIE).filter(|_| !head.headers.contains_key(AUTHORIZATION))
+    let cookie =
+        cookie_value(head, COOKIE).filter(|_| !head.headers.contains_key(AUTHORIZATION))?;
+    let access = head.extensions.get::<Connection>()?.access.as_ref()?;
+    access.sessions.open(&cookie)
 }
 
 pub(super) fn cookie_value(head: &Parts, name: &str) -> Option<String> {
@@ -146,8 +132,7 @@ pub(super) async fn log_in(visit: &Visit<'_>, body: Body) -> Result<Response, Fa
             ));
         }
     }
-    let value = utf8_percent_encode(token, ENCODED).to_string();
-    if value.len() > MAX_COOKIE_BYTES {
+    if access.sessions.seal(token).len() > MAX_COOKIE_BYTES {
         return rejected("the token is too long for a cookie; use one from `weir client-token`");
     }
     Ok(start(
@@ -171,8 +156,10 @@ pub(super) fn log_out(visit: &Visit<'_>) -> Result<Response, Failure> {
 
 /// Sets the login cookie and redirects to `next`.
 pub(super) fn start(visit: &Visit<'_>, token: &str, seconds: u32, next: &Link) -> Response {
+    let access = visit.viewer.access.as_ref().filter(|_| !token.is_empty());
+    let sealed = access.map(|it| it.sessions.seal(token)).unwrap_or_default();
     (
-        [(SET_COOKIE, cookie(visit, COOKIE, token, seconds))],
+        [(SET_COOKIE, cookie(visit, COOKIE, &sealed, seconds))],
         Redirect::to(&next.to_string()),
     )
         .into_response()

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use weir_core::{ClusterId, Digest};
 use weir_proto::cluster::{NamedPin, Pin, RefRow};
 use weir_state::{
-    ClusterState, RefKey,
+    ClusterState, ClusterVersion, Purges, ReadMode, RefKey,
     archive::{ArchiveConfig, signing::Trust},
     client_tokens::TokenTable,
     history::{Entry, Lane},
@@ -31,6 +31,10 @@ pub struct Head {
     pub settings: BTreeMap<String, String>,
     /// Text of the cluster's access rules.
     pub access: String,
+    /// The cluster version, from 16 on, where `access` alone decides who gets in. Before that,
+    /// `--private` could keep a cluster closed whatever its rules said.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<ClusterVersion>,
     /// The client tokens that the access rules do not contain, apart from those of people.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tokens: TokenTable,
@@ -40,6 +44,9 @@ pub struct Head {
     pub nodes: Vec<BackupNode>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub purges: Vec<BackupPurge>,
+    /// The removals of action results and values.
+    #[serde(default, skip_serializing_if = "Purges::is_empty")]
+    pub removals: Purges,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub upstreams: Upstreams,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -150,7 +157,13 @@ struct BackupNamedPin {
 impl Head {
     /// Creates the head of a backup of `state`, taken at the Unix time `taken_at`.
     pub fn of(cluster: ClusterId, state: &ClusterState, taken_at: u64) -> Self {
-        let settings = state.settings.list_at(state.version).into_iter();
+        let version = Some(state.version).filter(|it| *it >= ClusterVersion::PRIVATE_BY_DEFAULT);
+        let mut settings = state.settings.clone();
+        if version.is_none() && settings.ref_reads == ReadMode::Confirmed {
+            // Release 1.4.0 may have to read this backup, and knows its own default only by this name.
+            settings.ref_reads = ReadMode::Available;
+        }
+        let settings = settings.list_at(state.version).into_iter();
         let nodes = state.members.iter().map(|(id, row)| BackupNode {
             name: row.name.clone(),
             id: id.to_string(),
@@ -173,6 +186,8 @@ impl Head {
             cluster: cluster.to_string(),
             taken_at,
             stale: false,
+            version,
+            removals: state.purges.clone(),
             settings: settings.map(|(name, value)| (name.into(), value)).collect(),
             access: state.access.text.clone(),
             tokens: state.client_tokens.of_operators(),
@@ -187,6 +202,17 @@ impl Head {
             base: None,
             sequence: 0,
         }
+    }
+
+    /// Returns the names and values of the settings. Before cluster version 16, `refs.reads` had the
+    /// default `available`, which stands for today's default.
+    pub fn current_settings(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.settings
+            .iter()
+            .map(|(name, value)| match (&**name, &**value, self.version) {
+                ("refs.reads", "available", None) => (&**name, ReadMode::default().name()),
+                (name, value, _) => (name, value),
+            })
     }
 
     /// Makes this the head of an increment.

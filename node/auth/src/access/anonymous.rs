@@ -100,7 +100,8 @@ mod tests {
             "instance = 'a', may = 'nothing'",
         );
         for (rules, may, text) in [
-            (&[][..], "admin", "do everything"),
+            (&[][..], "nothing", "do nothing"),
+            (&["may = 'admin'"], "admin", "do everything"),
             (&["may = 'pull'"], "pull", "pull"),
             (&["may = 'nothing'", public], "nothing", "do nothing"),
             (
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_private_node_overrides_the_rules_only_for_callers_without_valid_credentials() {
-        for rules in [&[][..], &["may = 'push', denied = 'skip'"]] {
+        for rules in [&["may = 'admin'"], &["may = 'push', denied = 'skip'"]] {
             let access = Access {
                 denies_anonymous: true,
                 ..access(rules)

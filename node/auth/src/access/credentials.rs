@@ -27,8 +27,8 @@ impl Access {
     /// the connection, which may represent a whole machine.
     ///
     /// A token is sent as `Bearer` credentials or as the `Basic` password, which may also be in the
-    /// URL (`grpcs://user:password@host`). If there are no rules, credentials that are not a token
-    /// of this cluster are ignored, because they may be intended for a reverse proxy.
+    /// URL (`grpcs://user:password@host`). For the operator of a cluster without rules, credentials
+    /// that are not a token of this cluster are ignored.
     pub fn identify(&self, connection: &Identity, headers: &HeaderMap, uri: &Uri) -> Identity {
         match credentials(headers, uri) {
             Some(token) => self.identify_token(connection, token.as_deref()),
@@ -41,7 +41,7 @@ impl Access {
     pub fn identify_token(&self, connection: &Identity, token: Option<&str>) -> Identity {
         match token.map(|token| self.authenticate(token)) {
             Some(Ok(identity)) => identity,
-            _ if self.rules.is_empty() => connection.clone(),
+            _ if self.is_open => connection.clone(),
             Some(Err(TokenError::Expired)) => Identity::Expired,
             Some(Err(TokenError::Invalid(reason))) => Identity::Rejected(reason),
             None => Identity::Rejected(

@@ -13,7 +13,7 @@ pub struct Verdict {
     /// The highest permission that the caller could have after a new sign-in. It exceeds `may` only
     /// if a person's token cannot tell whether a rule matches.
     may_at_most: Option<Permission>,
-    /// The 1-based number of the matching rule, or `None` if there are no rules or none matches.
+    /// The 1-based number of the matching rule, or `None` if none matches.
     pub rule: Option<usize>,
     /// Whether unauthorized uploads and pushes are acknowledged and discarded instead of rejected.
     pub(crate) skips: bool,
@@ -46,6 +46,12 @@ pub enum Denied {
     /// The node does not know the rules yet, or cannot read them.
     #[error("this node has no readable access rules; try again, or see `weir access`")]
     NoRules,
+    /// The node may have missed a revocation or a purge. For a read, that `is_miss`.
+    #[error(
+        "this node has had no quorum for a minute or since its start, and serves no data; see \
+         `weir status`"
+    )]
+    CutOff { is_miss: bool },
     /// Credentials are missing or wrong.
     #[error("{0}")]
     Unauthenticated(String),
@@ -63,7 +69,7 @@ impl Access {
     /// Evaluates the rules for a caller that accesses `instance` through `port`.
     pub fn decide(&self, identity: &Identity, port: u16, instance: &str) -> Verdict {
         let is_excluded = self.excludes(identity);
-        if is_excluded || self.rules.is_empty() {
+        if is_excluded || self.is_open {
             let may = (!is_excluded).then_some(Permission::Admin);
             return Verdict {
                 may,
@@ -84,9 +90,11 @@ impl Access {
             && self.keyspace(instance).namespace != 0
         {
             let there = verdict_in(&fallback);
-            if there.may.is_none() {
+            if there.may < Some(Permission::Pull) {
+                let may_pull = there.may_at_most >= Some(Permission::Pull);
                 verdict = Verdict {
-                    may_at_most: there.may_at_most.and(verdict.may_at_most),
+                    may: None,
+                    may_at_most: verdict.may_at_most.filter(|_| may_pull),
                     ..there
                 };
             }
@@ -123,10 +131,23 @@ impl Access {
         (None, unchecked)
     }
 
-    /// Returns `true` if access is unrestricted: there are no rules, and anonymous callers are
-    /// allowed.
+    /// Returns `true` if the caller that holds these rules needs no credentials for anything.
     pub fn is_open(&self) -> bool {
-        self.rules.is_empty() && !self.denies_anonymous
+        self.is_open
+    }
+
+    /// Returns the rules for the operator on a node's own machine, if they differ from these. In a
+    /// cluster without rules, that operator may do everything.
+    pub(super) fn of_operator(&self) -> Option<Self> {
+        self.rules.is_empty().then(|| Self {
+            is_open: true,
+            ..self.clone()
+        })
+    }
+
+    /// Returns `true` if a caller may read blobs and refs in an instance.
+    pub fn may_pull(&self, identity: &Identity, port: u16, instance: &str) -> bool {
+        self.decide(identity, port, instance).may >= Some(Permission::Pull)
     }
 
     /// Returns `true` if the caller is denied before any rule is evaluated. Callers with invalid
@@ -165,7 +186,7 @@ impl Access {
         if self.excludes(identity) {
             return None;
         }
-        let mut highest = self.rules.is_empty().then_some(Permission::Admin);
+        let mut highest = self.is_open.then_some(Permission::Admin);
         let mut limit = Some(Permission::Admin);
         for rule in &self.rules {
             let applies = rule.applies_to(identity, port);

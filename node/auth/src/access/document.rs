@@ -6,7 +6,7 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use super::{
-    Credential,
+    Credential, Permission,
     decision::CallerLimits,
     isolation::{Instance, InstanceEntry},
     jwt::{Issuer, IssuerEntry},
@@ -37,7 +37,10 @@ pub struct Access {
     pub needs_teams: bool,
     /// Per-instance settings, such as whether an instance's blobs are isolated.
     pub(super) instances: Vec<Instance>,
-    /// Whether this node denies anonymous callers regardless of the rules.
+    /// `true` in the copy of an empty document that the node's own operator gets.
+    pub(super) is_open: bool,
+    /// `true` while `--private` still overrides the rules on this node, which ends with the
+    /// upgrade to [`ClusterVersion::PRIVATE_BY_DEFAULT`](weir_state::ClusterVersion).
     pub(super) denies_anonymous: bool,
     /// A description of the first key or spelling in the document that nodes before cluster
     /// version 6 would reject.
@@ -85,8 +88,7 @@ pub(super) struct TokenEntry {
 }
 
 impl Access {
-    /// Parses an access rules document. An empty document has no rules, which allows everybody to
-    /// do everything.
+    /// Parses an access rules document. An empty document has no rules.
     pub fn parse(text: &str) -> Result<Self, DocumentError> {
         Self::read(text)?.check_token_names()
     }
@@ -146,6 +148,7 @@ impl Access {
             issuers,
             login: login.map(Arc::new),
             instances,
+            is_open: false,
             denies_anonymous: false,
             newer_syntax,
             needs_teams,
@@ -160,25 +163,11 @@ impl Access {
         Ok(access)
     }
 
-    /// Rejects rules whose instance looks like a pattern. Such a rule never matches, so a deny rule
-    /// would silently have no effect. Call this only for new documents, because a node that cannot
-    /// parse the committed rules denies all requests.
-    pub fn check_instances(self) -> Result<Self, DocumentError> {
-        for rule in &self.rules {
-            if let Some(name) = &rule.instance
-                && (name.contains('*') || name.ends_with('/'))
-            {
-                let fault = format!(
-                    "instance = {name:?}: expected a name without * or a trailing /; a rule also \
-                     applies to the instances below it"
-                );
-                return Err(DocumentError::Rule {
-                    number: rule.number,
-                    fault,
-                });
-            }
-        }
-        Ok(self)
+    /// Returns `true` if any rule grants `monitor`, which nodes before cluster version 16 cannot
+    /// read.
+    pub fn grants_monitor(&self) -> bool {
+        let mut rules = self.rules.iter();
+        rules.any(|rule| rule.may == Some(Permission::Monitor))
     }
 
     /// Returns `true` if any rule sets a rate limit or a pin quota.

@@ -1,7 +1,7 @@
 //! Protects: an ambiguous document is rejected with its cause, and a valid one reports the features
 //! that it uses.
 
-use super::{Access, Identity, https::SecureUrl, token_hash};
+use super::{Access, Identity, Permission, https::SecureUrl, token_hash};
 
 const JWT: &str =
     "issuer = 'https://ci.example', audience = 'a', keys_url = 'https://keys.example'";
@@ -73,15 +73,19 @@ fn each_feature_of_teams_needs_its_cluster_version() {
 }
 
 #[test]
-fn only_a_node_without_rules_that_is_not_private_is_open() {
-    let (mut empty, ruled) = (
-        parse(""),
-        parse("rule = [{ who = 'anyone', may = 'admin' }]"),
-    );
-    assert!(empty.is_open() && !empty.has_rules());
-    assert!(!ruled.is_open() && ruled.has_rules());
-    empty.denies_anonymous = true;
-    assert!(!empty.is_open());
+fn without_rules_only_the_local_operator_gets_in() {
+    let empty = parse("");
+    for identity in [Identity::Anonymous, Identity::Token("ci".into())] {
+        assert_eq!(empty.decide(&identity, 1, "").may, None);
+        assert_eq!(empty.highest_permission(&identity, 1), None);
+    }
+    let operator = empty
+        .of_operator()
+        .unwrap()
+        .decide(&Identity::Anonymous, 1, "");
+    assert_eq!(operator.may, Some(Permission::Admin));
+    let closed = parse("rule = [{ who = 'anyone', may = 'nothing' }]");
+    assert!(closed.of_operator().is_none());
 }
 
 #[test]

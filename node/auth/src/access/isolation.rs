@@ -29,6 +29,8 @@ const SPACE_SEPARATOR: &str = "~";
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Instance {
     pub(super) name: String,
+    /// The value of the key `cas`, if the entry has one.
+    pub(super) cas: Option<Cas>,
     namespace: u32,
     /// The digest function for requests that do not specify one.
     function: DigestFunction,
@@ -47,8 +49,7 @@ pub(super) struct Instance {
 #[serde(deny_unknown_fields)]
 pub(super) struct InstanceEntry {
     pub(super) name: String,
-    #[serde(default)]
-    cas: Cas,
+    cas: Option<Cas>,
     #[serde(default)]
     digest_function: DigestFunction,
     share: Option<String>,
@@ -57,10 +58,9 @@ pub(super) struct InstanceEntry {
     pub(super) fallback: Option<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Cas {
-    #[default]
+pub(super) enum Cas {
     Shared,
     Isolated,
 }
@@ -88,7 +88,7 @@ impl InstanceEntry {
             max_age,
             fallback,
         } = self;
-        let has_settings = cas != Cas::Shared
+        let has_settings = cas == Some(Cas::Isolated)
             || digest_function != DigestFunction::default()
             || share.is_some()
             || max_age.is_some();
@@ -102,8 +102,10 @@ impl InstanceEntry {
             return Err("this name is defined twice".into());
         }
         let namespace = match cas {
-            Cas::Shared => 0,
-            Cas::Isolated => namespace(&name),
+            // `edit::complete` writes an inherited `cas` into each new document, so that stored
+            // documents keep their meaning.
+            None | Some(Cas::Shared) => 0,
+            Some(Cas::Isolated) => namespace(&name),
         };
         if namespace > 0 && others.iter().any(|known| known.namespace == namespace) {
             return Err(
@@ -133,6 +135,7 @@ impl InstanceEntry {
         };
         Ok(Instance {
             name,
+            cas,
             namespace,
             function: digest_function,
             share,
@@ -140,6 +143,17 @@ impl InstanceEntry {
             fallback,
         })
     }
+}
+
+/// Returns the key-value space of an instance. Only an instance at the top has one.
+pub(super) fn space_of(instance: &str) -> Option<String> {
+    let has_space = !instance.contains('/') && !["", SPACES].contains(&instance);
+    has_space.then(|| format!("{SPACES}/{instance}"))
+}
+
+/// Returns the instance whose key-value space this is.
+pub(super) fn owner_of_space(instance: &str) -> Option<&str> {
+    instance.strip_prefix(SPACES)?.strip_prefix('/')
 }
 
 /// Returns the namespace number of an isolated instance. The number is a hash of the name, so it is
@@ -158,16 +172,35 @@ impl Access {
         isolated.chain([0]).collect()
     }
 
-    /// Returns the isolated instances among `prefix` itself and the entries below it.
-    pub fn isolated_instances_within<'a>(
-        &'a self,
-        prefix: &'a str,
-    ) -> impl Iterator<Item = &'a str> {
-        let entries = self.instances.iter().filter(|it| it.namespace != 0);
-        let names = entries.map(|it| &*it.name);
-        let below = names.filter(move |name| *name != prefix && is_within(name, prefix));
-        let itself = (self.keyspace(prefix).namespace != 0).then_some(prefix);
-        itself.into_iter().chain(below)
+    /// Returns `true` if an upstream for `prefix` may learn the names that are missing in
+    /// `instance`. An isolated instance uses only the upstreams that are added for it.
+    pub fn shares_upstreams(&self, instance: &str, prefix: &str) -> bool {
+        self.keyspace(instance).namespace == self.keyspace(prefix).namespace
+    }
+
+    /// Returns the isolated instances below `prefix` that do not use an upstream for it.
+    pub fn excluded_from_upstream<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+        let names = self.instances.iter().filter(|it| it.fallback.is_none());
+        let names = names.map(|it| &*it.name);
+        // The key-value cache does not use upstreams.
+        names.filter(move |name| {
+            is_within(name, prefix)
+                && !is_within(name, SPACES)
+                && !self.shares_upstreams(name, prefix)
+        })
+    }
+
+    /// Returns the value of `cas` that applies to an instance: that of the nearest entry which has
+    /// the key. A key-value space also inherits from the instance of its name.
+    pub(super) fn inherited_cas(&self, instance: &str) -> Option<Cas> {
+        let nearest = |name: &str, outermost: &str| {
+            let entries = self.enclosing(name).filter(|it| it.cas.is_some());
+            let entries = entries.filter(|it| it.name.len() > outermost.len());
+            entries.max_by_key(|it| it.name.len())?.cas
+        };
+        let of_space = owner_of_space(instance)
+            .and_then(|owner| nearest(instance, SPACES).or_else(|| nearest(owner, "")));
+        of_space.or_else(|| nearest(instance, ""))
     }
 
     /// Returns the percentage of each node's store that isolated instances may use, keyed by
@@ -212,7 +245,7 @@ impl Access {
                 .as_ref()
         };
         nearest(instance).cloned().or_else(|| {
-            let space = instance.strip_prefix(SPACES)?.strip_prefix('/')?;
+            let space = owner_of_space(instance)?;
             Some(format!(
                 "{SPACES}/{}",
                 nearest(space).filter(|it| !it.is_empty())?

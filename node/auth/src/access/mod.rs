@@ -5,6 +5,7 @@
 //! Invariants:
 //!
 //! - the first rule that matches a caller applies, and if none matches, nothing is allowed;
+//! - without rules, only the operator on the node's own machine gets in;
 //! - a person whose token cannot tell whether a rule matches gets the least that they could have;
 //! - a node that cannot parse the document denies all requests;
 //! - arguments are validated before permissions are checked, and permissions are checked before any
@@ -27,6 +28,9 @@ mod document_tests;
 pub mod edit;
 mod effects;
 mod fallbacks;
+mod faults;
+#[cfg(test)]
+mod faults_tests;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod grpc_status;
@@ -38,6 +42,7 @@ mod login;
 mod revocations;
 mod risks;
 mod rule;
+mod session;
 mod sign_in;
 #[cfg(test)]
 mod sign_in_tests;
@@ -60,9 +65,12 @@ pub use changes::AccessChanges;
 pub use decision::{CallerLimits, Denied, Permit, Verdict};
 pub use document::{Access, Document, DocumentError, token_hash};
 pub use effects::Effect;
+pub use faults::Fault;
+pub use grpc_status::mark_cut_off;
 pub use identity::{Identity, Principal};
 pub use isolation::SPACES;
 pub use revocations::StoredRules;
+pub use session::Sessions;
 pub use sign_in::{Attempt, Channel, SignIn, SignInError, SignedIn};
 pub use source::{AccessSource, AppliedAccess};
 pub use tokens::{Credential, new_token};
@@ -71,6 +79,8 @@ pub use tokens::{Credential, new_token};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Permission {
+    /// Allows reading the status and the metrics, without the names of instances and refs.
+    Monitor,
     /// Allows reading blobs and refs.
     Pull,
     /// Allows uploading blobs. Blobs are verified against their digests, so this cannot poison
@@ -88,14 +98,15 @@ impl Permission {
     pub fn parse(text: &str) -> Result<Option<Self>, String> {
         Ok(Some(match text.trim().to_ascii_lowercase().as_str() {
             "nothing" | "none" => return Ok(None),
+            "monitor" => Self::Monitor,
             "pull" | "read" => Self::Pull,
             "store" => Self::Store,
             "push" | "write" => Self::Push,
             "admin" => Self::Admin,
             _ => {
                 return Err(format!(
-                    "{text:?}: expected \"nothing\", \"pull\", \"store\", \"push\" or \"admin\"; each \
-                     includes those before it"
+                    "{text:?}: expected \"nothing\", \"monitor\", \"pull\", \"store\", \"push\" or \
+                     \"admin\"; each includes those before it"
                 ));
             }
         }))
@@ -105,6 +116,7 @@ impl Permission {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
+            Self::Monitor => "monitor",
             Self::Pull => "pull",
             Self::Store => "store",
             Self::Push => "push",
@@ -112,9 +124,6 @@ impl Permission {
         }
     }
 }
-
-/// The name of the token with which a new cluster accepts pushes.
-pub const INITIAL_TOKEN: &str = "push";
 
 /// The name of the background tasks that fetch the keys of issuers.
 pub const ISSUER_KEYS_TASK: &str = "issuer-keys";

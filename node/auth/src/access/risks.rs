@@ -34,6 +34,17 @@ impl Access {
         gains.chain(losses).chain(keys).collect()
     }
 
+    /// Returns `true` if anonymous callers have any permission, in some instance and on some port.
+    #[must_use]
+    pub fn admits_anonymous(&self) -> bool {
+        let mut places = places(self, self).into_iter();
+        places.any(|(port, instance)| {
+            self.decide(&Identity::Anonymous, port, instance)
+                .may
+                .is_some()
+        })
+    }
+
     /// Returns `true` if anonymous callers may pull in this instance or in one below it.
     #[must_use]
     pub fn is_public_within(&self, prefix: &str) -> bool {
@@ -43,9 +54,7 @@ impl Access {
             } else {
                 prefix
             };
-            self.decide(&Identity::Anonymous, port, instance)
-                .may
-                .is_some()
+            self.may_pull(&Identity::Anonymous, port, instance)
         })
     }
 
@@ -154,7 +163,7 @@ mod tests {
         };
         for (old, new, expected) in [
             (closed(), public(), "anonymous callers may pull"),
-            (public(), String::new(), "anonymous callers may admin"),
+            (String::new(), public(), "anonymous callers may pull"),
             (
                 closed(),
                 anyone("may='pull', instance='a', port=1"),

@@ -219,6 +219,11 @@ impl Rule {
         are_met.filter(|are_met| !are_met || in_name.all(|it| caller.knows(it)))
     }
 
+    /// Returns `true` if the callers that this rule decides may not even pull.
+    pub(super) fn closes(&self) -> bool {
+        self.may < Some(Permission::Pull)
+    }
+
     /// Returns `true` unless the rule is certain not to match this caller and port.
     pub(super) fn may_be_for(&self, identity: &Identity, port: u16) -> bool {
         self.applies_to(identity, port) != Some(false)

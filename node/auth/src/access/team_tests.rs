@@ -139,15 +139,15 @@ fn a_rule_draws_a_warning_unless_it_names_an_owner() {
 }
 
 #[test]
-fn closing_an_instance_shows_who_loses_it_and_warns_of_its_space() {
+fn closing_an_instance_shows_who_loses_it_and_reports_its_open_space() {
     let open = "{ who = 'certificate:ci', may = 'push' }, { who = 'anyone', may = 'pull' }";
     let closed = |instance| {
         rules(&format!(
             "{{ who = 'anyone', instance = {instance}, may = 'nothing' }}, {open}"
         ))
     };
-    assert!(closed("'team'").warnings().concat().contains("\"kv/team\""));
-    assert_eq!(closed("['team', 'kv/team']").warnings(), [""; 0]);
+    let is_space_open = |instance| closed(instance).instances_with_open_spaces().count() > 0;
+    assert!(is_space_open("'team'") && !is_space_open("['team', 'kv/team']"));
     let effects = Vec::from_iter(
         closed("'team'")
             .effects_since(&rules(open))
@@ -173,7 +173,6 @@ fn a_token_shares_a_rule_only_if_that_grants_the_same() {
     let grant = Grant {
         may: Permission::Push,
         instance: None,
-        others: None,
     };
     for (before, shares) in [
         (format!("{closed}{role}{last}"), true),

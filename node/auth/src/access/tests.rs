@@ -71,7 +71,7 @@ fn the_first_rule_that_fits_decides() {
     // A caller that no rule matches has no access.
     let only_ci = r#"rule = [{ who = "certificate:ci", may = "admin" }]"#;
     assert_eq!(may(only_ci, &Identity::Anonymous, ""), None);
-    assert_eq!(may("", &Identity::Anonymous, ""), Some(Permission::Admin));
+    assert_eq!(may("", &Identity::Anonymous, ""), None);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn rights_are_read_as_people_write_them() {
     for (written, cause) in [
         (
             "'all'",
-            r#"rule 1: may = "all": expected "nothing", "pull", "store", "push" or "admin""#,
+            r#"rule 1: may = "all": expected "nothing", "monitor", "pull", "store", "push" or "admin""#,
         ),
         ("['nothing', 'push']", "beside a permission"),
         ("[]", "empty list"),
@@ -222,11 +222,12 @@ fn tokens_are_found_in_every_place_where_clients_put_them() {
 
 /// A reverse proxy may have required the credentials and forwarded them.
 #[test]
-fn without_rules_credentials_of_others_are_no_obstacle() {
+fn without_rules_unknown_credentials_are_no_obstacle_to_the_operator() {
     let mut headers = HeaderMap::new();
     headers.insert(AUTHORIZATION, "Basic dXNlcjpwYXNz".parse().unwrap());
     let identify = |rules| {
         let access = Access::parse(rules).unwrap();
+        let access = access.of_operator().unwrap_or(access);
         access.identify(&Identity::Anonymous, &headers, &Uri::from_static("/"))
     };
     assert_eq!(identify(""), Identity::Anonymous);

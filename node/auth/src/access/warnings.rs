@@ -2,7 +2,7 @@
 
 use weir_core::types::instance_name;
 
-use super::{Access, SPACES, identity::Who, rule::Rule, strangers::Opening};
+use super::{Access, SPACES, identity::Who, isolation::space_of, rule::Rule, strangers::Opening};
 
 impl Access {
     /// Returns one warning for each rule that never applies, or that allows more than it appears
@@ -13,7 +13,7 @@ impl Access {
         if self.rules.is_empty()
             && (!self.credentials.is_empty() || !self.issuers.is_empty() || self.login.is_some())
         {
-            warnings.push("there are tokens but no [[rule]], so everyone may do everything".into());
+            warnings.push("there are tokens but no [[rule]], so they may do nothing".into());
         }
         let openings = self.openings();
         for (index, rule) in self.rules.iter().enumerate() {
@@ -26,7 +26,7 @@ impl Access {
                         .find(|it| it.rule == rule)
                         .and_then(opening_warning),
                 )
-                .chain(self.open_space(rule))
+                .chain(self.open_space(rule).filter(|_| !rule.closes()))
                 .chain(unlikely_instance(rule));
             warnings.extend(found.map(|text| format!("rule {} {text}", rule.number)));
         }
@@ -70,12 +70,9 @@ impl Access {
     }
 
     /// Returns a warning if a rule restricts an instance, but not the key-value space of that name.
-    fn open_space(&self, rule: &Rule) -> Option<String> {
-        let name = rule
-            .instance
-            .as_deref()
-            .filter(|it| !it.contains('/') && !["", SPACES].contains(it))?;
-        let (space, port) = (format!("{SPACES}/{name}"), rule.port.unwrap_or(0));
+    pub(super) fn open_space(&self, rule: &Rule) -> Option<String> {
+        let name = rule.instance.as_deref()?;
+        let (space, port) = (space_of(name)?, rule.port.unwrap_or(0));
         let is_general = |it: &&Rule| {
             it.instance
                 .as_deref()
@@ -104,7 +101,8 @@ impl Access {
 
 /// Returns a warning if no client is likely to send this instance name.
 fn unlikely_instance(rule: &Rule) -> Option<String> {
-    let name = rule.instance.as_deref()?;
+    let name = rule.instance.as_deref();
+    let name = name.filter(|it| instance_name::impossible_instance(it).is_none())?;
     let advice = match name.contains('{') && rule.claims.is_none() {
         true => "Braces stand for claims only in a rule that has the key claims",
         false => instance_name::unlikely_instance(name)?,
@@ -194,9 +192,7 @@ mod tests {
     fn an_instance_that_no_client_would_name_is_reported() {
         let warns =
             |name| !warnings(&[&format!("who = 'anyone', instance = '{name}'")], "").is_empty();
-        for name in [
-            "a, b", "a,b", "a|b", "a ", "a\u{a0}", "/a", "a//b", "./a", "a\\b",
-        ] {
+        for name in ["a, b", "a,b", "a|b"] {
             assert!(warns(name), "{name}");
         }
         for name in ["", "a", "a/b.c", "team a"] {
@@ -221,7 +217,7 @@ mod tests {
                 "{who}: {found}"
             );
         }
-        assert!(warnings(&[], github)[0].contains("everyone may do everything"));
+        assert!(warnings(&[], github)[0].contains("may do nothing"));
     }
 
     #[test]

@@ -2,11 +2,17 @@
 //!
 //! Each batch of chunks is a call of its own, so an interruption repeats only the batches in
 //! transit. The server verifies the whole blob when it joins them.
+//!
+//! A server cannot tell that chunks belong to a purged blob. So while the first ones are looked up,
+//! Weir is asked to splice the blob from itself, which succeeds only if it wants no upload.
 
 use std::{collections::HashMap, ops::RangeInclusive};
 
 use bytes::{Bytes, BytesMut};
-use futures::{Stream, StreamExt, TryStreamExt, stream, stream::BoxStream};
+use futures::{
+    FutureExt, Stream, StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use tonic::{Code, Status};
 use weir_core::{
     Digest, Keyspace,
@@ -24,6 +30,7 @@ use weir_replication::chunking::chunk_lengths;
 use crate::{
     STREAM_BYTES,
     compression::{compute, smallest_form},
+    instance::Instance,
 };
 
 /// The sizes of the blobs that are worth two more round trips, and whose list of chunks fits into a
@@ -38,19 +45,23 @@ const MAX_CONCURRENT_WINDOWS: usize = STREAM_BYTES as usize / WINDOW_BYTES;
 
 pub(super) async fn upload(
     client: &Client,
-    features: &Features,
+    instance: &Instance,
     blob: Digest,
     buffers: BoxStream<'static, Result<Bytes, Status>>,
 ) -> Result<(), Status> {
     // The client would have to send the whole blob again, so these calls try harder than others.
     let mut client = client.clone();
     client.retries = Retries::STANDARD;
+    let (prober, is_weir) = (client.clone().without_retries(), instance.is_weir);
+    let probe = async move { is_weir && prober.splice(blob, &[blob]).await.is_ok() };
+    let is_unwanted = probe.boxed().shared();
     let send = |chunks| {
         let task = spawn(upload_missing(
             client.clone(),
-            *features,
+            instance.features,
             chunks,
             blob.space,
+            is_unwanted.clone(),
         ));
         let mut task = AbortOnDrop(task);
         async move {
@@ -62,6 +73,9 @@ pub(super) async fn upload(
         .map_ok(send)
         .try_buffered(MAX_CONCURRENT_WINDOWS);
     let chunks = sent.boxed().try_concat().await?;
+    if is_unwanted.await {
+        return Ok(());
+    }
     client
         .splice(blob, &chunks)
         .await
@@ -105,10 +119,15 @@ async fn upload_missing(
     features: Features,
     chunks: Vec<Bytes>,
     space: Keyspace,
+    is_unwanted: impl Future<Output = bool>,
 ) -> Result<Vec<Digest>, Status> {
     let chunks = compute(move || Verified::of_all(chunks, space)).await?;
     let digests = Vec::from_iter(chunks.iter().map(Verified::digest));
-    let missing = Vec::from_iter(client.find_missing(&digests).await?);
+    let (missing, is_unwanted) = tokio::join!(client.find_missing(&digests), is_unwanted);
+    if is_unwanted {
+        return Ok(digests);
+    }
+    let missing = Vec::from_iter(missing?);
     let chunks =
         HashMap::<_, _>::from_iter(chunks.into_iter().map(|it| (it.digest(), it.into_bytes())));
     for batch in batches(&missing, features.batch_bytes) {

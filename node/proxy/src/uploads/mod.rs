@@ -100,7 +100,7 @@ impl Proxy {
             name.is_compressed,
         );
         let written = match is_chunked {
-            true => chunked::upload(&client, features, blob, buffers).await,
+            true => chunked::upload(&client, &instance, blob, buffers).await,
             false => upload_compressed(&client, blob, buffers).await,
         };
         match written {

@@ -47,6 +47,11 @@ pub struct TreePage {
     pub next_page_token: String,
 }
 
+impl prost::Name for TreePage {
+    const NAME: &'static str = "TreePage";
+    const PACKAGE: &'static str = module_path!();
+}
+
 impl Client {
     /// Returns those of `blobs` that the server is missing. Pass at most [`MAX_CALL_DIGESTS`].
     pub async fn find_missing(&self, blobs: &[Digest]) -> Result<HashSet<Digest>, Status> {

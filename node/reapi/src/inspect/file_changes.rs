@@ -1,7 +1,7 @@
 //! Lists the differences between two trees in path order. Directories that are identical in both
 //! are not read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use weir_core::{Digest, types::units::display::bytes_text};
 
@@ -70,6 +70,9 @@ impl FileChanges {
     }
 
     pub async fn next(&mut self, source: &dyn Source) -> Result<Option<FileChange>, Error> {
+        // A pair of directories that was opened in this call has had no change. Without this set, a
+        // few that repeat each other would keep the search busy for years.
+        let mut opened = HashSet::new();
         while let Some(change) = self.unvisited.pop() {
             let is_ahead = change.path.split('/').gt(self.after.split('/'));
             let leads_to_start =
@@ -79,7 +82,9 @@ impl FileChanges {
                 (Some(Node::Directory(old)), Some(Node::Directory(new)))
                     if is_ahead || leads_to_start() =>
                 {
-                    self.open(source, &change.path, [*old, *new]).await?;
+                    if !is_ahead || opened.insert([*old, *new]) {
+                        self.open(source, &change.path, [*old, *new]).await?;
+                    }
                 }
                 _ if is_ahead => return Ok(Some(change)),
                 _ => {}

@@ -149,6 +149,28 @@ async fn file_changes_come_in_order_and_can_be_resumed_anywhere() {
 }
 
 #[tokio::test]
+async fn trees_that_repeat_themselves_and_differ_in_no_file_are_compared_at_once() {
+    let mut memory = Memory::default();
+    let with_properties = Directory {
+        node_properties: Some(Default::default()),
+        ..Directory::default()
+    };
+    let [old, new] = [Directory::default(), with_properties].map(|mut directory| {
+        for _ in 0..60 {
+            let digest = Some(to_wire(memory.put(directory.encode_to_vec())));
+            let child = |name: &str| DirectoryNode {
+                name: name.into(),
+                digest: digest.clone(),
+            };
+            directory.directories = vec![child("a"), child("b")];
+        }
+        Some(memory.put(directory.encode_to_vec()))
+    });
+    let changes = FileChanges::new(old, new, "").take(&memory, 10).await;
+    assert_eq!(changes.unwrap(), []);
+}
+
+#[tokio::test]
 async fn a_rebuild_is_traced_to_the_dependency_where_it_began() {
     let mut memory = Memory::default();
     for (key, flags) in [("1", "-O2"), ("2", "-O3")] {

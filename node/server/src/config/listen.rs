@@ -35,13 +35,16 @@ pub struct ListenConfig {
     /// The address for the other nodes. Never expose it to clients.
     #[serde(deserialize_with = "one")]
     pub peer: SocketAddr,
-    /// The address for health checks, metrics and the `weir` commands. It is on loopback by
-    /// default, since without access rules anybody who reaches it over TLS may change the cluster.
+    /// The address for health checks, metrics and the `weir` commands.
     #[serde(deserialize_with = "one")]
     pub admin: SocketAddr,
     /// Whether the client ports also serve metrics, the dashboard and the admin commands. They do
     /// so only over TLS, and only to credentials that have the permission.
     pub public_admin: bool,
+    /// Further host names under which clients reach this node without TLS, such as that of a load
+    /// balancer. A port without TLS serves HTTP only for these, `localhost`, IP addresses, the
+    /// machine's name, and the names in `[advertise]` and `tls.names`.
+    pub names: Vec<String>,
     /// Maximum number of open connections on each port, since each takes memory and a file
     /// descriptor. One address or certificate may use half of them. Further connections are closed
     /// immediately.
@@ -59,6 +62,7 @@ impl Default for ListenConfig {
             peer: ([0, 0, 0, 0], 8981).into(),
             admin: ([127, 0, 0, 1], 8982).into(),
             public_admin: false,
+            names: Vec::new(),
             connections: DEFAULT_CONNECTIONS,
             trusted_proxies: Vec::new(),
         }

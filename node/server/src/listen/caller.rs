@@ -4,7 +4,10 @@
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use weir_auth::access::{AppliedAccess, Denied, Identity, Permission, Permit, Verdict};
-use weir_core::{DigestFunction, Keyspace};
+use weir_core::{
+    DigestFunction, Keyspace,
+    types::instance_name::{InstanceError, InstanceScope},
+};
 use weir_proto::cluster::{
     BuildEntry,
     build_entry::{Cache, Outcome},
@@ -13,7 +16,6 @@ use weir_state::{RefKey, refs::artifact_name::ArtifactName};
 
 use super::{
     admission::calls::Call,
-    instance::{InstanceError, InstanceScope},
     notes::{CallNotes, Noted},
     port::Port,
     proxies::Route,
@@ -57,9 +59,14 @@ pub struct Caller {
     function: Option<DigestFunction>,
 }
 
+/// The error of a call that names an invalid instance. Each protocol converts it to its own status.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct InvalidInstance(#[from] InstanceError);
+
 impl Connection {
     /// Validates an instance name, and returns the caller scoped to that instance.
-    pub fn caller(&self, instance: impl Into<String>) -> Result<Caller, InstanceError> {
+    pub fn caller(&self, instance: impl Into<String>) -> Result<Caller, InvalidInstance> {
         let name = match &self.access {
             Some(access) => access.rules.canonical_instance(instance.into()),
             None => instance.into(),
@@ -79,9 +86,9 @@ impl Connection {
         Ok(rules.decide(&self.identity, self.local_port, instance))
     }
 
-    /// Checks that the sender may inspect the cluster (`pull`) or change it (`admin`). On the admin
-    /// port, callers on the node's own machine are always allowed, so that no rule can lock
-    /// everybody out.
+    /// Checks that the sender may inspect the cluster (`monitor` or `pull`) or change it (`admin`).
+    /// On the admin port, root and the node's user are always allowed from the node's own machine,
+    /// so that no rule can lock everybody out.
     pub fn check_operator(&self, permission: Permission) -> Result<(), Denied> {
         if self.is_local_operator() {
             return Ok(());
@@ -90,7 +97,17 @@ impl Connection {
             self.check_public_admin()?;
             self.check_credentials()?;
         }
-        self.check(permission, "").map(drop)
+        self.check(permission, "")
+            .map(drop)
+            .map_err(|denied| match denied {
+                Denied::Unauthenticated(reason) if self.port == Port::Admin && self.is_local() => {
+                    Denied::Unauthenticated(format!(
+                        "{reason}, or run this as root or as the node's user"
+                    ))
+                }
+                Denied::CutOff { .. } => Denied::CutOff { is_miss: false },
+                denied => denied,
+            })
     }
 
     /// Checks that the sender may query refs, results and the history. That takes only the
@@ -104,7 +121,9 @@ impl Connection {
         }
         match self.identity {
             Identity::Rejected(_) => Err(denied),
-            _ => self.highest_permission().map(drop).ok_or(denied),
+            _ if self.is_cut_off() => Err(denied),
+            _ if self.highest_permission() >= Some(Permission::Pull) => Ok(()),
+            _ => Err(denied),
         }
     }
 
@@ -160,7 +179,19 @@ impl Connection {
             self.verdict("")
                 .is_ok_and(|verdict| verdict.may == Some(Permission::Admin))
         };
-        self.is_local_operator() || is_admin() || self.check(Permission::Pull, instance).is_ok()
+        self.is_local_operator()
+            || (is_admin() && !self.is_cut_off())
+            || self.check(Permission::Pull, instance).is_ok()
+    }
+
+    /// Returns `true` if the metrics may name `instance` to the sender. For a caller that may only
+    /// monitor, that takes a rule for the instance.
+    pub fn may_monitor(&self, instance: &str) -> bool {
+        let is_granted = |(own, general): (Verdict, Verdict)| {
+            own.may.is_some() && (instance.is_empty() || own.rule != general.rule)
+        };
+        let verdicts = self.verdict(instance).ok().zip(self.verdict("").ok());
+        self.may_see(instance) || verdicts.is_some_and(is_granted)
     }
 
     /// Returns `true` if a listing may show this ref to the sender. Where the sender may pull only
@@ -200,15 +231,32 @@ impl Connection {
         rules.highest_permission(&self.identity, self.local_port)
     }
 
-    fn is_local_operator(&self) -> bool {
-        let is_local = |address: &SocketAddr| address.ip().to_canonical().is_loopback();
-        self.port == Port::Admin
-            && self.route.trusted.is_none()
+    fn is_cut_off(&self) -> bool {
+        self.access.as_ref().is_some_and(|it| it.is_cut_off)
+    }
+
+    pub(super) fn is_local_operator(&self) -> bool {
+        self.port == Port::Admin && self.is_own_user()
+    }
+
+    /// Returns `true` if the sender is root or the node's own user, on the node's machine.
+    pub(super) fn is_own_user(&self) -> bool {
+        self.is_local() && !self.route.is_other_user
+    }
+
+    fn is_local(&self) -> bool {
+        let is_loopback = |address: &SocketAddr| address.ip().to_canonical().is_loopback();
+        self.route.trusted.is_none()
             && !self.route.is_remote
-            && self.address.as_ref().is_some_and(is_local)
+            && self.address.as_ref().is_some_and(is_loopback)
     }
 
     fn check(&self, permission: Permission, instance: &str) -> Result<Permit, Denied> {
+        // The status and the metrics matter most when the quorum is lost.
+        if self.is_cut_off() && permission > Permission::Monitor {
+            let is_miss = permission == Permission::Pull;
+            return Err(Denied::CutOff { is_miss });
+        }
         let verdict = self.verdict(instance)?;
         let permit = verdict.check(permission, &self.identity, instance)?;
         if permit == Permit::Keep && permission > Permission::Pull && !self.is_secure {
@@ -270,6 +318,14 @@ impl Caller {
         self.check(Permission::Pull).map(drop)
     }
 
+    /// Like [`Self::check_pull`], but returns `false` if this node gives only misses.
+    pub fn is_served(&self) -> Result<bool, Denied> {
+        match self.check_pull() {
+            Err(Denied::CutOff { .. }) => Ok(false),
+            checked => checked.map(|()| true),
+        }
+    }
+
     /// Checks that the caller has a permission in its instance. Use this for operations that write
     /// nothing.
     pub fn check(&self, permission: Permission) -> Result<Permit, Denied> {
@@ -319,13 +375,18 @@ impl Caller {
         access.is_some_and(|it| it.rules.fallback(self.instance()).is_some())
     }
 
+    /// Returns `true` if an upstream for `prefix` may learn what the caller looks up.
+    pub fn shares_upstreams(&self, prefix: &str) -> bool {
+        let access = self.connection.access.as_ref();
+        access.is_some_and(|it| it.rules.shares_upstreams(self.instance(), prefix))
+    }
+
     /// Returns `true` if anonymous callers may read in the caller's instance.
     pub fn is_public(&self) -> bool {
         let connection = &self.connection;
         connection.access.as_ref().is_some_and(|access| {
             let (port, instance) = (connection.local_port, self.instance());
-            let verdict = access.rules.decide(&Identity::Anonymous, port, instance);
-            verdict.may >= Some(Permission::Pull)
+            access.rules.may_pull(&Identity::Anonymous, port, instance)
         })
     }
 
@@ -407,6 +468,7 @@ mod tests {
 
     #[test]
     fn a_client_port_gives_operator_rights_only_to_credentials_over_tls() {
+        const OPEN: &str = "rule = [{ who = 'anyone', may = 'admin' }]";
         let operator = || Connection {
             address: Some(([127, 0, 0, 1], 7).into()),
             identity: Identity::Token("operator".into()),
@@ -416,8 +478,7 @@ mod tests {
                 has_public_admin: true,
                 ..Route::default()
             },
-            // Without rules, every caller has every permission.
-            access: AccessSource::fixed(Access::default()).now(),
+            access: AccessSource::fixed(Access::parse(OPEN).unwrap()).now(),
             ..connection()
         };
         assert_eq!(operator().check_operator(Permission::Admin), Ok(()));
@@ -494,11 +555,13 @@ mod tests {
         );
         let one_instance = "{ who = 'anyone', instance = 'a', may = 'nothing' },
                             { who = 'anyone', instance = 'b', may = 'store' }";
+        let open = "{ who = 'anyone', may = 'admin' }";
         let shadowed = "{ who = 'anyone', may = 'nothing' }, { who = 'anyone', may = 'push' }";
         for (rules, identity, is_secure, is_guest) in [
-            ("", Identity::Anonymous, true, false),
-            ("", Identity::Anonymous, false, true),
-            ("", Identity::Rejected("expired"), true, true),
+            ("", Identity::Anonymous, true, true),
+            (open, Identity::Anonymous, true, false),
+            (open, Identity::Anonymous, false, true),
+            (open, Identity::Rejected("expired"), true, true),
             (public, Identity::Anonymous, true, true),
             (public, known(), true, false),
             (closed, known(), true, true),

@@ -9,11 +9,11 @@ use weir_proto::rpc;
 
 use super::{
     admission::{calls::TooManyCalls, memory_budget::Overloaded, request::RequestError},
-    instance::InstanceError,
+    caller::InvalidInstance,
 };
 
-impl From<InstanceError> for Status {
-    fn from(error: InstanceError) -> Self {
+impl From<InvalidInstance> for Status {
+    fn from(error: InvalidInstance) -> Self {
         Self::invalid_argument(error.to_string())
     }
 }

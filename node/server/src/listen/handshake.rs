@@ -20,7 +20,8 @@ use super::{
     accept::Accepted,
     caller::Connection,
     connections::{ConnectionSlot, Connections},
-    port::{Port, PortTls},
+    local_user::{self, Stranger},
+    port::{Port, PortTls, StrangerReport},
     proxies::{Proxies, Route, is_local},
     proxy_protocol, wrong_protocol,
 };
@@ -48,7 +49,7 @@ pub(super) struct Handshake {
     pub(super) connections: Arc<Connections>,
     pub(super) stall: Option<Duration>,
     pub(super) unread: Option<WindowBudget>,
-    pub(super) filter: Option<super::port::ConnectionFilter>,
+    pub(super) on_stranger: Option<StrangerReport>,
 }
 
 /// The reason why a client's connection is not accepted.
@@ -103,14 +104,21 @@ impl Handshake {
         address: SocketAddr,
     ) -> Result<Accepted, HandshakeError> {
         let mut slot = self.connections.admit().ok_or(HandshakeError::TooMany)?;
-        if let Some(admits) = self.filter.clone() {
-            let local = stream.local_addr()?;
-            let is_admitted = weir_core::blocking::run(move || admits(address, local)).await;
-            if !is_admitted.unwrap_or(false) {
+        let own = stream.local_addr()?;
+        let mut connection = self.connection(address, own);
+        if self.port != Port::Peer
+            && address.ip().to_canonical().is_loopback()
+            && let Err(stranger) = local_user::check(address, own)
+        {
+            if let Some(report) = &self.on_stranger {
+                report(&stranger);
                 return Err(HandshakeError::Filtered);
             }
+            if let Stranger::Unknown(_) = stranger {
+                tracing::warn!("a local connection needs credentials, because {stranger}");
+            }
+            connection.route.is_other_user = true;
         }
-        let mut connection = self.connection(&stream, address);
         let client = match connection.route.trusted {
             None => Some(address),
             Some(ProxyMechanism::XForwardedFor { .. } | ProxyMechanism::Forwarded { .. }) => None,
@@ -232,18 +240,17 @@ impl Handshake {
         }
     }
 
-    fn connection(&self, stream: &TcpStream, address: SocketAddr) -> Connection {
-        let own = stream.local_addr().ok();
+    fn connection(&self, address: SocketAddr, own: SocketAddr) -> Connection {
         Connection {
             port: self.port,
-            local_port: own.map_or(0, |own| own.port()),
+            local_port: own.port(),
             address: Some(address),
             identity: Identity::Anonymous,
             is_secure: false,
             is_tls: false,
             route: Route {
                 trusted: ProxyMechanism::of(address.ip(), &self.proxies.trusted),
-                is_remote: !own.is_some_and(|own| is_local(address.ip(), own.ip())),
+                is_remote: !is_local(address.ip(), own.ip()),
                 has_public_admin: self.public_admin,
                 ..Route::default()
             },
@@ -314,7 +321,7 @@ mod tests {
             ),
             stall: None,
             unread: None,
-            filter: None,
+            on_stranger: None,
         };
         for kind in [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset] {
             let left = handshake.rejection(&kind.into());

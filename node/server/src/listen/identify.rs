@@ -12,6 +12,7 @@ use tower::{Service, ServiceExt};
 use weir_auth::access::{AccessSource, AppliedAccess, Identity};
 
 use super::{GzipOffered, caller::Connection, via::Via};
+use crate::readiness::is_health_check;
 
 /// A service wrapper that authenticates the caller of each request.
 #[derive(Clone)]
@@ -42,7 +43,13 @@ where
         if self.gzip {
             request.extensions_mut().insert(GzipOffered);
         }
-        let waiting = match self.access.now() {
+        let is_urgent = || {
+            let connection = request.extensions().get::<Connection>();
+            is_health_check(request.uri().path())
+                || connection.is_some_and(Connection::is_local_operator)
+        };
+        let is_ready = self.access.is_settled() || is_urgent();
+        let waiting = match self.access.now().filter(|_| is_ready) {
             Some(access) => match identify(&mut request, access, true) {
                 None => return Either::Left(self.inner.call(request)),
                 waiting => waiting,
@@ -72,10 +79,15 @@ where
 /// again.
 fn identify<B>(
     request: &mut Request<B>,
-    access: AppliedAccess,
+    mut access: AppliedAccess,
     may_wait: bool,
 ) -> Option<(BoxFuture<'static, ()>, AppliedAccess)> {
-    let known = &request.extensions().get::<Connection>()?.identity;
+    let connection = request.extensions().get::<Connection>()?;
+    // A proxy that runs as root forwards the requests of others.
+    if connection.is_own_user() && !connection.route.is_forwarded {
+        access = access.for_operator();
+    }
+    let known = &connection.identity;
     let (headers, uri) = (request.headers(), request.uri());
     // Otherwise any web page could act with its browser's address and credentials (cross-site
     // request forgery). Browsers send `Origin` in every request that may change something.

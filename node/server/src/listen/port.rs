@@ -7,7 +7,7 @@ use weir_net::http2::{
     BETWEEN_NODES, Http2Settings, LinkSpeed, WIDEST_WINDOW, WINDOW_MAX, WindowBudget,
 };
 
-use super::{connections::ConnectionLimits, proxies::Proxies};
+use super::{connections::ConnectionLimits, local_user::Stranger, proxies::Proxies};
 use crate::config::{ApiConfig, DEFAULT_CONNECTIONS, ShutdownConfig, TrustedProxy};
 
 /// Maximum number of open streams on a connection. BuildStream opens tens, and a proxy in front of
@@ -67,9 +67,8 @@ pub struct GzipOffered;
 #[derive(Clone, Default)]
 pub struct SlowLink(pub Arc<LinkSpeed>);
 
-/// A function that decides whether a connection is served, given the client's address and the
-/// port's. It may block.
-pub(super) type ConnectionFilter = Arc<dyn Fn(SocketAddr, SocketAddr) -> bool + Send + Sync>;
+/// A function that is told why a connection was closed.
+pub(super) type StrangerReport = Arc<dyn Fn(&Stranger) + Send + Sync>;
 
 /// The address, protocols, TLS configuration and limits of one port.
 #[derive(Clone)]
@@ -95,7 +94,10 @@ pub struct PortSettings {
     /// The memory budget for request bytes that were received but not read by their handler yet, or
     /// `None` for no limit.
     pub(super) unread: Option<WindowBudget>,
-    pub(super) filter: Option<ConnectionFilter>,
+    /// If set, the port closes the connections of everybody but this process's user and root.
+    pub(super) on_stranger: Option<StrangerReport>,
+    /// The host names that requests without TLS may have, besides `localhost` and IP addresses.
+    pub(super) names: Vec<String>,
     /// How long calls in progress may take to finish when the node stops.
     pub(super) stop_limit: Duration,
 }
@@ -118,7 +120,8 @@ impl PortSettings {
             connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
             stall: None,
             unread: None,
-            filter: None,
+            on_stranger: None,
+            names: Vec::new(),
             stop_limit: ShutdownConfig::default().grace(),
         }
     }
@@ -141,7 +144,8 @@ impl PortSettings {
             connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
             stall: None,
             unread: None,
-            filter: None,
+            on_stranger: None,
+            names: Vec::new(),
             stop_limit: Duration::from_secs(1),
         }
     }
@@ -165,7 +169,8 @@ impl PortSettings {
             connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
             stall: None,
             unread: None,
-            filter: None,
+            on_stranger: None,
+            names: Vec::new(),
             stop_limit: Duration::from_secs(1),
         }
     }
@@ -223,11 +228,19 @@ impl PortSettings {
         }
     }
 
-    /// Closes each new connection for which `filter` returns `false`.
+    /// Serves only this process's user and root, and reports each other connection.
     #[must_use]
-    pub fn with_filter(self, filter: ConnectionFilter) -> Self {
-        let filter = Some(filter);
-        Self { filter, ..self }
+    pub fn for_own_user(self, report: StrangerReport) -> Self {
+        Self {
+            on_stranger: Some(report),
+            ..self
+        }
+    }
+
+    /// Sets the host names of this node.
+    #[must_use]
+    pub fn with_names(self, names: Vec<String>) -> Self {
+        Self { names, ..self }
     }
 
     /// Sets the maximum number of open connections.

@@ -41,6 +41,8 @@ pub struct Route {
     pub(super) is_https: Option<bool>,
     /// `true` if the connection's addresses show that its caller may be on another machine.
     pub(super) is_remote: bool,
+    /// `true` if a loopback connection is not known to belong to the node's user or to root.
+    pub(super) is_other_user: bool,
     /// `true` on a client port that also serves operators (`listen.public_admin`).
     pub has_public_admin: bool,
 }

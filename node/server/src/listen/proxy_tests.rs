@@ -51,7 +51,7 @@ async fn serve(port: fn(SocketAddr) -> PortSettings, proxy: &str) -> SocketAddr 
 /// Sends a request and returns the response body, or `None` if the connection is closed without
 /// one.
 async fn send_request(stream: &mut TcpStream, headers: &str) -> Option<String> {
-    let request = format!("GET / HTTP/1.1\r\nhost: weir\r\n{headers}\r\n");
+    let request = format!("GET / HTTP/1.1\r\nhost: localhost\r\n{headers}\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;
     let mut response = Vec::with_capacity(1 << 10);
     let reading = timeout(LIMIT, stream.read_buf(&mut response));

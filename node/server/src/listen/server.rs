@@ -15,8 +15,8 @@ use weir_core::task::spawn;
 use weir_net::http2::WindowBudget;
 
 use super::{
-    ConnectionCounts, accept::accept, connections::Connections, handshake::Handshake,
-    identify::Identified, port::PortSettings, protocols::Protocols,
+    ConnectionCounts, accept::accept, connections::Connections, handshake::Handshake, host_name,
+    identify::Identified, port::PortSettings, protocols::Protocols, status_limit,
 };
 
 /// The end of the grace period, in which the port is closed so that its last requests can finish.
@@ -105,7 +105,8 @@ impl Listener {
             connections,
             stall,
             unread,
-            filter,
+            on_stranger,
+            names,
             stop_limit,
         } = self.settings;
         let connections = Connections::new(port, connections, &self.counts);
@@ -118,7 +119,7 @@ impl Listener {
             connections: Arc::clone(&connections),
             stall,
             unread,
-            filter,
+            on_stranger,
         };
         let service = Identified {
             inner: service,
@@ -126,8 +127,13 @@ impl Listener {
             gzip,
         };
         let respond = move |request| {
+            if let Some(rejection) = host_name::rejection(&request, &names) {
+                return std::future::ready(rejection).boxed();
+            }
             let response = service.clone().call(request);
-            response.map(|Ok(response)| response.map(Body::new)).boxed()
+            response
+                .map(|Ok(response)| status_limit::bounded(response))
+                .boxed()
         };
         let stop = CancellationToken::new();
         let protocols = Arc::new(Protocols {
@@ -229,7 +235,7 @@ mod tests {
         let server = listener.serve(service, AccessSource::fixed(Access::default()));
         let mut client = TcpStream::connect(address).await.unwrap();
         let own = client.local_addr().unwrap().to_string();
-        let request = b"GET / HTTP/1.1\r\nhost: weir\r\nconnection: close\r\n\r\n";
+        let request = b"GET / HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
         client.write_all(request).await.unwrap();
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();

@@ -77,7 +77,9 @@ impl Scene {
         let address = listener.address().unwrap();
         let server = listener.serve(
             tower::service_fn(whoami),
-            AccessSource::fixed(Access::default()),
+            AccessSource::fixed(
+                Access::parse("rule = [{ who = 'anyone', may = 'admin' }]").unwrap(),
+            ),
         );
         Self {
             dir,
@@ -138,7 +140,7 @@ async fn send_request(
 ) -> std::io::Result<String> {
     let exchange = async {
         stream
-            .write_all(b"GET / HTTP/1.1\r\nhost: weir\r\n\r\n")
+            .write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n")
             .await?;
         let mut response = vec![0; 4096];
         let length = stream.read(&mut response).await?;
@@ -194,7 +196,8 @@ async fn a_trusted_proxy_names_its_client_over_tls_and_cannot_make_plain_text_se
 async fn a_web_page_cannot_upload_through_a_browser() {
     let scene = Scene::new(PortSettings::client).await;
     let mut stream = scene.connect(None).await.unwrap();
-    let request = b"POST / HTTP/1.1\r\nhost: weir\r\norigin: null\r\nconnection: close\r\n\r\n";
+    let request =
+        b"POST / HTTP/1.1\r\nhost: localhost\r\norigin: null\r\nconnection: close\r\n\r\n";
     stream.write_all(request).await.unwrap();
     let mut response = Vec::new();
     drop(timeout(LIMIT, stream.read_to_end(&mut response)).await);

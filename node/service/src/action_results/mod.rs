@@ -133,7 +133,7 @@ impl ActionResults {
                 let find = |caller| self.find_refreshed(caller, action, action_size, inline);
                 find_with_fallback(caller, fallback.as_ref(), find).await
             }
-            Err(error @ Denied::NoRules) => Err(error.into()),
+            Err(error @ (Denied::NoRules | Denied::CutOff { .. })) => Err(error.into()),
             Err(denied) => {
                 note(Outcome::Denied);
                 return Err(denied.into());

@@ -8,6 +8,7 @@ use weir_auth::access::{Denied, Permission, Permit};
 use weir_core::{BlobHash, clock::unix_now, types::key::ActionKey};
 use weir_proto::{
     cluster::build_entry::{Cache, Outcome},
+    entries,
     reapi::ActionResult,
 };
 use weir_server::listen::{admission::memory_budget::MemoryPermit, caller::Caller};
@@ -23,14 +24,6 @@ use crate::{
     result_bytes,
     result_outputs::{Output, outputs},
 };
-
-/// Number of files, directories and symlinks that a result of any size may have. Each takes about
-/// 200 bytes when decoded, even if it takes only two on the wire.
-const RESULT_ENTRIES: usize = 100_000;
-
-/// A result may have more entries than `RESULT_ENTRIES` if they average at least this many bytes. A
-/// digest alone takes 70.
-const ENTRY_BYTES: usize = 32;
 
 impl ActionResults {
     /// Stores the result of an action, replacing any previous one. Returns the result with the
@@ -142,14 +135,9 @@ impl ActionResults {
 
 /// Rejects an encoded result that would take too much memory to decode.
 pub fn check_entries(result: &Bytes) -> Result<(), Error> {
-    let entries = result_bytes::count_fields(result);
-    let limit = RESULT_ENTRIES.max(result.len() / ENTRY_BYTES);
-    if entries > limit {
-        return Err(Error::invalid(format!(
-            "the result has {entries} entries in {} bytes, the limit for that size is {limit}; \
-             put files into directories (output_directories)",
-            result.len()
-        )));
-    }
-    Ok(())
+    entries::check::<ActionResult>(result).map_err(|reason| {
+        Error::invalid(format!(
+            "{reason}; put files into directories (output_directories)"
+        ))
+    })
 }

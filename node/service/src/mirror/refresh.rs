@@ -2,8 +2,8 @@
 //!
 //! Normally the client gets the copy immediately, and the comparison runs in the background. That
 //! serves an outdated copy one more time, however long ago the upstream changed. So if the copy is
-//! a failed build, or the upstream has `--drop-absent`, the client waits for the comparison, for at
-//! most the lookup timeout.
+//! a failed build, or the upstream has `--drop-absent` or has withdrawn something since the last
+//! comparison, the client waits for the comparison, for at most the lookup timeout.
 
 use std::{future::ready, hash::Hash, sync::Arc, time::Duration};
 
@@ -17,6 +17,7 @@ use crate::{
     copy_error::CopyError,
     jobs::{Job, Jobs},
     sources::{Miss, Reply},
+    withdrawals::CopyDescription,
 };
 
 /// Maximum refresh interval for the copy of a failed build, which makes every dependent build fail
@@ -45,9 +46,18 @@ pub(super) trait Copied: Send + Sync + 'static {
 
     async fn replace(&self, entry: Self::Entry) -> Result<(), CopyError>;
 
-    /// Removes the copy, unless it is protected or has changed, or the upstream's options have
-    /// changed.
-    async fn remove(&self) -> Result<(), CopyError>;
+    async fn describe(&self) -> Result<CopyDescription, CopyError>;
+
+    /// Removes the copy, unless it is pinned or has changed.
+    async fn remove(&self, reason: Removal) -> Result<(), CopyError>;
+}
+
+/// Why a copy is removed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Removal {
+    /// The upstream no longer has the entry. This spares an archived copy, and needs `--drop-absent`.
+    Absent,
+    Withdrawn,
 }
 
 /// Schedules the comparisons of one kind of entry.
@@ -79,16 +89,24 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
         age_seconds >= interval.as_secs() && !self.compared.contains(key, interval)
     }
 
-    /// Starts a comparison with the upstream. If this returns a future, the caller must await it
-    /// and then repeat its lookup.
-    pub(super) fn start(&self, key: K, copy: impl Copied) -> Option<BoxFuture<'_, ()>> {
-        if copy.is_failure() || copy.remote().upstream.config().drop_absent {
-            return Some(self.refresh_now(key, copy).boxed());
+    /// Compares a copy of this age with the upstream's entry, or starts to do so in the background.
+    /// Returns `true` if the caller has to repeat its lookup.
+    pub(super) async fn run(&self, key: K, copy: impl Copied, age_seconds: u64) -> bool {
+        let upstream = &copy.remote().upstream;
+        let predates = |quiet: Duration| {
+            quiet.as_secs() <= age_seconds && !self.compared.contains(&key, quiet)
+        };
+        if copy.is_failure()
+            || upstream.config().drop_absent
+            || upstream.quiet_time().await.is_some_and(predates)
+        {
+            self.refresh_now(key, copy).await;
+            return true;
         }
         self.compared.insert(&key);
         let delay = copy.remote().transfers.activity.quiet();
         self.submit(key, copy, delay);
-        None
+        false
     }
 
     /// Compares a copy immediately. This bypasses the queue, where a few long transfers would delay
@@ -133,13 +151,20 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
     }
 }
 
-/// Returns the upstream's entry if it differs from the copy. With `--drop-absent`, removes the copy
-/// if the upstream confirms that the entry is absent.
+/// Returns the upstream's entry if it differs from the copy. Removes the copy if the upstream has
+/// withdrawn it, or with `--drop-absent` if the upstream confirms that the entry is absent.
 async fn find_replacement<C: Copied>(copy: &C) -> Result<Option<C::Entry>, CopyError> {
-    match copy.compare().await? {
+    let (compared, upstream) = (copy.compare().await?, &copy.remote().upstream);
+    if !matches!(compared, Ok(None))
+        && upstream.quiet_time().await.is_some()
+        && upstream.has_withdrawn(&copy.describe().await?).await?
+    {
+        return copy.remove(Removal::Withdrawn).await.map(|()| None);
+    }
+    match compared {
         Ok(replacement) => Ok(replacement),
-        Err(Miss::Absent) if copy.remote().upstream.config().drop_absent => {
-            copy.remove().await.map(|()| None)
+        Err(Miss::Absent) if upstream.config().drop_absent => {
+            copy.remove(Removal::Absent).await.map(|()| None)
         }
         Err(_) => Ok(None),
     }

@@ -7,12 +7,13 @@
 //! OK but not stored (docs/design/clients.md#pushes-to-a-full-cache): clients skip the rejected
 //! upload and still push the ref, and abort their build if that fails. The same applies to a push
 //! that contains a purged blob (docs/design/retention.md#purges), and to one that would replace a
-//! protected ref (docs/design/retention.md#deciding-a-push).
+//! protected ref (docs/design/retention.md#deciding-a-push). Only the push of a release fails for
+//! lack of space.
 
 mod guard;
 
 use std::sync::{
-    Arc, OnceLock,
+    Arc, OnceLock, Weak,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
@@ -44,11 +45,19 @@ use super::{
     settings::ClusterSettings,
 };
 
+const REFS_ARE_FULL: &str = "the refs take all the space that they may";
+
 /// Function that reports whether any node has recently rejected an upload because it is full.
 pub type RejectionSource = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// Function that returns `true` while retained blobs take all the space that they may.
-type RetentionLimit = Box<dyn Fn() -> bool + Send + Sync>;
+/// The limits on what pushes may add, which depend on the reports of all members.
+pub trait PushLimits: Send + Sync {
+    /// Returns `true` while retained blobs take all the space that they may.
+    fn is_retention_full(&self) -> bool;
+
+    /// Returns the size that all refs together may have.
+    fn ref_limit_bytes(&self) -> u64;
+}
 
 /// Outcome of a push that is acknowledged with OK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,7 +95,7 @@ pub struct Publisher {
     settings: ClusterSettings,
     rejections: RejectionSource,
     guard: Arc<PushGuard>,
-    retention_limit: Arc<OnceLock<RetentionLimit>>,
+    limits: Arc<OnceLock<Weak<dyn PushLimits>>>,
     unkept: Arc<AtomicU64>,
     dropped: DroppedPushes,
 }
@@ -106,16 +115,29 @@ impl Publisher {
             store,
             rejections,
             guard: Arc::new(guard),
-            retention_limit: Arc::default(),
+            limits: Arc::default(),
             unkept: Arc::default(),
             dropped: DroppedPushes::default(),
         }
     }
 
-    /// Makes rules retain no new refs while `is_reached` returns `true`. Only the first call
-    /// counts.
-    pub fn limit_retention(&self, is_reached: impl Fn() -> bool + Send + Sync + 'static) {
-        let _ = self.retention_limit.set(Box::new(is_reached));
+    /// Makes pushes observe these limits. Only the first call counts.
+    pub fn set_limits(&self, limits: Weak<dyn PushLimits>) {
+        let _ = self.limits.set(limits);
+    }
+
+    fn limits(&self) -> Option<Arc<dyn PushLimits>> {
+        self.limits.get()?.upgrade()
+    }
+
+    /// Returns `true` if one of these names is new, and the refs have reached their limit.
+    fn exceeds_ref_limit(&self, names: &[PushedName]) -> bool {
+        let is_new = |name: &PushedName| matches!(self.consensus.applied_ref(&name.key), Ok(None));
+        match self.limits().map_or(u64::MAX, |it| it.ref_limit_bytes()) {
+            // Even a replacement takes space in the log.
+            0 => true,
+            limit => self.consensus.ref_bytes() >= limit && names.iter().any(is_new),
+        }
     }
 
     /// Returns the counter of pushes that were acknowledged but dropped because the store is full.
@@ -136,7 +158,7 @@ impl Publisher {
         match caller.check(Permission::Push) {
             Ok(Permit::Skip) => return Ok(()),
             Ok(_) => {}
-            Err(error @ Denied::NoRules) => return Err(error.into()),
+            Err(error @ (Denied::NoRules | Denied::CutOff { .. })) => return Err(error.into()),
             Err(_) => return Ok(()),
         }
         let volumes = async {
@@ -197,17 +219,36 @@ impl Publisher {
         let names = self.settings.pushed_names(keys, flags);
         let mut push = self.draft(names, target, self.settings.writer(caller), Some(caller));
         (push.value.index_only, push.value.expire_at) = (index_only, expire_at);
-        let prepared = match self.prepare(&self.closures, push, target, &roots).await {
+        let is_release = self.settings.is_release(&push.names);
+        let no_space = |reason| {
+            if is_release {
+                return Err(Error::ReleaseNotStored(reason));
+            }
+            self.unkept.fetch_add(1, Relaxed);
+            let digest = target.digest();
+            tracing::warn!(%digest, "{reason}: a push was acknowledged but dropped");
+            Ok(Published::NotKept(reason))
+        };
+        if self.exceeds_ref_limit(&push.names) {
+            return no_space(REFS_ARE_FULL);
+        }
+        let prepared = match is_release {
+            true => self.prepare_release(push, target, &roots).await,
+            false => self.prepare(&self.closures, push, target, &roots).await,
+        };
+        let prepared = match prepared {
             Ok(prepared) => prepared,
             Err(ClosureError::Purged(blob)) => return Ok(discard(blob, caller)),
             Err(error) if self.is_out_of_space(&error).await => {
-                self.unkept.fetch_add(1, Relaxed);
-                let digest = target.digest();
-                tracing::warn!(%digest, "the store is full: a push was acknowledged but dropped");
-                return Ok(Published::NotKept("the store is full"));
+                return no_space("the store is full");
             }
             Err(error) => return Err(to_service_error(error, caller)),
         };
+        if self.is_unretained_release(&prepared.push.names)? {
+            return Err(Error::ReleaseNotStored(
+                "the limit of build_reserve is reached",
+            ));
+        }
         let Push { names, value, .. } = &prepared.push;
         let is_recorded = caller.connection().notes.is_some();
         if let Some(strong) = names.first().filter(|_| is_recorded && !index_only) {
@@ -233,6 +274,9 @@ impl Publisher {
     ) -> Result<(), CopyError> {
         let keys = pushed_keys(&*self.consensus, vec![key.clone()], target.digest()).await?;
         let names = self.settings.pushed_names(keys, RefFlags::empty());
+        if self.exceeds_ref_limit(&names) {
+            return Err(CopyError::Permanent(REFS_ARE_FULL.into()));
+        }
         let push = self.draft(names, target, identity(upstream), None);
         let prepared = self
             .prepare(&self.closures.strict(), push, target, roots)
@@ -261,6 +305,10 @@ impl Publisher {
             flags = RefFlags::UNRETAINED;
         }
         let names = self.settings.pushed_names(vec![key], flags);
+        // The file itself is stored, and a checksum finds it without a ref.
+        if self.exceeds_ref_limit(&names) {
+            return Ok(());
+        }
         let push = self.draft(names, target, self.settings.writer(caller), Some(caller));
         self.commit(self.prepare(&self.closures, push, target, &roots).await?)
             .await?;
@@ -306,11 +354,7 @@ impl Publisher {
             true => Ok(None),
             false => self.guard.inspect(&mut push.names, target.digest()).await,
         };
-        let is_at_limit = || {
-            self.retention_limit
-                .get()
-                .is_some_and(|is_reached| is_reached())
-        };
+        let is_at_limit = || self.limits().is_some_and(|it| it.is_retention_full());
         if !push.value.index_only
             && is_at_limit()
             && self.settings.lease_of_push(&push.names).pass > 0
@@ -343,6 +387,33 @@ impl Publisher {
             roots,
             basis,
         })
+    }
+
+    /// Like [`Self::prepare`], but an absent blob is an error if a full store may have rejected it.
+    async fn prepare_release<'a>(
+        &self,
+        push: Push,
+        target: Target,
+        roots: &'a Roots,
+    ) -> Result<Prepared<'a>, ClosureError> {
+        let strict = self.closures.strict();
+        match self.prepare(&strict, push.clone(), target, roots).await {
+            Err(error @ ClosureError::TargetAbsent(_)) if !self.is_out_of_space(&error).await => {
+                self.prepare(&self.closures, push, target, roots).await
+            }
+            prepared => prepared,
+        }
+    }
+
+    /// Returns `true` if a release would be stored beyond the limit of the build reserve, where it
+    /// can be evicted. A ref that is already retained stays so.
+    fn is_unretained_release(&self, names: &[PushedName]) -> Result<bool, Error> {
+        let is_over_limit = |flags: RefFlags| flags.contains(RefFlags::OVER_LIMIT);
+        let Some(strong) = names.first().filter(|it| is_over_limit(it.flags)) else {
+            return Ok(false);
+        };
+        let held = self.consensus.applied_ref(&strong.key)?;
+        Ok(self.settings.is_release(names) && held.is_none_or(|it| is_over_limit(it.flags)))
     }
 
     async fn commit(&self, prepared: Prepared<'_>) -> Result<Published, ClosureError> {

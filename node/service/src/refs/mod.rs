@@ -7,8 +7,8 @@
 //! fallback is searched together with it. A confirmed miss is passed on to the upstreams of the
 //! fallback, or else to those of the instance.
 //!
-//! Clients rebuild on a miss, but abort their build on any error. So in the mode `available`, a
-//! lookup that the cluster cannot complete is also a miss, marked as unconfirmed.
+//! Clients rebuild on a miss, but abort their build on any error. So unless the mode is
+//! `linearizable`, a lookup that the cluster cannot complete is also a miss, marked as unconfirmed.
 
 pub mod aliases;
 mod fallback;
@@ -16,6 +16,7 @@ pub mod visibility;
 
 use std::sync::Arc;
 
+use futures::future::OptionFuture;
 use tokio::sync::mpsc;
 use tracing::instrument;
 use weir_auth::access::Denied;
@@ -29,6 +30,7 @@ use weir_server::{
 use weir_state::{
     ReadMode, Ref, RefKey, RefKind, RefValue,
     consensus::{Consensus, cluster_now},
+    freshness::Freshness,
     refs::{ClosureId, artifact_name::PREFIX},
 };
 
@@ -103,6 +105,9 @@ struct RefQuery<'a> {
     /// Unix time in seconds of the oldest push that the client accepts.
     oldest: Option<u64>,
 }
+
+/// A stored ref with its key, and the index of the requested URI that leads to it.
+type Candidate = (usize, RefKey, Ref);
 
 /// A ref that a lookup has found.
 #[derive(Debug)]
@@ -235,7 +240,7 @@ impl RefFinder {
         oldest: Option<u64>,
         mirror: Option<&RefMirror>,
     ) -> Result<RefLookup, Error> {
-        let available = self.settings.ref_reads() == ReadMode::Available;
+        let never_fails = self.read_mode() != ReadMode::Linearizable;
         let unconfirmed = |reason| {
             names.note(caller, Outcome::Unreachable);
             self.lookups.count_unconfirmed(reason);
@@ -243,7 +248,9 @@ impl RefFinder {
         };
         match caller.check_pull() {
             // A miss discloses nothing, whatever the rules turn out to be.
-            Err(Denied::NoRules) if available => return unconfirmed(Unconfirmed::NoState),
+            Err(Denied::NoRules) if never_fails => return unconfirmed(Unconfirmed::NoState),
+            Err(Denied::CutOff { .. }) if never_fails => return unconfirmed(Unconfirmed::NoQuorum),
+            Err(Denied::CutOff { .. }) => return Err(Denied::CutOff { is_miss: false }.into()),
             checked => checked.inspect_err(|_| names.note(caller, Outcome::Denied))?,
         }
         // When pulling, BuildStream looks up one key at a time, so a lookup of several keys
@@ -265,7 +272,7 @@ impl RefFinder {
             Ok(Err(_)) if !progress.hidden.is_empty() => (Lookup::Incomplete, Ok(RefLookup::Miss)),
             Ok(Err(Miss::Absent)) => (Lookup::Absent, Ok(RefLookup::Absent)),
             Ok(Err(Miss::Unconfirmed)) => (Lookup::Absent, Ok(RefLookup::Miss)),
-            Err(error) if available => {
+            Err(error) if never_fails => {
                 tracing::debug!(%error, "treating a failed ref lookup as a miss");
                 return unconfirmed(progress.step);
             }
@@ -285,7 +292,6 @@ impl RefFinder {
         mirror: Option<&RefMirror>,
         progress: &mut Progress,
     ) -> Result<Result<Hit, Miss>, Error> {
-        let available = self.settings.ref_reads() == ReadMode::Available;
         let keys = names.keys(caller);
         let fallback = caller.fallback().map(|it| (names.keys(&it), it));
         let query = RefQuery {
@@ -294,7 +300,7 @@ impl RefFinder {
             space: caller.keyspace(),
             oldest,
         };
-        let found = self.find_stored(query, available, progress).await?;
+        let found = self.find_stored(query, progress).await?;
         let Some(mirror) = mirror else {
             return Ok(found.map(|it| it.hit).ok_or(Miss::Absent));
         };
@@ -305,12 +311,9 @@ impl RefFinder {
         };
         let found = match found {
             Some(Stored { hit, key, .. }) if key.instance == caller.instance() => {
-                match mirror.refresh(caller, &key) {
-                    Some(refresh) => {
-                        refresh.await;
-                        self.find_stored(query, available, progress).await?
-                    }
-                    None => return Ok(Ok(hit)),
+                match OptionFuture::from(mirror.refresh(caller, &key)).await {
+                    Some(true) => self.find_stored(query, progress).await?,
+                    _ => return Ok(Ok(hit)),
                 }
             }
             // The instance's own failure must not hide what its fallback would get from an upstream.
@@ -329,37 +332,57 @@ impl RefFinder {
         })
     }
 
-    /// Searches the cluster's own refs, in the read mode `available` if that flag is set, and
-    /// otherwise linearizably.
+    /// Returns the read mode that applies on this node now.
+    fn read_mode(&self) -> ReadMode {
+        match (self.settings.ref_reads(), self.consensus.freshness()) {
+            (_, Freshness::Waived) | (ReadMode::Confirmed, Freshness::Alone) => ReadMode::Available,
+            (mode, _) => mode,
+        }
+    }
+
+    /// Searches the cluster's own refs, and confirms the outcome as the read mode requires.
     async fn find_stored(
         &self,
         query: RefQuery<'_>,
-        available: bool,
         progress: &mut Progress,
     ) -> Result<Option<Stored>, Error> {
-        if available {
-            let lookup = self.find_available(query, progress);
-            return self.leaderless.limit_lookup(lookup).await;
+        match self.read_mode() {
+            ReadMode::Linearizable => {
+                self.consensus.barrier().await?;
+                self.find_applied(query, progress).await
+            }
+            mode => {
+                let lookup = self.find_confirmed(query, mode, progress);
+                self.leaderless.limit_lookup(lookup).await
+            }
         }
-        self.consensus.barrier().await?;
-        self.find_applied(query, progress).await
     }
 
-    /// Searches the refs that this node has applied. On a miss, searches again after a read
-    /// barrier.
-    async fn find_available(
+    /// Checks the refs that this node has applied while the read barrier is under way, so that a hit
+    /// waits only for the slower of the two. In the mode `available`, only a miss needs the barrier.
+    async fn find_confirmed(
         &self,
         query: RefQuery<'_>,
+        mode: ReadMode,
         progress: &mut Progress,
     ) -> Result<Option<Stored>, Error> {
         let raft = &self.leaderless;
         raft.limit_raft_call(self.consensus.opened()).await?;
-        if let Some(hit) = self.find_applied(query, progress).await? {
-            return Ok(Some(hit));
+        let before = self.candidates(query).await?;
+        let first = self.first_served(query, &before, progress);
+        let barrier = raft.limit_raft_call(self.consensus.barrier());
+        let (found, confirmed) = match mode {
+            ReadMode::Available => match first.await? {
+                None => (Ok(None), barrier.await),
+                hit => return Ok(hit),
+            },
+            _ => tokio::join!(biased; first, barrier),
+        };
+        confirmed.inspect_err(|_| progress.step = Unconfirmed::NoQuorum)?;
+        match self.candidates(query).await? {
+            after if after == before => found,
+            after => self.first_served(query, &after, progress).await,
         }
-        progress.step = Unconfirmed::NoQuorum;
-        raft.limit_raft_call(self.consensus.barrier()).await?;
-        self.find_applied(query, progress).await
     }
 
     /// Searches the refs that this node has applied.
@@ -368,28 +391,43 @@ impl RefFinder {
         query: RefQuery<'_>,
         progress: &mut Progress,
     ) -> Result<Option<Stored>, Error> {
+        let candidates = self.candidates(query).await?;
+        self.first_served(query, &candidates, progress).await
+    }
+
+    /// Reads the stored refs that could answer a query, in order of preference.
+    async fn candidates(&self, query: RefQuery<'_>) -> Result<Vec<Candidate>, Error> {
+        let mut candidates = Vec::new();
         for (index, own) in query.keys.iter().enumerate() {
-            progress.step = Unconfirmed::NoState;
-            let candidates = match query.fallback_keys {
+            let stored = match query.fallback_keys {
                 None => aliases::stored(&*self.consensus, own)?,
                 Some(keys) => {
                     let keys = [own, &keys[index]];
                     Box::pin(fallback::candidates(&*self.consensus, &self.builds, keys)).await?
                 }
             };
-            for (key, found) in candidates {
-                if let Served::Until(expires_at) = self.check(query, &key, &found, progress).await?
-                {
-                    return Ok(Some(Stored {
-                        key,
-                        is_failure: found.is_failure(),
-                        hit: Hit {
-                            index,
-                            expires_at,
-                            value: found.value,
-                        },
-                    }));
-                }
+            candidates.extend(stored.into_iter().map(|(key, found)| (index, key, found)));
+        }
+        Ok(candidates)
+    }
+
+    async fn first_served(
+        &self,
+        query: RefQuery<'_>,
+        candidates: &[Candidate],
+        progress: &mut Progress,
+    ) -> Result<Option<Stored>, Error> {
+        for (index, key, found) in candidates {
+            if let Served::Until(expires_at) = self.check(query, key, found, progress).await? {
+                return Ok(Some(Stored {
+                    key: key.clone(),
+                    is_failure: found.is_failure(),
+                    hit: Hit {
+                        index: *index,
+                        expires_at,
+                        value: found.value.clone(),
+                    },
+                }));
             }
         }
         Ok(None)

@@ -1,8 +1,9 @@
 //! Blobs as lists of chunks, for clients that transfer only the chunks that the other side does
 //! not have.
 //!
-//! A client's list is never stored. A splice reads the chunks and uploads their concatenation,
-//! which verifies the whole blob and cuts it at the server's own cut points.
+//! A client's list is never served. A splice reads the chunks and uploads their concatenation,
+//! which verifies the whole blob and cuts it at the server's own cut points. Other cuts are recorded
+//! as [parts](crate::parts), so that a purge finds them.
 
 use std::sync::Arc;
 
@@ -11,12 +12,14 @@ use weir_auth::access::{Permission, Permit};
 use weir_core::{Digest, Error as BlobError, blob::Put};
 use weir_replication::chunking::{Chunked, MAX_CHUNK_BYTES};
 use weir_server::{config::ApiConfig, listen::caller::Caller};
+use weir_state::ContentHash;
 
 use super::{
     Error,
     blobs::{Blobs, within},
     error::explain,
 };
+use crate::parts::{PartLists, hashes_of};
 
 mod concatenate;
 
@@ -28,14 +31,19 @@ const SPLICE_COPIES: u64 = 4;
 #[derive(Clone)]
 pub struct Splitter {
     blobs: Arc<Blobs>,
+    parts: PartLists,
     /// Value of the configuration key `api.chunking`.
     is_enabled: bool,
 }
 
 impl Splitter {
-    pub fn new(blobs: Arc<Blobs>, config: &ApiConfig) -> Self {
+    pub fn new(blobs: Arc<Blobs>, parts: PartLists, config: &ApiConfig) -> Self {
         let is_enabled = config.chunking;
-        Self { blobs, is_enabled }
+        Self {
+            blobs,
+            parts,
+            is_enabled,
+        }
     }
 
     /// `true` if both this node's configuration and the cluster version allow chunking.
@@ -84,16 +92,19 @@ impl Splitter {
         let permit = caller.permit(Permission::Store)?;
         self.blobs.check_size(blob)?;
         check_sum(blob, chunks)?;
-        if permit == Permit::Skip || blob.is_empty_blob() || self.is_purged(&[blob]) {
+        if permit == Permit::Skip || blob.is_empty_blob() {
             return Ok(());
+        }
+        let blob = blob.within(caller.keyspace());
+        let chunks = within(caller, chunks);
+        if self.is_purged(&[blob]) {
+            return self.record_parts(caller, blob, &chunks).await;
         }
         let layer = self.layer().ok_or_else(|| {
             let message = "chunking is off (api.chunking), or waits for `weir finalize`; \
                            upload the whole blob";
             BlobError::Unsupported(message.into())
         })?;
-        let blob = blob.within(caller.keyspace());
-        let chunks = within(caller, chunks);
         let memory = blob.size.min(concatenate::BATCH_BYTES) * SPLICE_COPIES;
         let share = self.blobs.limits.splices.share_of(caller);
         let _memory = share.acquire(memory).await?;
@@ -105,6 +116,26 @@ impl Splitter {
         if let Put::Upload(mut upload) = put {
             concatenate::write(&*self.blobs.store, &chunks, &mut *upload).await?;
             upload.commit().await?;
+        }
+        match layer.is_cut_into(blob, &chunks).await {
+            true => Ok(()),
+            false => self.record_parts(caller, blob, &chunks).await,
+        }
+    }
+
+    /// Records `chunks` as parts of the blob if they really are. Otherwise a client could have any
+    /// blob erased together with one that is purged.
+    async fn record_parts(
+        &self,
+        caller: &Caller,
+        blob: Digest,
+        chunks: &[Digest],
+    ) -> Result<(), Error> {
+        if chunks.len() > 1
+            && let Some(hashes) = hashes_of(&self.blobs.store, chunks).await?
+            && hashes.contains(&ContentHash(blob.hash))
+        {
+            self.parts.add(caller, blob.hash, chunks).await;
         }
         Ok(())
     }

@@ -35,10 +35,7 @@ use weir_auth::access::{Permission, Permit};
 use weir_core::{
     BlobHash, Digest,
     blob::{BlobStore, BlobStream, ByteRange},
-    types::{
-        digest::{self, PACKED_BYTES},
-        key::ActionKey,
-    },
+    types::digest::{self, PACKED_BYTES},
 };
 use weir_proto::cluster::{
     ActionRecord, StoredHeader, Value,
@@ -59,11 +56,11 @@ use super::{
     record_reads::{RECORD_BYTES, RecordReads},
     result_finder::ResultFinder,
 };
-use crate::demotion::Demotions;
+use crate::{demotion::Demotions, parts::PartLists};
 
 /// Size of each piece of a value, except the last. A gateway holds one piece in memory for each
 /// upload.
-const PIECE_BYTES: usize = 4 << 20;
+pub const PIECE_BYTES: usize = 4 << 20;
 
 /// Bytes reserved in a record for the fields other than the list of pieces.
 const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
@@ -79,6 +76,7 @@ pub struct Values {
     finder: ResultFinder,
     reads: RecordReads,
     demotions: Demotions,
+    parts: PartLists,
     max_bytes: u64,
 }
 
@@ -145,12 +143,14 @@ impl Values {
         finder: ResultFinder,
         reads: RecordReads,
         demotions: Demotions,
+        parts: PartLists,
         max_blob_bytes: u64,
     ) -> Self {
         Self {
             finder,
             reads,
             demotions,
+            parts,
             max_bytes: max_blob_bytes.min(MAX_VALUE_BYTES),
         }
     }
@@ -232,7 +232,7 @@ impl Values {
                 removed: true,
                 ..Value::default()
             });
-            self.write(key, &record).await?;
+            self.finder.write(key, &record).await?;
         }
         Ok(is_there)
     }
@@ -361,16 +361,6 @@ impl Values {
         let lease = self.finder.settings.lease();
         let readable = self.reads.readable.check(pieces, lease).await?;
         Ok(readable.absent().is_none())
-    }
-
-    async fn write(&self, key: BlobHash, record: &ActionRecord) -> Result<Option<Digest>, Error> {
-        let action = ActionKey::of(&record.instance, key);
-        let record = self.finder.encode(record);
-        Ok(self
-            .finder
-            .cache
-            .put_with_digest(key.space, action, record)
-            .await?)
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use weir_core::{
     BlobHash, Digest,
     blob::{Lease, Verified},
-    types::digest,
+    types::{digest, hasher::Hasher},
 };
 use weir_proto::cluster::{ActionRecord, StoredHeader, Value};
 use weir_server::listen::{
@@ -15,6 +15,7 @@ use weir_server::listen::{
 };
 
 use super::{Error, PIECE_BYTES, Values};
+use crate::parts::hashes_of;
 
 /// Maximum size of a value that is stored inside its record. A lookup receives the record from all
 /// its owners, whereas a piece is read from only one.
@@ -31,6 +32,9 @@ pub struct ValueUpload {
     key: BlobHash,
     size: u64,
     pieces: Vec<Digest>,
+    /// The hash of the pieces so far, if any blob was purged when the upload began.
+    hasher: Option<Hasher>,
+    caller: Caller,
     call: Option<Arc<Call>>,
     /// Received bytes that have not been stored in a piece yet.
     rest: Backlog,
@@ -46,7 +50,10 @@ impl ValueUpload {
         caller: &Caller,
     ) -> Self {
         let call = caller.connection().call.clone();
+        let has_purges = values.finder.settings.with_blob_purges(|it| !it.is_empty());
         Self {
+            hasher: has_purges.then(|| Hasher::new(key.space.function)),
+            caller: caller.clone(),
             new_pieces: caller.is_provisional().then(Vec::new),
             rest: values.reads.limits.backlog(call.as_ref()),
             values,
@@ -82,22 +89,49 @@ impl ValueUpload {
         if !is_small && !content.is_empty() {
             self.store_piece(mem::take(&mut content)).await?;
         }
-        if self.pieces.len() > 1 {
-            self.check_pieces().await?;
-        }
-        self.record.value = Some(Value {
+        let mut value = Value {
             size: self.size,
             content,
             pieces: digest::pack(&self.pieces).into(),
-            removed: false,
             headers,
-        });
-        let record = self.values.write(self.key, &self.record).await?;
+            ..Value::default()
+        };
+        // The stores recognise a purged value only if it has a single piece.
+        if self.pieces.len() > 1 {
+            if let Some(whole) = self.purged_hash().await? {
+                self.values
+                    .parts
+                    .add(&self.caller, whole, &self.pieces)
+                    .await;
+                value = Value {
+                    removed: true,
+                    ..Value::default()
+                };
+            } else {
+                self.check_pieces().await?;
+            }
+        }
+        self.record.value = Some(value);
+        let record = self.values.finder.write(self.key, &self.record).await?;
         if let Some(mut new) = self.new_pieces {
             new.extend(record);
             self.values.demotions.add(new);
         }
         Ok(())
+    }
+
+    /// Returns the hash of the whole value if that is purged.
+    async fn purged_hash(&mut self) -> Result<Option<[u8; 32]>, Error> {
+        let (store, settings) = (&self.values.finder.store, &self.values.finder.settings);
+        let hashes = match self.hasher.take() {
+            Some(hasher) => vec![hasher.finish()],
+            None if settings.with_blob_purges(|it| it.is_empty()) => Vec::new(),
+            None => {
+                let hashes = hashes_of(store, &self.pieces).await?;
+                hashes.iter().flatten().map(|it| it.0).collect()
+            }
+        };
+        Ok(settings.with_blob_purges(|purges| hashes.into_iter().find(|it| purges.contains(it))))
     }
 
     async fn take_rest(&mut self) -> Result<(Bytes, MemoryPermit), Error> {
@@ -108,6 +142,7 @@ impl ValueUpload {
     }
 
     async fn store_piece(&mut self, bytes: Bytes) -> Result<(), Error> {
+        self.hasher.iter_mut().for_each(|it| it.update(&bytes));
         let piece = Verified::of_within(bytes, self.key.space);
         self.pieces.push(piece.digest());
         if let Some(new) = &mut self.new_pieces {

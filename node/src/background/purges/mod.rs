@@ -258,7 +258,10 @@ async fn repeat_missed_purge(node: NodeId, search: &ChunkSearch) -> Result<bool,
         return Ok(false);
     };
     tracing::info!(%node, "a node may have brought back chunks of purged blobs: purging them again");
-    search.purge(&[hashes], purge.at).await.map(|_| true)
+    search
+        .purge(&[hashes], &Default::default(), purge.at)
+        .await
+        .map(|_| true)
 }
 
 /// Passes the purged hashes to the store and the chunking layer. Returns `true` if the store was

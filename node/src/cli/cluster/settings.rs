@@ -1,12 +1,14 @@
 //! `weir settings`: shows and changes cluster settings.
 
+use anyhow::ensure;
 use clap::{Args, Subcommand};
-use weir_admin::status::table;
+use weir_admin::{guard::Consent, status::table};
 use weir_proto::cluster::SettleRequest;
 
 use crate::cli::{
     NodeArgs, Output, say,
     shared::{
+        confirmation::Confirmation,
         settings::{assignments, warn},
         terminal::json_help,
     },
@@ -43,6 +45,7 @@ enum SettingsCommand {
 ///
 /// The settings of one command change atomically. Blobs move when `replicas` changes;
 /// `weir plan settings replicas=...` shows how many before you change it.
+/// NAME+=VALUE adds to the lists refs.index_only and downloads.allow.
 ///
 /// Examples:
 ///   weir settings set repair.rate=100MiB
@@ -56,6 +59,12 @@ struct Set {
     /// The settings to change
     #[arg(value_name = "NAME=VALUE", required = true)]
     settings: Vec<String>,
+    /// With refs.reads=available: make a node that has no quorum serve what it has, until it has one
+    /// again or restarts. No setting changes. Run this on the node's machine
+    #[arg(long, conflicts_with = "dry_run")]
+    local: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
     #[command(flatten)]
     output: Output,
 }
@@ -84,10 +93,17 @@ impl Set {
     async fn run(self) -> anyhow::Result<()> {
         let request = SettleRequest {
             settings: assignments(&self.settings),
+            serve_alone: self.local,
         };
+        ensure!(
+            !self.local || request.settings == ["refs.reads=available"],
+            "--local applies only to refs.reads=available"
+        );
         warn(&request.settings);
         let mut admin = self.node.admin().await?;
-        let response = admin.settle(request).await?;
+        let change =
+            async |consent: Consent| Ok(admin.settle(consent.request(request.clone())).await?);
+        let response = self.confirmation.run(&self.node, change).await?;
         self.output.confirm(&response.into_inner().message);
         Ok(())
     }

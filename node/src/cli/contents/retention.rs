@@ -4,7 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weir_admin::status::{RetentionPlan, evicted_text, usage_text};
+use weir_admin::{
+    guard::Consent,
+    status::{RetentionPlan, evicted_text, usage_text},
+};
 use weir_core::types::units::display::time_text;
 use weir_proto::cluster::{GetRetentionRequest, PlanRetentionRequest, Rules};
 use weir_replication::retention::rules;
@@ -12,6 +15,7 @@ use weir_replication::retention::rules;
 use crate::cli::{
     NodeArgs, Output, say, say_json,
     shared::{
+        confirmation::Confirmation,
         rules_file,
         terminal::{ProgressLine, json_help, note, warn_once},
     },
@@ -76,6 +80,8 @@ struct Set {
     node: NodeArgs,
     /// The new document; - for standard input
     file: PathBuf,
+    #[command(flatten)]
+    confirmation: Confirmation,
     #[command(flatten)]
     output: Output,
 }
@@ -163,7 +169,11 @@ impl Set {
         };
         let mut admin = self.node.admin().await?;
         let warnings = warn(&text);
-        let response = admin.set_retention(Rules { text, revision }).await?;
+        let rules = Rules { text, revision };
+        let change = async |consent: Consent| {
+            Ok(admin.set_retention(consent.request(rules.clone())).await?)
+        };
+        let response = self.confirmation.run(&self.node, change).await?;
         let message = response.into_inner().message;
         self.output
             .report(&message, &json!({"message": message, "warnings": warnings}));

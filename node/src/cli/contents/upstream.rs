@@ -3,7 +3,7 @@
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weir_admin::status::table;
+use weir_admin::{guard::Consent, status::table};
 use weir_core::types::units::display::bytes_text;
 use weir_proto::{
     cluster as proto,
@@ -12,7 +12,7 @@ use weir_proto::{
 
 use crate::cli::{
     NodeArgs, Output,
-    shared::{admin_client, removal::Immediate, upstream_args::Add},
+    shared::{admin_client, confirmation::Confirmation, removal::Immediate, upstream_args::Add},
 };
 
 /// Add, list or remove upstreams: other caches that are asked on a miss
@@ -37,7 +37,7 @@ pub(crate) struct Upstream {
 
 #[derive(Subcommand)]
 enum UpstreamCommand {
-    Add(Box<Add>),
+    Add(Box<AddCommand>),
     /// List the upstreams, and check that the node can use them
     ///
     /// The counts are those of the responding node, since it started.
@@ -51,6 +51,26 @@ enum UpstreamCommand {
     },
 }
 
+/// Add an upstream
+///
+/// The receiving node first checks that the upstream responds and accepts the
+/// credentials, and lists the services that it has found. Each node reads the token and
+/// the client certificate from its own disk, and again when they change. Clients'
+/// credentials are never forwarded.
+///
+/// Examples:
+///   weir upstream add sdk https://cache.example:11001 --rate 50MiB
+///   weir upstream add hq https://hq.example:8980 --upstream-token-file /etc/weir/hq.token
+///   weir upstream add old grpc://index.example:8981 --storage-url grpc://cas.example:8980
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+struct AddCommand {
+    #[command(flatten)]
+    add: Add,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
 impl Upstream {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let Self {
@@ -60,10 +80,14 @@ impl Upstream {
         } = self;
         let connect = node.admin();
         let changed = match command.unwrap_or(UpstreamCommand::List) {
-            UpstreamCommand::Add(add) => {
-                let dropping = add.drop_absent.then(|| add.name.clone());
+            UpstreamCommand::Add(command) => {
+                let AddCommand { add, confirmation } = *command;
+                let dropping = (add.drop_absent && !confirmation.dry_run).then(|| add.name.clone());
                 let (request, mut admin) = (add.request()?, connect.await?);
-                let added = admin.add_upstream(request).await?;
+                let change = async |consent: Consent| {
+                    Ok(admin.add_upstream(consent.request(request.clone())).await?)
+                };
+                let added = confirmation.run(&node, change).await?;
                 if let Some(name) = dropping {
                     anyhow::ensure!(
                         find(admin, &name).await?.drop_absent,

@@ -22,7 +22,7 @@ use crate::{
             terminal::{json_help, note},
         },
     },
-    data_dir::DataDir,
+    data_dir::{DataDir, STATE},
 };
 
 /// Exit status for damage. 1 and 2 mean that the check itself failed.
@@ -30,8 +30,8 @@ const DAMAGED: Exit = Exit(3);
 
 /// Check the blobs and the Raft files of a stopped node
 ///
-/// Reads and verifies every blob in the data directory, the Raft journal and its
-/// snapshot, and reports damage. After a clean shutdown, missing segments and files
+/// Reads and verifies every blob in the data directory, the Raft journal, its
+/// snapshot and the refs, and reports damage. After a clean shutdown, missing segments and files
 /// count as damage too. With --repair, damaged copies are removed, and all other blobs
 /// keep their leases. After its start, the node fetches the removed blobs from other
 /// nodes and checks the pinned refs. Raft files are never changed or repaired.
@@ -78,9 +78,14 @@ impl Fsck {
             fsck::list(&disk).with_context(|| format!("cannot read {}", self.dir.display()))?
         };
         let has_run = data.has_applied_state();
-        let raft_damages =
+        let mut raft_damages =
             raft::check_files(Arc::new(RealDisk::new(self.dir.join("raft"))), has_run)
                 .with_context(|| format!("cannot read the Raft files in {}", self.dir.display()))?;
+        if has_run {
+            let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
+            let checked = raft::check_applied_state(&self.dir.join(STATE), scratch.path());
+            raft_damages.extend(checked.context("cannot copy the refs to TMPDIR to check them")?);
+        }
         let is_ok = (self.repair || report.is_clean()) && raft_damages.is_empty();
         for damage in raft_damages {
             report.damage_first(damage);

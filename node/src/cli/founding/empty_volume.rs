@@ -4,6 +4,7 @@ use std::{env, fs, os::unix::fs::MetadataExt, path::Path};
 
 use rustix::fs::Access;
 use tokio::time::sleep;
+use weir_core::types::printable::shell_word;
 
 use super::waiting::POLL_INTERVAL;
 use crate::{
@@ -54,8 +55,8 @@ pub(crate) fn how_to_join(config: &Config) -> String {
 pub(crate) fn how_to_found(config: &Config) -> String {
     format!(
         "Only if there is no cluster yet, create it on one machine:\n  \
-         ssh {} docker exec weir weir init --private\n\
-         Without Compose, run `weir join` or `weir init --private` with this node's configuration.",
+         ssh {} docker exec weir weir init\n\
+         Without Compose, run `weir join` or `weir init` with this node's configuration.",
         config.node.name
     )
 }
@@ -67,6 +68,9 @@ pub(crate) fn start_hint(config: &ConfigArgs) -> String {
             "A waiting container now starts the node. If it is stopped: docker compose up --detach"
                 .into()
         }
-        _ => format!("Start it: weir serve --config {}", config.config.display()),
+        _ => format!(
+            "Start it: weir serve --config {}",
+            shell_word(&config.config.to_string_lossy())
+        ),
     }
 }

@@ -131,6 +131,11 @@ async fn register(
             Ok(joined) => return Ok(joined),
             Err(failed) => failed,
         };
+        if let JoinError::IdTaken(reason) = error {
+            DataDir::forget_joining_id(&config.node.data)?;
+            let reason = format!("{reason}; the next attempt takes a new one");
+            return Err(Rejected { address, reason }.into());
+        }
         if let JoinError::Rejected(mut reason) = error {
             // Only this node knows whether its address was chosen or derived.
             if config.advertise.peer.is_none() && reason.contains(&request.peer_address) {

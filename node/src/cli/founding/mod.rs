@@ -58,6 +58,10 @@ impl JoinSecretArgs {
         self.join_secret.is_some()
     }
 
+    pub(crate) fn file(&self) -> Option<&std::path::Path> {
+        self.join_secret.as_deref()
+    }
+
     pub(crate) fn read(&self) -> anyhow::Result<Option<JoinSecret>> {
         self.join_secret.as_deref().map(read_secret).transpose()
     }
@@ -102,6 +106,16 @@ pub(crate) fn init(
     let (data, name) = (&config.node.data, &config.node.name);
     DataDir::create(data, cluster, node, name, Origin::Founder(founding), ca)?;
     Ok(cluster)
+}
+
+/// Returns advice if no other machine could push to this node.
+pub(crate) fn missing_tls(config: &Config) -> Option<&'static str> {
+    let is_reachable = config.has_client_tls()
+        || config.tls.allow_insecure_push
+        || !config.listen.trusted_proxies.is_empty();
+    (!is_reachable).then_some(
+        "Other machines can push only over TLS: set tls.names to the host names that they use.",
+    )
 }
 
 /// Validates the settings now. At its first start, the cluster could report them only in the log.

@@ -6,10 +6,13 @@ use anyhow::{Context, anyhow};
 use serde::Serialize;
 use weir_admin::status::{count_phrase, count_text};
 use weir_archive::backup_format::{Positions, SavedRecord, Verified};
-use weir_auth::{access::Access, tls::ClusterCa};
+use weir_auth::{
+    access::{Access, edit},
+    tls::ClusterCa,
+};
 use weir_cluster::raft::recovery;
-use weir_core::entropy;
 use weir_core::{BlobHash, ClusterId, Digest, NodeId, types::units::display::time_text};
+use weir_core::{entropy, types::printable::shell_word};
 use weir_state::{
     BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
     Settings,
@@ -42,8 +45,8 @@ pub(crate) struct Restorable {
     is_from_bucket: bool,
     is_authentic: bool,
     missing: MissingBackups,
-    /// `true` if the backup has no access rules.
-    is_open: bool,
+    /// The access rules without anonymous access, if the backup cannot tell whether it had that.
+    closed_access: Option<String>,
     counts: RefCounts,
     /// Number of pinned refs whose blobs are not in the archive.
     unarchived_pins: u64,
@@ -65,15 +68,22 @@ pub(crate) struct Caveats {
     /// `true` if the backup was checked against a fingerprint.
     authenticated: bool,
     pub(crate) missing_backups: MissingBackups,
-    #[serde(skip)]
-    pub(crate) is_open: bool,
+    /// `true` if anonymous access was removed from the rules.
+    closed: bool,
 }
 
 impl Caveats {
-    pub(crate) fn lines(&self, keeps_blobs: bool) -> Vec<String> {
+    pub(crate) fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         if self.authenticated {
             lines.push("The backup matches the fingerprint.".into());
+        }
+        if self.closed {
+            lines.push(
+                "The backup cannot tell whether WEIR_PRIVATE overrode its rules, so anonymous \
+                 clients are denied. To admit them, use --public, or edit the rules."
+                    .into(),
+            );
         }
         if self.purges > 0 {
             lines.push(format!(
@@ -82,13 +92,6 @@ impl Caveats {
             ));
         }
         lines.push(self.unknown_history.clone());
-        if keeps_blobs {
-            lines.push(
-                "Backups do not record `weir ac purge`, `weir ac rm` and `weir kv clear`: what \
-                 they removed may be served again from the kept blobs until you repeat them."
-                    .into(),
-            );
-        }
         lines.push(
             "A backup has no blobs, and none were checked: a ref is a miss unless a node or the \
              archive has its blobs."
@@ -109,14 +112,18 @@ impl Caveats {
 }
 
 impl Restorable {
-    pub(crate) async fn open(source: &Source<'_>) -> anyhow::Result<Self> {
+    pub(crate) async fn open(source: &Source<'_>, is_public: bool) -> anyhow::Result<Self> {
         let Opened {
             backup,
             is_authentic,
             missing,
         } = source.open().await?;
-        let access = Access::read(&backup.summary.head.access);
-        let is_open = access.context("the access rules of the backup")?.is_open();
+        let head = &backup.summary.head;
+        let access = Access::read(&head.access).context("the access rules of the backup")?;
+        let may_have_been_private =
+            access.admits_anonymous() && head.version.is_none() && !is_public;
+        let closed_access = may_have_been_private.then(|| edit::close_to_anonymous(&head.access));
+        let closed_access = closed_access.transpose()?;
         let mut purges = BlobPurges::default();
         for purge in &backup.summary.head.purges {
             let hashes = purge.hashes.iter();
@@ -145,7 +152,7 @@ impl Restorable {
             is_from_bucket: source.is_bucket(),
             is_authentic,
             missing,
-            is_open,
+            closed_access,
             counts,
             unarchived_pins,
             purges,
@@ -162,8 +169,7 @@ impl Restorable {
     pub(crate) fn settings(&self, keeps_blobs: bool) -> anyhow::Result<Settings> {
         let (head, mut settings) = (&self.backup.summary.head, Settings::default());
         for (name, value) in head
-            .settings
-            .iter()
+            .current_settings()
             .filter(|it| it.0 != INITIAL_NODES_SETTING)
         {
             let set = settings.set(name, value);
@@ -207,7 +213,7 @@ impl Restorable {
             unarchived_pins: self.unarchived_pins,
             authenticated: self.is_authentic,
             missing_backups: self.missing.clone(),
-            is_open: self.is_open,
+            closed: self.closed_access.is_some(),
         }
     }
 
@@ -230,7 +236,7 @@ impl Restorable {
             format!(
                 "This cluster does not write to the bucket. Once the old cluster is gone for \
                  certain: weir archive set {} --take-over",
-                archive.bucket.url
+                shell_word(&archive.bucket.url)
             ),
         ]
     }
@@ -252,18 +258,20 @@ impl Restorable {
             text: text.to_owned(),
             revision: if text.is_empty() { 0 } else { REVISION },
         };
+        let access = self.closed_access.as_ref().unwrap_or(&head.access);
         let (records, blocks) = blocks_and_history(&self.backup)?;
         let state = ClusterState {
             blocks,
             cluster: Some(cluster),
             version: ClusterVersion::NEWEST,
             settings: founding.settings.clone(),
-            access: document(&head.access),
+            access: document(access),
             client_tokens: ClientTokens {
                 by_name: head.tokens.clone().into(),
                 ..ClientTokens::default()
             },
             blob_purges: self.purges,
+            purges: head.removals.clone(),
             retention: Retention {
                 rules: document(&head.retention),
                 changed: REVISION,
@@ -282,7 +290,7 @@ impl Restorable {
             }),
             ..ClusterState::default()
         };
-        founding.access.clone_from(&head.access);
+        founding.access.clone_from(access);
         let identity = Identity::new(cluster, node, &config.node.name, Origin::Founder(founding));
         let sorted = refs(&self.backup)?.filter_map(|found| match found {
             Ok((key, row, is_in_order)) => is_in_order.then_some(Ok((key, row))),

@@ -44,8 +44,8 @@ impl Waiting {
             let waiting = Self(Arc::new(Mutex::new("this node is starting".into())));
             // If the port cannot be bound, the node reports that when it starts.
             let port = Listener::bind(PortSettings::admin(config.listen.admin)).await;
-            let everybody = AccessSource::fixed(Access::default());
-            let server = port.map(|port| port.serve(waiting.routes(), everybody));
+            let no_rules = AccessSource::fixed(Access::default());
+            let server = port.map(|port| port.serve(waiting.routes(), no_rules));
             let outcome = tokio::select! {
                 outcome = work(&waiting) => outcome,
                 _ = interrupt.recv() => bail!("stopped before the node had started"),

@@ -11,17 +11,16 @@ use weir_state::{Settings, archive::signing::Fingerprint};
 
 use crate::{
     cli::{
-        ConfigArgs, Output, create_files_for_owner_alone,
+        ConfigArgs, Output,
         founding::{
-            JoinSecretArgs, check, empty_volume::start_hint, first_rules::FirstRules, id_for, init,
-            restore::Restorable,
+            JoinSecretArgs, check, empty_volume::start_hint, first_rules::first_rules, id_for,
+            init, missing_tls, restore::Restorable,
         },
         shared::{
             backups::source::Source,
             bucket_args::BucketArgs,
             runner,
             settings::{self, apply_setting},
-            terminal::note,
         },
     },
     data_dir::{DataDir, Founding},
@@ -33,10 +32,12 @@ use crate::{
 /// data directory: start the node with `weir serve`. It is rejected if a cluster already
 /// responds under acme.domains.
 ///
+/// The cluster is private: pulls and pushes need a token from `weir client-token create`.
+///
 /// Examples:
-///   weir init --config /etc/weir/weir.toml --secure
+///   weir init --config /etc/weir/weir.toml
 ///   weir serve --config /etc/weir/weir.toml
-///   weir init --restore s3://backups/weir --credentials /etc/weir/bucket.ini
+///   weir init --restore s3://backups/weir --credentials /etc/weir/bucket.ini --fingerprint "$FINGERPRINT"
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Init {
@@ -51,19 +52,13 @@ pub(crate) struct Init {
     #[command(flatten)]
     secret: JoinSecretArgs,
 
-    /// Start with access rules: anyone may pull, and pushes need the token that `weir
-    /// client-token initial` prints
-    ///
-    /// Without this, --private or --access, a cluster has no rules, and everyone has every
-    /// permission.
-    #[arg(long, conflicts_with_all = ["access", "restore"])]
-    secure: bool,
-
-    /// Start with access rules under which pulls and pushes need a token from `weir client-token
-    /// create`
-    #[arg(long, conflicts_with_all = ["secure", "access", "restore"])]
-    private: bool,
-
+    /// Let anyone pull. With --restore, keep the anonymous access in a backup of release 1.4 or
+    /// earlier
+    #[arg(long, conflicts_with = "access")]
+    public: bool,
+    /// The default: pulls and pushes need a token
+    #[arg(long = "private", conflicts_with_all = ["public", "access", "restore"])]
+    _private: bool,
     /// Start with these access rules, in the format of `weir access`
     #[arg(long, value_name = "FILE", conflicts_with = "restore")]
     access: Option<PathBuf>,
@@ -90,6 +85,10 @@ pub(crate) struct Init {
     #[arg(long, value_name = "HEX", requires = "restore")]
     fingerprint: Option<Fingerprint>,
 
+    /// Accept a backup from a bucket without knowing which cluster has written it
+    #[arg(long, requires = "restore")]
+    unverified: bool,
+
     /// Reuse this cluster CA instead of creating one: the ca.pem in a node's data
     /// directory. Clients that trust it keep working
     #[arg(long = "cluster-ca", value_name = "FILE")]
@@ -109,7 +108,6 @@ impl Init {
             // The outbound settings are needed if the backup is in a bucket.
             Outbound::of_node(&config.outbound)?.install();
         }
-        create_files_for_owner_alone();
         // The domains are not checked if the node exists, so that a repeated command gets the error
         // about that.
         if (self.keep_blobs || !DataDir::holds_node(&config.node.data)?)
@@ -131,14 +129,9 @@ impl Init {
         check(&settings)?;
         settings::warn(&self.settings);
         let nodes = settings.initial_nodes;
-        let rules = match &self.access {
-            Some(file) => Some(FirstRules::read(file)?),
-            None if self.private => Some(FirstRules::private()),
-            None => self.secure.then(FirstRules::with_new_token),
-        };
         let founding = Founding {
             settings,
-            access: rules.as_ref().map(|it| it.text.clone()).unwrap_or_default(),
+            access: first_rules(self.access.as_deref(), self.public)?,
             join_token: self.secret.token()?,
         };
         // The CA is read first, because `id_for` may move its file out of the way.
@@ -156,27 +149,11 @@ impl Init {
             }
             None => init(&config, founding, node, &ca)?,
         };
-        let (data, file) = (config.node.data.display(), self.config.config.display());
+        let data = config.node.data.display();
         let mut lines = vec![format!("{data} is the first node of cluster {cluster}.")];
-        if let Some(rules) = &rules {
-            if rules.save_token(&config.node.data)?.is_some() {
-                lines.push(format!(
-                    "Anyone may pull. The token for pushes: weir client-token initial --config {file}"
-                ));
-            }
-        } else if caveats.as_ref().is_none_or(|it| it.is_open) {
-            let alternative = match caveats {
-                Some(_) => "",
-                None => ", or create it with --secure",
-            };
-            note(&format!(
-                "warning: the cluster has no access rules, so anyone who reaches it over TLS may \
-                 push. Set some with `weir access set`{alternative}"
-            ));
-        }
         if let Some(summary) = summary {
             lines.push(summary);
-            lines.extend(caveats.iter().flat_map(|it| it.lines(self.keep_blobs)));
+            lines.extend(caveats.iter().flat_map(|it| it.lines()));
             if nodes > 1 {
                 lines.push(format!(
                     "It serves blobs once it has {nodes} nodes; let those that have their volumes \
@@ -185,6 +162,10 @@ impl Init {
             }
         }
         lines.push(start_hint(&self.config));
+        if caveats.is_none() && self.access.is_none() {
+            lines.push("Then create a token for CI: weir client-token create ci --may push".into());
+        }
+        lines.extend(missing_tls(&config).map(String::from));
         if let Some(hints) = archive_hints.filter(|hints| !hints.is_empty()) {
             lines.push(
                 "To add nodes, run `weir join-token create` here, and `weir join` on each".into(),
@@ -210,8 +191,9 @@ impl Init {
             );
             return Ok(None);
         };
-        let source = Source::parse(argument, &self.bucket, self.fingerprint.clone())?;
-        Restorable::open(&source).await.map(Some)
+        let mut source = Source::parse(argument, &self.bucket, self.fingerprint.clone())?;
+        source.may_be_unverified = self.unverified;
+        Restorable::open(&source, self.public).await.map(Some)
     }
 }
 

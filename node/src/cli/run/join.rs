@@ -7,7 +7,7 @@ use weir_admin::joining::Invitation;
 
 use crate::{
     cli::{
-        ConfigArgs, NodeArgs, Output, create_files_for_owner_alone,
+        ConfigArgs, NodeArgs, Output,
         founding::{
             empty_volume::start_hint,
             id_for,
@@ -49,7 +49,7 @@ pub(crate) struct Join {
     #[arg(value_name = "TOKEN", env = "WEIR_JOIN_TOKEN", hide_env_values = true)]
     invitation: Option<String>,
 
-    /// File with the secret given to `weir init --secure --join-secret`
+    /// File with the secret given to `weir init --join-secret`
     #[arg(
         long,
         visible_alias = "join-secret",
@@ -86,7 +86,6 @@ pub(crate) struct Join {
 impl Join {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let config = self.config.load()?;
-        create_files_for_owner_alone();
         // The token is validated first, because with `--keep-blobs`, `id_for` detaches the node
         // from its cluster.
         let given = match (&self.invitation, &self.secret) {
@@ -97,7 +96,10 @@ impl Join {
             }),
             (None, None) => None,
         };
-        let id = id_for(&config, self.keep_blobs)?;
+        let id = match self.keep_blobs {
+            true => id_for(&config, true)?,
+            false => DataDir::joining_id(&config.node.data)?,
+        };
         // The data directory is checked first, so that no token is created in vain.
         DataDir::prepare(&config.node.data)?;
         let invitation = match given {

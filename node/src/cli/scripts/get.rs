@@ -18,6 +18,7 @@ use crate::cli::{
     say,
     shared::{
         client_tokens::github::{Github, GithubArgs},
+        connection::{address::Address, credentials::reason_to_withhold},
         terminal::note,
     },
 };
@@ -37,6 +38,9 @@ const TOKEN_SECONDS: u64 = 10;
 /// WEIR_TOKEN_FILE, or else a new GitHub Actions OIDC token if WEIR_GITHUB_AUDIENCE
 /// is set. Without a token, the tools continue anonymously.
 ///
+/// If WEIR_NODE is set, only its host gets a token. An http:// address on another
+/// machine gets one only if WEIR_NODE also has http://.
+///
 /// If WEIR_TOKEN_FILE names an admin token, set WEIR_TOKEN for the build.
 ///
 /// Examples:
@@ -55,14 +59,10 @@ pub(crate) struct Get {
 
 impl Get {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
-        // The request, which names the URL that the credentials are for, is discarded. The calling
-        // tool's own configuration has to restrict which hosts get them. A terminal is not read,
-        // because nobody types a request.
-        if !io::stdin().is_terminal() {
-            io::copy(&mut io::stdin().lock(), &mut io::sink())?;
-        }
         let now = unix_now();
-        let response = if let Some(token) = self.stored_token()? {
+        let response = if !is_for_own_cache()? {
+            response(None, now + TOKEN_SECONDS)
+        } else if let Some(token) = self.stored_token()? {
             response(Some(&token), reusable_until(&token, now))
         } else if let Some(github) = self.github()? {
             let token = github.token().await?;
@@ -105,6 +105,42 @@ impl Get {
         }
         Ok(github)
     }
+}
+
+/// Reads the request, and returns `true` if the credentials in variables are for the address in it.
+fn is_for_own_cache() -> anyhow::Result<bool> {
+    #[derive(Deserialize)]
+    struct Request {
+        uri: Option<String>,
+    }
+    // Nobody types a request.
+    let text = if io::stdin().is_terminal() {
+        String::new()
+    } else {
+        text_file::read_from(io::stdin(), text_file::MAX_BYTES)?
+    };
+    if text.trim().is_empty() {
+        return Ok(true);
+    }
+    let request: Request = serde_json::from_str(&text).context("the request is not valid")?;
+    let Some(uri) = request.uri else {
+        return Ok(true);
+    };
+    // An `@` in the path must not pass for the end of a user name.
+    let origin = Vec::from_iter(
+        uri.split(['?', '#'])
+            .take(1)
+            .flat_map(|it| it.split('/'))
+            .take(3),
+    );
+    let endpoint = Address::from(origin.join("/")).parse(8980)?;
+    let reason = reason_to_withhold(&endpoint);
+    if let Some(reason) = &reason {
+        note(&format!(
+            "weir: warning: {endpoint} gets no credentials, because {reason}"
+        ));
+    }
+    Ok(reason.is_none())
 }
 
 /// Builds the response of a [credential helper], which may be reused until `expires`, in Unix

@@ -43,6 +43,9 @@ pub(crate) struct Ready {
     /// Also require contact with a quorum, without which the node accepts no pushes
     #[arg(long)]
     quorum: bool,
+    /// Like --quorum, but also require that the node has fetched the blobs that it got when it joined
+    #[arg(long)]
+    filled: bool,
     /// Also require the certificate for acme.domains. From another machine, this needs the `pull`
     /// permission
     #[arg(long)]
@@ -114,9 +117,10 @@ impl Ready {
     }
 
     async fn check_ready(&self) -> anyhow::Result<()> {
-        let path = match self.quorum {
-            true => "/readyz/quorum",
-            false => "/readyz",
+        let path = match (self.filled, self.quorum) {
+            (true, _) => "/readyz/filled",
+            (false, true) => "/readyz/quorum",
+            (false, false) => "/readyz",
         };
         check_page(&self.node, path).await?;
         if self.certificate {

@@ -7,7 +7,9 @@ use serde_json::json;
 use weir_proto::cluster::RevokeJoinTokensRequest;
 
 use crate::cli::{
-    NodeArgs, Output, duration, founding::join_token::create, shared::removal::Immediate,
+    NodeArgs, Output, duration,
+    founding::join_token::create,
+    shared::{removal::Immediate, terminal::keep_output_private},
 };
 
 /// Create and revoke the tokens with which machines join the cluster
@@ -32,7 +34,7 @@ pub(crate) struct JoinToken {
 enum Command {
     /// Print a new join token, for `weir join` on the new machine
     Create(Create),
-    /// Revoke all join tokens, and the secret of `weir init --secure --join-secret`
+    /// Revoke all join tokens, and the secret of `weir init --join-secret`
     ///
     /// Nodes that have already joined remain members. Tokens created afterwards are valid.
     Revoke {
@@ -66,6 +68,7 @@ impl JoinToken {
             }
             Command::Revoke { .. } => ("message", revoke(&self.node).await?),
         };
+        keep_output_private();
         self.output.report(&text, &json!({ key: text }));
         Ok(())
     }

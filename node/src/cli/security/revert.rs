@@ -14,6 +14,7 @@ use weir_state::push::MAX_BLOCKS;
 use crate::cli::{
     NodeArgs, Output,
     shared::{
+        confirmation::explaining_delay,
         errors::{RpcResult, Unsupported},
         history::{
             connect, name_text, non_empty, pin_document, pin_text, short_digest, warn_if_incomplete,
@@ -101,6 +102,8 @@ impl Revert {
             }
         };
         progress.end();
+        // The call ends when the revert is in force on every node.
+        explaining_delay(events.trailers()).await?;
         self.print_summary(&summary, since);
         let others = summary.removed_results + summary.removed_values + summary.blocked_pushes;
         if !has_refs && others == 0 {

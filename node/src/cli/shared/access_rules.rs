@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use tonic::{Code, Status};
-use weir_auth::access::{Access, StoredRules, token_hash};
+use weir_admin::guard::Consent;
+use weir_auth::access::{Access, StoredRules, edit};
 use weir_proto::cluster::{EditTokensRequest, GetAccessRequest, GetTokensRequest, Rules};
 use weir_state::client_tokens::{ClientTokens, TokenEdit};
 
@@ -61,20 +62,21 @@ impl Current {
         admin: &mut Client,
         text: String,
         edit: &TokenEdit,
+        consent: Consent,
     ) -> Result<String, Status> {
         let rules = Rules {
             text,
             revision: self.rules.revision,
         };
         let response = match edit.is_empty() {
-            true => admin.set_access(rules).await?,
+            true => admin.set_access(consent.request(rules)).await?,
             false => {
                 let edit = serde_json::json!(edit).to_string();
                 admin
-                    .edit_tokens(EditTokensRequest {
+                    .edit_tokens(consent.request(EditTokensRequest {
                         rules: Some(rules),
                         edit,
-                    })
+                    }))
                     .await?
             }
         };
@@ -82,24 +84,25 @@ impl Current {
     }
 }
 
-/// Applies `edit` to the rules as operators see them, and retries if somebody else has changed them
+/// Edits the rules as operators see them with `apply`, and retries if somebody else has changed them
 /// in the meantime. `name` is as for [`Current::read`]. Returns the new rules and the node's
 /// message.
 pub(crate) async fn change(
     node: &NodeArgs,
     name: &str,
-    mut edit: impl FnMut(&str, &Current) -> anyhow::Result<(String, TokenEdit)>,
+    consent: Consent,
+    mut apply: impl FnMut(&str, &Current) -> anyhow::Result<(String, TokenEdit)>,
 ) -> anyhow::Result<(Access, String)> {
     let mut admin = node.admin().await?;
     let (mut current, mut attempts) = (Current::read(&mut admin, name).await?, 1..MAX_ATTEMPTS);
     loop {
         // Nodes of earlier releases do not record revocations themselves.
         let stored = StoredRules::parse(&current.rules.text);
-        let (text, edit) = edit(&stored.text, &current)?;
+        let (text, edit) = apply(&stored.text, &current)?;
         let tokens = current.tokens.edited(&edit).map_err(anyhow::Error::msg)?;
         let access = Access::read(&text)?.with_tokens(&tokens);
         let status = match current
-            .replace(&mut admin, stored.replaced_by(&text), &edit)
+            .replace(&mut admin, stored.replaced_by(&text), &edit, consent)
             .await
         {
             Ok(message) => return Ok((access, message)),
@@ -123,8 +126,8 @@ pub(crate) async fn change(
     }
 }
 
-/// Returns the `[[token]]` entry for the access rules, which contains only the token's hash.
-pub(crate) fn token_entry(name: &str, token: &str) -> String {
-    let hash = token_hash(token);
-    format!("\n[[token]]\nname = {name:?}\nsha256 = {hash:?}\n")
+/// Completes a document that an operator has written. An invalid one stays as it is, so that its
+/// error comes from the check of the whole change.
+pub(crate) fn complete(document: &str) -> String {
+    edit::complete(document).unwrap_or_else(|_| document.to_owned())
 }

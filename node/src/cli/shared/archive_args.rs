@@ -13,19 +13,7 @@ const DEFAULT_GRACE_SECONDS: u32 = 7 * 86_400;
 
 const DEFAULT_BACKUP_SECONDS: u32 = 6 * 3_600;
 
-/// Start using an archive, or change its options
-///
-/// With the URL of the current archive, options that are not given keep their values.
-///
-/// Prints the fingerprint of the key that signs backups. Keep it, so that a restore can check
-/// them with --fingerprint.
-///
-/// Examples:
-///   weir archive set s3://backups/weir --region eu-west-1 --credentials instance-metadata
-///   weir archive set s3://weir --endpoint https://minio.example:9000 --credentials /etc/weir/s3
-///   weir archive set s3://backups/weir --take-over
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
 pub(crate) struct Set {
     /// The bucket and a prefix that nothing else uses, as s3://BUCKET/PREFIX
     url: String,
@@ -74,19 +62,18 @@ impl Set {
         })
     }
 
-    pub(crate) async fn run(self, mut admin: Client) -> anyhow::Result<String> {
+    pub(crate) async fn request(self, admin: &mut Client) -> anyhow::Result<SetArchiveRequest> {
         let location = Location::parse(&self.url)?;
         let is_same = |url: &str| Location::parse(url).is_ok_and(|it| it == location);
-        let current = current_config(&mut admin).await?;
+        let current = current_config(admin).await?;
         let current = current.as_ref().filter(|it| is_same(&it.bucket.url));
-        let set = admin.set_archive(SetArchiveRequest {
+        Ok(SetArchiveRequest {
             config: Some(to_message(self.config(current)?)),
             take_over: self.take_over,
             read_only: self.read_only,
             discard_later_history: self.discard_later_history,
             new_key: self.new_key,
-        });
-        Ok(set.await?.into_inner().message)
+        })
     }
 }
 

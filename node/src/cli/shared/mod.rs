@@ -9,6 +9,7 @@ pub(super) mod bucket_args;
 pub(super) mod ca_option;
 pub(super) mod changes;
 pub(super) mod client_tokens;
+pub(super) mod confirmation;
 pub(super) mod connection;
 pub(super) mod errors;
 pub(super) mod history;

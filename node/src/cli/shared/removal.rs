@@ -1,4 +1,4 @@
-//! `--dry-run` and `--yes`, which all commands that delete accept. Only their defaults differ.
+//! `--dry-run` and `--yes`, for the commands that delete and never ask. Only their defaults differ.
 
 use clap::Args;
 

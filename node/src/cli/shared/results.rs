@@ -2,7 +2,7 @@
 
 use weir_proto::cluster::{ResultFilter, ResultRow};
 
-use super::{admin_client::Client, terminal::note};
+use super::{admin_client::Client, confirmation::explaining_delay, terminal::note};
 
 /// Calls `visit` for each result that matches the filter, and reports the nodes that do not
 /// respond.
@@ -27,5 +27,8 @@ pub(crate) async fn each_result(
 
 /// Removes the results that match the filter, and returns the node's message.
 pub(crate) async fn purge(admin: &mut Client, filter: ResultFilter) -> anyhow::Result<String> {
-    Ok(admin.purge_results(filter).await?.into_inner().message)
+    Ok(explaining_delay(admin.purge_results(filter))
+        .await?
+        .into_inner()
+        .message)
 }

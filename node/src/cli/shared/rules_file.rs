@@ -33,7 +33,7 @@ pub(crate) fn read(file: &Path) -> anyhow::Result<(String, Option<u64>)> {
 
 /// Splits a document into the rules, and the revision that they were printed with.
 pub(crate) fn split(text: &str) -> anyhow::Result<(String, Option<u64>)> {
-    // A failed command leaves an empty file. Accepting it would allow everything and retain
+    // A failed command leaves an empty file. Accepting it would deny everybody, or retain
     // nothing.
     anyhow::ensure!(
         !text.trim().is_empty(),

@@ -9,6 +9,7 @@ use std::{
 use clap::{Arg, Args};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
+use rustix::fs::{FileType, Mode};
 use serde::Serialize;
 use weir_core::types::printable::{printable, printable_lines};
 
@@ -148,6 +149,20 @@ pub(crate) fn say(text: impl Display) {
 /// Like [`say`], but returns the write error, so that a command can stop when its pipe is closed.
 pub(crate) fn try_say(text: impl Display) -> std::io::Result<()> {
     writeln!(std::io::stdout(), "{}", printable_lines(&text.to_string()))
+}
+
+/// If standard output is a file, makes it unreadable for other users. Call this before printing a
+/// secret, because the shell has created that file with its own umask.
+pub(crate) fn keep_output_private() {
+    let output = std::io::stdout();
+    let stat = rustix::fs::fstat(&output);
+    if stat.is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_file())
+        && let Err(error) = rustix::fs::fchmod(&output, Mode::RUSR | Mode::WUSR)
+    {
+        warn_once(&format!(
+            "the output file may be readable by other users: {error}"
+        ));
+    }
 }
 
 /// Prints a result as JSON, on one line.

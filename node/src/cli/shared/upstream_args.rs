@@ -10,19 +10,7 @@ use weir_upstream::Address;
 
 use super::ca_option::read_ca;
 
-/// Add an upstream
-///
-/// The receiving node first checks that the upstream responds and accepts the
-/// credentials, and lists the services that it has found. Each node reads the token and
-/// the client certificate from its own disk, and again when they change. Clients'
-/// credentials are never forwarded.
-///
-/// Examples:
-///   weir upstream add sdk https://cache.example:11001 --rate 50MiB
-///   weir upstream add hq https://hq.example:8980 --upstream-token-file /etc/weir/hq.token
-///   weir upstream add old grpc://index.example:8981 --storage-url grpc://cas.example:8980
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
 pub(crate) struct Add {
     /// A name for it; if several upstreams have a ref, the first name in order wins
     pub(crate) name: String,

@@ -286,7 +286,7 @@ impl From<Settings> for weir_state::Settings {
             write_quorum: old.write_quorum,
             lease_seconds: old.lease_seconds,
             ref_reads: match old.ref_reads {
-                ReadMode::Available => weir_state::ReadMode::Available,
+                ReadMode::Available => weir_state::ReadMode::Confirmed,
                 ReadMode::Linearizable => weir_state::ReadMode::Linearizable,
             },
             ref_patience_ms: old.ref_patience_ms,

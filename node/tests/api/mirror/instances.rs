@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tonic::Status;
+use weir_auth::access::{Access, AccessSource};
 use weir_core::ClusterId;
 use weir_proto::{
     asset::{FetchBlobRequest, FetchBlobResponse, fetch_client::FetchClient},
@@ -219,7 +220,7 @@ async fn other_rejections_are_reported_and_do_not_read_the_default_instance() {
             is_secure: true,
             is_tls: false,
             route: Default::default(),
-            access: None,
+            access: AccessSource::fixed(Access::default()).now(),
             notes: None,
             via: Default::default(),
             call: None,

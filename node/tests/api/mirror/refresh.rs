@@ -224,6 +224,42 @@ async fn a_removed_result_is_dropped_and_a_later_one_is_copied() {
 }
 
 #[tokio::test]
+async fn what_the_upstream_has_withdrawn_is_dropped_and_what_it_has_lost_is_kept() {
+    let (origin, mirror) = pair(|it| (it.refresh_seconds, it.timeout_ms) = (0, 15_000)).await;
+    let reverted = copy(&origin, &mirror, "reverted").await;
+    let purged = push_artifact(&origin, "purged", 2).await.target;
+    mirrored(&mirror, "purged", purged).await;
+    copy(&origin, &mirror, "evicted").await;
+    store_result(&origin, 3).await;
+    copy_result(&mirror).await;
+    for name in ["reverted", "purged", "evicted"] {
+        remove(&origin, name).await;
+    }
+    let (writer, pushes) = ("token:ci".into(), vec![(key("reverted"), reverted)]);
+    let block = Some(Block { writer, at: 1 });
+    let hashes = [weir_state::ContentHash(purged.hash)].into();
+    let results = ResultFilter::default();
+    for withdrawal in [
+        Command::BlockPushes { pushes, block },
+        Command::PurgeBlob { hashes, at: 1 },
+        Command::PurgeResults { results },
+    ] {
+        propose(&origin, withdrawal).await;
+    }
+
+    for name in ["reverted", "purged"] {
+        assert_eq!(
+            code(fetch(&mirror, &[name]).await),
+            Code::NotFound,
+            "{name}"
+        );
+        assert!(applied(&mirror, name).is_none(), "{name}");
+    }
+    assert_eq!(result(&mirror).await, None);
+    fetch(&mirror, &["evicted"]).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_copied_failure_is_healed_before_its_refresh_interval_ends() {
     let (origin, mirror) = pair(|it| it.refresh_seconds = 86_400).await;
     for name in ["healed", "removed"] {

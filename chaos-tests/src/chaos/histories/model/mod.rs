@@ -131,7 +131,7 @@ impl Model {
         let cluster = &mut self.cluster;
         match step {
             Step::Check | Step::Repair | Step::ImportPartial(_) | Step::Restart(_) => {}
-            Step::Hold(_) | Step::Interrupt(_) => {}
+            Step::Hold(_) | Step::Interrupt(_) | Step::Partition(_) => {}
             // What these steps guarantee depends on the build that is stored: see `follow_builds`.
             Step::Push(_)
             | Step::PushFailure(_)

@@ -44,7 +44,7 @@ impl Model {
                 pullable.contains(&it) && self.merge_requests.iter().all(|(other, _)| *other != it)
             }
             Step::Import(it) | Step::ImportPartial(it) => self.exports.contains_key(&it),
-            Step::Stop(it) | Step::Kill(it) | Step::Drain(it) => {
+            Step::Stop(it) | Step::Kill(it) | Step::Partition(it) | Step::Drain(it) => {
                 all_up && *members >= 3 && it <= *members
             }
             Step::Restart(it) => all_up && it <= *members,

@@ -44,7 +44,15 @@ impl Operator {
         if has_merge_requests {
             fs::write(&path, fs::read_to_string(&path)? + merge_requests::ENTRY)?;
         }
-        self.run_until_success(&["access", "set", &path])?;
+        // The histories also run earlier releases, which have no such option.
+        let asks = self
+            .run(&["access", "set", "--help"])?
+            .text
+            .contains("--yes");
+        let words = ["access", "set", &path]
+            .into_iter()
+            .chain(asks.then_some("--yes"));
+        self.run_until_success(&Vec::from_iter(words))?;
         self.wait_quorum()
     }
 

@@ -5,6 +5,7 @@
 //!  builds ── the builds that keys point to, and reverts
 //!  merge_requests ── the instance that falls back to the default one
 //!  nodes ── outages, membership, clocks
+//!  partitions ── withdrawals while a node is cut off
 //!  disasters ── snapshots, backups, recovery, clusters from the bucket
 //!  archive ── the archive's commands, and the advice that they print
 //!  interruptions ── faults in the middle of a round of archiving
@@ -23,6 +24,7 @@ mod disasters;
 mod interruptions;
 mod merge_requests;
 mod nodes;
+mod partitions;
 mod refs;
 mod search;
 
@@ -201,6 +203,7 @@ impl Operator {
             Step::Kill(position) => self.take_down(position, |it, node| it.kill_all(&[node])),
             Step::Start => self.start_down_member(),
             Step::Restart(position) => self.restart(position),
+            Step::Partition(position) => self.partition(position),
             Step::Join => self.join(),
             Step::Drain(position) => self.drain(position),
             Step::Remove => self.remove(),
@@ -238,10 +241,13 @@ impl Operator {
     /// Runs a command against the cluster.
     fn run(&self, args: &[&str]) -> Result<Response> {
         let gateway = self.gateway();
-        self.run_on(
-            gateway,
-            &[args, &["--node", &self.fleet.node(gateway).admin]].concat(),
-        )
+        let args = [args, &["--node", &self.fleet.node(gateway).admin]].concat();
+        let response = self.run_on(gateway, &args)?;
+        // Only the operator writes to the bucket. Earlier releases do not have this option.
+        match response.text.contains("or add --unverified") {
+            true => self.run_on(gateway, &[&args[..], &["--unverified"]].concat()),
+            false => Ok(response),
+        }
     }
 
     /// Runs a command on the machine of a node.

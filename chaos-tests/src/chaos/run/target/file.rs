@@ -42,7 +42,7 @@ pub struct Target {
     pub(super) max_outage_seconds: Option<f64>,
     /// The cluster's `refs.reads`.
     #[serde(default)]
-    pub(super) reads: ReadMode,
+    pub(super) reads: Reads,
     /// Number of faults to choose at random.
     rounds: Option<usize>,
     /// Time within which the cluster has to be healthy again.
@@ -54,14 +54,6 @@ pub struct Target {
     pub(super) nodes: Vec<Node>,
     #[serde(default, rename = "fault")]
     pub(super) faults: Vec<Fault>,
-}
-
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum ReadMode {
-    #[default]
-    Available,
-    Linearizable,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -189,15 +181,6 @@ impl Target {
             checked.with_context(|| format!("in the fault {:?}", fault.name))?;
         }
         Ok(())
-    }
-}
-
-impl From<ReadMode> for Reads {
-    fn from(mode: ReadMode) -> Reads {
-        match mode {
-            ReadMode::Available => Reads::Available,
-            ReadMode::Linearizable => Reads::Linearizable,
-        }
     }
 }
 

@@ -184,7 +184,7 @@ impl Target {
 
     fn spec(&self, scenario: &Scenario, options: &TargetOptions<'_>, nonce: u64) -> RunSpec<'_> {
         let mut work = scenario.work.fetches_times(options.fetches_times);
-        work.reads = self.reads.into();
+        work.reads = self.reads;
         // Only a purge would remove action results and key-value entries again.
         work.results = 0.0;
         let mut limits = scenario.limits;

@@ -66,6 +66,7 @@ impl SecureCluster {
             fs::write(cluster.file(&format!("{number}.toml")), config)?;
             let create = [
                 "--create",
+                "--public",
                 "--join-secret",
                 "join.secret",
                 "--peers",
@@ -79,7 +80,7 @@ impl SecureCluster {
             cluster.weir(HEALTHY).map(drop)
         })?;
         cluster.weir("client-config --print-ca > ca.pem")?;
-        cluster.weir("client-token initial --config 0.toml > push.token")?;
+        cluster.weir("client-token create push --may push > push.token")?;
         Ok(cluster)
     }
 

@@ -49,8 +49,7 @@ fn the_last_release_is_installed_upgraded_and_resized() {
         )?;
         operator.check_service()?;
 
-        trial
-            .step("without the record of the cluster, the value `private` keeps a new one private");
+        trial.step("without the record of the cluster, a new one is private");
         operator.run("lose-volume weir-a-0 weir-b-0 weir-c-0")?;
         cluster.await_healthy()?;
         operator.run("kubectl exec weir-a-0 -- weir client-config --print-ca > ca.pem")?;
@@ -68,12 +67,6 @@ fn a_private_cache_is_maintained_and_recovered() {
         blocks.retain(|it| INSTALLATION.contains(&&*it.section));
         operator.follow(&blocks)?;
 
-        trial.step("making the cache private with access rules only, which the chart cannot see");
-        operator.run(
-            r#"kubectl exec weir-a-0 -- weir access | sed 's/may = "pull"/may = "nothing"/' > rules.toml
-            kubectl exec -i weir-a-0 -- weir access set - < rules.toml"#,
-        )?;
-        operator.has_been_private = true;
         operator.follow(&read_page(MAINTENANCE_PAGE)?.blocks)
     });
 }
@@ -85,7 +78,6 @@ struct Operator<'a> {
     checked: usize,
     /// The values that were stored since the last restore from a file, which has no blobs.
     values: Vec<String>,
-    has_been_private: bool,
 }
 
 impl<'a> Operator<'a> {
@@ -107,7 +99,6 @@ impl<'a> Operator<'a> {
             runner,
             checked: 0,
             values: Vec::new(),
-            has_been_private: false,
         })
     }
 
@@ -154,17 +145,7 @@ impl<'a> Operator<'a> {
                 ensure!(value == *key, "{pod} has {value:?} as {key}");
             }
         }
-        self.has_been_private |= status["anonymous"]["may"] == "nothing";
-        match self.has_been_private {
-            true => self.check_anonymous_is_denied(),
-            false => {
-                let key = &self.values[0];
-                let pulled = self
-                    .cluster
-                    .request("service/weir", "weir", key, &self.trust()?);
-                pulled.map(drop)
-            }
-        }
+        self.check_anonymous_is_denied()
     }
 
     fn check_anonymous_is_denied(&self) -> Result<()> {

@@ -12,6 +12,7 @@ use weir_chaos_tests::{
     harness::{
         process::Process,
         program,
+        support::sample,
         wait::{eventually, until},
     },
 };
@@ -181,6 +182,58 @@ fn upgrade_stops_at_an_unsafe_or_broken_pod_and_resumes() {
     });
 }
 
+/// A node pool with local disks is upgraded: each pod is evicted as soon as the disruption budget allows
+/// it, and returns on an empty volume.
+#[test]
+#[ignore = "starts a Kubernetes cluster"]
+fn no_pod_is_evicted_while_another_is_refilled() {
+    Trial::run("kubernetes-evictions", TRIAL_TIMEOUT, |trial| {
+        let cluster = Cluster::start(trial, &[])?;
+        let (tools, _watch) = (&cluster.tools, cluster.prepare()?);
+        let values = tools.file(for_one_machine(json!({})))?;
+        tools.run(&format!("helm install weir {CHART} --values {values}"))?;
+        cluster.await_healthy()?;
+        let ca = tools.file(cluster.weir("client-config --print-ca")?)?;
+        let token = cluster.weir("client-token create ci --may push")?;
+        let options = format!("--cacert {ca} --oauth2-bearer {}", token.trim());
+        let (sent, received) = (tools.file("")?, tools.file("")?);
+        // A refill takes 40 seconds, which is longer than the start of a pod.
+        let value = sample(1, 40 << 20);
+        fs::write(&sent, &value)?;
+        cluster.request(
+            "pod/weir-a-0",
+            "weir",
+            "large",
+            &format!("{options} --upload-file {sent}"),
+        )?;
+        cluster.weir("settings set repair.rate=1MiB/s")?;
+
+        for pod in PODS {
+            let eviction =
+                json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}});
+            let path = format!("/api/v1/namespaces/default/pods/{pod}/eviction");
+            let evict = format!(
+                "kubectl create --raw {path} --filename {}",
+                tools.file(eviction)?
+            );
+            tools.run(&format!("kubectl delete pvc data-{pod} --wait=false"))?;
+            eventually(format!("the eviction of {pod}"), STEP_TIMEOUT, || {
+                tools.output(&evict)
+            })?;
+            trial.step(format!("{pod} is evicted"));
+        }
+        cluster.await_healthy()?;
+        cluster.request(
+            "pod/weir-a-0",
+            "weir",
+            "large",
+            &format!("{options} --output {received}"),
+        )?;
+        ensure!(fs::read(received)? == value);
+        Ok(())
+    });
+}
+
 /// Returns a manifest with this cluster's zone and image, and resource requests that fit it.
 fn adapt(manifest: &str) -> Result<String> {
     let mut text = fs::read_to_string(root().join(manifest))?;
@@ -282,7 +335,7 @@ impl Cluster {
     fn store_value(&self) -> Result<String> {
         self.await_healthy()?;
         let ca = self.tools.file(self.weir("client-config --print-ca")?)?;
-        let token = self.weir("client-token initial")?;
+        let token = self.weir("client-token create ci --may push")?;
         let token = self.tools.file(format!("Authorization: Bearer {token}"))?;
         let upload = format!("--cacert {ca} --request PUT --data kept --header @{token}");
         self.request("pod/weir-a-0", "weir", "value", &upload)?;

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use weir_core::{Digest, Error, blob::ClusterBlobs};
 
-use crate::chunking::Chunked;
+use crate::chunking::{Chunked, lists::Access};
 
 impl Chunked {
     /// Sets the hashes of the chunks that the stores are erasing, and therefore discard on upload.
@@ -27,6 +27,13 @@ impl Chunked {
         let state = self.state.borrow().clone();
         let mut chunks = lists.values().flat_map(|list| list.chunks()).copied();
         Ok(chunks.find(|chunk| state.blob_purges.contains(&chunk.hash)))
+    }
+
+    /// Returns `true` if the blob's own list has exactly these chunks, so that a purge finds them.
+    pub async fn is_cut_into(&self, blob: Digest, chunks: &[Digest]) -> bool {
+        let lists = self.lists(&self.candidates(&[blob]), Access::Peek).await;
+        let mut lists = lists.into_iter();
+        lists.any(|(_, list)| list.is_ok_and(|it| it.chunks() == chunks))
     }
 
     pub(in crate::chunking) fn is_purged(&self, blob: Digest) -> bool {

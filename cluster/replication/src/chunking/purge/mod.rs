@@ -70,14 +70,17 @@ impl ChunkPurger {
         Arc::strong_count(self.0.chunk_searches()) > 1
     }
 
-    /// Determines the effect of purging `hashes` in addition to `purges`. Does not count as a use
-    /// of any blob. Fails if a durable chunk list may be unreachable.
+    /// Determines the effect of purging `hashes` in addition to `purges`. `parts` are treated like
+    /// chunks of those blobs, but are not counted. Does not count as a use of any blob. Fails if a
+    /// durable chunk list may be unreachable.
     pub async fn survey(
         &self,
         hashes: &BTreeSet<ContentHash>,
+        parts: &BTreeSet<[u8; 32]>,
         purges: &BlobPurges,
     ) -> Result<ChunkSurvey, Error> {
-        let earlier = self.read_hashes(purges.purged_chunks()).await?;
+        let mut earlier = self.read_hashes(purges.purged_chunks()).await?;
+        earlier.extend(parts);
         survey(&self.0, hashes, purges, earlier).await
     }
 

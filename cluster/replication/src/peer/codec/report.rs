@@ -24,7 +24,8 @@ conversions! {
         chunked_upload_new_bytes, capacity_bytes, unkept_pushes, withdrawn_refs, raft_trouble,
         archive_trouble, acme_trouble, acme_domains, untrusted_domains, marks_trouble, shortage,
         notices, private, rejects_over_share, leaderless, state_reloads, dropped_log_lines,
-        up_seconds, unix_seconds, version, searches_chunks,
+        up_seconds, unix_seconds, version, searches_chunks, volume_bytes, ref_bytes, is_cut_off,
+        serves_alone,
     ];
     pub(crate) fn report_message(report: Report) -> ReportResponse {
         volume: Some(volume_message(&report.usage, &report)),

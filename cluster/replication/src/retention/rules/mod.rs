@@ -166,6 +166,13 @@ impl Rules {
         }
     }
 
+    /// Describes the names in the document that no client can send. Stored rules may have such
+    /// names, but a change must not add one.
+    #[must_use]
+    pub fn faults(&self) -> &[String] {
+        &self.remarks.faults
+    }
+
     /// Returns warnings about parts of the document that are probably mistakes.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
@@ -245,6 +252,18 @@ impl Rules {
                 .rules
                 .iter()
                 .any(|rule| rule.accepts(flags) && rule.fits(key, name, 0))
+    }
+
+    /// Returns `true` if a new ref with this key and these flags is a release: a rule archives it,
+    /// makes it immutable, or keeps it forever.
+    #[must_use]
+    pub fn is_release(&self, key: &RefKey, flags: RefFlags) -> bool {
+        let name = ArtifactName::of(key);
+        self.rules.iter().any(|rule| {
+            (rule.archive || rule.immutable || rule.keep == Some(Keep::Forever))
+                && rule.accepts(flags)
+                && rule.fits(key, name, 0)
+        })
     }
 
     /// Returns `true` if a ref with this key is retained immediately after it is pushed, assuming

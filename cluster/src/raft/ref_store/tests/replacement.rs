@@ -207,6 +207,23 @@ fn a_compaction_does_not_turn_a_failed_batch_into_a_complete_one() {
     start_after_crash(subject.dir.path(), &subject.history, false);
 }
 
+/// After damage to one segment, sled recovers the later ones, including the newest position.
+#[test]
+fn a_database_that_has_lost_a_row_is_reported_and_not_believed() {
+    let mut subject = Subject::new(5);
+    subject.write();
+    let snapshot = subject.latest();
+    let rows = &subject.rows;
+    rows.compact(&snapshot.head, snapshot.reader()).unwrap();
+    subject.write();
+    subject.rows.database().lose_change();
+    subject.rows.close().unwrap();
+    let (dir, scratch) = (subject.dir.path(), tempfile::tempdir().unwrap());
+    let damage = crate::raft::check_applied_state(dir, scratch.path()).unwrap();
+    assert!(damage.unwrap().contains("checksum"));
+    assert_eq!(start_after_crash(dir, &subject.history, false), 10);
+}
+
 #[test]
 fn damaged_changes_of_the_state_are_not_believed() {
     let damages: [fn(&mut Vec<u8>); 2] = [|it| it[20] ^= 1, |it| it.truncate(it.len() - 1)];

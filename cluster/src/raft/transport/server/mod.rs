@@ -33,6 +33,7 @@ use crate::raft::{
     Raft,
     clock::Clocks,
     codec::{self, Codec},
+    confirmation::Grants,
     membership::{
         addresses::Addresses,
         comparison::History,
@@ -72,7 +73,8 @@ pub struct Service {
     pub(crate) addresses: Addresses,
     pub(crate) clocks: Clocks,
     pub(crate) in_flight: InFlight,
-    pub(crate) pacing: super::Pacing,
+    pub(crate) network: super::Network,
+    pub(crate) grants: Grants,
     pub(crate) receiving: Arc<Semaphore>,
 }
 
@@ -99,7 +101,7 @@ impl Service {
     /// Runs a request whose sender then waits to apply entries. Pacing of the sender is suspended
     /// both before and after the request, in case it takes long.
     async fn expedited<T>(&self, sender: Option<NodeId>, request: impl Future<Output = T>) -> T {
-        let expedite = || sender.inspect(|node| self.pacing.expedite(node.0));
+        let expedite = || sender.inspect(|node| self.network.pacing().expedite(node.0));
         expedite();
         let outcome = request.await;
         expedite();
@@ -244,6 +246,7 @@ impl RaftApi for Service {
         let witness = sender.zip(identity::value(request.metadata(), TERM_KEY));
         let witness = witness.map(|(NodeId(node), term)| Witness { node, term });
         let _nothing: Empty = self.read(request)?;
+        self.grants.record(&self.raft, sender);
         let index = async {
             match witness {
                 Some(witness) => read_index_with(&self.raft, self.me.0, witness).await,
@@ -256,6 +259,12 @@ impl RaftApi for Service {
     async fn compare(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let history: History = self.read(request)?;
         self.respond(&self.compare_history(&history).await)
+    }
+
+    async fn progress(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
+        let sender = identity::sender(request.metadata());
+        let request = self.read(request)?;
+        self.respond(&self.describe_progress(sender, request).await)
     }
 
     async fn locate(&self, request: Request<Message>) -> Result<Response<Message>, Status> {

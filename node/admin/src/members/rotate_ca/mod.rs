@@ -13,10 +13,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tonic::Status;
-use weir_auth::{
-    access::{Access, INITIAL_TOKEN},
-    tls::ClusterCa,
-};
+use weir_auth::tls::ClusterCa;
 use weir_core::{NodeId, types::units::display::names_text};
 use weir_proto::cluster::{CaStepRequest, CaUsage, RotateCaRequest, RotateCaResponse};
 use weir_state::{
@@ -280,12 +277,6 @@ fn summary(state: &ClusterState, usages: &BTreeMap<NodeId, CaUsage>) -> String {
         ),
         "All join tokens were revoked; `weir join-token create` makes a new one.".to_owned(),
     ];
-    if Access::read(&state.access.text).is_ok_and(|access| access.has_token(INITIAL_TOKEN)) {
-        lines.push(format!(
-            "Client tokens stay valid, and the first node's volume may have the initial one. If that \
-             volume has leaked: weir client-token create {INITIAL_TOKEN} --replace"
-        ));
-    }
     let is_open = |id| usages.get(id).is_some_and(|usage| usage.accepts_plain_text);
     let open = state.members.iter().filter(|(id, _)| is_open(*id));
     let open: Vec<_> = open.map(|(_, member)| member.name.clone()).collect();

@@ -10,7 +10,7 @@ use weir_state::{
 
 use super::Page;
 use crate::{
-    monitor::{clocks, copies, data_sizes, degraded, member_reports::MemberReports},
+    monitor::{clocks, copies, data_sizes, degraded, member_reports::MemberReports, ref_limit},
     status::GUARANTEES,
 };
 
@@ -87,6 +87,18 @@ impl Page {
             "Members by state: active, down, draining or joining",
             ["state"],
             ["active", "down", "draining", "joining"].map(|state| ([state], count(state))),
+        );
+        self.gauges(
+            "ref_bytes",
+            "Size of all refs (used), and the size from which new ones are dropped (limit)",
+            ["kind"],
+            [
+                (["used"], ref_limit::used_bytes(reports)),
+                (
+                    ["limit"],
+                    ref_limit::limit_bytes(reports).min(i64::MAX as u64),
+                ),
+            ],
         );
         let degraded = degraded::promises(reports);
         let reasons = |number: &str| {

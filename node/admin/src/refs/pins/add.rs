@@ -149,7 +149,7 @@ impl Refs {
 
     /// Returns `true` if a pin of this ref would need space that the build reserve does not leave.
     fn is_over_limit(&self, one: &Selected) -> Result<bool, Status> {
-        if !self.monitor.is_retention_full() {
+        if !self.monitor.is_at_retention_limit() {
             return Ok(false);
         }
         let (_, found) = self.unchanged(one)?;

@@ -9,6 +9,7 @@ use weir_archive::{
     keys::Inherit,
     marker::{self, Marker},
 };
+use weir_core::types::printable::shell_word;
 use weir_proto::cluster::SetArchiveRequest;
 use weir_state::{
     ClusterState, ClusterVersion, Command,
@@ -16,7 +17,7 @@ use weir_state::{
 };
 
 use super::{failure, from_message};
-use crate::{sources::Sources, to_status};
+use crate::{guard::Guard, sources::Sources, to_status};
 
 const YEAR_SECONDS: u32 = 366 * 86_400;
 const GRACE_SECONDS: RangeInclusive<u32> = 1..=YEAR_SECONDS;
@@ -44,9 +45,16 @@ impl ArchiveChange {
 }
 
 impl Sources {
-    pub(crate) async fn set_archive(&self, request: SetArchiveRequest) -> Result<String, Status> {
+    pub(crate) async fn set_archive(
+        &self,
+        request: SetArchiveRequest,
+        guard: &Guard,
+    ) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
         let change = self.archive_change(&state, request).await?;
+        if let Some(preview) = guard.check(&state, &change.command())? {
+            return Ok(preview);
+        }
         let mut warnings = Vec::new();
         let mut message = self.commit_archive(&state, change, &mut warnings).await?;
         message.extend(warnings.iter().map(|it| format!("\nwarning: {it}")));
@@ -231,7 +239,10 @@ async fn not_owned(bucket: &Bucket, marker: &Marker, url: &str) -> Status {
     // The owner may have been lost before its first backup.
     let steps = match backups::list(bucket).await {
         Ok(backups) if backups.is_empty() => "add --take-over".into(),
-        Ok(_) => format!("run `weir restore {url}` first and then add --take-over"),
+        Ok(_) => format!(
+            "run `weir restore {}` first and then add --take-over",
+            shell_word(url)
+        ),
         Err(error) => return failure(error),
     };
     Status::failed_precondition(format!(

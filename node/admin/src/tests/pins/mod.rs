@@ -13,7 +13,7 @@ use weir_state::{
 };
 
 use super::{Cluster, NOT_NOW, assert_rejected, member, refs::push};
-use crate::refs::pins::Actor;
+use crate::{refs::pins::Actor, tests::confirmed};
 
 const ARTIFACT: &str = "urn:fdc:buildstream.build:2020:artifact:";
 
@@ -205,16 +205,20 @@ async fn what_older_nodes_cannot_read_waits_for_finalize() {
         text: format!("[[rule]]\nname = 'a'\nkeep = '{keep}'"),
         revision: 0,
     };
-    let checked = old.admin.configuration.set_retention(rules("1y")).await;
+    let checked = old
+        .admin
+        .configuration
+        .set_retention(rules("1y"), &confirmed())
+        .await;
     assert_rejected(checked, NOT_NOW, "weir finalize");
     old.admin
         .configuration
-        .set_retention(rules("365d"))
+        .set_retention(rules("365d"), &confirmed())
         .await
         .unwrap();
     new.admin
         .configuration
-        .set_retention(rules("1y"))
+        .set_retention(rules("1y"), &confirmed())
         .await
         .unwrap();
 }

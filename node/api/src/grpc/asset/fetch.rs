@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use tonic::{Request, Response, Status};
+use weir_core::types::instance_name::InstanceScope;
 use weir_proto::{
     asset::{
         FetchBlobRequest, FetchBlobResponse, FetchDirectoryRequest, FetchDirectoryResponse,
@@ -19,7 +20,6 @@ use weir_proto::{
 use weir_reapi::digest::to_wire;
 use weir_server::listen::{
     caller::Caller,
-    instance::InstanceScope,
     metadata::{self, Metadata},
 };
 use weir_service::{

@@ -1,14 +1,17 @@
 //! Remote Asset API: argument validation for [`fetch`] and [`push`], and the response to pushes.
 
 use tonic::{Response, Status, metadata::MetadataValue};
-use weir_core::Digest;
-use weir_proto::asset::Qualifier;
-use weir_server::listen::instance::{InstanceScope, is_unprintable};
+use weir_core::{
+    Digest,
+    types::instance_name::{InstanceScope, is_unprintable},
+};
+use weir_proto::{UNCONFIRMED_KEY, asset::Qualifier};
+use weir_server::listen::caller::InvalidInstance;
 use weir_service::{
     downloads::{CANONICAL_ID, is_header},
     publish::Published,
     refs::{Hit, RefLookup, RefNames},
-    sources::{Miss, UNCONFIRMED_KEY},
+    sources::Miss,
 };
 use weir_state::RefKind;
 
@@ -59,7 +62,7 @@ fn ref_names<'a>(
             "more than {MAX_URIS} uris"
         )));
     }
-    let scope = InstanceScope::new(instance)?;
+    let scope = InstanceScope::new(instance).map_err(InvalidInstance::from)?;
     for uri in uris {
         check_uri(uri)?;
     }

@@ -54,9 +54,14 @@ pub(crate) struct Cas {
 }
 
 impl Cas {
-    pub(crate) fn new(blobs: Arc<Blobs>, limits: Arc<Limits>, config: &ApiConfig) -> Self {
+    pub(crate) fn new(
+        blobs: Arc<Blobs>,
+        splitter: Splitter,
+        limits: Arc<Limits>,
+        config: &ApiConfig,
+    ) -> Self {
         Self {
-            splitter: Splitter::new(blobs.clone(), config),
+            splitter,
             blobs,
             limits,
             max_batch_bytes: config.max_batch_bytes,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tonic::{Response, Status};
+use weir_auth::access::mark_cut_off;
 use weir_core::{Digest, Error};
 use weir_proto::{
     reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse, batch_read_blobs_response, compressor},
@@ -89,6 +90,9 @@ impl Cas {
             responses: responses.collect(),
         };
         let mut response = with_permit(response, permit);
+        if !caller.is_served()? {
+            mark_cut_off(response.metadata_mut());
+        }
         if let Some(failed) = failed {
             response.extensions_mut().insert(failed);
         }

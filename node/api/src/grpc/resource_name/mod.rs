@@ -13,9 +13,11 @@
 //! alternative, counting segments from the right, breaks on the free text that may follow the size
 //! of an upload.
 
-use weir_core::{Digest, DigestFunction};
+use weir_core::{
+    Digest, DigestFunction,
+    types::instance_name::{InstanceError, InstanceScope, RESERVED, is_unprintable},
+};
 use weir_reapi::digest;
-use weir_server::listen::instance::{InstanceError, InstanceScope, RESERVED, is_unprintable};
 
 /// Maximum length of a resource name, enough for an instance, a digest and some free text.
 pub(crate) const MAX_NAME_BYTES: usize = 2_048;

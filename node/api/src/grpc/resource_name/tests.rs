@@ -1,4 +1,4 @@
-use weir_server::listen::instance::INSTANCE_BYTES;
+use weir_core::types::instance_name::INSTANCE_BYTES;
 
 use super::*;
 

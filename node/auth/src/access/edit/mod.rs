@@ -4,11 +4,12 @@
 //! rule is never shadowed by an earlier one, and no edit changes the permissions of other callers
 //! unless the operator requested it.
 
+mod closing;
 mod splice;
 #[cfg(test)]
 mod tests;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use serde::Serialize;
 use toml_edit::{DocumentMut, Item, Value};
 use weir_state::{client_tokens::Claims, refs::is_within};
@@ -18,13 +19,12 @@ use super::{
     Access, Identity, Permission, Principal, identity::Who, is_label, rule::Rule, token_hash,
 };
 
+pub use self::closing::{close_to_anonymous, complete};
+
 /// The access to grant to a new token.
 pub struct Grant {
     pub may: Permission,
     pub instance: Option<String>,
-    /// The permission for all other callers, required if this is the first rule. `Some(None)`
-    /// means no access.
-    pub others: Option<Option<Permission>>,
 }
 
 /// A rule that applies to a token in at least one instance.
@@ -104,7 +104,7 @@ pub fn grant(
         && of_role.any(|it| Some(it.number) == verdict.rule)
         && !overrides_exception(&access, &token, verdict.rule, instance.unwrap_or_default())
     {
-        add_others(&mut text, &access, grant)?;
+        return Ok((rules.into(), Some(role)));
     } else {
         add_rule(
             &mut text,
@@ -165,28 +165,22 @@ fn add_rule(
         .find(shadows)
         .map(|rule| rule.number - 1);
     text.insert("rule", position, &rule(&who, instance, Some(grant.may)))?;
-    add_others(text, access, grant)
+    if access.rules.is_empty() {
+        deny_others(text)?;
+    }
+    Ok(())
 }
 
-fn add_others(text: &mut Text, access: &Access, grant: &Grant) -> anyhow::Result<()> {
-    match (access.rules.is_empty(), grant.others) {
-        (true, Some(may)) => text.insert("rule", None, &rule(&Who::Anyone, None, may)),
-        (true, None) => bail!(
-            "there are no rules yet, so everyone may do everything, and a first rule would lock \
-             everyone else out. Say what they may do: --others pull, or --others nothing"
-        ),
-        (false, None) => Ok(()),
-        (false, Some(may)) => {
-            let now = access.decide(&Identity::Anonymous, 0, "").may;
-            ensure!(
-                now == may,
-                "--others is for the first rule. The rules say that others may {}; change that \
-                 with `weir access set`",
-                now.map_or("do nothing", Permission::name)
-            );
-            Ok(())
-        }
-    }
+/// Returns rules with a last one that denies everybody whom no other rule matches.
+pub fn with_others_denied(rules: &str) -> anyhow::Result<String> {
+    let mut text = Text::new(rules);
+    deny_others(&mut text)?;
+    finish(text)
+}
+
+/// Appends a rule that denies everybody whom no other rule matches.
+fn deny_others(text: &mut Text) -> anyhow::Result<()> {
+    text.insert("rule", None, &rule(&Who::Anyone, None, None))
 }
 
 fn rule(who: &Who, instance: Option<&str>, may: Option<Permission>) -> Vec<(&'static str, Value)> {
@@ -223,8 +217,8 @@ pub fn remove_from_rules(rules: &str, name: &str) -> anyhow::Result<String> {
     let mut text = Text::new(rules);
     text.remove_from("rule", "who", &format!("token:{name}"))?;
     if had_rules && Access::read(text.as_str())?.rules.is_empty() {
-        // Without any rule, everybody could do everything.
-        text.insert("rule", None, &rule(&Who::Anyone, None, None))?;
+        // A revocation must not let the local operator in without a token.
+        deny_others(&mut text)?;
     }
     finish(text)
 }

@@ -51,6 +51,28 @@ impl Text {
         Ok(())
     }
 
+    /// Adds a key at the end of a table.
+    pub(super) fn add(
+        &mut self,
+        array: &str,
+        index: usize,
+        key: &str,
+        value: &Value,
+    ) -> anyhow::Result<()> {
+        let document = self.parse()?;
+        let Entry { table, span } = &entries(&document, array)[index];
+        if document.get(array).is_some_and(Item::is_array) {
+            let ends = table.iter().filter_map(|(_, item)| Some(item.span()?.end));
+            let end = ends.max().context("the entry is empty")?;
+            self.0.insert_str(end, &format!(", {key} = {value}"));
+        } else {
+            let line_end = self.0[span.end..].find(['\r', '\n']);
+            let end = line_end.map_or(self.0.len(), |at| span.end + at);
+            self.0.insert_str(end, &format!("\n{key} = {value}"));
+        }
+        Ok(())
+    }
+
     /// Inserts a table above the table at index `before` and its leading comment. Appends the table
     /// if `before` is `None`.
     pub(super) fn insert(

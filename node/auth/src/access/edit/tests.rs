@@ -19,11 +19,10 @@ may = "pull" # not more
 # The end.
 "#;
 
-fn push(instance: Option<&str>, others: Option<Option<Permission>>) -> Grant {
+fn push(instance: Option<&str>) -> Grant {
     Grant {
         may: Permission::Push,
         instance: instance.map(str::to_owned),
-        others,
     }
 }
 
@@ -37,7 +36,7 @@ fn may(rules: &str, token: Option<&str>, instance: &str) -> Option<Permission> {
 
 #[test]
 fn a_rule_goes_above_the_one_that_would_hide_it() {
-    let added = add_token(DOCUMENT, "ci", "t", Some(&push(None, None))).unwrap();
+    let added = add_token(DOCUMENT, "ci", "t", Some(&push(None))).unwrap();
     let rule = "[[rule]]\nwho = \"token:ci\"\nmay = \"push\"\n\n# Everybody pulls.";
     let entry = format!(
         "\n[[token]]\nname = \"ci\"\nsha256 = \"{}\"\n",
@@ -65,7 +64,7 @@ fn in_any_layout_a_token_gets_its_right_and_others_keep_theirs() {
     ];
     for document in documents {
         for instance in [None, Some("secret"), Some("secret/a"), Some("main")] {
-            let added = add_token(document, "ci", "t", Some(&push(instance, None))).unwrap();
+            let added = add_token(document, "ci", "t", Some(&push(instance))).unwrap();
             assert_eq!(
                 may(&added, Some("ci"), instance.unwrap_or_default()),
                 Some(Permission::Push)
@@ -90,18 +89,12 @@ fn in_any_layout_a_token_gets_its_right_and_others_keep_theirs() {
 }
 
 #[test]
-fn the_first_rule_says_what_others_may_do() {
+fn the_first_rule_admits_only_its_token() {
     for empty in ["", "# no rules", "rule = []"] {
-        let error = add_token(empty, "ci", "t", Some(&push(None, None))).unwrap_err();
-        assert!(error.to_string().contains("--others pull"), "{error}");
-        for others in [None, Some(Permission::Pull)] {
-            let added = add_token(empty, "ci", "t", Some(&push(None, Some(others)))).unwrap();
-            assert_eq!(may(&added, Some("ci"), ""), Some(Permission::Push));
-            assert_eq!(may(&added, None, ""), others);
-        }
+        let added = add_token(empty, "ci", "t", Some(&push(None))).unwrap();
+        assert_eq!(may(&added, Some("ci"), ""), Some(Permission::Push));
+        assert_eq!(may(&added, None, ""), None);
     }
-    let add = |others| add_token(DOCUMENT, "ci", "t", Some(&push(None, Some(others))));
-    assert!(add(Some(Permission::Pull)).is_ok() && add(None).is_err());
 }
 
 #[test]

@@ -109,6 +109,13 @@ impl ClusterCa {
         text
     }
 
+    /// Returns a secret for `purpose` that all nodes with the current CA share.
+    pub(crate) fn derive_key(&self, purpose: &str) -> [u8; 32] {
+        // Line breaks at the end differ between the nodes after a rotation.
+        let secret = self.current.0.trim();
+        Sha256::digest(format!("{purpose}\0{secret}")).into()
+    }
+
     /// Returns the fingerprint of the current CA.
     pub fn id(&self) -> anyhow::Result<CaId> {
         self.current.id()

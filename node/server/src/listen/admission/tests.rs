@@ -24,6 +24,8 @@ use crate::listen::{Port, caller::Connection};
 
 const MIB: usize = 1 << 20;
 
+pub(super) const OPEN: &str = "rule = [{ who = 'anyone', may = 'admin' }]";
+
 fn try_call(
     limits: &Arc<Limits>,
     host: u8,
@@ -62,7 +64,7 @@ fn crowded(spool: Spool) -> (Arc<Limits>, Vec<MemoryPermit>) {
     let limits = Limits::for_clients(&config, spool);
     let mut reserved = Vec::new();
     for host in 10..100 {
-        let (call, _) = call_of(&limits, host, "");
+        let (call, _) = call_of(&limits, host, OPEN);
         for budget in [&limits.requests, &limits.responses] {
             let mut permit = budget.share(Some(call.call())).empty_reservation();
             while permit.try_grow(1 << 10) {}
@@ -105,7 +107,7 @@ async fn a_backlog_keeps_its_order_in_memory_on_disk_and_without_either() {
 #[tokio::test]
 async fn an_unread_response_gives_its_memory_back_and_still_arrives_whole() {
     let ((limits, _reserved), sent) = (crowded(Spool::default()), sample(2, 2 * MIB));
-    let (call, _) = call_of(&limits, 1, "");
+    let (call, _) = call_of(&limits, 1, OPEN);
     let permit = limits
         .responses
         .share(Some(call.call()))
@@ -165,7 +167,7 @@ async fn a_stalled_download_holds_no_memory_and_goes_on_where_it_stopped() {
 #[tokio::test(start_paused = true)]
 async fn a_silent_client_is_cut_off_and_a_slow_one_is_not() {
     let config = ApiConfig::default();
-    let (call, _) = call_of(&Limits::new(&config), 1, "");
+    let (call, _) = call_of(&Limits::new(&config), 1, OPEN);
     let pauses = stream::iter([59, 59, 59, 61]).then(async |seconds| {
         sleep(Duration::from_secs(seconds)).await;
         Ok::<_, Infallible>(Bytes::from_static(b"x"))
@@ -240,8 +242,9 @@ async fn calls_have_a_limit_of_memory_that_no_caller_can_use_up() {
         ..MemoryShares::of(1 << 30, 64 << 20)
     };
     let limits = Limits::within(shares, &ApiConfig::default(), Spool::default());
-    let open =
-        |host| std::iter::from_fn(|| try_call(&limits, host, "", &HeaderMap::new()).ok()).collect();
+    let open = |host| {
+        std::iter::from_fn(|| try_call(&limits, host, OPEN, &HeaderMap::new()).ok()).collect()
+    };
     let calls: [Vec<_>; 3] = [100, 1, 2].map(open);
     assert_eq!(calls.each_ref().map(Vec::len), [56, 28, 8]);
     drop(calls);

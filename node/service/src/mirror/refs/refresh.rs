@@ -14,8 +14,13 @@ use weir_state::{
 use super::{Copier, RefMirror, Request, UpstreamHit, query_upstream};
 use crate::{
     copy_error::CopyError,
-    mirror::{Remote, refresh::Copied},
+    mirror::{
+        Remote,
+        refresh::{Copied, Removal},
+    },
+    result_finder::listed_in,
     sources::Reply,
+    withdrawals::CopyDescription,
 };
 
 /// A mirrored ref as it was when its refresh became due.
@@ -25,14 +30,15 @@ struct CopiedRef {
     remote: Remote,
     key: RefKey,
     target: Digest,
+    manifest: Option<Digest>,
     revision: u64,
     is_failure: bool,
 }
 
 impl RefMirror {
     /// Compares a mirrored ref with its upstream's, if that is due. If this returns a future, the
-    /// caller awaits it and repeats its lookup.
-    pub(crate) fn refresh(&self, caller: &Caller, key: &RefKey) -> Option<BoxFuture<'_, ()>> {
+    /// caller awaits it, and repeats its lookup if that yields `true`.
+    pub(crate) fn refresh(&self, caller: &Caller, key: &RefKey) -> Option<BoxFuture<'_, bool>> {
         if !self
             .sources
             .transfers
@@ -61,10 +67,11 @@ impl RefMirror {
             remote,
             key: key.clone(),
             target: held.value.digest,
+            manifest: held.value.manifest,
             revision: held.revision,
             is_failure,
         };
-        self.refresher.start(key.clone(), copy)
+        Some(Box::pin(self.refresher.run(key.clone(), copy, age)))
     }
 }
 
@@ -106,17 +113,37 @@ impl Copied for CopiedRef {
         Arc::clone(&self.copier).copy(found).await
     }
 
-    async fn remove(&self) -> Result<(), CopyError> {
+    async fn describe(&self) -> Result<CopyDescription, CopyError> {
+        let mut blobs = vec![self.target];
+        if let Some(manifest) = self.manifest {
+            let listed = listed_in(&*self.remote.transfers.store, manifest).await?;
+            blobs.extend(listed.unwrap_or_default());
+        }
+        Ok(CopyDescription {
+            of_ref: Some((self.key.clone(), self.target)),
+            action: None,
+            blobs: blobs.iter().map(|it| it.hash).collect(),
+        })
+    }
+
+    async fn remove(&self, removal: Removal) -> Result<(), CopyError> {
         let consensus = &*self.consensus;
         // The command checks the revision and the pins, but not whether the ref is archived.
         consensus.barrier().await?;
         let state = consensus.state().borrow().clone();
         let held = consensus.applied_ref(&self.key)?;
-        if self.remote.drops_absent(&state) && held.is_some_and(|it| !state.is_archived(&it)) {
-            let reason = format!(
-                "the upstream {} no longer has it",
-                self.remote.upstream.name()
-            );
+        let (applies, what) = match removal {
+            Removal::Withdrawn => (true, "has reverted or purged it"),
+            Removal::Absent => {
+                let is_spared = held.is_none_or(|it| state.is_archived(&it));
+                (
+                    self.remote.drops_absent(&state) && !is_spared,
+                    "no longer has it",
+                )
+            }
+        };
+        if applies {
+            let reason = format!("the upstream {} {what}", self.remote.upstream.name());
             let refs = vec![(self.key.clone(), self.revision)];
             let removal = state.removal(refs, &reason, Some(cluster_now(consensus)));
             consensus.propose(removal).await?;

@@ -14,9 +14,14 @@ use super::{ResultCopy, ResultMirror, Version, put_unless_changed, validate, ver
 use crate::{
     closure_builder::ClosureBuilder,
     copy_error::CopyError,
-    mirror::{Remote, refresh::Copied},
-    result_finder::ResultFinder,
+    mirror::{
+        Remote,
+        refresh::{Copied, Removal},
+    },
+    result_finder::{Finding, ResultFinder, listed_in, packed},
+    result_outputs::outputs,
     sources::{Miss, Reply},
+    withdrawals::CopyDescription,
 };
 
 /// A mirrored result as it was when its refresh became due.
@@ -45,7 +50,7 @@ impl ResultMirror {
         action_size: Option<u64>,
         record: &ActionRecord,
         result: &[u8],
-    ) -> Option<BoxFuture<'_, ()>> {
+    ) -> Option<BoxFuture<'_, bool>> {
         let remote = Remote::of_writer(&self.sources, caller, &record.written_by)?;
         let key = (caller.instance().to_owned(), action);
         let age = self.finder.now().saturating_sub(record.written_at);
@@ -66,7 +71,7 @@ impl ResultMirror {
                 ..self.finder.new_record(caller, action, String::new())
             },
         };
-        self.refresher.start(key, copy)
+        Some(Box::pin(self.refresher.run(key, copy, age)))
     }
 }
 
@@ -116,10 +121,37 @@ impl Copied for CopiedResult {
         Arc::new(copy).run().await
     }
 
+    async fn describe(&self) -> Result<CopyDescription, CopyError> {
+        let mut blobs = Vec::new();
+        let found = self
+            .finder
+            .find(&self.successor.instance, self.action)
+            .await?;
+        if let Finding::Complete { record, result } = found {
+            blobs.extend(
+                outputs(&result, self.action.space)?
+                    .iter()
+                    .map(|it| it.digest),
+            );
+            if let Some(manifest) = packed(&record.manifest)? {
+                blobs.extend(
+                    listed_in(&*self.finder.store, manifest)
+                        .await?
+                        .unwrap_or_default(),
+                );
+            }
+        }
+        Ok(CopyDescription {
+            of_ref: None,
+            action: Some(self.action),
+            blobs: blobs.iter().map(|it| it.hash).collect(),
+        })
+    }
+
     /// Writes a tombstone, which lookups treat as an absent result.
-    async fn remove(&self) -> Result<(), CopyError> {
+    async fn remove(&self, removal: Removal) -> Result<(), CopyError> {
         let state = self.finder.consensus.state().borrow().clone();
-        if !self.remote.drops_absent(&state) {
+        if removal == Removal::Absent && !self.remote.drops_absent(&state) {
             return Ok(());
         }
         let tombstone = ActionRecord {

@@ -14,7 +14,7 @@ use weir_proto::cluster::{
 use weir_replication::retention::{self, rules::Rules};
 
 use super::options;
-use crate::cli::shared::{archive_args, settings, upstream_args};
+use crate::cli::shared::{access_rules::complete, archive_args, settings, upstream_args};
 
 /// The sections of a `weir apply` document, each in the form that the section's own command
 /// accepts.
@@ -107,7 +107,11 @@ impl ClusterDocument {
         });
         let archive = self.archive.map(|set| set.config(None)).transpose();
         Ok(ApplyRequest {
-            access: self.access.map(Access::AccessRules),
+            access: self
+                .access
+                .as_deref()
+                .map(complete)
+                .map(Access::AccessRules),
             retention_rules: self.retention,
             settings: self.settings,
             upstreams: upstreams.transpose()?.map(|entries| Upstreams { entries }),

@@ -6,7 +6,6 @@ mod print;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::ensure;
 use clap::Args;
 use serde_json::json;
 use weir_proto::cluster::ApplyRequest;
@@ -16,6 +15,7 @@ use crate::cli::{
     NodeArgs, Output,
     shared::{
         changes::{call, report},
+        confirmation::Confirmation,
         rules_file,
     },
 };
@@ -39,13 +39,8 @@ pub(crate) struct Apply {
     /// Print the cluster's current configuration as such a document
     #[arg(long, conflicts_with_all = ["file", "dry_run", "yes"])]
     print: bool,
-    /// Check the document and show the differences, but change nothing
-    #[arg(long, short = 'n')]
-    dry_run: bool,
-    /// Confirm changes that widen anonymous access, retain less, replace an issuer's keys, or remove
-    /// your admin permission
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -70,17 +65,21 @@ impl Apply {
         let document = ClusterDocument::parse(&text, file.parent().unwrap_or(file))?;
         let warnings = document.warnings();
         let request = ApplyRequest {
-            dry_run: self.dry_run,
-            confirmed: self.yes,
+            dry_run: self.confirmation.dry_run,
+            confirmed: self.confirmation.yes,
             ..document.into_request()?
         };
-        let mut response = call(&self.node, request).await?;
+        let mut response = call(&self.node, request.clone()).await?;
         response.warnings.extend(warnings);
         report(&response, self.output);
-        ensure!(
-            response.applied || self.dry_run || response.risks.is_empty(),
-            "these changes need confirmation; to apply them, repeat the command with --yes"
-        );
+        if !(response.applied || request.dry_run || response.risks.is_empty()) {
+            self.confirmation.ask("these changes need confirmation")?;
+            let request = ApplyRequest {
+                confirmed: true,
+                ..request
+            };
+            report(&call(&self.node, request).await?, self.output);
+        }
         Ok(())
     }
 }

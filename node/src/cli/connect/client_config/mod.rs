@@ -21,8 +21,8 @@ use weir_auth::{
     access::{Access, Identity, Permission},
     tls::IssuedNames,
 };
+use weir_core::types::instance_name::{InstanceScope, is_unprintable};
 use weir_proto::cluster::GetAccessRequest;
-use weir_server::listen::instance::{InstanceScope, is_unprintable};
 
 use crate::cli::{
     NodeArgs, Output,
@@ -234,13 +234,17 @@ impl ClientConfig {
             Some(_) => "https",
             None => "http",
         };
-        // Reading the rules needs the admin permission and a quorum. If that fails, assume the
-        // usual rules: anyone may pull.
+        // Reading the rules needs the admin permission and a quorum. If that fails, assume that a
+        // cache which admits anonymous clients lets them pull.
         let anonymous = self.anonymous_permission(&row.client, &instance).await;
+        let is_public = status
+            .anonymous
+            .as_ref()
+            .is_some_and(|it| !["nothing", "monitor"].contains(&&*it.may));
         Ok(Cluster {
             url: format!("{scheme}://{}", row.client),
             issued,
-            anonymous: anonymous.unwrap_or(Some(Permission::Pull)),
+            anonymous: anonymous.unwrap_or(is_public.then_some(Permission::Pull)),
         })
     }
 
@@ -278,6 +282,10 @@ impl ClientConfig {
         let mut admin = self.node.admin().await?;
         let rules = admin.get_access(GetAccessRequest {}).await?.into_inner();
         let access = Access::read(&rules.text)?;
+        // Without rules, the operator needs no token on the node's own machine.
+        if !access.has_rules() && is_loopback(address) {
+            return Ok(Some(Permission::Admin));
+        }
         let verdict = access.decide(&Identity::Anonymous, port.parse()?, instance);
         Ok(verdict.may)
     }
@@ -350,7 +358,18 @@ impl ClientConfig {
         let needed = tool.needed_auth(&client);
         client.auth = self.auth.unwrap_or(needed);
         tool.check(&client)?;
+        self.check_encryption(client.auth, &client.url, client.has_tls())?;
         Ok(client)
+    }
+
+    /// Fails if a token would go to another machine without TLS, unless `--auth` asks for that.
+    fn check_encryption(&self, auth: Auth, address: &str, has_tls: bool) -> anyhow::Result<()> {
+        ensure!(
+            auth != Auth::Token || has_tls || is_loopback(address) || self.auth.is_some(),
+            "clients need a token, and {address} has no TLS: set tls.names on the nodes, or add \
+             --auth token to send it unencrypted"
+        );
+        Ok(())
     }
 
     /// Returns the directory of the credential files, in a form that the tool can resolve.

@@ -79,7 +79,7 @@ impl Job {
             && options
                 .anonymous_permission(&sample.address, "")
                 .await
-                .is_ok_and(|may| may >= Some(Permission::Pull));
+                .is_ok_and(|may| may >= Some(Permission::Monitor));
         let auth = match options.auth {
             Some(Auth::None) if members.is_public => {
                 bail!("client ports serve no metrics without credentials; omit --auth none")
@@ -91,6 +91,7 @@ impl Job {
             None if is_open => Auth::None,
             None => Auth::Token,
         };
+        options.check_encryption(auth, &sample.address, has_tls)?;
         if !members.is_public && sample.target.endpoint.is_loopback() {
             warn_once(&members.obstacle(&sample.status));
         }

@@ -57,7 +57,7 @@ impl Calls<'_> {
                     "check the token, or create one on a node with `weir client-token create`";
                 return Err(report.stop("identity", format_args!("{reason}; {advice}")));
             }
-            None if is_anonymous && self.client.credentials.has_certificate() => report.warn(
+            None if is_anonymous && self.target.credentials.has_certificate() => report.warn(
                 "identity",
                 "anonymous: the certificate is not used; that needs https://, and tls.client_ca \
                  or tls.client_certificates on the node",

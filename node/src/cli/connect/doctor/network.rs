@@ -34,6 +34,9 @@ pub(super) fn options(
         report.warn("options", warning);
     }
     let target = report.require("options", target)?;
+    for complaint in target.credentials.unusable_files() {
+        report.fail("options", complaint);
+    }
     let is_set = |name: &&str| env::var_os(name).is_some_and(|value| !value.is_empty());
     let proxy = PROXY_VARIABLES.into_iter().find(is_set);
     if let Some(name) = proxy.filter(|_| !target.endpoint.is_loopback() && target.proxy().is_none())

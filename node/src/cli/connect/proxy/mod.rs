@@ -13,9 +13,12 @@ use weir_api::client_config::{
     client::{Client, PROXY_PORT, Role},
     tools::Tool,
 };
-use weir_core::types::units::{display::bytes_text, parse_bytes};
+use weir_core::types::{
+    instance_name::InstanceScope,
+    units::{display::bytes_text, parse_bytes},
+};
 use weir_proxy::Traffic;
-use weir_server::listen::{RunningServer, instance::InstanceScope};
+use weir_server::listen::RunningServer;
 
 use self::{
     child::Signals,

@@ -10,7 +10,10 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use weir_proxy::{Opened, Server};
 
-use crate::cli::shared::connection::{ClientArgs, Target, address::Address};
+use crate::cli::{
+    CredentialArgs,
+    shared::connection::{ClientArgs, Target, address::Address},
+};
 
 /// The age at which the token is read from its file again.
 const TOKEN_AGE: Duration = Duration::from_millis(50);
@@ -18,6 +21,8 @@ const TOKEN_AGE: Duration = Duration::from_millis(50);
 pub(super) struct Cache {
     url: Address,
     client: ClientArgs,
+    /// The options that apply to this cache.
+    credentials: CredentialArgs,
     /// The last target whose files were usable. They may not be while they are being replaced. The
     /// blocking mutexes are held to read a small file at most.
     target: Mutex<Target>,
@@ -30,6 +35,7 @@ impl Cache {
         let target = client.target(&url)?;
         Ok(Self {
             token: Mutex::new((target.token.as_deref().and_then(bearer), Instant::now())),
+            credentials: target.credentials.clone(),
             target: Mutex::new(target),
             url,
             client,
@@ -68,7 +74,7 @@ impl Server for Cache {
     fn token(&self) -> Option<HeaderValue> {
         let (token, read_at) = &mut *self.token.lock();
         if read_at.elapsed() >= TOKEN_AGE {
-            if let Ok(Some(current)) = self.client.credentials.token() {
+            if let Ok(Some(current)) = self.credentials.token() {
                 *token = bearer(&current);
             }
             *read_at = Instant::now();

@@ -11,26 +11,44 @@ use weir_core::{
     types::{digest::hash_of_hex, hasher::Hasher},
 };
 use weir_proto::cluster::BlobHashes;
+use weir_replication::chunking::{MAX_CHUNK_BYTES, chunk_lengths};
+use weir_service::values::PIECE_BYTES;
 use weir_state::ContentHash;
+
+use crate::cli::shared::terminal::note;
+
+/// Maximum size of the hashes of all parts in one request, which has to stay below 4 MiB. They cover
+/// about 12 GiB of files.
+const MAX_PARTS_BYTES: usize = 3 << 20;
 
 /// Returns the hashes of each blob. An argument that looks like a digest is taken as one; `./NAME`
 /// is always a file.
 pub(super) fn resolve(arguments: &[String]) -> anyhow::Result<Vec<BlobHashes>> {
-    let resolve = |argument: &String| {
-        let (hashes, size) = match (parse_digest(argument), argument.as_str()) {
-            (Some(hash), _) => (vec![hash], None),
-            (None, "-") => hash_all(io::stdin().lock()).context("cannot read standard input")?,
-            (None, path) => File::open(path).and_then(hash_all).with_context(|| {
-                format!(
-                    "{path:?} is neither a digest (64 hex digits, with or without /SIZE) nor a \
-                     readable file"
-                )
-            })?,
-        };
-        let hashes = hashes.iter().map(ContentHash::to_string).collect();
-        Ok(BlobHashes { hashes, size })
+    let resolve = |argument: &String| match (parse_digest(argument), argument.as_str()) {
+        (Some(hash), _) => Ok(BlobHashes {
+            hashes: vec![hash.to_string()],
+            ..BlobHashes::default()
+        }),
+        (None, "-") => hash_all(io::stdin().lock()).context("cannot read standard input"),
+        (None, path) => File::open(path).and_then(hash_all).with_context(|| {
+            format!(
+                "{path:?} is neither a digest (64 hex digits, with or without /SIZE) nor a \
+                 readable file"
+            )
+        }),
     };
-    arguments.iter().map(resolve).collect()
+    let mut blobs: Vec<_> = arguments.iter().map(resolve).collect::<Result<_, _>>()?;
+    let mut space = MAX_PARTS_BYTES;
+    for (blob, argument) in blobs.iter_mut().zip(arguments) {
+        if blob.parts.len() > space {
+            note(&format!(
+                "{argument:?}: a purge lists the parts of about 12 GiB. It finds the others unless their upload was interrupted or replaced"
+            ));
+        }
+        blob.parts.truncate(space);
+        space -= blob.parts.len();
+    }
+    Ok(blobs)
 }
 
 /// Parses `[FUNCTION:]HASH[/SIZE]`, also with `-` or `:` before the size, in any case of letters.
@@ -48,23 +66,42 @@ fn parse_digest(text: &str) -> Option<ContentHash> {
     hash_of_hex(digits).filter(|_| is_size).map(ContentHash)
 }
 
-/// Returns the hashes of the content under every digest function, and its size in bytes.
-fn hash_all(mut content: impl Read) -> io::Result<(Vec<ContentHash>, Option<u64>)> {
+/// Hashes the content under every digest function, as a whole and in the parts in which it may have
+/// been uploaded: as a key-value entry, and as chunks.
+fn hash_all(mut content: impl Read) -> io::Result<BlobHashes> {
     let mut hashers = DigestFunction::ALL.map(Hasher::new);
-    let mut buffer = vec![0; 256 << 10];
-    let mut size = 0;
+    let (mut size, mut parts, mut uncut) = (0, Vec::new(), Vec::new());
+    let mut add_part =
+        |part: &[u8]| parts.extend(DigestFunction::ALL.iter().flat_map(|it| it.hash(part)));
     loop {
-        match content.read(&mut buffer) {
-            Ok(0) => {
-                let hashes = hashers.map(|hasher| ContentHash(hasher.finish()));
-                return Ok((hashes.into(), Some(size)));
+        let mut piece = Vec::new();
+        let length = content
+            .by_ref()
+            .take(PIECE_BYTES as u64)
+            .read_to_end(&mut piece)?;
+        hashers.iter_mut().for_each(|it| it.update(&piece));
+        size += length as u64;
+        if size >= PIECE_BYTES as u64 && length > 0 {
+            add_part(&piece);
+        }
+        let is_end = length < PIECE_BYTES;
+        if size > MAX_CHUNK_BYTES {
+            uncut.append(&mut piece);
+            let mut rest = &uncut[..];
+            for length in chunk_lengths(&uncut, is_end) {
+                add_part(&rest[..length]);
+                rest = &rest[length..];
             }
-            Ok(len) => {
-                hashers.iter_mut().for_each(|it| it.update(&buffer[..len]));
-                size += len as u64;
-            }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
+            uncut = rest.to_vec();
+        }
+        if is_end {
+            return Ok(BlobHashes {
+                hashes: hashers
+                    .map(|it| ContentHash(it.finish()).to_string())
+                    .into(),
+                size: Some(size),
+                parts: parts.into(),
+            });
         }
     }
 }

@@ -118,6 +118,8 @@ impl Files {
             let _ = try_say(self.line(start, &node));
             return Ok(());
         };
+        // A few directories that repeat each other can make a tree that no listing would finish.
+        tar::check(totals::count(&remote, &[root]).await?[&root])?;
         let mut walk = Walk::new(root);
         while let Some(Entry { name, node }) = walk.next(&remote).await? {
             let path = format!("{start}/{name}");

@@ -15,7 +15,10 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
-use weir_admin::status::{count_phrase, count_text};
+use weir_admin::{
+    guard::Consent,
+    status::{count_phrase, count_text},
+};
 use weir_core::clock::unix_now;
 use weir_state::refs::rows::pins_of_row;
 
@@ -23,11 +26,7 @@ use self::{
     output::Lines,
     selection::{OnEmpty, Selection},
 };
-use crate::cli::shared::{
-    ref_rows::{self},
-    removal::Immediate,
-    terminal::note,
-};
+use crate::cli::shared::{confirmation::Confirmation, ref_rows, terminal::note};
 
 /// List, inspect, pin and remove refs: the names of artifacts, sources and other results
 ///
@@ -63,6 +62,8 @@ enum RefsCommand {
     Verify(verify::Verify),
     Export(Export),
     /// Remove refs, and list them. Pinned refs remain
+    ///
+    /// A pattern that matches refs which a retention rule keeps needs confirmation.
     #[command(visible_alias = "remove")]
     Rm(Remove),
 }
@@ -106,7 +107,7 @@ struct Remove {
     #[command(flatten)]
     selection: Selection,
     #[command(flatten)]
-    removal: Immediate,
+    confirmation: Confirmation,
     /// Succeed if no ref matches, or a key has no artifact
     #[arg(long)]
     allow_empty: bool,
@@ -202,23 +203,28 @@ impl Remove {
         tally.filter.brief = !selection.output.json;
         tally.check_node().await?;
         let mut admin = selection.node.admin().await?;
-        let rows = match self.removal.dry_run {
-            true => admin.list_refs(tally.filter.clone()).await?,
-            false => admin.remove_refs(tally.filter.clone()).await?,
-        };
-        let mut rows = rows.into_inner();
+        let filter = tally.filter.clone();
         let mut lines = Lines::new(selection, false);
-        while let Some(row) = tally.next(&mut rows).await? {
-            // A removal returns only active pins, but the listing of a dry run includes expired
-            // ones.
-            let holds = |until| !self.removal.dry_run || until == 0 || until > unix_now();
-            match pins_of_row(&row).iter().any(|pin| holds(pin.until)) {
-                true => tally.fail(&row.uri, "is pinned, so it is not removed"),
-                false => lines.print(&row),
+        let remove = async |consent: Consent| {
+            let rows = match self.confirmation.dry_run {
+                true => admin.list_refs(filter.clone()).await?,
+                false => admin.remove_refs(consent.request(filter.clone())).await?,
+            };
+            let mut rows = rows.into_inner();
+            while let Some(row) = tally.next(&mut rows).await? {
+                // A removal returns only active pins, but the listing of a dry run includes expired
+                // ones.
+                let holds = |until| !self.confirmation.dry_run || until == 0 || until > unix_now();
+                match pins_of_row(&row).iter().any(|pin| holds(pin.until)) {
+                    true => tally.fail(&row.uri, "is pinned, so it is not removed"),
+                    false => lines.print(&row),
+                }
             }
-        }
+            Ok(())
+        };
+        self.confirmation.confirming(remove).await?;
         let count = tally.succeeded();
-        note(&match self.removal.dry_run {
+        note(&match self.confirmation.dry_run {
             true => format!(
                 "{} would be removed; nothing was changed",
                 count_text(count, "ref")

@@ -6,7 +6,11 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use tonic::{Code, Status, Streaming};
 use weir_admin::{artifact_keys::ArtifactKeys, pin_label};
-use weir_core::types::{glob::Glob, instance_name::unlikely_instance, printable::printable};
+use weir_core::types::{
+    glob::Glob,
+    instance_name::unlikely_instance,
+    printable::{printable, shell_word},
+};
 use weir_proto::cluster::{
     NamedPin, RefFilter, RefRow, RemovePinsRequest, pins_client::PinsClient,
 };
@@ -132,6 +136,11 @@ impl Selection {
         Ok(())
     }
 
+    /// Returns `true` if the refs are named one by one, and not selected by a pattern.
+    pub(super) fn names_refs(&self) -> bool {
+        self.keys.is_some() || self.uri.as_ref().is_some_and(|it| !it.contains('*'))
+    }
+
     /// Reads the keys and builds the filter. With `judged`, the node also reports which rules
     /// retain each ref.
     pub(crate) async fn begin(&self, judged: bool) -> anyhow::Result<Tally<'_>> {
@@ -225,10 +234,16 @@ impl Selection {
         }
         match self.uri.as_deref() {
             Some(uri) if uri.ends_with(".bst") => {
-                hints.push(format!("to select an element, use --element {uri}"));
+                hints.push(format!(
+                    "to select an element, use --element={}",
+                    shell_word(uri)
+                ));
             }
             Some(uri) if !uri.contains([':', '*']) => {
-                hints.push(format!("to select a part of a URI, add a *: '*{uri}'"));
+                hints.push(format!(
+                    "to select a part of a URI, add a *: {}",
+                    shell_word(&format!("*{uri}"))
+                ));
             }
             _ => {}
         }
@@ -389,7 +404,7 @@ mod tests {
             ("--instance=*", "no pattern"),
             ("--instance=/team", "as clients send it"),
             ("--project=os/app", "project.conf"),
-            ("base.bst", "--element base.bst"),
+            ("base.bst", "--element=base.bst"),
             ("3710ab12", "'*3710ab12'"),
             ("--element=elements/base.bst", "element-path"),
             ("--by=token:ci", ""),

@@ -18,7 +18,7 @@ use weir_proto::cluster::DiagnosticsRequest;
 
 use self::redact::Redactor;
 use crate::cli::{
-    ConfigArgs, NodeArgs, Output, create_files_for_owner_alone,
+    ConfigArgs, NodeArgs, Output,
     shared::{
         errors::explain,
         terminal::{json_help, note},
@@ -111,7 +111,6 @@ impl Support {
             return Ok(());
         }
         let output = self.output.display().to_string();
-        create_files_for_owner_alone();
         let write = || write_archive(File::create(&self.output)?, &files)?.sync_all();
         write().with_context(|| format!("cannot write {output} (for standard output: -o -)"))?;
         let document = json!({ "archive": output, "files": names, "missing": missing });

@@ -5,7 +5,10 @@ mod verify;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use tonic::Streaming;
-use weir_admin::status::{ArchiveStatus, count_text};
+use weir_admin::{
+    guard::Consent,
+    status::{ArchiveStatus, count_text},
+};
 use weir_core::types::{
     printable::printable,
     units::display::{bytes_text, duration_text, time_text},
@@ -14,7 +17,9 @@ use weir_proto::cluster::{ArchiveUpdate, RemoveArchiveRequest, SyncArchiveReques
 
 use crate::cli::{
     NodeArgs, Output,
-    shared::{admin_client::next, archive_args::Set, removal::Immediate, terminal::ProgressLine},
+    shared::{
+        admin_client::next, archive_args::Set, confirmation::Confirmation, terminal::ProgressLine,
+    },
 };
 
 /// Keep pinned and retained refs, and backups, in an S3-compatible bucket
@@ -40,7 +45,7 @@ pub(crate) struct Archive {
 
 #[derive(Subcommand)]
 enum ArchiveCommand {
-    Set(Box<Set>),
+    Set(Box<SetCommand>),
     /// Show the archive's options, what it holds, and any problems
     Status,
     /// Archive all waiting refs, write a backup and collect garbage now
@@ -58,15 +63,36 @@ enum ArchiveCommand {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        removal: Immediate,
+        confirmation: Confirmation,
     },
+}
+
+/// Start using an archive, or change its options
+///
+/// With the URL of the current archive, options that are not given keep their values.
+///
+/// Prints the fingerprint of the key that signs backups. Keep it, so that a restore can check
+/// them with --fingerprint.
+///
+/// Examples:
+///   weir archive set s3://backups/weir --region eu-west-1 --credentials instance-metadata
+///   weir archive set s3://weir --endpoint https://minio.example:9000 --credentials /etc/weir/s3
+///   weir archive set s3://backups/weir --take-over
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+struct SetCommand {
+    #[command(flatten)]
+    set: Set,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 impl Archive {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let (admin, output) = (self.node.admin(), self.output);
         match self.command {
-            ArchiveCommand::Set(set) => {
+            ArchiveCommand::Set(command) => {
+                let SetCommand { set, confirmation } = *command;
                 if set.new_key {
                     // An older node would ignore the flag.
                     let archive = self.node.status().await?.archive;
@@ -76,7 +102,18 @@ impl Archive {
                          finalize` after an upgrade"
                     );
                 }
-                output.confirm(&set.run(admin.await?).await?);
+                let mut admin = admin.await?;
+                let request = set.request(&mut admin).await?;
+                let change = async |consent: Consent| {
+                    Ok(admin.set_archive(consent.request(request.clone())).await?)
+                };
+                output.confirm(
+                    &confirmation
+                        .run(&self.node, change)
+                        .await?
+                        .into_inner()
+                        .message,
+                );
             }
             ArchiveCommand::Status => {
                 let archive = self.node.status().await?.archive;
@@ -88,7 +125,10 @@ impl Archive {
                 output.confirm(&follow(updates.into_inner()).await?);
             }
             ArchiveCommand::Verify(verify) => return verify.run(admin.await?, output).await,
-            ArchiveCommand::Remove { force, removal } if removal.dry_run => {
+            ArchiveCommand::Remove {
+                force,
+                confirmation,
+            } if confirmation.dry_run => {
                 let archive = self.node.status().await?.archive;
                 let archive =
                     archive.ok_or_else(|| anyhow::anyhow!("the cluster has no archive"))?;
@@ -102,9 +142,16 @@ impl Archive {
                     count_text(archive.archived_refs, "ref")
                 ));
             }
-            ArchiveCommand::Remove { force, .. } => {
+            ArchiveCommand::Remove {
+                force,
+                confirmation,
+            } => {
                 let request = RemoveArchiveRequest { force };
-                let updates = admin.await?.remove_archive(request).await?;
+                let mut admin = admin.await?;
+                let change = async |consent: Consent| {
+                    Ok(admin.remove_archive(consent.request(request)).await?)
+                };
+                let updates = confirmation.confirming(change).await?;
                 output.confirm(&follow(updates.into_inner()).await?);
             }
         }

@@ -29,7 +29,7 @@ use crate::{
         shared::{
             backups::{STDIO_NAME, age_text},
             errors::RpcResult,
-            terminal::{ProgressLine, note},
+            terminal::{ProgressLine, keep_output_private, note},
         },
     },
     data_dir::{DataDir, Salvaged},
@@ -83,6 +83,7 @@ impl Backup {
                 !self.output.json,
                 "--json needs a file: the backup itself goes to standard output"
             );
+            keep_output_private();
             let saved = self.write(&mut io::stdout().lock()).await?;
             note(&format!(
                 "{} written",

@@ -41,6 +41,8 @@ pub(super) async fn write(
     });
     let head = Head {
         weir_backup: INLINE_PINS_VERSION,
+        version: None,
+        removals: Default::default(),
         cluster: status.cluster,
         taken_at: unix_now(),
         stale: is_stale,

@@ -20,7 +20,7 @@ use weir_state::{
 use self::survey::Survey;
 use crate::{
     cli::{
-        ConfigArgs, Output, create_files_for_owner_alone,
+        ConfigArgs, Output,
         founding::empty_volume::start_hint,
         say,
         shared::{backups::age_text, removal::Preview, runner, terminal::note},
@@ -76,7 +76,6 @@ pub(crate) struct Recover {
 impl Recover {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let config = self.config.load()?;
-        create_files_for_owner_alone();
         let data = match self.yes {
             true => DataDir::open(&config.node.data)?,
             false => DataDir::open_read_only(&config.node.data)?,

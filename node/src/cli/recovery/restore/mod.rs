@@ -9,7 +9,11 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use clap::{Args, builder::NonEmptyStringValueParser};
 use futures::stream;
-use weir_admin::sources::{archive, upstreams};
+use weir_admin::{
+    guard::Consent,
+    sources::{archive, upstreams},
+    status::count_text,
+};
 use weir_archive::backup_format::{BackupNode, Head, SavedRef};
 use weir_auth::access::AccessChanges;
 use weir_proto::cluster::{
@@ -41,6 +45,7 @@ use crate::cli::{
             unknown_history,
         },
         bucket_args::BucketArgs,
+        confirmation::Confirmation,
         errors::{explain, explain_status},
         settings::INITIAL_NODES_SETTING,
         terminal::{ProgressLine, note},
@@ -55,16 +60,14 @@ const PINNED_WEIGHT: usize = 25;
 
 /// Restore a backup into a running cluster
 ///
-/// Replaces the settings, and the access and retention rules if the backup has any.
-/// Adds its upstreams, and its archive if the cluster has none.
+/// Brings back refs and pins, and the backup's archive if the cluster has none.
 /// Existing refs remain, unless the backup has a pin for them. Pinned refs that cannot
 /// be restored or pulled are listed, and the exit code is then 1.
 ///
 /// A successful build replaces an unpinned failure, but never the reverse. The blocks of
 /// `weir revert` are restored, and blocked values are left out.
 ///
-/// Names the tokens that it revokes, the revocations that it undoes, and the purges
-/// of the backup that are not in force.
+/// Names the purges of the backup that are not in force.
 ///
 /// For a new cluster, use `weir init --restore`, which enforces the access rules from
 /// the start.
@@ -72,7 +75,7 @@ const PINNED_WEIGHT: usize = 25;
 /// Examples:
 ///   weir restore weir-backup.json
 ///   zstdcat weir-backup.json.zst | weir restore -
-///   weir restore s3://backups/weir --credentials /etc/weir/bucket.ini
+///   weir restore s3://backups/weir --credentials /etc/weir/bucket.ini --fingerprint "$FINGERPRINT"
 ///   weir restore s3://backups/weir --credentials /etc/weir/bucket.ini --release 4.2
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
@@ -82,15 +85,25 @@ pub(crate) struct Restore {
     /// Restore only the refs with a pin of this name, or the archived ref with this URI
     ///
     /// Searches every backup in an archive, and prefers a successful build to a newer failure.
-    /// The refs get that pin alone. Settings, rules and upstreams stay as they are.
+    /// The refs get that pin alone.
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     release: Option<String>,
+    /// Also replace the settings, rules and tokens with those of the backup, and add its upstreams
+    ///
+    /// This undoes later revocations, and therefore needs confirmation.
+    #[arg(long, conflicts_with = "release")]
+    configuration: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
     /// Accept only backups that the key with this fingerprint has signed or vouches for
     ///
     /// `weir archive set` prints it. Without it, backups in the cluster's own archive are
     /// checked against the cluster's keys.
     #[arg(long, value_name = "HEX")]
     fingerprint: Option<Fingerprint>,
+    /// Accept a backup from a bucket without knowing which cluster has written it
+    #[arg(long)]
+    unverified: bool,
     /// File written by `weir backup`, - for standard input, or an archive as s3://BUCKET/PREFIX
     #[arg(value_name = "FILE|URL")]
     file: PathBuf,
@@ -103,17 +116,59 @@ pub(crate) struct Restore {
 impl Restore {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let mut source = Source::parse(&self.file, &self.bucket, self.fingerprint.clone())?;
+        source.may_be_unverified = self.unverified;
         if self.fingerprint.is_none() && source.is_bucket() {
             self.use_keys_of_cluster(&mut source).await?;
         }
         let report = match &self.release {
-            None => self.restore(&source.open().await?).await?,
+            None => {
+                let opened = source.open().await?;
+                if self.configuration {
+                    self.confirm_configuration(&opened.backup.summary.head)
+                        .await?;
+                }
+                if self.confirmation.dry_run {
+                    self.preview(&count_text(opened.backup.summary.count, "ref"));
+                    return Ok(());
+                }
+                self.restore(&opened).await?
+            }
             Some(name) => {
                 let (release, newest) = Release::find(&source, name).await?;
+                if self.confirmation.dry_run {
+                    self.preview(&format!("the release {name:?}"));
+                    return Ok(());
+                }
                 self.restore_release(release, &newest).await?
             }
         };
         report.print(self.output)
+    }
+
+    fn preview(&self, what: &str) {
+        let configuration = if self.configuration {
+            " and the configuration"
+        } else {
+            ""
+        };
+        self.output.confirm(&format!(
+            "{what}{configuration} would be restored; nothing was changed"
+        ));
+    }
+
+    /// Shows which tokens and permissions the backup brings back, and asks before anything changes.
+    async fn confirm_configuration(&self, head: &Head) -> anyhow::Result<()> {
+        let current = Current::read(&mut self.node.admin().await?, "").await?;
+        if let Some((_, changes)) = access_changes(&current, head)? {
+            warn_of_access_changes(&changes);
+        }
+        if self.confirmation.dry_run {
+            return Ok(());
+        }
+        self.confirmation.ask(
+            "this change needs confirmation: the settings, rules and tokens of the backup replace \
+             those of the cluster",
+        )
     }
 
     /// If the source is the cluster's own archive, makes it verify backups against the cluster's
@@ -145,21 +200,13 @@ impl Restore {
         // loopback without a token may always administer the node.
         let target = self.node.target()?;
         let is_local = target.token.is_none() && target.endpoint.is_loopback();
-        if is_local {
-            report.access = set_access(&mut admin, head).await?;
+        if self.configuration {
+            if is_local {
+                report.access = set_access(&mut admin, head).await?;
+            }
+            report.node_warnings = self.restore_settings(&mut admin, head).await?;
         }
-        let settings = head.settings.iter();
-        let settings = settings.filter(|(name, _)| *name != INITIAL_NODES_SETTING);
-        let settings = settings.map(|(name, value)| format!("{name}={value}"));
-        let settings = settings.collect();
-        admin.settle(SettleRequest { settings }).await?;
-        report.node_warnings = self.relabel(&mut admin, &head.nodes).await?;
-        if !self.output.json {
-            report.node_warnings.iter().for_each(say);
-        }
-        // Upstreams and the archive are restored before the refs, whose blobs may be only in the
-        // archive.
-        restore_upstreams(&mut admin, head).await;
+        // The archive is restored before the refs, whose blobs may be only there.
         restore_archive(&mut admin, head).await;
         report.restored_blocks = records.restore_blocks(backup).await?;
         let (table, has_releases) = (&backup.summary.releases, records.has_releases);
@@ -175,16 +222,43 @@ impl Restore {
         self.restore_refs(&mut admin, &mut records, rows, count, &mut report)
             .await?;
         records.restore_releases(backup).await?;
-        if !head.retention.is_empty() {
+        if self.configuration && !head.retention.is_empty() {
             let response = admin.get_retention(GetRetentionRequest {}).await?;
             let revision = response.into_inner().revision;
             let text = head.retention.clone();
-            admin.set_retention(Rules { text, revision }).await?;
+            admin
+                .set_retention(Consent::Confirmed.request(Rules { text, revision }))
+                .await?;
         }
-        if !is_local {
+        if self.configuration && !is_local {
             report.access = set_access(&mut admin, head).await?;
         }
         Ok(report)
+    }
+
+    /// Restores the settings, the labels of the nodes and the upstreams. Returns warnings about
+    /// nodes.
+    async fn restore_settings(
+        &self,
+        admin: &mut Client,
+        head: &Head,
+    ) -> anyhow::Result<Vec<String>> {
+        let settings = head.current_settings();
+        let settings = settings.filter(|(name, _)| *name != INITIAL_NODES_SETTING);
+        let settings = settings.map(|(name, value)| format!("{name}={value}"));
+        let settings = settings.collect();
+        admin
+            .settle(Consent::Confirmed.request(SettleRequest {
+                settings,
+                serve_alone: false,
+            }))
+            .await?;
+        let warnings = self.relabel(admin, &head.nodes).await?;
+        if !self.output.json {
+            warnings.iter().for_each(say);
+        }
+        restore_upstreams(admin, head).await;
+        Ok(warnings)
     }
 
     async fn restore_release(
@@ -327,11 +401,11 @@ async fn remove_blocked(records: &mut Records, rows: &mut Vec<RefRow>) -> anyhow
 /// Restores the upstreams. Failures are only warnings, because refs are useful without upstreams.
 async fn restore_upstreams(admin: &mut Client, head: &Head) {
     for (name, upstream) in &head.upstreams {
-        let added = admin.add_upstream(AddUpstreamRequest {
+        let added = admin.add_upstream(Consent::Confirmed.request(AddUpstreamRequest {
             upstream: Some(upstreams::to_message(name.clone(), upstream.clone())),
             replace: true,
             skip_check: true,
-        });
+        }));
         if let Err(status) = added.await {
             let reason = explain_status(&status);
             note(&format!(
@@ -374,17 +448,26 @@ async fn set_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::Resu
     Ok(())
 }
 
-/// Sets the access rules and the operators' tokens. If the backup has no rules, the cluster's rules
-/// stay in force.
-///
-/// Prints the warnings about the changes immediately, because a later step may fail.
+/// Sets the access rules and the operators' tokens.
 async fn set_access(admin: &mut Client, head: &Head) -> anyhow::Result<AccessChanges> {
-    if head.access.is_empty() && head.tokens.is_empty() {
-        return Ok(AccessChanges::default());
-    }
     let current = Current::read(admin, "").await?;
-    if head.access.is_empty() && !current.rules.text.is_empty() {
+    let Some((edit, changes)) = access_changes(&current, head)? else {
         return Ok(AccessChanges::default());
+    };
+    current
+        .replace(admin, head.access.clone(), &edit, Consent::Confirmed)
+        .await?;
+    Ok(changes)
+}
+
+/// Returns the edit that leads to the tokens of a backup, and the effects of it and of the backup's
+/// rules. Returns `None` if the backup has no rules, since those of the cluster then stay in force.
+fn access_changes(
+    current: &Current,
+    head: &Head,
+) -> anyhow::Result<Option<(TokenEdit, AccessChanges)>> {
+    if head.access.is_empty() && (head.tokens.is_empty() || !current.rules.text.is_empty()) {
+        return Ok(None);
     }
     let (mut old, mut add) = (current.tokens.of_operators(), head.tokens.clone());
     add.retain(|name, token| old.get(name) != Some(token));
@@ -394,7 +477,6 @@ async fn set_access(admin: &mut Client, head: &Head) -> anyhow::Result<AccessCha
         add,
     };
     let tokens = current.tokens.edited(&edit).map_err(anyhow::Error::msg)?;
-    current.replace(admin, head.access.clone(), &edit).await?;
     let changes = AccessChanges::with_tokens(
         (&current.rules.text, &current.tokens),
         (&head.access, &tokens),
@@ -406,6 +488,5 @@ async fn set_access(admin: &mut Client, head: &Head) -> anyhow::Result<AccessCha
         ));
         AccessChanges::default()
     });
-    warn_of_access_changes(&changes);
-    Ok(changes)
+    Ok(Some((edit, changes)))
 }

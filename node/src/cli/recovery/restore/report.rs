@@ -4,7 +4,7 @@ use anyhow::bail;
 use serde::Serialize;
 use weir_admin::status::{count_phrase, count_text};
 use weir_auth::access::AccessChanges;
-use weir_core::types::printable::printable;
+use weir_core::types::printable::{printable, shell_word};
 use weir_proto::cluster::RestoreRefsResponse;
 use weir_state::RefKey;
 
@@ -68,7 +68,7 @@ impl Report {
         for hash in &self.missing_purges {
             note(&format!(
                 "The backup has a purge that is not active here: weir blob purge {}",
-                hash.escape_debug()
+                shell_word(hash)
             ));
         }
         if let Some(warning) = &self.unknown_history {

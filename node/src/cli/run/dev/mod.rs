@@ -20,11 +20,11 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use weir_admin::status::ClusterStatus;
 use weir_auth::tls::ClusterCa;
-use weir_core::entropy;
 use weir_core::{
     NodeId,
     disk::{RealDisk, replace_file},
 };
+use weir_core::{entropy, types::printable::shell_word};
 use weir_state::Settings;
 
 use self::{
@@ -54,7 +54,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 /// Starts each node as a separate process, prints a BuildStream configuration, and
 /// stays in the foreground until Ctrl-C or SIGTERM stops all nodes. A node that dies
 /// is reported, not restarted; start it again with `weir serve --config
-/// DIR/NAME/weir.toml`.
+/// DIR/NAME/weir.toml`. The cluster has no access rules, so it serves you and root
+/// without a token, and nobody else.
 ///
 /// Examples:
 ///   weir dev
@@ -288,7 +289,7 @@ async fn watch(layout: &Layout, processes: &mut NodeProcesses) -> anyhow::Result
         while let Some((name, how)) = processes.take_ended()? {
             say(format_args!(
                 "{name} exited {how}; start it again with: weir serve --config {}",
-                layout.dir.join(&name).join("weir.toml").display()
+                shell_word(&layout.dir.join(&name).join("weir.toml").to_string_lossy())
             ));
             if processes.is_empty() {
                 bail!("no node is left");

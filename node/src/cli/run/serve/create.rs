@@ -7,17 +7,20 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::Args;
 use tokio::time::sleep;
 use weir_admin::joining::{Bootstrap, Invitation, check_domains_are_free};
-use weir_auth::tls::ClusterCa;
+use weir_auth::{
+    access::{Access, Identity},
+    tls::ClusterCa,
+};
 use weir_core::NodeId;
 use weir_core::entropy;
 use weir_server::listen::{Listener, PortSettings};
 use weir_state::Settings;
 
-use super::introduction::{TokenSource, introduction};
+use super::introduction::{TokenCreator, introduction};
 use crate::{
     cli::{
         founding::{
@@ -25,7 +28,7 @@ use crate::{
             empty_volume::{
                 self, has_node, how_to_found, how_to_join, is_bare_mount_point, wait_for_node,
             },
-            first_rules::FirstRules,
+            first_rules::first_rules,
             init,
             join::{self, JoinWait, Rejected},
             waiting::{POLL_INTERVAL, Waiting},
@@ -51,9 +54,8 @@ pub(crate) struct Create {
     /// Create the node if the data directory is empty: for containers and other
     /// unattended machines
     ///
-    /// Creates a new cluster, unless --peers or --join-token is given. Anyone may pull
-    /// from it, and pushes need the token that `weir client-token initial` prints; --private
-    /// and --access replace these rules. If a cluster already responds under acme.domains, the
+    /// Creates a new cluster, unless --peers or --join-token is given. It is private,
+    /// unless --public or --access is given. If a cluster already responds under acme.domains, the
     /// node waits to be joined instead.
     #[arg(long, env = "WEIR_CREATE")]
     create: bool,
@@ -61,7 +63,7 @@ pub(crate) struct Create {
     /// Never create a cluster, even with --create
     ///
     /// If the data directory is empty, the node keeps trying to join with --join-token. Without a
-    /// token, it prints what to do, and waits until `weir init --private` or `weir join` has
+    /// token, it prints what to do, and waits until `weir init` or `weir join` has
     /// created it.
     #[arg(long, env = empty_volume::VARIABLE)]
     join_only: bool,
@@ -105,17 +107,15 @@ pub(crate) struct Create {
     #[arg(long, env = "WEIR_ACCESS", value_name = "FILE")]
     access: Option<PathBuf>,
 
-    /// Let nobody pull or push without credentials, such as a token from `weir client-token create`
+    /// Let anyone pull from a new cluster
+    #[arg(long, env = "WEIR_PUBLIC")]
+    public: bool,
+    /// The default for a new cluster: pulls and pushes need a token
     ///
-    /// If this option creates the cluster, it becomes the first access rules. Any other node denies
-    /// anonymous clients, whatever the rules say.
+    /// Until an upgrade from release 1.4 is finalized, this also removes anonymous access from the
+    /// rules of an existing cluster.
     #[arg(long, env = "WEIR_PRIVATE")]
     private: bool,
-
-    /// Print the push token of a new cluster at its first start. It then stays in the log
-    #[arg(long, env = "WEIR_PRINT_TOKEN")]
-    print_token: bool,
-
     /// File outside the data directory that records that the node was created
     ///
     /// If this file exists and the data directory is empty, the volume is not mounted:
@@ -131,6 +131,7 @@ impl Create {
         options.private = self.private;
         options.join_only = self.join_only;
         options.has_join_token = self.join_token().is_some();
+        options.join_secret = self.secret.file().map(Path::to_owned);
         options.settings = self.settings().cloned().collect();
         options.access.clone_from(&self.access);
     }
@@ -142,7 +143,6 @@ impl Create {
             ("--join-token", self.join_token().is_some()),
             ("--peers", !self.peers.is_empty()),
             ("--join-secret", self.secret.is_given()),
-            ("--print-token", self.print_token),
         ];
         let given = options.into_iter().filter(|(_, is_given)| *is_given);
         given.map(|(name, _)| name).collect()
@@ -239,9 +239,9 @@ impl Create {
             return wait_for_node(data).await;
         };
         let joining = async {
-            let (node, mut pauses) = (new_id(), rejection_pauses());
+            let mut pauses = rejection_pauses();
             let mut instructions = Some(how_to_join(config));
-            while let Err(error) = join_with(config, token, node, waiting).await {
+            while let Err(error) = join_with(config, token, waiting).await {
                 waiting.report(&format!("waiting to join with WEIR_JOIN_TOKEN: {error:#}"));
                 // A container retains the token with which it first joined, so it may be used up.
                 if let Some(instructions) = instructions.take() {
@@ -259,11 +259,9 @@ impl Create {
     /// Founds or joins a cluster. Every rejection is retried: a port opens, a name begins to resolve,
     /// the node that this one replaces stops, or the file gets another secret.
     async fn create(&self, config: &Config, waiting: &Waiting) -> anyhow::Result<()> {
-        DataDir::prepare(&config.node.data)?;
-        // The id stays the same, because the cluster may have spent the token on it.
-        let (node, mut pauses) = (new_id(), rejection_pauses());
+        let mut pauses = rejection_pauses();
         loop {
-            match self.try_to_create(config, node, waiting).await {
+            match self.try_to_create(config, waiting).await {
                 Err(error) if error.is::<Rejected>() => {
                     waiting.report(&format!("waiting to join: {error}"));
                 }
@@ -273,15 +271,11 @@ impl Create {
         }
     }
 
-    async fn try_to_create(
-        &self,
-        config: &Config,
-        node: NodeId,
-        waiting: &Waiting,
-    ) -> anyhow::Result<()> {
+    async fn try_to_create(&self, config: &Config, waiting: &Waiting) -> anyhow::Result<()> {
         if let Some(token) = self.join_token() {
-            return join_with(config, token, node, waiting).await;
+            return join_with(config, token, waiting).await;
         }
+        let node = DataDir::joining_id(&config.node.data)?;
         let secret = self.secret.read()?;
         let peers: Vec<_> = self.peers.iter().map(|peer| peer.trim()).collect();
         let own = config.addresses().peer;
@@ -326,41 +320,35 @@ impl Create {
             apply_setting(&mut settings, text)?;
         }
         settings::warn(&self.settings);
-        let rules = match &self.access {
-            Some(_) if self.private => bail!("expected either --private or --access"),
-            Some(file) => FirstRules::read(file)?,
-            None if self.private => FirstRules::private(),
-            None => FirstRules::with_new_token(),
-        };
+        ensure!(
+            !self.public || !(self.private || self.access.is_some()),
+            "--public cannot be combined with --private or --access"
+        );
+        let rules = first_rules(self.access.as_deref(), self.public)?;
+        let port = config.listen.client.port();
+        let anonymous = Access::read(&rules)?
+            .decide(&Identity::Anonymous, port, "")
+            .may;
         let founding = Founding {
             settings,
-            access: rules.text.clone(),
+            access: rules,
             join_token: self.secret.token()?,
         };
         let ca = ClusterCa::create()?;
         init(config, founding, new_id(), &ca)?;
-        let token_file = rules.save_token(&config.node.data)?;
-        let token = match (&rules.token, token_file) {
-            (Some(token), _) if self.print_token => Some(TokenSource::Printed(token.clone())),
-            (_, file) => file.map(TokenSource::detect),
-        };
-        let anonymous = rules.anonymous_permission(config);
+        let creator = self.access.is_none().then(|| TokenCreator::detect(config));
         say(introduction(
             config,
             ca.public_pem(),
             anonymous,
-            token.as_ref(),
+            creator.as_ref(),
         ));
         Ok(())
     }
 }
 
-async fn join_with(
-    config: &Config,
-    token: &str,
-    node: NodeId,
-    waiting: &Waiting,
-) -> anyhow::Result<()> {
+async fn join_with(config: &Config, token: &str, waiting: &Waiting) -> anyhow::Result<()> {
+    let node = DataDir::joining_id(&config.node.data)?;
     join_when_possible(config, &join::parse_token(token)?, node, waiting).await
 }
 

@@ -4,54 +4,40 @@
 //! Scripts pipe the lines from `mkdir` to `chmod` into a shell, so those are commands and comments
 //! only, and leave the CA and the token in `~/.config/weir`.
 
-use std::{env, fs, path::PathBuf};
+use std::{env, fs};
 
 use weir_api::client_config::{
     buildstream_config,
     client::{Auth, Role},
 };
 use weir_auth::access::Permission;
+use weir_core::types::printable::shell_word;
 
-use crate::config::Config;
+use crate::{cli::founding::missing_tls, config::Config};
 
-/// Where an operator gets the push token.
-pub(super) enum TokenSource {
-    /// The token is printed in the instructions themselves.
-    Printed(String),
-    /// The token is in the Docker container with this id.
-    Container(String),
-    /// The token is in the Kubernetes pod with this name.
-    Pod(String),
-    File(PathBuf),
-}
+/// The command with which an operator creates the first token.
+pub(super) struct TokenCreator(String);
 
-impl TokenSource {
-    /// Detects how an operator can read this process's token file from outside its container or
+impl TokenCreator {
+    /// Detects how an operator runs a command beside this process, which may be in a container or a
     /// pod.
-    pub(super) fn detect(file: PathBuf) -> Self {
-        if env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
-            let system = rustix::system::uname();
-            return Self::Pod(system.nodename().to_string_lossy().into());
-        }
+    pub(super) fn detect(config: &Config) -> Self {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        match container_id(&mounts) {
-            // Without `WEIR_CONFIG`, the command in `docker exec` would not find the configuration.
-            Some(id) if env::var_os("WEIR_CONFIG").is_some() => Self::Container(id.into()),
-            _ => Self::File(file),
-        }
-    }
-
-    /// Returns a shell command that prints the token.
-    fn command(&self) -> String {
-        match self {
-            Self::Printed(token) => format!("echo {token}"),
-            Self::Container(id) => format!("docker exec {id} weir client-token initial"),
-            Self::Pod(name) => format!("kubectl exec {name} -- weir client-token initial"),
-            Self::File(file) => {
-                let file = std::path::absolute(file).unwrap_or_else(|_| file.clone());
-                format!("cat '{}'", file.to_string_lossy().replace('\'', r"'\''"))
-            }
-        }
+        let prefix = if env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
+            let system = rustix::system::uname();
+            format!(
+                "kubectl exec {} -- ",
+                shell_word(&system.nodename().to_string_lossy())
+            )
+        } else {
+            let id = container_id(&mounts);
+            id.map(|id| format!("docker exec {id} "))
+                .unwrap_or_default()
+        };
+        let port = config.listen.admin.port();
+        Self(format!(
+            "{prefix}weir client-token create ci --may push --node http://localhost:{port}"
+        ))
     }
 }
 
@@ -70,7 +56,7 @@ pub(super) fn introduction(
     config: &Config,
     ca: &str,
     anonymous: Option<Permission>,
-    token: Option<&TokenSource>,
+    token: Option<&TokenCreator>,
 ) -> String {
     let port = config.listen.client.port();
     let advertised = config.advertise.client.clone();
@@ -79,8 +65,8 @@ pub(super) fn introduction(
     let is_issued = config.tls.is_issued() && !config.acme.is_enabled();
     let url = format!("{}://{address}", if has_tls { "https" } else { "http" });
     let mut text = String::from("\nThis cache is new.");
-    if token.is_some() {
-        text += " Anyone may pull, and whoever has its token may push.";
+    if anonymous == Some(Permission::Pull) {
+        text += " Anyone may pull, and pushes need credentials.";
     }
     if anonymous.is_none() {
         text += " Clients need credentials, such as those of `weir client-token create`.";
@@ -92,8 +78,9 @@ pub(super) fn introduction(
         text += &format!("cat > ~/.config/weir/ca.pem <<END\n{ca}\nEND\n");
     }
     if let Some(token) = token {
-        text += "# Only for CI. The first command runs where this node does; copy its output.\n";
-        text += &format!("{} > ~/.config/weir/token\n", token.command());
+        text +=
+            "# Only for CI. Run the next command once, where this node runs, and copy its file.\n";
+        text += &format!("(umask 077; set -C; {} > ~/.config/weir/token)\n", token.0);
         text += "chmod 600 ~/.config/weir/token\n";
     }
     if !text.ends_with('\n') {
@@ -116,9 +103,7 @@ pub(super) fn introduction(
         text += &buildstream_config(&url, is_issued, role, auth);
     }
     text += "\nFor other tools: weir client-config --help\n";
-    if !has_tls && !config.tls.allow_insecure_push {
-        text += "\nOther machines can push only over TLS: set tls.names, and restart this node.\n";
-    }
+    text.extend(missing_tls(config).map(|advice| format!("\n{advice}\n")));
     if config.advertise.client.is_none() {
         text += &format!(
             "\nFor other machines, replace localhost with this one's name. It has to be in the \
@@ -151,31 +136,23 @@ mod tests {
 
     #[test]
     fn the_printed_commands_install_the_token_and_only_ci_uses_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("it's a token");
-        fs::write(&file, "secret\n").unwrap();
         let mut config = Config::default();
         config.tls.names = vec!["cache.example".into()];
-        for (source, is_printed) in [
-            (TokenSource::File(file), false),
-            (TokenSource::Printed("secret".into()), true),
-        ] {
-            let text = introduction(&config, "PEM", Some(Permission::Pull), Some(&source));
-            assert_eq!(text.contains("secret"), is_printed, "{text}");
-            let home = tempfile::tempdir().unwrap();
-            let script = r#"printf %s "$0" | sed -n '/^mkdir/,/^chmod/p' | sh -e"#;
-            let mut shell = Command::new("sh");
-            let shell = shell.args(["-c", script, &text]).env("HOME", home.path());
-            assert!(shell.status().unwrap().success());
-            let read = |name| fs::read_to_string(home.path().join(".config/weir").join(name));
-            assert_eq!(read("token").unwrap(), "secret\n");
-            assert_eq!(read("ca.pem").unwrap(), "PEM\n");
+        let creator = TokenCreator("echo secret".into());
+        let text = introduction(&config, "PEM", Some(Permission::Pull), Some(&creator));
+        let home = tempfile::tempdir().unwrap();
+        let script = r#"printf %s "$0" | sed -n '/^mkdir/,/^chmod/p' | sh -e"#;
+        let mut shell = Command::new("sh");
+        let shell = shell.args(["-c", script, &text]).env("HOME", home.path());
+        assert!(shell.status().unwrap().success());
+        let read = |name| fs::read_to_string(home.path().join(".config/weir").join(name));
+        assert_eq!(read("token").unwrap(), "secret\n");
+        assert_eq!(read("ca.pem").unwrap(), "PEM\n");
 
-            let (developers, ci) = text.split_once("for CI, which pushes").unwrap();
-            for setting in ["push: true", "access-token:"] {
-                let has = |text: &str| text.lines().any(|it| it.trim().starts_with(setting));
-                assert!(has(ci) && !has(developers), "{setting} in {text}");
-            }
+        let (developers, ci) = text.split_once("for CI, which pushes").unwrap();
+        for setting in ["push: true", "access-token:"] {
+            let has = |text: &str| text.lines().any(|it| it.trim().starts_with(setting));
+            assert!(has(ci) && !has(developers), "{setting} in {text}");
         }
     }
 }

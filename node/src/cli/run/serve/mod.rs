@@ -13,7 +13,7 @@ use self::create::Create;
 use crate::{
     allocator,
     cli::{
-        ConfigArgs, create_files_for_owner_alone,
+        ConfigArgs,
         founding::waiting,
         shared::{runner::Exit, variables},
     },
@@ -36,7 +36,7 @@ const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Run a node until Ctrl-C or SIGTERM
 ///
-/// Create its data directory first, with `weir init --secure` or `weir join`. In a container,
+/// Create its data directory first, with `weir init` or `weir join`. In a container,
 /// let --create do that. A data directory of an earlier format is migrated first.
 /// If the machine does not have one of the addresses in the listen section yet, the node waits for it.
 ///
@@ -65,7 +65,6 @@ impl Serve {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let mut config = self.config.load_quietly()?;
         self.create.set_start_options(&mut config.start);
-        create_files_for_owner_alone();
         waiting::for_addresses(&config)?;
         let is_new = self.create.run(&config)?;
         if self.stop_with_parent {

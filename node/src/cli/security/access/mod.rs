@@ -4,7 +4,8 @@ use std::{path::PathBuf, sync::Arc};
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use tonic::Code;
+use tonic::{Code, Status};
+use weir_admin::guard::Consent;
 use weir_auth::{
     access::{self, Identity, Permission, Principal, StoredRules, edit},
     tls::CertificateNames,
@@ -15,8 +16,10 @@ use weir_state::client_tokens::{Claims, ClientTokens, TokenEdit};
 use crate::cli::{
     NodeArgs, Output, say, say_json,
     shared::{
-        access_rules::{Current, change},
-        changes, rules_file,
+        access_rules::{Current, change, complete},
+        changes,
+        confirmation::Confirmation,
+        rules_file,
         terminal::note,
     },
 };
@@ -26,9 +29,9 @@ const SAMPLE: &str = include_str!("../../../../samples/access.toml");
 
 /// Show or change the access rules
 ///
-/// The rules define who may pull, store (upload blobs), push (set refs) and admin
-/// (change the cluster). They are one TOML document for all nodes. Without rules,
-/// everyone has every permission, and this command prints a sample.
+/// The rules define who may monitor, pull, store (upload blobs), push (set refs) and
+/// admin (change the cluster). They are one TOML document for all nodes. Without rules,
+/// only the operator on a node's own machine gets in, and this command prints a sample.
 ///
 /// Examples:
 ///   weir access > access.toml
@@ -71,9 +74,8 @@ enum AccessCommand {
 struct Set {
     /// The new document; - for standard input
     file: PathBuf,
-    /// Check the document and show the differences, but change nothing
-    #[arg(long, short = 'n')]
-    dry_run: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 /// Replace the public keys of a token issuer
@@ -163,12 +165,16 @@ async fn show(node: &NodeArgs, output: Output) -> anyhow::Result<()> {
     if rules.text.trim().is_empty() && !output.json {
         let current = Current::read(&mut node.admin().await?, "").await?;
         if !current.tokens.by_name.is_empty() {
-            rules.text = "# There are no rules, so everyone may do everything.".into();
+            rules.text = "# There are no rules.".into();
         }
     }
     match output.json {
         true => say_json(&json!({"revision": rules.revision, "text": rules.text})),
-        false => rules_file::print(&rules, "everyone may do everything", SAMPLE),
+        false => rules_file::print(
+            &rules,
+            "only the operator on a node's own machine gets in",
+            SAMPLE,
+        ),
     }
     Ok(())
 }
@@ -177,6 +183,7 @@ impl Set {
     async fn run(self, node: &NodeArgs, output: Output) -> anyhow::Result<()> {
         let document = rules_file::read_text(&self.file)?;
         let (text, printed) = rules_file::split(&document)?;
+        let text = complete(&text);
         let Current {
             rules: current,
             tokens,
@@ -189,25 +196,31 @@ impl Set {
         let text = stored.replaced_by(&text);
         let new = access::Access::read(&document)
             .and_then(|it| it.with_tokens(&tokens).check_token_names());
-        let mut warnings = Vec::from_iter(new.iter().flat_map(access::Access::warnings));
+        let mut warnings = access::Access::read(&text)
+            .map(|it| it.with_tokens(&tokens).warnings())
+            .unwrap_or_default();
         if printed.is_none() {
             warnings.extend(token_warnings(&current.text, &document));
             warnings.extend(new.iter().filter_map(tokens_without_rules));
         }
         let rules = Rules { text, revision };
-        if self.dry_run {
+        if self.confirmation.dry_run {
             new?;
             return preview(node, rules, warnings, output).await;
         }
         let mut admin = node.admin().await?;
         // The node decides whether the rules are valid, but the local error has the file's line
         // numbers.
-        let message = match (admin.set_access(rules).await, new) {
+        let change =
+            async |consent: Consent| Ok(admin.set_access(consent.request(rules.clone())).await?);
+        let is_invalid = |error: &anyhow::Error| {
+            let status = error.downcast_ref::<Status>();
+            status.is_some_and(|it| it.code() == Code::InvalidArgument)
+        };
+        let message = match (self.confirmation.confirming(change).await, new) {
             (Ok(response), _) => response.into_inner().message,
-            (Err(status), Err(error)) if status.code() == Code::InvalidArgument => {
-                return Err(error.into());
-            }
-            (Err(status), _) => return Err(status.into()),
+            (Err(remote), Err(local)) if is_invalid(&remote) => return Err(local.into()),
+            (Err(error), _) => return Err(error),
         };
         report(&message, warnings, output);
         Ok(())
@@ -229,8 +242,6 @@ async fn preview(
     };
     let mut response = changes::call(node, request).await?;
     response.warnings.extend(warnings);
-    // This command needs no confirmation.
-    response.warnings.append(&mut response.risks);
     changes::report(&response, output);
     Ok(())
 }
@@ -299,7 +310,12 @@ impl Keys {
                 TokenEdit::default(),
             ))
         };
-        report(&change(node, "", replace).await?.1, Vec::new(), output);
+        // Replacing the keys is all that this command does, so it needs no further confirmation.
+        report(
+            &change(node, "", Consent::Confirmed, replace).await?.1,
+            Vec::new(),
+            output,
+        );
         Ok(())
     }
 }
@@ -328,7 +344,10 @@ impl Explain {
 
     async fn run(self, node: &NodeArgs, output: Output) -> anyhow::Result<()> {
         let (text, tokens) = match &self.file {
-            Some(file) => (rules_file::read_text(file)?, ClientTokens::default()),
+            Some(file) => (
+                complete(&rules_file::read_text(file)?),
+                ClientTokens::default(),
+            ),
             None => {
                 let current = Current::read(&mut node.admin().await?, "").await?;
                 (current.rules.text, current.tokens)
@@ -363,7 +382,7 @@ impl Explain {
                     .into()
             }
             Some(number) => format!("rule {number} says so"),
-            None if verdict.may.is_some() => "there are no rules".into(),
+            None if !access.has_rules() => "there are no rules".into(),
             None => "no rule matches".into(),
         };
         output.report(format_args!("{} may {may}: {reason}", self.who), &document);

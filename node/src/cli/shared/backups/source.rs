@@ -34,6 +34,8 @@ type Visitor<'a> = &'a mut dyn FnMut(&Verified) -> anyhow::Result<()>;
 pub(crate) struct Source<'a> {
     place: Place<'a>,
     pub(crate) authenticator: Authenticator,
+    /// `true` if a backup from a bucket is accepted without a key to check it against.
+    pub(crate) may_be_unverified: bool,
 }
 
 /// A backup that is intact and has not been rejected as forged.
@@ -81,6 +83,7 @@ impl<'a> Source<'a> {
         Ok(Self {
             place,
             authenticator,
+            may_be_unverified: false,
         })
     }
 
@@ -130,12 +133,13 @@ impl<'a> Source<'a> {
                     newest_intact(&bucket, authenticator, object.as_deref(), visit).await
                 };
                 let mut opened = found.await.with_context(|| config.url.clone())?;
-                if !opened.is_authentic {
-                    note(
-                        "Without --fingerprint, Weir cannot tell whether somebody with access to \
-                         the bucket has forged this backup.",
-                    );
-                }
+                ensure!(
+                    opened.is_authentic || self.may_be_unverified,
+                    "{}: anybody with access to the bucket could have written this backup. Give the \
+                     fingerprint of the cluster that wrote it as --fingerprint, or add --unverified \
+                     to restore it anyway",
+                    config.url
+                );
                 // The bucket may be a copy, and the old credentials may be gone with the cluster.
                 if let Some(archive) = &mut opened.backup.summary.head.archive {
                     archive.bucket = config.clone();

@@ -8,34 +8,33 @@ use std::collections::BTreeSet;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use weir_admin::status::{table, time_text};
-use weir_api::client_config::client::shell_word;
+use weir_admin::{
+    guard::Consent,
+    status::{table, time_text},
+};
 use weir_auth::access::{
     Access, Credential, Identity, Permission, Principal,
     edit::{self, Grant, TokenRule},
     new_token, token_hash,
 };
+use weir_core::types::printable::shell_word;
 use weir_state::client_tokens::{ClientToken, TokenEdit};
 
 use super::{
     access_rules::{Current, change},
-    removal::Immediate,
-    terminal::{note, warn_once},
+    terminal::{keep_output_private, note, warn_once},
     times,
 };
-use crate::cli::{NodeArgs, Output, say, say_json};
+use crate::cli::{NodeArgs, Output, say, say_json, shared::confirmation::Confirmation};
 
 #[derive(Args)]
 pub(crate) struct CreateOptions {
-    /// Grant this permission through a rule: pull, store, push or admin
+    /// Grant this permission through a rule: monitor, pull, store, push or admin
     #[arg(long, value_name = "PERMISSION", value_parser = permission)]
     may: Option<Permission>,
     /// Limit that rule to an instance and those below it
     #[arg(long, value_name = "NAME", requires = "may")]
     instance: Option<String>,
-    /// Permission of everyone else, if this is the first rule: nothing, pull, store or push
-    #[arg(long, value_name = "PERMISSION", value_parser = others, requires = "may")]
-    others: Option<Others>,
     /// Rotate an existing token: its rules remain, and the old secret stops working immediately
     #[arg(long, conflicts_with = "may")]
     replace: bool,
@@ -44,9 +43,6 @@ pub(crate) struct CreateOptions {
     #[arg(long, value_name = "TIME", value_parser = expiry)]
     expires: Option<Expiry>,
 }
-
-#[derive(Clone, Copy)]
-struct Others(Option<Permission>);
 
 /// A Unix time, or `None` for never.
 #[derive(Clone, Copy)]
@@ -60,11 +56,7 @@ fn expiry(text: &str) -> Result<Expiry, String> {
 }
 
 fn permission(text: &str) -> Result<Permission, String> {
-    Permission::parse(text)?.ok_or_else(|| "expected pull, store, push or admin".into())
-}
-
-fn others(text: &str) -> Result<Others, String> {
-    Permission::parse(text).map(Others)
+    Permission::parse(text)?.ok_or_else(|| "expected monitor, pull, store, push or admin".into())
 }
 
 pub(crate) async fn create(
@@ -75,13 +67,14 @@ pub(crate) async fn create(
 ) -> anyhow::Result<()> {
     let name = without_prefix(name);
     let token = new_token();
-    let (access, _) = change(node, name, |rules, current| {
+    let (access, _) = change(node, name, Consent::Unconfirmed, |rules, current| {
         options.edit(rules, current, name, &token)
     })
     .await?;
     let created = access
         .credential(name)
         .context("the token was not created")?;
+    keep_output_private();
     let expires_at = created.expires_at.map(time_text);
     if output.json {
         let rules = access.rules_for_token(&created.identity);
@@ -112,7 +105,6 @@ impl CreateOptions {
         let grant = self.may.map(|may| Grant {
             may,
             instance: self.instance.clone(),
-            others: self.others.map(|others| others.0),
         });
         let mut change = TokenEdit::default();
         let Some(now) = current.now else {
@@ -209,7 +201,7 @@ pub(crate) async fn list(node: &NodeArgs, output: Output) -> anyhow::Result<()> 
 pub(crate) async fn revoke(
     node: &NodeArgs,
     name: &str,
-    removal: Immediate,
+    confirmation: Confirmation,
     output: Output,
 ) -> anyhow::Result<()> {
     let name = without_prefix(name);
@@ -219,14 +211,14 @@ pub(crate) async fn revoke(
     let first = select(&access, name)?[0];
     let (who, document) = (
         &first.identity,
-        json!({"name": name, "revoked": !removal.dry_run}),
+        json!({"name": name, "revoked": !confirmation.dry_run}),
     );
     let what = match who {
         Identity::Person(_) if first.name != name => format!("Every token of {who}"),
         Identity::Person(_) => format!("One token of {who}"),
         _ => format!("token:{name}"),
     };
-    if removal.dry_run {
+    if confirmation.dry_run {
         let permissions = permissions_text(&access, first);
         output.report(
             format_args!("{what} would be revoked. It may: {permissions}."),
@@ -234,7 +226,7 @@ pub(crate) async fn revoke(
         );
         return Ok(());
     }
-    let (access, _) = change(node, "", |rules, current| {
+    let remove = |rules: &str, current: &Current| {
         let (access, mut change) = (current.access()?, TokenEdit::default());
         if access.has_token(name) {
             return Ok((edit::remove_token(rules, name)?, change));
@@ -253,11 +245,10 @@ pub(crate) async fn revoke(
             },
             change,
         ))
-    })
-    .await?;
-    if !access.has_rules() {
-        note("warning: there are no rules, so everyone may do everything, also without a token");
-    }
+    };
+    confirmation
+        .confirming(async |consent| change(node, "", consent, remove).await)
+        .await?;
     let by = shell_word(&who.to_string());
     output.report(
         format_args!("{what} is revoked. To see what was pushed with it: weir ref list --by {by}"),
@@ -333,7 +324,6 @@ fn permissions_text(access: &Access, token: &Credential) -> String {
     };
     match &access.rules_for_token(&token.identity)[..] {
         _ if token.identity.principal().is_none() => "nothing (its provider is not trusted)".into(),
-        _ if !access.has_rules() => "everything, like everyone (there are no rules)".into(),
         [] => "nothing (no rule matches it)".into(),
         rules => Vec::from_iter(rules.iter().map(describe)).join(", else "),
     }

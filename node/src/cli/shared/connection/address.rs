@@ -42,10 +42,16 @@ impl Address {
         })
     }
 
-    /// Returns an address with the same scheme and password, and another `host:port`.
+    /// Returns an address with the same scheme and password, and another `host:port`. Plain text
+    /// that was chosen for this machine does not carry over to another one.
     pub(crate) fn with_host(&self, host_and_port: &str) -> Self {
         let (scheme, userinfo, _) = self.parts();
-        let scheme = scheme.map(|scheme| format!("{scheme}://"));
+        let is_local = self
+            .parse(0)
+            .is_ok_and(|it| it.scheme == Scheme::Plain && it.is_loopback());
+        let scheme = scheme
+            .filter(|_| !is_local)
+            .map(|scheme| format!("{scheme}://"));
         let userinfo = userinfo.map(|userinfo| format!("{userinfo}@"));
         let start: String = scheme.into_iter().chain(userinfo).collect();
         Self(start + host_and_port)
@@ -91,6 +97,11 @@ impl Endpoint {
     /// Returns `true` if traffic to this endpoint stays on this machine.
     pub(crate) fn is_loopback(&self) -> bool {
         address::is_loopback(&self.host)
+    }
+
+    pub(super) fn has_host_of(&self, other: &Self) -> bool {
+        let [own, theirs] = [self, other].map(|it| it.host.trim_end_matches('.'));
+        own.eq_ignore_ascii_case(theirs) || (self.is_loopback() && other.is_loopback())
     }
 }
 

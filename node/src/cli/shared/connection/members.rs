@@ -73,6 +73,7 @@ impl Members {
             true => member.client.clone(),
             false => member.admin.clone(),
         };
+        let credentials = node.target()?.credentials;
         let mut found = Vec::new();
         for member in &status.nodes {
             let address = address_of(member);
@@ -85,7 +86,7 @@ impl Members {
             {
                 let own = NodeArgs {
                     node: node.node.with_host(&address),
-                    ..node.clone()
+                    credentials: credentials.clone(),
                 };
                 found.push(Member {
                     status: member.clone(),

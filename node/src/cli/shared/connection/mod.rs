@@ -60,7 +60,7 @@ pub(crate) struct NodeArgs {
         global = true,
         help_heading = credentials::HEADING,
         value_name = "URL",
-        env = "WEIR_NODE",
+        env = credentials::NODE_VARIABLE,
         default_value = "http://127.0.0.1:8982"
     )]
     pub(crate) node: Address,
@@ -129,9 +129,8 @@ impl Encryption {
             (Scheme::Plain, _) if implies_tls && is_remote => Self::IfOffered,
             (Scheme::Plain, _) => Self::None,
             (Scheme::Unstated, _) if implies_tls => Self::Required,
-            (Scheme::Unstated, Port::Client) if has_token && is_remote => Self::Required,
+            (Scheme::Unstated, _) if has_token && is_remote => Self::Required,
             (Scheme::Unstated, Port::Client) => Self::IfOffered,
-            (Scheme::Unstated, Port::Admin) if has_token && is_remote => Self::IfOffered,
             (Scheme::Unstated, Port::Admin) => Self::None,
         }
     }
@@ -146,6 +145,8 @@ pub(crate) struct Target {
     port: Port,
     pub(crate) endpoint: Endpoint,
     pub(crate) token: Option<String>,
+    /// The options that apply to this cache.
+    pub(crate) credentials: CredentialArgs,
     encryption: Encryption,
     tls: Option<Arc<ClientConfig>>,
 }
@@ -157,6 +158,7 @@ impl Target {
             Port::Client => 8980,
             Port::Admin => 8982,
         })?;
+        let credentials = credentials.for_endpoint(&endpoint);
         let token = match (credentials.token()?, &endpoint.token) {
             (None, Some(password)) => Some(clean_token(password)?),
             (token, _) => token,
@@ -172,6 +174,7 @@ impl Target {
             token,
             encryption,
             tls: tls.transpose()?,
+            credentials,
         })
     }
 
@@ -362,7 +365,7 @@ mod tests {
             ("127.0.0.1:1", Port::Admin, true, false, Required),
             ("cache:1", Port::Client, false, true, Required),
             ("cache:1", Port::Client, false, false, IfOffered),
-            ("cache:1", Port::Admin, false, true, IfOffered),
+            ("cache:1", Port::Admin, false, true, Required),
             ("http://cache:1", Port::Admin, true, true, IfOffered),
             ("http://cache:1", Port::Client, false, true, None),
             ("cache:1", Port::Admin, false, false, None),

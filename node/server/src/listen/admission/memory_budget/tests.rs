@@ -4,7 +4,10 @@ use futures::{FutureExt, future::BoxFuture};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
-use crate::listen::admission::{Limits, tests::call_of};
+use crate::listen::admission::{
+    Limits,
+    tests::{OPEN, call_of},
+};
 
 const MIB: u64 = 1 << 20;
 
@@ -16,7 +19,7 @@ fn budget(mib: u64) -> MemoryBudget {
 /// guests.
 fn shares<const N: usize>(budget: &MemoryBudget, hosts: [u8; N]) -> [Share; N] {
     let limits = Limits::new(&Default::default());
-    hosts.map(|host| budget.share(Some(call_of(&limits, host, "").0.call())))
+    hosts.map(|host| budget.share(Some(call_of(&limits, host, OPEN).0.call())))
 }
 
 /// Starts to acquire a permit, and returns the pending future.

@@ -6,7 +6,8 @@ mod shell;
 use std::process::Command;
 
 use clap::{Parser, ValueEnum};
-use weir_api::client_config::{client::shell_word, tools::Output};
+use weir_api::client_config::tools::Output;
+use weir_core::types::printable::shell_word;
 
 use super::*;
 
@@ -76,12 +77,24 @@ fn the_default_pushes_only_where_a_push_without_credentials_succeeds() {
             Push,
             Auth::Certificate,
         ),
-        ("ccache,--push", PLAIN, PUBLIC, Push, Auth::Token),
+        (
+            "ccache,--push,--auth,token",
+            PLAIN,
+            PUBLIC,
+            Push,
+            Auth::Token,
+        ),
     ] {
         let (client, _) = output(args, url, anonymous).unwrap();
         let case = format!("{args} {url} {anonymous:?}");
         assert_eq!((client.role, client.auth), (role, auth), "{case}");
     }
+}
+
+#[test]
+fn a_token_crosses_the_network_without_tls_only_on_request() {
+    let error = output("ccache,--push", PLAIN, PUBLIC).err().unwrap();
+    assert!(error.to_string().contains("--auth token"), "{error}");
 }
 
 #[test]
@@ -251,7 +264,7 @@ fn another_server_gets_no_credentials() {
             assert_eq!(entry.contains("access-token"), is_own, "{entry}");
         }
         let (_, output) = output(&args, TLS, PUBLIC).unwrap();
-        assert!(output.config.contains("refs.index_only='main'"));
+        assert!(output.config.contains("refs.index_only+=main"));
     }
 }
 

@@ -31,7 +31,10 @@ impl Home {
         home.write("own.pem", "own CA");
         home.write("own-netrc", OWN_NETRC);
         home.write("bin/nix", &format!("#!/bin/sh\n{NIX}"));
-        home.write("bin/sccache", "#!/bin/sh\necho $1 >> ~/sccache.log");
+        home.write(
+            "bin/sccache",
+            "#!/bin/sh\necho $1 $SCCACHE_SERVER_UDS >> ~/sccache.log",
+        );
         home
     }
 
@@ -49,6 +52,7 @@ impl Home {
         let done = shell
             .env_clear()
             .env("HOME", self.0.path())
+            .env("TMPDIR", self.0.path())
             .output()
             .unwrap();
         let errors = String::from_utf8_lossy(&done.stderr);
@@ -90,7 +94,7 @@ fn a_second_run_changes_nothing_and_the_users_cas_stay_trusted() {
     ] {
         let state = |runs| {
             format!(
-                "{own}{{\n{}}} > /dev/null; env; grep -r '' .config | sort",
+                "{own}{{\n{}}} > /dev/null; env | sed 's/tmp[.][[:alnum:]]*//'; grep -r '' .config | sort",
                 commands.repeat(runs)
             )
         };
@@ -159,34 +163,63 @@ fn nix_has_a_directory_for_each_key_and_never_overwrites_one() {
 }
 
 #[test]
-fn sccache_replaces_a_server_that_has_an_old_token() {
-    let calls = Home::new().run(&format!(
-        "WEIR_TOKEN=new\n{}cat sccache.log",
-        config("sccache")
-    ));
-    assert_eq!(calls, "--stop-server\n--zero-stats\n");
+fn each_job_has_its_own_sccache_server_and_replaces_only_that_one() {
+    let (home, job) = (
+        Home::new(),
+        format!("WEIR_TOKEN=own\n{}", config("sccache")),
+    );
+    home.run(&job);
+    let log = home.run(&format!("{job}{job}cat sccache.log"));
+    let calls = Vec::from_iter(log.lines().filter_map(|it| it.split_once(' ')));
+    let [(_, other), (_, first), stop, (_, second)] = calls[..] else {
+        panic!("{log}");
+    };
+    assert_eq!(stop, ("--stop-server", first));
+    assert!(other != first && first != second, "{log}");
 }
 
 #[test]
-fn the_key_of_recc_has_only_the_compiler_in_use() {
+fn a_jobs_own_token_for_nix_is_in_no_shared_file() {
+    let script = format!(
+        "WEIR_TOKEN=own\n{}cat \"$(nix show-config | grep ^netrc | cut -d ' ' -f 3-)\"; ls .config/weir",
+        config("nix")
+    );
+    let printed = Home::new().run(&script);
+    assert!(
+        printed.contains("password own") && !printed.contains("netrc"),
+        "{printed}"
+    );
+}
+
+#[test]
+fn the_key_of_recc_has_the_compiler_that_it_invokes() {
     let home = Home::new();
     let gcc = "#!/bin/sh\ncase $1 in -v) echo gcc version 1 >&2 ;; *=cc1) echo ~/cc1 ;; esac";
     for name in ["gcc", "cc", "g++", "c++"] {
         home.write(&format!("bin/{name}"), gcc);
     }
     home.write("cc1", "original");
-    let script = config("recc") + "echo $RECC_REMOTE_PLATFORM_compiler";
-    let key = |before: &str| home.run(&format!("{before}\n{script}"));
-    let original = key("");
     home.write("bin/clang", "#!/bin/sh\necho clang version 2 >&2");
+    home.write(
+        "bin/recc",
+        "#!/bin/sh\necho $RECC_REMOTE_PLATFORM_compiler $RECC_SKIP_CACHE",
+    );
+    let key = |command: &str| home.run(&format!("{}\n{command} -c a.c", config("recc")));
+    let original = key("recc gcc");
+    assert_eq!(original.trim().len(), 64, "{original}");
     for same in [
-        "",
-        "CC='recc gcc' CXX='recc g++'",
-        "cp -r bin copy; PATH=~/copy:$PATH",
+        "recc cc",
+        "CC=clang recc gcc",
+        "cp -r bin copy; recc copy/gcc",
     ] {
         assert_eq!(key(same), original, "{same}");
     }
-    for other in ["CC=clang", "echo patched > cc1"] {
+    assert_eq!(
+        key("bin/recc gcc").trim(),
+        "1",
+        "the cache is skipped without the wrapper"
+    );
+    for other in ["recc clang", "echo patched! > cc1; recc gcc"] {
         assert_ne!(key(other), original, "{other}");
     }
 }

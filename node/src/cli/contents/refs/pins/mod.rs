@@ -28,9 +28,9 @@ use super::{
 };
 use crate::cli::shared::{
     admin_client,
+    confirmation::Confirmation,
     errors::{RpcResult, Unsupported},
     ref_rows::{pin_document, row_document},
-    removal::Immediate,
     terminal::{ProgressLine, note, say_json, warn_once},
     times,
 };
@@ -110,7 +110,7 @@ pub(super) struct Unpin {
     #[arg(long)]
     allow_empty: bool,
     #[command(flatten)]
-    removal: Immediate,
+    confirmation: Confirmation,
 }
 
 /// The value of `--until`.
@@ -283,6 +283,12 @@ impl Unpin {
         if name.is_empty() {
             selection.require_condition()?;
         }
+        if name.contains('*') && !selection.names_refs() && !self.confirmation.dry_run {
+            let risk = format!(
+                "this change needs confirmation: every pin that matches {name:?} is removed"
+            );
+            self.confirmation.ask(&risk)?;
+        }
         let mut tally = selection.begin(selection.output.json).await?;
         tally.filter.brief = !selection.output.json;
         tally.check_node().await?;
@@ -300,13 +306,13 @@ impl Unpin {
         let connection = selection.node.connect().await?;
         let mut client = PinsClient::new(connection.clone())
             .max_decoding_message_size(admin_client::MAX_MESSAGE_BYTES);
-        let response = match self.removal.dry_run {
+        let response = match self.confirmation.dry_run {
             true => client.preview_remove_pins(request.clone()).await,
             false => client.remove_pins(request.clone()).await,
         };
         let mut outcomes = match started(response).await.if_implemented()? {
             Some(outcomes) => outcomes,
-            None if self.removal.dry_run => bail!("{}", Unsupported::UnpinDryRun),
+            None if self.confirmation.dry_run => bail!("{}", Unsupported::UnpinDryRun),
             None => previous_release::remove_pins(connection, request).await?,
         };
         let mut lines = Lines::new(selection, false);
@@ -333,7 +339,7 @@ impl Unpin {
                 lines.print(&row);
             }
         }
-        let [before, still, after] = match self.removal.dry_run {
+        let [before, still, after] = match self.confirmation.dry_run {
             true => [
                 ["ref is", "refs are"],
                 ["ref would still be", "refs would still be"],

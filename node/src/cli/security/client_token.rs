@@ -1,17 +1,14 @@
 //! `weir client-token`: the tokens of build tools and CI.
 
-mod initial;
-
 use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, Subcommand};
 
-use self::initial::PushToken;
 use crate::cli::{
     CredentialArgs, NodeArgs, Output,
     shared::{
         client_tokens::{self, CreateOptions, github::GithubArgs, write},
-        removal::Immediate,
+        confirmation::Confirmation,
     },
 };
 
@@ -20,7 +17,7 @@ use crate::cli::{
 /// Machines join the cluster with other tokens: see `weir join-token`.
 ///
 /// Examples:
-///   (umask 077; weir client-token create ci --may push > ci.token)
+///   weir client-token create ci --may push > ci.token
 ///   weir client-token list
 ///   weir client-token revoke ci
 #[derive(Args)]
@@ -35,10 +32,11 @@ enum Command {
     /// Create a token
     ///
     /// Prints the token once: the cluster stores only its hash. With --may, the token gets a role,
-    /// whose rule is added once. Other rules and their comments are unchanged.
+    /// whose rule is added once. Other rules and their comments are unchanged. With --instance,
+    /// the rules must say whether that instance is isolated or shares its blobs.
     ///
     /// Examples:
-    ///   (umask 077; weir client-token create ci --may push > ci.token)
+    ///   weir client-token create ci --may push > ci.token
     ///   weir client-token create laptop-1 --may pull --instance os --expires 90d
     #[command(verbatim_doc_comment)]
     Create {
@@ -59,11 +57,10 @@ enum Command {
         /// Its name, with or without token:. A person's identity or name revokes all their tokens
         name: String,
         #[command(flatten)]
-        removal: Immediate,
+        confirmation: Confirmation,
         #[command(flatten)]
         call: Call,
     },
-    Initial(PushToken),
     Write(Write),
 }
 
@@ -108,10 +105,9 @@ impl ClientToken {
             Command::List(call) => client_tokens::list(&call.node, call.output).await,
             Command::Revoke {
                 name,
-                removal,
+                confirmation,
                 call,
-            } => client_tokens::revoke(&call.node, &name, removal, call.output).await,
-            Command::Initial(command) => command.run(),
+            } => client_tokens::revoke(&call.node, &name, confirmation, call.output).await,
             Command::Write(it) => {
                 write::run(&it.file, &it.credentials, &it.github, &it.program).await
             }

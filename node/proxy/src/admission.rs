@@ -1,7 +1,5 @@
 //! Decides who may use the proxy's credentials, and for what.
 
-pub(crate) mod user;
-
 use http::{HeaderValue, header, request::Parts, uri::Authority};
 use percent_encoding::percent_decode_str;
 use weir_api::http::is_cache_path;

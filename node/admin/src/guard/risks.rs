@@ -1,28 +1,31 @@
-//! The consequences of a new configuration that `weir apply` accepts only with `--yes`: anonymous
+//! The consequences of a new configuration that need confirmation: anonymous
 //! callers gain something, the cluster retains less, an issuer's keys change, or the operator is
 //! locked out.
 
 use std::sync::Arc;
 
-use weir_auth::access::{Access, Permission};
+use weir_auth::access::{Access, Identity, Permission};
 use weir_replication::retention::rules::Rules;
 use weir_server::listen::caller::Connection;
-use weir_state::{ClusterState, Settings, upstreams::Upstream};
+use weir_state::{ClusterState, ReadMode, Settings, upstreams::Upstream};
 
 /// Describes each risk of going from one state to the other.
-pub(super) fn between(
+pub(crate) fn between(
     old: &ClusterState,
     new: &ClusterState,
     operator: &Connection,
 ) -> Vec<String> {
-    let access = Arc::new(Access::read(&new.access.text).unwrap_or_default());
+    let access = Access::read(&new.access.text).unwrap_or_default();
+    let before = Access::read(&old.access.text);
     let mut risks = Vec::new();
     if old.access != new.access {
-        match Access::read(&old.access.text) {
-            Ok(before) => risks.extend(access.risks_since(&before)),
+        match &before {
+            Ok(before) => risks.extend(access.risks_since(before)),
             Err(_) => risks.push("this node cannot read the access rules that are replaced".into()),
         }
-        risks.extend(lockout(operator.clone(), &access));
+    }
+    if old.access != new.access || old.client_tokens.by_name != new.client_tokens.by_name {
+        risks.extend(lockout(operator.clone(), old, new));
     }
     if old.retention.rules != new.retention.rules {
         risks.extend(of_retention(
@@ -32,7 +35,12 @@ pub(super) fn between(
     }
     risks.extend(of_settings(&old.settings, &new.settings, &access));
     for (name, upstream) in &new.upstreams {
-        let found = of_upstream(old.upstreams.get(name), upstream, &access);
+        let found = of_upstream(
+            old.upstreams.get(name),
+            upstream,
+            before.as_ref().ok(),
+            &access,
+        );
         risks.extend(found.map(|risk| format!("upstream {name} {risk}")));
     }
     if let (Some(old), Some(new)) = (&old.archive, &new.archive) {
@@ -50,12 +58,17 @@ pub(super) fn between(
     risks
 }
 
-fn lockout(mut operator: Connection, rules: &Arc<Access>) -> Option<String> {
-    operator.access.as_mut()?.rules = Arc::clone(rules);
+fn lockout(mut operator: Connection, old: &ClusterState, new: &ClusterState) -> Option<String> {
+    let (old, new) = (Access::of_state(old).ok()?, Access::of_state(new).ok()?);
+    let identity = operator.identity.clone();
+    let has_token = |rules: &Access| rules.credentials().any(|it| it.identity == identity);
+    if has_token(&old) && !has_token(&new) {
+        operator.identity = Identity::Anonymous;
+    }
+    operator.access.as_mut()?.rules = Arc::new(new);
     operator.check_operator(Permission::Admin).err()?;
     Some(format!(
-        "you ({}) lose the admin permission, and cannot undo this change from here",
-        operator.identity
+        "you ({identity}) lose the admin permission, and cannot undo this change from here"
     ))
 }
 
@@ -85,6 +98,10 @@ fn of_settings(old: &Settings, new: &Settings, access: &Access) -> impl Iterator
             "a shorter lease lets blobs be evicted sooner",
         ),
         (
+            new.ref_reads == ReadMode::Available && old.ref_reads != ReadMode::Available,
+            "a node without a quorum serves what has been revoked, reverted or purged",
+        ),
+        (
             adds_index,
             "refs.index_only covers more instances, whose new refs retain no blobs",
         ),
@@ -98,8 +115,9 @@ fn of_settings(old: &Settings, new: &Settings, access: &Access) -> impl Iterator
 fn of_upstream(
     old: Option<&Upstream>,
     new: &Upstream,
+    earlier_access: Option<&Access>,
     access: &Access,
-) -> impl Iterator<Item = String> {
+) -> impl Iterator<Item = String> + use<> {
     let is_same_source = old.is_some_and(|old| {
         let [old, new] = [old, new].map(|it| {
             let place = (
@@ -112,10 +130,12 @@ fn of_upstream(
         });
         old == new
     });
+    let was_public =
+        is_same_source && earlier_access.is_some_and(|it| it.is_public_within(&new.instance));
     let has_credentials = new.token_file.is_some() || new.cert_file.is_some();
     that_apply([
         (
-            has_credentials && !is_same_source && access.is_public_within(&new.instance),
+            has_credentials && !was_public && access.is_public_within(&new.instance),
             "serves anonymous callers with the cluster's credentials",
         ),
         (
