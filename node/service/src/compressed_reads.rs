@@ -1,7 +1,7 @@
 //! Downloads for clients that accept Zstandard (zstd).
 //!
-//! Frames that are stored compressed are sent as they are. Plain bytes are compressed here, if a
-//! thread is free for it. A stream is therefore several zstd frames in a row, as RFC 8878 allows.
+//! Frames that are stored compressed are sent as they are. Plain bytes are compressed here. A stream
+//! is therefore several zstd frames in a row, as RFC 8878 allows.
 //! A blob in a batch is always a single frame: one-shot decoders often take the size in the first
 //! header for the whole.
 //!
@@ -119,7 +119,7 @@ fn content_of(digest: Digest, frames: Vec<Frame>) -> Result<Content, BlobError> 
     }
 }
 
-/// Runs compression work on `bytes` bytes of input. Returns `None` if the node is too busy.
+/// Runs compression work on `bytes` bytes of input. Returns `None` if the node is stopping.
 async fn try_compress<T: Send + 'static>(
     compressors: &Compressors,
     bytes: usize,
@@ -236,6 +236,8 @@ pub fn raw_frame(plain: &[u8]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use std::{thread::sleep, time::Duration};
+
     use weir_core::{
         blob::collect,
         testing::{frames::compressible, sample},
@@ -254,19 +256,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_busy_node_sends_bytes_uncompressed() {
-        let mixed = [compressible(1, 700_000), sample(1, 300_000)].concat();
-        let plain = Bytes::from(mixed);
-        for (threads, is_compressed) in [(1, true), (0, false)] {
-            let compressors = Compressors::new(threads);
-            let frames = stream::iter([Ok(Frame::Plain(plain.clone()))]).boxed();
-            let sent = collect(encode(frames, compressors.clone())).await.unwrap();
-            assert!(zstd::decode_all(&*sent).unwrap() == plain);
-            assert_eq!(sent.len() < plain.len() * 2 / 3, is_compressed);
-
-            let mut batch = [Ok(Content::Plain(plain.clone()))];
-            compress_batch(&mut batch, &compressors).await;
-            assert_eq!(matches!(batch[0], Ok(Content::Zstd(_))), is_compressed);
-        }
+    async fn a_busy_node_still_compresses_for_a_client_that_asks() {
+        let plain = Bytes::from([compressible(1, 700_000), sample(1, 300_000)].concat());
+        let compressors = Compressors::new(1);
+        let other_work = compressors.run(|| sleep(Duration::from_millis(50)));
+        let frames = stream::iter([Ok(Frame::Plain(plain.clone()))]).boxed();
+        let mut batch = [Ok(Content::Plain(plain.clone()))];
+        let (_, sent, ()) = tokio::join!(
+            other_work,
+            collect(encode(frames, compressors.clone())),
+            compress_batch(&mut batch, &compressors)
+        );
+        let sent = sent.unwrap();
+        assert!(zstd::decode_all(&*sent).unwrap() == plain);
+        assert!(sent.len() < plain.len() * 2 / 3);
+        assert!(matches!(batch[0], Ok(Content::Zstd(_))));
     }
 }

@@ -19,7 +19,7 @@ const CONSENTS: [(&str, &str); 2] = [
 
 impl Fleet {
     /// Runs a `weir` command in a node's namespace, and returns its output. Like an operator who
-    /// means the change, it repeats a command that asks for one of the [`CONSENTS`].
+    /// means the change, it repeats a command that asks for consent.
     pub fn weir(
         &self,
         number: usize,

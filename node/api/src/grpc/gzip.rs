@@ -110,7 +110,7 @@ impl Gzip {
             permit.shrink_to(message.len() as u64);
             Some(hold_permit(message.into(), Arc::new(permit)))
         };
-        self.compressors.run(work).await?
+        self.compressors.run_unless_busy(work).await?
     }
 }
 

@@ -1,15 +1,18 @@
 //! Threads that compress responses.
 //!
-//! Compression is optional: when all threads are busy, bytes are sent uncompressed. A node under
-//! load thus spends bandwidth instead of making clients queue for its processors.
+//! A client that has asked for compression waits for its turn, because its link is probably slower
+//! than the queue. Compression that a client merely accepts is left out when all threads are busy.
 
 use std::{num::NonZero, sync::Arc, thread::available_parallelism, time::Duration};
 
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
 use weir_core::task::spawn_blocking;
 
-/// Maximum time to wait for a compression thread. It is about the time to compress 1 MiB with gzip,
-/// so that a short burst is still compressed.
+/// Maximum time that optional work waits for a thread. It is about the time to compress 1 MiB with
+/// gzip, so that a short burst is still compressed.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Limits concurrent compression to one thread per core. Clones share the limit.
@@ -31,18 +34,32 @@ impl Compressors {
         Self::new(Self::default().0.available_permits().div_ceil(2))
     }
 
-    /// Runs `work` on a blocking thread. Returns `None` if no thread becomes free in time.
+    /// Runs `work` on a blocking thread, once one is free. Returns `None` if the node is stopping.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let permit = timeout(WAIT_TIMEOUT, Arc::clone(&self.0).acquire_owned()).await;
-        let permit = permit.ok()?.ok()?;
-        let done = spawn_blocking(move || {
-            // The thread holds the permit, because it keeps running if the call is cancelled.
-            let _permit = permit;
-            work()
-        });
-        done.await.ok()
+        run_with(Arc::clone(&self.0).acquire_owned().await.ok()?, work).await
     }
+
+    /// Runs `work` like [`Self::run`], but returns `None` if no thread becomes free at once.
+    pub async fn run_unless_busy<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let permit = timeout(WAIT_TIMEOUT, Arc::clone(&self.0).acquire_owned()).await;
+        run_with(permit.ok()?.ok()?, work).await
+    }
+}
+
+async fn run_with<T: Send + 'static>(
+    permit: OwnedSemaphorePermit,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let done = spawn_blocking(move || {
+        // The thread holds the permit, because it keeps running if the call is cancelled.
+        let _permit = permit;
+        work()
+    });
+    done.await.ok()
 }
