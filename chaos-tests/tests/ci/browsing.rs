@@ -194,7 +194,8 @@ mod long {
 
             set_rules(
                 &fleet,
-                "[[rule]]\nwho = 'anyone'\ninstance = 'other'\nmay = 'pull'\n",
+                "[[instance]]\nname = 'other'\ncas = 'isolated'\n\
+                 [[rule]]\nwho = 'anyone'\ninstance = 'other'\nmay = 'pull'\n",
             )?;
             let words = ["ref", "files", "image.bst", "--node", &fleet.node(0).client];
             let (status, printed) = fleet.spawn_weir(0, &words)?.end(STEP_TIMEOUT)?;

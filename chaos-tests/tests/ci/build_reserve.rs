@@ -122,9 +122,12 @@ mod long {
                 )
             })?;
             let release = Element::named("release").success([sample(22, 100)]);
-            let rules = "[[rule]]\nname = 'releases'\nuri = '*release*'\nkeep = 'forever'\n\
-                         [[rule]]\nname = 'all'\nkeep = '30d'\n";
-            fleet.set_retention(rules)?;
+            let rules = format!(
+                "[[rule]]\nname = 'releases'\nuri = '{}'\nkeep = 'forever'\n\
+                 [[rule]]\nname = 'all'\nkeep = '30d'\n",
+                release.uri
+            );
+            fleet.set_retention(&rules)?;
             let failure = release.push(&client).err().map(|it| format!("{it:#}"));
             ensure_contains(&failure.unwrap_or_default(), "build_reserve")?;
             let late = Element::named("late").success([sample(21, 100_000)]);

@@ -1,6 +1,6 @@
 //! The guard that every change of the configuration passes, by whichever call it comes.
 //!
-//! A change that has [risks] is made only if its request confirms them. The node decides that, so
+//! A change that has risks is made only if its request confirms them. The node decides that, so
 //! no command, and no release of `weir`, can go around it.
 
 pub(crate) mod risks;

@@ -9,6 +9,7 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
+use weir_admin::guard::Consent;
 use weir_node::cli::Dialer;
 use weir_proto::cluster::RefFilter;
 
@@ -74,7 +75,8 @@ async fn remove(admin: &Dialer, instance: &str) -> Result<u64> {
         instance: Some(instance.to_owned()),
         ..RefFilter::default()
     };
-    let mut rows = admin_client(admin).remove_refs(filter).await?.into_inner();
+    let request = Consent::Confirmed.request(filter);
+    let mut rows = admin_client(admin).remove_refs(request).await?.into_inner();
     let mut removed = 0;
     while rows.message().await?.is_some() {
         removed += 1;

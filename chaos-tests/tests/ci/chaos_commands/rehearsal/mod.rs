@@ -84,7 +84,7 @@ fn a_scenario_runs_on_listed_nodes_and_its_refs_are_deleted(
 
 fn outages_and_lost_writes_are_reported_per_fault(cluster: &mut SecureCluster) -> Result<()> {
     let own_instance = "$(grep -o 'rehearsal/[0-9a-f]*' results/events.jsonl)";
-    let remove = format!("ref rm '*' --instance \"{own_instance}\" --json > removed.json");
+    let remove = format!("ref rm '*' --instance \"{own_instance}\" --yes --json > removed.json");
     let target = [
         route_target(cluster),
         fault("kill <one>", "kill -9 $(cat 1.pid)", "touch 1.start", 1),
