@@ -41,12 +41,7 @@ use weir_server::{
     telemetry::requests::{Callers, RequestLayer},
 };
 
-use crate::{
-    assemble::Node,
-    config::Config,
-    data_dir::{self, DataDir},
-    telemetry,
-};
+use crate::{assemble::Node, config::Config, data_dir::DataDir, migration, telemetry};
 
 struct Listeners {
     clients: Vec<Listener>,
@@ -68,7 +63,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         // Poll the migration first, so that a node with nothing to migrate starts and stops as
         // usual.
         biased;
-        migrated = data_dir::migrate(&config) => migrated?,
+        migrated = migration::migrate(&config) => migrated?,
         _ = interrupt.recv() => return Ok(()),
         _ = terminate.recv() => return Ok(()),
     }

@@ -16,7 +16,7 @@ use weir_state::membership::Start;
 
 use super::{DataDir, DataDirError, FORMAT, failed_in};
 
-pub(super) const BOOTS_FILE: &str = "boot.json";
+pub(crate) const BOOTS_FILE: &str = "boot.json";
 
 /// The boot log, which identifies each start of a node by a unique number. Each number is written
 /// to disk before it is announced to other nodes, so a copy of the directory made before that start

@@ -9,7 +9,7 @@ use weir_core::{
 };
 use weir_state::{JoinToken, Settings};
 
-use super::{DataDirError, FORMAT, IDENTITY_FILE, failed, failed_in, migration};
+use super::{DataDirError, FORMAT, IDENTITY_FILE, failed, failed_in};
 
 /// Identity of a node (`node.json`). Written by `weir init`, `weir join` or `weir recover`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ pub struct Founding {
     pub join_token: Option<JoinToken>,
 }
 
-pub(super) fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirError> {
+pub(crate) fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirError> {
     /// Fields that every format version has.
     #[derive(Deserialize)]
     struct AnyFormat {
@@ -92,7 +92,7 @@ pub(super) fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirErro
         cause: error.to_string(),
     };
     let AnyFormat { format } = serde_json::from_slice(&text).map_err(unreadable)?;
-    if migration::applies_to(format) {
+    if format < FORMAT {
         return Err(DataDirError::NotMigrated {
             path: path.to_owned(),
             found: format,
@@ -108,20 +108,15 @@ pub(super) fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirErro
 }
 
 /// Serializes node IDs in hexadecimal, as they are displayed everywhere else.
-pub(super) mod hex_id {
+pub(crate) mod hex_id {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
     use weir_core::NodeId;
 
-    pub(in crate::data_dir) fn serialize<S: Serializer>(
-        id: &NodeId,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(id)
     }
 
-    pub(in crate::data_dir) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<NodeId, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<NodeId, D::Error> {
         String::deserialize(from)?.parse().map_err(D::Error::custom)
     }
 }

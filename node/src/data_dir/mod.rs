@@ -24,9 +24,7 @@
 mod boots;
 mod diverged;
 mod error;
-mod format1;
 mod identity;
-mod migration;
 mod replacement;
 mod stopped;
 
@@ -43,24 +41,22 @@ use weir_core::{
     entropy,
 };
 
+pub(crate) use boots::BOOTS_FILE;
 pub use boots::Boots;
 pub use diverged::set_aside;
 pub use error::DataDirError;
 pub use identity::{Founding, Identity, Origin};
-pub(crate) use migration::migrate;
+pub(crate) use identity::{hex_id, read_identity};
 pub use stopped::Salvaged;
 
 use weir_auth::tls::ClusterCa;
 
-use self::{
-    error::{ca_error, failed, failed_in},
-    identity::read_identity,
-};
+use self::error::{ca_error, failed, failed_in};
 
 /// Version of the directory layout and of all formats in it. It is raised whenever an older release
 /// could not otherwise detect that it does not understand a file. Version 2 added the keyspace to
 /// blob keys.
-const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 2;
 
 /// Maximum time to wait for a lock that another process holds. A killed process holds the lock
 /// until its last thread has ended, which is shortly after it appears to be gone.
@@ -89,7 +85,7 @@ const LEFT: &str = "left";
 /// The id with which the node tries to join. The cluster may have spent a token on it.
 const JOINING_FILE: &str = "joining";
 
-const IDENTITY_FILE: &str = "node.json";
+pub(crate) const IDENTITY_FILE: &str = "node.json";
 pub(crate) const CA_FILE: &str = "ca.pem";
 
 /// A data directory in use by this process.
@@ -295,7 +291,7 @@ fn is_part_of_empty_volume(name: &str) -> bool {
     NAMES.contains(&name) || name.starts_with(".Trash")
 }
 
-fn create_subdirectory(parent: &Path, name: &str) -> Result<PathBuf, DataDirError> {
+pub(crate) fn create_subdirectory(parent: &Path, name: &str) -> Result<PathBuf, DataDirError> {
     let path = parent.join(name);
     let created = match fs::create_dir(&path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -307,14 +303,14 @@ fn create_subdirectory(parent: &Path, name: &str) -> Result<PathBuf, DataDirErro
 }
 
 /// Removes a directory with all that it contains, if it exists.
-fn remove_tree(dir: &Path) -> io::Result<()> {
+pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
 }
 
-fn lock(path: &Path) -> Result<fs::File, DataDirError> {
+pub(crate) fn lock(path: &Path) -> Result<fs::File, DataDirError> {
     let file = fs::File::options()
         .create(true)
         .truncate(false)

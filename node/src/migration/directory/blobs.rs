@@ -13,7 +13,7 @@ use weir_core::{
 use weir_store::{Capacity, Durability, LocalStore, StoreConfig};
 
 use super::progress::Progress;
-use crate::data_dir::format1::blobs::{Segment, Store};
+use crate::migration::format1::blobs::{Segment, Store};
 
 /// Maximum number of small blobs written with one sync.
 const WRITE_BATCH: usize = 4_096;

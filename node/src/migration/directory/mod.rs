@@ -29,14 +29,12 @@ use weir_core::{
 };
 
 use self::progress::Progress;
-use super::{
-    BLOBS, CA_FILE, DataDirError, IDENTITY_FILE, Origin, RAFT, STATE,
-    boots::BOOTS_FILE,
-    create_subdirectory,
-    format1::{self, raft::RaftFiles},
-    lock, read_identity, remove_tree,
-};
+use super::format1::{self, raft::RaftFiles};
 use crate::config::{Config, NodeConfig};
+use crate::data_dir::{
+    BLOBS, BOOTS_FILE, CA_FILE, DataDirError, IDENTITY_FILE, Origin, RAFT, STATE,
+    create_subdirectory, lock, read_identity, remove_tree,
+};
 
 /// Working directory of a migration. Its subdirectories `NEW` and `OLD` hold the new and the old
 /// files.
@@ -47,11 +45,6 @@ const OLD: &str = "old";
 /// Extra space needed for the journals' zero padding, and for the free space that writing a
 /// snapshot requires.
 const SPARE_BYTES: u64 = 32 << 20;
-
-/// Returns `true` if [`migrate`] handles a directory with this `format` in its `node.json`.
-pub(super) fn applies_to(format: u32) -> bool {
-    [format1::VERSION, switch::SWITCHING].contains(&format)
-}
 
 /// Migrates the data directory if it has format 1, or finishes an interrupted migration. Does
 /// nothing otherwise. The future blocks its thread, and may safely be dropped at any point.

@@ -27,9 +27,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use weir_core::{ClusterId, NodeId};
 
-use super::{
-    FORMAT, Founding, IDENTITY_FILE, Identity, Origin, boots::BOOTS_FILE, identity::hex_id,
-};
+use crate::data_dir::{BOOTS_FILE, FORMAT, Founding, IDENTITY_FILE, Identity, Origin, hex_id};
 
 /// The value of `format` in the `node.json` of a format 1 directory.
 pub(super) const VERSION: u32 = 1;

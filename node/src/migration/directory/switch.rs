@@ -9,7 +9,7 @@ use std::{fs, io, path::Path};
 use serde_json::json;
 
 use super::{NEW, OLD, WORK, remove_tree, write_json};
-use crate::data_dir::{BLOBS, IDENTITY_FILE, RAFT, STATE, boots::BOOTS_FILE};
+use crate::data_dir::{BLOBS, BOOTS_FILE, IDENTITY_FILE, RAFT, STATE};
 
 /// The value of `format` in `node.json` during the switch.
 pub(super) const SWITCHING: u32 = 0;
