@@ -128,7 +128,6 @@ fn retention(input: &[u8]) {
     {
         let uri = "urn:fdc:buildstream.build:2020:artifact:project/element/key";
         let key = RefKey::new(RefKind::Blob, "release", uri, Vec::new());
-        assert!(!rules.may_archive(&key) || rules.has_archive_key());
         let _ = rules.keep_new(&key);
     }
 }

@@ -12,6 +12,7 @@ pub mod config;
 pub mod data_dir;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod listeners;
 mod migration;
 mod panics;
 pub mod serve;

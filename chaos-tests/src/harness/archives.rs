@@ -4,10 +4,20 @@
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bytes::Bytes;
+use weir_proto::reapi::{ActionResult, ExecutedActionMetadata};
 
-use crate::{Trial, harness::process::run};
+use crate::{
+    Trial,
+    harness::{
+        fleet::Fleet,
+        process::run,
+        support::{run_weir, write_file},
+        wait::until,
+    },
+    workloads::{client::BlockingClient, load::content::Digest},
+};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -45,6 +55,77 @@ pub fn chunked_ref(life: &str) -> (String, Bytes) {
     let uri = format!("urn:formats:{life}:chunked");
     let blob = content(&uri, 5 << 19);
     (uri, blob)
+}
+
+const ACCESS: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"push\"\n";
+const RETENTION: &str = "[[rule]]\nname = \"releases\"\nkeep_last = 3\n";
+
+/// Returns the action and the result that are stored during one of the node's [`LIVES`].
+fn result(life: &str) -> (Digest, ActionResult) {
+    let result = ActionResult {
+        stdout_raw: content(life, 100),
+        execution_metadata: Some(ExecutedActionMetadata::default()),
+        ..ActionResult::default()
+    };
+    (Digest::of(life.as_bytes()), result)
+}
+
+/// Sets the rules and the setting that an archive has.
+pub fn configure(fleet: &Fleet) -> Result<()> {
+    let rules = write_file(fleet.trial(), "access.toml", ACCESS)?;
+    run_weir(fleet, 0, &["access", "set", &rules])?;
+    fleet.set("lease=7h")?;
+    fleet.set_retention(RETENTION)
+}
+
+/// Writes the refs, the result, the value and the pin of one run through the first node.
+pub fn fill(fleet: &Fleet, life: &str) -> Result<()> {
+    let client = BlockingClient::of(fleet.node(0))?;
+    for (uri, blob) in refs(life) {
+        client.push(&uri, client.upload(blob)?)?;
+    }
+    let (uri, blob) = chunked_ref(life);
+    client.push(&uri, client.write(blob)?)?;
+    let (action, result) = result(life);
+    client.store_result(action, result)?;
+    client.put_value(life, content(life, 100_000))?;
+    let uri = format!("urn:formats:{life}:0");
+    run_weir(fleet, 0, &["ref", "pin", &uri, "--note", "a release"]).map(drop)
+}
+
+/// Waits until a node accepts pushes, and fails unless it has all that [`configure`] and [`fill`]
+/// have written. Returns the large blobs, which only an archive with chunks has.
+pub fn ensure_whole(fleet: &Fleet, node: usize, has_chunks: bool) -> Result<Vec<Digest>> {
+    let client = BlockingClient::of(fleet.node(node))?;
+    until("the node to accept pushes", COMMAND_TIMEOUT, || {
+        let blob = client.upload(content("new", 100));
+        Ok(blob.and_then(|blob| client.push("urn:new", blob)).ok())
+    })?;
+    let mut chunked = Vec::new();
+    for (uri, blob) in LIVES.map(chunked_ref).into_iter().filter(|_| has_chunks) {
+        ensure!(client.download(client.fetch(&uri)?)? == blob, "{uri}");
+        chunked.push(Digest::of(&blob));
+    }
+    for life in LIVES {
+        for (uri, blob) in refs(life) {
+            ensure!(client.read(client.fetch(&uri)?)? == blob, "{uri}");
+        }
+        let (action, result) = result(life);
+        ensure!(client.result(action)? == Some(result), "result {life}");
+        let value = client.get_value(life)?;
+        ensure!(value == content(life, 100_000), "value {life}");
+    }
+    for (words, expected) in [
+        (&["settings"][..], "7h"),
+        (&["access"], ACCESS.trim()),
+        (&["retention"], RETENTION.trim()),
+        (&["ref", "show", "urn:formats:stopped:0"], "a release"),
+        (&["ref", "show", "urn:formats:killed:0"], "a release"),
+    ] {
+        let output = run_weir(fleet, node, words)?;
+        ensure!(output.contains(expected), "weir {words:?}: {output}");
+    }
+    Ok(chunked)
 }
 
 /// Archives a data directory.

@@ -59,6 +59,9 @@ fn a_node_is_migrated_although_it_is_killed_in_each_phase() {
             "copying",
             "verifying",
             "copied and",
+            "migrating the cluster version",
+            "enough nodes are upgraded",
+            "the cluster version is migrated",
         ] {
             let before = fs::read(&log).unwrap_or_default().len();
             fleet.start_node(node)?;
@@ -140,7 +143,7 @@ fn a_cluster_is_migrated_whose_nodes_stopped_at_different_positions() {
                 names == Some(3) && row(&status, "n1")["weight"] == 2,
                 "{status}"
             );
-            // After `weir finalize`, the nodes compare checksums of their state.
+            // Since the migration, the nodes compare checksums of their state.
             let own = row(&status, &fleet.node(node).name);
             ensure!(own["state_reloads"] == 0, "{status}");
         }
@@ -204,9 +207,6 @@ impl Artifact {
     }
 
     fn pin_and_pull(&self, fleet: &Fleet, node: usize) -> Result<()> {
-        until("`weir finalize`", COMMAND_TIMEOUT, || {
-            Ok(run_weir(fleet, node, &["finalize"]).ok())
-        })?;
         let printed = run_weir(fleet, node, &["ref", "pin", "--element", ELEMENT])?;
         ensure!(printed.contains("pinned"), "{printed}");
         let machine = self.machine(fleet, node, "puller")?;

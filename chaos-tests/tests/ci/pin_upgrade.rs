@@ -80,13 +80,7 @@ fn pins_of_version_11_migrate_and_its_failures_are_recognised() {
         unpack(trial, &archive, &fleet.node(0).data())?;
         fleet.start_all(&[0])?;
         ensure_same_pins(&fleet)?;
-        ensure!(fleet.status(0)?["cluster_version"] == 11);
-        // Until the upgrade is finalized, the node that receives a failure drops it.
-        ensure_success_stays(&fleet)?;
-
-        eventually("the upgrade", COMMAND_TIMEOUT, || {
-            run_weir(&fleet, 0, &["finalize"])
-        })?;
+        ensure!(fleet.status(0)?["cluster_version"] == 15);
         // This must not depend on the background task that inspects the stored refs.
         ensure_success_stays(&fleet)?;
         ensure_same_pins(&fleet)?;

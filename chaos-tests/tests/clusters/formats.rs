@@ -11,22 +11,19 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use weir_chaos_tests::{
     Trial,
     harness::{
         archives::{
-            CHUNK_ABOVE_BYTES, LIVES, SNAPSHOT_ENTRIES, chunked_ref, content, pack, refs, unpack,
+            CHUNK_ABOVE_BYTES, LIVES, SNAPSHOT_ENTRIES, configure, ensure_whole, fill, pack, unpack,
         },
         fleet::{Fleet, Options},
         program,
-        support::{one_node, run_weir},
+        support::one_node,
         wait::until,
     },
-    workloads::{client::BlockingClient, load::content::Digest},
 };
-use weir_proto::reapi::{ActionResult, ExecutedActionMetadata};
-use weir_state::ClusterVersion;
 
 /// Only a test that hangs reaches these timeouts.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -36,18 +33,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// version's archive, or the name of a commit whose program is given as `WEIR_PROGRAM`.
 const WRITE_VARIABLE: &str = "WEIR_WRITE_ARCHIVE";
 
-const ACCESS: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"push\"\n";
-const RETENTION: &str = "[[rule]]\nname = \"releases\"\nkeep_last = 3\n";
-
-/// Returns the action and the result that are stored during one of the node's [`LIVES`].
-fn result(life: &str) -> (Digest, ActionResult) {
-    let result = ActionResult {
-        stdout_raw: content(life, 100),
-        execution_metadata: Some(ExecutedActionMetadata::default()),
-        ..ActionResult::default()
-    };
-    (Digest::of(life.as_bytes()), result)
-}
+/// The archives from before large blobs were stored as chunks.
+const WITHOUT_CHUNKS: [&str; 2] = ["0.1.0.tar.gz", "0e6d51f.tar.gz"];
 
 /// Writes a data directory with the program under test, and returns its archive.
 fn archive(trial: &Trial) -> Result<PathBuf> {
@@ -56,11 +43,7 @@ fn archive(trial: &Trial) -> Result<PathBuf> {
     let threshold = format!("api.chunk_above_bytes={CHUNK_ABOVE_BYTES}");
     options.settings.extend([snapshots, threshold]);
     let mut fleet = Fleet::on_loopback(trial, options)?;
-    let rules = trial.dir().join("access.toml");
-    fs::write(&rules, ACCESS)?;
-    run_weir(&fleet, 0, &["access", "set", &rules.to_string_lossy()])?;
-    fleet.set("lease=7h")?;
-    fleet.set_retention(RETENTION)?;
+    configure(&fleet)?;
     let [stopped, killed] = LIVES;
     fill(&fleet, stopped)?;
     let data = fleet.node(0).data();
@@ -81,20 +64,6 @@ fn archive(trial: &Trial) -> Result<PathBuf> {
     Ok(archive)
 }
 
-fn fill(fleet: &Fleet, life: &str) -> Result<()> {
-    let client = BlockingClient::of(fleet.node(0))?;
-    for (uri, blob) in refs(life) {
-        client.push(&uri, client.upload(blob)?)?;
-    }
-    let (uri, blob) = chunked_ref(life);
-    client.push(&uri, client.write(blob)?)?;
-    let (action, result) = result(life);
-    client.store_result(action, result)?;
-    client.put_value(life, content(life, 100_000))?;
-    let uri = format!("urn:formats:{life}:0");
-    run_weir(fleet, 0, &["ref", "pin", &uri, "--note", "a release"]).map(drop)
-}
-
 /// Starts a node on an archive, and checks everything that [`archive`] has written.
 fn check(trial: &Trial, archive: &Path) -> Result<()> {
     trial.step(archive.display());
@@ -109,39 +78,8 @@ fn check(trial: &Trial, archive: &Path) -> Result<()> {
     unpack(trial, archive, &data)?;
     fleet.weir(node, &["fsck", &data.to_string_lossy()], COMMAND_TIMEOUT)?;
     fleet.start_node(node)?;
-    let client = BlockingClient::of(fleet.node(node))?;
-    until("the node to accept pushes", COMMAND_TIMEOUT, || {
-        let blob = client.upload(content("new", 100));
-        Ok(blob.and_then(|blob| client.push("urn:new", blob)).ok())
-    })?;
-    let version = fleet.status(node)?["cluster_version"].as_u64();
-    let has_chunks = version.context("no cluster version")? >= ClusterVersion::CHUNKING.0.into();
-    let mut chunked = Vec::new();
-    for (uri, blob) in LIVES.map(chunked_ref).into_iter().filter(|_| has_chunks) {
-        ensure!(client.download(client.fetch(&uri)?)? == blob, "{uri}");
-        chunked.push(Digest::of(&blob));
-    }
-    for life in LIVES {
-        for (uri, blob) in refs(life) {
-            ensure!(client.read(client.fetch(&uri)?)? == blob, "{uri}");
-        }
-        let (action, result) = result(life);
-        ensure!(client.result(action)? == Some(result), "result {life}");
-        let value = client.get_value(life)?;
-        ensure!(value == content(life, 100_000), "value {life}");
-    }
-    for (words, expected) in [
-        (&["settings"][..], "7h"),
-        (&["access"], ACCESS.trim()),
-        (&["retention"], RETENTION.trim()),
-        (&["ref", "show", "urn:formats:stopped:0"], "a release"),
-        (&["ref", "show", "urn:formats:killed:0"], "a release"),
-    ] {
-        let output = run_weir(&fleet, node, words)?;
-        ensure!(output.contains(expected), "weir {words:?}: {output}");
-    }
-    // The node would wait for this client's connection before it stops.
-    drop(client);
+    let has_chunks = !WITHOUT_CHUNKS.iter().any(|name| archive.ends_with(name));
+    let chunked = ensure_whole(&fleet, node, has_chunks)?;
     fleet.stop(node)?;
     fleet.ensure_chunked(&[node], &chunked)
 }

@@ -13,6 +13,7 @@ mod keycloak;
 mod lifecycle;
 mod membership;
 mod memory;
+mod migration;
 mod mirror_faults;
 mod nemesis;
 mod oidc;

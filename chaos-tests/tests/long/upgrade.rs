@@ -1,4 +1,4 @@
-//! Rolling upgrades from earlier releases to this version, and rollbacks, under real builds.
+//! Rolling upgrades from the last release to this version, and rollbacks, under real builds.
 
 use std::{path::Path, time::Duration};
 
@@ -26,9 +26,6 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for the nodes to compare their copies after one of them has started.
 const SAFE_TO_STOP_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The last release that neither compresses nor chunks blobs.
-const BEFORE_COMPRESSION: &str = "0e6d51f";
 
 const NODES: [usize; 3] = [0, 1, 2];
 
@@ -107,74 +104,6 @@ fn builds_continue_through_an_upgrade_from_the_last_release_and_a_rollback() {
             check_old_binary_is_rejected(&mut cluster, &present)?;
         }
         cluster.finish()
-    });
-}
-
-/// Sizes of a blob in a segment, of one in a file, and of one above `api.chunk_above_bytes`.
-const SIZES: [usize; 3] = [500_000, 2 << 20, 17 << 20];
-
-/// Uploads a compressible blob of each of the [`SIZES`] to the first node.
-fn upload_each_size(fleet: &Fleet, seed: u64) -> Result<Vec<Digest>> {
-    let client = BlockingClient::of(fleet.node(0))?;
-    let upload = |size| client.write(random::compressible(seed ^ size as u64, size).into());
-    Ok(SIZES.into_iter().map(upload).collect::<Result<_, _>>()?)
-}
-
-fn download_all(fleet: &Fleet, blobs: &[Digest]) -> Result<()> {
-    let client = BlockingClient::of(fleet.node(0))?;
-    Ok((blobs.iter()).try_for_each(|blob| client.download(*blob).map(drop))?)
-}
-
-#[test]
-fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_it() {
-    Trial::run("upgrade-storage", TIMEOUT, |trial| {
-        let present = program::weir(trial)?;
-        let options = Options {
-            program: Some(last_release::of_commit(trial, BEFORE_COMPRESSION)?),
-            ..one_node(false)
-        };
-        let mut fleet = Fleet::on_loopback(trial, options)?;
-        let restart = |fleet: &mut Fleet, program: Option<&Path>| {
-            fleet.stop(0)?;
-            fleet.set_program(0, program);
-            fleet.start_all(&[0])
-        };
-        let mut blobs = upload_each_size(&fleet, 1)?;
-        restart(&mut fleet, Some(&present))?;
-        blobs.extend(upload_each_size(&fleet, 2)?);
-
-        trial.step("a new cluster gets its blobs later, and compresses all of them meanwhile");
-        let options = Options {
-            directory: "new",
-            ..one_node(false)
-        };
-        let new = Fleet::on_loopback(trial, options)?;
-        upload_each_size(&new, 2)?;
-        new.wait_saved(0, 0)?;
-        new.wait_compressed()?;
-        ensure!(fleet.saved_bytes(0)? == 0, "compressed before finalize");
-
-        trial.step("the old release reads everything");
-        fleet.stop(0)?;
-        fleet.set_program(0, None);
-        let held = fleet.blobs(&[0])?.remove(0);
-        ensure!(blobs.iter().all(|blob| held.contains(blob)), "{held:?}");
-        fleet.start_all(&[0])?;
-        download_all(&fleet, &blobs)?;
-
-        trial.step("finalize");
-        restart(&mut fleet, Some(&present))?;
-        let files = fleet.node(0).data().join("blobs/files");
-        let before = disk_bytes(&files);
-        run_weir(&fleet, 0, &["finalize"])?;
-        until("old files to shrink", SAFE_TO_STOP_TIMEOUT, || {
-            Ok((disk_bytes(&files) < before * 2 / 3).then_some(()))
-        })?;
-        let later = upload_each_size(&fleet, 3)?;
-        fleet.wait_compressed()?;
-        download_all(&fleet, &[&blobs[..], &later].concat())?;
-        fleet.stop(0)?;
-        fleet.ensure_chunked(&[0], &later[2..])
     });
 }
 

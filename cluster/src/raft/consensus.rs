@@ -286,7 +286,7 @@ impl Consensus for RaftConsensus {
                 "keys of {bytes} bytes in one change, at most {PROPOSAL_BYTES} are allowed"
             )));
         }
-        if let Err(reason) = self.machine.state().borrow().check_version(&command) {
+        if let Err(reason) = command.check_version(self.machine.state().borrow().version) {
             return Ok(Response::Refused { reason });
         }
         if !command.is_about_refs() && relay::is_needed(self) {

@@ -47,6 +47,12 @@ impl DeferredConsensus {
         })
     }
 
+    /// Returns the cached state, with which Raft has to be started.
+    #[must_use]
+    pub fn state_cache(&self) -> StateCache {
+        self.state_cache.clone()
+    }
+
     /// Installs the Raft instance after a start or restart, which resumes the waiting calls.
     pub fn started(&self, raft: Arc<RaftConsensus>) {
         self.raft.send_replace(Some(raft));

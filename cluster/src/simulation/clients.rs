@@ -11,8 +11,9 @@ use weir_core::{
     entropy,
     testing::sample,
 };
+use weir_state::testing::commands::set_refs;
 use weir_state::{
-    Command, RefKey, RefKind, RefValue, Response, consensus::Consensus, placement::view::View,
+    RefKey, RefKind, RefValue, Response, consensus::Consensus, placement::view::View,
 };
 
 use super::{
@@ -210,9 +211,9 @@ pub(super) async fn point(
     // The linearizability check needs every written value to be unique.
     let value = entropy::random::<u64>();
     let begun = recorder.record().history.write_begins(key, value);
-    let command = Command::SetRefs {
-        keys: vec![ref_key(key)],
-        value: RefValue {
+    let command = set_refs(
+        vec![ref_key(key)],
+        RefValue {
             digest,
             manifest: None,
             index_only: false,
@@ -220,7 +221,7 @@ pub(super) async fn point(
             pushed_at: value,
             pushed_by: String::new(),
         },
-    };
+    );
     match process.consensus.propose(command).await? {
         Response::Done { revision } => {
             recorder

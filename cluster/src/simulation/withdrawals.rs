@@ -107,7 +107,7 @@ async fn withdraw(cluster: &Cluster) {
         }
     };
     cluster
-        .agree(cluster.state().removal(vec![(key, revision)], "", None))
+        .agree(Command::removal(vec![(key, revision)], "", None))
         .await;
     let remove = vec![NAME.into()];
     edit_tokens(

@@ -89,6 +89,5 @@ pub(crate) fn is_blocked_in(
 ) -> Result<bool, Error> {
     let exists = |(key, target)| record(&RecordKey::Block(key, target)).map(|it| it.is_some());
     Ok(state.blocks > 0
-        && (exists((key.clone(), target))?
-            || state.has_ref_protection() && exists(in_all_instances(key, target))?))
+        && (exists((key.clone(), target))? || exists(in_all_instances(key, target))?))
 }

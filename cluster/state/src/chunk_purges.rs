@@ -181,7 +181,7 @@ mod tests {
     fn cluster() -> ClusterState {
         ClusterState {
             cluster: Some(ClusterId(1)),
-            version: ClusterVersion::CHUNKING,
+            version: ClusterVersion::NEWEST,
             members: [1, 2].map(|id| (NodeId(id), member(id))).into(),
             ..ClusterState::default()
         }
@@ -297,19 +297,5 @@ mod tests {
         }
         assert!(run(&mut state, 13, Command::EndChunkSearch { search: 11 }));
         assert_eq!(state, cluster());
-    }
-
-    #[test]
-    fn the_commands_need_the_cluster_version_of_chunking() {
-        let mut state = cluster();
-        state.version = ClusterVersion(ClusterVersion::CHUNKING.0 - 1);
-        for command in [
-            Command::BeginChunkSearch,
-            Command::EndChunkSearch { search: 1 },
-            purge(1, vec![hashes(1)]),
-        ] {
-            assert!(state.check_version(&command).is_err());
-            assert_eq!(cluster().check_version(&command), Ok(()));
-        }
     }
 }

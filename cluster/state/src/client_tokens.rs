@@ -11,12 +11,6 @@ use std::{
 use serde::{Deserialize, Serialize};
 use weir_core::types::units::display::time_text;
 
-use crate::ClusterVersion;
-
-/// The first cluster version in which a person's token may have [`Matches`]. Earlier nodes would
-/// take its claims to be complete, and so miss the rules that deny a group.
-pub const CHECKLIST_VERSION: ClusterVersion = ClusterVersion::REF_PROTECTION;
-
 /// Maximum [size](ClientToken::bytes) of the operators' tokens. It holds at least 13,000 plain
 /// tokens. Those of people are counted separately, so that they cannot prevent the creation of one.
 pub const MAX_TOKEN_BYTES: usize = 3 << 20;
@@ -191,30 +185,34 @@ impl ClientTokens {
     }
 
     /// Adds a person's token, and removes the tokens of people that have expired or are too many.
-    /// A sign-in without a checklist has the limits of the versions before [`CHECKLIST_VERSION`],
-    /// because their nodes must reach the same result.
     pub(crate) fn sign_in(
         &mut self,
         name: &str,
         token: &Arc<ClientToken>,
+        checklist: Arc<Checklist>,
+    ) -> Result<(), String> {
+        let last_used = Arc::clone(&self.last_used);
+        let rank = |name: &str, other: &ClientToken| {
+            let used_at = last_used.get(name).copied().unwrap_or(0);
+            (
+                other.expires_at > Some(token.created_at),
+                other.created_at.max(used_at),
+            )
+        };
+        self.add_person(name, token, Some(checklist), MAX_SIGN_IN_BYTES, rank)
+    }
+
+    /// Adds a person's token, within `limit` bytes for those of all people. If the person has too
+    /// many tokens, those with the lowest `rank` are revoked.
+    pub(crate) fn add_person<R: Ord>(
+        &mut self,
+        name: &str,
+        token: &Arc<ClientToken>,
         checklist: Option<Arc<Checklist>>,
+        limit: usize,
+        rank: impl Fn(&str, &ClientToken) -> R,
     ) -> Result<(), String> {
         let now = token.created_at;
-        let (limit, advice) = match checklist {
-            Some(_) => (MAX_SIGN_IN_BYTES, "shorten the lifetime in [login]"),
-            None => (
-                MAX_TOKEN_BYTES,
-                "run `weir finalize`, or shorten the lifetime in [login]",
-            ),
-        };
-        // A person's tokens are revoked in ascending order of this rank.
-        let rank = |name: &String, it: &ClientToken| match checklist {
-            Some(_) => {
-                let used_at = self.last_used.get(name).copied().unwrap_or(0);
-                (it.expires_at > Some(now), it.created_at.max(used_at))
-            }
-            None => (true, it.created_at),
-        };
         let without_expired_by = |time: u64, limit: usize| {
             let people = self.by_name.iter().filter(|(_, it)| it.person.is_some());
             let (expired, mut own): (Vec<_>, _) =
@@ -234,7 +232,7 @@ impl ClientTokens {
             match new.bytes_of_people() <= limit {
                 true => Ok(new),
                 false => Err(format!(
-                    "the tokens of people would exceed {} MiB; {advice}",
+                    "the tokens of people would exceed {} MiB; shorten the lifetime in [login]",
                     limit >> 20
                 )),
             }
@@ -293,7 +291,7 @@ mod tests {
             }),
             ..ClientToken::default()
         };
-        tokens.sign_in(&format!("{subject}/{at}"), &token.into(), None)
+        tokens.sign_in(&format!("{subject}/{at}"), &token.into(), Arc::default())
     }
 
     #[test]
@@ -313,7 +311,7 @@ mod tests {
                 }),
                 ..ClientToken::default()
             };
-            let checklist = Some(Arc::default());
+            let checklist = Arc::default();
             tokens
                 .sign_in(&at.to_string(), &token.into(), checklist)
                 .unwrap();

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use weir_core::{ClusterId, Digest, Epoch, NodeId};
 
 use super::{
-    ChunkProof, ClusterVersion, ContentHash, JoinToken, Member, NewPin, Pin, PinId, RefKey,
-    RefValue, ResultFilter, Settings,
+    ChunkProof, ClusterVersion, ContentHash, JoinToken, Member, NewPin, PinId, RefKey,
+    ResultFilter, Settings,
     archive::{ArchiveId, ArchiveStep},
     authority::RotationStep,
     damage::Damage,
@@ -18,7 +18,11 @@ use super::{
     retention::Usage,
     upstreams::Upstream,
 };
-use crate::client_tokens::{CHECKLIST_VERSION, Checklist, ClientToken, TokenEdit, checklist_bytes};
+use crate::{
+    ReadMode,
+    client_tokens::{Checklist, ClientToken, TokenEdit, checklist_bytes},
+    legacy::Superseded,
+};
 
 /// The ID of a proposal, used to ensure that a retried proposal is applied only once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -35,7 +39,7 @@ pub struct ClusterTime {
 /// A change to the agreed state, proposed through Raft.
 // The strum attributes name a command in log messages. They do not affect its encoding.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, remote = "Self")]
 #[strum(serialize_all = "snake_case")]
 pub enum Command {
     /// Creates the cluster with its ID, version, settings and access rules. Rejected if the cluster
@@ -45,17 +49,6 @@ pub enum Command {
         version: ClusterVersion,
         settings: Settings,
         access: String,
-    },
-    /// Atomically sets all keys to one value, except for refs that are pinned at the value's push
-    /// time.
-    SetRefs { keys: Vec<RefKey>, value: RefValue },
-    /// Like `SetRefs`, for a push that is happening now. The leader sets its timestamps
-    /// ([`Self::set_time`]).
-    PushRefs {
-        keys: Vec<RefKey>,
-        value: RefValue,
-        /// Refs that are pinned at this Unix time are left unchanged.
-        now: u64,
     },
     /// Removes refs, each only if it still has the given revision.
     RemoveRefs {
@@ -139,11 +132,6 @@ pub enum Command {
     /// Replaces the retention rules, with the same revision check as [`Self::SetAccess`].
     #[strum(serialize = "set retention rules")]
     SetRetention { text: String, replaces: u64 },
-    /// Sets or removes the unnamed pin on each ref that still has the given revision.
-    PinRefs {
-        refs: Vec<(RefKey, u64)>,
-        pin: Option<Pin>,
-    },
     /// Adds a pin to each ref that still has the given revision and has not reached its pin limit.
     #[strum(serialize = "add a pin")]
     AddPin {
@@ -180,10 +168,8 @@ pub enum Command {
         nodes: BTreeSet<NodeId>,
         usage: Usage,
     },
-    /// Purges the action results that match the filter, on all nodes.
-    #[strum(serialize = "remove action results")]
-    PurgeResults { results: ResultFilter },
-    /// Like `PurgeResults`, but derives the purge number from the Unix time `at`.
+    /// Purges the action results that match the filter, on all nodes. The purge number is derived
+    /// from the Unix time `at`.
     #[strum(serialize = "remove action results")]
     PurgeResultsAt { results: ResultFilter, at: u64 },
     /// Purges one blob, identified by one hash or by one hash per digest function. `at` is the Unix
@@ -217,13 +203,6 @@ pub enum Command {
         name: String,
         upstream: Option<Box<Upstream>>,
     },
-    /// Like [`Self::PushRefs`], for a value copied from an upstream. It also leaves refs that a
-    /// client pushed unchanged.
-    MirrorRefs {
-        keys: Vec<RefKey>,
-        value: RefValue,
-        now: u64,
-    },
     /// Changes the state of the archive.
     #[strum(serialize = "change the archive")]
     ChangeArchive { step: ArchiveStep },
@@ -246,8 +225,7 @@ pub enum Command {
         damaged: Vec<(RefKey, Damage)>,
         healed: Vec<RefKey>,
     },
-    /// A push, or a copy from an upstream, which [`Push::decide`] may drop. Supersedes
-    /// [`Self::PushRefs`] and [`Self::MirrorRefs`].
+    /// A push, or a copy from an upstream, which [`Push::decide`] may drop.
     #[strum(serialize = "publish refs")]
     Publish(Push),
     /// Sets or removes refs on behalf of an operator, except for those that are pinned at the Unix
@@ -309,6 +287,9 @@ pub enum Command {
     /// Makes the quorums of action results and key-value entries independent of `write_quorum`. The
     /// leader proposes it once, when no node of an earlier release can be a member any more.
     AdoptMajorities,
+    /// A command that only earlier releases propose. It is encoded under its own name.
+    #[serde(skip)]
+    Superseded(Superseded),
 }
 
 impl Command {
@@ -326,18 +307,14 @@ impl Command {
     pub fn is_about_refs(&self) -> bool {
         matches!(
             self.inner(),
-            Self::SetRefs { .. }
-                | Self::Publish(_)
+            Self::Publish(_)
                 | Self::ReplaceRefs { .. }
                 | Self::UpgradeRefs { .. }
                 | Self::RestorePins { .. }
-                | Self::PushRefs { .. }
                 | Self::RemoveRefs { .. }
-                | Self::PinRefs { .. }
                 | Self::AddPin { .. }
                 | Self::RemovePin { .. }
                 | Self::TrimRefs { .. }
-                | Self::MirrorRefs { .. }
                 | Self::ArchiveRefs { .. }
                 | Self::UnarchiveRefs { .. }
                 | Self::RetainRefs { .. }
@@ -357,7 +334,6 @@ impl Command {
                 Self::SetAccess { .. }
                     | Self::RemoveRefs { .. }
                     | Self::ReplaceRefs { .. }
-                    | Self::PurgeResults { .. }
                     | Self::PurgeResultsAt { .. }
                     | Self::PurgeBlob { .. }
                     | Self::PurgeChunkedBlobs { .. }
@@ -373,9 +349,7 @@ impl Command {
                 *at = time.latest;
                 command.set_time(time);
             }
-            Self::Publish(Push { value, now, .. })
-            | Self::PushRefs { value, now, .. }
-            | Self::MirrorRefs { value, now, .. } => {
+            Self::Publish(Push { value, now, .. }) => {
                 (value.pushed_at, *now) = (time.latest, time.earliest);
             }
             Self::RemoveRefs {
@@ -394,108 +368,42 @@ impl Command {
         }
     }
 
-    /// Returns the minimum cluster version at which this command, with the fields that it uses, may
-    /// be proposed. A node that does not know the command cannot continue once it is in the log.
+    /// Returns the cluster version from which this command, with the fields that it uses, may be
+    /// proposed. A node that does not know the command cannot continue once it is in the log.
+    fn needs(&self) -> ClusterVersion {
+        match self.inner() {
+            Self::InitCluster { .. } | Self::Announce { .. } | Self::RaiseVersion { .. } => {
+                ClusterVersion::ANY
+            }
+            Self::ChangeSettings { settings, .. } if settings.ref_reads == ReadMode::Available => {
+                ClusterVersion::NEWEST
+            }
+            _ => ClusterVersion::PREVIOUS,
+        }
+    }
+
+    /// Fails with the reason if this command may not be proposed at a cluster version.
+    pub fn check_version(&self, version: ClusterVersion) -> Result<(), String> {
+        match self.needs() {
+            needed if needed <= version => Ok(()),
+            ClusterVersion::NEWEST => Err(
+                "nodes of the previous release cannot read this change: when all nodes are \
+                 upgraded, and you will not roll back, run `weir finalize`"
+                    .into(),
+            ),
+            _ => {
+                Err("this node has not received the cluster's current state yet; try again".into())
+            }
+        }
+    }
+
+    /// Builds the command that removes refs, unless they are pinned at the Unix time `unless_pinned_at`.
     #[must_use]
-    pub(super) fn needs(&self) -> ClusterVersion {
-        match self {
-            Self::Recorded { command, .. } if command.enables_history() => command.needs(),
-            Self::Recorded { command, .. } => command.needs().max(ClusterVersion::RELEASES),
-            Self::Publish(_)
-            | Self::ReplaceRefs { .. }
-            | Self::UpgradeRefs { .. }
-            | Self::BlockPushes { .. }
-            | Self::RestorePins { .. }
-            | Self::ChangeArchive {
-                step: ArchiveStep::ChangeSigning { .. },
-            }
-            | Self::Note => ClusterVersion::RELEASES,
-            Self::SignIn {
-                checklist: Some(_), ..
-            } => CHECKLIST_VERSION,
-            Self::EditTokens { .. } | Self::SignIn { .. } | Self::TokensUsed { .. } => {
-                ClusterVersion::TEAMS
-            }
-            Self::ExpireRequests { .. } => ClusterVersion::REQUEST_EXPIRY,
-            Self::RetainRefs { .. } | Self::AdoptMajorities => ClusterVersion::REF_PROTECTION,
-            Self::ReportDamage { .. }
-            | Self::PurgeResultsAt { .. }
-            | Self::PurgeChunkedBlobs { proof: Some(_), .. } => ClusterVersion::DELETION_PROOFS,
-            Self::ChangeArchive {
-                step: ArchiveStep::Configure { config },
-            } if config.bucket.credentials.needs() == ClusterVersion::CLOUD_ROLES => {
-                ClusterVersion::CLOUD_ROLES
-            }
-            Self::ChangeArchive { step } if step.needs_deletion_proofs() => {
-                ClusterVersion::DELETION_PROOFS
-            }
-            Self::SetUpstream {
-                upstream: Some(upstream),
-                ..
-            } if upstream.drop_absent => ClusterVersion::RELEASES,
-            Self::ChangeSettings { settings, .. }
-                if settings.ref_reads == super::ReadMode::Available =>
-            {
-                ClusterVersion::CONFIRMED_READS
-            }
-            Self::ChangeSettings { settings, .. } if settings.build_reserve_percent > 0 => {
-                ClusterVersion::TEAMS
-            }
-            Self::ChangeSettings { settings, .. } if !settings.downloads.is_default() => {
-                ClusterVersion::OUTSIDE_SOURCES
-            }
-            Self::ChangeSettings { settings, .. } if settings.compress_between_zones => {
-                ClusterVersion::COMPRESSION
-            }
-            Self::RemoveRefs {
-                unless_pinned_at: Some(_),
-                ..
-            }
-            | Self::TrimRefs {
-                unless_pinned_at: Some(_),
-                ..
-            }
-            | Self::ChangeSettings {
-                replaces: Some(_), ..
-            } => ClusterVersion::PRECONDITIONS,
-            Self::RemoveRefs { why, .. } if !why.is_empty() => ClusterVersion::RETENTION,
-            Self::InitCluster { .. }
-            | Self::SetRefs { .. }
-            | Self::RemoveRefs { .. }
-            | Self::AddMember { .. }
-            | Self::Announce { .. }
-            | Self::Activate { .. }
-            | Self::Drain { .. }
-            | Self::Remove { .. }
-            | Self::Replace { .. }
-            | Self::Relabel { .. }
-            | Self::HandedOff { .. }
-            | Self::ChangeSettings { .. }
-            | Self::SetAccess { .. }
-            | Self::CreateJoinToken { .. }
-            | Self::SpendJoinToken { .. }
-            | Self::RaiseVersion { .. } => ClusterVersion::ANY,
-            Self::SetRetention { .. }
-            | Self::PinRefs { .. }
-            | Self::TrimRefs { .. }
-            | Self::RequestPass
-            | Self::EndPass { .. } => ClusterVersion::RETENTION,
-            Self::PurgeResults { .. } => ClusterVersion::ACTION_CACHE,
-            Self::PurgeBlob { .. } | Self::LiftPurges { .. } | Self::BlobsErased { .. } => {
-                ClusterVersion::BLOB_PURGES
-            }
-            Self::BeginChunkSearch
-            | Self::EndChunkSearch { .. }
-            | Self::PurgeChunkedBlobs { .. } => ClusterVersion::CHUNKING,
-            Self::RotateCa { .. } => ClusterVersion::CA_ROTATION,
-            Self::RevokeJoinTokens => ClusterVersion::REVOCATION,
-            Self::PushRefs { .. } => ClusterVersion::CLUSTER_TIME,
-            Self::AddPin { .. } | Self::RemovePin { .. } => ClusterVersion::NAMED_PINS,
-            Self::SetUpstream { .. }
-            | Self::MirrorRefs { .. }
-            | Self::ChangeArchive { .. }
-            | Self::ArchiveRefs { .. }
-            | Self::UnarchiveRefs { .. } => ClusterVersion::OUTSIDE_SOURCES,
+    pub fn removal(refs: Vec<(RefKey, u64)>, why: &str, unless_pinned_at: Option<u64>) -> Self {
+        Self::RemoveRefs {
+            refs,
+            why: why.into(),
+            unless_pinned_at,
         }
     }
 
@@ -532,11 +440,8 @@ impl Command {
             Self::BlockPushes { pushes, .. } => {
                 pushes.iter().map(|(key, _)| key.text_bytes()).sum()
             }
-            Self::SetRefs { keys, .. }
-            | Self::PushRefs { keys, .. }
-            | Self::MirrorRefs { keys, .. } => keys.iter().map(RefKey::text_bytes).sum(),
+            Self::Superseded(command) => command.text_bytes(),
             Self::RemoveRefs { refs, .. }
-            | Self::PinRefs { refs, .. }
             | Self::AddPin { refs, .. }
             | Self::RemovePin { refs, .. }
             | Self::ArchiveRefs { refs, .. }
@@ -578,8 +483,7 @@ impl Command {
             | Self::PurgeResultsAt { .. }
             | Self::ExpireRequests { .. }
             | Self::AdoptMajorities
-            | Self::Note
-            | Self::PurgeResults { .. } => 0,
+            | Self::Note => 0,
         }
     }
 }

@@ -70,10 +70,10 @@ impl ClusterState {
         self.relies_on_archive(key, found) && !may_be_unlisted
     }
 
-    /// Returns `false` only if it is certain that no ref has ever been pinned.
+    /// Returns `false` if no ref has ever been pinned.
     #[must_use]
     pub fn may_have_pins(&self) -> bool {
-        self.retention.pinned > 0 || !self.has_deletion_proofs()
+        self.retention.pinned > 0
     }
 
     /// Returns `true` if `node` should request a retention pass, because the pinned refs are

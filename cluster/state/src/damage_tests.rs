@@ -10,18 +10,19 @@ use super::{
     *,
 };
 use crate::testing::{archive_config, set_archive, states::joining_member as member};
+use crate::{testing::commands::pin_refs, testing::commands::set_refs};
 
 impl Machine {
     /// Pushes and pins a ref.
     fn release(&mut self, uri: &str) {
         let (keys, value) = (vec![key(uri)], value(uri));
-        self.done(Command::SetRefs { keys, value });
+        self.done(set_refs(keys, value));
         let refs = vec![(key(uri), self.rows[&key(uri)].revision)];
         let pin = Some(Pin {
             until: None,
             note: String::new(),
         });
-        self.done(Command::PinRefs { refs, pin });
+        self.done(pin_refs(refs, pin));
     }
 
     fn end_pass(&mut self, nodes: &[u64]) {
@@ -42,23 +43,11 @@ impl Machine {
 }
 
 #[test]
-fn a_pin_leaves_its_revision_only_once_the_cluster_is_finalized() {
+fn a_pin_leaves_its_revision() {
     let mut machine = Machine::founded();
-    machine.state.version = ClusterVersion::OUTSIDE_SOURCES;
-    machine.release("old");
-    assert_eq!(
-        (
-            machine.state.retention.pinned,
-            machine.rows[&key("old")].pinned
-        ),
-        (0, 0)
-    );
-    let version = ClusterVersion::DELETION_PROOFS;
-    machine.done(Command::RaiseVersion { version });
-    let finalized = machine.state.retention.pinned;
-    assert!(finalized > 0 && machine.state.retention.is_pass_pending());
+    assert!(!machine.state.may_have_pins());
     machine.release("new");
-    assert!(machine.state.retention.pinned > finalized);
+    assert!(machine.state.may_have_pins());
     assert_eq!(
         machine.rows[&key("new")].pinned,
         machine.state.retention.pinned

@@ -22,6 +22,7 @@ pub mod freshness;
 pub mod history;
 pub mod identity;
 pub mod leader_loop;
+pub mod legacy;
 pub mod membership;
 pub mod pins;
 pub mod placement;
@@ -36,7 +37,6 @@ pub mod settings;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod upstreams;
-pub mod version;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -54,7 +54,7 @@ pub use purges::{Purges, ResultFilter};
 pub use refs::{Ref, RefFlags, RefKey, RefKind, RefValue};
 pub use retention::Retention;
 pub use settings::{ReadMode, Settings};
-pub use version::{ClusterVersion, UnsupportedVersion};
+pub use weir_core::types::cluster_version::{ClusterVersion, UnsupportedVersion};
 
 use weir_core::{ClusterId, Epoch, Error, NodeId};
 

@@ -2,17 +2,18 @@
 //! may rely on a retired pack cannot mark refs as archived.
 
 use super::{
-    archive::{ArchiveId, ArchiveStep, CredentialSource, MAX_RETIRED_PACKS, PackId},
+    archive::{ArchiveId, ArchiveStep, MAX_RETIRED_PACKS, PackId},
     tests::{Machine, key, value},
     upstreams::{MAX_CONFIG_BYTES, MAX_UPSTREAMS, Upstream, identity},
     *,
 };
 use crate::testing::{archive_config, set_archive};
+use crate::{legacy::Superseded, testing::commands::pin_refs, testing::commands::set_refs};
 
 impl Machine {
     fn push(&mut self, uri: &str, text: &str) {
         let (keys, value) = (vec![key(uri)], value(text));
-        self.done(Command::SetRefs { keys, value });
+        self.done(set_refs(keys, value));
     }
 
     fn selected(&self, uri: &str) -> Vec<(RefKey, u64)> {
@@ -25,7 +26,7 @@ impl Machine {
             note: String::new(),
         });
         let refs = self.selected(uri);
-        self.done(Command::PinRefs { refs, pin });
+        self.done(pin_refs(refs, pin));
     }
 
     /// Starts an archiving round and returns its number.
@@ -49,7 +50,7 @@ fn mirror(uris: &[&str], text: &str, now: u64) -> Command {
         ..value(text)
     };
     let keys = uris.iter().map(|uri| key(uri)).collect();
-    Command::MirrorRefs { keys, value, now }
+    Command::from(Superseded::MirrorRefs { keys, value, now })
 }
 
 fn set_upstream(name: &str, upstream: Upstream) -> Command {
@@ -109,27 +110,6 @@ fn upstreams_have_limits() {
             .contains("limit")
     );
     machine.done(set_upstream("0", small()));
-}
-
-#[test]
-fn upstreams_and_the_archive_wait_for_finalize() {
-    let mut state = Machine::founded().state;
-    state.version = ClusterVersion(ClusterVersion::OUTSIDE_SOURCES.0 - 1);
-    for command in [
-        set_upstream("a", Upstream::new("grpc://a.example")),
-        mirror(&["a"], "text", 0),
-        set_archive(archive_config(1)),
-    ] {
-        let rejection = state.check_version(&command).unwrap_err();
-        assert!(rejection.contains("weir finalize"), "{rejection}");
-    }
-    state.version = ClusterVersion(ClusterVersion::CLOUD_ROLES.0 - 1);
-    let is_accepted = CredentialSource::NAMED.map(|(_, credentials)| {
-        let mut config = archive_config(1);
-        config.bucket.credentials = credentials;
-        state.check_version(&set_archive(config)).is_ok()
-    });
-    assert_eq!(is_accepted, [true, true, false, false]);
 }
 
 #[test]

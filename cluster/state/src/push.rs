@@ -134,9 +134,7 @@ impl Push {
                 return Decision::Drop(DropReason::Failed);
             }
             // Non-strict builds can use the success, whereas they would discard the failure.
-            if state.has_ref_protection() {
-                return Decision::Skip;
-            }
+            return Decision::Skip;
         }
         if is_strong && name.protection == Some(Protection::Immutable) && name.retains(state, held)
         {

@@ -11,6 +11,8 @@ use super::{
     tests::{Machine, key, value},
     *,
 };
+use crate::legacy::Superseded;
+use crate::refs::manifest::ArtifactParts;
 
 const GOOD: RefFlags = RefFlags::INSPECTED;
 const FAILED: RefFlags = GOOD.union(RefFlags::FAILED);
@@ -44,8 +46,14 @@ impl Machine {
     fn with_refs(version: ClusterVersion, uris: &[&str]) -> Self {
         let mut machine = Self::founded();
         machine.state.version = version;
-        let (keys, value) = (uris.iter().copied().map(key).collect(), value("built"));
-        machine.done(Command::SetRefs { keys, value });
+        let keys = uris.iter().copied().map(key).collect();
+        machine.done(
+            Superseded::SetRefs {
+                keys,
+                value: value("built"),
+            }
+            .into(),
+        );
         machine
     }
 
@@ -78,10 +86,10 @@ impl Machine {
 #[test]
 fn a_failure_takes_no_weak_key_from_a_success() {
     for (version, old, served) in [
-        (ClusterVersion::REF_PROTECTION, GOOD, "old"),
-        (ClusterVersion::REF_PROTECTION, FAILED, "new"),
+        (ClusterVersion::PREVIOUS, GOOD, "old"),
+        (ClusterVersion::PREVIOUS, FAILED, "new"),
         // Nodes of the previous release apply the same log.
-        (ClusterVersion::REQUEST_EXPIRY, GOOD, "new"),
+        (ClusterVersion(14), GOOD, "new"),
     ] {
         let (mut machine, mut earlier) = (Machine::founded(), artifact("old", old, None));
         machine.state.version = version;
@@ -95,8 +103,8 @@ fn a_failure_takes_no_weak_key_from_a_success() {
 #[test]
 fn a_block_for_all_instances_also_holds_in_isolated_ones() {
     for (version, is_stored) in [
-        (ClusterVersion::REF_PROTECTION, false),
-        (ClusterVersion::REQUEST_EXPIRY, true),
+        (ClusterVersion::PREVIOUS, false),
+        (ClusterVersion(14), true),
     ] {
         let (mut machine, mut push) = (Machine::founded(), artifact("bad", GOOD, None));
         machine.state.version = version;
@@ -123,7 +131,7 @@ fn a_command_reports_exactly_the_refs_that_it_removes() {
     let mut refs = machine.revisions(&["a", "b", "c"]);
     let (key_c, revision) = refs.pop().unwrap();
     refs[1].1 -= 1;
-    let removal = machine.state.removal(refs, "evicted", None);
+    let removal = Command::removal(refs, "evicted", None);
     let revert = Command::ReplaceRefs {
         refs: vec![push::Replacement {
             key: key_c,
@@ -323,19 +331,19 @@ proptest! {
         finalized_at in 0..15_u64,
     ) {
         const URIS: [&str; 4] = ["a", "b", "c", "d"];
-        let mut old = Machine::with_refs(ClusterVersion::CLOUD_ROLES, &URIS);
+        let mut old = Machine::with_refs(ClusterVersion(11), &URIS);
         let mut new = old.clone();
         for (now, (action, pin, first, lasts)) in (0..).zip(steps) {
             if now == finalized_at {
-                new.state.version = ClusterVersion::RELEASES;
+                new.state.version = ClusterVersion::PREVIOUS;
             }
             let refs = old.revisions(&URIS[first..first + 2]);
             let pin = new_pin(["", "4.2"][pin % 2], ["", "token:ci"][pin / 2], lasts.map(|it| now + it));
             let command = match action {
-                0 => pin.id.removal(refs),
-                1 => old.state.removal(refs, "", Some(now)),
-                2 => Command::PushRefs { keys: URIS.map(key).into(), value: value("rebuilt"), now },
-                3 => Command::UpgradeRefs { refs: refs.into_iter().map(|(key, at)| (key, at, GOOD)).collect() },
+                0 => Command::RemovePin { refs, id: pin.id },
+                1 => Command::removal(refs, "", Some(now)),
+                2 => Command::from(Superseded::PushRefs { keys: URIS.map(key).into(), value: value("rebuilt"), now }),
+                3 => Command::TrimRefs { refs, parts: ArtifactParts::all(), unless_pinned_at: Some(now) },
                 _ => Command::AddPin { refs, new: NewPin { force: action == 4, ..pin }, now },
             };
             old.done(command.clone());

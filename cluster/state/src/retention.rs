@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub use super::pins::Pin;
 use weir_core::NodeId;
 
-use super::{ClusterState, ClusterVersion, Command, Document, RefKey, damage::DamagedRefs};
+use super::{ClusterState, Document, damage::DamagedRefs};
 
 /// Maximum number of rows in each list of a [`Usage`].
 pub const MAX_USAGE_ROWS: usize = 64;
@@ -30,8 +30,7 @@ pub struct Retention {
     pub covered: u64,
     /// Usage statistics from the last pass.
     pub usage: Usage,
-    /// Revision of the last command that added a pin; 0 if there is none, or the cluster version
-    /// does not record it.
+    /// Revision of the last command that added a pin; 0 if there is none.
     #[serde(default, skip_serializing_if = "super::is_zero")]
     pub pinned: u64,
     #[serde(default, skip_serializing_if = "DamagedRefs::is_unused")]
@@ -80,30 +79,6 @@ impl Retention {
 }
 
 impl ClusterState {
-    /// Returns `true` if the cluster version supports retention and per-instance shares.
-    #[must_use]
-    pub fn has_retention(&self) -> bool {
-        self.version >= ClusterVersion::RETENTION
-    }
-
-    /// Builds the command that removes refs unless they are pinned at the Unix time
-    /// `unless_pinned_at`. That condition and the reason are omitted if the cluster version does
-    /// not support them.
-    #[must_use]
-    pub fn removal(
-        &self,
-        refs: Vec<(RefKey, u64)>,
-        why: &str,
-        unless_pinned_at: Option<u64>,
-    ) -> Command {
-        let why = if self.has_retention() { why } else { "" };
-        Command::RemoveRefs {
-            refs,
-            why: why.into(),
-            unless_pinned_at: unless_pinned_at.and_then(|now| self.precondition(now)),
-        }
-    }
-
     /// Returns `true` if a retention pass is due at the Unix time `now`: either one was requested,
     /// or `now` differs from the end of the last pass by at least `seconds`. A difference in either
     /// direction counts, because the clock that ended that pass may have been ahead.
@@ -115,8 +90,7 @@ impl ClusterState {
             usage,
             ..
         } = &self.retention;
-        let is_due = changed != covered || now.abs_diff(usage.at) >= seconds;
-        is_due && self.has_retention()
+        changed != covered || now.abs_diff(usage.at) >= seconds
     }
 
     /// Returns `true` if a full node may request a retention pass at the Unix time `now`. This

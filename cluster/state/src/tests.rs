@@ -13,6 +13,7 @@ use super::{
     *,
 };
 use crate::testing::{init_cluster, states::joining_member as member};
+use crate::{testing::commands::pin_refs, testing::commands::set_refs};
 
 type RefStore = BTreeMap<RefKey, Ref>;
 
@@ -115,10 +116,7 @@ impl Machine {
 #[test]
 fn a_cluster_is_founded_once_and_first() {
     let mut machine = Machine::default();
-    let reason = machine.rejected(Command::SetRefs {
-        keys: vec![key("a")],
-        value: value("a"),
-    });
+    let reason = machine.rejected(set_refs(vec![key("a")], value("a")));
     assert!(reason.contains("not initialized"), "{reason}");
     let mut machine = Machine::founded();
     let reason = machine.rejected(init_cluster(ClusterId(2), Settings::default()));
@@ -359,17 +357,11 @@ fn settings_are_checked_and_a_new_factor_begins_an_epoch() {
 #[test]
 fn all_keys_of_a_push_get_one_revision_and_a_removal_needs_it() {
     let mut machine = Machine::founded();
-    machine.done(Command::SetRefs {
-        keys: vec![key("a"), key("b"), key("a")],
-        value: value("1"),
-    });
+    machine.done(set_refs(vec![key("a"), key("b"), key("a")], value("1")));
     let revision = machine.revision;
     assert_eq!(machine.rows.len(), 2);
     assert!(machine.rows.values().all(|row| row.revision == revision));
-    machine.done(Command::SetRefs {
-        keys: vec![key("a")],
-        value: value("2"),
-    });
+    machine.done(set_refs(vec![key("a")], value("2")));
     let effects = machine.done(Command::RemoveRefs {
         why: String::new(),
         refs: vec![
@@ -387,16 +379,10 @@ fn all_keys_of_a_push_get_one_revision_and_a_removal_needs_it() {
 #[test]
 fn a_pin_that_comes_first_holds_against_removal_and_trimming() {
     let mut machine = Machine::founded();
-    machine.done(Command::SetRefs {
-        keys: vec![key("a"), key("b")],
-        value: value("1"),
-    });
+    machine.done(set_refs(vec![key("a"), key("b")], value("1")));
     let refs = vec![(key("a"), machine.revision), (key("b"), machine.revision)];
     let (until, note) = (Some(10), String::new());
-    machine.done(Command::PinRefs {
-        refs: refs[..1].to_vec(),
-        pin: Some(Pin { until, note }),
-    });
+    machine.done(pin_refs(refs[..1].to_vec(), Some(Pin { until, note })));
     let parts = refs::manifest::ArtifactParts::BUILD_TREE;
     machine.done(Command::TrimRefs {
         refs: refs.clone(),
@@ -406,7 +392,7 @@ fn a_pin_that_comes_first_holds_against_removal_and_trimming() {
     assert!(machine.rows[&key("a")].without.is_empty());
     assert_eq!(machine.rows[&key("b")].without, parts);
     for (now, removed) in [(9, "b"), (10, "a")] {
-        let removal = machine.state.removal(refs.clone(), "over", Some(now));
+        let removal = Command::removal(refs.clone(), "over", Some(now));
         assert_eq!(machine.done(removal).rows, [(key(removed), None)]);
     }
 }
@@ -428,17 +414,6 @@ fn of_two_changes_of_the_same_settings_the_second_is_refused() {
 }
 
 #[test]
-fn commands_go_without_preconditions_until_an_upgrade_is_finalized() {
-    let mut state = Machine::founded().state;
-    let guarded = state.removal(vec![], "over", Some(9));
-    state.version = ClusterVersion(2);
-    assert!(state.check_version(&guarded).is_err());
-    assert!(state.check_version(&Command::RevokeJoinTokens).is_err());
-    let removal = state.removal(vec![], "over", Some(9));
-    assert_eq!(state.check_version(&removal), Ok(()));
-}
-
-#[test]
 fn refs_past_a_limit_are_refused() {
     let mut machine = Machine::founded();
     for keys in [
@@ -446,10 +421,7 @@ fn refs_past_a_limit_are_refused() {
         vec![key(&"x".repeat(MAX_REF_KEY_BYTES))],
         vec![key("a"); MAX_REFS_PER_COMMAND + 1],
     ] {
-        machine.rejected(Command::SetRefs {
-            keys,
-            value: value("1"),
-        });
+        machine.rejected(set_refs(keys, value("1")));
     }
     machine.rejected(Command::RemoveRefs {
         why: String::new(),
@@ -523,7 +495,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             epoch: Epoch(epoch),
         }),
         5 => (proptest::collection::vec(key(), 0..4), 0..9u8).prop_map(|(keys, n)| {
-            Command::SetRefs { keys, value: value(&format!("value-{n}")) }
+            set_refs(keys, value(&format!("value-{n}")))
         }),
         2 => (0..3u64, 0..3u32, 0..20u64).prop_map(|(name, uses, now)| Command::CreateJoinToken {
             name,

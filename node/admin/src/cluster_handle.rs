@@ -56,8 +56,7 @@ impl ClusterHandle {
         }
     }
 
-    /// Proposes a command with a custom description for the history. The cluster version must
-    /// support the history.
+    /// Proposes a command with a custom description for the history.
     pub(crate) async fn record(
         &self,
         command: Command,

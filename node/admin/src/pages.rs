@@ -13,6 +13,8 @@ use axum::{
 use weir_api::http::error_status::Rejection;
 use weir_auth::access::Permission;
 use weir_server::listen::caller::Connection;
+use weir_server::readiness::VERSION_HEADER;
+use weir_state::ClusterVersion;
 
 use crate::{Admin, dashboard, monitor::metrics, status::ClusterStatus};
 
@@ -22,7 +24,10 @@ pub(crate) fn routes() -> Router<Arc<Admin>> {
         .route("/metrics", get(metrics_page))
         .route_layer(middleware::from_fn_with_state(Permission::Monitor, admit))
         .merge(dashboard::routes())
-        .route("/healthz", get(|| async { "ok\n" }))
+        .route(
+            "/healthz",
+            get(async || ([(VERSION_HEADER, ClusterVersion::NEWEST.0)], "ok\n")),
+        )
 }
 
 /// Middleware that admits only callers with a permission for the whole cluster. For other callers, a browser

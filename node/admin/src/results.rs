@@ -67,12 +67,10 @@ impl Results {
     /// Removes the results that match a filter and were written before now.
     pub(crate) async fn purge_results(&self, filter: ResultFilter) -> Result<String, Status> {
         let results = filter_of(filter).map_err(to_status)?;
-        let purge = match self.cluster.fresh_state().await?.has_deletion_proofs() {
-            true => Command::PurgeResultsAt {
-                results,
-                at: self.cluster.now(),
-            },
-            false => Command::PurgeResults { results },
+        self.cluster.fresh_state().await?;
+        let purge = Command::PurgeResultsAt {
+            results,
+            at: self.cluster.now(),
         };
         self.cluster.propose(purge).await?;
         Ok("the results are removed: clients run these actions again".into())

@@ -9,20 +9,19 @@ use tonic::{Request, Response, Status, Streaming};
 use weir_api::grpc::arguments::connection;
 use weir_auth::{access::Permission, tls::IssuedNames};
 use weir_proto::cluster::{
-    AddPinRequest, AddUpstreamRequest, ApplyRequest, ApplyResponse, ArchiveUpdate, ChangeResponse,
+    AddUpstreamRequest, ApplyRequest, ApplyResponse, ArchiveUpdate, ChangeResponse,
     CreateJoinTokenRequest, CreateJoinTokenResponse, DiagnosticsRequest, DiagnosticsResponse,
     DrainRequest, EditTokensRequest, ExplainResultRequest, ExplainResultResponse, FinalizeRequest,
     GetAccessRequest, GetArchiveRequest, GetArchiveResponse, GetRetentionRequest, GetTokensRequest,
     GetTokensResponse, LiftPurgesRequest, ListPurgesRequest, ListPurgesResponse,
-    ListUpstreamsRequest, ListUpstreamsResponse, NamedPin, PinRefsRequest, PlanRequest,
-    PlanResponse, PlanRetentionRequest, PlanRetentionResponse, PurgeBlobsRequest,
-    PurgeBlobsResponse, ReadBlobsRequest, ReadBlobsResponse, RefFilter, RefRow, RelabelRequest,
-    RemoveArchiveRequest, RemovePinsRequest, RemoveRequest, RemoveUpstreamRequest, RemovedRef,
-    RequestFilter, RequestRow, RestoreRefsResponse, ResultFilter, ResultRow,
-    RevokeJoinTokensRequest, RotateCaRequest, RotateCaResponse, Rules, ScrubNodesRequest,
-    SetArchiveRequest, SettleRequest, StatusRequest, StatusResponse, SyncArchiveRequest,
-    VerifyArchiveRequest, VerifyArchiveResponse, VerifyRefsRequest, VerifyRefsResponse,
-    admin_server::Admin as AdminApi,
+    ListUpstreamsRequest, ListUpstreamsResponse, PlanRequest, PlanResponse, PlanRetentionRequest,
+    PlanRetentionResponse, PurgeBlobsRequest, PurgeBlobsResponse, ReadBlobsRequest,
+    ReadBlobsResponse, RefFilter, RefRow, RelabelRequest, RemoveArchiveRequest, RemoveRequest,
+    RemoveUpstreamRequest, RemovedRef, RequestFilter, RequestRow, RestoreRefsResponse,
+    ResultFilter, ResultRow, RevokeJoinTokensRequest, RotateCaRequest, RotateCaResponse, Rules,
+    ScrubNodesRequest, SetArchiveRequest, SettleRequest, StatusRequest, StatusResponse,
+    SyncArchiveRequest, VerifyArchiveRequest, VerifyArchiveResponse, VerifyRefsRequest,
+    VerifyRefsResponse, admin_server::Admin as AdminApi,
 };
 use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
 
@@ -32,7 +31,6 @@ use crate::{
     guard::{Consent, Guard},
     privacy,
     progress::{Updates, with_progress},
-    refs::pins::Actor,
     sources::archive,
 };
 
@@ -521,48 +519,6 @@ impl AdminApi for AdminService {
             .lift_purges(&request.get_ref().blobs)
             .await;
         lifted.map(change_response(operator))
-    }
-
-    type PinRefsStream = RefRows;
-
-    async fn pin_refs(
-        &self,
-        request: Request<PinRefsRequest>,
-    ) -> Result<Response<RefRows>, Status> {
-        let operator = operator(&request, Permission::Admin)?;
-        let PinRefsRequest { filter, pin } = request.into_inner();
-        tracing::info!(%operator, ?pin, "an operator pins refs");
-        let is_removal = pin.is_none();
-        let outcomes = match pin {
-            None => {
-                let request = RemovePinsRequest {
-                    filter,
-                    ..RemovePinsRequest::default()
-                };
-                self.admin
-                    .refs
-                    .remove_pins(request, Actor::Operator, false)
-                    .await?
-            }
-            Some(pin) => {
-                let request = AddPinRequest {
-                    filter,
-                    until: pin.until,
-                    note: pin.note,
-                    ..AddPinRequest::default()
-                };
-                self.admin.refs.add_pin(request, Actor::Operator).await?
-            }
-        };
-        let rows = outcomes.map_ok(move |mut outcome| {
-            let mut row = outcome.row.unwrap_or_default();
-            // Callers of this method expect the pin that was removed.
-            if is_removal && let Some(NamedPin { until, note, .. }) = outcome.removed.pop() {
-                row.pin = Some(weir_proto::cluster::Pin { until, note });
-            }
-            row
-        });
-        Ok(Response::new(Box::pin(rows)))
     }
 
     async fn restore_refs(

@@ -94,20 +94,18 @@ impl Round<'_> {
         let locked = self.delete(&sweep.purged).await?;
         let mut rejection = self.delete(&sweep.due).await?;
         self.forget_deleted(&sweep).await?;
-        if self.state.has_deletion_proofs() {
-            let (bucket, listed) = (&self.writer.catalog.bucket, self.check_bucket().await?);
-            rejection = rejection.or(backups::prune(bucket, &listed, oldest).await?);
-            progress.undeleted = marks
-                .reason_to_keep()
-                .map(short_text)
-                .or(rejection.map(short_text));
-        }
+        let (bucket, listed) = (&self.writer.catalog.bucket, self.check_bucket().await?);
+        rejection = rejection.or(backups::prune(bucket, &listed, oldest).await?);
+        progress.undeleted = marks
+            .reason_to_keep()
+            .map(short_text)
+            .or(rejection.map(short_text));
         progress.collected_at = began;
         let obstacle = locked.map(|error| error.to_string()).or(sweep.obstacle);
         if !is_purging || obstacle.is_none() {
             progress.erased_purge = purge;
         }
-        if is_purging && self.state.has_deletion_proofs() {
+        if is_purging {
             let shared = marks.liveness.shared_pieces();
             let shared = (shared > 0)
                 .then(|| format!("{shared} chunks stay, because other archived blobs share them"));
@@ -132,13 +130,7 @@ impl Round<'_> {
             return Ok(sweep);
         }
         let retired = &self.state.archive.as_ref().context(NO_ARCHIVE)?.retired;
-        // Without sequence numbers, later history can go undetected. Only a purge justifies
-        // deleting packs despite that risk.
-        let grace_ends = if self.state.has_deletion_proofs() && marks.unknown.is_none() {
-            oldest
-        } else {
-            0
-        };
+        let grace_ends = if marks.unknown.is_none() { oldest } else { 0 };
         let is_due = |file: &PackFile| retired.get(&file.id).is_some_and(|at| *at <= grace_ends);
         sweep.obstacle = catalog.check_whole().err().map(|error| error.to_string());
         for file in catalog.unreadable.iter() {

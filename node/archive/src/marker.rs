@@ -3,7 +3,7 @@
 //! Garbage collection deletes whatever its own cluster does not need. So a second cluster, such as
 //! one that was restored for a drill, must only read.
 
-use std::{cmp::Ordering, future::ready};
+use std::future::ready;
 
 use anyhow::{Context, bail, ensure};
 use futures::TryStreamExt;
@@ -88,7 +88,7 @@ impl Marker {
     ) -> anyhow::Result<()> {
         let cluster = state.cluster.context("there is no cluster yet")?;
         let marker = Self {
-            weir_archive: version_for(state).max(found.map_or(0, |it| it.weir_archive)),
+            weir_archive: VERSION,
             id,
             cluster: cluster.to_string(),
             e_tag: None,
@@ -128,15 +128,7 @@ pub(super) async fn probe(bucket: &Bucket) -> Result<(), BucketError> {
     }
 }
 
-fn version_for(state: &ClusterState) -> u32 {
-    if state.has_deletion_proofs() {
-        VERSION
-    } else {
-        1
-    }
-}
-
-/// Fails unless this cluster may write to the bucket. Raises the marker's version to the cluster's.
+/// Fails unless this cluster may write to the bucket. Brings the marker's version up to date.
 pub(super) async fn check_owner(
     bucket: &Bucket,
     config: &ArchiveConfig,
@@ -149,14 +141,9 @@ pub(super) async fn check_owner(
     );
     match Marker::read(bucket).await? {
         Some(marker) if marker.id != config.id => bail!("the bucket holds another archive"),
+        Some(marker) if marker.is_owned_by(cluster) && marker.weir_archive == VERSION => Ok(()),
         Some(marker) if marker.is_owned_by(cluster) => {
-            match marker.weir_archive.cmp(&version_for(state)) {
-                Ordering::Equal => Ok(()),
-                Ordering::Less => Marker::write(bucket, Some(&marker), config.id, state).await,
-                Ordering::Greater => bail!(
-                    "the archive was written with a later cluster version; run `weir finalize`"
-                ),
-            }
+            Marker::write(bucket, Some(&marker), config.id, state).await
         }
         Some(marker) => bail!(
             "the archive is read-only, because it belongs to cluster {}; if that cluster is gone, \

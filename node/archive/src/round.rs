@@ -78,7 +78,7 @@ pub(super) async fn check_bucket(
     let state = archive.state();
     marker::check_owner(bucket, config, &state).await?;
     let (listed, merged) = archive.check_history(bucket, config).await?;
-    if let Some(sequence) = merged.filter(|_| state.has_deletion_proofs()) {
+    if let Some(sequence) = merged {
         // Whoever wrote those backups may have deleted packs that this state relies on.
         for step in [ArchiveStep::Settle { sequence }, ArchiveStep::Request] {
             propose(archive, Command::ChangeArchive { step }).await?;

@@ -18,7 +18,7 @@ use weir_state::{
 use crate::{
     Archive,
     backup_format::Seal,
-    backups::{self, Backup, Composer, PinsHash, decisions_hash},
+    backups::{self, Backup, Composer, decisions_hash},
     keys::Inherit,
     round::{RECONFIGURED, REF_BATCH_SIZE, check_bucket, propose},
 };
@@ -44,8 +44,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     while let Some(Turn { state, roles, .. }) = turns.next().await {
         let (applied, started) = (Some(roles.last_applied), Instant::now());
         let has_news = applied != checked || archive.backup_cache.lock().is_newest_lost;
-        // Earlier cluster versions recognize their backups by a time that only rounds record.
-        if has_news && state.archive.is_some() && state.has_deletion_proofs() {
+        if has_news && state.archive.is_some() {
             let saved = task.run(archive.save_changes()).await;
             if let Err(error) = &saved {
                 tracing::debug!(%error, "cannot back up the latest changes; will retry");
@@ -62,26 +61,12 @@ impl Archive {
     pub(super) async fn save_changes(&self) -> anyhow::Result<()> {
         let state = self.state();
         let config = &state.archive.as_ref().context(NO_ARCHIVE)?.config;
-        match self.is_saved(&state).await? {
-            true => Ok(()),
-            false => self.save(config, None).await,
+        let decisions = decisions_hash(&*self.parts.consensus)?;
+        let newest = self.backup_cache.lock().newest();
+        if newest.is_some_and(|(_, saved)| saved.decisions == decisions) {
+            return Ok(());
         }
-    }
-
-    async fn is_saved(&self, state: &ClusterState) -> anyhow::Result<bool> {
-        let Some((_, saved)) = self.backup_cache.lock().newest() else {
-            return Ok(false);
-        };
-        let has_decisions = saved.decisions == decisions_hash(&*self.parts.consensus)?;
-        if !has_decisions || state.has_releases() {
-            return Ok(has_decisions);
-        }
-        // Without a history, only the refs themselves show that a pin was removed.
-        let (mut pins, mut pages) = (PinsHash::default(), self.pages());
-        while let Some(page) = pages.next().await? {
-            page.iter().for_each(|(key, found)| pins.add(key, found));
-        }
-        Ok(pins == saved.pins)
+        self.save(config, None).await
     }
 
     /// Writes a backup, unless its contents would equal those of the newest one. Then records the
@@ -104,7 +89,7 @@ impl Archive {
             round.is_none_or(|round| round == agreed.round),
             "another round of archiving has begun"
         );
-        if state.has_releases() && agreed.signing_key().is_none() {
+        if agreed.signing_key().is_none() {
             self.establish_key(&bucket, Inherit::Everything, false)
                 .await?;
         }
@@ -118,12 +103,7 @@ impl Archive {
         let newest = newest.filter(|(backup, _)| listed.first() == Some(backup));
         let newest = newest.map(|(_, contents)| contents);
 
-        // Earlier cluster versions recognize their backups by the cluster time.
-        let taken_at = if state.has_deletion_proofs() {
-            self.start_of_grace()
-        } else {
-            now
-        };
+        let taken_at = self.start_of_grace();
         let signer = signer_of(&self.state());
         let chain = newest
             .as_ref()
@@ -141,11 +121,9 @@ impl Archive {
                 .unwrap_or_default(),
         );
         let base = chain.links.last().map(|it| it.id.sequence);
-        let applied = self.parts.consensus.roles().last_applied;
-        let name = |contents: &backups::Contents| match (&newest, state.has_deletion_proofs()) {
-            (_, false) => Backup::unnumbered(now, applied),
-            (Some(newest), true) => Ok(Backup::new(id, taken_at, contents.drops(newest))?.on(base)),
-            (None, true) => Backup::new(id, taken_at, !listed.is_empty()),
+        let name = |contents: &backups::Contents| match &newest {
+            Some(newest) => Ok(Backup::new(id, taken_at, contents.drops(newest))?.on(base)),
+            None => Backup::new(id, taken_at, !listed.is_empty()),
         };
         let (
             draft,
@@ -156,9 +134,7 @@ impl Archive {
         ) = backups::compose(composer, &self.parts.spool, name).await?;
         if of_round.as_ref().is_some_and(|it| it.is_forced) || newest.as_deref() != Some(&contents)
         {
-            if state.has_deletion_proofs() {
-                self.reserve(config, round, id).await?;
-            }
+            self.reserve(config, round, id).await?;
             ensure!(signer_of(&self.state()) == signer, RECONFIGURED);
             let tag = draft.upload(&bucket, &backup.name).await?;
             let mut backup_cache = self.backup_cache.lock();

@@ -45,7 +45,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
         let is_pausing = idle.is_some_and(|(request, at): (u64, Instant)| {
             request == agreed.requested && at.elapsed() < IDLE_PAUSE
         });
-        if is_due && !is_pausing && state.has_deletion_proofs() {
+        if is_due && !is_pausing {
             let scrubbed = task.run(archive.scrub_next()).await;
             if let Err(error) = &scrubbed {
                 tracing::debug!(%error, "the scrub of the archive has failed; will retry");

@@ -24,6 +24,9 @@ pub(crate) const READY_PATH: &str = "/readyz";
 pub(crate) const QUORUM_PATH: &str = "/readyz/quorum";
 const FILLED_PATH: &str = "/readyz/filled";
 
+/// The header of `/healthz` that has the newest cluster version of the node's release.
+pub const VERSION_HEADER: &str = "weir-newest-version";
+
 /// Returns `true` for the path of a health check, over HTTP or gRPC.
 pub(crate) fn is_health_check(path: &str) -> bool {
     path.starts_with(READY_PATH) || path == "/healthz" || path.starts_with("/grpc.health.")

@@ -214,6 +214,7 @@ impl RemovalLog {
 #[cfg(test)]
 mod tests {
     use weir_core::{Digest, NodeId};
+    use weir_state::testing::commands::set_refs;
     use weir_state::{
         Command, RefKind, RefValue, Settings,
         history::Author,
@@ -299,15 +300,16 @@ mod tests {
             pushed_by: String::new(),
         };
         let keys = vec![key("missed"), key("logged")];
-        let push = Command::SetRefs {
-            keys: keys.clone(),
-            value,
-        };
+        let push = set_refs(keys.clone(), value);
         consensus.propose(push).await.unwrap();
         let revision = consensus.applied_ref(&keys[0]).unwrap().unwrap().revision;
         let state = consensus.state().borrow().clone();
         let refs = keys.into_iter().map(|key| (key, revision)).collect();
-        let removal = state.attributed(state.removal(refs, "evicted", None), Author::default(), 2);
+        let removal = state.attributed(
+            Command::removal(refs, "evicted", None),
+            Author::default(),
+            2,
+        );
         consensus.propose(removal).await.unwrap();
         append(&log, revision + 1, &["logged", odd, "unwanted"], "evicted");
         let find = async |instance: &str| {

@@ -202,7 +202,7 @@ impl ResultFinder {
             action: action.pack().to_vec().into(),
             instance: caller.instance().into(),
             written_at: self.now(),
-            written_by: self.settings.writer(caller),
+            written_by: caller.connection().identity.with_aliases(),
             tool,
             known_purge: self.settings.newest_purge(),
             ..ActionRecord::default()

@@ -9,7 +9,6 @@ use weir_core::{
 };
 use weir_proto::cluster::ActionRecord;
 use weir_replication::retention::RulesSource;
-use weir_server::listen::caller::Caller;
 use weir_state::{
     BlobPurges, ClusterState, ReadMode, Ref, RefFlags, RefKey, action_records::inlines_purged,
     consensus::Consensus, purges::WrittenResult, push::PushedName,
@@ -106,16 +105,6 @@ impl ClusterSettings {
     /// that its writer had seen.
     pub(crate) fn is_purged(&self, result: WrittenResult<'_>, known: u64) -> bool {
         self.state.borrow().purges.cover(result, known)
-    }
-
-    /// Returns the identity to store with a caller's write. Aliases are included only once the
-    /// cluster version allows it, because nodes of earlier releases could not match them against a
-    /// purge.
-    pub(crate) fn writer(&self, caller: &Caller) -> String {
-        match self.state.borrow().has_releases() {
-            true => caller.connection().identity.with_aliases(),
-            false => caller.identity(),
-        }
     }
 
     /// Returns the revision of the newest removal of results.

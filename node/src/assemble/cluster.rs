@@ -11,7 +11,7 @@ use weir_auth::{
         acme::{Acme, AcmeParts},
     },
 };
-use weir_cluster::raft::{DeferredConsensus, Location, Setup, Standing};
+use weir_cluster::raft::DeferredConsensus;
 use weir_core::{Digest, NodeId, blob::ClusterBlobs, clock::unix_now, disk::RealDisk};
 use weir_net::http2::WindowBudget;
 use weir_replication::{
@@ -30,7 +30,7 @@ use weir_state::{
 use weir_store::LocalStore;
 
 use super::{
-    RaftLifecycle, peer_bytes::PeerMeter, raft_files::RaftFiles, raft_lifecycle, replay,
+    RaftLifecycle, RaftParts, peer_bytes::PeerMeter, peer_port, raft_files::RaftFiles, replay,
     storage::Storage,
 };
 use crate::{
@@ -39,7 +39,7 @@ use crate::{
         marks::{self, MarksParts},
     },
     config::Config,
-    data_dir::{ACME_FILE, CA_FILE, DataDir, ISSUER_KEYS, PURGES, RAFT, REMOVED, STATE},
+    data_dir::{ACME_FILE, CA_FILE, DataDir, ISSUER_KEYS, PURGES, RAFT, REMOVED},
 };
 
 /// This node's handles to the cluster. The services are built from them.
@@ -84,8 +84,8 @@ impl Cluster {
     ) -> anyhow::Result<(Self, RaftLifecycle)> {
         let (identity, store) = (data.identity(), storage.store);
         let me = identity.node;
-        let consensus = DeferredConsensus::new(me, storage.state_cache.clone());
-        let enforced = replay::without_replay(consensus.state(), data, &mut storage.boots)?;
+        let consensus = DeferredConsensus::new(me, storage.state_cache);
+        let enforced = replay::without_replay(consensus.state(), data, &mut storage.raft.boots)?;
         let (key_cache, is_private) = (
             data.path().join(ISSUER_KEYS),
             config.start.is_private(identity),
@@ -107,35 +107,17 @@ impl Cluster {
         let window_budget = config.api.window_budget();
         let dial = peer_meter.dial(peer_tls.dial_within(&window_budget));
 
-        let member = raft_lifecycle::member(config);
         let removal_notice = RemovalNotice::default();
         let (removal_log, removed_refs) = RemovalLog::open(data.subfolder(REMOVED)?);
-        let setup = Setup {
-            cluster: identity.cluster,
-            me,
-            config: config.raft.clone(),
-            location: Location {
-                address: member.peer_address.clone(),
-                seeds: [&config.node.seeds[..], &identity.seeds].concat(),
-            },
-            standing: Standing::new(storage.boots.catch_up()),
-            clock: Arc::new(unix_now),
-            disk: storage.raft_files.disk(),
-            state_dir: data.subfolder(STATE)?,
+        let raft_files = Arc::clone(&storage.raft.files);
+        let raft = RaftParts {
+            storage: storage.raft,
+            deferred: Arc::clone(&consensus),
             dial: dial.clone(),
             removal_notice: removal_notice.clone(),
-            state_cache: storage.state_cache,
             removed_refs,
         };
-        let raft = RaftLifecycle::start(raft_lifecycle::Parts {
-            identity: identity.clone(),
-            member,
-            deferred: Arc::clone(&consensus),
-            boots: storage.boots,
-            files: Arc::clone(&storage.raft_files),
-            log: storage.log,
-            setup,
-        });
+        let raft = RaftLifecycle::start(config, data, raft)?;
 
         let view = view::watch(me, consensus.state());
         let peers = GrpcPeers::new(me, consensus.state(), dial).listening(removal_notice);
@@ -184,7 +166,7 @@ impl Cluster {
             replicated,
             consensus,
             enforced,
-            raft_files: storage.raft_files,
+            raft_files,
             removal_log,
             view,
             peers,
@@ -217,14 +199,7 @@ fn peer_tls(
     client_tls: Option<Arc<Tls>>,
     consensus: &Arc<DeferredConsensus>,
 ) -> anyhow::Result<(Arc<NodeTls>, Arc<NodeCa>)> {
-    let identity = data.identity();
-    let peer_tls = NodeTls::succeeding(
-        config.tls.peer,
-        &data.ca()?,
-        (identity.cluster, identity.node),
-        &identity.former,
-        consensus.state(),
-    )?;
+    let peer_tls = peer_port::tls(config, data, consensus.state())?;
     let ca = NodeCa::new(
         data.path().join(CA_FILE),
         Arc::clone(&peer_tls),

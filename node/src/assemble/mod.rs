@@ -23,7 +23,7 @@ mod cluster;
 mod full_stores;
 mod notices;
 mod peer_bytes;
-mod peer_port;
+pub(crate) mod peer_port;
 mod raft_files;
 mod raft_lifecycle;
 mod replay;
@@ -44,6 +44,7 @@ pub use self::{
     raft_lifecycle::RaftLifecycle,
     services::NodeRoutes,
 };
+pub(crate) use self::{raft_lifecycle::RaftParts, storage::RaftStorage};
 use weir_auth::{
     access::AccessSource,
     tls::{NodeTls, Tls},

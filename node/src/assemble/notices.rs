@@ -13,7 +13,7 @@ use weir_core::{
     text_file,
     types::printable::printable,
 };
-use weir_state::{ClusterState, ClusterVersion, Settings};
+use weir_state::{ClusterState, Settings};
 
 use crate::{
     config::{Config, NodeConfig, StartOptions},
@@ -82,10 +82,7 @@ impl Checks {
     fn run(&self, state: &ClusterState) -> Vec<String> {
         let mut notices = Vec::new();
         let is_public = || Access::read(&state.access.text).is_ok_and(|it| it.is_public_within(""));
-        if self.options.private
-            && state.version >= ClusterVersion::PRIVATE_BY_DEFAULT
-            && is_public()
-        {
+        if self.options.private && state.version.is_finalized() && is_public() {
             notices.push(
                 "WEIR_PRIVATE applies only to a new cluster, and the access rules let anonymous \
                  clients pull; change the rules, or set it to false"

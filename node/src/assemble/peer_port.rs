@@ -1,16 +1,22 @@
 //! Composition of the peer port: its services, and the check that only nodes call them.
 
+use std::sync::Arc;
+
 use axum::{
     extract::{Request, State},
     middleware::{self, Next},
     response::Response,
 };
+use tokio::sync::watch;
 use tonic::{Status, service::Routes};
 use weir_admin::joining::limit::{Joins, limit};
 use weir_auth::{access::Identity, tls::NodeTls};
 use weir_core::NodeId;
 use weir_replication::peer::identity::{self, CLUSTER_KEY, FROM_KEY};
 use weir_server::listen::caller::Connection;
+use weir_state::ClusterState;
+
+use crate::{config::Config, data_dir::DataDir};
 
 /// Path prefix of the only service that machines may call before they are nodes.
 const JOINING: &str = "/weir.cluster.v1.Joining/";
@@ -18,9 +24,20 @@ const JOINING: &str = "/weir.cluster.v1.Joining/";
 /// Path prefix of the ACME service, whose responses contain private keys.
 const ACME: &str = "/weir.cluster.v1.Acme/";
 
+/// Creates the TLS state for the connections between nodes.
+pub(crate) fn tls(
+    config: &Config,
+    data: &DataDir,
+    state: watch::Receiver<Arc<ClusterState>>,
+) -> anyhow::Result<Arc<NodeTls>> {
+    let identity = data.identity();
+    let ids = (identity.cluster, identity.node);
+    NodeTls::succeeding(config.tls.peer, &data.ca()?, ids, &identity.former, state)
+}
+
 /// Restricts `services` to cluster nodes, and checks that each caller's stated ID matches its
 /// certificate.
-pub(super) fn for_nodes(services: Routes) -> Routes {
+pub(crate) fn for_nodes(services: Routes) -> Routes {
     let router = services.into_axum_router();
     let joins = Joins::default();
     Routes::from(router.layer(middleware::from_fn_with_state(joins, check_node))).prepare()

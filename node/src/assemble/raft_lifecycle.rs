@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 use tracing::{debug, error, info, warn};
 use weir_admin::joining::token_name;
 use weir_cluster::raft::{
-    Barred, CatchUp, DeferredConsensus, Divergence, LogStore, RaftConsensus, Setup, Standing,
+    Barred, CatchUp, DeferredConsensus, Divergence, Location, RaftConsensus, Setup, Standing,
     StartError,
 };
 use weir_core::{
@@ -16,14 +16,20 @@ use weir_core::{
     clock::unix_now,
     task::{spawn, spawn_blocking},
 };
+use weir_replication::peer::{dial::Dial, identity::RemovalNotice};
 use weir_state::{
-    Command, Member, MemberStatus, Response, consensus::Consensus, membership::Start,
+    Command, Member, MemberStatus, Response,
+    consensus::{Consensus, RemovedRefsSink},
+    membership::Start,
 };
 
-use super::raft_files::{self, RaftFiles};
+use super::{
+    raft_files::{self, RaftFiles},
+    storage::RaftStorage,
+};
 use crate::{
     config::{Addresses, Config},
-    data_dir::{Boots, DataDirError, Founding, Identity, Origin},
+    data_dir::{Boots, DataDir, DataDirError, Founding, Identity, Origin, STATE},
 };
 
 /// Pause before retrying the announcement of this start, for example while the cluster has no
@@ -31,15 +37,13 @@ use crate::{
 const ANNOUNCE_RETRY: Duration = Duration::from_secs(1);
 
 /// Inputs of a [`RaftLifecycle`].
-pub(super) struct Parts {
-    pub(super) identity: Identity,
-    pub(super) member: Member,
+pub(crate) struct RaftParts {
+    pub(crate) storage: RaftStorage,
     /// Receives each Raft instance once it has started.
-    pub(super) deferred: Arc<DeferredConsensus>,
-    pub(super) boots: Boots,
-    pub(super) files: Arc<RaftFiles>,
-    pub(super) log: LogStore,
-    pub(super) setup: Setup,
+    pub(crate) deferred: Arc<DeferredConsensus>,
+    pub(crate) dial: Dial,
+    pub(crate) removal_notice: RemovalNotice,
+    pub(crate) removed_refs: RemovedRefsSink,
 }
 
 /// The part of a node's start that continues in the background.
@@ -58,17 +62,37 @@ pub struct RaftLifecycle {
 
 impl RaftLifecycle {
     /// Starts Raft in the background.
-    pub(super) fn start(parts: Parts) -> Self {
-        Self {
-            identity: parts.identity,
-            member: parts.member,
+    pub(crate) fn start(config: &Config, data: &DataDir, parts: RaftParts) -> anyhow::Result<Self> {
+        let RaftStorage { files, log, boots } = parts.storage;
+        let identity = data.identity().clone();
+        let member = member(config);
+        let setup = Setup {
+            cluster: identity.cluster,
+            me: identity.node,
+            config: config.raft.clone(),
+            location: Location {
+                address: member.peer_address.clone(),
+                seeds: [&config.node.seeds[..], &identity.seeds].concat(),
+            },
+            standing: Standing::new(boots.catch_up()),
+            clock: Arc::new(unix_now),
+            disk: files.disk(),
+            state_dir: data.subfolder(STATE)?,
+            dial: parts.dial,
+            removal_notice: parts.removal_notice,
+            state_cache: parts.deferred.state_cache(),
+            removed_refs: parts.removed_refs,
+        };
+        Ok(Self {
+            identity,
+            member,
             deferred: parts.deferred,
-            start: parts.boots.start().clone(),
-            boots: Arc::new(Mutex::new(parts.boots)),
-            files: parts.files,
-            raft: spawn(RaftConsensus::start(parts.setup.clone(), parts.log)),
-            setup: parts.setup,
-        }
+            start: boots.start().clone(),
+            boots: Arc::new(Mutex::new(boots)),
+            files,
+            raft: spawn(RaftConsensus::start(setup.clone(), log)),
+            setup,
+        })
     }
 
     /// Waits for Raft to start, checks in, founds the cluster if this is its first node, and
@@ -203,7 +227,7 @@ async fn found_cluster(
 }
 
 /// Builds this node's row of the node table from its configuration.
-pub(super) fn member(config: &Config) -> Member {
+fn member(config: &Config) -> Member {
     let node = &config.node;
     let Addresses {
         client,

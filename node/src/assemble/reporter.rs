@@ -108,6 +108,7 @@ impl Reporter {
             unkept_pushes: self.dropped_pushes.load(Relaxed),
             withdrawn_refs: self.retention.removed_refs(),
             newest_version: ClusterVersion::NEWEST,
+            cluster_version: self.consensus.state().borrow().version,
             up_seconds: self.started.elapsed().as_secs(),
             unix_seconds: unix_now(),
             certificate: self.client_tls.as_ref().map(|tls| tls.report()),

@@ -16,27 +16,38 @@ use crate::{
 
 /// The open files of a node, apart from the refs, which Raft opens in the background.
 pub(super) struct Storage {
-    pub(super) raft_files: Arc<RaftFiles>,
+    pub(super) raft: RaftStorage,
     /// The last known cluster state.
     pub(super) state_cache: StateCache,
+    pub(super) store: Arc<LocalStore>,
+}
+
+/// The open files that Raft needs.
+pub(crate) struct RaftStorage {
+    pub(super) files: Arc<RaftFiles>,
     pub(super) log: LogStore,
     pub(super) boots: Boots,
-    pub(super) store: Arc<LocalStore>,
 }
 
 impl Storage {
     pub(super) async fn open(config: &Config, data: &DataDir) -> anyhow::Result<Self> {
         // Open the Raft files first, since that frees space on a full disk.
-        let (raft_files, state_cache, log) = RaftFiles::open(data).await?;
-        let boots = begin_boot(data, &log)?;
+        let (raft, state_cache) = RaftStorage::open(data).await?;
         let store = open_store(config, data).await?;
         Ok(Self {
-            raft_files,
+            raft,
             state_cache,
-            log,
-            boots,
             store,
         })
+    }
+}
+
+impl RaftStorage {
+    /// Opens the files, and records this boot. Also returns the last known cluster state.
+    pub(crate) async fn open(data: &DataDir) -> anyhow::Result<(Self, StateCache)> {
+        let (files, state_cache, log) = RaftFiles::open(data).await?;
+        let boots = begin_boot(data, &log)?;
+        Ok((Self { files, log, boots }, state_cache))
     }
 }
 
@@ -66,5 +77,6 @@ async fn open_store(config: &Config, data: &DataDir) -> anyhow::Result<Arc<Local
     let opened = spawn_blocking(open).await?;
     let store = opened.context("cannot open the blob store")?;
     store.limit_index(index_bytes);
+    store.enable_compression();
     Ok(store)
 }

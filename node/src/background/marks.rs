@@ -189,8 +189,7 @@ impl Follower {
                 pins_after: None,
             });
         }
-        let has_new_pin =
-            state.has_deletion_proofs() && position.pins != Some(state.retention.pinned);
+        let has_new_pin = position.pins != Some(state.retention.pinned);
         (self.was_disconnected || has_new_pin).then_some(Missed {
             pushes_after: if self.was_disconnected {
                 position.pushes
@@ -217,10 +216,8 @@ impl Follower {
         let Some(missed) = self.missed(&state) else {
             return Ok(());
         };
-        let pins = state
-            .has_deletion_proofs()
-            .then_some(state.retention.pinned);
-        let has_pins = pins.is_none() || pins != missed.pins_after;
+        let pins = Some(state.retention.pinned);
+        let has_pins = pins != missed.pins_after;
         let has_pushes = missed.pushes_after != Some(u64::MAX);
         let fetched_blobs = self.parts.repair.report().fetched_blobs;
         if has_pins || (has_pushes && !state.retention.rules.text.is_empty()) {

@@ -28,7 +28,7 @@ use weir_replication::{
     retention::RetentionAdmin,
 };
 use weir_state::{
-    ClusterVersion, Command,
+    Command,
     consensus::{Consensus, cluster_now},
     placement::view::View,
 };
@@ -184,7 +184,7 @@ async fn request_passes_while_full(
 }
 
 /// Applies changes of the cluster state to the store: the lease and scrub settings, instance
-/// shares, the current retention pass, and whether compression is allowed.
+/// shares, and the current retention pass.
 async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn Consensus>) {
     let mut states = consensus.state();
     let mut access = None;
@@ -199,15 +199,11 @@ async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn 
         }
         if state.members.contains_key(&me) {
             let pass = state.retention.reached.get(&me);
-            if state.has_retention() {
-                store.expect_retention_passes();
-            }
+
             store.set_retention_pass(pass.copied().unwrap_or(0));
             store.set_kept_text(kept_text(&state.retention));
         }
-        if state.version >= ClusterVersion::COMPRESSION {
-            store.enable_compression();
-        }
+
         store.set_scrub_interval(Duration::from_secs(settings.scrub_seconds.into()));
         store.set_lease(Lease::of(settings.lease_seconds));
         if store.lacks_retention() && state.retention.changed == state.retention.covered {

@@ -76,13 +76,13 @@ pub(super) mod tests {
             pushed_by: String::new(),
         };
         let keys = vec![key.clone()];
-        let revision = apply(&consensus, Command::SetRefs { keys, value }).await;
+        let revision = apply(&consensus, set_refs(keys, value)).await;
         let pin = Some(Pin {
             until: None,
             note: String::new(),
         });
         let refs = vec![(key, revision)];
-        apply(&consensus, Command::PinRefs { refs, pin }).await;
+        apply(&consensus, pin_refs(refs, pin)).await;
         consensus
     }
 

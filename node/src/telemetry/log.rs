@@ -119,10 +119,10 @@ pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
     }
 }
 
-/// Suppresses openraft's errors from now on, because Raft is being stopped. Its tasks do not wait
-/// for each other, and the last ones would log errors because the others are gone.
-pub fn raft_ends() {
-    RAFT_IS_STOPPING.store(true, Ordering::Relaxed);
+/// Suppresses openraft's errors while Raft is being stopped. Its tasks do not wait for each other,
+/// and the last ones would log errors because the others are gone.
+pub fn set_raft_stopping(is_stopping: bool) {
+    RAFT_IS_STOPPING.store(is_stopping, Ordering::Relaxed);
 }
 
 /// Returns a filter that drops openraft's errors once `ended` is set, and passes all other events.

@@ -14,7 +14,8 @@ use weir_replication::{
     retention::{RetentionParts, RetentionTask},
     testing::{TestCluster, TestNode},
 };
-use weir_state::{Command, Ref, RefKey, RefKind, Settings, consensus::Consensus};
+use weir_state::testing::commands::set_refs;
+use weir_state::{Ref, RefKey, RefKind, Settings, consensus::Consensus};
 
 use crate::{
     asset::{push, uris},
@@ -90,7 +91,7 @@ impl Cluster {
         let mut value = self.applied(name).unwrap().value;
         value.pushed_at = 0;
         let keys = vec![key(name)];
-        let command = Command::SetRefs { keys, value };
+        let command = set_refs(keys, value);
         self.consensus.propose(command).await.unwrap();
     }
 

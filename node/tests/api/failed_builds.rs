@@ -3,6 +3,7 @@
 
 use weir_core::Digest;
 use weir_reapi::inspect::testing::artifact_message;
+use weir_state::testing::commands::set_refs;
 use weir_state::{Command, consensus::Consensus, refs::artifact_name::PREFIX};
 
 use crate::{
@@ -40,7 +41,7 @@ async fn forget_flags(server: &Server) {
         let (keys, value) = (vec![key], found.value);
         server
             .consensus
-            .propose(Command::SetRefs { keys, value })
+            .propose(set_refs(keys, value))
             .await
             .unwrap();
     }

@@ -164,7 +164,7 @@ async fn a_space_can_be_cleared_and_forgets_what_is_old() {
         instance: Some("kv/a".into()),
         ..ResultFilter::default()
     };
-    let clear = Command::PurgeResults { results };
+    let clear = Command::PurgeResultsAt { results, at: 0 };
     server.consensus.propose(clear).await.unwrap();
     assert_eq!(get(&server, "/kv/a/x").await, None);
     assert_eq!(get(&server, "/kv/b/x").await.unwrap(), "b");

@@ -14,6 +14,7 @@ use weir_proto::{
 use weir_state::{
     Command, Pin, Ref, RefKey, RefKind, Response, Settings, consensus::Consensus, push::Block,
 };
+use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use self::Version::{OneFour, OneSix};
 use crate::{
@@ -217,7 +218,7 @@ async fn apply(server: &Server, command: Command) {
 async fn remove_all(server: &Server) {
     let refs = rows(server).await.into_iter();
     let refs = refs.map(|(key, found)| (key, found.revision)).collect();
-    let removal = server.consensus.state().borrow().removal(refs, "", None);
+    let removal = Command::removal(refs, "", None);
     apply(server, removal).await;
 }
 
@@ -230,7 +231,7 @@ async fn pin(server: &Server, key: RefKey) {
         .revision;
     let (until, note) = (None, String::new());
     let (refs, pin) = (vec![(key, revision)], Some(Pin { until, note }));
-    apply(server, Command::PinRefs { refs, pin }).await;
+    apply(server, pin_refs(refs, pin)).await;
 }
 
 async fn block(server: &Server, key: RefKey, target: Digest) {
@@ -304,7 +305,7 @@ async fn refs_that_an_earlier_release_stored_under_both_names_act_as_one() {
         let value = rows(&server).await.remove(0).1.value;
         first.push(&server, "", rebuilt).await;
         let keys = vec![second.key("")];
-        apply(&server, Command::SetRefs { keys, value }).await;
+        apply(&server, set_refs(keys, value)).await;
         assert_eq!(first.pull(&server, "").await, Ok(wire(rebuilt)));
         assert_eq!(second.pull(&server, "").await, Ok(wire(imported)));
 

@@ -23,8 +23,7 @@ use weir_replication::{
     testing::{Faults, FaultyPeers, TestCluster},
 };
 use weir_state::{
-    ClusterState, ClusterVersion, Command, ContentHash, Settings, consensus::Consensus,
-    testing::MemoryConsensus,
+    ClusterState, Command, ContentHash, Settings, consensus::Consensus, testing::MemoryConsensus,
 };
 
 use crate::{
@@ -39,8 +38,6 @@ struct Gateway {
     channel: Channel,
     blobs: Chunked,
     consensus: Arc<MemoryConsensus>,
-    /// The cluster state as the chunking layer sees it.
-    state: watch::Sender<Arc<ClusterState>>,
     stores: BTreeMap<NodeId, MemoryStore>,
     peers: FaultyPeers,
 }
@@ -52,9 +49,10 @@ impl Gateway {
 
     async fn with(config: ApiConfig, rules: &str) -> Self {
         let nodes = TestCluster::new(3, Settings::default());
-        let (mut node, state) = (nodes.node(NodeId(1)), watch::Sender::new(nodes.state()));
+        let mut node = nodes.node(NodeId(1));
+        let (_, state) = watch::channel(nodes.state());
         let below = Arc::new(node.replicated.clone());
-        node.blobs = Chunked::new(below, state.subscribe(), config.chunking_config());
+        node.blobs = Chunked::new(below, state, config.chunking_config());
         let parts = port_of(&nodes, &node, config);
         let (
             blobs,
@@ -70,7 +68,6 @@ impl Gateway {
             channel,
             blobs,
             consensus,
-            state,
             stores,
             peers,
         }
@@ -357,7 +354,7 @@ async fn a_reader_is_offered_both_calls_and_stores_nothing() {
 }
 
 #[tokio::test]
-async fn chunking_needs_the_cluster_version_and_the_setting() {
+async fn chunking_can_be_turned_off() {
     let data = sample(1, 2 * MIB);
     let check_off = async |gateway: &Gateway| {
         assert_eq!(gateway.announced().await, None);
@@ -372,10 +369,6 @@ async fn chunking_needs_the_cluster_version_and_the_setting() {
     check_off(&Gateway::with(config, "").await).await;
 
     let gateway = Gateway::start().await;
-    let set = |version| (gateway.state).send_modify(|it| Arc::make_mut(it).version = version);
-    set(ClusterVersion(6));
-    check_off(&gateway).await;
-    set(ClusterVersion::CHUNKING);
     let expected = FastCdc2020Params {
         avg_chunk_size_bytes: 256 << 10,
         seed: 0,

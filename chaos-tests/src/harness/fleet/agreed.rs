@@ -10,8 +10,8 @@ use weir_admin::guard::Consent;
 use weir_proto::{
     asset::push_client::PushClient,
     cluster::{
-        GetAccessRequest, GetRetentionRequest, Pin, PinRefsRequest, RefFilter, RefRow, Rules,
-        SettleRequest, admin_client::AdminClient,
+        AddPinRequest, GetAccessRequest, GetRetentionRequest, RefFilter, RefRow, Rules,
+        SettleRequest, admin_client::AdminClient, pins_client::PinsClient,
     },
 };
 
@@ -65,12 +65,12 @@ impl Fleet {
         self.events.enter("state changes", detail);
         let client = self.endpoint(number)?;
         let push = requests::push(&[&uri], Digest::of(b""));
-        let pin = PinRefsRequest {
+        let pin = AddPinRequest {
             filter: Some(RefFilter {
                 uri: uri.clone(),
                 ..RefFilter::default()
             }),
-            pin: Some(Pin::default()),
+            ..AddPinRequest::default()
         };
         let settings = vec![format!("scrub.every={}d", 100 + serial)];
         let text = format!("# {uri}\n[[rule]]\nwho = \"anyone\"\nmay = \"admin\"\n");
@@ -78,7 +78,8 @@ impl Fleet {
             self.with_admin(number, CALLS_TIMEOUT, async |mut admin| {
                 let mut client = PushClient::new(client.connect().await?);
                 client.push_blob(push.clone()).await?;
-                let pinned = admin.pin_refs(pin.clone()).await?.into_inner();
+                let mut pins = PinsClient::connect(self.node(number).own_admin.clone()).await?;
+                let pinned = pins.add_pin(pin.clone()).await?.into_inner();
                 pinned.try_collect::<Vec<_>>().await?;
                 let (settings, text) = (settings.clone(), text.clone());
                 admin

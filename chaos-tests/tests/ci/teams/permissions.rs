@@ -69,7 +69,7 @@ const ROUTES: &[(Scope, Level, &str)] = &[
     (Cluster, Pull, "Admin Status Plan ListResults GetRetention
          GET:/metrics GET:/ui/dashboard GET:/ui/search"),
     (Cluster, Admin, "Admin CreateJoinToken RevokeJoinTokens RotateCa Drain Remove Relabel Settle Apply RemoveRefs
-         RestoreRefs PinRefs ReadBlobs PurgeBlobs ListPurges LiftPurges PurgeResults SetRetention
+         RestoreRefs ReadBlobs PurgeBlobs ListPurges LiftPurges PurgeResults SetRetention
          PlanRetention GetAccess SetAccess GetTokens EditTokens Scrub Finalize Tail Diagnostics
          AddUpstream RemoveUpstream ListUpstreams GetArchive SetArchive RemoveArchive SyncArchive
          VerifyArchive VerifyRefs History Revert Blocks

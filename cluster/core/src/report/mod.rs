@@ -83,6 +83,8 @@ pub struct Report {
     pub version: String,
     /// The newest cluster version that the node's release supports.
     pub newest_version: ClusterVersion,
+    /// The cluster version of the node's applied state. Release 1.4.0 does not report it.
+    pub cluster_version: ClusterVersion,
     pub repair: RepairReport,
     pub scrub: ScrubReport,
     /// Client traffic since the node started.
@@ -102,8 +104,7 @@ pub struct Report {
     pub acme_domains: Vec<String>,
     /// The ACME domains for which the node has no valid certificate.
     pub untrusted_domains: Vec<String>,
-    /// `true` while the node runs a purge's search for chunks. Releases that do not support
-    /// [`ClusterVersion::TEAMS`] do not report it.
+    /// `true` while the node runs a purge's search for chunks.
     pub searches_chunks: bool,
 }
 

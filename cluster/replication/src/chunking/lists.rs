@@ -97,9 +97,7 @@ impl Chunked {
 
     pub(super) async fn record(&self, blob: BlobHash, access: Access) -> Result<ListRecord, Error> {
         let key = ListRecord::key(blob);
-        if self.has_no_records().await {
-            return Err(Error::NotFound(key));
-        }
+
         ListRecord::decode(key, &self.read_part(key, access).await?)
     }
 

@@ -3,6 +3,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
+use super::is_chunkable;
 use weir_core::{
     Digest, Error,
     blob::{Copies, Lease, SMALL_BLOB_BYTES, batches_by_size},
@@ -33,7 +34,7 @@ impl Chunked {
     /// Returns the chunks of a blob, after confirming each on a write quorum and renewing its
     /// lease. Returns `None` if the blob is not stored as chunks, or if a part cannot be confirmed.
     pub async fn split(&self, blob: Digest, lease: Lease) -> Result<Option<Vec<Digest>>, Error> {
-        if !self.may_be_chunked(blob) {
+        if !is_chunkable(blob) {
             return Ok(None);
         }
         let record = [ListRecord::key(blob)];
@@ -53,10 +54,7 @@ impl Chunked {
         lease: Lease,
     ) -> Result<Vec<u32>, Error> {
         // A node of a release without chunking would reject the whole request because of a record.
-        let records = self
-            .candidates(&candidates)
-            .into_iter()
-            .map(ListRecord::key);
+        let records = chunkable(&candidates).into_iter().map(ListRecord::key);
         let queried: Vec<_> = digests.iter().copied().chain(records).collect();
         let mut missing = self.inner.find_missing(&queried, lease).await?;
         let absent = select(&queried, &missing);

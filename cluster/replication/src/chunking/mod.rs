@@ -48,7 +48,7 @@ use weir_core::{
     blob::{ChunkList, ClusterBlobs, Lease, ListRecord},
     types::key::BlobKind,
 };
-use weir_state::{ClusterState, ClusterVersion, consensus::Consensus};
+use weir_state::{ClusterState, consensus::Consensus};
 
 pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES, chunk_lengths};
 use self::lists::ListCache;
@@ -145,28 +145,12 @@ impl Chunked {
         }
     }
 
-    /// Returns `true` if the cluster version allows chunked blobs.
-    #[must_use]
-    pub fn is_available(&self) -> bool {
-        self.state.borrow().version >= ClusterVersion::CHUNKING
-    }
-
     #[must_use]
     pub fn counters(&self) -> ChunkCounters {
         ChunkCounters {
             uploaded_bytes: self.shared.uploaded_bytes.load(Ordering::Relaxed),
             new_bytes: self.shared.new_bytes.load(Ordering::Relaxed),
         }
-    }
-
-    /// Returns `true` if the cluster may contain chunk list records. A node that has just joined
-    /// does not know the cluster version yet, and must not report a chunked blob as absent.
-    fn may_have_records(&self) -> bool {
-        self.is_available() || self.state.borrow().version == ClusterVersion::default()
-    }
-
-    fn may_be_chunked(&self, blob: Digest) -> bool {
-        is_chunkable(blob) && self.may_have_records()
     }
 
     /// Fails unless the nodes can make space for a blob of this size whose parts are spread over
@@ -190,14 +174,7 @@ impl Chunked {
     #[must_use]
     pub fn should_chunk(&self, blob: Digest) -> bool {
         let is_large = self.config.above_bytes.is_some_and(|it| blob.size > it);
-        is_large && self.may_be_chunked(blob) && self.is_available()
-    }
-
-    /// Returns those of `blobs` that may be stored as chunks, sorted and without duplicates.
-    fn candidates<'a>(&self, blobs: impl IntoIterator<Item = &'a Digest>) -> Vec<Digest> {
-        let mut candidates = chunkable(blobs);
-        candidates.retain(|_| self.may_have_records());
-        candidates
+        is_large && is_chunkable(blob)
     }
 
     fn unfinished_lease(&self) -> Lease {

@@ -200,13 +200,11 @@ impl Chunked {
     /// Returns `true` if this gateway records the progress of interrupted uploads of the blob.
     #[must_use]
     pub fn records_progress(&self, blob: Digest) -> bool {
-        self.config.above_bytes.is_some() && self.is_available() && self.may_have_progress(blob)
+        self.config.above_bytes.is_some() && self.may_have_progress(blob)
     }
 
     fn may_have_progress(&self, blob: Digest) -> bool {
-        blob.size <= MAX_CHUNKED_BYTES
-            && blob.space.kind == BlobKind::Cas
-            && self.may_have_records()
+        blob.size <= MAX_CHUNKED_BYTES && blob.space.kind == BlobKind::Cas
     }
 
     /// Records the first bytes of an interrupted upload that was not chunked, in the background.

@@ -6,6 +6,7 @@ use std::{
     sync::Arc,
 };
 
+use super::{chunkable, is_chunkable};
 use async_trait::async_trait;
 use bytes::Bytes;
 use weir_core::{
@@ -82,7 +83,7 @@ fn all_digests(parts: &[Parts]) -> Vec<Digest> {
 #[async_trait]
 impl ClusterBlobs for Chunked {
     async fn mark(&self, blobs: &[Digest], pass: u32) -> Result<MarkOutcome, Error> {
-        let candidates = self.candidates(blobs);
+        let candidates = chunkable(blobs);
         let records = candidates.iter().map(|blob| ListRecord::key(*blob));
         let both: Vec<_> = blobs.iter().copied().chain(records).collect();
         let mut marked = self.inner.mark(&both, pass).await?;
@@ -115,7 +116,7 @@ impl ClusterBlobs for Chunked {
     }
 
     async fn presence(&self, mut blobs: BTreeSet<Digest>) -> Presence {
-        let candidates = self.candidates(&blobs);
+        let candidates = chunkable(&blobs);
         blobs.extend(candidates.iter().map(|blob| ListRecord::key(*blob)));
         let mut presence = self.inner.presence(blobs).await;
         // Maps each blob that has a record but no whole copy to the record's idle time. Chunks are
@@ -157,7 +158,7 @@ impl ClusterBlobs for Chunked {
             (copies.iter()).any(|copy| matches!(copy.idle_seconds, Ok(Some(_))))
         };
         let whole = self.inner.locate(blob).await;
-        if has_copy(&whole) || !self.may_be_chunked(blob) {
+        if has_copy(&whole) || !is_chunkable(blob) {
             return whole;
         }
         let record = self.inner.locate(ListRecord::key(blob)).await;
@@ -169,7 +170,7 @@ impl ClusterBlobs for Chunked {
     }
 
     async fn stored_as(&self, blobs: &[Digest]) -> Result<HashMap<Digest, Arc<ChunkList>>, Error> {
-        let mut candidates = self.candidates(blobs);
+        let mut candidates = chunkable(blobs);
         let records = candidates.iter().map(|blob| ListRecord::key(*blob));
         let found = self.inner.presence(records.collect()).await.idle;
         candidates.retain(|blob| found.contains_key(&ListRecord::key(*blob)));
@@ -185,7 +186,7 @@ impl ClusterBlobs for Chunked {
 
     async fn peek(&self, blob: Digest) -> Result<BlobStream, Error> {
         let whole = self.inner.peek(blob);
-        if !self.may_be_chunked(blob) {
+        if !is_chunkable(blob) {
             return whole.await;
         }
         let chunked = Box::pin(self.peek_chunked(blob));
@@ -194,7 +195,7 @@ impl ClusterBlobs for Chunked {
 
     async fn peek_whole(&self, blob: Digest) -> Result<Bytes, Error> {
         let whole = self.inner.peek_whole(blob);
-        if !self.may_be_chunked(blob) {
+        if !is_chunkable(blob) {
             return whole.await;
         }
         let chunked = Box::pin(async { collect(self.peek_chunked(blob).await?).await });
@@ -203,7 +204,7 @@ impl ClusterBlobs for Chunked {
 
     async fn peek_batch(&self, blobs: &[Digest]) -> HashMap<Digest, Bytes> {
         let mut read = self.inner.peek_batch(blobs).await;
-        for blob in self.candidates(blobs) {
+        for blob in chunkable(blobs) {
             if !read.contains_key(&blob)
                 && let Ok(stream) = self.peek_chunked(blob).await
                 && let Ok(bytes) = collect(stream).await

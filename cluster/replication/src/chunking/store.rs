@@ -75,9 +75,7 @@ impl Chunked {
 
     async fn size_in_record(&self, blob: BlobHash) -> Result<u64, Error> {
         let key = ListRecord::key(blob);
-        if self.has_no_records().await {
-            return Err(Error::NotFound(key));
-        }
+
         // Most lookups that reach this point are misses, which `size_of` detects much faster than a
         // read.
         let size = self.inner.size_of(key.into()).await?;

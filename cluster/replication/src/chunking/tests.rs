@@ -25,14 +25,7 @@ impl Cluster {
     fn new() -> Self {
         let network = Network::new(&["a", "b", "c", "a"]);
         let state = watch::Sender::new(Arc::new(ClusterState::clone(network.view().state())));
-        let cluster = Self { network, state };
-        cluster.set_version(ClusterVersion::CHUNKING);
-        cluster
-    }
-
-    fn set_version(&self, version: ClusterVersion) {
-        let set = |state: &mut Arc<ClusterState>| Arc::make_mut(state).version = version;
-        self.state.send_modify(set);
+        Self { network, state }
     }
 
     /// Returns a gateway on node `id` with an empty list cache.
@@ -333,7 +326,7 @@ mod slow {
 
     #[tokio::test]
     #[ignore = "slow"]
-    async fn uploads_stay_whole_before_the_cluster_version_and_without_memory() {
+    async fn uploads_stay_whole_without_memory() {
         let cluster = Cluster::new();
         let gateway = cluster.gateway_with(1, upload::MEMORY_BYTES);
         let is_stored_whole = async |seed| {
@@ -341,10 +334,6 @@ mod slow {
             assert!(read(&gateway, blob).await.unwrap() == sample(seed, 5 * MIB));
             !cluster.network.holders(blob).is_empty()
         };
-        cluster.set_version(ClusterVersion(ClusterVersion::CHUNKING.0 - 1));
-        assert!(is_stored_whole(1).await);
-        cluster.set_version(ClusterVersion::CHUNKING);
-        assert!(is_stored_whole(1).await);
         assert!(!is_stored_whole(2).await);
         let _slow = begin(&gateway, Digest::of(&sample(3, 2 * MIB))).await;
         assert!(is_stored_whole(4).await);

@@ -12,6 +12,7 @@ use std::{
     sync::{Arc, OnceLock, atomic::Ordering},
 };
 
+use super::is_chunkable;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{
@@ -68,7 +69,7 @@ impl Chunked {
         if self.is_purged(blob) {
             return Ok(Put::Present);
         }
-        if !self.may_be_chunked(blob) || !self.is_available() || self.is_suspended() {
+        if !is_chunkable(blob) || self.is_suspended() {
             return self.inner.put(blob).await;
         }
         if self.split(blob, self.lease()).await?.is_some() {

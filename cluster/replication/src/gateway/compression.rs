@@ -13,7 +13,7 @@ use weir_core::{
     blob::{CheckedFrame, Verified},
     blocking,
 };
-use weir_state::{ClusterVersion, placement::view::View};
+use weir_state::placement::view::View;
 
 use super::{GatewayState, framing::Part};
 
@@ -35,11 +35,10 @@ pub(super) fn permits() -> Arc<Semaphore> {
 pub(super) fn is_on(gateway: &GatewayState, view: &View) -> bool {
     let state = view.state();
     let is_useful = || gateway.local.compresses() && gateway.compressors.available_permits() > 0;
-    state.version >= ClusterVersion::COMPRESSION
-        && match view.is_alone() {
-            true => gateway.local.writes_slowly() && is_useful(),
-            false => state.settings.compress_between_zones || is_useful(),
-        }
+    match view.is_alone() {
+        true => gateway.local.writes_slowly() && is_useful(),
+        false => state.settings.compress_between_zones || is_useful(),
+    }
 }
 
 /// Attaches compressed frames to each of the small blobs that is compressible.

@@ -292,12 +292,7 @@ impl GrpcPeers {
             frames: true,
             ..request
         };
-        let blob_of = |item: Item| match item.frames {
-            Some(frames) => frames_of(frames),
-            None if item.data.is_empty() => Vec::new(),
-            // A node of an earlier version returns plain data instead of frames.
-            None => vec![Frame::Plain(item.data)],
-        };
+        let blob_of = |item: Item| item.frames.map(frames_of).unwrap_or_default();
         self.batch(to, deadline, digests, request, blob_of).await
     }
 }

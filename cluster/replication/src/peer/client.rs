@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::TryStreamExt;
 use weir_core::blob::Lease;
 use weir_proto::cluster::{
     GetBatchRequest, GetRequest, LackingRequest, ListRequest, OfferRequest, ReportRequest,
@@ -20,7 +20,7 @@ use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
         BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, ScanPage,
-        SlotQuery, Summaries, Verified, Version, verify_stream,
+        SlotQuery, Summaries, Verified, Version,
     },
     types::{digest::pack, key::ActionKey},
 };
@@ -272,12 +272,12 @@ impl Peers for GrpcPeers {
         let mut frames = self
             .stream(to, STEP_DEADLINE, Traffic::Bulk, message)
             .await?;
-        let Some(first) = frames.try_next().await? else {
-            return Ok(());
-        };
-        // The node runs an older release, and sends its stored frames instead of verifying them.
-        let frames = stream::iter([Ok(first)]).chain(frames).boxed();
-        verify_stream(digest, Frame::decompress_stream(digest, frames)).await
+        match frames.try_next().await? {
+            None => Ok(()),
+            Some(_) => Err(Error::Internal(format!(
+                "node {to} sent a blob that it was to verify"
+            ))),
+        }
     }
 
     async fn verify_batch(
@@ -291,8 +291,6 @@ impl Peers for GrpcPeers {
         };
         let verified = self.items(to, STEP_DEADLINE, Traffic::Bulk, digests, message, drop);
         match verified.await? {
-            // The node runs an older release, which has seen an empty batch.
-            none if none.is_empty() => Ok(super::verify_each(self, to, digests).await),
             all if all.len() == digests.len() => Ok(all),
             some => Err(miscounted(to, some.len(), digests.len())),
         }

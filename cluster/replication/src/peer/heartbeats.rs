@@ -1,6 +1,6 @@
 //! Tells the caller of a slow read that it is making progress, by sending empty messages.
 //!
-//! The caller then neither hedges nor times out. Nodes of earlier releases skip such messages.
+//! The caller then neither hedges nor times out.
 
 use std::{task::Poll, time::Duration};
 

@@ -1,9 +1,8 @@
 //! Client and server side of the `NewestResult` call. Concurrent lookups share one call, and so do
 //! concurrent proposals.
 //!
-//! A response may cover only the first few actions: because it has reached its size limit, because
-//! a record cannot be read, or because the peer runs an earlier release that ignores all but the
-//! first. The client then requests each remaining action in a separate call.
+//! A response may cover only the first few actions: because it has reached its size limit, or
+//! because a record cannot be read. The client then requests each remaining action in a separate call.
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};

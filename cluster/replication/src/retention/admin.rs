@@ -52,7 +52,7 @@ pub async fn report_damage(
         for (key, Damage { blob, .. }) in &damaged {
             tracing::error!(uri = ?key.uri, %blob, "a pinned or archived ref has lost a blob");
         }
-        if state.has_deletion_proofs() && !damaged.is_empty() {
+        if !damaged.is_empty() {
             let healed = Vec::new();
             consensus
                 .propose(Command::ReportDamage { damaged, healed })

@@ -5,7 +5,7 @@ use weir_core::types::{
     glob::Glob,
     instance_name::{impossible_instance, invisible_character, unlikely_instance},
     printable::printable,
-    units::{is_basic_duration, parse_duration},
+    units::parse_duration,
 };
 use weir_state::refs::{artifact_name::normal_element, manifest::ArtifactParts};
 
@@ -25,14 +25,11 @@ pub enum DocumentError {
     TooMany(usize),
 }
 
-/// Warnings about a valid rules document, and the version-dependent features that it uses.
+/// The faults of a valid rules document, and warnings about it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Remarks {
     pub(super) faults: Vec<String>,
     pub(super) warnings: Vec<String>,
-    pub(super) new_syntax: Option<String>,
-    pub(super) has_archive_key: bool,
-    pub(super) has_release_keys: bool,
 }
 
 /// The schema of the rules document, for files that embed it as a section.
@@ -118,8 +115,6 @@ pub fn is_forever(text: &str) -> bool {
 
 impl RuleEntry {
     fn remark(&self, remarks: &mut Remarks) {
-        remarks.has_archive_key |= self.archive.is_some();
-        remarks.has_release_keys |= self.failed.is_some() || self.immutable.is_some();
         let rule = format!("rule {:?}", self.name);
         let dead = self.impossible_names();
         remarks
@@ -157,10 +152,6 @@ impl RuleEntry {
             let Some(time) = time else { continue };
             if let Some(warning) = minutes_warning(time) {
                 warn(format!("{key}: {warning}"));
-            }
-            if time != "forever" && !is_basic_duration(time) {
-                let value = format!("{rule}: {key} = {time:?}");
-                remarks.new_syntax.get_or_insert(value);
             }
         }
     }

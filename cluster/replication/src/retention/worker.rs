@@ -348,7 +348,7 @@ impl Worker {
     /// Removes refs, except those that are pinned at the Unix time `now`.
     async fn remove_refs(&self, refs: Vec<(RefKey, u64)>, why: &str, now: u64) {
         for refs in refs.chunks(REF_BATCH_SIZE) {
-            let command = self.state.borrow().removal(refs.to_vec(), why, Some(now));
+            let command = Command::removal(refs.to_vec(), why, Some(now));
             match self.consensus.propose(command).await {
                 Ok(Response::Done { .. }) => {
                     let count = refs.len() as u64;
@@ -369,7 +369,7 @@ impl Worker {
         parts: ArtifactParts,
         now: u64,
     ) -> Result<(), Error> {
-        let unless_pinned_at = self.state.borrow().precondition(now);
+        let unless_pinned_at = Some(now);
         for refs in refs.chunks(REF_BATCH_SIZE) {
             let refs = refs.to_vec();
             self.consensus

@@ -21,6 +21,7 @@ use weir_core::{
     disk::{Disk, read_exact_at},
     testing::SimDisk,
 };
+use weir_state::legacy::Superseded;
 use weir_state::{
     BlobPurges, ChunkProof, ClusterState, ClusterVersion, Command, ContentHash, Document,
     EpochPlan, JoinKey, JoinToken, Member, MemberStatus, NewPin, Pin, PinId, Purges, ReadMode, Ref,
@@ -186,10 +187,10 @@ fn commands_stay_as_they_are() {
             settings: settings(),
             access: "r".into(),
         },
-        Command::SetRefs {
+        Command::from(Superseded::SetRefs {
             keys,
             value: value(),
-        },
+        }),
         Command::RemoveRefs {
             refs: refs.clone(),
             why: String::new(),
@@ -249,10 +250,10 @@ fn commands_stay_as_they_are() {
             text: "r".into(),
             replaces: 3,
         },
-        Command::PinRefs {
+        Command::from(Superseded::PinRefs {
             refs: vec![(key(), 4)],
             pin: Some(pin()),
-        },
+        }),
         Command::TrimRefs {
             refs: vec![(key(), 4)],
             parts: ArtifactParts::BUILD_TREE | ArtifactParts::SOURCES,
@@ -265,7 +266,7 @@ fn commands_stay_as_they_are() {
             nodes: [id].into(),
             usage: retention().usage,
         },
-        Command::PurgeResults { results: results() },
+        Command::from(Superseded::PurgeResults { results: results() }),
         Command::RemoveRefs {
             refs: vec![(key(), 4)],
             why: "w".into(),
@@ -281,11 +282,11 @@ fn commands_stay_as_they_are() {
             replaces: Some(Box::new(settings())),
         },
         Command::RevokeJoinTokens,
-        Command::PushRefs {
+        Command::from(Superseded::PushRefs {
             keys: vec![key()],
             value: value(),
             now: 6,
-        },
+        }),
     ];
     for command in commands {
         check("command", &command);
@@ -345,7 +346,13 @@ fn named_pins_stay_as_they_are() {
     row.set_pin(of_operator, pin());
     check("row", &row);
     let refs = vec![(key(), 4)];
-    check("command", &id.clone().removal(refs.clone()));
+    check(
+        "command",
+        &Command::RemovePin {
+            refs: refs.clone(),
+            id: id.clone(),
+        },
+    );
     let (pin, force) = (pin(), true);
     let new = NewPin { id, pin, force };
     check("command", &Command::AddPin { refs, new, now: 6 });
@@ -380,11 +387,11 @@ fn upstreams_and_downloads_stay_as_they_are() {
     let (keys, value) = (vec![key()], value());
     check(
         "command",
-        &Command::MirrorRefs {
+        &Command::from(Superseded::MirrorRefs {
             keys,
             value,
             now: 6,
-        },
+        }),
     );
 }
 
@@ -506,7 +513,7 @@ fn deletion_proofs_stay_as_they_are() {
         },
     ];
     let mut state = snapshot_header().state;
-    (state.version, state.retention.pinned) = (ClusterVersion::DELETION_PROOFS, 5);
+    (state.version, state.retention.pinned) = (ClusterVersion(9), 5);
     for command in commands {
         check("command", &command);
         let effects = weir_state::apply(&mut state, &BTreeMap::new(), 7, command);
@@ -592,7 +599,7 @@ fn releases_and_the_history_stay_as_they_are() {
         },
     ];
     let (mut state, mut rows) = (snapshot_header().state, MemoryRows::default());
-    state.version = ClusterVersion::RELEASES;
+    state.version = ClusterVersion(12);
     for command in commands.clone() {
         rows.write(&weir_state::apply(&mut state, &rows, 7, command).unwrap());
     }

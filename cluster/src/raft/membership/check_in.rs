@@ -68,11 +68,6 @@ const LEADER_WAIT: Duration = Duration::from_secs(5);
 /// Interval between warnings that too few nodes respond to the check-in.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The objection that releases up to 1.2 raise against any start that does not list the boot they
-/// know, even if they are the ones that are behind.
-const UNPROVEN_OBJECTION: &str =
-    "the node has started since this copy of its data directory was made";
-
 /// The reason why a node may not participate in Raft. The message includes the remedy.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Barred {
@@ -375,11 +370,6 @@ impl RaftConsensus {
                     approvals.insert(id, by_leader);
                 }
                 Ok(CheckIn::Removed) => return Err(Barred::Removed { node: self.me }),
-                Ok(CheckIn::Outdated { why })
-                    if why == UNPROVEN_OBJECTION && start.may_have_forgotten() =>
-                {
-                    tracing::debug!(node = %id, "a node of an earlier release knows none of this node's recent starts");
-                }
                 Ok(CheckIn::Outdated { why }) => {
                     return Err(Barred::Outdated { node: self.me, why });
                 }

@@ -294,7 +294,7 @@ async fn step(
         loop_state.waiting_since = None;
         return Ok(());
     }
-    if observed.state.has_ref_protection() && observed.state.majorities_since.is_none() {
+    if observed.state.cluster.is_some() && observed.state.majorities_since.is_none() {
         let adopted = this.propose(Command::AdoptMajorities).await;
         adopted.map_err(|error| error.to_string())?;
     }

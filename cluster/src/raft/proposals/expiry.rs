@@ -33,7 +33,6 @@ pub(crate) async fn run(this: Arc<RaftConsensus>) {
         let received = this.metrics().replication.into_iter().flatten();
         let received = received.map(|(_, last)| last.map_or(0, |last| last.index));
         let first = this.machine.state().borrow().first_request;
-        // Before the upgrade is finalized, this node rejects the command itself.
         if let Some(before) = next_start(first, old, received)
             && let Err(error) = this.propose(Command::ExpireRequests { before }).await
         {

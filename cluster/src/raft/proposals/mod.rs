@@ -202,7 +202,8 @@ pub(crate) async fn pause() {
 #[cfg(test)]
 mod tests {
     use tokio::sync::oneshot;
-    use weir_state::{Command, RefKey, RefKind, RequestId};
+    use weir_state::testing::commands::set_refs;
+    use weir_state::{RefKey, RefKind, RequestId};
 
     use super::*;
     use crate::raft::{
@@ -217,10 +218,7 @@ mod tests {
         let keys = (0..keys)
             .map(|number| RefKey::new(RefKind::Blob, "", uri(number), vec![]))
             .collect();
-        let command = Command::SetRefs {
-            keys,
-            value: value(1),
-        };
+        let command = set_refs(keys, value(1));
         let request = RequestId(1);
         Pending {
             proposal: Proposal { request, command },

@@ -14,6 +14,7 @@ use weir_state::{
     Command, Document, MemberStatus, NewPin, Pin, PinId, Ref, RequestId, history::Author,
     records::MemoryRows, testing::states::state_of,
 };
+use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use super::*;
 use crate::raft::{
@@ -58,11 +59,8 @@ impl Node {
             )];
             let note = String::new();
             let command = match rng.random_range(0..4) {
-                0 => state.removal(seen, "", None),
-                1 => Command::PinRefs {
-                    refs: seen,
-                    pin: Some(Pin { until: None, note }),
-                },
+                0 => Command::removal(seen, "", None),
+                1 => pin_refs(seen, Some(Pin { until: None, note })),
                 2 => {
                     let id = PinId {
                         name: (index % 3).to_string(),
@@ -79,10 +77,7 @@ impl Node {
                         now: 0,
                     }
                 }
-                _ => Command::SetRefs {
-                    keys: vec![chosen],
-                    value: value(index),
-                },
+                _ => set_refs(vec![chosen], value(index)),
             };
             let command = state.attributed(command, Author::default(), index);
             // A resent proposal must not be applied twice.

@@ -28,10 +28,6 @@ const VERSION: u8 = 1;
 const PREFIX_BYTES: usize = 5;
 const HEADER_BYTES: usize = 16;
 
-/// The first cluster version in which changes are written. The programs of earlier versions read
-/// only `agreed`, and would accept revoked tokens while they start.
-const CHANGES_VERSION: ClusterVersion = ClusterVersion::REF_PROTECTION;
-
 /// The cluster state as of one log entry. It is stored in the cache file, and sent to nodes on
 /// which Raft has failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -89,8 +85,7 @@ impl StateFile {
         state: &ClusterState,
     ) -> io::Result<Self> {
         // A program that is too old for a new version learns that from `agreed`.
-        let may_append = state.version >= CHANGES_VERSION && state.version == self.state.version;
-        if !may_append || self.changes_bytes >= self.whole_bytes {
+        if state.version != self.state.version || self.changes_bytes >= self.whole_bytes {
             return Self::create(disk, index, state);
         }
         let record = state_changes::record(&self.state, state, index);
@@ -235,22 +230,15 @@ mod tests {
     }
 
     #[test]
-    fn sign_ins_leave_the_whole_state_alone_once_no_earlier_release_can_read_it() {
-        let earlier = ClusterVersion(CHANGES_VERSION.0 - 1);
-        for (version, is_rewritten) in [(earlier, true), (CHANGES_VERSION, false)] {
-            let state = |index| ClusterState {
-                version,
-                ..with_tokens(0..100 + index)
-            };
-            let disk = SimDisk::new();
-            let mut file = StateFile::create(&disk, 0, &state(0)).unwrap();
-            let first = read_file(&disk, NAME).unwrap();
-            for index in 1..=10 {
-                file = file.update(&disk, index, &state(index)).unwrap();
-            }
-            assert_eq!(read_file(&disk, NAME).unwrap() != first, is_rewritten);
-            assert_eq!(read_file(&disk, CHANGES).is_err(), is_rewritten);
-            assert!(CommittedState::read(&disk).unwrap().state == state(10));
+    fn sign_ins_leave_the_whole_state_alone() {
+        let state = |index| with_tokens(0..100 + index);
+        let disk = SimDisk::new();
+        let mut file = StateFile::create(&disk, 0, &state(0)).unwrap();
+        let first = read_file(&disk, NAME).unwrap();
+        for index in 1..=10 {
+            file = file.update(&disk, index, &state(index)).unwrap();
         }
+        assert!(read_file(&disk, NAME).unwrap() == first);
+        assert!(CommittedState::read(&disk).unwrap().state == state(10));
     }
 }

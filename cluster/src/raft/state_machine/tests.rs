@@ -11,6 +11,7 @@ use weir_state::{
     records::{Row, RowKey},
     testing::init_cluster,
 };
+use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use super::*;
 use crate::raft::{
@@ -140,10 +141,7 @@ fn log_id(index: u64) -> LogId {
 }
 
 fn set(number: u64, content: u64) -> Command {
-    Command::SetRefs {
-        keys: vec![key(number)],
-        value: value(content),
-    }
+    set_refs(vec![key(number)], value(content))
 }
 
 fn revisions(expected: &[(u64, u64)]) -> BTreeMap<RefKey, u64> {
@@ -162,15 +160,7 @@ async fn the_history_of_large_pins_makes_no_page_that_sled_could_leak() {
         ..key(0)
     };
     let keys = Vec::from_iter((0..128).map(long_key));
-    node.apply(
-        2,
-        2,
-        Command::SetRefs {
-            keys: keys.clone(),
-            value: value(2),
-        },
-    )
-    .await;
+    node.apply(2, 2, set_refs(keys.clone(), value(2))).await;
     for index in 3..23 {
         let refs = keys.iter().map(|key| (key.clone(), 2)).collect();
         let pin = Some(weir_state::Pin {
@@ -178,7 +168,7 @@ async fn the_history_of_large_pins_makes_no_page_that_sled_could_leak() {
             note: format!("{index:0256}"),
         });
         let state = node.machine().state().borrow().clone();
-        let command = state.attributed(Command::PinRefs { refs, pin }, Default::default(), index);
+        let command = state.attributed(pin_refs(refs, pin), Default::default(), index);
         node.apply(index, index.into(), command).await;
     }
     assert!(node.machine().records_after(None, 99).unwrap().len() > 20);

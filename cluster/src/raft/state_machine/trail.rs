@@ -2,13 +2,13 @@
 //!
 //! Raft assumes that two entries with the same term and index are identical, and never checks what
 //! a node has applied. Restored volumes break both assumptions. The checksum covers every entry
-//! since the cluster reached [`ClusterVersion::CHECKSUMS`], and the cluster state at that entry.
-//! Before that version, only terms can be compared.
+//! since the cluster began to [keep one](ClusterState::has_log_checksum), and the cluster state at
+//! that entry.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
-use weir_state::{ClusterState, ClusterVersion};
+use weir_state::ClusterState;
 
 use crate::raft::{
     codec,
@@ -55,7 +55,9 @@ pub(super) fn advance(checksum: u64, entry: &Entry) -> u64 {
 
 /// Returns the initial checksum, or `None` if the cluster version predates checksums.
 pub(super) fn begin(state: &ClusterState) -> Option<u64> {
-    (state.version >= ClusterVersion::CHECKSUMS).then(|| hash(0, &codec::encode(state)))
+    state
+        .has_log_checksum()
+        .then(|| hash(0, &codec::encode(state)))
 }
 
 fn hash(before: u64, bytes: &[u8]) -> u64 {

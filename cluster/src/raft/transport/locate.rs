@@ -31,9 +31,7 @@ pub(crate) struct LocateRequest {
 pub(crate) struct LocateResponse {
     #[serde(flatten)]
     pub(crate) located: Located,
-    /// The voters at the end of the node's log, which are two sets while they change. Releases up
-    /// to 1.3 neither send nor read this field.
-    #[serde(default)]
+    /// The voters at the end of the node's log, which are two sets while they change.
     pub(crate) voters: Vec<BTreeSet<u64>>,
 }
 
@@ -56,7 +54,7 @@ pub struct Located {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
     Located(Located),
-    /// A node responded, but it is still starting or its version does not support the call.
+    /// A node responded, but it is still starting.
     Unspecific,
     /// The responder has recovered the caller's cluster under this new cluster id.
     Recovered(ClusterId),
@@ -91,9 +89,7 @@ pub(crate) async fn call_locate(
     identity::stamp(&mut request, cluster, me, NodeId(0));
     match timeout(DEADLINE, RaftClient::new(channel).locate(request)).await {
         Ok(Ok(response)) => codec::decode(&response.into_inner().data).or(Err(Reply::Unspecific)),
-        Ok(Err(status)) if matches!(status.code(), Code::Aborted | Code::Unimplemented) => {
-            Err(Reply::Unspecific)
-        }
+        Ok(Err(status)) if status.code() == Code::Aborted => Err(Reply::Unspecific),
         Ok(Err(status)) => {
             Err(identity::successor(&status).map_or(Reply::Silent, Reply::Recovered))
         }

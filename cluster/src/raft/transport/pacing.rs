@@ -57,7 +57,7 @@ impl Pacing {
         let mut payloads = request.entries.iter().map(|entry| &entry.payload);
         let has_only_pushes = payloads.all(|payload| {
             matches!(payload, EntryPayload::Normal(proposal)
-                if matches!(proposal.command.inner(), Command::Publish(_) | Command::SetRefs { .. } | Command::PushRefs { .. }))
+                if matches!(proposal.command.inner(), Command::Publish(_)))
         });
         if is_catching_up(request) {
             return false;

@@ -4,7 +4,8 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use tokio::time::{Instant, sleep};
-use weir_state::{Command, Pin, RefKey, RefKind, consensus::Consensus};
+use weir_state::testing::commands::pin_refs;
+use weir_state::{Command, Pin, consensus::Consensus};
 
 use super::{check, id_of, leader, raft_of, set_ref, until};
 use crate::simulation::node::BEGAN;
@@ -159,11 +160,7 @@ mod long {
                 let (its_time, today) = (BEGAN.saturating_add_signed(error), BEGAN..BEGAN + DAY);
                 assert!(node.now().is_some_and(|now| today.contains(&now)));
                 let push = async || {
-                    let (key, Command::SetRefs { keys, value }) = set_ref("release", its_time)
-                    else {
-                        unreachable!("it sets a ref");
-                    };
-                    let push = node.state().borrow().push(keys, value);
+                    let (key, push) = set_ref("release", its_time);
                     node.propose(push).await.unwrap();
                     (node.applied_ref(&key).unwrap().expect("it is there"), key)
                 };
@@ -174,11 +171,8 @@ mod long {
                     until: Some(BEGAN + 90 * DAY),
                     note: String::new(),
                 });
-                let remove = node
-                    .state()
-                    .borrow()
-                    .removal(refs.clone(), "", Some(its_time));
-                node.propose(Command::PinRefs { refs, pin }).await.unwrap();
+                let remove = Command::removal(refs.clone(), "", Some(its_time));
+                node.propose(pin_refs(refs, pin)).await.unwrap();
                 node.propose(remove).await.unwrap();
                 assert_eq!(push().await.0.revision, pushed.revision);
             });
@@ -194,10 +188,11 @@ mod long {
             assert!(!process.has_snapshot());
             for _ in 0..5 {
                 let (_, mut command) = set_ref("", 1);
-                if let Command::SetRefs { keys, .. } = &mut command {
-                    let key =
-                        |number| RefKey::new(RefKind::Blob, "", format!("{number:1000}"), vec![]);
-                    *keys = (0..100).map(key).collect();
+                if let Command::Publish(push) = &mut command {
+                    push.names = vec![push.names[0].clone(); 100];
+                    for (number, name) in push.names.iter_mut().enumerate() {
+                        name.key.uri = format!("{number:1000}");
+                    }
                 }
                 cluster.agree(command).await;
             }

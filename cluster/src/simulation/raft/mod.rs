@@ -14,6 +14,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use weir_core::{Digest, NodeId};
+use weir_state::testing::commands::set_refs;
 use weir_state::{Command, RefKey, RefKind, RefValue};
 
 use super::{cluster::Cluster, leadership::known_leader, simulate};
@@ -66,7 +67,7 @@ pub(super) fn set_ref(uri: &str, pushed_at: u64) -> (RefKey, Command) {
         pushed_by: String::new(),
     };
     let keys = vec![key.clone()];
-    (key, Command::SetRefs { keys, value })
+    (key, set_refs(keys, value))
 }
 
 /// Waits until a condition holds.

@@ -9,11 +9,10 @@
 //! transaction. A rejection therefore needs no undo.
 
 mod join_tokens;
-mod legacy;
 mod members;
-mod pins;
+pub(crate) mod pins;
 mod recovery;
-mod refs;
+pub(crate) mod refs;
 mod retention;
 
 pub use members::is_next_boot;
@@ -27,7 +26,7 @@ use weir_core::{ClusterId, Epoch, Error, NodeId};
 
 use super::{
     ClusterState, ClusterVersion, Command, Document, Effects, EpochPlan, LIVE_EPOCHS, Member,
-    MemberStatus, PinId, Ref, RefRows, Response, Settings, Share,
+    MemberStatus, Ref, RefRows, Response, Settings, Share, legacy,
     records::transaction::Transaction,
 };
 
@@ -68,8 +67,8 @@ pub fn apply(
         return Ok(rejected("the cluster is not initialized yet"));
     }
     let had_lost_owner = state.retention.damaged.is_unchecked && state.has_lost_owner();
-    let mut rows = Transaction::new(rows, revision, state.has_releases());
-    let Change { changed } = match dispatch(state, &mut rows, command) {
+    let mut rows = Transaction::new(rows, revision);
+    let Change { changed } = match execute(state, &mut rows, command) {
         Ok(change) => change,
         Err(Failure::Rejected(reason)) => return Ok(rejected(reason)),
         Err(Failure::Unreadable(error)) => return Err(error),
@@ -88,7 +87,20 @@ pub fn apply(
     })
 }
 
-fn dispatch(
+/// Applies a command by the rules of the state's cluster version.
+fn execute(
+    state: &mut ClusterState,
+    rows: &mut Transaction<'_>,
+    command: Command,
+) -> Result<Change, Failure> {
+    if state.version < ClusterVersion::PREVIOUS {
+        legacy::apply(state, rows, command)
+    } else {
+        dispatch(state, rows, command)
+    }
+}
+
+pub(crate) fn dispatch(
     state: &mut ClusterState,
     rows: &mut Transaction<'_>,
     command: Command,
@@ -106,10 +118,8 @@ fn dispatch(
         } => {
             rows.author = Some((author, at));
             let is_note = *command == Command::Note;
-            if !state.has_releases() {
-                rows.start_history(at)?;
-            }
-            let change = dispatch(state, rows, *command)?;
+
+            let change = execute(state, rows, *command)?;
             if let Some(description) = description.filter(|_| change.changed || is_note) {
                 rows.log_description(description)?;
             }
@@ -128,7 +138,7 @@ fn dispatch(
             };
             init_cluster(state, cluster, version, settings, access)
         }
-        Command::Publish(push) => return refs::publish(state, rows, push),
+        Command::Publish(push) => return refs::publish(state, rows, push, refs::decide),
         Command::RemoveRefs {
             refs,
             why,
@@ -195,7 +205,7 @@ fn dispatch(
         Command::SignIn {
             name,
             token,
-            checklist,
+            checklist: Some(checklist),
         } => {
             let tokens = &mut state.client_tokens;
             tokens.sign_in(&name, &token, checklist).map(|()| CHANGED)
@@ -214,14 +224,14 @@ fn dispatch(
         Command::SpendJoinToken { name, id } => join_tokens::spend(state, name, id),
         Command::RevokeJoinTokens => Ok(join_tokens::revoke(state)),
         Command::RotateCa { step } => super::authority::apply(state, step).map(|()| CHANGED),
-        Command::RaiseVersion { version } => raise_version(state, version, revision),
+        Command::RaiseVersion { version } => raise_version(state, version),
         Command::SetRetention { text, replaces } => {
             let (rules, limit) = (&mut state.retention.rules, MAX_RETENTION_BYTES);
             replace(rules, text, replaces, revision, limit).inspect(|_| {
                 state.retention.changed = revision;
             })
         }
-        Command::PinRefs { refs, pin: None } => return pins::remove(rows, refs, &PinId::default()),
+
         Command::AddPin { refs, new, now } => return pins::add(state, rows, refs, &new, now),
         Command::RemovePin { refs, id } => return pins::remove(rows, refs, &id),
         Command::TrimRefs {
@@ -242,17 +252,14 @@ fn dispatch(
         } => retention::end_pass(state, pass, changed, &nodes, usage),
         Command::PurgeResultsAt { results, at } => {
             let mut purges = state.purges.clone();
-            if state.has_releases() {
-                purges.free_entry(at);
-            }
+            purges.free_entry(at);
             purges.add_at(at, results).map(|()| {
                 state.purges = purges;
                 CHANGED
             })
         }
         Command::PurgeBlob { hashes, at } => {
-            let is_small = state.has_deletion_proofs();
-            let added = state.blob_purges.add_sized(&hashes, at, is_small);
+            let added = state.blob_purges.add_sized(&hashes, at, true);
             added.map(|()| CHANGED)
         }
         Command::LiftPurges { hashes } => state.blob_purges.lift(&hashes).map(|()| CHANGED),
@@ -294,35 +301,29 @@ fn dispatch(
             super::damage::report(state, damaged, &healed, revision);
             Ok(CHANGED)
         }
-        Command::SetRefs { keys, value } => return legacy::set_refs(rows, keys, &value),
-        Command::PushRefs { keys, value, now } => {
-            return legacy::push_refs(rows, keys, &value, now);
+        Command::Superseded(_)
+        | Command::SignIn {
+            checklist: None, ..
+        } => {
+            return legacy::apply(state, rows, command);
         }
-        Command::MirrorRefs { keys, value, now } => {
-            return legacy::mirror_refs(rows, keys, &value, now);
-        }
-        Command::PinRefs {
-            refs,
-            pin: Some(pin),
-        } => return legacy::pin_refs(state, rows, refs, &pin),
-        Command::PurgeResults { results } => legacy::purge_results(state, results, revision),
     };
     Ok(done?)
 }
 
 /// The outcome of a command that was not rejected. Its rows are in the transaction.
-struct Change {
+pub(crate) struct Change {
     /// `true` if the cluster state has changed.
     changed: bool,
 }
 
-const UNCHANGED: Change = Change { changed: false };
-const CHANGED: Change = Change { changed: true };
+pub(crate) const UNCHANGED: Change = Change { changed: false };
+pub(crate) const CHANGED: Change = Change { changed: true };
 
 type Rejection = String;
 
 /// The reason why a command that reads rows was not applied.
-enum Failure {
+pub(crate) enum Failure {
     Rejected(Rejection),
     Unreadable(Error),
 }
@@ -370,26 +371,16 @@ fn init_cluster(
     Ok(CHANGED)
 }
 
-fn raise_version(
-    state: &mut ClusterState,
-    version: ClusterVersion,
-    revision: u64,
-) -> Result<Change, Rejection> {
+fn raise_version(state: &mut ClusterState, version: ClusterVersion) -> Result<Change, Rejection> {
     let current = state.version;
     if version < current {
         return Err(format!(
             "the cluster has version {current} and cannot be downgraded to {version}"
         ));
     }
-    let had_proofs = state.has_deletion_proofs();
+
     state.version = version;
-    if state.has_deletion_proofs() && !had_proofs {
-        // Earlier versions may have left pins unrecorded and damage unreported.
-        (state.retention.pinned, state.retention.changed) = (revision, revision);
-        if let Some(archive) = &mut state.archive {
-            archive.requested += 1;
-        }
-    }
+
     Ok(if version == current {
         UNCHANGED
     } else {
@@ -530,7 +521,7 @@ fn check_epoch_limit(state: &ClusterState) -> Result<(), Rejection> {
     ))
 }
 
-fn check_count(refs: usize) -> Result<(), Rejection> {
+pub(crate) fn check_count(refs: usize) -> Result<(), Rejection> {
     if refs > MAX_REFS_PER_COMMAND {
         return Err(format!(
             "{refs} refs in one command, at most {MAX_REFS_PER_COMMAND} are allowed"

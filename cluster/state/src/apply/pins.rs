@@ -17,11 +17,11 @@ pub(super) fn add(
     now: u64,
 ) -> Result<Change, Failure> {
     new.check()?;
-    let pinned = state.has_deletion_proofs().then_some(rows.revision);
+    let revision = rows.revision;
     let releases = rows.release_totals()?.count;
     change_pin(rows, refs, &new.id, Some(now), |row| {
         row.add_pin(new, now);
-        row.pinned = pinned.unwrap_or(row.pinned);
+        row.pinned = revision;
     })?;
     rows.update_release_counts()?;
     let limit = if new.id.owner.is_empty() {
@@ -66,10 +66,7 @@ pub(super) fn remove(
 }
 
 /// Records that refs have gained a pin, so that each node can mark their blobs.
-pub(super) fn announce(state: &mut ClusterState, revision: u64) -> Change {
-    if !state.has_deletion_proofs() {
-        return UNCHANGED;
-    }
+pub(crate) fn announce(state: &mut ClusterState, revision: u64) -> Change {
     state.retention.pinned = revision;
     CHANGED
 }
@@ -77,7 +74,7 @@ pub(super) fn announce(state: &mut ClusterState, revision: u64) -> Change {
 /// Applies `edit` to each ref with the pin `id` temporarily stored inline, and logs how that pin
 /// changed. If `now` is given, the refs are also removed from releases that have expired by that
 /// Unix time.
-pub(super) fn change_pin(
+pub(crate) fn change_pin(
     rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64)>,
     id: &PinId,

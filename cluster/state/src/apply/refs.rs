@@ -1,6 +1,6 @@
 //! Commands that set, replace and remove refs.
 
-use weir_core::Digest;
+use weir_core::{Digest, Error};
 
 use super::{
     CHANGED, Change, Failure, MAX_REF_KEY_BYTES, Rejection, UNCHANGED, check_count, is_spared, pins,
@@ -14,11 +14,32 @@ use crate::{
     refs::{FirstPush, RefFlags},
 };
 
-/// Applies a push according to [`Push::decide`].
-pub(super) fn publish(
+/// A function that decides the effect of a push on one of its keys, given that key's current ref.
+type Decide = fn(
+    &ClusterState,
+    &Transaction<'_>,
+    &Push,
+    &PushedName,
+    Option<&Ref>,
+) -> Result<Decision, Error>;
+
+/// Looks up the blocks of a pushed value, and calls [`Push::decide`].
+pub(super) fn decide(
+    state: &ClusterState,
+    rows: &Transaction<'_>,
+    push: &Push,
+    name: &PushedName,
+    held: Option<&Ref>,
+) -> Result<Decision, Error> {
+    let is_blocked = is_blocked_in(state, |key| rows.record(key), &name.key, push.value.digest)?;
+    Ok(push.decide(state, name, held, is_blocked))
+}
+
+pub(crate) fn publish(
     state: &ClusterState,
     rows: &mut Transaction<'_>,
     mut push: Push,
+    decide: Decide,
 ) -> Result<Change, Failure> {
     let mut names = std::mem::take(&mut push.names);
     check_keys(names.iter().map(|name| &name.key))?;
@@ -32,8 +53,8 @@ pub(super) fn publish(
     let (pushed, mut accepted) = (push.value.digest, Vec::with_capacity(names.len()));
     for name in names {
         let held = rows.get(&name.key)?;
-        let is_blocked = is_blocked_in(state, |key| rows.record(key), &name.key, pushed)?;
-        match push.decide(state, &name, held.as_ref(), is_blocked) {
+
+        match decide(state, rows, &push, &name, held.as_ref())? {
             Decision::Set => accepted.push((name, held)),
             Decision::Skip => {}
             Decision::Drop(reason) => {
@@ -207,7 +228,7 @@ pub(super) fn block(
     })
 }
 
-pub(super) fn check_keys<'a>(
+pub(crate) fn check_keys<'a>(
     keys: impl ExactSizeIterator<Item = &'a RefKey>,
 ) -> Result<(), Rejection> {
     check_count(keys.len())?;

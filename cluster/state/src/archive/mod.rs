@@ -98,15 +98,6 @@ impl CredentialSource {
             _ => None,
         }
     }
-
-    /// Returns the minimum cluster version that supports this credential source.
-    #[must_use]
-    pub fn needs(&self) -> super::ClusterVersion {
-        match self {
-            Self::WebIdentity | Self::Container => super::ClusterVersion::CLOUD_ROLES,
-            _ => super::ClusterVersion::OUTSIDE_SOURCES,
-        }
-    }
 }
 
 /// The archive's configuration, as set by an operator.
@@ -258,19 +249,7 @@ pub enum ArchiveStep {
     ChangeSigning { signing: Box<Signing> },
 }
 
-impl ArchiveStep {
-    pub(super) fn needs_deletion_proofs(&self) -> bool {
-        match self {
-            Self::Reserve { .. } | Self::Settle { .. } | Self::Scrubbed { .. } => true,
-            Self::Configure { config } => config.scrub_bytes.is_some(),
-            Self::Report { progress, .. } => {
-                let has_text = progress.undeleted.is_some() || progress.purge_remains.is_some();
-                has_text || progress.pinned > 0
-            }
-            _ => false,
-        }
-    }
-}
+impl ArchiveStep {}
 
 impl ArchiveProgress {
     /// Returns a description of the blobs of `purge` that remained in the bucket after garbage

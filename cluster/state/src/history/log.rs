@@ -104,17 +104,6 @@ impl Transaction<'_> {
         self.log(Lane::Admin, Event::Admin(description))
     }
 
-    /// Starts the history of an upgraded cluster, recording that changes up to the Unix time `at`
-    /// have no entries.
-    pub(crate) fn start_history(&mut self, at: u64) -> Result<(), Error> {
-        let mut index = self.history_index()?;
-        for lane in Lane::ALL {
-            index.lanes.entry(lane).or_default().discarded_until = Some(at);
-        }
-        self.set_record(RecordKey::HistoryIndex, Some(Record::HistoryIndex(index)));
-        Ok(())
-    }
-
     /// Returns the lane for a ref change other than a push, based on the command's author.
     pub(crate) fn lane_of_author(&self) -> Lane {
         match &self.author {

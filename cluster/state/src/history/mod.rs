@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use weir_core::Digest;
 
 pub use self::describe::describe;
-use crate::{ClusterState, ClusterVersion, Command, Pin, PinId, Ref, RefKey, push::DropReason};
+use crate::{ClusterState, Command, Pin, PinId, Ref, RefKey, push::DropReason};
 
 /// Maximum length of each text in a [`Description`], in bytes. Longer texts are truncated.
 pub const MAX_DESCRIPTION_BYTES: usize = 32 << 10;
@@ -178,29 +178,16 @@ impl Author {
     }
 }
 
-impl Command {
-    /// Returns `true` if the command raises the cluster version to one that has a history. All
-    /// nodes support that version by then, so this command can be the first entry.
-    pub(crate) fn enables_history(&self) -> bool {
-        matches!(self, Self::RaiseVersion { version } if *version >= ClusterVersion::RELEASES)
-    }
-}
-
 impl ClusterState {
     /// Wraps a command so that the history records it with its author. Returns the command
-    /// unchanged if it already has an author, if it needs no entry, or if the cluster version has
-    /// no history.
+    /// unchanged if it already has an author, or if it needs no entry.
     #[must_use]
     pub fn attributed(&self, command: Command, author: Author, now: u64) -> Command {
         let description = match &command {
-            _ if !self.has_releases() && !command.enables_history() => return command,
             Command::Recorded { .. } | Command::Publish(_) => return command,
-            Command::SetRefs { .. }
-            | Command::PushRefs { .. }
-            | Command::MirrorRefs { .. }
+            Command::Superseded(_)
             | Command::RemoveRefs { .. }
             | Command::ReplaceRefs { .. }
-            | Command::PinRefs { .. }
             | Command::AddPin { .. }
             | Command::RemovePin { .. } => None,
             other => match describe(self, other) {

@@ -1,31 +1,20 @@
 //! Pins, which protect a ref and all its blobs from change and removal until the last pin expires.
 //!
 //! Releases share most of their artifacts, so a ref has an independent pin for each name and owner.
-//! The operators' unnamed pin is stored in [`Ref::pin`], which all cluster versions have. All other
-//! pins need [`ClusterVersion::NAMED_PINS`], and from [`ClusterVersion::RELEASES`] on they are
-//! stored as release records. A pin that is stored in the ref itself is called *inline*.
+//! The operators' unnamed pin is stored in the ref itself, which is called *inline*. All other pins
+//! are stored as release records.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, ClusterVersion, Command, Ref, RefKey, releases::Memberships};
+use super::{Ref, releases::Memberships};
 
 /// Maximum length of a pin's name, in bytes. It fits a branch name and a commit hash.
 pub const MAX_NAME_BYTES: usize = 128;
 
 /// The maximum length of a pin's note, in bytes.
 pub const MAX_NOTE_BYTES: usize = 256;
-
-/// The maximum number of inline pins on a ref besides [`Ref::pin`], and the maximum size of their
-/// names, owners and notes. Refs are read in pages of 2,000, and written to snapshots in frames
-/// of 256.
-pub const MAX_PINS: usize = 400;
-pub const MAX_PIN_BYTES: usize = 32 << 10;
-
-/// The share of the inline pin limits that clients may use, so that operators can always add pins.
-pub const MAX_CLIENT_PINS: usize = 300;
-pub const MAX_CLIENT_PIN_BYTES: usize = 24 << 10;
 
 static UNNAMED: PinId = PinId {
     name: String::new(),
@@ -85,20 +74,10 @@ impl Pin {
 }
 
 impl PinId {
-    /// Returns `true` for the operators' unnamed pin, which is the only pin that all cluster
-    /// versions support.
+    /// Returns `true` for the operators' unnamed pin.
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == UNNAMED
-    }
-
-    /// Returns the command that removes this pin from `refs`.
-    #[must_use]
-    pub fn removal(self, refs: Vec<(RefKey, u64)>) -> Command {
-        match self.is_default() {
-            true => Command::PinRefs { refs, pin: None },
-            false => Command::RemovePin { refs, id: self },
-        }
     }
 }
 
@@ -202,7 +181,7 @@ impl Ref {
         }
     }
 
-    /// Drops the pins that have expired at `now`, and adds a pin unless that would exceed a limit.
+    /// Drops the pins that have expired at `now`, and adds a pin.
     /// Without `force`, an existing pin with the same ID is never shortened and its note is never
     /// erased.
     pub(super) fn add_pin(&mut self, new: &NewPin, now: u64) {
@@ -216,59 +195,7 @@ impl Ref {
                 pin.note.clone_from(&held.note);
             }
         }
-        if new.id.is_default() || self.fits_pin_limits(&new.id, &pin) {
-            self.set_pin(new.id.clone(), pin);
-        }
-    }
-
-    fn fits_pin_limits(&self, id: &PinId, pin: &Pin) -> bool {
-        let (mut all, mut of_clients) = ((0, 0), (0, 0));
-        let others = self.named_pins.iter().filter(|(other, _)| *other != id);
-        for (id, pin) in others.chain([(id, pin)]) {
-            let bytes = id.name.len() + id.owner.len() + pin.note.len();
-            all = (all.0 + 1, all.1 + bytes);
-            if !id.owner.is_empty() {
-                of_clients = (of_clients.0 + 1, of_clients.1 + bytes);
-            }
-        }
-        let clients_fit = of_clients.0 <= MAX_CLIENT_PINS && of_clients.1 <= MAX_CLIENT_PIN_BYTES;
-        all.0 <= MAX_PINS && all.1 <= MAX_PIN_BYTES && (id.owner.is_empty() || clients_fit)
-    }
-}
-
-impl ClusterState {
-    /// Returns `true` if the cluster version supports several named pins on a ref.
-    #[must_use]
-    pub fn has_named_pins(&self) -> bool {
-        self.version >= ClusterVersion::NAMED_PINS
-    }
-
-    /// Returns the commands that add a pin to `refs` at the Unix time `now`.
-    ///
-    /// Earlier cluster versions can only overwrite a ref's pin. For them the resulting pin is
-    /// computed from `refs`, so a pin that is set concurrently may be shortened.
-    #[must_use]
-    pub fn pinning(&self, refs: Vec<(RefKey, Ref)>, new: &NewPin, now: u64) -> Vec<Command> {
-        if self.has_named_pins() || !new.id.is_default() {
-            let refs = refs.into_iter().map(|(key, found)| (key, found.revision));
-            let (refs, new) = (refs.collect(), new.clone());
-            return vec![Command::AddPin { refs, new, now }];
-        }
-        let mut by_result = BTreeMap::<_, Vec<_>>::new();
-        for (key, mut found) in refs {
-            let before = found.pin.clone();
-            found.add_pin(new, now);
-            if let Some(Pin { until, note }) = found.pin.take_if(|pin| before.as_ref() != Some(pin))
-            {
-                let refs = by_result.entry((until, note)).or_default();
-                refs.push((key, found.revision));
-            }
-        }
-        let commands = by_result.into_iter().map(|((until, note), refs)| {
-            let pin = Some(Pin { until, note });
-            Command::PinRefs { refs, pin }
-        });
-        commands.collect()
+        self.set_pin(new.id.clone(), pin);
     }
 }
 

@@ -1,10 +1,11 @@
-//! Tests that no pin weakens another in any cluster version, and that the size of a ref is bounded.
+//! Tests that no pin weakens another in any cluster version.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    ClusterTime,
+    ClusterTime, ClusterVersion, Command, RefKey, RefValue,
+    testing::commands::set_refs,
     tests::{Machine, key, value},
 };
 
@@ -25,7 +26,7 @@ impl OneRef {
         let mut machine = Machine::founded();
         machine.state.version = version;
         let (keys, value) = (vec![key("a")], value("released"));
-        machine.done(Command::SetRefs { keys, value });
+        machine.done(set_refs(keys, value));
         Self(machine)
     }
 
@@ -38,15 +39,16 @@ impl OneRef {
     }
 
     fn pin(&mut self, new: &NewPin, now: u64) {
-        for command in self.0.state.pinning(vec![(key("a"), self.get())], new, now) {
-            self.0.state.check_version(&command).unwrap();
-            self.0.done(command);
-        }
+        self.0.done(Command::AddPin {
+            refs: self.selected(),
+            new: new.clone(),
+            now,
+        });
     }
 }
 
 #[test]
-fn a_pin_is_shortened_only_by_force_before_and_after_finalize() {
+fn a_pin_is_shortened_only_by_force() {
     // Each case: the existing pin, the new pin, `force`, and the expected result.
     let cases = [
         ((None, "4.2"), (Some(30), "4.3"), false, (None, "4.2")),
@@ -58,7 +60,11 @@ fn a_pin_is_shortened_only_by_force_before_and_after_finalize() {
         ((None, "4.2"), (Some(30), ""), true, (Some(30), "")),
     ];
     let newest = ClusterVersion::NEWEST;
-    for (version, name) in [(ClusterVersion(5), ""), (newest, ""), (newest, "named")] {
+    for (version, name) in [
+        (ClusterVersion(6), "inline"),
+        (newest, ""),
+        (newest, "named"),
+    ] {
         for (held, (until, note), force, expected) in cases {
             let mut one = OneRef::new(version);
             one.pin(&new_pin(name, "", held.0, held.1), 0);
@@ -70,34 +76,6 @@ fn a_pin_is_shortened_only_by_force_before_and_after_finalize() {
             let found = one.get();
             let pins: Vec<_> = found.pins().map(|(_, it)| (it.until, &*it.note)).collect();
             assert_eq!(pins, [expected], "{new:?} over {held:?} in {version}");
-        }
-    }
-}
-
-#[test]
-fn of_two_concurrent_pins_the_longer_stays() {
-    let mut one = OneRef::new(ClusterVersion::NEWEST);
-    let seen = vec![(key("a"), one.get())];
-    for until in [None, Some(30)] {
-        let new = new_pin("", "", until, "");
-        for command in one.0.state.pinning(seen.clone(), &new, 0) {
-            one.0.done(command);
-        }
-    }
-    assert!(one.get().is_pinned_at(31));
-}
-
-#[test]
-fn names_and_owners_wait_for_finalize() {
-    let one = OneRef::new(ClusterVersion(5));
-    for (name, owner) in [("4.2", ""), ("", "token:ci")] {
-        let new = new_pin(name, owner, None, "");
-        let mut commands = one.0.state.pinning(vec![(key("a"), one.get())], &new, 0);
-        commands.push(new.id.removal(one.selected()));
-        assert_eq!(commands.len(), 2);
-        for command in commands {
-            let rejection = one.0.state.check_version(&command).unwrap_err();
-            assert!(rejection.contains("weir finalize"), "{rejection}");
         }
     }
 }
@@ -115,31 +93,6 @@ fn a_node_whose_clock_is_ahead_drops_no_pin() {
     command.set_time(ClusterTime { earliest, latest });
     one.0.done(command);
     assert_eq!(one.get().pins().count(), 2);
-}
-
-#[test]
-fn clients_leave_room_for_operators_and_ended_pins_make_room() {
-    let (owner, long_note) = ("token:ci", "n".repeat(MAX_NOTE_BYTES));
-    let bytes = 3 + MAX_NOTE_BYTES;
-    let by_bytes = MAX_CLIENT_PIN_BYTES / (bytes + owner.len());
-    let rest = (MAX_PIN_BYTES - by_bytes * (bytes + owner.len())) / bytes;
-    for (note, of_clients, in_all) in [
-        ("", MAX_CLIENT_PINS, MAX_PINS),
-        (&*long_note, by_bytes, by_bytes + rest),
-    ] {
-        let mut found = OneRef::new(ClusterVersion::NEWEST).get();
-        for (owner, expected) in [(owner, of_clients), ("", in_all)] {
-            for number in 0..=MAX_PINS {
-                found.add_pin(&new_pin(&format!("{number:03}"), owner, Some(9), note), 0);
-            }
-            assert_eq!(found.pins().count(), expected);
-        }
-        // On a full ref, a pin can still be extended.
-        found.add_pin(&new_pin("000", owner, None, note), 0);
-        found.add_pin(&new_pin("new", owner, None, note), 9);
-        let names: Vec<_> = found.pins().map(|(id, _)| &*id.name).collect();
-        assert_eq!(names, ["000", "new"]);
-    }
 }
 
 #[test]
@@ -171,14 +124,14 @@ proptest! {
                 *end = until.max(*end);
             } else {
                 ends.remove(&new.id);
-                let removal = new.id.removal(one.selected());
+                let removal = Command::RemovePin { refs: one.selected(), id: new.id };
                 one.0.done(removal);
             }
         }
         let holds = ends.values().any(|end| Some(now) < *end);
-        let removal = one.0.state.removal(one.selected(), "", Some(now));
+        let removal = Command::removal(one.selected(), "", Some(now));
         prop_assert_eq!(one.0.clone().done(removal).rows.is_empty(), holds);
-        let (keys, value) = (vec![key("a")], value("rebuilt"));
-        prop_assert_eq!(one.0.done(Command::PushRefs { keys, value, now }).rows.is_empty(), holds);
+        let value = RefValue { pushed_at: now, ..value("rebuilt") };
+        prop_assert_eq!(one.0.done(set_refs(vec![key("a")], value)).rows.is_empty(), holds);
     }
 }

@@ -24,7 +24,7 @@ pub struct Founding(
 
 impl Default for Founding {
     fn default() -> Self {
-        Self(Transaction::new(&NO_ROWS, 0, true), Vec::new())
+        Self(Transaction::new(&NO_ROWS, 0), Vec::new())
     }
 }
 

@@ -14,11 +14,10 @@ use crate::{Ref, RefKey, RefRows, consensus::RemovedRefs, history::Author};
 pub(crate) type Changes<K, V> = Vec<(K, Option<V>)>;
 
 pub(crate) struct Transaction<'a> {
-    rows: &'a dyn RefRows,
+    /// The rows as they were before the command.
+    pub(crate) rows: &'a dyn RefRows,
     /// The log index of the command.
     pub(crate) revision: u64,
-    /// `true` if the cluster version stores named pins as releases.
-    pub(crate) has_releases: bool,
     /// The author of the command, and its Unix time. If `None`, no history is written.
     pub(crate) author: Option<(Author, u64)>,
     /// The number of refs that each release has gained or lost.
@@ -33,11 +32,10 @@ pub(crate) struct Transaction<'a> {
 }
 
 impl<'a> Transaction<'a> {
-    pub(crate) fn new(rows: &'a dyn RefRows, revision: u64, has_releases: bool) -> Self {
+    pub(crate) fn new(rows: &'a dyn RefRows, revision: u64) -> Self {
         Self {
             rows,
             revision,
-            has_releases,
             author: None,
             release_growth: BTreeMap::new(),
             release_ends: BTreeMap::new(),
@@ -70,8 +68,13 @@ impl<'a> Transaction<'a> {
             self.move_pins_to_releases(new)?;
         }
         self.count_memberships(old, new.as_ref());
-        self.refs.insert(key, new);
+        self.put(key, new);
         Ok(())
+    }
+
+    /// Writes a ref as it is. Its releases must be unchanged.
+    pub(crate) fn put(&mut self, key: RefKey, row: Option<Ref>) {
+        self.refs.insert(key, row);
     }
 
     pub(crate) fn record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {

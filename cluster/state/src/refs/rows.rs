@@ -68,7 +68,7 @@ pub fn row(key: RefKey, found: Ref) -> RefRow {
         pins,
         without: without.names().collect(),
         kept_by: Vec::new(),
-        lacks: String::new(),
+
         archive: archive.map_or(0, |id| id.0),
         flags: flags.bits(),
         first_pushed_at: first_push.as_ref().map_or(0, |first| first.at),

@@ -19,13 +19,11 @@ use crate::{
 const SEARCHED_RELEASES: usize = 64;
 
 impl Transaction<'_> {
-    /// Replaces the named pins of a ref by memberships, if the cluster version has releases.
+    /// Replaces the named pins of a ref by memberships.
     pub(crate) fn move_pins_to_releases(&mut self, row: &mut Ref) -> Result<(), Error> {
-        if self.has_releases {
-            for (id, pin) in mem::take(&mut row.named_pins) {
-                let end = pin.end();
-                row.releases.add(self.find_or_create_release(id, pin)?, end);
-            }
+        for (id, pin) in mem::take(&mut row.named_pins) {
+            let end = pin.end();
+            row.releases.add(self.find_or_create_release(id, pin)?, end);
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use super::{
     ALL_INSTANCES, MAX_INDEX_PREFIXES, MAX_INITIAL_NODES, MAX_REF_PATIENCE_MS,
     MIN_AUTO_REMOVE_SECONDS, MIN_REPAIR_RATE, MIN_SCRUB_SECONDS, ReadMode, Settings, downloads,
 };
-use crate::{ClusterVersion, placement::REPLICA_LIMIT};
+use crate::placement::REPLICA_LIMIT;
 
 /// Number of seconds that `1y` is parsed as.
 const YEAR_SECONDS: u32 = 365 * 86_400 + 86_400 / 4;
@@ -162,23 +162,6 @@ impl Settings {
             _ => return Err(SettingError::Unknown),
         }
         Ok(())
-    }
-
-    /// Lists only the settings that exist at the given cluster version. The previous release could
-    /// not restore a backup that contains a newer setting.
-    #[must_use]
-    pub fn list_at(&self, version: ClusterVersion) -> Vec<(&'static str, String)> {
-        let mut list = self.list();
-        if version < ClusterVersion::COMPRESSION {
-            list.retain(|(name, _)| *name != "compress_between_zones");
-        }
-        if version < ClusterVersion::TEAMS {
-            list.retain(|(name, _)| *name != "build_reserve");
-        }
-        if version < ClusterVersion::OUTSIDE_SOURCES {
-            list.retain(|(name, _)| !name.starts_with("downloads."));
-        }
-        list
     }
 
     /// Lists every setting with its value, in the form that [`Self::set`] accepts.
@@ -354,40 +337,6 @@ mod tests {
             settings.set("refs.index_only", value).unwrap();
             let is = settings.is_index_only(instance);
             assert_eq!(is, expected, "{instance:?} with {value}");
-        }
-    }
-
-    #[test]
-    fn compression_between_zones_needs_cluster_version_7() {
-        use crate::{ClusterState, Command};
-        for (version, is_known) in [(6, false), (7, true)] {
-            let state = ClusterState {
-                version: ClusterVersion(version),
-                ..ClusterState::default()
-            };
-            let list = state.settings.list_at(state.version);
-            let is_listed = list.contains(&("compress_between_zones", "off".into()));
-            assert_eq!(is_listed, is_known);
-            for compress_between_zones in [false, true] {
-                let change = Command::ChangeSettings {
-                    settings: Settings {
-                        compress_between_zones,
-                        ..Settings::default()
-                    },
-                    replaces: Some(Box::default()),
-                };
-                let is_allowed = state.check_version(&change).is_ok();
-                assert_eq!(is_allowed, is_known || !compress_between_zones);
-            }
-        }
-    }
-
-    #[test]
-    fn download_settings_are_listed_from_cluster_version_8() {
-        for (version, expected) in [(7, 0), (8, 3)] {
-            let mut list = Settings::default().list_at(ClusterVersion(version));
-            list.retain(|(name, _)| name.starts_with("downloads."));
-            assert_eq!(list.len(), expected);
         }
     }
 

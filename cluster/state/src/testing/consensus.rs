@@ -243,6 +243,7 @@ mod tests {
     use weir_core::Digest;
 
     use super::*;
+    use crate::testing::commands::set_refs;
     use crate::{RefKind, RefValue, testing::states::joining_member as member};
 
     #[tokio::test]
@@ -250,9 +251,9 @@ mod tests {
         let members = vec![(NodeId(1), member("one", "a"))];
         let consensus = MemoryConsensus::founded(Settings::default(), members).unwrap();
         let key = RefKey::new(RefKind::Blob, "", "urn:x", vec![]);
-        let set = Command::SetRefs {
-            keys: vec![key.clone()],
-            value: RefValue {
+        let set = set_refs(
+            vec![key.clone()],
+            RefValue {
                 digest: Digest::of(b"x"),
                 manifest: None,
                 index_only: false,
@@ -260,7 +261,7 @@ mod tests {
                 pushed_at: 0,
                 pushed_by: String::new(),
             },
-        };
+        );
         let Response::Done { revision } = consensus.propose(set.clone()).await.unwrap() else {
             panic!("a push was rejected");
         };

@@ -1,6 +1,7 @@
 //! Test doubles: consensus without a log ([`MemoryConsensus`]), and ready-made states.
 
 mod archive;
+pub mod commands;
 mod consensus;
 pub mod states;
 

@@ -16,8 +16,8 @@ use weir_core::types::units::display::duration_text;
 use weir_proto::cluster::Rules;
 use weir_replication::retention::RetentionAdmin;
 use weir_state::{
-    ClusterState, ClusterVersion, Command, Document, Settings, client_tokens::ClientTokens,
-    freshness::Freshness, settings::SettingError,
+    ClusterState, Command, Document, Settings, client_tokens::ClientTokens, freshness::Freshness,
+    settings::SettingError,
 };
 
 use self::change::Change;
@@ -102,7 +102,7 @@ fn settings_change(state: &ClusterState, pairs: &[String]) -> Result<Change, Sta
     if settings.replicas != state.settings.replicas && !state.epochs.is_empty() {
         message += "; a new epoch begins and blobs move, see `weir status`";
     }
-    let replaces = state.precondition(Box::new(state.settings.clone()));
+    let replaces = Some(Box::new(state.settings.clone()));
     Ok(Change::new(
         Command::ChangeSettings { settings, replaces },
         message,
@@ -121,32 +121,7 @@ async fn access_change(
         Access::read(&rules.text).and_then(|it| it.with_tokens(tokens).check_token_names());
     let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
     // A node of the previous version could not parse these rules, and would deny everything.
-    if access.has_limits() && !state.has_retention() {
-        return Err(Status::failed_precondition(
-            "limits of instances need `weir finalize` after the upgrade",
-        ));
-    }
-    if let Some(syntax) = &access.newer_syntax
-        && state.version < ClusterVersion::RULE_SYNTAX
-    {
-        return Err(Status::failed_precondition(format!(
-            "{syntax} needs `weir finalize` after the upgrade: nodes of the previous version \
-                 cannot read it"
-        )));
-    }
-    if access.limits_callers() && state.version < ClusterVersion::CALLER_LIMITS {
-        return Err(Status::failed_precondition(
-            "requests_per_second, bytes_per_second and pinned_bytes need `weir finalize` after \
-                 the upgrade: nodes of the previous version cannot read them",
-        ));
-    }
-    if access.needs_teams && !state.has_teams() {
-        return Err(Status::failed_precondition(
-            "claims, roles, lists of instances, fallback and [login] need `weir finalize` after \
-             the upgrade: nodes of the previous version cannot read them",
-        ));
-    }
-    let is_finalized = state.version >= ClusterVersion::PRIVATE_BY_DEFAULT;
+    let is_finalized = state.version.is_finalized();
     if access.grants_monitor() && !is_finalized {
         return Err(Status::failed_precondition(
             "the permission monitor needs `weir finalize` after the upgrade: nodes of the previous \
@@ -168,8 +143,6 @@ async fn access_change(
         Command::SetAccess { text, replaces },
         "the access rules are changed, on all nodes that respond",
     );
-    // Only warn, because a restore's request is indistinguishable from an earlier release's `weir
-    // access set`.
     if !revived.is_empty() {
         change.warnings.push(format!(
             "these tokens work again, although they were revoked or replaced: {}",
@@ -195,7 +168,7 @@ async fn access_change(
 }
 
 fn retention_change(state: &ClusterState, rules: Rules) -> Result<Change, Status> {
-    retention::check_rule_syntax(state, &rules.text)?;
+    retention::check_rule_syntax(&rules.text)?;
     if is_applied(&rules, &state.retention.rules, "retention")? {
         return Ok(Change::none(UNCHANGED));
     }

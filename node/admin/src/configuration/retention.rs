@@ -7,7 +7,7 @@ use tonic::Status;
 use weir_core::report::CompressionRatio;
 use weir_proto::cluster::PlanRetentionResponse;
 use weir_replication::retention::{rules::Rules, survey::Survey};
-use weir_state::{ClusterState, ClusterVersion};
+use weir_state::ClusterState;
 
 use crate::{
     configuration::Configuration,
@@ -20,30 +20,11 @@ use crate::{
 /// is full.
 const MAX_QUEUED_MESSAGES: usize = 4;
 
-/// Fails if the rules are invalid, or if a node of the previous release could not read them. Such a
-/// node would retain everything.
-pub(super) fn check_rule_syntax(state: &ClusterState, text: &str) -> Result<(), Status> {
-    let rules = Rules::parse(text);
-    let rules = rules.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    if rules.has_archive_key() && state.version < ClusterVersion::OUTSIDE_SOURCES {
-        return Err(Status::failed_precondition(
-            "the key `archive` needs `weir finalize` after the upgrade",
-        ));
-    }
-    if rules.has_release_keys() && !state.has_releases() {
-        return Err(Status::failed_precondition(
-            "the keys `failed` and `immutable` need `weir finalize` after the upgrade",
-        ));
-    }
-    match rules.new_syntax() {
-        Some(value) if state.version < ClusterVersion::RULE_SYNTAX => {
-            Err(Status::failed_precondition(format!(
-                "{value}: this spelling needs `weir finalize` after the upgrade; until then, \
-                     write \"forever\", or a whole number with s, m, h or d, such as \"365d\""
-            )))
-        }
-        _ => Ok(()),
-    }
+/// Fails if the rules are invalid.
+pub(super) fn check_rule_syntax(text: &str) -> Result<(), Status> {
+    Rules::parse(text)
+        .map(drop)
+        .map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 /// Fails if the rules add a name that no client can send.

@@ -54,7 +54,7 @@ impl Configuration {
                 text: state.access.text.clone(),
                 revision: state.access.revision,
             }),
-            tokens: state.has_teams().then_some(json),
+            tokens: Some(json),
             cluster_time: self.cluster.now(),
         })
     }
@@ -118,7 +118,7 @@ pub(crate) async fn record_uses(weak: Weak<Configuration>, source: AccessSource,
         let state = cluster.consensus.state().borrow().clone();
         let access = source
             .now()
-            .filter(|_| state.has_teams() && cluster.consensus.roles().leader.is_some());
+            .filter(|_| cluster.consensus.roles().leader.is_some());
         let uses = access.map(|it| unrecorded_uses(&it.rules, &state.client_tokens, cluster.now()));
         if let Some(uses) = uses.filter(|it| !it.is_empty())
             && let Err(status) = task

@@ -126,8 +126,8 @@ impl Guard {
 
 /// Applies a command to a copy of the state, and returns what it changes.
 pub(crate) fn simulate(state: &mut ClusterState, command: Command) -> Result<Description, Status> {
-    state
-        .check_version(&command)
+    command
+        .check_version(state.version)
         .map_err(Status::failed_precondition)?;
     let diff = describe(state, &command).unwrap_or_default();
     let effects = weir_state::apply(state, &MemoryRows::default(), 0, command);

@@ -23,7 +23,7 @@ use weir_state::{
     refs::{artifact_name::any_uri, is_within, rows::named_pin},
 };
 
-use super::{HistoryService, ref_name, require_history};
+use super::{HistoryService, ref_name};
 use crate::{privacy::hide_pin_details, to_status};
 
 /// Limits of one page: it ends once it has reached this size, or this many entries were examined.
@@ -65,7 +65,7 @@ impl HistoryService {
         let consensus = &*self.cluster.consensus;
         consensus.opened().await.map_err(to_status)?;
         let barrier = timeout(QUORUM_TIMEOUT, consensus.barrier()).await;
-        require_history(&self.state())?;
+
         let _permit = self.list_permits.acquire().await;
         let mut reader = HistoryReader::new(consensus, cursor).map_err(to_status)?;
         let mut page = ListHistoryResponse {

@@ -62,7 +62,7 @@ impl HistoryService {
             )));
         }
         self.cluster.consensus.opened().await.map_err(to_status)?;
-        require_history(&*self.cluster.fresh_state().await?)?;
+        self.cluster.fresh_state().await?;
         Ok(IdentityPattern::new(by))
     }
 
@@ -121,16 +121,6 @@ impl History for HistoryService {
             pattern,
             lift,
         )))
-    }
-}
-
-fn require_history(state: &ClusterState) -> Result<(), Status> {
-    match state.has_releases() {
-        true => Ok(()),
-        false => Err(Status::failed_precondition(
-            "the history and reverts need `weir finalize` after the upgrade; until then, remove \
-             a writer's data with `weir ref rm --by` and `weir ac purge --by`",
-        )),
     }
 }
 

@@ -64,7 +64,7 @@ pub async fn join(
     let proof = mac(&key, Prover::Node, &certificate).finalize();
     request.proof = proof.into_bytes().to_vec().into();
     request.token = token_name(&key);
-    request.oldest_version = ClusterVersion::OLDEST.0;
+    request.oldest_version = ClusterVersion::PREVIOUS.0;
     request.newest_version = ClusterVersion::NEWEST.0;
     let response = JoiningClient::new(channel).join(request).await;
     let response = response.map_err(join_error)?.into_inner();

@@ -6,7 +6,7 @@ use tonic::Status;
 use weir_core::{Error, task::spawn_blocking, types::units::display::bytes_text};
 use weir_proto::cluster::PlanRequest;
 use weir_state::{
-    ClusterState, ClusterVersion,
+    ClusterState,
     membership::choose_voters,
     placement::preview::{Change, Preview, preview},
 };
@@ -39,7 +39,7 @@ impl Members {
                 }
                 error => to_status(error),
             })?;
-        let mut notes = notes(&seen, &reports, state.version);
+        let mut notes = notes(&seen, &reports);
         if let Change::Remove(id) = change {
             let slots = self.last_copy_slots(&state, id).await;
             if slots > 0 {
@@ -109,17 +109,11 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
     Ok((Change::Nothing, "data that is moving now".into()))
 }
 
-/// Returns warnings about nodes that would be too small, during or after the change, and about
+/// Returns warnings about nodes that would be too small, after the change, and about
 /// nodes that do not respond.
-fn notes(seen: &Preview, reports: &MemberReports, version: ClusterVersion) -> Vec<String> {
-    let (mut notes, compression) = (Vec::new(), reports.compression());
+fn notes(seen: &Preview, reports: &MemberReports) -> Vec<String> {
+    let mut notes = Vec::new();
     for node in &seen.nodes {
-        // Releases before this version write what they fetch uncompressed, and compress it later.
-        let unsaved = match version < ClusterVersion::CALLER_LIMITS {
-            true => compression.expand(node.fetches_bytes) - node.fetches_bytes,
-            false => 0,
-        };
-        let peak = node.bytes_after.saturating_add(unsaved);
         let capacity = reports.report(node.id).map(|report| report.capacity_bytes);
         if let Some(capacity) = capacity.filter(|capacity| node.bytes_after > *capacity) {
             notes.push(format!(
@@ -127,19 +121,6 @@ fn notes(seen: &Preview, reports: &MemberReports, version: ClusterVersion) -> Ve
                 reports.name(node.id),
                 bytes_text(node.bytes_after),
                 bytes_text(capacity)
-            ));
-        } else if let Some(capacity) = capacity.filter(|capacity| peak > *capacity) {
-            notes.push(format!(
-                "{} would hold up to {} until it has compressed what it fetches, and has space \
-                 for {}: it may evict blobs, or reject uploads",
-                reports.name(node.id),
-                bytes_text(peak),
-                bytes_text(capacity)
-            ));
-        } else if seen.newcomer == Some(node.id) && unsaved > 0 {
-            notes.push(format!(
-                "the new node would hold up to {} until it has compressed what it fetches",
-                bytes_text(peak)
             ));
         }
     }

@@ -10,7 +10,7 @@ use tonic::Status;
 use weir_auth::access::{Access, StoredRules, edit};
 use weir_core::background::Task;
 use weir_net::address::{host_and_port, is_loopback};
-use weir_state::{ClusterState, ClusterVersion, Command};
+use weir_state::{ClusterState, Command};
 
 use super::Members;
 use crate::monitor::member_reports::MemberReports;
@@ -21,7 +21,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn run(weak: Weak<Members>, task: Task) {
     while let Some(members) = weak.upgrade() {
         let state = members.cluster.consensus.state().borrow().clone();
-        if state.version >= ClusterVersion::PRIVATE_BY_DEFAULT {
+        if state.version.is_finalized() {
             return;
         }
         if state.cluster.is_some() && members.cluster.consensus.roles().leader.is_some() {
@@ -48,8 +48,7 @@ impl Members {
         let is_on_one_machine = state.members.values().all(|member| {
             host_and_port(&member.client_address).is_ok_and(|(host, _)| is_loopback(&host))
         });
-        if state.version >= ClusterVersion::PRIVATE_BY_DEFAULT || (!is_private && is_on_one_machine)
-        {
+        if state.version.is_finalized() || (!is_private && is_on_one_machine) {
             return Ok(());
         }
         let stored = StoredRules::parse(&state.access.text);

@@ -1,7 +1,7 @@
 //! The limit that the setting `build_reserve` puts on retained blobs
 //! (docs/design/retention.md#the-build-reserve).
 
-use weir_state::{ClusterVersion, placement::degraded::Degraded};
+use weir_state::placement::degraded::Degraded;
 
 use super::{Monitor, member_reports::MemberReports};
 use crate::status::{bytes_text, count_phrase};
@@ -108,9 +108,6 @@ pub(super) fn waiting_refs(reports: &MemberReports) -> Option<Degraded> {
     if releases > 0 {
         what += &format!("; a rule that archives or is immutable matches {releases} of them");
     }
-    let until = match reports.view.state().version < ClusterVersion::REF_PROTECTION {
-        true => "there is space, and `weir finalize` has completed the upgrade",
-        false => "there is space for them; `weir ref list --json` marks them as over_limit",
-    };
+    let until = "there is space for them; `weir ref list --json` marks them as over_limit";
     Some(Degraded::new("over-limit", "P7", what, until))
 }

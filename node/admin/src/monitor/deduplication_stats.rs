@@ -15,10 +15,7 @@ use weir_core::{
     throttle::{DutyCycle, Pacer},
 };
 use weir_replication::retention::RulesSource;
-use weir_state::{
-    ClusterVersion,
-    leader_loop::{LeaderLoop, Turn},
-};
+use weir_state::leader_loop::{LeaderLoop, Turn};
 
 use crate::monitor::Monitor;
 
@@ -42,8 +39,8 @@ pub(crate) async fn count_in_background(
 ) {
     let (mut ended, mut took, mut counted) = (Instant::now(), Duration::ZERO, None);
     let mut turns = LeaderLoop::new(weak, CHECK_INTERVAL);
-    while let Some(Turn { job, state, roles }) = turns.next().await {
-        if state.version < ClusterVersion::CHUNKING || counted == Some(roles.last_applied) {
+    while let Some(Turn { job, roles, .. }) = turns.next().await {
+        if counted == Some(roles.last_applied) {
             continue;
         }
         let reports = job.last.lock().clone();

@@ -8,7 +8,7 @@ use weir_core::{
     report::{Report, Traffic, VolumeState},
 };
 use weir_state::{
-    ClusterState, ClusterVersion, Member, MemberStatus,
+    ClusterState, Member, MemberStatus,
     damage::MAX_DAMAGED_REFS,
     placement::{
         Placement,
@@ -140,45 +140,11 @@ fn purge_pending_on(state: &ClusterState) -> Vec<String> {
     pending.map(|(_, member)| member.name.clone()).collect()
 }
 
-/// Lists the protections that are inactive because the cluster version is too old.
+/// Lists the protections that are inactive while a node may run the previous release.
 fn waiting_for_finalize(state: &ClusterState) -> Vec<String> {
-    let (proofs, releases) = (ClusterVersion::DELETION_PROOFS, ClusterVersion::RELEASES);
-    let (always, with_archive) = (state.cluster.is_some(), state.archive.is_some());
-    let protections = [
-        (proofs, always, "reports of damaged refs"),
-        (
-            proofs,
-            always,
-            "marks of a pin on a running node that the command did not reach",
-        ),
-        (
-            proofs,
-            always,
-            "erasure of purged chunks on a node that rejoins",
-        ),
-        (
-            proofs,
-            with_archive,
-            "the order of backups by sequence number, without which no garbage is deleted",
-        ),
-        (proofs, with_archive, "the scrub of the archive"),
-        (
-            releases,
-            always,
-            "full protection of good artifacts from failed builds",
-        ),
-        (releases, always, "the history of changes"),
-        (releases, with_archive, "signed backups"),
-        (
-            ClusterVersion::REF_PROTECTION,
-            state.has_minority_records(),
-            "lookups of action results and key-value entries without a minority of their owners",
-        ),
-    ];
-    let waiting = protections
-        .into_iter()
-        .filter(|(version, applies, _)| *applies && state.version < *version);
-    waiting.map(|(.., text)| text.into()).collect()
+    let is_waiting = state.cluster.is_some() && !state.version.is_finalized();
+    let protection = "revocations, reverts and purges on a node that does not respond";
+    Vec::from_iter(is_waiting.then(|| protection.into()))
 }
 
 /// Computes the impact of losing each zone and each single node.
@@ -203,7 +169,7 @@ pub(crate) fn losses(
 }
 
 pub(crate) fn settings_of(state: &ClusterState) -> Vec<Setting> {
-    let list = state.settings.list_at(state.version).into_iter();
+    let list = state.settings.list().into_iter();
     list.map(|(name, value)| Setting {
         name: name.into(),
         value,

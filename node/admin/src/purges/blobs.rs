@@ -30,8 +30,7 @@ use weir_proto::cluster::{
 use weir_replication::chunking::purge::ChunkSurvey;
 use weir_service::parts::Forms;
 use weir_state::{
-    ClusterState, ClusterVersion, Command, ContentHash, Ref, RefKey, ResultFilter,
-    purges::MAX_PURGED_ACTIONS,
+    ClusterState, Command, ContentHash, Ref, RefKey, ResultFilter, purges::MAX_PURGED_ACTIONS,
 };
 
 use crate::{
@@ -186,11 +185,7 @@ impl Run {
             }))
             .await;
         }
-        let has_chunking = state.version >= ClusterVersion::CHUNKING;
-        let mut survey = match has_chunking {
-            true => self.first_survey(are_all_small).await?,
-            false => ChunkSurvey::default(),
-        };
+        let mut survey = self.first_survey(are_all_small).await?;
         let incomplete = survey.incomplete.iter();
         self.hashes
             .extend(incomplete.map(|(blob, _)| ContentHash(blob.hash)));
@@ -211,7 +206,7 @@ impl Run {
                 )));
             }
         }
-        if has_chunking && !are_all_small {
+        if !are_all_small {
             survey = search
                 .purge(&blobs, &self.known_forms, self.job.cluster.now())
                 .await?;
@@ -387,11 +382,7 @@ impl Run {
                     .iter()
                     .map(|(key, found)| (key.clone(), found.revision));
                 let spare_pins = (!self.include_pinned).then(|| self.job.cluster.now());
-                let removal =
-                    consensus
-                        .state()
-                        .borrow()
-                        .removal(revisions.collect(), &reason, spare_pins);
+                let removal = Command::removal(revisions.collect(), &reason, spare_pins);
                 self.job.cluster.propose(removal).await?;
                 for (key, found) in refs.iter().cloned() {
                     had_pins |= found.has_pins();

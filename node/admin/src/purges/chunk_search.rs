@@ -16,8 +16,7 @@ use weir_state::{
     ChunkProof, ClusterState, Command, ContentHash, Ref, RefKey, Response, consensus::Consensus,
 };
 
-/// Time for the other gateways to learn that chunking is suspended, before the search begins. Those
-/// of release 1.2.0 and earlier do not confirm their state with the leader.
+/// Time for the other gateways to learn that chunking is suspended, before the search begins.
 const SUSPENSION_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of scans of the refs. Each scan after the first covers only the refs that changed
@@ -184,15 +183,13 @@ impl ChunkSearch {
             .chunk_erasure()
             .map(|erasure| erasure.list);
         let list = self.store_list(&survey.erased, unfinished).await?;
-        let mut proof = None;
-        if state.has_deletion_proofs() {
-            let chunks = match survey.all.len() <= MAX_HASHES {
-                true => self.store_list(&survey.all, None).await?,
-                // The newest purge matters most.
-                false => list,
-            };
-            proof = Some(ChunkProof { pinned, chunks });
-        }
+
+        let chunks = match survey.all.len() <= MAX_HASHES {
+            true => self.store_list(&survey.all, None).await?,
+            // The newest purge matters most.
+            false => list,
+        };
+        let proof = Some(ChunkProof { pinned, chunks });
         let blobs = blobs.to_vec();
         self.propose(Command::PurgeChunkedBlobs {
             search,

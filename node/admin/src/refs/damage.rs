@@ -260,9 +260,6 @@ pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
     let mut turns = LeaderLoop::new(weak, CHECK_DUTY_CYCLE.pause(Duration::ZERO));
     let (mut seen, mut searched) = (None, None);
     while let Some(Turn { job, state, .. }) = turns.next().await {
-        if !state.has_deletion_proofs() {
-            continue;
-        }
         let begun = Instant::now();
         let archive = state.archive.as_ref();
         let failed = archive.filter(|it| it.progress.error.is_some());

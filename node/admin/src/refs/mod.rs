@@ -30,7 +30,7 @@ use weir_service::{
     removals::RemovalLog,
 };
 use weir_state::{
-    Ref, RefKey, consensus::Consensus, history::visible_reason, leader_loop::LeaderJob,
+    Command, Ref, RefKey, consensus::Consensus, history::visible_reason, leader_loop::LeaderJob,
     refs::artifact_name::ArtifactName,
 };
 
@@ -317,7 +317,6 @@ impl Refs {
     /// Removes the refs that have no active pin. Afterwards, the refs in `page` that have pins are
     /// those that were not removed.
     async fn remove_unpinned(&self, page: &mut [Selected], why: &str) -> Result<(), Status> {
-        let state = self.cluster.consensus.state().borrow().clone();
         for chunk in page.chunks_mut(REF_BATCH_SIZE) {
             let (now, mut refs) = (self.cluster.now(), Vec::new());
             for Selected { key, found, .. } in chunk {
@@ -330,7 +329,7 @@ impl Refs {
             if !refs.is_empty() {
                 self.cluster.consensus.compacted().await;
                 self.cluster
-                    .propose(state.removal(refs, why, Some(now)))
+                    .propose(Command::removal(refs, why, Some(now)))
                     .await?;
             }
         }

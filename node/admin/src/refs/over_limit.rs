@@ -22,7 +22,7 @@ use weir_replication::retention::{
     RulesSource,
     rules::{Rules, Subject},
 };
-use weir_state::{ClusterState, ClusterVersion, Command, Ref, RefFlags, RefKey, push::Protection};
+use weir_state::{ClusterState, Command, Ref, RefFlags, RefKey, push::Protection};
 
 use super::{PAGE_REFS, REF_BATCH_SIZE, Refs};
 use crate::{
@@ -83,8 +83,7 @@ impl Schedule {
         let (is_near_limit, started) = (job.monitor.is_near_retention_limit(), Instant::now());
         self.clean.take_if(|it| is_near_limit || *it != current);
         let is_paused = self.paused_until.is_some_and(|end| started < end);
-        // The build reserve needs the same cluster version as teams.
-        if self.clean.is_some() || is_paused || !state.has_teams() {
+        if self.clean.is_some() || is_paused {
             return;
         }
         match task.run(job.retain_waiting()).await {
@@ -103,12 +102,9 @@ impl Refs {
     pub(crate) async fn retain_waiting(&self) -> Result<bool, Status> {
         let consensus = &self.cluster.consensus;
         let rules = RulesSource::new(consensus.state()).rules();
-        let version = consensus.state().borrow().version;
+
         let has_flagged = self.count_waiting(&rules).await?;
-        if !has_flagged
-            || version < ClusterVersion::REF_PROTECTION
-            || consensus.roles().leader != Some(self.cluster.me)
-        {
+        if !has_flagged || consensus.roles().leader != Some(self.cluster.me) {
             return Ok(has_flagged);
         }
         let mut admission = Admission {
@@ -260,9 +256,8 @@ impl Admission<'_> {
                     .contains(&blob)
                 {
                     let (refs, now) = (vec![(key.clone(), found.revision)], job.cluster.now());
-                    let state = job.cluster.consensus.state().borrow().clone();
                     job.cluster
-                        .propose(state.removal(refs, EVICTED, Some(now)))
+                        .propose(Command::removal(refs, EVICTED, Some(now)))
                         .await?;
                 }
             }

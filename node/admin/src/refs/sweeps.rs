@@ -31,12 +31,7 @@ pub(crate) async fn run(weak: Weak<Refs>, task: Task) {
         over_limit.run_if_due(&job, &task).await;
         let consensus = &job.cluster.consensus;
         let (state, roles) = (consensus.state().borrow().clone(), consensus.roles());
-        let round = Some((
-            roles.term,
-            state.version,
-            state.retention.pass,
-            state.may_have_pins(),
-        ));
+        let round = Some((roles.term, state.retention.pass, state.may_have_pins()));
         if roles.leader != Some(job.cluster.me) || swept == round {
             continue;
         }
@@ -45,9 +40,7 @@ pub(crate) async fn run(weak: Weak<Refs>, task: Task) {
                 true => job.sweep_pinned(&mut fully_listed).await,
                 false => Ok(()),
             };
-            if state.has_releases() {
-                job.upgrade_all().await?;
-            }
+            job.upgrade_all().await?;
             marked.map_err(to_status)
         };
         match task.run(sweep).await {

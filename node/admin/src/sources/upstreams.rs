@@ -16,7 +16,7 @@ use weir_core::{
 use weir_net::pem;
 use weir_proto::cluster::{self as proto, AddUpstreamRequest, ListUpstreamsResponse, UpstreamRow};
 use weir_state::{
-    ClusterState, ClusterVersion, Command,
+    ClusterState, Command,
     upstreams::{self, Upstream},
 };
 use weir_upstream::{Address, CheckError, Client};
@@ -51,16 +51,6 @@ impl Sources {
         upstreams::check_name(&name).map_err(Status::invalid_argument)?;
         let servers =
             validate(&config).map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
-        if state.version < ClusterVersion::OUTSIDE_SOURCES {
-            return Err(Status::failed_precondition(
-                "upstreams need `weir finalize` after the upgrade",
-            ));
-        }
-        if config.drop_absent && !state.has_releases() {
-            return Err(Status::failed_precondition(
-                "--drop-absent needs `weir finalize` after the upgrade",
-            ));
-        }
         let mut message = match state.upstreams.get(&name) {
             None => format!("added the upstream {name}"),
             Some(existing) if *existing == config => {

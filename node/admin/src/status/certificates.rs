@@ -41,10 +41,6 @@ pub(crate) fn expiry_text(node: &str, usage: &str, seconds: u64) -> String {
 /// Returns the status lines for the certificates of a node that expire soon or have expired.
 pub(super) fn expiry_lines(node: &NodeStatus) -> Vec<String> {
     let mut uses = node.certificate_seconds_by_use.clone();
-    if uses.is_empty() {
-        // The document is from an earlier release.
-        uses.extend(node.certificate_seconds.map(|it| (SERVED.into(), it)));
-    }
     uses.retain(|usage, seconds| {
         // An ACME certificate may be short-lived, and a failed renewal has a line of its own.
         let renews_itself = usage == SERVED && node.acme_trouble.is_some();
@@ -62,8 +58,6 @@ pub(super) fn differing_domains(nodes: &[NodeStatus]) -> Option<String> {
     for node in nodes.iter().filter(|node| node.is_up()) {
         let domains = match (&node.acme_trouble, &node.acme_domains[..]) {
             (None, _) => "none".into(),
-            // An earlier release does not report its domains.
-            (Some(_), []) => continue,
             (Some(_), domains) => domains.join(", "),
         };
         groups.entry(domains).or_default().push(node.name.clone());

@@ -31,9 +31,9 @@ async fn only_a_remote_operator_can_be_locked_out() {
 
 #[tokio::test]
 async fn a_part_that_needs_a_later_cluster_version_stops_the_others() {
-    let cluster = Cluster::before_finalize(ClusterVersion::COMPRESSION).await;
+    let cluster = Cluster::before_finalize(ClusterVersion::NEWEST).await;
     let request = ApplyRequest {
-        settings: vec!["compress_between_zones=on".into()],
+        settings: vec!["refs.reads=available".into()],
         ..read_only_rules()
     };
     let operator = anybody("127.0.0.1:1", Access::default());

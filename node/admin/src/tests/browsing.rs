@@ -20,6 +20,7 @@ use weir_server::{
     build_log::Call,
     listen::{Port, caller::Connection, notes::Noted},
 };
+use weir_state::testing::commands::set_refs;
 use weir_state::{
     RefKey, RefKind, RefValue,
     action_records::ResultEvent,
@@ -119,7 +120,7 @@ impl Site {
             pushed_at,
             pushed_by: "token:<i>ci".into(),
         };
-        let push = self.cluster.state().push(vec![key], value);
+        let push = set_refs(vec![key], value);
         self.cluster.consensus.propose(push).await.unwrap();
     }
 

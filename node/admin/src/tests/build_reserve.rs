@@ -5,7 +5,7 @@ use futures::TryStreamExt;
 use weir_core::{Digest, NodeId, blob::put_bytes, testing::sample};
 use weir_proto::cluster::VerifyRefsRequest;
 use weir_state::{
-    ClusterVersion, Command, RefFlags, RefKey, RefKind, RefValue,
+    Command, RefFlags, RefKey, RefKind, RefValue,
     consensus::Consensus,
     push::{Push, PushedName},
     testing::{archive_config, set_archive},
@@ -129,17 +129,4 @@ async fn a_ref_that_was_evicted_while_it_waited_is_removed() {
     cluster.leave_free(LIMIT);
     cluster.still_waiting().await;
     assert_eq!(cluster.consensus.applied_refs(None, 1).await.unwrap(), []);
-}
-
-#[tokio::test]
-async fn refs_that_the_previous_release_flagged_wait_for_finalize() {
-    let version = ClusterVersion::REF_PROTECTION;
-    let cluster = Cluster::before_finalize(version).await.at_limit().await;
-    cluster.push_over_limit("release", 1_000).await;
-    cluster.leave_free(LIMIT);
-    assert_eq!(cluster.still_waiting().await, ["release"]);
-    let status = format!("{:?}", cluster.admin.status().await);
-    assert!(status.contains("space, and `weir finalize`"), "{status}");
-    cluster.run(Command::RaiseVersion { version }).await;
-    assert_eq!(cluster.still_waiting().await, [""; 0]);
 }

@@ -10,9 +10,9 @@ use weir_proto::cluster::{
     AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest, pins_client::PinsClient,
 };
 use weir_server::listen::{Port, caller::Connection};
+use weir_state::testing::commands::set_refs;
 use weir_state::{
-    Command, RefKey, RefKind, apply::MAX_REFS_PER_COMMAND, consensus::Consensus,
-    pins::MAX_CLIENT_PINS, refs::rows::pins_of_row,
+    RefKey, RefKind, apply::MAX_REFS_PER_COMMAND, consensus::Consensus, refs::rows::pins_of_row,
 };
 
 use super::{
@@ -230,21 +230,9 @@ mod slow {
 
     #[tokio::test]
     #[ignore = "slow"]
-    async fn a_client_has_limits_that_an_operator_has_not() {
-        // Only inline pins have a limit for each ref.
-        let cluster = Cluster::before_finalize(weir_state::ClusterVersion::RELEASES).await;
-        let cluster = cluster.with_refs(&[("", "urn:a")]).await;
+    async fn a_client_pins_a_limited_number_of_refs_at_once() {
+        let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
         let mut ci = Caller::client(&cluster, "ci");
-        for number in 0..=MAX_CLIENT_PINS {
-            let outcomes = ci.pin(pin("*", &number.to_string(), 0)).await.unwrap();
-            let is_refused = outcomes[0].failure.contains("limit of 300 pins");
-            assert_eq!(is_refused, number == MAX_CLIENT_PINS, "{number}");
-        }
-        assert_eq!(
-            cluster.pin(pin("*", "own", 0)).await.unwrap()[0].failure,
-            ""
-        );
-
         let (_, found) = cluster
             .consensus
             .applied_refs(None, 1)
@@ -255,7 +243,7 @@ mod slow {
         let keys: Vec<_> = (0..=MAX_CLIENT_REFS).map(key).collect();
         for keys in keys.chunks(MAX_REFS_PER_COMMAND) {
             let (keys, value) = (keys.to_vec(), found.value.clone());
-            let set = Command::SetRefs { keys, value };
+            let set = set_refs(keys, value);
             cluster.consensus.propose(set).await.unwrap();
         }
         let pinned = ci.pin(pin("urn:many:*", "all", 0)).await;

@@ -17,6 +17,7 @@ use weir_proto::cluster::{
     RevertSummary, history_client::HistoryClient, pins_client::PinsClient, revert_response::Event,
 };
 use weir_server::listen::{Port, caller::Connection};
+use weir_state::testing::commands::set_refs;
 use weir_state::{
     RefFlags, RefKey, RefKind, RefValue,
     push::{Push, PushedName},
@@ -140,39 +141,6 @@ async fn an_owner_is_selected_by_any_name_of_its_certificate() {
     }
 }
 
-#[tokio::test]
-async fn the_history_of_an_upgraded_cluster_starts_with_its_finalization() {
-    let consensus = MemoryConsensus::empty(NodeId(1));
-    let mut init = init_cluster(ClusterId(1), Settings::default());
-    if let Command::InitCluster { version, .. } = &mut init {
-        *version = ClusterVersion(ClusterVersion::RELEASES.0 - 1);
-    }
-    let add = Command::AddMember {
-        id: NodeId(1),
-        member: Member {
-            status: MemberStatus::Joining,
-            ..member(1)
-        },
-    };
-    for command in [init, add] {
-        consensus.propose(command).await.unwrap();
-    }
-    let cluster = Cluster::on(consensus, 1);
-    assert_rejected(revert(&cluster, "admin").await, NOT_NOW, "weir finalize");
-    let version = ClusterVersion::RELEASES;
-    cluster
-        .admin
-        .cluster
-        .propose(Command::RaiseVersion { version })
-        .await
-        .unwrap();
-    let finalized = entries(&cluster, "admin").await.remove(0);
-    assert_eq!(
-        revert(&cluster, "admin").await.unwrap().complete_since,
-        finalized.at + 1
-    );
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_value_that_an_outage_hides_is_restored_by_the_next_revert() {
     const REFS: u64 = 20;
@@ -192,7 +160,7 @@ async fn a_value_that_an_outage_hides_is_restored_by_the_next_revert() {
         let key = RefKey::new(RefKind::Blob, "", format!("urn:{number}"), Vec::new());
         cluster
             .consensus
-            .propose(cluster.state().push(vec![key], value))
+            .propose(set_refs(vec![key], value))
             .await
             .unwrap();
     }

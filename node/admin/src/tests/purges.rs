@@ -10,6 +10,7 @@ use weir_state::{
     consensus::Consensus,
     refs::manifest::{self, ArtifactParts},
 };
+use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use super::{Cluster, NOT_NOW, assert_rejected};
 
@@ -46,11 +47,7 @@ async fn push(cluster: &Cluster, uri: &str, content: &[u8], node: u64) -> Vec<(R
     };
     let key = RefKey::new(RefKind::Blob, "", uri, Vec::new());
     let keys = vec![key.clone()];
-    match cluster
-        .consensus
-        .propose(Command::SetRefs { keys, value })
-        .await
-    {
+    match cluster.consensus.propose(set_refs(keys, value)).await {
         Ok(Response::Done { revision }) => vec![(key, revision)],
         other => panic!("{other:?}"),
     }
@@ -63,7 +60,7 @@ async fn pin(cluster: &Cluster, refs: Vec<(RefKey, u64)>, until: Option<u64>) {
     });
     cluster
         .consensus
-        .propose(Command::PinRefs { refs, pin })
+        .propose(pin_refs(refs, pin))
         .await
         .unwrap();
 }

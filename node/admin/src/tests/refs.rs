@@ -4,6 +4,7 @@
 use futures::{StreamExt, stream};
 use weir_core::Digest;
 use weir_proto::cluster::RefFilter;
+use weir_state::testing::commands::set_refs;
 use weir_state::{
     Command, RefKey, RefKind, RefValue,
     consensus::Consensus,
@@ -32,7 +33,7 @@ async fn set(cluster: &Cluster, key: RefKey, by: &str, at: u64) {
         pushed_by: by.into(),
     };
     let keys = vec![key];
-    let pushed = cluster.consensus.propose(Command::SetRefs { keys, value });
+    let pushed = cluster.consensus.propose(set_refs(keys, value));
     pushed.await.unwrap();
 }
 

@@ -40,7 +40,6 @@ const NEEDED: &[(&str, &str)] = &[
     ("Apply", "admin"),
     ("RemoveRefs", "admin"),
     ("RestoreRefs", "admin"),
-    ("PinRefs", "admin"),
     ("ListRemoved", "pull"),
     ("ReadBlobs", "admin"),
     ("PurgeBlobs", "admin"),

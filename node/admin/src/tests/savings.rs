@@ -156,7 +156,7 @@ async fn a_plan_warns_that_an_owner_of_an_earlier_release_first_writes_uncompres
     let consensus = MemoryConsensus::empty(NodeId(1));
     let init = Command::InitCluster {
         cluster: ClusterId(1),
-        version: ClusterVersion::OUTSIDE_SOURCES,
+        version: ClusterVersion::NEWEST,
         settings: Settings {
             replicas: 1,
             write_quorum: 1,

@@ -37,8 +37,8 @@ pub(crate) use self::{
 /// backup.
 pub const VERSION: u32 = 2;
 
-/// Format version that a cluster writes until it is finalized to a cluster version with releases.
-pub const INLINE_PINS_VERSION: u32 = 1;
+/// The first format version, which has no releases, history or signature.
+const INLINE_PINS_VERSION: u32 = 1;
 
 /// Format version of an increment, which an older program would mistake for a whole backup.
 const INCREMENT_VERSION: u32 = 3;

@@ -15,7 +15,7 @@ use weir_state::{
     upstreams::Upstreams,
 };
 
-use super::{INCREMENT_VERSION, INLINE_PINS_VERSION, Positions, VERSION};
+use super::{INCREMENT_VERSION, Positions, VERSION};
 
 /// The first line of a backup: the cluster's configuration and members, without the refs.
 #[derive(Serialize, Deserialize)]
@@ -157,13 +157,13 @@ struct BackupNamedPin {
 impl Head {
     /// Creates the head of a backup of `state`, taken at the Unix time `taken_at`.
     pub fn of(cluster: ClusterId, state: &ClusterState, taken_at: u64) -> Self {
-        let version = Some(state.version).filter(|it| *it >= ClusterVersion::PRIVATE_BY_DEFAULT);
+        let version = Some(state.version).filter(|it| *it >= ClusterVersion::NEWEST);
         let mut settings = state.settings.clone();
         if version.is_none() && settings.ref_reads == ReadMode::Confirmed {
             // Release 1.4.0 may have to read this backup, and knows its own default only by this name.
             settings.ref_reads = ReadMode::Available;
         }
-        let settings = settings.list_at(state.version).into_iter();
+        let settings = settings.list().into_iter();
         let nodes = state.members.iter().map(|(id, row)| BackupNode {
             name: row.name.clone(),
             id: id.to_string(),
@@ -178,11 +178,7 @@ impl Head {
         });
         let signing = state.archive.as_ref().and_then(|it| it.signing.as_ref());
         Self {
-            weir_backup: if state.has_releases() {
-                VERSION
-            } else {
-                INLINE_PINS_VERSION
-            },
+            weir_backup: VERSION,
             cluster: cluster.to_string(),
             taken_at,
             stale: false,
@@ -247,7 +243,6 @@ impl From<RefRow> for BackupRef {
             // The remaining fields are derived for display.
             digest: _,
             kept_by: _,
-            lacks: _,
             source_parts: _,
             pusher_details: _,
         } = row;
@@ -331,7 +326,6 @@ impl From<BackupRef> for RefRow {
             revision: 0,
             digest: String::new(),
             kept_by: Vec::new(),
-            lacks: String::new(),
             source_parts: Vec::new(),
             pusher_details: Vec::new(),
         }

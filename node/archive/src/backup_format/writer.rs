@@ -6,7 +6,7 @@ use std::{
     mem,
 };
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use weir_proto::cluster::RefRow;
@@ -19,8 +19,7 @@ use weir_state::{
 };
 
 use super::{
-    BackupRef, Head, INLINE_PINS_VERSION, LineId, LineIndex, LineSelector, ReleaseTable,
-    SavedRecord,
+    BackupRef, Head, LineId, LineIndex, LineSelector, ReleaseTable, SavedRecord,
     file::{End, hex},
     seal::Signature,
 };
@@ -34,7 +33,6 @@ pub struct Writer<W> {
     counts: RefCounts,
     /// Id of the archive that the backup's head names, if any.
     archive: Option<u32>,
-    has_inline_pins: bool,
     releases: ReleaseTable,
     /// The number of releases whose lines have been written.
     written_releases: usize,
@@ -53,7 +51,7 @@ impl<W: Write> Writer<W> {
             sum: Sha256::new(),
             counts: RefCounts::default(),
             archive: head.archive.as_ref().map(|config| config.id.0),
-            has_inline_pins: head.weir_backup == INLINE_PINS_VERSION,
+
             releases: ReleaseTable::default(),
             written_releases: 0,
             positions: BTreeMap::new(),
@@ -77,10 +75,6 @@ impl<W: Write> Writer<W> {
         numbers: &ReleaseSet,
         look_up: impl Fn(u64) -> Option<(PinId, Pin)>,
     ) -> anyhow::Result<()> {
-        ensure!(
-            numbers.is_empty() || !self.has_inline_pins,
-            "the cluster was finalized during the backup; try again"
-        );
         if let Some(selector) = &mut self.selector {
             let mut releases = 0_u64;
             for number in numbers.iter() {
@@ -121,7 +115,6 @@ impl<W: Write> Writer<W> {
     /// Adds a block or a part of the history. A restore derives all other records from the refs.
     pub fn add_record(&mut self, key: RecordKey, record: Record) -> anyhow::Result<()> {
         match (key, record) {
-            _ if self.has_inline_pins => Ok(()),
             (RecordKey::Block(key, target), Record::Block(block)) => {
                 self.record(&SavedRecord::Block { key, target, block })
             }
@@ -188,9 +181,7 @@ impl<W: Write> Writer<W> {
     fn add_row(&mut self, mut row: RefRow, mut positions: Vec<u32>) -> anyhow::Result<()> {
         let is_pinned = row.pin.is_some() || !positions.is_empty();
         self.counts.add(row.pushed_at, is_pinned);
-        if !self.has_inline_pins {
-            positions.extend(self.releases.take_pins(&mut row)?);
-        }
+        positions.extend(self.releases.take_pins(&mut row)?);
         while let Some(release) = self.releases.pins().get(self.written_releases) {
             let (PinId { name, owner }, Pin { until, note }) = release.clone();
             self.line(&SavedRecord::Release {

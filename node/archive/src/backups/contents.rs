@@ -23,14 +23,14 @@ pub(crate) struct Contents {
     hashes: Vec<u64>,
     /// The releases of archived refs, by the hash of the ref.
     releases: BTreeMap<u64, ReleaseSet>,
-    pub(crate) pins: PinsHash,
+    pins: PinsHash,
     /// The [`decisions_hash`] from before the backup was composed.
     pub(crate) decisions: u64,
 }
 
 /// A hash of the pins of all refs, whether or not those are archived.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PinsHash(u64);
+struct PinsHash(u64);
 
 impl Contents {
     pub(super) fn add(&mut self, key: &RefKey, found: &Ref, is_archived: bool) {
@@ -71,7 +71,7 @@ impl Contents {
 
 impl PinsHash {
     /// Adds the pins of a ref to the hash. Refs must be added in the order of their keys.
-    pub(crate) fn add(&mut self, key: &RefKey, found: &Ref) {
+    fn add(&mut self, key: &RefKey, found: &Ref) {
         if found.has_pins() {
             self.0 = hash((self.0, key, found.value.digest, found.releases.numbers()));
         }
@@ -81,8 +81,8 @@ impl PinsHash {
     }
 }
 
-/// Returns a hash that changes with every decision of an operator. In cluster versions with a
-/// history, it also changes with every pin and unpin. Computing it reads no refs.
+/// Returns a hash that changes with every decision of an operator, and with every pin and unpin.
+/// Computing it reads no refs.
 ///
 /// It covers the whole head and whole lanes of the history, so that a future kind of rule is backed
 /// up promptly without being listed here.

@@ -22,7 +22,7 @@ use weir_state::{Ref, RefKey, refs::rows::ref_of_row};
 
 pub(super) use self::{
     chain::Chain,
-    contents::{Contents, PinsHash, decisions_hash},
+    contents::{Contents, decisions_hash},
     names::{DIRECTORY, last_of_refs, with_bases},
 };
 pub use self::{

@@ -72,9 +72,9 @@ impl Backup {
         Self { base, ..self }
     }
 
-    /// Creates a backup for a cluster version without sequence numbers. Such backups sort by time,
-    /// then by log index.
-    pub(crate) fn unnumbered(taken_at: u64, index: u64) -> anyhow::Result<Self> {
+    /// Describes a backup of release 1.0, whose name has no sequence number. Such backups sort by
+    /// time, then by log index.
+    fn unnumbered(taken_at: u64, index: u64) -> anyhow::Result<Self> {
         let name = format!("{DIRECTORY}/{}-{index:020}{SUFFIX}", time_text(taken_at)?);
         Ok(Self {
             id: BackupId::default(),

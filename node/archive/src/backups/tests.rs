@@ -4,8 +4,9 @@ use std::{collections::BTreeMap, io::Write, sync::Arc};
 
 use object_store::memory::InMemory;
 use weir_core::NodeId;
+use weir_state::testing::commands::set_refs;
 use weir_state::{
-    ClusterVersion, Command, RefKind, RefValue, Settings,
+    ClusterVersion, RefKind, RefValue, Settings,
     archive::{ArchiveId, BackupId},
     consensus::Consensus,
     testing::{MemoryConsensus, archive_config, member, set_archive},
@@ -37,7 +38,7 @@ async fn cluster(refs: usize) -> Arc<MemoryConsensus> {
             pushed_by: "ci".into(),
         };
         let keys = vec![key(number)];
-        let set = Command::SetRefs { keys, value };
+        let set = set_refs(keys, value);
         consensus.propose(set).await.unwrap();
     }
     Arc::new(consensus)

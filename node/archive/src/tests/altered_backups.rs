@@ -2,12 +2,13 @@
 //! without a round.
 
 use serde_json::Value;
+use weir_state::testing::commands::set_refs;
 use weir_state::{NewPin, PinId, archive::BackupId};
 
 use super::*;
 use crate::{
     audit::Depth,
-    backup_format::{Head, INLINE_PINS_VERSION, Writer, generate_key},
+    backup_format::{Head, Writer, generate_key},
     backups::Backup,
     keys::Inherit,
 };
@@ -125,7 +126,7 @@ async fn an_altered_or_deleted_newest_backup_is_superseded() {
 async fn a_backup_from_before_signatures_is_protected_by_its_checksum() {
     let mut node = Node::start(3_600).await;
     let head = Head {
-        weir_backup: INLINE_PINS_VERSION,
+        weir_backup: 1,
         ..node.head()
     };
     let text = Writer::begin(Vec::new(), &head).unwrap().finish(None, "");
@@ -210,10 +211,7 @@ async fn rules_pins_and_unpins_are_backed_up_in_the_middle_of_a_round() {
         assert_eq!(node.backups_after(command.clone()).await, 1, "{command:?}");
     }
     let (keys, value) = (vec![key("pushed")], node.get("a").value);
-    assert_eq!(
-        node.backups_after(Command::SetRefs { keys, value }).await,
-        0
-    );
+    assert_eq!(node.backups_after(set_refs(keys, value)).await, 0);
     round.check_current().unwrap();
     let listed = node.backups().await;
     assert!(

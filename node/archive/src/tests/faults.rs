@@ -2,6 +2,7 @@
 //! the blob behind.
 
 use weir_state::ClusterVersion;
+use weir_state::testing::commands::pin_refs;
 
 use super::*;
 
@@ -239,7 +240,7 @@ async fn a_new_pin_on_an_archived_ref_reaches_a_backup_and_an_idle_cluster_write
         note: String::new(),
     });
     let refs = vec![(key("a"), node.get("a").revision)];
-    node.agree(Command::PinRefs { refs, pin }).await;
+    node.agree(pin_refs(refs, pin)).await;
     node.archiver.step().await.unwrap();
     assert_eq!(count(&node).await, before + 1);
 }

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use weir_state::testing::commands::set_refs;
 use weir_state::{NewPin, PinId};
 
 use super::*;
@@ -44,7 +45,7 @@ fn push(number: u32, version: u8) -> Command {
         pushed_by: "ci".into(),
     };
     let keys = vec![key(&number.to_string())];
-    Command::SetRefs { keys, value }
+    set_refs(keys, value)
 }
 
 impl Node {
@@ -129,7 +130,7 @@ mod slow {
                 };
                 let state = node.archive.state();
                 let command = match rng.random_range(0..5) {
-                    0 => state.removal(refs, "test", None),
+                    0 => Command::removal(refs, "test", None),
                     1 => Command::AddPin {
                         refs,
                         new: NewPin {

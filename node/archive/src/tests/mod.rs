@@ -25,6 +25,7 @@ use weir_state::{
     refs::manifest::{self, ArtifactParts},
     testing::{archive_config, set_archive},
 };
+use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use super::{
     archiver::Archiver,
@@ -133,7 +134,7 @@ impl Node {
             pushed_by: "ci".into(),
         };
         let keys = vec![key(name)];
-        self.agree(Command::SetRefs { keys, value }).await;
+        self.agree(set_refs(keys, value)).await;
         self.pin(name, true).await;
     }
 
@@ -143,7 +144,7 @@ impl Node {
             note: String::new(),
         });
         let refs = vec![(key(name), self.get(name).revision)];
-        self.agree(Command::PinRefs { refs, pin }).await;
+        self.agree(pin_refs(refs, pin)).await;
     }
 
     /// Runs a full round.

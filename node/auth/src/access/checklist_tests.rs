@@ -7,8 +7,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Value, json};
 use weir_core::{ClusterId, clock::unix_now};
 use weir_state::{
-    ClusterState, ClusterVersion, Command, Response,
-    client_tokens::{CHECKLIST_VERSION, MAX_TOKENS_PER_PERSON},
+    ClusterState, ClusterVersion, Command, Response, client_tokens::MAX_TOKENS_PER_PERSON,
     records::MemoryRows,
 };
 
@@ -20,9 +19,6 @@ use super::{
 };
 
 const DEVELOPER: &str = "'https://gitlab.org/claims/groups/developer'";
-
-/// The last cluster version in which tokens have all claims.
-const EARLIER_VERSION: ClusterVersion = ClusterVersion(CHECKLIST_VERSION.0 - 1);
 
 /// Returns rules for all people, each given by its other keys.
 fn rules(entries: &[&str]) -> Access {
@@ -46,10 +42,10 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(version: ClusterVersion) -> Self {
+    fn new() -> Self {
         let state = ClusterState {
             cluster: Some(ClusterId(1)),
-            version,
+            version: ClusterVersion::NEWEST,
             ..ClusterState::default()
         };
         Self {
@@ -59,7 +55,7 @@ impl Cluster {
     }
 
     fn after_sign_in(rules: &Access, payload: &Value) -> Self {
-        let mut cluster = Self::new(CHECKLIST_VERSION);
+        let mut cluster = Self::new();
         cluster.sign_in(rules, payload);
         cluster
     }
@@ -67,9 +63,8 @@ impl Cluster {
     fn sign_in(&mut self, rules: &Access, payload: &Value) -> Command {
         let login = rules.login.as_ref().unwrap();
         let person = login.person(payload.as_object().unwrap().clone()).unwrap();
-        let (signed_in, _, command) =
-            issue(rules, login, person, unix_now(), self.state.version).unwrap();
-        self.state.check_version(&command).unwrap();
+        let (signed_in, _, command) = issue(rules, login, person, unix_now()).unwrap();
+
         let effects =
             weir_state::apply(&mut self.state, &MemoryRows::default(), 1, command.clone());
         assert_eq!(effects.unwrap().response, Response::Done { revision: 1 });
@@ -255,27 +250,26 @@ fn an_unverified_address_is_recorded_but_matches_no_rule() {
 }
 
 #[test]
-fn before_the_upgrade_is_finalized_a_token_has_all_claims_and_nothing_new() {
+fn a_token_that_an_earlier_release_issued_with_all_claims_follows_new_rules() {
     let first = "claims = { groups = 'os' }, may = 'pull'";
-    let payload = json!({"sub": "1", "groups": ["os", "temps"], "email": "a@example.com"});
-    let mut cluster = Cluster::new(EARLIER_VERSION);
-    let command = cluster.sign_in(&rules(&[first]), &payload);
-    let expected = json!({
+    let person = json!({
         "issuer": "https://id.example.com/realms/acme", "subject": "1", "claims": {"groups": ["os", "temps"], "sub": ["1"]},
     });
+    let mut cluster = Cluster::new();
     let Command::SignIn {
+        name, mut token, ..
+    } = cluster.sign_in(&rules(&[first]), &json!({"sub": "1", "groups": ["os"]}))
+    else {
+        panic!("that is no sign-in");
+    };
+    Arc::make_mut(&mut token).person = serde_json::from_value(person).unwrap();
+    cluster.state = Cluster::new().state;
+    let earlier = Command::SignIn {
+        name,
         token,
         checklist: None,
-        ..
-    } = command
-    else {
-        panic!("{command:?}");
     };
-    assert_eq!(json!(token.person), expected);
-
-    let later = Cluster::new(CHECKLIST_VERSION).sign_in(&rules(&[first]), &payload);
-    assert!(cluster.state.check_version(&later).is_err());
-    cluster.state.version = CHECKLIST_VERSION;
+    weir_state::apply(&mut cluster.state, &MemoryRows::default(), 1, earlier).unwrap();
     for (group, expected) in [("temps", "denied"), ("other", "allowed")] {
         let denial = format!("claims = {{ groups = '{group}' }}, may = 'nothing'");
         assert_eq!(

@@ -7,7 +7,6 @@ use sha2::{Digest, Sha256};
 
 use super::{
     Credential, Permission,
-    decision::CallerLimits,
     isolation::{Instance, InstanceEntry},
     jwt::{Issuer, IssuerEntry},
     login::{Login, LoginEntry},
@@ -33,18 +32,13 @@ pub struct Access {
     pub(super) login: Option<Arc<Login>>,
     /// All client tokens, keyed in the same way as `tokens`.
     pub(super) credentials: HashMap<[u8; 32], Credential>,
-    /// `true` if nodes before cluster version 13 cannot read the document.
-    pub needs_teams: bool,
     /// Per-instance settings, such as whether an instance's blobs are isolated.
     pub(super) instances: Vec<Instance>,
     /// `true` in the copy of an empty document that the node's own operator gets.
     pub(super) is_open: bool,
     /// `true` while `--private` still overrides the rules on this node, which ends with the
-    /// upgrade to [`ClusterVersion::PRIVATE_BY_DEFAULT`](weir_state::ClusterVersion).
+    /// upgrade to [`ClusterVersion::NEWEST`](weir_state::ClusterVersion).
     pub(super) denies_anonymous: bool,
-    /// A description of the first key or spelling in the document that nodes before cluster
-    /// version 6 would reject.
-    pub newer_syntax: Option<String>,
 }
 
 /// The reason why an access rules document is invalid.
@@ -98,10 +92,6 @@ impl Access {
     pub fn read(text: &str) -> Result<Self, DocumentError> {
         let document: Document = toml::from_str(text)
             .map_err(|error| DocumentError::Toml(error.to_string().trim_end().to_owned()))?;
-        let newer_syntax = document.newer_syntax();
-        let needs_teams = document.login.is_some()
-            || document.rules.iter().any(RuleEntry::needs_teams)
-            || document.instances.iter().any(|it| it.fallback.is_some());
         let mut tokens = HashMap::new();
         for TokenEntry { name, sha256 } in document.tokens {
             let fault = match hash_of(&sha256) {
@@ -150,8 +140,6 @@ impl Access {
             instances,
             is_open: false,
             denies_anonymous: false,
-            newer_syntax,
-            needs_teams,
         };
         access.check_fallbacks()?;
         for (number, entry) in (1..).zip(document.rules) {
@@ -170,13 +158,6 @@ impl Access {
         rules.any(|rule| rule.may == Some(Permission::Monitor))
     }
 
-    /// Returns `true` if any rule sets a rate limit or a pin quota.
-    pub fn limits_callers(&self) -> bool {
-        self.rules
-            .iter()
-            .any(|rule| rule.limits != CallerLimits::default())
-    }
-
     pub fn limits_pins(&self) -> bool {
         self.rules
             .iter()
@@ -191,18 +172,6 @@ impl Access {
     /// Returns `true` if `token` is the secret of a client token.
     pub fn has_secret(&self, token: &str) -> bool {
         self.credentials.contains_key(&sha256(token))
-    }
-}
-
-impl Document {
-    fn newer_syntax(&self) -> Option<String> {
-        let rules = self.rules.iter().filter_map(RuleEntry::newer_syntax);
-        let issuers = self.issuers.iter().filter_map(IssuerEntry::newer_syntax);
-        let instances = self
-            .instances
-            .iter()
-            .filter_map(InstanceEntry::newer_syntax);
-        rules.chain(issuers).chain(instances).next()
     }
 }
 

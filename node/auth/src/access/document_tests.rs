@@ -57,22 +57,6 @@ fn an_ambiguous_document_is_rejected_with_its_cause() {
 }
 
 #[test]
-fn each_feature_of_teams_needs_its_cluster_version() {
-    let rule =
-        |keys| format!("rule = [{{ may = 'pull', {keys} }}]\njwt = [{{ name = 'ci', {JWT} }}]");
-    assert!(!parse(&rule("who = 'token:ci:*', instance = 'a'")).needs_teams);
-    for text in [
-        format!("login = {{ {LOGIN}, issuer = 'https://id.example' }}"),
-        "instance = [{ name = 'a/mr', fallback = 'a' }]".into(),
-        rule("who = 'token:ci:*', claims = { a = 1 }"),
-        rule("who = 'anyone', instance = ['a', 'b']"),
-        rule("who = 'role:push'"),
-    ] {
-        assert!(parse(&text).needs_teams, "{text}");
-    }
-}
-
-#[test]
 fn without_rules_only_the_local_operator_gets_in() {
     let empty = parse("");
     for identity in [Identity::Anonymous, Identity::Token("ci".into())] {
@@ -102,11 +86,7 @@ fn limits_are_reported_only_where_they_are_set() {
             "[[instance]]\nname = 'kv'\ncas = 'isolated'\n{keys}"
         ))
     };
-    let [plain, shared, aged] = ["", "share = '5%'", "max_age = '5d'"].map(instance);
-    assert_eq!(
-        [&plain, &shared, &aged].map(Access::has_limits),
-        [false, true, true]
-    );
+    let [plain, aged] = ["", "max_age = '5d'"].map(instance);
     assert!(plain.has_instances_of(&instance("")) && !plain.has_instances_of(&aged));
     assert_eq!(
         plain.namespaces(),

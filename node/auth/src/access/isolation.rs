@@ -11,10 +11,7 @@ use std::{
 
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use weir_core::{
-    DigestFunction, Keyspace,
-    types::units::{is_basic_duration, parse_seconds},
-};
+use weir_core::{DigestFunction, Keyspace, types::units::parse_seconds};
 use weir_state::refs::is_within;
 
 use super::{Access, DocumentError};
@@ -66,17 +63,6 @@ pub(super) enum Cas {
 }
 
 impl InstanceEntry {
-    /// Describes the syntax in this entry that nodes before cluster version 6 would reject, if any.
-    pub(super) fn newer_syntax(&self) -> Option<String> {
-        let age = self
-            .max_age
-            .as_ref()
-            .filter(|age| !is_basic_duration(age))?;
-        Some(format!(
-            "max_age = {age:?} (write one number and unit, as in \"30d\")"
-        ))
-    }
-
     /// Validates this entry and checks it for conflicts with the earlier entries in `others`. The
     /// error describes the problem.
     pub(super) fn read(self, others: &[Instance]) -> Result<Instance, String> {
@@ -215,12 +201,6 @@ impl Access {
     /// Returns `true` if both documents have the same `[[instance]]` entries.
     pub fn has_instances_of(&self, other: &Self) -> bool {
         self.instances == other.instances
-    }
-
-    /// Returns `true` if any instance sets `share` or `max_age`.
-    pub fn has_limits(&self) -> bool {
-        let mut instances = self.instances.iter();
-        instances.any(|instance| instance.share.is_some() || instance.max_age.is_some())
     }
 
     /// Returns the keyspace of an instance's blobs, using the instance's default digest function.

@@ -99,22 +99,6 @@ impl RuleEntry {
         }
     }
 
-    /// Returns `true` if nodes before cluster version 13 cannot read this entry.
-    pub(super) fn needs_teams(&self) -> bool {
-        self.claims.is_some()
-            || matches!(self.instance, Some(OneOrMore::More(_)))
-            || self.who.all().iter().any(|it| it.starts_with("role:"))
-    }
-
-    pub(super) fn newer_syntax(&self) -> Option<String> {
-        let name = self.may().ok()?.map_or("nothing", Permission::name);
-        match &self.may {
-            OneOrMore::One(written) if written == name => None,
-            OneOrMore::One(written) => Some(format!("may = {written:?} (write {name:?})")),
-            OneOrMore::More(written) => Some(format!("may = {written:?} (write {name:?})")),
-        }
-    }
-
     /// Returns one rule for each instance. `access` has the issuers that rules may name.
     pub(super) fn read(mut self, number: usize, access: &Access) -> Result<Vec<Rule>, String> {
         let who: Vec<Who> = self

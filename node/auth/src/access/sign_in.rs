@@ -15,8 +15,8 @@ use oauth2::url::form_urlencoded;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use weir_core::types::printable::printable;
 use weir_state::{
-    ClusterVersion, Command, Response,
-    client_tokens::{CHECKLIST_VERSION, Claims, ClientToken, Person},
+    Command, Response,
+    client_tokens::{Claims, ClientToken, Person},
     consensus::{Consensus, cluster_now},
 };
 
@@ -191,11 +191,8 @@ impl SignIn {
             .redeem(attempt, &code)
             .await
             .map_err(|error| rejected(&format!("{error:#}")))?;
-        let (now, version) = (
-            cluster_now(&*self.consensus),
-            self.consensus.state().borrow().version,
-        );
-        let (signed_in, name, command) = issue(&rules, &login, person, now, version)?;
+        let now = cluster_now(&*self.consensus);
+        let (signed_in, name, command) = issue(&rules, &login, person, now)?;
         if let Response::Refused { reason } =
             self.consensus.propose(command).await.map_err(unavailable)?
         {
@@ -228,7 +225,6 @@ pub(super) fn issue(
     login: &Login,
     mut person: Person,
     now: u64,
-    version: ClusterVersion,
 ) -> Result<(SignedIn, String, Command), SignInError> {
     let principal = Principal::new(login.name_of(&person), None, person.claims.clone());
     // The slash keeps the name distinct from those that operators choose. The part before it is
@@ -241,19 +237,7 @@ pub(super) fn issue(
     let identity = Identity::Person(principal);
     check_admitted(rules, &identity, &person.claims)?;
 
-    let (checklist, advice) = match version >= CHECKLIST_VERSION {
-        true => (
-            Some(rules.reduce(&mut person).into()),
-            "the provider should send fewer values",
-        ),
-        false => {
-            person.unverified_email = None;
-            (
-                None,
-                "an operator must run `weir finalize` to complete the upgrade",
-            )
-        }
-    };
+    let checklist = Some(rules.reduce(&mut person).into());
     let (token, expires_at) = (new_token(), now + u64::from(login.lifetime_seconds));
     let stored = ClientToken {
         sha256: token_hash(&token),
@@ -264,7 +248,7 @@ pub(super) fn issue(
     };
     if stored.bytes("") > MAX_BYTES {
         return Err(rejected(&format!(
-            "your claims exceed {} KiB; {advice}",
+            "your claims exceed {} KiB; the provider should send fewer values",
             MAX_BYTES >> 10
         )));
     }

@@ -11,7 +11,7 @@ use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
 };
-use weir_state::client_tokens::{CHECKLIST_VERSION, Person};
+use weir_state::client_tokens::Person;
 
 use super::{
     Access, Attempt, Channel,
@@ -228,15 +228,9 @@ fn a_person_signs_in_only_if_a_rule_for_people_grants_them_something() {
         let access = rules(ISSUER, "lifetime = '1h'", entries);
         let payload = json!({"sub": "7", "groups": ["a"], "team": "t"});
         let person = login(&access).person(payload.as_object().unwrap().clone());
-        issue(
-            &access,
-            login(&access),
-            person.unwrap(),
-            100,
-            CHECKLIST_VERSION,
-        )
-        .map(|(signed_in, ..)| signed_in.expires_at)
-        .map_err(|error| error.to_string())
+        issue(&access, login(&access), person.unwrap(), 100)
+            .map(|(signed_in, ..)| signed_in.expires_at)
+            .map_err(|error| error.to_string())
     };
     let denied = "no access rule lets person:staff:7 sign in";
     assert_eq!(

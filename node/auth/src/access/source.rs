@@ -251,8 +251,7 @@ fn read(state: &ClusterState, previous: &Rules, cache: Option<&Path>, is_private
             if let Some(previous) = previous {
                 access.follow_uses(previous);
             }
-            access.denies_anonymous =
-                is_private && state.version < ClusterVersion::PRIVATE_BY_DEFAULT;
+            access.denies_anonymous = is_private && state.version < ClusterVersion::NEWEST;
             Rules::known(access)
         }
         Err(error) => {

@@ -109,20 +109,19 @@ fn a_refusal_says_who_may_do_what_and_why() {
 fn rights_are_read_as_people_write_them() {
     let parse =
         |written: &str| Access::parse(&format!("rule = [{{ who = 'anyone', may = {written} }}]"));
-    for (written, expected, is_newer) in [
-        ("'nothing'", None, false),
-        ("'store'", Some(Permission::Store), false),
-        ("'none'", None, true),
-        ("'read'", Some(Permission::Pull), true),
-        ("'write'", Some(Permission::Push), true),
-        ("'Push'", Some(Permission::Push), true),
-        ("' ADMIN '", Some(Permission::Admin), true),
-        ("['pull']", Some(Permission::Pull), true),
-        ("['push', 'read']", Some(Permission::Push), true),
+    for (written, expected) in [
+        ("'nothing'", None),
+        ("'store'", Some(Permission::Store)),
+        ("'none'", None),
+        ("'read'", Some(Permission::Pull)),
+        ("'write'", Some(Permission::Push)),
+        ("'Push'", Some(Permission::Push)),
+        ("' ADMIN '", Some(Permission::Admin)),
+        ("['pull']", Some(Permission::Pull)),
+        ("['push', 'read']", Some(Permission::Push)),
     ] {
         let access = parse(written).unwrap();
-        let read = (access.rules[0].may, access.newer_syntax.is_some());
-        assert_eq!(read, (expected, is_newer), "{written}");
+        assert_eq!(access.rules[0].may, expected, "{written}");
     }
     for (written, cause) in [
         (
@@ -135,12 +134,6 @@ fn rights_are_read_as_people_write_them() {
     ] {
         let error = parse(written).unwrap_err().to_string();
         assert!(error.contains(cause), "{error}");
-    }
-    for (age, is_newer) in [("30d", false), ("30 days", true), ("2w", true)] {
-        let access = Access::parse(&format!(
-            "instance = [{{ name = 'kv', max_age = '{age}' }}]"
-        ));
-        assert_eq!(access.unwrap().newer_syntax.is_some(), is_newer, "{age}");
     }
 }
 

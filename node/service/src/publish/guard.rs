@@ -60,65 +60,42 @@ impl PushGuard {
         let is_contested = push.names.iter().any(|name| {
             name.flags.contains(RefFlags::FAILED) || name.protection == Some(Protection::Immutable)
         });
-        if is_contested
-            && let Some(reason) = Box::pin(self.examine_current_refs(&state, &mut push)).await?
-        {
-            return Ok(Err(reason));
+        if is_contested {
+            Box::pin(self.examine_current_refs(&mut push)).await?;
         }
         let proposed = (is_contested || state.blocks > 0).then(|| push.clone());
-        let revision = self.propose(state.publishing(push)).await?;
+        let revision = self.propose(Command::Publish(push)).await?;
         let dropped = proposed.and_then(|push| self.drop_reason(&state, &push, revision));
         Ok(dropped.map_or(Ok(revision), Err))
     }
 
     /// Inspects the current refs that have no flags yet, and notes in the push which of them are
-    /// lost. Before `weir finalize`, the state machine cannot drop a push, so this node decides.
-    async fn examine_current_refs(
-        &self,
-        state: &ClusterState,
-        push: &mut Push,
-    ) -> Result<Option<DropReason>, Error> {
-        if !state.has_releases() {
-            self.consensus.barrier().await?;
-        }
-        for index in 0..push.names.len() {
-            let name = &mut push.names[index];
+    /// lost.
+    async fn examine_current_refs(&self, push: &mut Push) -> Result<(), Error> {
+        for name in &mut push.names {
             let held = self.consensus.applied_ref(&name.key)?;
             let Some(mut held) = held.filter(|held| held.value.digest != push.value.digest) else {
                 continue;
             };
-            self.add_flags(state, &name.key, &mut held).await?;
+            self.add_flags(&name.key, &mut held).await?;
             if name.flags.contains(RefFlags::FAILED) && !held.is_failure() {
                 let checked = self.completeness.check(&name.key, &held).await;
                 name.lost =
                     matches!(checked, Ok(Completeness::Missing(_))).then_some(held.revision);
             }
-            if !state.has_releases()
-                && let Decision::Drop(reason) =
-                    push.decide(state, &push.names[index], Some(&held), false)
-            {
-                return Ok(Some(reason));
-            }
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Inspects a ref that has no flags yet, and sets them. A ref that cannot be read still counts
     /// as a successful build.
-    async fn add_flags(
-        &self,
-        state: &ClusterState,
-        key: &RefKey,
-        held: &mut Ref,
-    ) -> Result<(), Error> {
+    async fn add_flags(&self, key: &RefKey, held: &mut Ref) -> Result<(), Error> {
         if held.needs_inspection(key)
             && let Ok((build, _)) = self.builds.read(key.kind, held.value.digest).await
         {
             held.flags |= build.flags(key);
-            if state.has_releases() {
-                let refs = vec![(key.clone(), held.revision, held.flags)];
-                self.propose(Command::UpgradeRefs { refs }).await?;
-            }
+            let refs = vec![(key.clone(), held.revision, held.flags)];
+            self.propose(Command::UpgradeRefs { refs }).await?;
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ use weir_core::{
 use weir_proto::cluster::build_entry::Outcome;
 use weir_server::{listen::caller::Caller, telemetry::metrics::DroppedPushes};
 use weir_state::{
-    RefFlags, RefKey,
+    Command, RefFlags, RefKey,
     consensus::{Consensus, cluster_now},
     history::CONTAINS_PURGED_BLOB,
     push::{Push, PushedName},
@@ -217,7 +217,12 @@ impl Publisher {
         flags.set(RefFlags::UNRETAINED, caller.is_provisional());
         let keys = pushed_keys(&*self.consensus, names.keys(caller), target.digest()).await?;
         let names = self.settings.pushed_names(keys, flags);
-        let mut push = self.draft(names, target, self.settings.writer(caller), Some(caller));
+        let mut push = self.draft(
+            names,
+            target,
+            caller.connection().identity.with_aliases(),
+            Some(caller),
+        );
         (push.value.index_only, push.value.expire_at) = (index_only, expire_at);
         let is_release = self.settings.is_release(&push.names);
         let no_space = |reason| {
@@ -299,7 +304,6 @@ impl Publisher {
         // mark.
         let held = self.consensus.applied_ref(&key)?;
         if (caller.check(Permission::Push) != Ok(Permit::Keep) || caller.is_provisional())
-            && self.consensus.state().borrow().has_releases()
             && held.is_none_or(|held| held.flags.contains(RefFlags::UNRETAINED))
         {
             flags = RefFlags::UNRETAINED;
@@ -309,7 +313,12 @@ impl Publisher {
         if self.exceeds_ref_limit(&names) {
             return Ok(());
         }
-        let push = self.draft(names, target, self.settings.writer(caller), Some(caller));
+        let push = self.draft(
+            names,
+            target,
+            caller.connection().identity.with_aliases(),
+            Some(caller),
+        );
         self.commit(self.prepare(&self.closures, push, target, &roots).await?)
             .await?;
         Ok(())
@@ -499,11 +508,7 @@ impl Publisher {
             Err(ClosureError::Purged(blob)) => {
                 let refs = names.into_iter().map(|name| (name.key, revision)).collect();
                 let reason = format!("{CONTAINS_PURGED_BLOB} {blob}");
-                let removal = self
-                    .consensus
-                    .state()
-                    .borrow()
-                    .removal(refs, &reason, Some(0));
+                let removal = Command::removal(refs, &reason, Some(0));
                 self.consensus.propose(removal).await?;
                 return Err(ClosureError::Purged(blob));
             }

@@ -46,7 +46,7 @@ impl Splitter {
         }
     }
 
-    /// `true` if both this node's configuration and the cluster version allow chunking.
+    /// `true` if this node's configuration allows chunking.
     pub fn is_available(&self) -> bool {
         self.layer().is_some()
     }
@@ -101,8 +101,7 @@ impl Splitter {
             return self.record_parts(caller, blob, &chunks).await;
         }
         let layer = self.layer().ok_or_else(|| {
-            let message = "chunking is off (api.chunking), or waits for `weir finalize`; \
-                           upload the whole blob";
+            let message = "chunking is off (api.chunking); upload the whole blob";
             BlobError::Unsupported(message.into())
         })?;
         let memory = blob.size.min(concatenate::BATCH_BYTES) * SPLICE_COPIES;
@@ -141,8 +140,7 @@ impl Splitter {
     }
 
     fn layer(&self) -> Option<&Chunked> {
-        let layer = self.blobs.chunked.as_ref();
-        layer.filter(|layer| self.is_enabled && layer.is_available())
+        self.blobs.chunked.as_ref().filter(|_| self.is_enabled)
     }
 
     /// `true` if any of the blobs is purged. The chunking layer is below the purge filter.

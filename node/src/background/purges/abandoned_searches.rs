@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use weir_admin::purges::chunk_search::ChunkSearch;
 use weir_core::NodeId;
 use weir_replication::peer::Peers;
-use weir_state::{ClusterState, ClusterVersion, Command};
+use weir_state::{ClusterState, Command};
 
 /// Interval at which the leader asks the members whether one of them runs the search.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,10 +49,9 @@ pub(super) async fn watch(me: NodeId, searches: ChunkSearch, peers: Arc<dyn Peer
     }
 }
 
-/// Returns `true` if another member reports a search, or runs a release that cannot report one.
+/// Returns `true` if another member reports a search.
 async fn may_run_on_peer(me: NodeId, state: &ClusterState, peers: &dyn Peers) -> bool {
     let others = state.members.keys().filter(|id| **id != me);
     let reports = join_all(others.map(|id| peers.report(*id))).await;
-    (reports.iter().flatten())
-        .any(|it| it.searches_chunks || it.newest_version < ClusterVersion::TEAMS)
+    (reports.iter().flatten()).any(|report| report.searches_chunks)
 }

@@ -73,8 +73,10 @@ impl Login {
             .await?
             .begin_login(BeginLoginRequest {})
             .await
-            .if_implemented()?;
-        let begun = begun.context("this address offers no sign-in, which needs a client port of Weir 1.3 or later with api.browsing")?.into_inner();
+            .if_unimplemented(
+                "this address offers no sign-in, which needs a client port with api.browsing",
+            )?
+            .into_inner();
         note(&format!(
             "Open this link in a browser, on any machine:\n\n  {}\n\nThen paste the code here:",
             begun.url

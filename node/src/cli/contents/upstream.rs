@@ -82,20 +82,12 @@ impl Upstream {
         let changed = match command.unwrap_or(UpstreamCommand::List) {
             UpstreamCommand::Add(command) => {
                 let AddCommand { add, confirmation } = *command;
-                let dropping = (add.drop_absent && !confirmation.dry_run).then(|| add.name.clone());
+
                 let (request, mut admin) = (add.request()?, connect.await?);
                 let change = async |consent: Consent| {
                     Ok(admin.add_upstream(consent.request(request.clone())).await?)
                 };
-                let added = confirmation.run(&node, change).await?;
-                if let Some(name) = dropping {
-                    anyhow::ensure!(
-                        find(admin, &name).await?.drop_absent,
-                        "the upstream {name} is set without --drop-absent, which this node does not \
-                             support; upgrade the cluster, run `weir finalize`, and repeat with --replace"
-                    );
-                }
-                added
+                confirmation.run(&node, change).await?
             }
             UpstreamCommand::Remove { name, removal } if removal.dry_run => {
                 let url = find(connect.await?, &name).await?.url;

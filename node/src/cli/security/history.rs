@@ -14,7 +14,6 @@ use weir_proto::cluster::{
 use crate::cli::{
     NodeArgs, Output,
     shared::{
-        errors::{RpcResult, Unsupported},
         history::{
             connect, name_text, non_empty, pin_document, pin_text, short_digest, warn_if_incomplete,
         },
@@ -84,7 +83,7 @@ impl History {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                page => page.or_unsupported(Unsupported::History)?.into_inner(),
+                page => page?.into_inner(),
             };
             if let Some(since) = since.filter(|_| is_first) {
                 warn_if_incomplete(since, page.complete_since, "earlier changes may be missing");

@@ -15,7 +15,6 @@ use crate::cli::{
     NodeArgs, Output,
     shared::{
         confirmation::explaining_delay,
-        errors::{RpcResult, Unsupported},
         history::{
             connect, name_text, non_empty, pin_document, pin_text, short_digest, warn_if_incomplete,
         },
@@ -82,10 +81,10 @@ impl Revert {
             confirmed: self.yes,
         };
         let events = connect(&self.node).await?.revert(request).await;
-        let mut events = events.or_unsupported(Unsupported::History)?.into_inner();
+        let mut events = events?.into_inner();
         let (mut progress, mut has_refs) = (ProgressLine::default(), false);
         let summary = loop {
-            let message = events.message().await.or_unsupported(Unsupported::History);
+            let message = events.message().await;
             let message = message.context(INTERRUPTED)?.context(INTERRUPTED)?;
             match message.event {
                 Some(Event::Searched(count)) => {
@@ -239,13 +238,9 @@ impl Revert {
             lift: !self.dry_run,
         };
         let blocks = connect(&self.node).await?.blocks(request).await;
-        let mut blocks = blocks.or_unsupported(Unsupported::History)?.into_inner();
+        let mut blocks = blocks?.into_inner();
         let mut count = 0_u64;
-        while let Some(block) = blocks
-            .message()
-            .await
-            .or_unsupported(Unsupported::History)?
-        {
+        while let Some(block) = blocks.message().await? {
             count += 1;
             let (name, at) = (block.name.unwrap_or_default(), time_text(block.blocked_at));
             let (by, digest) = (&block.pushed_by, short_digest(&block.digest));

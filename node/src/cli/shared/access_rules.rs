@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use anyhow::Context;
 use tonic::{Code, Status};
 use weir_admin::guard::Consent;
 use weir_auth::access::{Access, StoredRules, edit};
-use weir_proto::cluster::{EditTokensRequest, GetAccessRequest, GetTokensRequest, Rules};
+use weir_proto::cluster::{EditTokensRequest, GetTokensRequest, Rules};
 use weir_state::client_tokens::{ClientTokens, TokenEdit};
 
-use super::{admin_client::Client, errors::RpcResult};
+use super::admin_client::Client;
 use crate::cli::NodeArgs;
 
 /// Maximum number of attempts to change the rules while other clients change them too.
@@ -22,8 +23,8 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 pub(crate) struct Current {
     pub(crate) rules: Rules,
     pub(crate) tokens: ClientTokens,
-    /// The cluster time, or `None` if the cluster version still has all tokens in the rules.
-    pub(crate) now: Option<u64>,
+    /// The cluster time, in Unix seconds.
+    pub(crate) now: u64,
 }
 
 impl Current {
@@ -32,23 +33,13 @@ impl Current {
         let mut large = admin.clone().max_decoding_message_size(MAX_RESPONSE_BYTES);
         let response = large
             .get_tokens(GetTokensRequest { name: name.into() })
-            .await;
-        let response = response
-            .if_implemented()?
-            .map(|it| it.into_inner())
-            .unwrap_or_default();
+            .await?
+            .into_inner();
         Ok(Self {
-            rules: match response.rules {
-                Some(rules) => rules,
-                None => admin.get_access(GetAccessRequest {}).await?.into_inner(),
-            },
-            now: response.tokens.is_some().then_some(response.cluster_time),
-            tokens: response
-                .tokens
-                .as_deref()
-                .map(serde_json::from_str)
-                .transpose()?
-                .unwrap_or_default(),
+            now: response.cluster_time,
+            tokens: serde_json::from_str(response.tokens())
+                .context("the node sent no valid tokens")?,
+            rules: response.rules.unwrap_or_default(),
         })
     }
 
@@ -96,15 +87,11 @@ pub(crate) async fn change(
     let mut admin = node.admin().await?;
     let (mut current, mut attempts) = (Current::read(&mut admin, name).await?, 1..MAX_ATTEMPTS);
     loop {
-        // Nodes of earlier releases do not record revocations themselves.
         let stored = StoredRules::parse(&current.rules.text);
         let (text, edit) = apply(&stored.text, &current)?;
         let tokens = current.tokens.edited(&edit).map_err(anyhow::Error::msg)?;
         let access = Access::read(&text)?.with_tokens(&tokens);
-        let status = match current
-            .replace(&mut admin, stored.replaced_by(&text), &edit, consent)
-            .await
-        {
+        let status = match current.replace(&mut admin, text, &edit, consent).await {
             Ok(message) => return Ok((access, message)),
             Err(status) => status,
         };

@@ -60,8 +60,7 @@ impl NodeArgs {
         Ok((self.parse(&response.json)?, ca))
     }
 
-    /// Returns the cluster time in Unix seconds, or this machine's time if the node's release does
-    /// not report it.
+    /// Returns the cluster time in Unix seconds, or this machine's time if the caller may not read it.
     pub(crate) async fn cluster_time(&self) -> anyhow::Result<u64> {
         let time = match self.admin().await?.status(StatusRequest {}).await {
             // A caller that may not read the status may still read the history of its instances.

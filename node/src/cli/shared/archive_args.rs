@@ -7,7 +7,7 @@ use weir_core::types::units::{display::duration_text, parse_bytes, parse_seconds
 use weir_proto::cluster::{GetArchiveRequest, SetArchiveRequest};
 use weir_state::archive::{ArchiveConfig, ArchiveId};
 
-use super::{admin_client::Client, bucket_args::BucketArgs, errors::RpcResult};
+use super::{admin_client::Client, bucket_args::BucketArgs};
 
 const DEFAULT_GRACE_SECONDS: u32 = 7 * 86_400;
 
@@ -77,12 +77,10 @@ impl Set {
     }
 }
 
-/// Returns the configuration of the cluster's archive, or `None` if there is no archive or the
-/// node's release does not support one.
+/// Returns the configuration of the cluster's archive, or `None` if there is no archive.
 pub(crate) async fn current_config(admin: &mut Client) -> anyhow::Result<Option<ArchiveConfig>> {
-    let response = admin.get_archive(GetArchiveRequest {}).await;
-    let archive = response.if_implemented()?.map(|it| it.into_inner());
-    Ok(archive.and_then(|it| it.config).map(from_message))
+    let archive = admin.get_archive(GetArchiveRequest {}).await?.into_inner();
+    Ok(archive.config.map(from_message))
 }
 
 fn at_least(min: u32, text: &str) -> Result<u32, String> {

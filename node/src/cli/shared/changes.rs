@@ -1,24 +1,15 @@
 //! Sends a change of the cluster's configuration, and prints its outcome.
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use serde_json::json;
 use weir_proto::cluster::{ApplyRequest, ApplyResponse, apply_response::Part};
 
-use super::{
-    admin_client,
-    errors::{RpcResult, Unsupported},
-    terminal::warn_once,
-};
+use super::{admin_client, terminal::warn_once};
 use crate::cli::{NodeArgs, Output, say, say_json};
 
 /// Sends the request, and waits for its result.
 pub(crate) async fn call(node: &NodeArgs, request: ApplyRequest) -> anyhow::Result<ApplyResponse> {
-    let Some(updates) = node.admin().await?.apply(request).await.if_implemented()? else {
-        // This fails with its own advice if the address serves no admin commands at all.
-        node.status().await?;
-        bail!("{}", Unsupported::Apply);
-    };
-    let mut updates = updates.into_inner();
+    let mut updates = node.admin().await?.apply(request).await?.into_inner();
     let mut last = None;
     while let Some(update) = admin_client::next(&mut updates).await? {
         last = Some(update);

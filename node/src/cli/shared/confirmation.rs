@@ -36,7 +36,7 @@ impl Confirmation {
         let nodes = node.status().await?.nodes;
         let mut responding = nodes.iter().filter(|it| it.is_up());
         ensure!(
-            responding.all(|it| it.newest_version >= ClusterVersion::PRIVATE_BY_DEFAULT.0),
+            responding.all(|it| it.newest_version >= ClusterVersion::NEWEST.0),
             "a node of an earlier release would ignore --dry-run; upgrade all nodes, or use \
              `weir apply --dry-run`"
         );

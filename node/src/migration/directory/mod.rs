@@ -48,7 +48,7 @@ const SPARE_BYTES: u64 = 32 << 20;
 
 /// Migrates the data directory if it has format 1, or finishes an interrupted migration. Does
 /// nothing otherwise. The future blocks its thread, and may safely be dropped at any point.
-pub(crate) async fn migrate(config: &Config) -> anyhow::Result<()> {
+pub(super) async fn migrate(config: &Config) -> anyhow::Result<()> {
     let data = &config.node.data;
     let is_current = || matches!(read_identity(data), Ok(Some(_)));
     if old_format(data).is_none() && !(is_current() && data.join(WORK).exists()) {
@@ -74,7 +74,7 @@ pub(crate) async fn migrate(config: &Config) -> anyhow::Result<()> {
         "{} is missing: the migration cannot continue",
         data.join(WORK).display()
     );
-    info!("the data directory is migrated; when all nodes run, run `weir finalize`");
+    info!("the data directory is migrated");
     if !config.has_client_tls() && !config.tls.allow_insecure_push {
         warn!("pushes from other machines now need TLS, or tls.allow_insecure_push = true");
     }

@@ -12,6 +12,7 @@ use std::{
 use serde::{Deserialize, de::DeserializeOwned};
 use weir_cluster::raft::import;
 use weir_core::{ClusterId, Epoch, Keyspace, NodeId};
+use weir_state::legacy::Superseded;
 use weir_state::{ClusterVersion, RequestId};
 
 use super::damaged;
@@ -235,10 +236,10 @@ impl From<Command> for weir_state::Command {
                 settings: settings.into(),
                 access: String::new(),
             },
-            Command::SetRefs(keys, value) => Self::SetRefs {
+            Command::SetRefs(keys, value) => Self::from(Superseded::SetRefs {
                 keys: keys.into_iter().map(Into::into).collect(),
                 value: value.into(),
-            },
+            }),
             Command::RemoveRefs(refs) => Self::RemoveRefs {
                 refs: refs.into_iter().map(|(key, at)| (key.into(), at)).collect(),
                 why: String::new(),

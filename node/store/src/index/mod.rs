@@ -74,8 +74,6 @@ pub(crate) struct Index {
     has_marks: AtomicBool,
     /// `true` if the compressor has ever examined a blob in this store.
     has_encodings: AtomicBool,
-    /// `true` if the cluster is known to run retention passes.
-    expects_passes: AtomicBool,
     /// The retention pass that will restore the marks lost in a crash, or 0 if none were lost.
     marks_lost_until: AtomicU32,
     counts: Counts,
@@ -121,7 +119,7 @@ impl Index {
             pass: AtomicU32::new(0),
             has_marks: AtomicBool::new(false),
             has_encodings: AtomicBool::new(false),
-            expects_passes: AtomicBool::new(false),
+
             marks_lost_until: AtomicU32::new(0),
             retained: retained::Retained::default(),
             counts: Counts::new(),

@@ -99,19 +99,13 @@ impl Index {
         }
     }
 
-    /// Records that the cluster runs retention passes, so blobs may have marks even before the
-    /// first pass ends.
-    pub(crate) fn expect_passes(&self) {
-        self.expects_passes.store(true, Relaxed);
-    }
-
     /// Sets the latest retention pass whose marks have all reached this node. Blobs marked only by
     /// earlier passes become evictable. Returns `true` if the value changed.
     pub(crate) fn set_pass(&self, pass: u32) -> bool {
         let lost = &self.marks_lost_until;
         if lost.load(Relaxed) == UNKNOWN {
-            let had_marks = pass > 0 || self.expects_passes.load(Relaxed);
-            lost.store(if had_marks { pass + 1 } else { 0 }, Relaxed);
+            // Marks also arrive with pushes and replicas, even before the first pass has ended.
+            lost.store(pass + 1, Relaxed);
         }
         if pass >= lost.load(Relaxed) {
             lost.store(0, Relaxed);

@@ -137,8 +137,7 @@ impl LocalStore {
     }
 
     /// Starts background compression, and stores compressed uploads as they arrive, unless
-    /// [`StoreConfig::compression`] is off. Afterwards, releases without compression support may
-    /// reject the store.
+    /// [`StoreConfig::compression`] is off. A store that is only checked or copied does neither.
     ///
     /// [`StoreConfig::compression`]: crate::StoreConfig::compression
     pub fn enable_compression(&self) {
@@ -146,8 +145,7 @@ impl LocalStore {
     }
 
     /// Compresses the whole backlog at full speed and waits until that is done, for tests and
-    /// benchmarks. It works without [`Self::enable_compression`], and likewise makes earlier
-    /// releases reject the store.
+    /// benchmarks. It works without [`Self::enable_compression`].
     pub async fn compress_now(&self) -> Result<(), Error> {
         let compressor = self.compressor.clone();
         blocking(move || compressor.compress_all()).await?
@@ -219,13 +217,6 @@ impl LocalStore {
     /// Names the cluster with whose nodes the store compares the ages of blobs. Blocks.
     pub fn set_cluster(&self, cluster: ClusterId) {
         self.uptime.begin(cluster);
-    }
-
-    /// Informs the store that the cluster runs retention passes. Blobs may then have had marks even
-    /// if no pass has reached this node yet, because marks also arrive with pushes and replicas.
-    /// Call this before [`Self::set_retention_pass`].
-    pub fn expect_retention_passes(&self) {
-        self.index.expect_passes();
     }
 
     /// Sets the latest retention pass whose marks have all reached this node. Blobs marked only by

@@ -268,21 +268,15 @@ mod slow {
     #[tokio::test]
     #[ignore = "slow"]
     async fn a_new_node_that_lost_its_marks_waits_for_its_first_pass() {
-        for has_passes in [false, true] {
-            let disk = SimDisk::new();
-            let stored = put(&open(&disk), 0).await;
-            disk.remove(Path::new(marker::PATH)).unwrap();
-            let store = open(&disk);
-            if has_passes {
-                store.expect_retention_passes();
-            }
-            store.set_retention_pass(0);
-            assert_eq!(store.lacks_retention(), has_passes);
-            let kept = if has_passes { stored.len() } else { 0 };
-            assert_eq!(left(&store, &stored), kept);
-            store.set_retention_pass(7);
-            assert_eq!(left(&store, &stored), 0);
-        }
+        let disk = SimDisk::new();
+        let stored = put(&open(&disk), 0).await;
+        disk.remove(Path::new(marker::PATH)).unwrap();
+        let store = open(&disk);
+        store.set_retention_pass(0);
+        assert!(store.lacks_retention());
+        assert_eq!(left(&store, &stored), stored.len());
+        store.set_retention_pass(7);
+        assert_eq!(left(&store, &stored), 0);
     }
 
     #[tokio::test]

@@ -32,6 +32,7 @@ use weir_state::{
     refs::manifest::{self, ArtifactParts},
     testing::MemoryConsensus,
 };
+use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use super::compressible;
 use crate::{Capacity, LocalStore, StoreConfig};
@@ -197,10 +198,7 @@ impl Year {
             pushed_at: self.now.load(Relaxed),
             pushed_by: String::new(),
         };
-        let set = Command::SetRefs {
-            keys: vec![key],
-            value,
-        };
+        let set = set_refs(vec![key], value);
         self.consensus.propose(set).await.unwrap();
     }
 
@@ -248,7 +246,7 @@ impl Year {
             return;
         }
         let refs = vec![(key.clone(), found.revision)];
-        let done = self.consensus.propose(Command::PinRefs { refs, pin });
+        let done = self.consensus.propose(pin_refs(refs, pin));
         done.await.unwrap();
     }
 

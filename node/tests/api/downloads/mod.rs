@@ -16,6 +16,7 @@ use weir_proto::{
     },
     reapi,
 };
+use weir_state::testing::commands::set_refs;
 use weir_state::{Command, ContentHash, RefFlags, RefKey, RefKind, Settings, consensus::Consensus};
 
 use self::origin::Origin;
@@ -433,7 +434,7 @@ async fn headers_leave_the_keys_of_pushes_and_older_refs_are_still_found() {
     let mut value = pushed.unwrap().value;
     (value.digest, value.pushed_at) = (server.put("old").await, value.pushed_at - 60);
     let keys = vec![key("urn:a", &[TOKEN]), key("urn:b", &[TOKEN])];
-    let older = Command::SetRefs { keys, value };
+    let older = set_refs(keys, value);
     server.consensus.propose(older).await.unwrap();
     assert_serves(&fetch(&server, asked).await, b"new");
     assert_serves(&fetch(&server, request(&["urn:b"], &[TOKEN])).await, b"old");

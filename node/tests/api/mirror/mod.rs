@@ -15,6 +15,7 @@ use weir_proto::{
     buildstream::v2::Artifact,
     reapi::{ActionResult, content_addressable_storage_client::ContentAddressableStorageClient},
 };
+use weir_state::testing::commands::pin_refs;
 use weir_state::{
     Command, ContentHash, Pin, Ref, RefKey, RefKind, consensus::Consensus, refs::manifest,
     upstreams::Upstream,
@@ -150,11 +151,7 @@ async fn a_changed_ref_is_refreshed_unless_it_is_pinned_or_was_pushed() {
     let refs = vec![(key("pinned"), applied(&mirror, "pinned").unwrap().revision)];
     let (until, note) = (None, String::new());
     let pin = Some(Pin { until, note });
-    mirror
-        .consensus
-        .propose(Command::PinRefs { refs, pin })
-        .await
-        .unwrap();
+    mirror.consensus.propose(pin_refs(refs, pin)).await.unwrap();
 
     let mut new = old;
     for name in ["pushed", "pinned", "weak"] {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use weir_proto::{asset::FetchBlobResponse, rpc};
+use weir_state::testing::commands::pin_refs;
 use weir_state::{
     ResultFilter,
     push::Block,
@@ -34,8 +35,11 @@ fn current(server: &Server, name: &str) -> Vec<(RefKey, u64)> {
 }
 
 async fn remove(server: &Server, name: &str) {
-    let state = server.consensus.state().borrow().clone();
-    propose(server, state.removal(current(server, name), "a test", None)).await;
+    propose(
+        server,
+        Command::removal(current(server, name), "a test", None),
+    )
+    .await;
 }
 
 /// Pushes a ref to the origin, and waits until the mirror has copied it.
@@ -83,14 +87,7 @@ async fn a_removed_ref_is_dropped_unless_it_is_pinned_archived_or_was_pushed() {
         until: None,
         note: String::new(),
     });
-    propose(
-        &mirror,
-        Command::PinRefs {
-            refs: current(&mirror, "pinned"),
-            pin,
-        },
-    )
-    .await;
+    propose(&mirror, pin_refs(current(&mirror, "pinned"), pin)).await;
     propose(&mirror, set_archive(archive_config(1))).await;
     let (refs, archive) = (current(&mirror, "archived"), archive_config(1).id);
     propose(
@@ -205,7 +202,7 @@ async fn a_removed_result_is_dropped_and_a_later_one_is_copied() {
     store_result(&origin, 1).await;
     copy_result(&mirror).await;
     let results = ResultFilter::default();
-    propose(&origin, Command::PurgeResults { results }).await;
+    propose(&origin, Command::PurgeResultsAt { results, at: 0 }).await;
     assert_eq!(result(&mirror).await, None);
 
     let later = store_result(&origin, 2).await;
@@ -242,7 +239,7 @@ async fn what_the_upstream_has_withdrawn_is_dropped_and_what_it_has_lost_is_kept
     for withdrawal in [
         Command::BlockPushes { pushes, block },
         Command::PurgeBlob { hashes, at: 1 },
-        Command::PurgeResults { results },
+        Command::PurgeResultsAt { results, at: 0 },
     ] {
         propose(&origin, withdrawal).await;
     }

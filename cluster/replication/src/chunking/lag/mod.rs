@@ -1,7 +1,7 @@
 //! Decisions that stay correct on a gateway whose cluster state lags behind.
 //!
 //! Blobs need no Raft leader, so a gateway may serve them without having applied a recent command.
-//! Two commands matter to chunking: the one that enables it, and the start of a purge.
+//! The start of a purge is the one command that matters to chunking.
 
 #[cfg(test)]
 mod tests;
@@ -43,13 +43,5 @@ impl Chunked {
         let failed = self.is_cut_off() || consensus.barrier().await.is_err();
         (self.shared.failed_to_catch_up).store(failed, Ordering::Relaxed);
         !failed
-    }
-
-    /// Returns `true` if the leader confirms that the cluster version does not allow chunking yet.
-    ///
-    /// Always looking for a list record would be simpler, but nodes of releases without chunking
-    /// reject the request, which would turn every miss into an error during their upgrade.
-    pub(super) async fn has_no_records(&self) -> bool {
-        !self.may_have_records() && self.catch_up().await && !self.may_have_records()
     }
 }

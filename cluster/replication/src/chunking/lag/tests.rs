@@ -1,5 +1,4 @@
-//! Protects: a gateway that has not applied a command neither loses an upload to a purge, nor
-//! reports a chunked blob as missing.
+//! Protects: a gateway that has not applied a command loses no upload to a purge.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +6,8 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use weir_core::{
-    ClusterId, Digest, Error, NodeId,
-    blob::{BlobStore, ByteRange, Lease, ListRecord, collect, put_bytes},
+    ClusterId, Error, NodeId,
+    blob::{BlobStore, ByteRange, collect, put_bytes},
     testing::sample,
 };
 use weir_state::{
@@ -17,8 +16,6 @@ use weir_state::{
 
 use super::*;
 use crate::{chunking::MAX_CHUNK_BYTES, gateway::tests::network::Network};
-
-const BEFORE_CHUNKING: ClusterVersion = ClusterVersion(ClusterVersion::CHUNKING.0 - 1);
 
 /// The state of a follower's connection to the leader.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -76,16 +73,11 @@ impl Consensus for Follower {
     }
 }
 
-/// Returns a gateway at `version` that has not applied the `missed` command.
-async fn gateway(
-    network: &Network,
-    version: ClusterVersion,
-    link: Link,
-    missed: Option<Command>,
-) -> Chunked {
+/// Returns a gateway that has not applied the `missed` command.
+async fn gateway(network: &Network, link: Link, missed: Command) -> Chunked {
     let state = ClusterState {
         cluster: Some(ClusterId(1)),
-        version,
+        version: ClusterVersion::NEWEST,
         ..ClusterState::clone(&network.state)
     };
     let follower = Arc::new(Follower {
@@ -93,13 +85,11 @@ async fn gateway(
         agreed: Mutex::new(state),
         link,
     });
-    if let Some(command) = missed {
-        let response = follower.propose(command).await;
-        assert!(
-            matches!(response, Ok(Response::Done { .. })),
-            "{response:?}"
-        );
-    }
+    let response = follower.propose(missed).await;
+    assert!(
+        matches!(response, Ok(Response::Done { .. })),
+        "{response:?}"
+    );
     let config = ChunkingConfig {
         above_bytes: Some(MAX_CHUNK_BYTES),
         ..ChunkingConfig::default()
@@ -112,8 +102,8 @@ async fn an_acknowledged_upload_survives_a_purge_that_its_gateway_has_not_heard_
     let bytes = sample(1, 3 << 19);
     for link in LINKS {
         let network = Network::new(&["a", "b", "c"]);
-        let missed = Some(Command::BeginChunkSearch);
-        let lagging = gateway(&network, ClusterVersion::CHUNKING, link, missed).await;
+        let missed = Command::BeginChunkSearch;
+        let lagging = gateway(&network, link, missed).await;
         let blob = put_bytes(&lagging, bytes.clone()).await.unwrap();
 
         // The search ended before this upload, so it found no user of the chunks.
@@ -133,38 +123,4 @@ async fn an_acknowledged_upload_survives_a_purge_that_its_gateway_has_not_heard_
         let has_chunks = !lagging.stored_as(&[next]).await.unwrap().is_empty();
         assert_eq!(has_chunks, link == Link::CutUnnoticed);
     }
-}
-
-#[tokio::test]
-async fn a_gateway_that_has_not_applied_the_finalization_finds_chunked_blobs() {
-    let (network, version) = (Network::new(&["a", "b", "c"]), ClusterVersion::CHUNKING);
-    let bytes = sample(2, 3 << 19);
-    let current = gateway(&network, version, Link::Slow, None).await;
-    let blob = put_bytes(&current, bytes.clone()).await.unwrap();
-    assert!(network.holders(blob).is_empty());
-    let both = [blob, Digest::of(&sample(3, 3 << 19))];
-
-    for link in LINKS {
-        let missed = || Some(Command::RaiseVersion { version });
-        let lagging = async || gateway(&network, BEFORE_CHUNKING, link, missed()).await;
-        let missing = lagging().await.find_missing(&both, Lease::SHORT).await;
-        assert_eq!(missing.unwrap(), [1], "{link:?}");
-        let copies = lagging().await.find_copies(&both, Lease::SHORT).await;
-        assert_eq!(copies.unwrap().unseen, [1], "{link:?}");
-        let size = lagging().await.size_of(blob.into()).await;
-        assert_eq!(size.unwrap(), Some(blob.size), "{link:?}");
-        let read = lagging().await.get(blob, ByteRange::ALL).await.unwrap();
-        assert!(collect(read).await.unwrap() == bytes, "{link:?}");
-        assert!(lagging().await.get_frames(blob).await.is_ok(), "{link:?}");
-        assert!(
-            lagging().await.get_batch(&[blob]).await[0].is_ok(),
-            "{link:?}"
-        );
-    }
-
-    // A cluster that is really not finalized is not asked for the record.
-    assert!(!network.holders(ListRecord::key(blob)).is_empty());
-    let old = gateway(&network, BEFORE_CHUNKING, Link::Slow, None).await;
-    assert_eq!(old.find_missing(&both, Lease::SHORT).await.unwrap(), [0, 1]);
-    assert_eq!(old.size_of(blob.into()).await.unwrap(), None);
 }

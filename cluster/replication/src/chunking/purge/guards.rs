@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use crate::chunking::chunkable;
 use weir_core::{Digest, Error, blob::ClusterBlobs};
 
 use crate::chunking::{Chunked, lists::Access};
@@ -31,7 +32,7 @@ impl Chunked {
 
     /// Returns `true` if the blob's own list has exactly these chunks, so that a purge finds them.
     pub async fn is_cut_into(&self, blob: Digest, chunks: &[Digest]) -> bool {
-        let lists = self.lists(&self.candidates(&[blob]), Access::Peek).await;
+        let lists = self.lists(&chunkable(&[blob]), Access::Peek).await;
         let mut lists = lists.into_iter();
         lists.any(|(_, list)| list.is_ok_and(|it| it.chunks() == chunks))
     }

@@ -150,7 +150,7 @@ async fn a_list_includes_the_earlier_one() {
 fn gateway(network: &Network) -> (Chunked, impl Fn(Command)) {
     let (sender, receiver) = watch::channel(Arc::new(ClusterState {
         cluster: Some(ClusterId(1)),
-        version: ClusterVersion::CHUNKING,
+        version: ClusterVersion::NEWEST,
         ..ClusterState::clone(&network.state)
     }));
     let config = ChunkingConfig {

@@ -16,7 +16,7 @@ pub fn check_in_message(me: NodeId, start: &Start) -> CheckInRequest {
     }
 }
 
-pub(crate) fn start_of(request: CheckInRequest) -> (NodeId, Start) {
+pub fn start_of(request: CheckInRequest) -> (NodeId, Start) {
     let start = Start {
         boot: request.boot,
         known_boots: request.known_boots,
@@ -25,7 +25,7 @@ pub(crate) fn start_of(request: CheckInRequest) -> (NodeId, Start) {
     (NodeId(request.node_id), start)
 }
 
-pub(crate) fn check_in_response(response: CheckIn) -> CheckInResponse {
+pub fn check_in_response(response: CheckIn) -> CheckInResponse {
     match response {
         CheckIn::Welcome { by_leader, version } => CheckInResponse {
             by_leader,

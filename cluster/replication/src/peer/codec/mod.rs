@@ -3,13 +3,13 @@
 //! Invariant: a message that cannot be parsed is [`Error::Invalid`] on the server. On the client it
 //! counts as a failure of the responding node.
 
-pub(super) mod check_in;
+pub mod check_in;
 pub mod error;
 pub(super) mod frame;
 #[cfg(test)]
 mod golden_tests;
 pub mod inventory;
-pub(super) mod report;
+pub mod report;
 
 use weir_core::{
     BlobHash, Digest, Error, Keyspace,

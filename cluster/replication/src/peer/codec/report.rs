@@ -27,7 +27,7 @@ conversions! {
         up_seconds, unix_seconds, version, searches_chunks, volume_bytes, ref_bytes, is_cut_off,
         serves_alone,
     ];
-    pub(crate) fn report_message(report: Report) -> ReportResponse {
+    pub fn report_message(report: Report) -> ReportResponse {
         volume: Some(volume_message(&report.usage, &report)),
         census: report.census.map(census_message),
         claimed_by: report.claimed_by.map(|id| id.to_string()).unwrap_or_default(),
@@ -35,6 +35,7 @@ conversions! {
             .map(|(NodeId(node), cause)| report_response::Unreachable { node, cause })
             .collect(),
         newest_version: report.newest_version.0,
+        cluster_version: report.cluster_version.0,
         repair: Some(repair_message(report.repair)),
         scrub: Some(scrub_message(report.scrub)),
         traffic: Some(traffic_message(report.traffic)),
@@ -52,6 +53,7 @@ conversions! {
             .map(|peer| (NodeId(peer.node), peer.cause))
             .collect(),
         newest_version: ClusterVersion(message.newest_version),
+        cluster_version: ClusterVersion(message.cluster_version),
         repair: repair_of(message.repair.unwrap_or_default()),
         scrub: scrub_of(message.scrub.unwrap_or_default()),
         traffic: traffic_of(message.traffic.unwrap_or_default()),

@@ -77,19 +77,10 @@ impl Fence {
         }
     }
 
-    /// Rejects a miss under an older epoch. Reads from releases before 1.2 carry no epoch, and are
-    /// exempt.
-    fn check_miss(&self) -> Result<(), Error> {
-        match self.epoch {
-            Epoch(0) => Ok(()),
-            _ => self.check_epoch(),
-        }
-    }
-
-    /// Applies [`Self::check_miss`] to the outcome of a read.
+    /// Applies [`Self::check_epoch`] to the outcome of a read.
     fn check_read<T>(&self, read: Result<T, Error>) -> Result<T, Error> {
         if let Err(Error::NotFound(_)) = read {
-            self.check_miss()?;
+            self.check_epoch()?;
         }
         read
     }
@@ -171,7 +162,7 @@ impl<S: BlobStore + ?Sized> BlobStore for EpochFenced<S> {
     async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
         let size = self.store.size_of(blob).await?;
         if size.is_none() {
-            self.fence.check_miss()?;
+            self.fence.check_epoch()?;
         }
         Ok(size)
     }

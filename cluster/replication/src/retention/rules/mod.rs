@@ -179,27 +179,6 @@ impl Rules {
         &self.remarks.warnings
     }
 
-    /// Returns the first value in the document that requires
-    /// [`ClusterVersion::RULE_SYNTAX`](weir_state::ClusterVersion::RULE_SYNTAX), if any.
-    #[must_use]
-    pub fn new_syntax(&self) -> Option<&str> {
-        self.remarks.new_syntax.as_deref()
-    }
-
-    /// Returns `true` if the document uses the key `archive`, which requires
-    /// [`ClusterVersion::OUTSIDE_SOURCES`](weir_state::ClusterVersion::OUTSIDE_SOURCES).
-    #[must_use]
-    pub fn has_archive_key(&self) -> bool {
-        self.remarks.has_archive_key
-    }
-
-    /// Returns `true` if the document uses the key `failed` or `immutable`, which require
-    /// [`ClusterVersion::RELEASES`](weir_state::ClusterVersion::RELEASES).
-    #[must_use]
-    pub fn has_release_keys(&self) -> bool {
-        self.remarks.has_release_keys
-    }
-
     /// Returns `true` if any rule in `by` archives the refs that it retains.
     #[must_use]
     pub fn archives(&self, by: RuleSet) -> bool {

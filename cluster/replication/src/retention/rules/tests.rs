@@ -168,25 +168,20 @@ fn documents_that_mean_nothing_are_refused_by_name() {
 }
 
 #[test]
-fn durations_that_older_nodes_cannot_read_are_marked() {
-    for (keep, expected, is_new) in [
-        ("90d", Keep::SincePush(90 * DAY), false),
-        ("6m", Keep::SincePush(360), false),
-        ("forever", Keep::Forever, false),
-        ("30 days", Keep::SincePush(30 * DAY), true),
-        ("2w", Keep::SincePush(14 * DAY), true),
-        ("1y", Keep::SincePush(365 * DAY + DAY / 4), true),
-        ("1h30m", Keep::SincePush(5_400), true),
-        (" 1d", Keep::SincePush(DAY), true),
-        ("Forever", Keep::Forever, true),
+fn durations_are_read_as_people_write_them() {
+    for (keep, expected) in [
+        ("90d", Keep::SincePush(90 * DAY)),
+        ("6m", Keep::SincePush(360)),
+        ("forever", Keep::Forever),
+        ("30 days", Keep::SincePush(30 * DAY)),
+        ("2w", Keep::SincePush(14 * DAY)),
+        ("1y", Keep::SincePush(365 * DAY + DAY / 4)),
+        ("1h30m", Keep::SincePush(5_400)),
+        (" 1d", Keep::SincePush(DAY)),
+        ("Forever", Keep::Forever),
     ] {
         let rules = Rules::parse(&format!("[[rule]]\nname = 'a'\nkeep = '{keep}'")).unwrap();
         assert_eq!(rules.rules[0].keep, Some(expected), "{keep}");
-        assert_eq!(rules.new_syntax().is_some(), is_new, "{keep}");
-    }
-    for key in ["older_than", "build_trees", "sources", "build_roots"] {
-        let text = format!("[[rule]]\nname = 'a'\nkeep = '1d'\n{key} = '2w'");
-        assert!(Rules::parse(&text).unwrap().new_syntax().is_some(), "{key}");
     }
 }
 

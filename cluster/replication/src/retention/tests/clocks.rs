@@ -1,6 +1,7 @@
 //! Tests that a minority of wrong clocks cannot expire anything.
 
 use super::*;
+use weir_state::testing::commands::pin_refs;
 
 const TODAY: u64 = 100 * DAY;
 const FAR_AHEAD: u64 = 5_000 * DAY;
@@ -27,7 +28,7 @@ impl Cluster {
             until: Some(TODAY + DAY),
             note: String::new(),
         });
-        let pinned = cluster.consensus.propose(Command::PinRefs { refs, pin });
+        let pinned = cluster.consensus.propose(pin_refs(refs, pin));
         pinned.await.unwrap();
         (cluster, blob)
     }

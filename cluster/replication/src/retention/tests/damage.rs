@@ -2,6 +2,7 @@
 //! missed.
 
 use super::*;
+use weir_state::testing::commands::pin_refs;
 
 const ALL: Missed = Missed {
     pushes_after: None,
@@ -20,10 +21,7 @@ impl Cluster {
             note: String::new(),
         });
         let refs = vec![(key(name), revision)];
-        self.consensus
-            .propose(Command::PinRefs { refs, pin })
-            .await
-            .unwrap();
+        self.consensus.propose(pin_refs(refs, pin)).await.unwrap();
         artifact
     }
 

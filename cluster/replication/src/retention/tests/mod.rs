@@ -24,6 +24,7 @@ use weir_state::{
     refs::manifest::{self, ArtifactParts},
     testing::states::epoch_of,
 };
+use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use super::*;
 use crate::{
@@ -112,11 +113,7 @@ impl Cluster {
 
     async fn set(&self, name: &str, value: RefValue) -> u64 {
         let keys = vec![key(name)];
-        match self
-            .consensus
-            .propose(Command::SetRefs { keys, value })
-            .await
-        {
+        match self.consensus.propose(set_refs(keys, value)).await {
             Ok(Response::Done { revision }) => revision,
             rejected => panic!("{rejected:?}"),
         }
@@ -448,7 +445,7 @@ async fn refs_go_when_their_time_is_over_and_pins_hold_them() {
         note: "release".into(),
     });
     let refs = vec![(key("pinned"), pinned)];
-    let done = cluster.consensus.propose(Command::PinRefs { refs, pin });
+    let done = cluster.consensus.propose(pin_refs(refs, pin));
     done.await.unwrap();
     cluster
         .settle_rules("[[rule]]\nname = 'index'\nuri = 'index/*'\nkeep = '2d'")

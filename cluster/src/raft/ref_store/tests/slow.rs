@@ -7,7 +7,8 @@ use weir_core::{
     disk::{Disk, RealDisk},
 };
 use weir_replication::peer::dial::plain;
-use weir_state::{Command, Settings, consensus::Consensus, testing::states::joining_member};
+use weir_state::testing::commands::set_refs;
+use weir_state::{Settings, consensus::Consensus, testing::states::joining_member};
 
 use super::*;
 use crate::raft::{
@@ -53,7 +54,7 @@ async fn a_database_that_outgrows_its_table_is_replaced_before_a_snapshot_is_due
             pushed_by: "x".repeat(REF_BYTES as usize),
             ..value(1)
         };
-        let command = Command::SetRefs { keys, value };
+        let command = set_refs(keys, value);
         node.propose(command).await.unwrap();
     }
     let replaced = async {

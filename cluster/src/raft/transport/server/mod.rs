@@ -161,7 +161,6 @@ impl RaftApi for Service {
             codec::decode(&message.data).map_err(decode_error)?;
         let entries = request.entries.iter().map(|entry| entry.log_id);
         self.admit_leader(&request.vote, entries.chain(request.prev_log_id))?;
-        // Older versions do not send this key, and are assumed to have a majority.
         let age_ms = identity::value(&metadata, QUORUM_KEY).unwrap_or(0);
         self.liveness
             .record(&request.vote, Duration::from_millis(age_ms));

@@ -11,9 +11,9 @@ use tonic::{
 use weir_core::disk::{Disk, RealDisk};
 use weir_proto::cluster::raft_client::RaftClient;
 use weir_replication::peer::dial::plain;
+use weir_state::testing::commands::set_refs;
 use weir_state::{
-    Command, Response as Applied, Settings, consensus::Consensus,
-    testing::states::joining_member as member,
+    Response as Applied, Settings, consensus::Consensus, testing::states::joining_member as member,
 };
 
 use super::*;
@@ -114,10 +114,7 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
     }
 
     // The node still works, and none of these messages changed its term.
-    let command = Command::SetRefs {
-        keys: vec![key(1)],
-        value: value(1),
-    };
+    let command = set_refs(vec![key(1)], value(1));
     let response = node.propose(command).await.unwrap();
     assert!(matches!(response, Applied::Done { .. }), "{response:?}");
     assert!(node.roles().term < 90);

@@ -100,7 +100,7 @@ pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> 
             format!("{} tokens", state.join_tokens.len()),
             "all are revoked",
         ),
-        Command::PurgeResults { results } | Command::PurgeResultsAt { results, .. } => diff(
+        Command::PurgeResultsAt { results, .. } => diff(
             "purges of results and values",
             Vec::new(),
             conditions(results),
@@ -117,13 +117,10 @@ pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> 
         ),
         // The state machine writes the entries for refs and pins. A revert or a lift takes many
         // commands, and writes one note for all of them.
-        Command::SetRefs { .. }
-        | Command::PushRefs { .. }
-        | Command::MirrorRefs { .. }
+        Command::Superseded(_)
         | Command::Publish(_)
         | Command::RemoveRefs { .. }
         | Command::ReplaceRefs { .. }
-        | Command::PinRefs { .. }
         | Command::AddPin { .. }
         | Command::RemovePin { .. }
         | Command::BlockPushes { .. }

@@ -143,10 +143,8 @@ impl Run<'_> {
     async fn run(mut self) -> Result<RevertSummary, Status> {
         let cluster = &self.job.cluster;
         let consensus = &*cluster.consensus;
-        if self.job.state().has_ref_protection() {
-            let origins = Origins::find(consensus, &self.writer, &self.search).await;
-            self.writer.origins = origins.map_err(to_status)?;
-        }
+        let origins = Origins::find(consensus, &self.writer, &self.search).await;
+        self.writer.origins = origins.map_err(to_status)?;
         self.index
             .catch_up(consensus, &self.writer)
             .await

@@ -273,11 +273,10 @@ pub(super) fn commands(steps: &[Step], now: u64) -> Vec<Command> {
         };
         Command::AddPin { refs, new, now }
     }));
-    commands.extend(
-        unpins
-            .into_iter()
-            .map(|(id, refs)| id.clone().removal(refs)),
-    );
+    commands.extend(unpins.into_iter().map(|(id, refs)| Command::RemovePin {
+        refs,
+        id: id.clone(),
+    }));
     for (why, refs) in replacements {
         let pins = refs
             .iter()

@@ -17,7 +17,7 @@ use weir_auth::tls::ClusterCa;
 use weir_core::{NodeId, types::units::display::names_text};
 use weir_proto::cluster::{CaStepRequest, CaUsage, RotateCaRequest, RotateCaResponse};
 use weir_state::{
-    ClusterState, ClusterVersion, Command,
+    ClusterState, Command,
     authority::{CaId, Phase, Rotation, RotationStep},
 };
 
@@ -68,14 +68,7 @@ impl Members {
         self: &Arc<Self>,
         request: RotateCaRequest,
     ) -> Result<Updates<RotateCaResponse>, Status> {
-        let version = self.cluster.fresh_state().await?.version;
-        if version < ClusterVersion::CA_ROTATION {
-            return Err(Status::failed_precondition(format!(
-                "this needs cluster version {}, and the cluster has {version}: upgrade all nodes, \
-                 and run `weir finalize`",
-                ClusterVersion::CA_ROTATION
-            )));
-        }
+        self.cluster.fresh_state().await?;
         let job = Arc::clone(self);
         Ok(run_while_connected(
             MAX_QUEUED_MESSAGES,

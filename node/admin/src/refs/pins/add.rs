@@ -5,13 +5,10 @@
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::Status;
-use weir_core::{Digest, blocking::in_place};
+use weir_core::blocking::in_place;
 use weir_proto::cluster::PinOutcome;
 use weir_state::{
-    NewPin, Pin, Ref, RefFlags, RefKey,
-    pins::{MAX_CLIENT_PIN_BYTES, MAX_CLIENT_PINS, MAX_PIN_BYTES, MAX_PINS},
-    refs::rows::named_pin,
-    releases::ReleaseReader,
+    Command, NewPin, Pin, Ref, RefFlags, refs::rows::named_pin, releases::ReleaseReader,
 };
 
 use super::{Actor, CLOSURE_BATCH_SIZE, Outcomes, updated};
@@ -34,9 +31,6 @@ struct Candidate {
 struct Report {
     selected: Selected,
     outcome: PinOutcome,
-    /// The blob to report as missing. The CLI of earlier releases recognizes a failure only by
-    /// this field.
-    missing_blob: Option<Digest>,
 }
 
 impl Refs {
@@ -51,7 +45,7 @@ impl Refs {
         let mut candidates = in_place(|| self.candidates(page, new, selection))?;
         let failures =
             candidates.extract_if(.., |it| it.selected.found.is_failure() && !allows_failures);
-        let mut reports = Vec::from_iter(failures.map(|it| it.rejected(FAILED_BUILD.into(), None)));
+        let mut reports = Vec::from_iter(failures.map(|it| it.rejected(FAILED_BUILD.into())));
 
         let (state, actor) = (self.cluster.consensus.state(), &selection.actor);
         let pass = state.borrow().retention.next_pass();
@@ -63,18 +57,16 @@ impl Refs {
                 .map(|(it, _)| &it.selected),
         );
         for batch in complete.chunks(REF_BATCH_SIZE) {
-            // Read the refs again. In cluster versions without named pins, nothing else protects a
-            // pin that was set in the meantime.
-            let refs = in_place(|| {
-                batch
-                    .iter()
-                    .map(|it| self.unchanged(it))
-                    .collect::<Result<_, _>>()
-            })?;
-            let commands = state.borrow().pinning(refs, new, self.cluster.now());
-            for command in commands {
-                self.cluster.propose(command).await?;
-            }
+            let refs = batch
+                .iter()
+                .map(|selected| (selected.key.clone(), selected.found.revision))
+                .collect();
+            let add = Command::AddPin {
+                refs,
+                new: new.clone(),
+                now: self.cluster.now(),
+            };
+            self.cluster.propose(add).await?;
         }
         if pass != state.borrow().retention.next_pass() {
             // A retention pass has ended in the meantime, and the next one may reach these refs
@@ -87,10 +79,7 @@ impl Refs {
             .zip(obstacles)
             .map(|(candidate, obstacle)| match obstacle {
                 None => self.confirm(candidate, new, selection),
-                Some(lost @ Obstacle::Lost(blob)) => {
-                    Ok(candidate.rejected(lost.to_string(), Some(blob)))
-                }
-                Some(other) => Ok(candidate.rejected(other.to_string(), None)),
+                Some(obstacle) => Ok(candidate.rejected(obstacle.to_string())),
             });
         reports.extend(in_place(|| others.collect::<Result<Vec<_>, _>>())?);
         Ok(stream::iter(reports).map(Report::into_outcome).boxed())
@@ -152,7 +141,7 @@ impl Refs {
         if !self.monitor.is_at_retention_limit() {
             return Ok(false);
         }
-        let (_, found) = self.unchanged(one)?;
+        let found = self.unchanged(one)?;
         let is_archived = self.cluster.consensus.state().borrow().is_archived(&found);
         Ok(!(is_archived || found.value.index_only || found.is_pinned_at(self.cluster.now())))
     }
@@ -164,7 +153,7 @@ impl Refs {
         new: &NewPin,
         selection: &Selection,
     ) -> Result<Report, Status> {
-        let (_, mut after) = self.unchanged(&candidate.selected)?;
+        let mut after = self.unchanged(&candidate.selected)?;
         let (set, mut outcome) = (self.pin_of(&after, new)?, PinOutcome::default());
         match &set {
             Some(set) if set.end() == new.pin.end() => {
@@ -174,10 +163,7 @@ impl Refs {
             Some(set) if set.end() > new.pin.end() && !new.force => {
                 outcome.longer = Some(named_pin(&new.id, set))
             }
-            _ if self.cluster.consensus.state().borrow().has_releases() => {
-                outcome.failure = "its pins were changed meanwhile".into()
-            }
-            _ => outcome.failure = no_space(&selection.actor),
+            _ => outcome.failure = "its pins were changed meanwhile".into(),
         }
         // Reading the other releases of the ref would make each pin slower than the last.
         if let Some(set) = set.filter(|_| selection.filter.is_brief) {
@@ -187,7 +173,6 @@ impl Refs {
         Ok(Report {
             selected: updated(candidate.selected, after, selection.filter.now),
             outcome,
-            missing_blob: None,
         })
     }
 
@@ -198,9 +183,9 @@ impl Refs {
 
     /// Returns the current state of a selected ref. Fails if it was removed or pushed again since
     /// it was selected.
-    fn unchanged(&self, one: &Selected) -> Result<(RefKey, Ref), Status> {
+    fn unchanged(&self, one: &Selected) -> Result<Ref, Status> {
         match self.cluster.applied(&one.key)? {
-            Some(now) if now.revision == one.found.revision => Ok((one.key.clone(), now)),
+            Some(now) if now.revision == one.found.revision => Ok(now),
             _ => Err(Status::aborted(format!(
                 "{} was removed or pushed again before it was pinned; try again",
                 one.key.uri
@@ -210,9 +195,8 @@ impl Refs {
 }
 
 impl Candidate {
-    fn rejected(self, failure: String, lost: Option<Digest>) -> Report {
+    fn rejected(self, failure: String) -> Report {
         Report {
-            missing_blob: lost.or(Some(self.selected.found.value.digest)),
             selected: self.selected,
             outcome: PinOutcome {
                 failure,
@@ -224,26 +208,9 @@ impl Candidate {
 
 impl Report {
     fn into_outcome(self) -> Result<PinOutcome, Status> {
-        let mut row = self.selected.into_row()?;
-        row.lacks = self
-            .missing_blob
-            .map(|blob| blob.to_string())
-            .unwrap_or_default();
         Ok(PinOutcome {
-            row: Some(row),
+            row: Some(self.selected.into_row()?),
             ..self.outcome
         })
     }
-}
-
-fn no_space(actor: &Actor) -> String {
-    let (pins, bytes) = match actor.is_client() {
-        true => (MAX_CLIENT_PINS, MAX_CLIENT_PIN_BYTES),
-        false => (MAX_PINS, MAX_PIN_BYTES),
-    };
-    format!(
-        "it has reached the limit of {pins} pins or {} KiB of names and notes, which `weir finalize` \
-         lifts, or its pins were changed meanwhile",
-        bytes >> 10
-    )
 }

@@ -89,12 +89,7 @@ impl Refs {
             force: request.force,
         };
         check(&new, self.cluster.now()).map_err(Status::invalid_argument)?;
-        if !new.id.is_default() && !self.cluster.fresh_state().await?.has_named_pins() {
-            return Err(Status::failed_precondition(
-                "named pins and pins of clients need `weir finalize` after the upgrade; until \
-                 then, an operator can pin without a name",
-            ));
-        }
+
         if self.monitor.has_build_reserve() {
             self.monitor.poll_members().await;
         }
@@ -199,7 +194,12 @@ impl Refs {
                 let refs = refs
                     .map(|one| (one.key.clone(), one.found.revision))
                     .collect();
-                self.cluster.propose(id.clone().removal(refs)).await?;
+                self.cluster
+                    .propose(Command::RemovePin {
+                        refs,
+                        id: id.clone(),
+                    })
+                    .await?;
             }
         }
         let state = self.cluster.consensus.state().borrow().clone();

@@ -11,7 +11,7 @@ use tonic::Status;
 use weir_core::Digest;
 use weir_proto::cluster::{LostPin, RefRow, RestoreRefsResponse};
 use weir_state::{
-    ClusterState, Command, PinId, Ref, RefKey,
+    ClusterState, Command, Ref, RefKey,
     archive::{ArchiveId, ArchiveStep},
     push::Replacement,
     refs::rows::ref_of_row,
@@ -28,9 +28,6 @@ const MAX_CONCURRENT_PROPOSALS: usize = 256;
 
 /// Maximum number of refs whose blobs are checked concurrently.
 const MAX_CONCURRENT_CHECKS: usize = 8;
-
-const NAMES_NEED_FINALIZE: &str =
-    "its named pins were merged into one unnamed pin; run `weir finalize` and restore again";
 
 const PINNED_OTHERWISE: &str =
     "it is pinned with other content; run `weir ref unpin --name '*' URI` and restore again";
@@ -104,12 +101,6 @@ impl Refs {
         let (key, mut saved) = ref_of_row(row, 0).map_err(Status::invalid_argument)?;
         let now = self.cluster.now();
         let is_pinned = saved.is_pinned_at(now);
-        let has_names = self.cluster.consensus.state().borrow().has_named_pins();
-        let loses_names = !has_names && !saved.named_pins.is_empty();
-        if loses_names {
-            saved.pin = saved.longest_pin().cloned();
-            saved.named_pins.clear();
-        }
         let state = self.cluster.consensus.state().borrow().clone();
         let was_archived = state.is_archived(&saved);
         let present = self.cluster.applied(&key)?;
@@ -140,8 +131,7 @@ impl Refs {
             differs && (is_pinned || is_better) && trouble.is_none() && !present.is_pinned_at(now)
         });
         if is_restored {
-            self.set_saved(&state, &key, present.as_ref(), &saved)
-                .await?;
+            self.set_saved(&key, present.as_ref(), &saved).await?;
         }
         let has_closure = |set: &Ref| {
             (set.value.digest, set.value.manifest) == (saved.value.digest, saved.value.manifest)
@@ -174,9 +164,7 @@ impl Refs {
             }
             Some(set) if set.value.digest == saved.value.digest && set.is_pinned_at(now) => {
                 let missing = self.unrestored_pins(&set, &saved)?;
-                if loses_names {
-                    Some(NAMES_NEED_FINALIZE.into())
-                } else if missing.iter().all(|(_, pin)| !pin.holds_at(now)) {
+                if missing.iter().all(|(_, pin)| !pin.holds_at(now)) {
                     None
                 } else {
                     Some("it would exceed the limit of pins with those of the backup".into())
@@ -211,39 +199,22 @@ impl Refs {
     /// Replaces the `present` ref, which has no active pin, with a saved ref without its pins.
     async fn set_saved(
         &self,
-        state: &ClusterState,
         key: &RefKey,
         present: Option<&Ref>,
         saved: &Ref,
     ) -> Result<(), Status> {
         let expected = present.map(|it| it.revision);
-        if state.has_releases() {
-            let (key, with) = (key.clone(), Some(saved.without_pins()));
-            let command = Command::ReplaceRefs {
-                refs: vec![Replacement {
-                    key,
-                    expected,
-                    with,
-                }],
-                why: "restored from a backup".into(),
-                now: self.cluster.now(),
-            };
-            return self.cluster.propose(command).await;
-        }
-        // These cluster versions cannot check the revision when the command is applied.
-        if self.cluster.applied(key)?.map(|it| it.revision) != expected {
-            return Ok(());
-        }
-        // Remove the ref's expired pins, which may have been active at the time of the saved push.
-        if let Some(present) = present {
-            let ended: Vec<PinId> = present.pins().map(|(id, _)| id.clone()).collect();
-            for id in ended {
-                let refs = vec![(key.clone(), present.revision)];
-                self.cluster.propose(id.removal(refs)).await?;
-            }
-        }
-        let (keys, value) = (vec![key.clone()], saved.value.clone());
-        self.cluster.propose(Command::SetRefs { keys, value }).await
+        let (key, with) = (key.clone(), Some(saved.without_pins()));
+        let command = Command::ReplaceRefs {
+            refs: vec![Replacement {
+                key,
+                expected,
+                with,
+            }],
+            why: "restored from a backup".into(),
+            now: self.cluster.now(),
+        };
+        self.cluster.propose(command).await
     }
 }
 

@@ -30,13 +30,16 @@ impl Refs {
         let is_same = set.value.digest == saved.value.digest;
         let mut pins = self.unrestored_pins(set, saved)?;
         pins.retain(|(_, pin)| is_unfinished || (is_same && pin.holds_at(now)));
-        let state = self.cluster.consensus.state().borrow().clone();
         // The unnamed pin, which is not a release, can only be the first.
-        let singles = if state.has_releases() { 1 } else { pins.len() };
-        let releases = pins.split_off(singles.min(pins.len()));
-        for (id, pin) in pins {
-            let (refs, force) = (vec![(key.clone(), set.clone())], false);
-            commands.extend(state.pinning(refs, &NewPin { id, pin, force }, now));
+        let releases = pins.split_off(pins.len().min(1));
+        if let Some((id, pin)) = pins.pop() {
+            let new = NewPin {
+                id,
+                pin,
+                force: false,
+            };
+            let refs = vec![(key.clone(), set.revision)];
+            commands.push(Command::AddPin { refs, new, now });
         }
         for pins in releases.chunks(MAX_BATCH_PINS) {
             let batch = PinBatch {

@@ -178,10 +178,6 @@ impl Run<'_> {
             result.unknown = 1;
             result.detail = "the outcome of its build cannot be read".into();
         }
-        if result.detail.is_empty() {
-            // The CLI of earlier releases does not know `miss`, and must not report success.
-            result.detail.clone_from(&result.miss);
-        }
         result.missing = lost.len() as u64;
         result.missing_blobs = lost
             .iter()

@@ -11,6 +11,7 @@ use weir_proto::{
     cluster::{AddPinRequest, VerifiedRef, VerifyRefsRequest},
 };
 use weir_reapi::digest::to_wire;
+use weir_state::testing::commands::set_refs;
 use weir_state::{Command, RefKey, RefKind, RefValue, refs::artifact_name::PREFIX};
 
 use crate::{refs::pins::Actor, tests::Cluster};
@@ -40,7 +41,7 @@ async fn with_ref(target: &[u8], edit: impl FnOnce(&mut RefKey, &mut RefValue)) 
     };
     edit(&mut key, &mut value);
     let keys = vec![key];
-    propose(&cluster, Command::SetRefs { keys, value }).await;
+    propose(&cluster, set_refs(keys, value)).await;
     cluster
 }
 

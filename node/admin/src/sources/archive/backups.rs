@@ -83,8 +83,9 @@ impl Backups for BackupsService {
         request: Request<PrepareRestoreRequest>,
     ) -> Result<Response<PrepareRestoreResponse>, Status> {
         let request = self.admit(request).await?;
+        self.0.cluster.fresh_state().await?;
         let mut response = PrepareRestoreResponse {
-            has_releases: self.0.cluster.fresh_state().await?.has_releases(),
+            has_releases: true,
             authenticator: String::new(),
         };
         if request.from_archive {

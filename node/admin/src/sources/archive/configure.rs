@@ -12,7 +12,7 @@ use weir_archive::{
 use weir_core::types::printable::shell_word;
 use weir_proto::cluster::SetArchiveRequest;
 use weir_state::{
-    ClusterState, ClusterVersion, Command,
+    ClusterState, Command,
     archive::{ArchiveConfig, ArchiveId, ArchiveStep, CredentialSource, signing::Fingerprint},
 };
 
@@ -69,7 +69,6 @@ impl Sources {
     ) -> Result<ArchiveChange, Status> {
         let mut config = from_message(request.config.clone().unwrap_or_default());
         check(&config).map_err(Status::invalid_argument)?;
-        check_version(state, &request, &config)?;
         let bucket = Bucket::open(&config.bucket).await.map_err(failure)?;
         let found = Marker::read(&bucket).await.map_err(failure)?;
         let has_packs = marker::has_packs(&bucket).await.map_err(failure)?;
@@ -171,16 +170,14 @@ impl Sources {
                 "pinned refs, and refs kept by a rule with archive = true, are archived in {url}"
             ),
         };
-        if state.has_releases() {
-            let inherit = match foreign.is_some() && !request.discard_later_history {
-                true => Inherit::LaterHistory,
-                false => Inherit::Nothing,
-            };
-            let key = self
-                .archive
-                .establish_key(&bucket, inherit, request.new_key);
-            message += &fingerprint_text(state, &key.await.map_err(failure)?);
-        }
+        let inherit = match foreign.is_some() && !request.discard_later_history {
+            true => Inherit::LaterHistory,
+            false => Inherit::Nothing,
+        };
+        let key = self
+            .archive
+            .establish_key(&bucket, inherit, request.new_key);
+        message += &fingerprint_text(state, &key.await.map_err(failure)?);
         let settle = discarded.map(|sequence| ArchiveStep::Settle { sequence });
         let request = discarded.map(|_| ArchiveStep::Request);
         for step in settle.into_iter().chain(request) {
@@ -250,36 +247,6 @@ async fn not_owned(bucket: &Bucket, marker: &Marker, url: &str) -> Status {
          {steps}",
         marker.owner()
     ))
-}
-
-fn check_version(
-    state: &ClusterState,
-    request: &SetArchiveRequest,
-    config: &ArchiveConfig,
-) -> Result<(), Status> {
-    if state.version < ClusterVersion::OUTSIDE_SOURCES {
-        return Err(Status::failed_precondition(
-            "an archive needs `weir finalize` after the upgrade",
-        ));
-    }
-    if state.version < config.bucket.credentials.needs() {
-        return Err(Status::failed_precondition(
-            "this source of credentials needs `weir finalize` after the upgrade",
-        ));
-    }
-    if (request.discard_later_history || config.scrub_bytes.is_some())
-        && !state.has_deletion_proofs()
-    {
-        return Err(Status::failed_precondition(
-            "--discard-later-history and --scrub need `weir finalize` after the upgrade",
-        ));
-    }
-    if request.new_key && !state.has_releases() {
-        return Err(Status::failed_precondition(
-            "--new-key needs `weir finalize` after the upgrade",
-        ));
-    }
-    Ok(())
 }
 
 fn check(config: &ArchiveConfig) -> Result<(), &'static str> {

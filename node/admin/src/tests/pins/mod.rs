@@ -7,13 +7,14 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 use weir_core::{ClusterId, Digest, NodeId, blob::put_bytes, clock::unix_now};
 use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RefRow, RemovePinsRequest};
+use weir_state::testing::commands::pin_refs;
 use weir_state::{
     ClusterVersion, Command, Pin, RefKey, RefKind, Settings, consensus::Consensus,
     refs::rows::pins_of_row, retention::UsageRow, testing::MemoryConsensus,
 };
 
-use super::{Cluster, NOT_NOW, assert_rejected, member, refs::push};
-use crate::{refs::pins::Actor, tests::confirmed};
+use super::{Cluster, assert_rejected, member, refs::push};
+use crate::refs::pins::Actor;
 
 const ARTIFACT: &str = "urn:fdc:buildstream.build:2020:artifact:";
 
@@ -166,61 +167,27 @@ async fn pins_are_listed_and_selected_by_name_or_else_by_note() {
 }
 
 #[tokio::test]
-async fn the_outcome_tells_which_pin_stays_before_and_after_finalize() {
-    for cluster in [
-        Cluster::of(1, 1, 1),
-        Cluster::before_finalize(ClusterVersion::NAMED_PINS).await,
+async fn the_outcome_tells_which_pin_stays() {
+    let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
+    // Each case has the pin's duration and `force`, then whether a longer pin stays and whether
+    // a pin is replaced.
+    for (seconds, force, expected) in [
+        (0, false, (false, false)),
+        (3_600, false, (true, false)),
+        (3_600, true, (false, true)),
+        (7_200, false, (false, true)),
     ] {
-        let cluster = cluster.with_refs(&[("", "urn:a")]).await;
-        // Each case has the pin's duration and `force`, then whether a longer pin stays and whether
-        // a pin is replaced.
-        for (seconds, force, expected) in [
-            (0, false, (false, false)),
-            (3_600, false, (true, false)),
-            (3_600, true, (false, true)),
-            (7_200, false, (false, true)),
-        ] {
-            let request = AddPinRequest {
-                force,
-                ..pin("urn:a", "", seconds)
-            };
-            let until = if expected.0 { 0 } else { request.until };
-            let outcome = cluster.pin(request).await.unwrap().remove(0);
-            let told = (outcome.longer.is_some(), !outcome.removed.is_empty());
-            assert_eq!((told, &*outcome.failure), (expected, ""), "{seconds}");
-            assert_eq!(outcome.row.unwrap().kept_by, ["pins"]);
-            assert_eq!(pins_of_row(&cluster.list().await[0])[0].until, until);
-        }
+        let request = AddPinRequest {
+            force,
+            ..pin("urn:a", "", seconds)
+        };
+        let until = if expected.0 { 0 } else { request.until };
+        let outcome = cluster.pin(request).await.unwrap().remove(0);
+        let told = (outcome.longer.is_some(), !outcome.removed.is_empty());
+        assert_eq!((told, &*outcome.failure), (expected, ""), "{seconds}");
+        assert_eq!(outcome.row.unwrap().kept_by, ["pins"]);
+        assert_eq!(pins_of_row(&cluster.list().await[0])[0].until, until);
     }
-}
-
-#[tokio::test]
-async fn what_older_nodes_cannot_read_waits_for_finalize() {
-    let (old, new) = (
-        Cluster::before_finalize(ClusterVersion::NAMED_PINS).await,
-        Cluster::of(1, 1, 1),
-    );
-    assert_rejected(old.pin(pin("*", "4.2", 0)).await, NOT_NOW, "weir finalize");
-    let rules = |keep| weir_proto::cluster::Rules {
-        text: format!("[[rule]]\nname = 'a'\nkeep = '{keep}'"),
-        revision: 0,
-    };
-    let checked = old
-        .admin
-        .configuration
-        .set_retention(rules("1y"), &confirmed())
-        .await;
-    assert_rejected(checked, NOT_NOW, "weir finalize");
-    old.admin
-        .configuration
-        .set_retention(rules("365d"), &confirmed())
-        .await
-        .unwrap();
-    new.admin
-        .configuration
-        .set_retention(rules("1y"), &confirmed())
-        .await
-        .unwrap();
 }
 
 #[tokio::test]
@@ -299,7 +266,7 @@ async fn a_pin_that_has_ended_protects_nothing() {
         .remove(0);
     let (until, note) = (Some(1), "release".into());
     let (refs, pin) = (vec![(key, found.revision)], Some(Pin { until, note }));
-    let ended = Command::PinRefs { refs, pin };
+    let ended = pin_refs(refs, pin);
     cluster.consensus.propose(ended).await.unwrap();
     assert_eq!(cluster.pins().await, ["urn:old /"]);
     let pinned = RefFilter {
@@ -341,21 +308,12 @@ async fn a_restore_keeps_all_pins_or_at_least_the_longest() {
     of_last_release.iter_mut().for_each(|row| row.pins.clear());
     let named = ["urn:4.2 4.2/", "urn:4.2+4.3 4.2/ 4.3/", "urn:4.3 4.3/"];
     let unnamed = ["urn:4.2 /", "urn:4.2+4.3 /", "urn:4.3 /"];
-    for (cluster, rows, expected, lost) in [
-        (Cluster::of(1, 1, 1), &backup, named, 0),
-        (Cluster::of(1, 1, 1), &of_last_release, unnamed, 0),
-        (
-            Cluster::before_finalize(ClusterVersion::NAMED_PINS).await,
-            &backup,
-            unnamed,
-            3,
-        ),
-    ] {
-        let cluster = cluster.with_refs(&[]).await;
+    for (rows, expected) in [(&backup, named), (&of_last_release, unnamed)] {
+        let cluster = Cluster::of(1, 1, 1).with_refs(&[]).await;
         let rows = stream::iter(rows.clone()).map(Ok);
         let done = cluster.admin.refs.restore_refs(rows).await.unwrap();
         assert_eq!(cluster.pins().await, expected);
-        assert_eq!(done.lost_pins.len(), lost, "{done:?}");
+        assert!(done.lost_pins.is_empty(), "{done:?}");
         assert_eq!(cluster.list().await[1].pin, Some(Default::default()));
     }
 }

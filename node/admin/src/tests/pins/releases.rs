@@ -2,13 +2,14 @@
 //! earlier release stored, and long lists of releases stay usable.
 
 use weir_reapi::inspect::testing::artifact_message;
+use weir_state::testing::commands::set_refs;
 use weir_state::{RefFlags, RefValue};
 
 use super::*;
 
 /// Creates a cluster with a successful and a failed artifact, both stored without flags.
 async fn good_and_failed() -> Cluster {
-    let cluster = Cluster::before_finalize(ClusterVersion::RELEASES).await;
+    let cluster = Cluster::before_finalize(ClusterVersion(12)).await;
     for (element, succeeded) in [("good", true), ("broken", false)] {
         let (names, store) = (["strong", "weak"], &cluster.stores[&NodeId(1)]);
         let value = RefValue {
@@ -31,10 +32,7 @@ async fn good_and_failed() -> Cluster {
         };
         cluster
             .consensus
-            .propose(Command::SetRefs {
-                keys: names.map(key).into(),
-                value,
-            })
+            .propose(set_refs(names.map(key).into(), value))
             .await
             .unwrap();
     }
@@ -82,7 +80,8 @@ async fn failures_and_weak_keys_are_pinned_only_on_request_and_survive_the_upgra
         "{failed:?}"
     );
 
-    let (before, version) = (cluster.list().await, ClusterVersion::RELEASES);
+    let before = cluster.list().await;
+    let version = ClusterVersion::PREVIOUS;
     cluster
         .consensus
         .propose(Command::RaiseVersion { version })

@@ -267,7 +267,7 @@ fn keys_come_from_one_source_that_nobody_can_change_on_the_way() {
     ] {
         let text = format!("[[jwt]]\nname = 'ci'\nissuer = 'i'\naudience = 'a'\n{keys}");
         match (Access::parse(&text), fault) {
-            (Ok(access), None) => assert_eq!(access.newer_syntax.unwrap(), "keys_url"),
+            (Ok(_), None) => {}
             (Err(error), Some(fault)) => assert!(error.to_string().contains(fault), "{error}"),
             (parsed, _) => panic!("{keys}: {parsed:?}"),
         }

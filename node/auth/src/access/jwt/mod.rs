@@ -85,16 +85,6 @@ fn leeway_seconds() -> u64 {
 }
 
 impl IssuerEntry {
-    /// Describes the syntax in this entry that nodes before cluster version 6 would reject, if any.
-    pub(super) fn newer_syntax(&self) -> Option<String> {
-        match &self.keys {
-            Some(keys) => keys
-                .contains('\u{feff}')
-                .then(|| "a byte order mark in keys".into()),
-            None => Some("keys_url".into()),
-        }
-    }
-
     /// Validates the entry and parses its keys or key URL. The error describes the problem.
     pub(super) fn read(self) -> Result<Issuer, String> {
         let expected = ExpectedClaims {

@@ -5,7 +5,7 @@ use std::{collections::HashSet, sync::Arc, sync::atomic::Ordering::SeqCst, time:
 use anyhow::Context;
 use futures::{StreamExt, stream};
 use tokio::time::timeout;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 use weir_core::NodeId;
 use weir_proto::cluster::{
     AcmeChallenge, AcmeState,
@@ -27,9 +27,6 @@ pub(super) struct Survey {
     /// `true` if one of the partners is currently ordering the certificate.
     pub(super) is_partner_ordering: bool,
     pub(super) has_unreachable_members: bool,
-    /// `true` if a member responded without its record, which release 1.2.0 does if its scope
-    /// differs.
-    has_unknown_records: bool,
     /// The PEM text of the certificates that the members serve.
     served: HashSet<String>,
 }
@@ -38,9 +35,7 @@ impl Survey {
     /// Returns `false` only if every other member has confirmed that it does not serve this
     /// certificate.
     pub(super) fn may_serve(&self, certificate: &Certificate) -> bool {
-        self.has_unreachable_members
-            || self.has_unknown_records
-            || self.served.contains(&certificate.pem)
+        self.has_unreachable_members || self.served.contains(&certificate.pem)
     }
 }
 
@@ -66,12 +61,10 @@ impl Acme {
         let mut responses = stream::iter(calls).buffer_unordered(CONCURRENT_CALLS);
         let mut survey = Survey::default();
         while let Some((id, response)) = responses.next().await {
-            match response.context("no response").flatten() {
-                Ok(other) => {
-                    let Ok(record) = serde_json::from_slice::<Record>(&other.record) else {
-                        survey.has_unknown_records = true;
-                        continue;
-                    };
+            let decode =
+                |other: AcmeState| Ok((serde_json::from_slice::<Record>(&other.record)?, other));
+            match response.context("no response").flatten().and_then(decode) {
+                Ok((record, other)) => {
                     survey
                         .served
                         .extend(record.certificates().map(|it| it.pem.clone()));
@@ -95,10 +88,10 @@ impl Acme {
         let channel = dial(address).await.map_err(anyhow::Error::msg)?;
         let mut request = Request::new(own);
         stamp(&mut request, self.parts.cluster, self.parts.me, id);
-        match AcmeClient::new(channel).exchange(request).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(AcmeState::default()),
-            response => Ok(response?.into_inner()),
-        }
+        Ok(AcmeClient::new(channel)
+            .exchange(request)
+            .await?
+            .into_inner())
     }
 
     fn state(&self) -> AcmeState {

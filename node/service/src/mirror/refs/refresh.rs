@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use weir_core::Digest;
 use weir_server::listen::caller::Caller;
 use weir_state::{
-    RefKey,
+    Command, RefKey,
     consensus::{Consensus, cluster_now},
 };
 
@@ -145,7 +145,7 @@ impl Copied for CopiedRef {
         if applies {
             let reason = format!("the upstream {} {what}", self.remote.upstream.name());
             let refs = vec![(self.key.clone(), self.revision)];
-            let removal = state.removal(refs, &reason, Some(cluster_now(consensus)));
+            let removal = Command::removal(refs, &reason, Some(cluster_now(consensus)));
             consensus.propose(removal).await?;
         }
         Ok(())

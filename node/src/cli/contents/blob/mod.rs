@@ -15,7 +15,6 @@ use crate::cli::{
     NodeArgs, Output, say,
     shared::{
         admin_client,
-        errors::{RpcResult, Unsupported},
         terminal::{json_help, note},
     },
 };
@@ -100,14 +99,14 @@ async fn lift(node: &NodeArgs, blobs: &[String], output: Output) -> anyhow::Resu
     let blobs = argument::resolve(blobs)?;
     let mut admin = node.admin().await?;
     let lifted = admin.lift_purges(LiftPurgesRequest { blobs }).await;
-    let lifted = lifted.or_unsupported(Unsupported::Purges)?;
+    let lifted = lifted?;
     output.confirm(&lifted.into_inner().message);
     Ok(())
 }
 
 async fn fetch_list(admin: &mut admin_client::Client) -> anyhow::Result<ListPurgesResponse> {
     let list = admin.list_purges(ListPurgesRequest {}).await;
-    Ok(list.or_unsupported(Unsupported::Purges)?.into_inner())
+    Ok(list?.into_inner())
 }
 
 /// Formats the progress of a node with the purge `number`.

@@ -15,9 +15,7 @@ use super::{archive_document, argument, fetch_list, node_document, node_line, no
 use crate::cli::{
     NodeArgs, Output, duration, say,
     shared::{
-        admin_client,
-        errors::{RpcResult, Unsupported},
-        ref_rows,
+        admin_client, ref_rows,
         removal::Preview,
         runner::Exit,
         terminal::{ProgressLine, json_help, note},
@@ -130,11 +128,7 @@ impl Purge {
             confirmed: self.yes,
             include_pinned: self.include_pinned,
         };
-        let mut events = admin
-            .purge_blobs(request)
-            .await
-            .or_unsupported(Unsupported::Purges)?
-            .into_inner();
+        let mut events = admin.purge_blobs(request).await?.into_inner();
         let (mut found, mut progress) = (Findings::default(), ProgressLine::default());
         loop {
             let message = events.message().await;
@@ -142,7 +136,7 @@ impl Purge {
             if !matches!(event, Ok(Some(Some(Event::SearchedRefs(_))))) {
                 progress.end();
             }
-            let Some(event) = event.or_unsupported(Unsupported::Purges)? else {
+            let Some(event) = event? else {
                 return Ok(found);
             };
             match event {

@@ -6,6 +6,7 @@ use std::{
     io::{self, Read},
 };
 
+use crate::cli::shared::errors::no_client_port;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
@@ -19,11 +20,7 @@ use weir_reapi::{
 };
 
 use super::{layout::BlobFile, totals::BlobTotals};
-use crate::cli::shared::{
-    connection::address::Address,
-    errors::{RpcResult, Unsupported},
-    terminal::note,
-};
+use crate::cli::shared::{connection::address::Address, errors::RpcResult, terminal::note};
 
 /// Maximum size in bytes of a blob that is uploaded in a batch. A batch is limited by
 /// [`GROUP_BYTES`] and [`GROUP_BLOBS`].
@@ -131,7 +128,7 @@ impl Uploader {
         let mut missing = HashSet::new();
         for blobs in blobs.chunks(MAX_CALL_DIGESTS) {
             let found = self.client.find_missing(blobs).await;
-            missing.extend(found.or_unsupported(Unsupported::ClientPort(&self.url))?);
+            missing.extend(found.if_unimplemented(no_client_port(&self.url))?);
         }
         Ok(missing)
     }

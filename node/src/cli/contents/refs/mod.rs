@@ -194,14 +194,12 @@ impl Remove {
     async fn run(self) -> anyhow::Result<()> {
         let selection = &self.selection;
         selection.require_condition()?;
-        // A node of the previous release would ignore `--pin`, and remove too much.
         ensure!(
             selection.pin.is_none(),
             "pinned refs cannot be removed; to end a pin, use `weir ref unpin --name NAME`"
         );
         let mut tally = selection.begin(selection.output.json).await?;
         tally.filter.brief = !selection.output.json;
-        tally.check_node().await?;
         let mut admin = selection.node.admin().await?;
         let filter = tally.filter.clone();
         let mut lines = Lines::new(selection, false);

@@ -16,10 +16,7 @@ use weir_reapi::inspect::{Artifact, Content, Error, Source, Target, closest::clo
 
 use crate::cli::{
     NodeArgs,
-    shared::{
-        connection::Connection,
-        errors::{Unsupported, explain_status, is_unimplemented},
-    },
+    shared::{connection::Connection, errors::explain_status},
 };
 
 #[derive(Args)]
@@ -230,7 +227,9 @@ impl Source for Remote {
 fn browse_error(status: Status) -> Error {
     match status.code() {
         Code::NotFound => Error::NotFound(status.message().to_owned()),
-        _ if is_unimplemented(&status) => Error::Unavailable(Unsupported::Browsing.to_string()),
+        Code::Unimplemented => Error::Unavailable(
+            "this port does not serve artifacts, because the node has api.browsing = false".into(),
+        ),
         _ => Error::Unavailable(explain_status(&status)),
     }
 }

@@ -11,11 +11,8 @@ use weir_core::types::{
     instance_name::unlikely_instance,
     printable::{printable, shell_word},
 };
-use weir_proto::cluster::{
-    NamedPin, RefFilter, RefRow, RemovePinsRequest, pins_client::PinsClient,
-};
+use weir_proto::cluster::{NamedPin, RefFilter, RefRow};
 use weir_state::refs::{
-    RefFlags,
     artifact_name::{ArtifactName, normal_element},
     rows::pins_of_row,
 };
@@ -27,7 +24,6 @@ use crate::cli::{
         admin_client::Client,
         errors::explain_status,
         identity,
-        ref_rows::has_flag,
         runner::Exit,
         terminal::{json_help, note, warn_once},
         times::Moment,
@@ -270,49 +266,7 @@ impl Tally<'_> {
         &mut self,
         rows: &mut Streaming<RefRow>,
     ) -> anyhow::Result<Option<RefRow>> {
-        while let Some(row) = rows.message().await? {
-            self.check_row(&row)?;
-            // A node of the previous release ignores `--pin`, so it is checked here too.
-            if self.selection.pin.is_none() || !self.selection.pins_of(&row).is_empty() {
-                self.count_row(&row);
-                return Ok(Some(row));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Fails if the node ignores a condition, so that a change would affect other artifacts too.
-    pub(super) async fn check_node(&self) -> anyhow::Result<()> {
-        if !self.selection.failed && !self.selection.with_sources {
-            return Ok(());
-        }
-        // This preview is the only listing that the client port also serves.
-        let request = RemovePinsRequest {
-            filter: Some(RefFilter {
-                brief: true,
-                ..self.filter.clone()
-            }),
-            ..RemovePinsRequest::default()
-        };
-        let mut client = PinsClient::new(self.selection.node.connect().await?);
-        let outcomes = client.preview_remove_pins(request).await?;
-        let first = outcomes.into_inner().message().await?;
-        first
-            .and_then(|it| it.row)
-            .map_or(Ok(()), |row| self.check_row(&row))
-    }
-
-    /// Fails if the row shows that the node ignores `--failed` or `--with-sources`.
-    pub(super) fn check_row(&self, row: &RefRow) -> anyhow::Result<()> {
-        ensure!(
-            !self.selection.failed || has_flag(row, RefFlags::FAILED),
-            "this node is too old for --failed; upgrade it first"
-        );
-        ensure!(
-            !self.selection.with_sources || !row.source_parts.is_empty(),
-            "this node is too old for --with-sources; upgrade it first"
-        );
-        Ok(())
+        Ok(rows.message().await?.inspect(|row| self.count_row(row)))
     }
 
     pub(super) fn count_row(&mut self, row: &RefRow) {

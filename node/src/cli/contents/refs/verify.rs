@@ -1,6 +1,5 @@
 //! `weir ref verify`: checks that refs can be pulled, and how safe they are.
 
-use anyhow::bail;
 use clap::Args;
 use serde_json::{Value, json};
 use weir_admin::status::{count_phrase, count_text};
@@ -13,7 +12,6 @@ use super::{
     selection::{OnEmpty, Selection},
 };
 use crate::cli::shared::{
-    errors::{RpcResult, Unsupported},
     ref_rows,
     terminal::{ProgressLine, note},
 };
@@ -57,11 +55,10 @@ impl Verify {
             filter: Some(tally.filter.clone()),
             read: self.read,
         };
-        let updates = admin.verify_refs(request).await.if_implemented();
-        let Some(updates) = updates.map_err(|status| selection.explain_read(status))? else {
-            bail!("{}", Unsupported::Verify);
-        };
-        let mut updates = updates.into_inner();
+        let updates = admin.verify_refs(request).await;
+        let mut updates = updates
+            .map_err(|status| selection.explain_read(status))?
+            .into_inner();
         let (mut progress, mut fewest) = (ProgressLine::default(), None::<(u32, u32)>);
         while let Some(update) = updates.message().await? {
             if let Some(mut verified) = update.verified {
@@ -69,7 +66,7 @@ impl Verify {
                 let is_failure = RefFlags::from_bits_truncate(row.flags).contains(RefFlags::FAILED);
                 let verdict = Verdict::of(&verified, is_failure && !allows_failed);
                 progress.clear();
-                tally.check_row(&row)?;
+
                 tally.count_row(&row);
                 let text = line(&row, &verified, &verdict);
                 selection

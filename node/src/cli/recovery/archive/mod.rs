@@ -93,15 +93,7 @@ impl Archive {
         match self.command {
             ArchiveCommand::Set(command) => {
                 let SetCommand { set, confirmation } = *command;
-                if set.new_key {
-                    // An older node would ignore the flag.
-                    let archive = self.node.status().await?.archive;
-                    anyhow::ensure!(
-                        archive.is_some_and(|it| it.fingerprint.is_some()),
-                        "--new-key: there is no key to replace; a key needs an archive, and `weir \
-                         finalize` after an upgrade"
-                    );
-                }
+
                 let mut admin = admin.await?;
                 let request = set.request(&mut admin).await?;
                 let change = async |consent: Consent| {

@@ -17,8 +17,8 @@ use weir_admin::{
 use weir_archive::backup_format::{BackupNode, Head, SavedRef};
 use weir_auth::access::AccessChanges;
 use weir_proto::cluster::{
-    AddUpstreamRequest, GetRetentionRequest, Pin, RefRow, RelabelRequest, Rules, SavedValue,
-    SetArchiveRequest, SettleRequest,
+    AddUpstreamRequest, GetRetentionRequest, ListPurgesRequest, Pin, RefRow, RelabelRequest, Rules,
+    SavedValue, SetArchiveRequest, SettleRequest,
 };
 use weir_state::{
     RefFlags,
@@ -40,7 +40,6 @@ use crate::cli::{
         admin_client::Client,
         archive_args::current_config,
         backups::{
-            purges,
             source::{Opened, Source},
             unknown_history,
         },
@@ -183,19 +182,11 @@ impl Restore {
         Ok(())
     }
 
-    async fn connect_records(&self) -> anyhow::Result<Records> {
-        let records = Records::connect(&self.node, false).await?;
-        if !records.can_inspect() {
-            note("warning: this node's release cannot tell failed builds from successful ones");
-        }
-        Ok(records)
-    }
-
     async fn restore(&self, opened: &Opened) -> anyhow::Result<Report> {
         let (backup, head) = (&opened.backup, &opened.backup.summary.head);
         let mut admin = self.node.admin().await?;
         let mut report = self.begin_report(&mut admin, opened).await?;
-        let mut records = self.connect_records().await?;
+        let mut records = Records::connect(&self.node, false).await?;
         // The access rules are restored first, unless they might lock the caller out. A caller on
         // loopback without a token may always administer the node.
         let target = self.node.target()?;
@@ -209,11 +200,10 @@ impl Restore {
         // The archive is restored before the refs, whose blobs may be only there.
         restore_archive(&mut admin, head).await;
         report.restored_blocks = records.restore_blocks(backup).await?;
-        let (table, has_releases) = (&backup.summary.releases, records.has_releases);
         // The release that lasts longest protects a ref until the others are added in batches.
-        let to_row = |saved: SavedRef| match (table.at(&saved.releases), has_releases) {
-            (releases, true) => saved.row_with(releases.max_by_key(|(_, pin)| pin.end())),
-            (releases, false) => saved.row_with(releases),
+        let to_row = |saved: SavedRef| {
+            let releases = backup.summary.releases.at(&saved.releases);
+            saved.row_with(releases.max_by_key(|(_, pin)| pin.end()))
         };
         let (rows, count) = (
             backup.refs()?.map(|it| it.map(to_row)),
@@ -268,7 +258,7 @@ impl Restore {
     ) -> anyhow::Result<Report> {
         let mut admin = self.node.admin().await?;
         let mut report = self.begin_report(&mut admin, newest).await?;
-        let mut records = self.connect_records().await?;
+        let mut records = Records::connect(&self.node, false).await?;
         if release.is_archived() {
             restore_archive(&mut admin, &newest.backup.summary.head).await;
         }
@@ -291,7 +281,11 @@ impl Restore {
     async fn begin_report(&self, admin: &mut Client, opened: &Opened) -> anyhow::Result<Report> {
         let head = &opened.backup.summary.head;
         let status = self.node.status().await?;
-        let (in_force, _) = purges(admin).await?;
+        let in_force = admin
+            .list_purges(ListPurgesRequest {})
+            .await?
+            .into_inner()
+            .purges;
         let hashes = head.purges.iter().filter_map(|purge| purge.hashes.first());
         let missing = hashes.filter(|hash| !in_force.iter().any(|it| it.hashes.contains(hash)));
         Ok(Report {

@@ -21,18 +21,11 @@ use weir_state::{
 
 use crate::cli::{
     NodeArgs,
-    shared::{
-        connection::Connection,
-        errors::RpcResult,
-        terminal::{ProgressLine, note},
-    },
+    shared::{connection::Connection, terminal::ProgressLine},
 };
 
 pub(super) struct Records {
-    /// `None` if the node's release does not have this service.
-    client: Option<BackupsClient<Connection>>,
-    /// `true` if the cluster version supports releases and blocks.
-    pub(super) has_releases: bool,
+    client: BackupsClient<Connection>,
     /// Checks backups against the keys of the cluster's archive. Empty unless that was requested.
     pub(super) authenticator: Authenticator,
 }
@@ -41,12 +34,9 @@ impl Records {
     pub(super) async fn connect(node: &NodeArgs, from_archive: bool) -> anyhow::Result<Self> {
         let mut client = BackupsClient::new(node.connect().await?);
         let request = PrepareRestoreRequest { from_archive };
-        let response = client.prepare_restore(request).await.if_implemented()?;
-        let client = response.is_some().then_some(client);
-        let prepared = response.map(|it| it.into_inner()).unwrap_or_default();
+        let prepared = client.prepare_restore(request).await?.into_inner();
         Ok(Self {
             client,
-            has_releases: prepared.has_releases,
             authenticator: match &*prepared.authenticator {
                 "" => Authenticator::default(),
                 json => node.parse(json)?,
@@ -54,23 +44,11 @@ impl Records {
         })
     }
 
-    /// Returns `false` if the node's release cannot distinguish failed builds from successful ones.
-    pub(super) fn can_inspect(&self) -> bool {
-        self.client.is_some()
-    }
-
     /// Returns the flags of each value, and whether the cluster blocks it.
     pub(super) async fn inspect(&mut self, values: &[SavedValue]) -> anyhow::Result<Vec<Value>> {
-        let Some(client) = &mut self.client else {
-            let as_saved = |it: &SavedValue| Value {
-                flags: it.flags,
-                blocked: false,
-            };
-            return Ok(values.iter().map(as_saved).collect());
-        };
         let mut results = Vec::new();
         for values in values.chunks(MAX_BATCH_REFS).map(<[_]>::to_vec) {
-            let inspected = client.inspect_values(InspectValuesRequest { values });
+            let inspected = self.client.inspect_values(InspectValuesRequest { values });
             results.extend(inspected.await?.into_inner().values);
         }
         Ok(results)
@@ -89,19 +67,13 @@ impl Records {
                 .or_default()
                 .push((key, target));
         }
-        let Some(client) = self.client.as_mut().filter(|_| self.has_releases) else {
-            if !reverts.is_empty() {
-                note(
-                    "warning: the blocks of the backup were not restored; run `weir finalize` and restore again",
-                );
-            }
-            return Ok(0);
-        };
         let mut count = 0;
         for ((writer, at), blocked) in reverts {
             for values in blocked.chunks(MAX_BATCH_REFS) {
                 let (values, writer) = (values.iter().map(blocked_value).collect(), writer.clone());
-                let restored = client.restore_blocks(RestoreBlocksRequest { values, writer, at });
+                let restored =
+                    self.client
+                        .restore_blocks(RestoreBlocksRequest { values, writer, at });
                 count += restored.await?.into_inner().count;
             }
         }
@@ -111,9 +83,6 @@ impl Records {
     /// Adds all releases to the refs that have several. Such refs are first restored with only the
     /// release that lasts longest.
     pub(super) async fn restore_releases(&mut self, backup: &Verified) -> anyhow::Result<()> {
-        let Some(client) = self.client.as_mut().filter(|_| self.has_releases) else {
-            return Ok(());
-        };
         let (mut refs, mut progress, mut done) = (backup.refs()?, ProgressLine::default(), 0);
         loop {
             let mut batch = Vec::new();
@@ -140,7 +109,7 @@ impl Records {
                 .collect();
             for positions in used.chunks(MAX_BATCH_PINS) {
                 let request = pins_request(&batch, table, positions);
-                client.restore_pins(request).await?;
+                self.client.restore_pins(request).await?;
             }
             done += batch.len();
             progress.show(&format!("the releases of {done} refs"));

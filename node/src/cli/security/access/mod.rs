@@ -227,8 +227,8 @@ impl Set {
     }
 }
 
-/// Shows what the rules would change. A flag on SetAccess would be simpler, but a node of an
-/// earlier release would ignore it and make the change.
+/// Shows what the rules would change. A flag on SetAccess would be simpler, but a node of
+/// release 1.4.0 would ignore it and make the change.
 async fn preview(
     node: &NodeArgs,
     rules: Rules,

@@ -3,34 +3,15 @@
 pub(crate) mod bases;
 pub(crate) mod source;
 
-use tonic::Response;
-use weir_archive::backup_format::{BackupPurge, Head};
+use weir_archive::backup_format::Head;
 use weir_core::{
     clock::unix_now,
     types::units::display::{duration_text, time_text},
 };
-use weir_proto::cluster::ListPurgesRequest;
 use weir_state::refs::RefCounts;
-
-use super::{admin_client, errors::RpcResult};
 
 /// The file name that stands for standard input or standard output.
 pub(crate) const STDIO_NAME: &str = "-";
-
-/// Returns the active purges, and the digest of the blob that lists their chunks. Both are empty
-/// if the node's release has no purges.
-pub(crate) async fn purges(
-    admin: &mut admin_client::Client,
-) -> anyhow::Result<(Vec<BackupPurge>, String)> {
-    let listed = admin.list_purges(ListPurgesRequest {}).await;
-    let listed = listed.if_implemented()?.map(Response::into_inner);
-    let listed = listed.unwrap_or_default();
-    let purges = listed.purges.into_iter().map(|purge| BackupPurge {
-        hashes: purge.hashes,
-        at: purge.at,
-    });
-    Ok((purges.collect(), listed.chunks))
-}
 
 /// Returns the warning for a cluster that knows nothing about its predecessor except this backup.
 pub(crate) fn unknown_history(head: &Head) -> String {

@@ -107,19 +107,7 @@ impl CreateOptions {
             instance: self.instance.clone(),
         });
         let mut change = TokenEdit::default();
-        let Some(now) = current.now else {
-            ensure!(
-                self.expires.and_then(|it| it.0).is_none(),
-                "--expires needs `weir finalize` after the upgrade"
-            );
-            return Ok(match self.replace {
-                true => (edit::replace_token(rules, name, secret)?, change),
-                false => (
-                    edit::add_token(rules, name, secret, grant.as_ref())?,
-                    change,
-                ),
-            });
-        };
+        let now = current.now;
         let (tokens, mut rules) = (&current.tokens.by_name, rules.to_owned());
         let mut token = ClientToken {
             sha256: token_hash(secret),
@@ -182,7 +170,7 @@ pub(crate) async fn list(node: &NodeArgs, output: Output) -> anyhow::Result<()> 
         let row = |it: &Credential| {
             let expires = match it.expires_at {
                 None => "never".into(),
-                at if at <= current.now => "expired".into(),
+                Some(at) if at <= current.now => "expired".into(),
                 Some(at) => time_text(at),
             };
             [

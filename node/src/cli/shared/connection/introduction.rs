@@ -7,7 +7,7 @@ use weir_proto::reapi::CacheCapabilities;
 use weir_reapi::client::Client;
 
 use super::{Connection, address::Address};
-use crate::cli::shared::errors::{RpcResult, Unsupported};
+use crate::cli::shared::errors::{RpcResult, no_client_port};
 
 /// A node's capabilities, and the identity and permission that it assigns to the client.
 pub(crate) struct Introduction {
@@ -26,7 +26,7 @@ pub(crate) async fn introduce(
 ) -> anyhow::Result<Introduction> {
     let client = Client::new(connection.clone(), instance).without_retries();
     let response = client.capabilities().await;
-    let response = response.or_unsupported(Unsupported::ClientPort(url))?;
+    let response = response.if_unimplemented(no_client_port(url))?;
     let header = |key| {
         let value = response.metadata().get(key)?;
         Some(value.to_str().ok()?.to_owned())

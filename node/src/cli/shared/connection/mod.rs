@@ -8,6 +8,7 @@ pub(crate) mod dial;
 mod dialer;
 pub(crate) mod introduction;
 pub(crate) mod members;
+mod release;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -92,7 +93,9 @@ impl NodeArgs {
     }
 
     pub(crate) async fn connect(&self) -> anyhow::Result<Connection> {
-        self.target()?.connect().await
+        let connection = self.target()?.connect().await?;
+        Box::pin(release::check(self, &connection)).await?;
+        Ok(connection)
     }
 }
 

@@ -1,17 +1,14 @@
 //! `weir ref pins`: the pins by name.
 
-use anyhow::bail;
 use futures::TryStreamExt;
 use weir_admin::status::table;
 use weir_core::types::units::display::bytes_text;
 use weir_proto::cluster::pins_client::PinsClient;
 
-use super::previous_release;
 use crate::cli::{
     contents::refs::{output::end_text, selection::Selection},
     say,
     shared::{
-        errors::{RpcResult, Unsupported},
         ref_rows::{or_dash, pin_document},
         terminal::{note, say_json, warn_once},
     },
@@ -23,14 +20,11 @@ const SIZE_NOTE: &str = "SIZE estimates what an export writes: each distinct fil
 pub(in crate::cli::contents::refs) async fn list(selection: &Selection) -> anyhow::Result<()> {
     let filter = selection.begin(false).await?.filter;
     let mut client = PinsClient::new(selection.node.connect().await?);
-    let listed = previous_release::started(client.list_pins(filter).await).await;
-    let listed = listed
-        .if_implemented()
+    let listed = client
+        .list_pins(filter)
+        .await
         .map_err(|status| selection.explain_read(status))?;
-    let Some(listed) = listed else {
-        bail!("{}", Unsupported::NamedPins);
-    };
-    let summaries: Vec<_> = listed.try_collect().await?;
+    let summaries: Vec<_> = listed.into_inner().try_collect().await?;
     let (mut rows, mut unread) = (Vec::new(), false);
     for summary in summaries {
         let pin = summary.pin.unwrap_or_default();

@@ -1,27 +1,22 @@
 //! `weir ref pin`, `unpin` and `pins`.
 
 mod list;
-mod previous_release;
 
 use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
 use clap::Args;
-use futures::{TryStreamExt, stream::BoxStream};
-use tonic::Status;
+use futures::TryStreamExt;
 use weir_admin::status::{count_phrase, count_text};
 use weir_core::{
     clock::{seconds_until, unix_now},
     types::units::display::{duration_text, time_text},
 };
-use weir_proto::cluster::{
-    AddPinRequest, NamedPin, PinOutcome, RemovePinsRequest, pins_client::PinsClient,
-};
+use weir_proto::cluster::{AddPinRequest, NamedPin, RemovePinsRequest, pins_client::PinsClient};
 use weir_replication::retention::document::{is_forever, minutes_warning};
 use weir_state::refs::rows::pins_of_row;
 
 pub(super) use self::list::list;
-use self::previous_release::started;
 use super::{
     output::{Lines, pin_text},
     selection::{OnEmpty, Selection},
@@ -29,7 +24,6 @@ use super::{
 use crate::cli::shared::{
     admin_client,
     confirmation::Confirmation,
-    errors::{RpcResult, Unsupported},
     ref_rows::{pin_document, row_document},
     terminal::{ProgressLine, note, say_json, warn_once},
     times,
@@ -40,8 +34,6 @@ const MAX_LISTED_PINS: usize = 10;
 
 /// The elements of a longer key list are not sent, because the request could exceed 4 MiB.
 const MAX_KEYS_WITH_ELEMENTS: usize = 10_000;
-
-type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 
 /// Pin refs: their blobs are never evicted, and pushes do not replace them
 ///
@@ -183,7 +175,6 @@ impl Add {
         }
         let mut tally = selection.begin(selection.output.json).await?;
         tally.filter.brief = !selection.output.json;
-        tally.check_node().await?;
         let request = AddPinRequest {
             filter: Some(tally.filter.clone()),
             name: self.name.clone().unwrap_or_default(),
@@ -199,14 +190,9 @@ impl Add {
                 .cloned()
                 .collect(),
         };
-        let connection = selection.node.connect().await?;
-        let mut client = PinsClient::new(connection.clone())
+        let mut client = PinsClient::new(selection.node.connect().await?)
             .max_decoding_message_size(admin_client::MAX_MESSAGE_BYTES);
-        let added = started(client.add_pin(request.clone()).await).await;
-        let mut outcomes = match added.if_implemented()? {
-            Some(outcomes) => outcomes,
-            None => previous_release::add_pin(connection, request.clone()).await?,
-        };
+        let mut outcomes = client.add_pin(request.clone()).await?.into_inner();
         let mut lines = Lines::new(selection, false);
         let (mut replaced, mut longer) = (PinCounts::default(), PinCounts::default());
         let (mut progress, mut copied) = (ProgressLine::default(), 0);
@@ -291,7 +277,6 @@ impl Unpin {
         }
         let mut tally = selection.begin(selection.output.json).await?;
         tally.filter.brief = !selection.output.json;
-        tally.check_node().await?;
         let mut filter = tally.filter.clone();
         // With `--keys` the pin is not part of the filter, to distinguish a ref without the pin
         // from a key without a ref.
@@ -303,18 +288,13 @@ impl Unpin {
             name: name.clone(),
             owner: self.owner.clone().unwrap_or_default(),
         };
-        let connection = selection.node.connect().await?;
-        let mut client = PinsClient::new(connection.clone())
+        let mut client = PinsClient::new(selection.node.connect().await?)
             .max_decoding_message_size(admin_client::MAX_MESSAGE_BYTES);
         let response = match self.confirmation.dry_run {
-            true => client.preview_remove_pins(request.clone()).await,
-            false => client.remove_pins(request.clone()).await,
+            true => client.preview_remove_pins(request).await,
+            false => client.remove_pins(request).await,
         };
-        let mut outcomes = match started(response).await.if_implemented()? {
-            Some(outcomes) => outcomes,
-            None if self.confirmation.dry_run => bail!("{}", Unsupported::UnpinDryRun),
-            None => previous_release::remove_pins(connection, request).await?,
-        };
+        let mut outcomes = response?.into_inner();
         let mut lines = Lines::new(selection, false);
         let (mut removed, mut left) = (PinCounts::default(), PinCounts::default());
         let mut unpinned = 0;

@@ -1,7 +1,5 @@
 //! `weir backup`: saves refs, settings, rules and node labels, from a running or a stopped node.
 
-mod previous_release;
-
 use std::{
     collections::BTreeMap,
     fs::{self, File},
@@ -28,7 +26,6 @@ use crate::{
         NodeArgs, Output,
         shared::{
             backups::{STDIO_NAME, age_text},
-            errors::RpcResult,
             terminal::{ProgressLine, keep_output_private, note},
         },
     },
@@ -150,17 +147,13 @@ impl Backup {
             "this node has not received the cluster's state yet; use another node"
         );
         let mut backups = BackupsClient::new(self.node.connect().await?);
-        // A node without the service may report UNIMPLEMENTED only when the first message is read.
-        let first = async {
-            let request = WriteBackupRequest { stale: is_stale };
-            let mut parts = backups.write_backup(request).await?.into_inner();
-            Ok::<_, tonic::Status>((parts.message().await?, parts))
-        };
-        let first = first.await.if_implemented().context(CANNOT_LIST_REFS)?;
-        let Some((mut next, mut parts)) = first else {
-            let counts = previous_release::write(&mut admin, status, is_stale, out).await?;
-            return Ok(Saved { counts, is_stale });
-        };
+        let request = WriteBackupRequest { stale: is_stale };
+        let mut parts = backups
+            .write_backup(request)
+            .await
+            .context(CANNOT_LIST_REFS)?
+            .into_inner();
+        let mut next = parts.message().await.context(CANNOT_LIST_REFS)?;
         let (mut counts, mut progress) = (RefCounts::default(), ProgressLine::default());
         while let Some(part) = next {
             out.write_all(&part.data)
