@@ -14,6 +14,7 @@ mod dry_runs;
 mod environment;
 mod export;
 mod failover;
+mod finalization;
 mod formats;
 mod guard;
 mod history;

@@ -16,7 +16,7 @@ use weir_chaos_tests::{
         },
         fleet::{Fleet, Options, row},
         last_release, program,
-        support::{ensure_contains, run_weir},
+        support::{ensure_contains, run_weir, weir_fails},
         wait::{eventually, until},
     },
     workloads::{client::BlockingClient, load::content::Digest},
@@ -99,6 +99,13 @@ fn migrate(trial: &Trial, founder: (&str, u32), last: (&str, u32)) -> Result<()>
     }
     fleet.start_all(&[0, 1])?;
     ensure_whole(&fleet, 1, true)?;
+    // The node that is down may run a release that would go on serving the ref.
+    weir_fails(
+        &fleet,
+        0,
+        &["ref", "rm", "urn:new"],
+        "may not be in force on every node",
+    )?;
     fleet.start_all(&[2])?;
     for node in NODES {
         ensure_whole(&fleet, node, true)?;

@@ -12,7 +12,7 @@ use openraft::{ServerState, async_runtime::WatchReceiver};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
-use weir_core::{Error, NodeId};
+use weir_core::{Error, NodeId, types::units::display::names_text};
 use weir_state::{ReadMode, consensus::Consensus, freshness::LIFETIME};
 
 use crate::raft::{
@@ -117,11 +117,21 @@ impl RaftConsensus {
             age.max(confirmed.elapsed()) < LIFETIME + DRIFT_MARGIN
         };
         let mut nodes = Vec::from_iter(state.members.keys().copied().filter(|id| *id != self.me));
+        // A node of the previous release serves without a quorum for as long as it runs.
+        let do_confirmations_expire = state.version.is_finalized();
         loop {
-            nodes.retain(may_serve);
+            nodes.retain(|node| may_serve(node) || !do_confirmations_expire);
             nodes = self.lacking(index, nodes).await;
             if nodes.is_empty() || state.settings.ref_reads == ReadMode::Available {
                 return Ok(());
+            }
+            if !do_confirmations_expire && !nodes.iter().any(may_serve) {
+                let names = nodes.iter().filter_map(|node| state.members.get(node));
+                return Err(Error::Unsupported(format!(
+                    "there is no response from {}. Until the upgrade is finalized, such a node may run release \
+                     1.4.0, which goes on serving without the change. Make sure that it is stopped",
+                    names_text(names.map(|member| member.name.clone()).collect())
+                )));
             }
             pause().await;
         }

@@ -243,8 +243,8 @@ impl Admin {
                 monitor::build_logs::announce_starts(weak(), log, task)
             });
         }
-        background::spawn("private-upgrade", |task| {
-            members::private_upgrade::run(Arc::downgrade(&members), task)
+        background::spawn("upgrade", |task| {
+            members::upgrade::run(Arc::downgrade(&members), task)
         });
         background::spawn("hidden-pins", |task| {
             monitor::hidden_pins::search_in_background(weak(), task)

@@ -57,6 +57,8 @@ pub(super) struct Cluster {
     /// The cluster state whose access rules this node enforces, and those rules.
     pub(super) enforced: watch::Receiver<Arc<ClusterState>>,
     pub(super) access: AccessSource,
+    /// The Unix time since which this node has run this release.
+    pub(super) upgraded_at: u64,
     pub(super) raft_files: Arc<RaftFiles>,
     pub(super) removal_log: RemovalLog,
     pub(super) view: watch::Receiver<Arc<View>>,
@@ -109,6 +111,7 @@ impl Cluster {
 
         let removal_notice = RemovalNotice::default();
         let (removal_log, removed_refs) = RemovalLog::open(data.subfolder(REMOVED)?);
+        let upgraded_at = storage.raft.boots.upgraded_at();
         let raft_files = Arc::clone(&storage.raft.files);
         let raft = RaftParts {
             storage: storage.raft,
@@ -166,6 +169,7 @@ impl Cluster {
             replicated,
             consensus,
             enforced,
+            upgraded_at,
             raft_files,
             removal_log,
             view,

@@ -49,6 +49,8 @@ pub(super) struct Reporter {
     /// its cluster, and so cannot have created one by mistake.
     claims: Option<Arc<Claims>>,
     started: Instant,
+    upgraded_at: u64,
+    holds_upgrade: bool,
 }
 
 impl Reporter {
@@ -77,6 +79,8 @@ impl Reporter {
             is_private: config.start.is_private(data.identity()),
             claims: (data.identity().origin != Origin::Joined).then(|| cluster.peer_tls.claims()),
             started: Instant::now(),
+            upgraded_at: cluster.upgraded_at,
+            holds_upgrade: config.upgrade.hold,
         }
     }
 
@@ -109,6 +113,8 @@ impl Reporter {
             withdrawn_refs: self.retention.removed_refs(),
             newest_version: ClusterVersion::NEWEST,
             cluster_version: self.consensus.state().borrow().version,
+            release_seconds: unix_now().saturating_sub(self.upgraded_at),
+            holds_upgrade: self.holds_upgrade,
             up_seconds: self.started.elapsed().as_secs(),
             unix_seconds: unix_now(),
             certificate: self.client_tls.as_ref().map(|tls| tls.report()),

@@ -61,6 +61,7 @@ pub struct Config {
     pub api: ApiConfig,
     pub outbound: OutboundConfig,
     pub shutdown: ShutdownConfig,
+    pub upgrade: UpgradeConfig,
     pub log: LogConfig,
     pub trace: TraceConfig,
     /// Warnings about values that are probably not what was intended.
@@ -99,6 +100,15 @@ pub struct NodeConfig {
     /// memory.
     #[serde(deserialize_with = "bytes")]
     pub memory_limit: u64,
+}
+
+/// `[upgrade]`: how an upgrade ends. This cannot be a cluster setting, because nodes of the previous
+/// release must be able to read those until the upgrade is finalized.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct UpgradeConfig {
+    /// `true` to keep the cluster from finalizing an upgrade by itself.
+    pub hold: bool,
 }
 
 /// `[log]`: settings of the log, which is written to standard error.

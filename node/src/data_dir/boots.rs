@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use weir_cluster::raft::CatchUp;
 use weir_core::{
     ClusterId,
+    clock::unix_now,
     disk::{RealDisk, replace_file},
 };
-use weir_state::membership::Start;
+use weir_state::{ClusterVersion, membership::Start};
 
 use super::{DataDir, DataDirError, FORMAT, failed_in};
 
@@ -47,6 +48,10 @@ struct BootFile {
     /// ID of the last boot at which the applied state was found to be missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     state_lost_at: Option<u64>,
+    /// The newest cluster version of the last program that ran, and the Unix time since which it has.
+    /// Release 1.4.0 drops this field, so a rollback starts the time again.
+    #[serde(default)]
+    release: Option<(ClusterVersion, u64)>,
 }
 
 /// A summary of the boot log of a stopped node.
@@ -82,6 +87,11 @@ impl DataDir {
             return Err(DataDirError::Recovered { path, successor });
         }
         stored.format = FORMAT;
+        let since = match stored.release {
+            Some((ClusterVersion::NEWEST, since)) => since.min(unix_now()),
+            _ => unix_now(),
+        };
+        stored.release = Some((ClusterVersion::NEWEST, since));
         let known_boots = stored.known();
         let boot = stored.add_boot();
         let boots = Boots {
@@ -103,6 +113,13 @@ impl Boots {
     #[must_use]
     pub fn start(&self) -> &Start {
         &self.start
+    }
+
+    /// Returns the Unix time since which the node has run no other release than this one.
+    pub(crate) fn upgraded_at(&self) -> u64 {
+        self.stored
+            .release
+            .map_or_else(unix_now, |(_, since)| since)
     }
 
     /// Records that the cluster has acknowledged the current boot. This call blocks.

@@ -85,6 +85,10 @@ pub struct Report {
     pub newest_version: ClusterVersion,
     /// The cluster version of the node's applied state. Release 1.4.0 does not report it.
     pub cluster_version: ClusterVersion,
+    /// Time for which the node has run its release, including any time that it was stopped.
+    pub release_seconds: u64,
+    /// The node's `upgrade.hold`.
+    pub holds_upgrade: bool,
     pub repair: RepairReport,
     pub scrub: ScrubReport,
     /// Client traffic since the node started.

@@ -6,7 +6,7 @@
 
 pub(crate) mod join_tokens;
 pub(crate) mod plan;
-pub(crate) mod private_upgrade;
+mod private_upgrade;
 pub(crate) mod rotate_ca;
 pub(crate) mod upgrade;
 

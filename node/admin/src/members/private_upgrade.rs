@@ -15,25 +15,7 @@ use weir_state::{ClusterState, Command};
 use super::Members;
 use crate::monitor::member_reports::MemberReports;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the rules closed until the upgrade is finalized.
-pub(crate) async fn run(weak: Weak<Members>, task: Task) {
-    while let Some(members) = weak.upgrade() {
-        let state = members.cluster.consensus.state().borrow().clone();
-        if state.version.is_finalized() {
-            return;
-        }
-        if state.cluster.is_some() && members.cluster.consensus.roles().leader.is_some() {
-            let reports = members.monitor.last_reports().await;
-            if let Err(status) = task.run(members.keep_closed(&state, &reports)).await {
-                tracing::debug!(%status, "cannot close the access rules; will retry");
-            }
-        }
-        drop((members, state));
-        tokio::time::sleep(CHECK_INTERVAL).await;
-    }
-}
 
 impl Members {
     /// Changes the access rules in `state` if a node of the previous release, or one without

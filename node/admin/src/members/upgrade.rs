@@ -1,9 +1,42 @@
 //! Finalizes an upgrade: raises the cluster version to the newest that all nodes support.
 
+use std::{sync::Weak, time::Duration};
+
 use tonic::Status;
+use weir_core::background::Task;
 use weir_state::{ClusterVersion, Command};
 
 use crate::{members::Members, monitor::member_reports::MemberReports};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps the access rules closed during an upgrade, and finalizes it when that is due. Ends once the
+/// upgrade is finalized, or the admin listener is dropped.
+pub(crate) async fn run(weak: Weak<Members>, task: Task) {
+    while let Some(members) = weak.upgrade() {
+        let state = members.cluster.consensus.state().borrow().clone();
+        if state.version.is_finalized() {
+            return;
+        }
+        let leader = members.cluster.consensus.roles().leader;
+        if state.cluster.is_some() && leader.is_some() {
+            let reports = members.monitor.last_reports().await;
+            let step = async {
+                members.keep_closed(&state, &reports).await?;
+                if leader == Some(members.cluster.me) && reports.seconds_to_finalization() == Some(0) {
+                    let outcome = members.finalize().await?;
+                    tracing::info!("all nodes have run this release for a week: {outcome}");
+                }
+                Ok::<_, Status>(())
+            };
+            if let Err(status) = task.run(step).await {
+                tracing::debug!(%status, "cannot continue the upgrade; will retry");
+            }
+        }
+        drop((members, state));
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
 
 impl Members {
     /// Raises the cluster version. This is rejected while a node is down, because it may run an

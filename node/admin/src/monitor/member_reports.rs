@@ -22,6 +22,9 @@ pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// unreachable for peers that are still backing off.
 const STARTING_SECONDS: u64 = 5;
 
+/// Time after the upgrade of the last node during which the cluster can be rolled back.
+const ROLLBACK_SECONDS: u64 = 7 * 86_400;
+
 /// Everything needed to fetch a report from any member. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Poller {
@@ -166,6 +169,19 @@ impl MemberReports {
                     bytes_per_second: left.bytes_per_second + report.repair.bytes_per_second,
                 }
             })
+    }
+
+    /// Returns the seconds until the cluster finalizes its upgrade by itself. Returns `None` if there
+    /// is none to finalize, or while a node is down, has not been upgraded, or holds the upgrade.
+    pub(crate) fn seconds_to_finalization(&self) -> Option<u64> {
+        let version = self.view.state().version;
+        let wait = |report: &Result<Report, String>| {
+            let report = report.as_ref().ok()?;
+            let is_ready = report.newest_version > version && !report.holds_upgrade;
+            is_ready.then(|| ROLLBACK_SECONDS.saturating_sub(report.release_seconds))
+        };
+        let waits: Option<Vec<_>> = self.by_node.values().map(wait).collect();
+        waits?.into_iter().max()
     }
 
     /// Returns a member's name, or the node's id if it has left the cluster.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weir_core::types::units::display::time_text;
 use weir_auth::access::{Access, AnonymousAccess, Permission};
 use weir_core::{
     NodeId, background,
@@ -72,6 +73,7 @@ pub(crate) fn document(
         blob: damage.blob.to_string(),
     });
     let hidden = reports.hidden_pins.named.iter().map(|(it, _)| it.clone());
+    let holders = reports.responding().filter(|(_, report)| report.holds_upgrade);
     ClusterStatus {
         tasks: background::list(),
         expiring_tokens: ExpiringToken::among(&view.state().client_tokens, now),
@@ -108,7 +110,9 @@ pub(crate) fn document(
         archive: ArchiveStatus::of(view.state(), now),
         upstreams: upstreams.collect(),
         damaged_refs: damaged.chain(hidden).take(MAX_DAMAGED_REFS).collect(),
-        waiting_for_finalize: waiting_for_finalize(view.state()),
+        finalizes_at: reports.seconds_to_finalization().map(|seconds| time_text(now + seconds)),
+upgrade_held_by: holders.map(|(id, _)| reports.name(id)).collect(),
+waiting_for_finalize: waiting_for_finalize(view.state()),
         purge_pending_on: purge_pending_on(view.state()),
     }
 }

@@ -125,6 +125,12 @@ pub struct ClusterStatus {
     /// Pinned or archived refs that have lost a blob; at most 1,000.
     #[serde(default)]
     pub damaged_refs: Vec<DamagedRef>,
+    /// When the cluster finalizes its upgrade by itself, in RFC 3339 form.
+    #[serde(default)]
+    pub finalizes_at: Option<String>,
+    /// Names of the nodes that have `upgrade.hold`.
+    #[serde(default)]
+    pub upgrade_held_by: Vec<String>,
     /// Protections that take effect with `weir finalize`.
     #[serde(default)]
     pub waiting_for_finalize: Vec<String>,

@@ -9,8 +9,8 @@ use crate::cli::{NodeArgs, Output};
 ///
 /// Until then, upgraded nodes write nothing that the previous version cannot read, so
 /// both versions can run together and each node can be downgraded. Features that need
-/// a new format are rejected until all nodes run the new version and you run this
-/// command.
+/// a new format are rejected. The cluster finalizes by itself a week after its last node
+/// was upgraded, unless a node has upgrade.hold = true. This command does so at once.
 ///
 /// Examples:
 ///   weir status

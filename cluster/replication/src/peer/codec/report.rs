@@ -25,7 +25,7 @@ conversions! {
         archive_trouble, acme_trouble, acme_domains, untrusted_domains, marks_trouble, shortage,
         notices, private, rejects_over_share, leaderless, state_reloads, dropped_log_lines,
         up_seconds, unix_seconds, version, searches_chunks, volume_bytes, ref_bytes, is_cut_off,
-        serves_alone,
+        serves_alone, release_seconds, holds_upgrade,
     ];
     pub fn report_message(report: Report) -> ReportResponse {
         volume: Some(volume_message(&report.usage, &report)),

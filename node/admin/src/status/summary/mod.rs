@@ -270,15 +270,17 @@ impl ClusterStatus {
         }
         if let [version] = Vec::from_iter(versions.keys())[..] {
             let supported = self.nodes.iter().map(|node| node.newest_version).min();
-            let unfinished = match supported > Some(self.cluster_version) {
-                true => {
-                    " · to complete the upgrade, after which no node can be downgraded: weir \
-                     finalize"
-                }
-                false => "",
+            let everywhere = format!("version {version} everywhere");
+            if supported <= Some(self.cluster_version) {
+                return everywhere;
+            }
+            let when = match (&self.finalizes_at, &self.upgrade_held_by[..]) {
+                (Some(time), _) => format!("at {time}, or"),
+                (None, []) => "by itself, or".into(),
+                (None, names) => format!("(held by upgrade.hold on {}) only", names_text(names.to_vec())),
             };
-            return format!("version {version} everywhere{unfinished}");
-        }
+            return format!("{everywhere} · the upgrade is finalized {when} with `weir finalize`; no node can be rolled back after that");
+}
         let each = versions
             .iter()
             .map(|(version, names)| format!("{version} on {}", names.join(", ")));
