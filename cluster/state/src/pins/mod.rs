@@ -16,11 +16,6 @@ pub const MAX_NAME_BYTES: usize = 128;
 /// The maximum length of a pin's note, in bytes.
 pub const MAX_NOTE_BYTES: usize = 256;
 
-static UNNAMED: PinId = PinId {
-    name: String::new(),
-    owner: String::new(),
-};
-
 /// The expiry time and note of a pin.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -77,7 +72,7 @@ impl PinId {
     /// Returns `true` for the operators' unnamed pin.
     #[must_use]
     pub fn is_default(&self) -> bool {
-        *self == UNNAMED
+        self.name.is_empty() && self.owner.is_empty()
     }
 }
 
@@ -92,14 +87,18 @@ impl NewPin {
 impl Ref {
     /// Returns the inline pins, including expired ones, ordered by ID.
     pub fn pins(&self) -> impl Iterator<Item = (&PinId, &Pin)> {
-        let unnamed = self.pin.iter().map(|pin| (&UNNAMED, pin));
-        unnamed.chain(&self.named_pins)
+        self.pins.iter()
+    }
+
+    /// Returns the inline pins that have a name or an owner.
+    pub fn named_pins(&self) -> impl Iterator<Item = (&PinId, &Pin)> {
+        self.pins().filter(|(id, _)| !id.is_default())
     }
 
     /// Returns `true` if the ref has any pin, even an expired one.
     #[must_use]
     pub fn has_pins(&self) -> bool {
-        self.pin.is_some() || !self.named_pins.is_empty() || !self.releases.is_empty()
+        !self.pins.is_empty() || !self.releases.is_empty()
     }
 
     #[must_use]
@@ -121,8 +120,7 @@ impl Ref {
         let Self {
             value,
             revision,
-            pin: _,
-            named_pins: _,
+            pins: _,
             pinned: _,
             without,
             archive,
@@ -133,8 +131,7 @@ impl Ref {
         Self {
             value: value.clone(),
             revision: *revision,
-            pin: None,
-            named_pins: BTreeMap::new(),
+            pins: BTreeMap::new(),
             pinned: 0,
             without: *without,
             archive: *archive,
@@ -152,10 +149,7 @@ impl Ref {
 
     #[must_use]
     pub fn pin_by_id(&self, id: &PinId) -> Option<&Pin> {
-        match id.is_default() {
-            true => self.pin.as_ref(),
-            false => self.named_pins.get(id),
-        }
+        self.pins.get(id)
     }
 
     /// Returns `true` if the ref has an inline pin with this ID that lasts at least as long as
@@ -168,17 +162,12 @@ impl Ref {
 
     /// Removes the inline pins for which `keep` is `false`.
     pub fn retain_pins(&mut self, keep: impl Fn(&PinId, &Pin) -> bool) {
-        self.pin.take_if(|pin| !keep(&UNNAMED, pin));
-        self.named_pins.retain(|id, pin| keep(id, pin));
+        self.pins.retain(|id, pin| keep(id, pin));
     }
 
-    /// Sets an inline pin unconditionally, ignoring limits and any existing pin with the same ID.
+    /// Sets an inline pin in place of any existing pin with the same ID.
     pub fn set_pin(&mut self, id: PinId, pin: Pin) {
-        if id.is_default() {
-            self.pin = Some(pin);
-        } else {
-            self.named_pins.insert(id, pin);
-        }
+        self.pins.insert(id, pin);
     }
 
     /// Drops the pins that have expired at `now`, and adds a pin.

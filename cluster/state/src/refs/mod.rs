@@ -7,6 +7,7 @@ pub mod closure;
 pub mod manifest;
 pub mod metadata;
 pub mod rows;
+mod stored;
 
 use std::collections::BTreeMap;
 
@@ -123,38 +124,25 @@ pub struct FirstPush {
 }
 
 /// A stored ref: its pushed value, revision, pins and other metadata.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ref {
-    #[serde(rename = "v")]
     pub value: RefValue,
     /// Raft log index of the write. It increases with every write in the cluster.
-    #[serde(rename = "r")]
     pub revision: u64,
-    /// The operators' unnamed pin.
-    #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
-    pub pin: Option<Pin>,
-    /// The inline pins that have a name or an owner. A stored ref has them only if an earlier
-    /// cluster version wrote it. `ReleaseReader::expand` fills them from [`Self::releases`].
-    #[serde(rename = "s", default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub named_pins: BTreeMap<PinId, Pin>,
+    /// The inline pins. A stored ref has only the operators' unnamed pin here, unless an earlier
+    /// cluster version wrote it. `ReleaseReader::expand` adds those of [`Self::releases`].
+    pub pins: BTreeMap<PinId, Pin>,
     /// Revision at which the ref last gained a pin; see [`super::Retention::pinned`].
-    #[serde(rename = "k", default, skip_serializing_if = "super::is_zero")]
     pub pinned: u64,
     /// The artifact parts that a retention rule has trimmed, and that the ref no longer
     /// guarantees.
-    #[serde(rename = "o", default, skip_serializing_if = "ArtifactParts::is_empty")]
     pub without: ArtifactParts,
     /// The archive that contains the ref's closure; see [`super::ClusterState::is_archived`].
-    #[serde(rename = "a", default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveId>,
     /// The releases that pin this ref.
-    #[serde(rename = "m", default, skip_serializing_if = "Memberships::is_empty")]
     pub releases: Memberships,
-    #[serde(rename = "f", default, skip_serializing_if = "RefFlags::is_empty")]
     pub flags: RefFlags,
     /// The original push, if the same target has been pushed again since; see [`Self::origin`].
-    #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
     pub first_push: Option<FirstPush>,
 }
 
@@ -165,8 +153,7 @@ impl Ref {
         Self {
             value,
             revision,
-            pin: None,
-            named_pins: BTreeMap::new(),
+            pins: BTreeMap::new(),
             pinned: 0,
             without: ArtifactParts::empty(),
             archive: None,

@@ -15,7 +15,7 @@ use crate::{
 
 /// Converts a ref to a row. Only inline pins are included, so expand the ref's releases first.
 pub fn row(key: RefKey, found: Ref) -> RefRow {
-    // Older programs read only `pin`, so it must reflect the longest protection.
+    // `pin` reflects the longest protection, also that of a release which is not expanded.
     let pin = found.pinned_until().map(|end| {
         let longest = found.longest_pin().filter(|pin| pin.end() == end);
         proto::Pin {
@@ -23,10 +23,10 @@ pub fn row(key: RefKey, found: Ref) -> RefRow {
             note: longest.map(|pin| pin.note.clone()).unwrap_or_default(),
         }
     });
-    let pins = match found.named_pins.is_empty() {
-        true => Vec::new(),
-        false => found.pins().map(|(id, pin)| named_pin(id, pin)).collect(),
-    };
+    let mut pins = Vec::new();
+    if found.named_pins().next().is_some() {
+        pins.extend(found.pins().map(|(id, pin)| named_pin(id, pin)));
+    }
     let kind = match key.kind {
         RefKind::Blob => "blob",
         RefKind::Directory => "directory",
@@ -40,8 +40,7 @@ pub fn row(key: RefKey, found: Ref) -> RefRow {
         flags,
         first_push,
         // The pins were converted above.
-        pin: _,
-        named_pins: _,
+        pins: _,
         releases: _,
         // This revision has no meaning outside the cluster's own state.
         pinned: _,
@@ -136,8 +135,7 @@ pub fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
     let mut found = Ref {
         value,
         revision,
-        pin: None,
-        named_pins: BTreeMap::new(),
+        pins: BTreeMap::new(),
         pinned: 0,
         without: without
             .filter_map(|it| ArtifactParts::of_name(it))

@@ -67,7 +67,7 @@ impl<C: Deref<Target: Consensus>> ReleaseReader<C> {
         let numbers = self.numbers(key, found)?;
         found.retain_pins(&self.condition);
         mem::take(&mut found.releases);
-        found.named_pins.extend(
+        found.pins.extend(
             numbers
                 .iter()
                 .rev()

@@ -21,7 +21,7 @@ const SEARCHED_RELEASES: usize = 64;
 impl Transaction<'_> {
     /// Replaces the named pins of a ref by memberships.
     pub(crate) fn move_pins_to_releases(&mut self, row: &mut Ref) -> Result<(), Error> {
-        for (id, pin) in mem::take(&mut row.named_pins) {
+        for (id, pin) in row.pins.extract_if(.., |id, _| !id.is_default()) {
             let end = pin.end();
             row.releases.add(self.find_or_create_release(id, pin)?, end);
         }
@@ -39,7 +39,7 @@ impl Transaction<'_> {
             .intersection(&row.releases.numbers)
             .iter()
         {
-            row.named_pins
+            row.pins
                 .extend(self.release(number)?.map(|it| (it.id, it.pin)));
             row.releases.numbers.remove(number);
             if row.releases.is_empty() || row.releases.first_end != row.releases.last_end {

@@ -185,7 +185,7 @@ async fn rules_pins_and_unpins_are_backed_up_in_the_middle_of_a_round() {
     };
     let new = NewPin {
         id: id.clone(),
-        pin: node.get("a").pin.unwrap(),
+        pin: node.get("a").longest_pin().unwrap().clone(),
         force: false,
     };
     let block = Some(weir_state::push::Block {

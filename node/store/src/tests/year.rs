@@ -235,8 +235,8 @@ impl Year {
         let Some((key, found)) = refs.get(self.rng.random_range(0..refs.len().max(1))) else {
             return;
         };
-        let pins = refs.iter().filter(|(_, found)| found.pin.is_some()).count();
-        let pin = (found.pin.is_none() && pins < 20).then(|| Pin {
+        let pins = refs.iter().filter(|(_, found)| found.has_pins()).count();
+        let pin = (!found.has_pins() && pins < 20).then(|| Pin {
             until: None,
             note: String::new(),
         });

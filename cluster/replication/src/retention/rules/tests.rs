@@ -128,16 +128,22 @@ fn a_rule_keeps_what_it_is_for_and_no_longer_than_it_says() {
     assert_eq!(parts("p/app", 600), "SOURCES");
 
     let mut pinned = pushed(600);
-    pinned.pin = Some(Pin {
-        until: Some(NOW + 1),
-        note: String::new(),
-    });
+    pinned.set_pin(
+        Default::default(),
+        Pin {
+            until: Some(NOW + 1),
+            note: String::new(),
+        },
+    );
     let expected = ("old pins".into(), String::new());
     assert_eq!(evaluate(&rules, "p/app", &pinned, 600, 9), expected);
-    pinned.pin = Some(Pin {
-        until: Some(NOW),
-        note: String::new(),
-    });
+    pinned.set_pin(
+        Default::default(),
+        Pin {
+            until: Some(NOW),
+            note: String::new(),
+        },
+    );
     assert_eq!(evaluate(&rules, "p/app", &pinned, 600, 9).0, "old");
 }
 

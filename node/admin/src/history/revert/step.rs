@@ -281,7 +281,7 @@ pub(super) fn commands(steps: &[Step], now: u64) -> Vec<Command> {
         let pins = refs
             .iter()
             .flat_map(|it| &it.with)
-            .map(|it| it.named_pins.len());
+            .map(|found| found.pins().count());
         let batch_size = (PIN_BATCH_SIZE / pins.max().unwrap_or(0).max(1)).max(1);
         commands.extend(refs.chunks(batch_size).map(|refs| Command::ReplaceRefs {
             refs: refs.to_vec(),

@@ -95,7 +95,7 @@ async fn failures_and_weak_keys_are_pinned_only_on_request_and_survive_the_upgra
         .map(|row| RefRow { flags: 0, ..row });
     assert_eq!(Vec::from_iter(after), before);
     for (key, found) in cluster.consensus.applied_refs(None, 9).await.unwrap() {
-        assert!(found.named_pins.is_empty(), "{key:?}");
+        assert!(found.named_pins().next().is_none(), "{key:?}");
         assert_eq!(found.is_failure(), key.uri.contains("/broken/"));
         assert_eq!(
             found.flags.contains(RefFlags::WEAK),
