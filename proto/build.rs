@@ -45,6 +45,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_server(true)
         .build_client(true)
         .bytes(".")
+        .extern_path(
+            ".weir.cluster.v1.ReportResponse",
+            "::weir_core::report::Report",
+        )
         .codec_path("crate::codec::ReservingCodec")
         .compile_fds_with_config(files, config)?;
     Ok(())

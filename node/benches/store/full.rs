@@ -67,14 +67,14 @@ pub(super) fn measure() {
         let empty = open(&empty_dir, 100 << 30, Durability::Fsync);
         for load in &LOADS {
             let (mut into_full, mut into_empty) = (Duration::ZERO, Duration::ZERO);
-            let evicted = full.report().usage.evicted_bytes;
+            let evicted = full.report().volume.evicted_bytes;
             for _ in 0..ROUNDS {
                 into_empty += runtime.block_on(load.write(&empty));
                 into_full += runtime.block_on(load.write(&full));
             }
             let mib = (load.bytes() * ROUNDS) >> 20;
             let rate = |took: Duration| mib as f64 / took.as_secs_f64();
-            let evicted = full.report().usage.evicted_bytes - evicted;
+            let evicted = full.report().volume.evicted_bytes - evicted;
             println!(
                 "{} into a full store of {blobs} blobs: {:.0} MiB/s, {:.2} of the {:.0} into an \
                  empty one; {mib} MiB written, {} MiB evicted",
@@ -104,7 +104,7 @@ async fn fill(dir: &TempDir, blobs: u64) -> Arc<LocalStore> {
         let responses = store.put_batch(batch.collect()).await;
         assert!(responses.iter().all(Result::is_ok));
     }
-    let used = store.report().usage.used_bytes;
+    let used = store.report().volume.used_bytes;
     store.close();
     drop(store);
     // Eviction begins at 15/16 of the capacity that remains after reserving two segments and two
@@ -164,7 +164,7 @@ impl Load {
         // Wait until the excess is less than a segment, which is the unit of eviction.
         let spare = StoreConfig::default().segment_bytes;
         while {
-            let usage = store.report().usage;
+            let usage = store.report().volume;
             usage.used_bytes > usage.high_water_bytes + spare
         } {
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -89,7 +89,10 @@ impl Reporter {
     }
 
     fn report(&self) -> Report {
-        let (uploads, store) = (self.chunked.counters(), self.store.report());
+        let uploads = self.chunked.counters();
+        let mut store = self.store.report();
+        store.volume.raft_lacking_bytes = self.raft_files.disk().lacking();
+        let claim = self.claims.as_ref().and_then(|claims| claims.current());
         let freshness = self.consensus.freshness();
         Report {
             is_cut_off: freshness == Freshness::Expired,
@@ -100,19 +103,19 @@ impl Reporter {
             chunked_upload_new_bytes: uploads.new_bytes,
             traffic: self.metrics.traffic(),
             repair: self.repair.report(),
-            raft_lacking_bytes: self.raft_files.disk().lacking(),
+
             state_reloads: self.raft_files.replaced(),
             raft_trouble: self.consensus.trouble().unwrap_or_default(),
             marks_trouble: self.marks_trouble.borrow().clone(),
             notices: [&self.notices.borrow()[..], &store.notices[..]].concat(),
             private: self.is_private,
-            claimed_by: self.claims.as_ref().and_then(|claims| claims.current()),
+            claimed_by: claim.map(|cluster| cluster.to_string()).unwrap_or_default(),
             shortage: shortage::lasting(),
             dropped_log_lines: telemetry::dropped_log_lines(),
             unkept_pushes: self.dropped_pushes.load(Relaxed),
             withdrawn_refs: self.retention.removed_refs(),
-            newest_version: ClusterVersion::NEWEST,
-            cluster_version: self.consensus.state().borrow().version,
+            newest_version: ClusterVersion::NEWEST.0,
+            cluster_version: self.consensus.state().borrow().version.0,
             release_seconds: unix_now().saturating_sub(self.upgraded_at),
             holds_upgrade: self.holds_upgrade,
             up_seconds: self.started.elapsed().as_secs(),

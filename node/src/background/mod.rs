@@ -135,7 +135,7 @@ async fn catch_up_after_stalls(store: Arc<LocalStore>, repair: Arc<Repair>, task
     let mut was_stalled = false;
     loop {
         tokio::time::sleep(STALL_CHECK).await;
-        let is_stalled = store.report().volume == VolumeState::Stalled;
+        let is_stalled = store.report().volume.state() == VolumeState::Stalled;
         if was_stalled && !is_stalled {
             let _run = task.begin();
             repair.wake();
@@ -176,7 +176,7 @@ async fn request_passes_while_full(
         let now = cluster_now(&*consensus);
         let is_wanted = consensus.state().borrow().allows_early_pass(now);
         let report = store.report();
-        if is_wanted && (report.rejects_uploads() || report.usage.retainable_bytes() == Some(0)) {
+        if is_wanted && (report.rejects_uploads() || report.volume.retainable_bytes() == Some(0)) {
             let outcome = task.run(consensus.propose(Command::RequestPass)).await;
             tracing::info!(?outcome, "the store is full: requesting a retention pass");
         }

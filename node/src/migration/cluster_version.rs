@@ -182,8 +182,8 @@ impl OldCluster {
                 .ok()?;
             let release = Release {
                 name: report.version,
-                newest_version: report.newest_version,
-                cluster_version: report.cluster_version,
+                newest_version: ClusterVersion(report.newest_version),
+                cluster_version: ClusterVersion(report.cluster_version),
             };
             Some((*id, release))
         });

@@ -19,14 +19,11 @@ use weir_auth::{
 use weir_cluster::raft::DeferredConsensus;
 use weir_core::{
     clock::unix_now,
-    report::{Report, VolumeState},
+    report::{Report, VolumeReport, VolumeState},
 };
 use weir_proto::{cluster::ReportRequest, codec::ReservingCodec};
 use weir_replication::peer::{
-    codec::{
-        check_in::{check_in_response, start_of},
-        report::report_message,
-    },
+    codec::check_in::{check_in_response, start_of},
     identity,
 };
 use weir_server::{listen::RunningServer, telemetry::requests::is_grpc};
@@ -64,7 +61,7 @@ pub(super) async fn serve(
 fn peer_routes(own: &Identity, consensus: &Arc<DeferredConsensus>) -> Routes {
     let states = consensus.state();
     let report = unary(own, move |_: ReportRequest| {
-        Ok(report_message(report(states.borrow().version)))
+        Ok(report(states.borrow().version))
     });
     let raft = Arc::clone(consensus);
     let check_in = unary(own, move |request| {
@@ -86,10 +83,9 @@ fn peer_routes(own: &Identity, consensus: &Arc<DeferredConsensus>) -> Routes {
 fn report(cluster_version: ClusterVersion) -> Report {
     Report {
         version: env!("CARGO_PKG_VERSION").into(),
-        newest_version: ClusterVersion::NEWEST,
-        cluster_version,
-        volume: VolumeState::Fenced,
-        why: WAITING.into(),
+        newest_version: ClusterVersion::NEWEST.0,
+        cluster_version: cluster_version.0,
+        volume: VolumeReport::of(VolumeState::Fenced, WAITING),
         raft_trouble: WAITING.into(),
         unix_seconds: unix_now(),
         ..Report::default()

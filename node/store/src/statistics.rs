@@ -1,7 +1,7 @@
 //! Write and eviction statistics of a store, in total and for the last hour.
 
 use parking_lot::Mutex;
-use weir_core::report::StoreUsage;
+use weir_core::report::VolumeReport;
 
 const MINUTES: usize = 60;
 const HOURS: usize = 24;
@@ -73,7 +73,7 @@ impl Statistics {
     }
 
     /// Returns the usage report of a store that uses `used` bytes and evicts above `high_water`.
-    pub(crate) fn usage(&self, now: u32, used: u64, high_water: u64) -> StoreUsage {
+    pub(crate) fn usage(&self, now: u32, used: u64, high_water: u64) -> VolumeReport {
         let mut counters = self.counters.lock();
         let written = counters.written.sum(now);
         let evicted = counters.evicted.sum(now);
@@ -87,7 +87,7 @@ impl Statistics {
                 (u128::from(reservation) * u128::from(seconds)).checked_div(written.into())
             }
         };
-        StoreUsage {
+        VolumeReport {
             used_bytes: used,
             high_water_bytes: high_water,
             written_bytes_hour: written,
@@ -96,11 +96,9 @@ impl Statistics {
             evicted_bytes: counters.evicted_bytes,
             evicted_blobs: counters.evicted_blobs,
             compacted_bytes: counters.compacted_bytes,
-            stranded_bytes: 0,
-            retained_bytes: None,
-            retained_limit_bytes: None,
             evicted_idle_seconds: counters.evicted_idle.map(Into::into),
             full_in_seconds: full_in.map(|seconds| seconds.try_into().unwrap_or(u64::MAX)),
+            ..VolumeReport::default()
         }
     }
 }

@@ -2,20 +2,28 @@
 
 use std::{ops::AddAssign, time::Duration};
 
-use serde::{Deserialize, Serialize};
+use prost::Message;
+use serde::{Deserialize, Serialize, Serializer};
 
 /// Counts of client requests, lookups and bytes over a period of time.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
-    /// Histogram of request durations: see [`Self::bucket`].
-    pub durations: [u64; Self::BUCKETS],
+    /// Histogram of request durations: see [`Self::bucket`]. Empty buckets at its end may be missing.
+    #[serde(serialize_with = "all_buckets")]
+    #[prost(uint64, repeated, tag = 1)]
+    pub durations: Vec<u64>,
     /// Number of requests that failed through a fault of the cluster.
+    #[prost(uint64, tag = 2)]
     pub errors: u64,
     /// Number of lookups of refs, action results and values. `hits` counts the successful ones.
+    #[prost(uint64, tag = 3)]
     pub lookups: u64,
+    #[prost(uint64, tag = 4)]
     pub hits: u64,
+    #[prost(uint64, tag = 5)]
     pub read_bytes: u64,
+    #[prost(uint64, tag = 6)]
     pub written_bytes: u64,
 }
 
@@ -74,10 +82,15 @@ impl Traffic {
             read_bytes,
             written_bytes,
         } = self;
+        durations.resize(Self::BUCKETS, 0);
         [errors, lookups, hits, read_bytes, written_bytes]
             .into_iter()
             .chain(durations)
     }
+}
+
+fn all_buckets<S: Serializer>(durations: &[u64], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq((0..Traffic::BUCKETS).map(|bucket| durations.get(bucket).unwrap_or(&0)))
 }
 
 impl AddAssign for Traffic {

@@ -32,12 +32,9 @@ use weir_state::{
 use super::{
     Peers, Report,
     call::{Traffic, cut_short, miscounted, next_of},
-    codec::{
-        inventory::{
-            idle_of, pack_held, pack_slots, slot_queries_message, unpack_each, unpack_held,
-            unpack_summaries, unpack_verdicts, version_message, version_of,
-        },
-        report::report_of,
+    codec::inventory::{
+        idle_of, pack_held, pack_slots, slot_queries_message, unpack_each, unpack_held,
+        unpack_summaries, unpack_verdicts, version_message, version_of,
     },
     deadline::{REPAIR_DEADLINE, STEP_DEADLINE, with_deadline},
     remote_store::RemoteStore,
@@ -134,7 +131,7 @@ impl Peers for GrpcPeers {
                 client.report(request).await
             })
             .await?;
-        Ok(report_of(response))
+        Ok(response)
     }
 
     async fn probe(&self, to: NodeId) -> Result<(), Error> {

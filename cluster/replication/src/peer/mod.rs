@@ -46,10 +46,7 @@ use weir_state::{
     action_records::{ResultEvent, ResultPage},
 };
 
-pub use codec::{
-    check_in::{check_in_answer, check_in_message},
-    report::report_of,
-};
+pub use codec::check_in::{check_in_answer, check_in_message};
 pub(crate) use epoch_fence::EpochFenced;
 pub use foreground::Foreground;
 

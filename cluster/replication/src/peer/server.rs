@@ -28,9 +28,9 @@ use weir_proto::cluster::{
     FindResultsResponse, GetBatchRequest, GetBatchResponse, GetRequest, GetResponse,
     LackingRequest, LackingResponse, ListRequest, ListResponse, NewestResultRequest,
     NewestResultResponse, OfferRequest, OfferResponse, PutBatchRequest, PutBatchResponse,
-    PutRequest, PutResponse, ReportRequest, ReportResponse, ResultEventsRequest,
-    ResultEventsResponse, ScrubRequest, ScrubResponse, SizeOfRequest, SizeOfResponse,
-    SummariesRequest, SummariesResponse, peer_server, put_batch_response,
+    PutRequest, PutResponse, ReportRequest, ResultEventsRequest, ResultEventsResponse,
+    ScrubRequest, ScrubResponse, SizeOfRequest, SizeOfResponse, SummariesRequest,
+    SummariesResponse, peer_server, put_batch_response,
 };
 use weir_state::{
     action_records::{self, ResultEvents},
@@ -45,7 +45,6 @@ use super::{
         self, MAX_MESSAGE_BYTES,
         error::{item_code, status_of},
         frame::{frame_fields, frame_of, frames_of},
-        report::report_message,
     },
     heartbeats, identity, results, write_probe,
 };
@@ -430,12 +429,9 @@ impl peer_server::Peer for PeerService {
         Ok(Response::new(SizeOfResponse { size }))
     }
 
-    async fn report(
-        &self,
-        request: Request<ReportRequest>,
-    ) -> Result<Response<ReportResponse>, Status> {
+    async fn report(&self, request: Request<ReportRequest>) -> Result<Response<Report>, Status> {
         self.authorize(request)?;
-        Ok(Response::new(report_message((self.report)())))
+        Ok(Response::new((self.report)()))
     }
 
     async fn summaries(

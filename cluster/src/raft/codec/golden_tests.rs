@@ -845,11 +845,9 @@ fn snapshots_stay_as_they_are_and_those_of_another_version_are_refused() {
         "state change",
         &decode::<StateChange>(&record[8..]).unwrap(),
     );
-    let stored = Ref {
-        pin: Some(pin()),
-        without: ArtifactParts::BUILD_TREE,
-        ..row.clone()
-    };
+    let mut stored = row.clone();
+    stored.without = ArtifactParts::BUILD_TREE;
+    stored.set_pin(PinId::default(), pin());
     check("row", &stored);
     let disk = SimDisk::new();
     let snapshots = Snapshots::open(Arc::new(disk.clone())).unwrap();

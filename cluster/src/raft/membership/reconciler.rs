@@ -354,7 +354,7 @@ async fn unusable_volumes(this: &RaftConsensus, observed: &Observed) -> BTreeSet
         .filter(|id| !observed.silent.contains(id))
         .map(async |id| {
             let report = this.network.report(id, LEADER_DEADLINE).await;
-            let volume = report.map(|report| report.volume);
+            let volume = report.map(|report| report.volume.state());
             let works = matches!(volume, Ok(VolumeState::Ok | VolumeState::Refusing));
             (!works).then_some(id)
         });

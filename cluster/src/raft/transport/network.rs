@@ -25,7 +25,6 @@ use weir_replication::peer::{
     dial::{Channel, Dial},
     identity::{self, RemovalNotice, is_misdirected, stamp},
     link::Link,
-    report_of,
 };
 use weir_state::{
     ClusterState,
@@ -177,7 +176,7 @@ impl Network {
             ReportRequest {},
             |channel, request| async { PeerClient::new(channel).report(request).await },
         );
-        Ok(report_of(call.await?))
+        call.await
     }
 
     /// Forwards proposals to the presumed leader.

@@ -15,8 +15,6 @@ use weir_state::{ClusterState, Command};
 use super::Members;
 use crate::monitor::member_reports::MemberReports;
 
-
-
 impl Members {
     /// Changes the access rules in `state` if a node of the previous release, or one without
     /// `--private`, would admit anonymous clients that this cluster denies.

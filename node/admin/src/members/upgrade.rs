@@ -23,7 +23,9 @@ pub(crate) async fn run(weak: Weak<Members>, task: Task) {
             let reports = members.monitor.last_reports().await;
             let step = async {
                 members.keep_closed(&state, &reports).await?;
-                if leader == Some(members.cluster.me) && reports.seconds_to_finalization() == Some(0) {
+                if leader == Some(members.cluster.me)
+                    && reports.seconds_to_finalization() == Some(0)
+                {
                     let outcome = members.finalize().await?;
                     tracing::info!("all nodes have run this release for a week: {outcome}");
                 }
@@ -56,7 +58,7 @@ impl Members {
         }
         let newest = reports
             .responding()
-            .map(|(_, report)| report.newest_version);
+            .map(|(_, report)| ClusterVersion(report.newest_version));
         let Some(common) = newest.min().filter(|common| *common > version) else {
             return unchanged(&reports, version);
         };
@@ -76,7 +78,7 @@ impl Members {
 fn unchanged(reports: &MemberReports, version: ClusterVersion) -> Result<String, Status> {
     let (older, newer): (Vec<_>, Vec<_>) = reports
         .responding()
-        .partition(|(_, report)| report.newest_version <= version);
+        .partition(|(_, report)| report.newest_version <= version.0);
     if newer.is_empty() {
         return Ok(format!(
             "nothing changes: the cluster has version {version}, the newest that its nodes support"

@@ -36,8 +36,8 @@ impl Monitor {
         }
         let reports = self.poll_members().await;
         let nodes = reports.responding().map(|(_, it)| Headroom {
-            free_bytes: it.usage.retainable_bytes().unwrap_or(0),
-            limit_bytes: it.usage.retained_limit_bytes.unwrap_or(0),
+            free_bytes: it.volume.retainable_bytes().unwrap_or(0),
+            limit_bytes: it.volume.retained_limit_bytes.unwrap_or(0),
         });
         nodes.min().unwrap_or_default()
     }
@@ -48,7 +48,7 @@ impl Monitor {
         let last = self.last.lock().clone();
         let mut nodes = last.iter().flat_map(|reports| reports.responding());
         nodes.any(|(_, it)| {
-            let usage = it.usage.retained_bytes.zip(it.usage.retained_limit_bytes);
+            let usage = it.volume.retained_bytes.zip(it.volume.retained_limit_bytes);
             usage.is_some_and(|(bytes, limit)| bytes >= limit / 100 * NEAR_LIMIT_PERCENT)
         })
     }
@@ -69,13 +69,13 @@ impl Monitor {
         if !self.has_build_reserve() {
             return false;
         }
-        let (own, last) = ((self.poller.report)().usage, self.last.lock().clone());
+        let (own, last) = ((self.poller.report)().volume, self.last.lock().clone());
         let others_are_full = |reports: &MemberReports| {
-            let before = reports.report(self.cluster.me)?.usage.retained_bytes?;
+            let before = reports.report(self.cluster.me)?.volume.retained_bytes?;
             let gained = own.retained_bytes?.saturating_sub(before);
             let left = reports
                 .responding()
-                .filter_map(|(_, it)| it.usage.retainable_bytes());
+                .filter_map(|(_, it)| it.volume.retainable_bytes());
             Some(left.min()? <= gained)
         };
         own.retainable_bytes() == Some(0) || last.as_deref().and_then(others_are_full) == Some(true)
@@ -86,13 +86,13 @@ impl Monitor {
 pub(super) fn degraded(reports: &MemberReports) -> Option<Degraded> {
     let (id, report) = reports
         .responding()
-        .find(|(_, it)| it.usage.retainable_bytes() == Some(0))?;
+        .find(|(_, it)| it.volume.retainable_bytes() == Some(0))?;
     let what = format!(
         "new pins and releases are rejected, and other pushes are cached but not retained: {} retains {}, and \
          build_reserve allows {}",
         reports.name(id),
-        bytes_text(report.usage.retained_bytes?),
-        bytes_text(report.usage.retained_limit_bytes?),
+        bytes_text(report.volume.retained_bytes?),
+        bytes_text(report.volume.retained_limit_bytes?),
     );
     let until = "there is more space, or less is retained (`weir retention plan`)";
     Some(Degraded::new("retention", "P7", what, until))

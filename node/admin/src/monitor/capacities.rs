@@ -29,7 +29,7 @@ impl<'a> OwnerCapacities<'a> {
         let current = reports.view.current().filter(|current| current.width() > 1);
         let owners = current.into_iter().flat_map(Placement::slots_by_node);
         let per_slot = owners.filter_map(|(id, slots)| {
-            let capacity = reports.report(id)?.usage.high_water_bytes;
+            let capacity = reports.report(id)?.volume.high_water_bytes;
             (slots > 0).then(|| (id, capacity as f64 / slots as f64))
         });
         Self {
@@ -80,7 +80,7 @@ impl<'a> OwnerCapacities<'a> {
     pub(crate) fn unequal_volumes(&self) -> Option<Degraded> {
         let owners = self.per_slot.keys();
         let sizes =
-            owners.filter_map(|id| Some((self.reports.report(*id)?.usage.high_water_bytes, *id)));
+            owners.filter_map(|id| Some((self.reports.report(*id)?.volume.high_water_bytes, *id)));
         let (largest_bytes, largest) = sizes.clone().max()?;
         let small = sizes.filter(|(size, id)| {
             is_much_less(*size as f64, largest_bytes as f64) && self.keeps_less(*id, largest)
@@ -101,7 +101,7 @@ impl<'a> OwnerCapacities<'a> {
 }
 
 fn evicts(report: &Report) -> bool {
-    report.usage.evicted_blobs > 0 || report.repair.declined_blobs > 0
+    report.volume.evicted_blobs > 0 || report.repair.declined_blobs > 0
 }
 
 /// Returns `true` if the first capacity is below three quarters of the second. Volumes and slot

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use weir_core::ClusterId;
 use weir_core::{
     NodeId,
     report::{Report, VolumeState},
@@ -66,7 +67,8 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
 
 /// Reports a node that has created this cluster at the address of another cluster's member.
 fn claimed(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
-    let (other, name) = (reports.report(id)?.claimed_by?, reports.name(id));
+    let other: ClusterId = reports.report(id)?.claimed_by.parse().ok()?;
+    let name = reports.name(id);
     let what = format!(
         "the nodes of another cluster, {other}, call {name} as their member: it may have lost its \
          volume, and created this cluster by mistake"
@@ -332,8 +334,8 @@ fn too_few_zones(reports: &MemberReports) -> Option<Degraded> {
 /// Reports a volume that rejects uploads, hangs or is out of use.
 fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let report = reports.report(id)?;
-    let (name, key, why) = (reports.name(id), format!("volume:{id}"), &report.why);
-    match report.volume {
+    let (name, key, why) = (reports.name(id), format!("volume:{id}"), &report.volume.why);
+    match report.volume.state() {
         VolumeState::Ok | VolumeState::Unknown => None,
         VolumeState::Refusing => {
             let mut what = format!("{name} rejects uploads: {why}");
@@ -364,7 +366,7 @@ fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
 /// Reports a full disk that has used up part of the space reserved for Raft. Raft keeps working
 /// until the reserve is exhausted.
 fn raft_reserve_in_use(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
-    let missing = reports.report(id)?.raft_lacking_bytes;
+    let missing = reports.report(id)?.volume.raft_lacking_bytes;
     let name = reports.name(id);
     let what = format!(
         "the disk of {name} is full: {} of the space reserved for raft are in use or missing",
@@ -394,7 +396,7 @@ fn missing_blobs(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
         "{name} is missing {} that it owns",
         count_text(blobs, "blob")
     );
-    let first = match volume {
+    let first = match volume.state() {
         VolumeState::Ok | VolumeState::Unknown => "",
         VolumeState::Refusing => "it has free space and ",
         VolumeState::Fenced | VolumeState::Stalled => "its volume works and ",

@@ -78,15 +78,18 @@ impl History {
     /// started within the last `watched_seconds`, the time for which this history has been
     /// recording.
     pub(crate) fn record(&mut self, now: u64, watched_seconds: u64, node: NodeId, report: &Report) {
-        let (up, total) = (report.up_seconds, report.traffic);
-        let new = match self.readings.insert(node, (up, total)) {
-            Some((was_up, earlier)) if was_up <= up => total.since(earlier).unwrap_or(total),
+        let up = report.up_seconds;
+        let total = report.traffic.clone();
+        let new = match self.readings.insert(node, (up, total.clone())) {
+            Some((was_up, earlier)) if was_up <= up => {
+                total.clone().since(earlier).unwrap_or(total)
+            }
             None if up > watched_seconds => Traffic::default(),
             _ => total,
         };
         for period in Period::ALL {
             let (retained, steps) = (period.steps(now), self.steps.entry(period).or_default());
-            *steps.entry(*retained.end()).or_default() += new;
+            *steps.entry(*retained.end()).or_default() += new.clone();
             steps.retain(|step, _| retained.contains(step));
         }
     }
@@ -94,7 +97,7 @@ impl History {
     /// Returns the traffic in each step of a period, with the Unix time at which the step begins,
     /// oldest first.
     pub(crate) fn series(&self, period: Period, now: u64) -> Vec<(u64, Traffic)> {
-        let traffic = |step| self.steps.get(&period)?.get(&step).copied();
+        let traffic = |step| self.steps.get(&period)?.get(&step).cloned();
         let point = |step| {
             (
                 step * period.step_seconds(),

@@ -129,7 +129,7 @@ pub(crate) fn broken_links_to(reports: &MemberReports, target: NodeId) -> Option
         .responding()
         .filter(|(id, _)| !reports.is_starting(*id));
     let (callers, causes): (Vec<_>, Vec<_>) = callers
-        .filter_map(|(id, report)| Some((reports.name(id), report.unreachable.get(&target)?)))
+        .filter_map(|(id, report)| Some((reports.name(id), report.unreachable.get(&target.0)?)))
         .unzip();
     let (cause, name) = (causes.first()?, reports.name(target));
     let mut what = format!("{} cannot reach {name} ({cause})", names_text(callers));

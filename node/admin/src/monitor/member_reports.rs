@@ -146,19 +146,19 @@ impl MemberReports {
     /// Returns `true` if a node responds and its volume works, so that its copies count.
     pub(crate) fn serves(&self, id: NodeId) -> bool {
         self.report(id)
-            .is_some_and(|report| report.volume.is_working())
+            .is_some_and(|report| report.volume.state().is_working())
     }
 
     /// `true` if a node accepts new blobs now.
     pub(crate) fn takes_blobs(&self, id: NodeId) -> bool {
         self.report(id)
-            .is_some_and(|report| report.volume == VolumeState::Ok)
+            .is_some_and(|report| report.volume.state() == VolumeState::Ok)
     }
 
     /// Returns the total bytes that the responding nodes can hold before they evict.
     pub(crate) fn high_water_bytes(&self) -> u64 {
         let reports = self.responding().map(|(_, report)| report);
-        reports.map(|report| report.usage.high_water_bytes).sum()
+        reports.map(|report| report.volume.high_water_bytes).sum()
     }
 
     pub(crate) fn pending_transfer(&self) -> PendingTransfer {
@@ -177,7 +177,7 @@ impl MemberReports {
         let version = self.view.state().version;
         let wait = |report: &Result<Report, String>| {
             let report = report.as_ref().ok()?;
-            let is_ready = report.newest_version > version && !report.holds_upgrade;
+            let is_ready = report.newest_version > version.0 && !report.holds_upgrade;
             is_ready.then(|| ROLLBACK_SECONDS.saturating_sub(report.release_seconds))
         };
         let waits: Option<Vec<_>> = self.by_node.values().map(wait).collect();

@@ -23,6 +23,7 @@ pub(crate) mod tail;
 pub(crate) mod tracker;
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
@@ -104,7 +105,7 @@ impl Monitor {
         let job = Arc::clone(self);
         Arc::new(move || Report {
             leaderless: job.cluster.consensus.roles().leader.is_none(),
-            unreachable: job.links.unreachable(),
+            unreachable: by_number(job.links.unreachable()).collect(),
             ..(job.poller.report)()
         })
     }
@@ -165,7 +166,8 @@ impl Monitor {
         reports.waiting = self.tracker.waiting();
         reports.rule_faults = self.tracker.rule_faults.of(reports.view.state());
         if let Some(Ok(own)) = reports.by_node.get_mut(&self.poller.me) {
-            own.unreachable.extend(self.links.unconnectable());
+            own.unreachable
+                .extend(by_number(self.links.unconnectable()));
         }
         let reports = Arc::new(reports);
         self.links.record(&reports);
@@ -207,7 +209,7 @@ impl Monitor {
         let reports = self.last.lock().clone()?;
         let current = reports.view.current()?;
         let owners = current.nodes().filter_map(|id| reports.report(id));
-        let volumes = Vec::from_iter(owners.map(|it| it.volume));
+        let volumes = Vec::from_iter(owners.map(|it| it.volume.state()));
         let leader = self.cluster.consensus.roles().leader;
         let has_leader = leader.is_some_and(|id| reports.is_up(id));
         let quorum = reports.view.write_quorum().min(current.width());
@@ -245,4 +247,9 @@ pub(crate) async fn poll_in_background(weak: Weak<Monitor>, task: Task) {
         // The timeout is the pause until the next poll.
         let _ = tokio::time::timeout(interval, retries).await;
     }
+}
+
+/// Converts the keys of a map to the node IDs of a report.
+fn by_number(causes: BTreeMap<NodeId, String>) -> impl Iterator<Item = (u64, String)> {
+    causes.into_iter().map(|(id, cause)| (id.0, cause))
 }

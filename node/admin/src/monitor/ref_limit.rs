@@ -20,7 +20,7 @@ const MAX_LACKING_BYTES: u64 = 24 << 20;
 pub(crate) fn limit_bytes(reports: &MemberReports) -> u64 {
     let voters = &reports.roles.voters;
     let of_voters = voters.iter().filter_map(|id| reports.report(*id));
-    let full = of_voters.filter(|it| it.raft_lacking_bytes >= MAX_LACKING_BYTES);
+    let full = of_voters.filter(|it| it.volume.raft_lacking_bytes >= MAX_LACKING_BYTES);
     if 2 * full.count() > voters.len() {
         return 0;
     }

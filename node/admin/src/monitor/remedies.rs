@@ -11,7 +11,7 @@ pub(super) fn remedy(reports: &MemberReports, entry: &Degraded) -> String {
     let (kind, node) = entry.key.split_once(':').unwrap_or((&entry.key, ""));
     let id = reports.members().keys().find(|id| id.to_string() == node);
     let name = id.map_or_else(|| node.to_owned(), |id| reports.name(*id));
-    let volume = id.and_then(|id| Some(reports.report(*id)?.volume));
+    let volume = id.and_then(|id| Some(reports.report(*id)?.volume.state()));
     let until = &entry.until;
     match (kind, volume) {
         // Without a leader, no node can be replaced or removed.

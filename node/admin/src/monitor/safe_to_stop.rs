@@ -86,7 +86,7 @@ impl<'a> Remaining<'a> {
         let cut_off: BTreeSet<_> = others()
             .flat_map(|(_, report)| report.unreachable.keys())
             .collect();
-        let usable = others().filter(|(id, _)| !cut_off.contains(id) && reports.serves(*id));
+        let usable = others().filter(|(id, _)| !cut_off.contains(&id.0) && reports.serves(*id));
         Self {
             reports,
             stopped,
@@ -123,7 +123,7 @@ impl<'a> Remaining<'a> {
     fn storing(&self) -> impl Iterator<Item = NodeId> {
         let storing = self.usable.iter().filter(|(_, report)| {
             let is_stuck = report.repair.lacking_blobs > 0 && !report.repair.trouble.is_empty();
-            report.volume == VolumeState::Ok && !is_stuck
+            report.volume.state() == VolumeState::Ok && !is_stuck
         });
         storing.map(|(id, _)| *id)
     }

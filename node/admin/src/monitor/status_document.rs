@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weir_core::types::units::display::time_text;
 use weir_auth::access::{Access, AnonymousAccess, Permission};
+use weir_core::report::VolumeReport;
+use weir_core::types::units::display::time_text;
 use weir_core::{
     NodeId, background,
     report::{Report, Traffic, VolumeState},
@@ -73,7 +74,9 @@ pub(crate) fn document(
         blob: damage.blob.to_string(),
     });
     let hidden = reports.hidden_pins.named.iter().map(|(it, _)| it.clone());
-    let holders = reports.responding().filter(|(_, report)| report.holds_upgrade);
+    let holders = reports
+        .responding()
+        .filter(|(_, report)| report.holds_upgrade);
     ClusterStatus {
         tasks: background::list(),
         expiring_tokens: ExpiringToken::among(&view.state().client_tokens, now),
@@ -110,9 +113,11 @@ pub(crate) fn document(
         archive: ArchiveStatus::of(view.state(), now),
         upstreams: upstreams.collect(),
         damaged_refs: damaged.chain(hidden).take(MAX_DAMAGED_REFS).collect(),
-        finalizes_at: reports.seconds_to_finalization().map(|seconds| time_text(now + seconds)),
-upgrade_held_by: holders.map(|(id, _)| reports.name(id)).collect(),
-waiting_for_finalize: waiting_for_finalize(view.state()),
+        finalizes_at: reports
+            .seconds_to_finalization()
+            .map(|seconds| time_text(now + seconds)),
+        upgrade_held_by: holders.map(|(id, _)| reports.name(id)).collect(),
+        waiting_for_finalize: waiting_for_finalize(view.state()),
         purge_pending_on: purge_pending_on(view.state()),
     }
 }
@@ -236,10 +241,12 @@ fn row(
     let seconds_by_use =
         BTreeMap::from_iter(ends.map(|(usage, end)| (usage.to_owned(), end.saturating_sub(now))));
     NodeStatus {
-        unreachable: unreachable.map(|peer| reports.name(*peer)).collect(),
+        unreachable: unreachable
+            .map(|peer| reports.name(NodeId(*peer)))
+            .collect(),
         clock_offset_seconds: clocks::offset_seconds(&report, now),
         short_of_room: capacities.is_short(id),
-        oldest_write_ms: report.oldest_write_ms,
+        oldest_write_ms: report.volume.oldest_write_ms,
         raft_trouble: report.raft_trouble,
         archive_trouble: report.archive_trouble,
         acme_trouble: report.acme_trouble,
@@ -259,11 +266,11 @@ fn row(
         uncompressed_bytes: report.uncompressed_bytes.max(report.bytes),
         uncompressed_backlog_bytes: report.uncompressed_backlog_bytes,
         capacity_bytes: report.capacity_bytes,
-        volume: report.volume,
-        why: report.why,
-        usage: report.usage,
+        volume: report.volume.state(),
+        why: report.volume.why.clone(),
+        usage: report.volume,
         version: report.version,
-        newest_version: report.newest_version.0,
+        newest_version: report.newest_version,
         client: member.client_address.clone(),
         peer: member.peer_address.clone(),
         admin: member.admin_address.clone(),
@@ -287,8 +294,7 @@ fn row(
 /// Returns a placeholder for the report of a member that does not respond.
 fn unreachable_report(why: String) -> Report {
     Report {
-        volume: VolumeState::Unknown,
-        why,
+        volume: VolumeReport::of(VolumeState::Unknown, why),
         ..Report::default()
     }
 }

@@ -127,8 +127,12 @@ impl Purges {
     async fn obstacle(&self, node: NodeId) -> String {
         match fetch_report(&self.poller, node).await {
             Err(error) => format!("it is unreachable, and erases when it returns ({error})"),
-            Ok(report) if !report.volume.is_working() => {
-                format!("its volume is {}: {}", report.volume.name(), report.why)
+            Ok(report) if !report.volume.state().is_working() => {
+                format!(
+                    "its volume is {}: {}",
+                    report.volume.state().name(),
+                    report.volume.why
+                )
             }
             Ok(_) => String::new(),
         }

@@ -61,10 +61,14 @@ impl Refs {
         let page = self.cluster.consensus.applied_refs(after, PAGE_REFS).await;
         let mut page = page.map_err(to_status)?;
         let last = page.last().map(|(key, _)| key.clone());
-        page.retain(|(key, found)| found.needs_inspection(key) || found.named_pins().next().is_some());
+        page.retain(|(key, found)| {
+            found.needs_inspection(key) || found.named_pins().next().is_some()
+        });
         self.inspect(page.iter_mut().map(|(key, found)| (&*key, found)).collect())
             .await;
-        page.retain(|(key, found)| !found.needs_inspection(key) || found.named_pins().next().is_some());
+        page.retain(|(key, found)| {
+            !found.needs_inspection(key) || found.named_pins().next().is_some()
+        });
         for batch in page.chunks(REF_BATCH_SIZE) {
             let refs = batch
                 .iter()

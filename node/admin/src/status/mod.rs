@@ -19,7 +19,7 @@ mod tokens;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use weir_core::report::{StoreUsage, Traffic, VolumeState};
+use weir_core::report::{Traffic, VolumeReport, VolumeState};
 use weir_state::{placement::failure_impact::FailureImpact, retention::Usage as RetentionUsage};
 
 pub use archive::ArchiveStatus;
@@ -215,7 +215,7 @@ pub struct NodeStatus {
     #[serde(default)]
     pub why: String,
     #[serde(default)]
-    pub usage: StoreUsage,
+    pub usage: VolumeReport,
     pub version: String,
     /// The newest cluster version that the node supports.
     #[serde(default)]

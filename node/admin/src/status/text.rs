@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 pub use weir_core::types::units::display::{bytes_text, duration_text, time_text, used_text};
 use weir_core::{
-    report::StoreUsage,
+    report::VolumeReport,
     types::{ids::SLOTS, printable::printable},
 };
 use weir_state::placement::failure_impact::FailureImpact;
@@ -44,7 +44,7 @@ impl ClusterStatus {
 
 /// Describes how a store is filling: the time until it is full, or the eviction rate and how long
 /// the evicted blobs had been idle.
-fn filling_text(usage: &StoreUsage) -> String {
+fn filling_text(usage: &VolumeReport) -> String {
     let idle = || match usage.evicted_idle_seconds {
         Some(idle) => format!(", idle {}", duration_text(idle)),
         None => String::new(),
@@ -333,10 +333,10 @@ mod tests {
             blobs: 3,
             bytes: 2048,
             capacity_bytes: 1 << 30,
-            usage: StoreUsage {
+            usage: VolumeReport {
                 evicted_bytes_hour: 1 << 20,
                 evicted_idle_seconds: Some(90_000),
-                ..StoreUsage::default()
+                ..VolumeReport::default()
             },
             client: "127.0.0.1:1".into(),
             ..NodeStatus::default()

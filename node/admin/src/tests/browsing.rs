@@ -456,7 +456,7 @@ mod slow {
             (VolumeState::Refusing, Some("the cache is full")),
             (VolumeState::Ok, None),
         ] {
-            site.cluster.report.lock().unwrap().volume = volume;
+            site.cluster.report.lock().unwrap().volume.set_state(volume);
             site.cluster.admin.monitor.poll_members().await;
             for page in ["", "builds"] {
                 let body = site.get_with(page, &[]).await.body;

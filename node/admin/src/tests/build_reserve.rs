@@ -40,7 +40,7 @@ impl Cluster {
     }
 
     fn leave_free(&self, bytes: u64) {
-        let usage = &mut self.report.lock().unwrap().usage;
+        let usage = &mut self.report.lock().unwrap().volume;
         (usage.retained_bytes, usage.retained_limit_bytes) = (Some(LIMIT - bytes), Some(LIMIT));
     }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, convert::Infallible};
 
 use tower::{Layer, ServiceExt, service_fn};
 use weir_core::{
-    report::{CertificateReport, StoreUsage},
+    report::{CertificateReport, VolumeReport},
     testing::manual::{check_or_update, read, replace_section},
 };
 use weir_server::{
@@ -46,9 +46,9 @@ async fn metrics_are_numbers_with_bounded_labels() {
     let own = Report {
         blobs: 5,
         bytes: 100,
-        usage: StoreUsage {
+        volume: VolumeReport {
             used_bytes: 130,
-            ..StoreUsage::default()
+            ..VolumeReport::default()
         },
         version: "1.2.3".into(),
         ..Report::default()
@@ -146,13 +146,13 @@ fn with_load(cluster: Cluster) -> Cluster {
 #[tokio::test]
 async fn the_reference_pages_list_every_metric() {
     let own = Report {
-        usage: StoreUsage {
+        volume: VolumeReport {
             evicted_blobs: 1,
             evicted_idle_seconds: Some(1),
             retained_bytes: Some(1),
             retained_limit_bytes: Some(2),
             full_in_seconds: Some(1),
-            ..StoreUsage::default()
+            ..VolumeReport::default()
         },
         certificate: Some(CertificateReport::default()),
         acme_trouble: Some(String::new()),
@@ -234,7 +234,12 @@ async fn copies_are_those_on_nodes_that_answer() {
             ..none
         }
     );
-    cluster.report.lock().unwrap().volume = VolumeState::Fenced;
+    cluster
+        .report
+        .lock()
+        .unwrap()
+        .volume
+        .set_state(VolumeState::Fenced);
     assert_eq!(copies().await, SlotCopies { one: all, ..none });
     cluster.down(2);
     assert_eq!(copies().await, SlotCopies { none: all, ..none });
@@ -263,9 +268,19 @@ async fn a_node_is_safe_to_stop_if_nobody_notices() {
     let cluster = Cluster::of(3, 3, 2);
     assert_eq!(safe(&cluster).await, ["n1", "n2", "n3"]);
     // Without n2 or n3, only one node would accept uploads.
-    cluster.report.lock().unwrap().volume = VolumeState::Refusing;
+    cluster
+        .report
+        .lock()
+        .unwrap()
+        .volume
+        .set_state(VolumeState::Refusing);
     assert_eq!(safe(&cluster).await, ["n1"]);
-    cluster.report.lock().unwrap().volume = VolumeState::Ok;
+    cluster
+        .report
+        .lock()
+        .unwrap()
+        .volume
+        .set_state(VolumeState::Ok);
     cluster.down(3);
     assert_eq!(
         safe(&cluster).await,

@@ -323,7 +323,12 @@ async fn a_dead_member_is_removed_unless_it_had_the_last_copies() {
 #[tokio::test(start_paused = true)]
 async fn copies_on_a_failed_volume_do_not_make_a_removal_safe() {
     let cluster = Cluster::of(3, 2, 1);
-    cluster.report.lock().unwrap().volume = VolumeState::Fenced;
+    cluster
+        .report
+        .lock()
+        .unwrap()
+        .volume
+        .set_state(VolumeState::Fenced);
     cluster.down(3);
     let lost = "slots would lose their last copies";
     assert_rejected(cluster.remove("n3", true, false).await, NOT_NOW, lost);
@@ -531,8 +536,8 @@ async fn a_member_that_is_down_or_out_of_use_is_weaker_and_under_replicated() {
     assert_eq!(cluster.weaker().await, Vec::<String>::new());
     {
         let mut report = cluster.report.lock().unwrap();
-        report.volume = VolumeState::Fenced;
-        report.why = "cannot write: bad disk".into();
+        report.volume.set_state(VolumeState::Fenced);
+        report.volume.why = "cannot write: bad disk".into();
     }
     let status = cluster.admin.status().await;
     let fenced = status.nodes[0].slots;
@@ -590,7 +595,12 @@ async fn zones_that_take_no_new_blobs_are_named() {
     cluster.down(2);
     let weaker = cluster.weaker().await.join("\n");
     assert!(weaker.contains(told), "{weaker}");
-    cluster.report.lock().unwrap().volume = VolumeState::Refusing;
+    cluster
+        .report
+        .lock()
+        .unwrap()
+        .volume
+        .set_state(VolumeState::Refusing);
     let weaker = cluster.weaker().await.join("\n");
     assert!(weaker.contains("n1 rejects uploads"), "{weaker}");
 }

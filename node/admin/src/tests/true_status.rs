@@ -1,7 +1,7 @@
 //! Protects: health, copies and "safe to stop" follow from what nodes report that they hold and
 //! can do, not from placement alone.
 
-use weir_core::report::{CertificateReport, RepairReport, StoreUsage, Traffic};
+use weir_core::report::{CertificateReport, RepairReport, Traffic, VolumeReport};
 
 use super::*;
 use crate::{
@@ -33,9 +33,9 @@ impl Scene {
                 blobs: 1_000,
                 up_seconds: DAY,
                 unix_seconds: NOW,
-                usage: StoreUsage {
+                volume: VolumeReport {
                     high_water_bytes: 10 * GIB,
-                    ..StoreUsage::default()
+                    ..VolumeReport::default()
                 },
                 repair: RepairReport {
                     settled: true,
@@ -60,7 +60,7 @@ impl Scene {
 
     fn cut(&mut self, from: u64, to: u64) {
         let unreachable = &mut self.node(from).unreachable;
-        unreachable.insert(NodeId(to), "no route".into());
+        unreachable.insert(to, "no route".into());
     }
 
     fn status(&self) -> ClusterStatus {
@@ -158,12 +158,12 @@ mod slow {
     async fn a_large_node_is_not_safe_to_stop_once_the_small_ones_evict() {
         let mut scene = Scene::of(3, 3, 2).await;
         for small in [2, 3] {
-            scene.node(small).usage.high_water_bytes = GIB;
+            scene.node(small).volume.high_water_bytes = GIB;
         }
         scene.check(Health::Healthy, ALL, "every blob has 3 copies ·");
-        scene.node(2).usage.evicted_blobs = 1;
+        scene.node(2).volume.evicted_blobs = 1;
         scene.check(Health::Degraded, ALL, "older blobs have fewer than 3");
-        scene.node(3).usage.evicted_blobs = 1;
+        scene.node(3).volume.evicted_blobs = 1;
         let said = "n1 keeps what is evicted on n2, n3 (space for 10.0 GiB against 1.0 GiB)";
         scene.check(Health::Degraded, &["n2", "n3"], said);
         assert_eq!(scene.status().under_replicated, 0, "waiting does not help");
@@ -182,10 +182,10 @@ mod slow {
     async fn a_full_cache_with_equal_volumes_is_healthy() {
         let mut scene = Scene::of(3, 3, 2).await;
         for (id, declined) in [(1, 0), (2, 120), (3, 300)] {
-            scene.node(id).usage.evicted_blobs = 5_000;
+            scene.node(id).volume.evicted_blobs = 5_000;
             scene.node(id).repair.declined_blobs = declined;
         }
-        scene.node(3).usage.high_water_bytes = 9 * GIB;
+        scene.node(3).volume.high_water_bytes = 9 * GIB;
         let said = "every blob has 3 copies, except those being evicted";
         scene.check(Health::Healthy, ALL, said);
     }
@@ -198,7 +198,7 @@ mod slow {
         let consensus = MemoryConsensus::founded(Settings::default(), members).unwrap();
         let mut scene = Scene::on(Cluster::on(consensus, 4)).await;
         for id in [2, 3] {
-            scene.node(id).usage.evicted_blobs = 1;
+            scene.node(id).volume.evicted_blobs = 1;
         }
         let said = "older blobs have fewer than 3 copies";
         scene.check(Health::Healthy, &["n2", "n3"], said);
@@ -209,7 +209,7 @@ mod slow {
     async fn faults_come_before_their_consequences_and_each_has_a_remedy() {
         let mut scene = Scene::of(3, 3, 2).await;
         scene.silence(2);
-        scene.node(3).volume = VolumeState::Fenced;
+        scene.node(3).volume.set_state(VolumeState::Fenced);
         scene.reports.roles.leader = None;
         let text = scene.status().to_text();
         let places = [
@@ -254,7 +254,7 @@ mod slow {
         let report = cluster.admin.peer_report();
         cluster.down(3);
         tokio::time::sleep(Duration::from_millis(5_100)).await;
-        assert!(report().unreachable.keys().eq([&NodeId(3)]));
+        assert!(report().unreachable.keys().eq([&3]));
         cluster.peers.heal();
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(report().unreachable, BTreeMap::new());
@@ -280,7 +280,8 @@ mod slow {
     async fn a_stalled_volume_holds_no_copies_and_casts_no_vote() {
         let mut scene = Scene::of(3, 3, 2).await;
         let stalled = scene.node(1);
-        (stalled.volume, stalled.oldest_write_ms) = (VolumeState::Stalled, 12_500);
+        stalled.volume.set_state(VolumeState::Stalled);
+        stalled.volume.oldest_write_ms = 12_500;
         scene.reports.roles.leader = Some(NodeId(2));
         scene.check(Health::Degraded, &["n1"], "the volume of n1 is stalled");
         assert_eq!(scene.status().under_replicated, 16_384);
@@ -289,7 +290,7 @@ mod slow {
 
         let mut scene = Scene::of(3, 3, 2).await;
         for id in [2, 3] {
-            scene.node(id).volume = VolumeState::Stalled;
+            scene.node(id).volume.set_state(VolumeState::Stalled);
         }
         scene.check(Health::Unavailable, &[], "all blobs have one copy");
     }
@@ -371,8 +372,8 @@ mod slow {
     #[ignore = "slow"]
     async fn a_refusal_gets_no_advice_beside_that_of_the_store() {
         let mut scene = Scene::of(3, 3, 2).await;
-        scene.node(3).volume = VolumeState::Refusing;
-        scene.node(3).why = "no space on the disk".into();
+        scene.node(3).volume.set_state(VolumeState::Refusing);
+        scene.node(3).volume.why = "no space on the disk".into();
         let text = scene.status().to_text();
         assert!(text.contains("no space on the disk"), "{text}");
         assert!(!text.contains("lease"), "{text}");

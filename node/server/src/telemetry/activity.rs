@@ -101,7 +101,12 @@ impl Activity {
     /// Returns the request durations and the error count since startup.
     pub(super) fn requests(&self) -> Traffic {
         Traffic {
-            durations: self.0.durations.each_ref().map(|count| count.load(Relaxed)),
+            durations: self
+                .0
+                .durations
+                .iter()
+                .map(|count| count.load(Relaxed))
+                .collect(),
             errors: self.0.errors.load(Relaxed),
             ..Traffic::default()
         }

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use weir_core::{
     ClusterId, Error,
     blob::Lease,
-    report::{Report, ScrubReport, VolumeState},
+    report::{Report, ScrubReport, VolumeReport, VolumeState},
 };
 use weir_state::action_records::ResultEvents;
 
@@ -102,22 +102,26 @@ impl LocalStore {
             _ => (VolumeState::Ok, String::new()),
         };
         let now = self.clock.now();
-        let mut usage = self
-            .statistics
-            .usage(now, volume.used(), volume.high_water());
-        usage.stranded_bytes = self.candidates.stranded_bytes();
-        (usage.retained_bytes, usage.retained_limit_bytes) =
+        let (retained_bytes, retained_limit_bytes) =
             self.index.retained_and_limit(volume.high_water()).unzip();
+        let mut usage = VolumeReport {
+            why,
+            oldest_write_ms: volume.stall.oldest().as_millis() as u64,
+            stranded_bytes: self.candidates.stranded_bytes(),
+            retained_bytes,
+            retained_limit_bytes,
+            ..self
+                .statistics
+                .usage(now, volume.used(), volume.high_water())
+        };
+        usage.set_state(state);
         let compression = self.compression();
         let report = Report {
             blobs,
             bytes: bytes.saturating_sub(compression.saved_bytes),
             capacity_bytes: volume.capacity(),
-            volume: state,
-            why,
+            volume: usage,
             rejects_over_share: self.shares.has_just_rejected(),
-            oldest_write_ms: volume.stall.oldest().as_millis() as u64,
-            usage,
             version: env!("CARGO_PKG_VERSION").into(),
             scrub: self.scrub_report(),
             notices: Vec::from_iter(volume.capacity_notice()),

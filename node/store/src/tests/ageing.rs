@@ -149,7 +149,7 @@ mod slow {
         let is_stored = |blobs: &&Vec<Digest>| blobs.iter().all(|it| store.index.contains(it));
         assert!(is_stored(&&pinned));
         let report = store.report();
-        let fitting = report.usage.high_water_bytes * report.blobs / report.usage.used_bytes;
+        let fitting = report.volume.high_water_bytes * report.blobs / report.volume.used_bytes;
         let mut exact: std::collections::HashSet<_> = pinned.iter().collect();
         let fits = |night| {
             exact.extend::<&Vec<Digest>>(night);
@@ -158,9 +158,9 @@ mod slow {
         let exact_hits = nights.iter().rev().map(fits).take_while(|it| *it).count();
         let hits = nights.iter().rev().take_while(is_stored).count();
         let uploaded = 240 * (NEW + CHANGED) * LEN as u64;
-        let (copied, segments) = (report.usage.compacted_bytes, store.segments.all().len());
+        let (copied, segments) = (report.volume.compacted_bytes, store.segments.all().len());
         assert!(hits * 10 >= exact_hits * 9, "{hits} of {exact_hits} nights");
         assert!(copied * 2 <= uploaded, "{copied} of {uploaded} bytes");
-        assert!(segments as u64 * small().segment_bytes <= 3 * report.usage.used_bytes);
+        assert!(segments as u64 * small().segment_bytes <= 3 * report.volume.used_bytes);
     }
 }

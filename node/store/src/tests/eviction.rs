@@ -62,8 +62,8 @@ mod slow {
         assert!(stored.len() > 300, "only {} fit", stored.len());
         assert_eq!(held(&store, &stored), stored.len());
         let report = store.report();
-        assert_eq!(report.volume, VolumeState::Refusing);
-        assert_eq!(report.why, rejected.to_string());
+        assert_eq!(report.volume.state(), VolumeState::Refusing);
+        assert_eq!(report.volume.why, rejected.to_string());
         // A blob that could never fit evicts nothing.
         store.clock.advance(LEASE_OVER);
         let huge = Digest {
@@ -293,7 +293,11 @@ mod slow {
             // not have attempted yet. It does not fit, and must not fence the volume.
             store.write_checkpoint();
             let reason = store.volume.fenced();
-            assert_eq!(store.report().volume, VolumeState::Refusing, "{reason:?}");
+            assert_eq!(
+                store.report().volume.state(),
+                VolumeState::Refusing,
+                "{reason:?}"
+            );
         };
         renew(&store).await;
         drop(store);
@@ -352,7 +356,7 @@ mod slow {
         disk.set_capacity(0);
         store.write_checkpoint();
         assert_eq!(disk.list(Path::new(files::TEMP_DIR)).unwrap(), []);
-        assert_eq!(store.report().volume, VolumeState::Refusing);
+        assert_eq!(store.report().volume.state(), VolumeState::Refusing);
     }
 
     /// A store that found nothing to evict searches again later. It must not reject a write just

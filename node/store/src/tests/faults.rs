@@ -93,10 +93,10 @@ async fn a_full_volume_refuses_and_is_not_fenced() {
     );
     let large = put_bytes(&*store, sample(50, 2 << 20)).await.unwrap_err();
     assert!(matches!(large, Error::Exhausted(_)), "{large}");
-    assert_eq!(store.report().volume, VolumeState::Refusing);
+    assert_eq!(store.report().volume.state(), VolumeState::Refusing);
     disk.set_capacity(8 << 20);
     put_bytes(&*store, sample(51, 2 << 20)).await.unwrap();
-    assert_eq!(store.report().volume, VolumeState::Ok);
+    assert_eq!(store.report().volume.state(), VolumeState::Ok);
 }
 
 /// Flips one bit at a time at many offsets of a file, and runs `check` for each.
@@ -297,7 +297,7 @@ async fn a_lack_of_handles_is_told_and_leaves_nothing() {
             Ok(_) => assert_eq!(handles, 4),
             Err(error) => assert!(matches!(error, Error::Io { .. }), "{handles}: {error}"),
         }
-        assert_eq!(store.report().volume, VolumeState::Ok);
+        assert_eq!(store.report().volume.state(), VolumeState::Ok);
         if handles < 4 {
             assert_eq!(store.report().blobs, 0);
             assert!(files_of(&disk).is_empty(), "{:?}", files_of(&disk));
@@ -410,7 +410,7 @@ mod long {
                 assert!(matches!(later, Error::Fenced(_)), "{context}: {later}");
                 let large = store.put(Digest::of(&sample(78, 2 << 20))).await;
                 assert!(matches!(large.err(), Some(Error::Fenced(_))), "{context}");
-                assert_eq!(store.report().volume, VolumeState::Fenced);
+                assert_eq!(store.report().volume.state(), VolumeState::Fenced);
                 for digest in &stored {
                     assert!(read(&store, *digest).await.is_ok(), "{context}");
                 }
@@ -421,7 +421,7 @@ mod long {
                     let bytes = read(&store, *digest).await.unwrap();
                     assert_eq!(Digest::of(&bytes), *digest, "{context}");
                 }
-                assert_eq!(store.report().volume, VolumeState::Ok);
+                assert_eq!(store.report().volume.state(), VolumeState::Ok);
             }
             assert!(nth > 8, "only {nth} operations were tried");
         }

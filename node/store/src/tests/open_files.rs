@@ -107,7 +107,12 @@ mod long {
             disk.set_handles(u64::MAX);
 
             let report = store.report();
-            assert_eq!(report.volume, VolumeState::Ok, "{handles}: {}", report.why);
+            assert_eq!(
+                report.volume.state(),
+                VolumeState::Ok,
+                "{handles}: {}",
+                report.volume.why
+            );
             assert_eq!(store.quarantined(), [], "{handles}");
             stored.extend(fill(&store, 20..22).await);
             check_readable(&store, &stored).await;

@@ -138,7 +138,7 @@ async fn a_blob_is_erased_in_every_keyspace_and_is_not_stored_again() {
     assert_erased(&disk, &long);
     assert!(are_readable(&store, &kept).await);
     assert_eq!(store.scrub_report().damaged, 0);
-    let used = store.report().usage.used_bytes;
+    let used = store.report().volume.used_bytes;
     assert!(used < LARGE as u64, "{used} bytes count as used");
     store.close();
     assert!(fsck::check(&disk).unwrap().is_clean());

@@ -62,7 +62,7 @@ async fn a_full_index_rejects_uploads_while_its_blobs_are_leased_and_then_evicts
     let (leased, reason) = fill(&store, 0, 0, 50, 1_000).await;
     assert_eq!(leased.len(), 160);
     assert!(reason.unwrap().contains("node.memory_limit"));
-    assert!(store.report().why.contains("node.memory_limit"));
+    assert!(store.report().volume.why.contains("node.memory_limit"));
     assert!(has_all(&store, &leased));
 
     store.clock.advance(LEASE_OVER);

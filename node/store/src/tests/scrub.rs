@@ -141,7 +141,7 @@ mod slow {
             !found.contains(&stored[0]),
             "it lies before what is unreadable"
         );
-        assert_eq!(store.report().volume, VolumeState::Ok);
+        assert_eq!(store.report().volume.state(), VolumeState::Ok);
         put_all(&store, 0..20, 9_000).await;
         put_all(&store, 20..22, (1 << 20) + 1).await;
         store.scrub_now();

@@ -17,7 +17,7 @@ use crate::{Capacity, LocalStore, StoreConfig};
 async fn fill(store: &LocalStore, first_seed: u64) -> String {
     for seed in first_seed..first_seed + 1_000 {
         if let Err(error) = put_bytes(store, sample(seed, 20_000)).await {
-            assert_eq!(store.report().why, error.to_string());
+            assert_eq!(store.report().volume.why, error.to_string());
             return error.to_string();
         }
     }

@@ -43,10 +43,10 @@ pub(super) async fn until(condition: impl Fn() -> bool) {
 
 /// Lets time pass until the store reports the stall.
 async fn stall(store: &LocalStore) {
-    until(|| store.report().oldest_write_ms > 0).await;
+    until(|| store.report().volume.oldest_write_ms > 0).await;
     until(|| {
         store.volume.stall.advance(SILENT_SECONDS);
-        store.report().volume == VolumeState::Stalled
+        store.report().volume.state() == VolumeState::Stalled
     })
     .await;
 }
@@ -79,7 +79,7 @@ async fn a_frozen_disk_releases_writers_serves_reads_and_recovers() {
     check_rejected(appended);
     check_rejected(large);
     check_rejected(leased);
-    assert!(store.report().why.contains("does not respond"));
+    assert!(store.report().volume.why.contains("does not respond"));
     for len in [100, LARGE] {
         check_rejected(put_bytes(&*store, sample(3, len)).await);
     }
@@ -89,7 +89,7 @@ async fn a_frozen_disk_releases_writers_serves_reads_and_recovers() {
     }
 
     drop(frozen);
-    until(|| store.report().volume == VolumeState::Ok).await;
+    until(|| store.report().volume.state() == VolumeState::Ok).await;
     for len in [100, LARGE] {
         stored.push(put_bytes(&*store, sample(3, len)).await.unwrap());
     }

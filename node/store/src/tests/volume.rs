@@ -50,7 +50,7 @@ async fn a_directory_that_vanished_is_never_created_again() {
             },
         };
         check_fenced(error, "was its volume unmounted?");
-        assert!(store.report().why.contains("unmounted"));
+        assert!(store.report().volume.why.contains("unmounted"));
         // Open files stay readable, and nothing is reported as damaged.
         for digest in [small_blob, large_blob] {
             let stream = store.get(digest, ByteRange::ALL).await.unwrap();
@@ -75,7 +75,7 @@ async fn maintenance_notices_that_the_directory_has_gone() {
     fs::rename(&root, dir.path().join("moved")).unwrap();
     // Any request triggers the check, which otherwise runs every few seconds.
     let _ = store.maintenance.free_space(1, EvictionScope::Any).await;
-    assert!(store.report().why.contains("unmounted"));
+    assert!(store.report().volume.why.contains("unmounted"));
     assert!(!root.exists());
 }
 
@@ -93,7 +93,7 @@ async fn files_removed_by_hand_are_evicted_all_the_same() {
     }
     store.clock.advance(LEASE_OVER);
     assert!(store.evict(u64::MAX) > 2 << 20);
-    assert_eq!(store.report().volume, VolumeState::Ok);
+    assert_eq!(store.report().volume.state(), VolumeState::Ok);
     assert!(!store.index.contains(&large));
     put_bytes(&*store, sample(20, 2 << 20)).await.unwrap();
 }
@@ -150,17 +150,17 @@ async fn a_volume_out_of_inodes_refuses_and_recovers() {
     assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
     store.write_checkpoint();
     let report = store.report();
-    assert_eq!(report.volume, VolumeState::Refusing);
+    assert_eq!(report.volume.state(), VolumeState::Refusing);
     assert!(
-        report.why.contains("no space on the disk"),
+        report.volume.why.contains("no space on the disk"),
         "{}",
-        report.why
+        report.volume.why
     );
     disk.set_files_max(usize::MAX);
     for (seed, len) in [(3, 9_000), (2, 2 << 20)] {
         put_bytes(&*store, sample(seed, len)).await.unwrap();
     }
-    assert_eq!(store.report().volume, VolumeState::Ok);
+    assert_eq!(store.report().volume.state(), VolumeState::Ok);
     let stream = store.get(kept, ByteRange::ALL).await.unwrap();
     assert_eq!(Digest::of(&collect(stream).await.unwrap()), kept);
 }
@@ -178,7 +178,12 @@ async fn a_full_disk_that_reserved_nothing_refuses_and_recovers() {
             assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
         }
         let report = store.report();
-        assert_eq!(report.volume, VolumeState::Refusing, "{}", report.why);
+        assert_eq!(
+            report.volume.state(),
+            VolumeState::Refusing,
+            "{}",
+            report.volume.why
+        );
         disk.set_full(false);
         // These blobs are shorter than the rejected one.
         for seed in 10..15 {
@@ -188,7 +193,7 @@ async fn a_full_disk_that_reserved_nothing_refuses_and_recovers() {
     }
     let cut = disk.after_power_cut(disk.operations(), Keep::Everything);
     for store in [store, open(&cut)] {
-        assert_eq!(store.report().volume, VolumeState::Ok);
+        assert_eq!(store.report().volume.state(), VolumeState::Ok);
         assert_eq!(store.quarantined(), []);
         assert_eq!(store.report().scrub.damaged, 0);
         for read in store.get_batch(&stored).await {
@@ -229,7 +234,7 @@ async fn a_copy_that_cannot_be_read_is_set_aside_and_brought_again() {
             Err(error) => Err(error),
         };
         assert!(matches!(read, Err(Error::Corrupt(_))), "{read:?}");
-        assert_eq!(store.report().volume, VolumeState::Ok);
+        assert_eq!(store.report().volume.state(), VolumeState::Ok);
         assert_eq!(store.quarantined(), [digest]);
         // The bad block stays where it is; the new copy lies elsewhere.
         let path_now = Path::new(&path).to_owned();
@@ -266,6 +271,6 @@ async fn a_volume_that_neither_reads_nor_writes_is_in_doubt_and_gives_up_no_copy
         }
         assert!(store.index.contains(&digest));
         assert!(store.quarantined().is_empty());
-        assert_ne!(store.report().volume, VolumeState::Ok);
+        assert_ne!(store.report().volume.state(), VolumeState::Ok);
     }
 }

@@ -9,7 +9,6 @@ pub(super) mod frame;
 #[cfg(test)]
 mod golden_tests;
 pub mod inventory;
-pub mod report;
 
 use weir_core::{
     BlobHash, Digest, Error, Keyspace,

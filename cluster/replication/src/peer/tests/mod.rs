@@ -16,6 +16,7 @@ use tokio::{
     sync::{mpsc, watch},
     task::AbortHandle,
 };
+use weir_core::report::VolumeReport;
 use weir_core::{
     ClusterId, Digest, Epoch, Error, NodeId,
     blob::{BlobStore, ByteRange, Lease, Put, Upload, Verified, collect, put_bytes},
@@ -95,8 +96,7 @@ async fn start() -> (BTreeMap<u64, Node>, watch::Sender<Arc<ClusterState>>) {
         let (view, views) = watch::channel(Arc::new(View::from_state(me, &state, None)));
         let report = Arc::new(move || Report {
             blobs: id,
-            volume: VolumeState::Refusing,
-            why: "full".into(),
+            volume: VolumeReport::of(VolumeState::Refusing, "full"),
             unix_seconds: 1_800_000_000,
             ..Report::default()
         });
@@ -250,8 +250,14 @@ mod slow {
         assert!(!nodes[&2].store.digests().is_empty());
         assert!(nodes[&1].store.digests().is_empty());
         let report = nodes[&1].peers.report(NodeId(3)).await.unwrap();
-        assert_eq!((report.blobs, report.volume), (3, VolumeState::Refusing));
-        assert_eq!((&*report.why, report.unix_seconds), ("full", 1_800_000_000));
+        assert_eq!(
+            (report.blobs, report.volume.state()),
+            (3, VolumeState::Refusing)
+        );
+        assert_eq!(
+            (&*report.volume.why, report.unix_seconds),
+            ("full", 1_800_000_000)
+        );
     }
 
     #[tokio::test]

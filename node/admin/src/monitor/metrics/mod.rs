@@ -92,7 +92,7 @@ impl Page {
     }
 
     fn node(&mut self, own: &Report) {
-        let usage = &own.usage;
+        let usage = &own.volume;
         let version = Info::new([("version", own.version.clone())]);
         self.0.register("build", "Version of this node", version);
         self.gauge("store_blobs", "Blobs on this node", own.blobs);
@@ -122,27 +122,27 @@ impl Page {
         self.gauge(
             "volume_ok",
             "1 if the volume is in use, also when it is full",
-            u64::from(own.volume != VolumeState::Fenced),
+            u64::from(own.volume.state() != VolumeState::Fenced),
         );
         self.gauge(
             "volume_stalled",
             "1 if a write has been stalled for so long that the volume accepts no blobs",
-            u64::from(own.volume == VolumeState::Stalled),
+            u64::from(own.volume.state() == VolumeState::Stalled),
         );
         self.gauge(
             "volume_oldest_write_seconds",
             "Age of the oldest write or sync that has not returned",
-            Duration::from_millis(own.oldest_write_ms).as_secs_f64(),
+            Duration::from_millis(own.volume.oldest_write_ms).as_secs_f64(),
         );
         self.gauge(
             "refusing",
             "1 if uploads are being rejected, because every blob is leased or the disk is full",
-            u64::from(own.volume == VolumeState::Refusing),
+            u64::from(own.volume.state() == VolumeState::Refusing),
         );
         self.gauge(
             "raft_reserve_lacking_bytes",
             "Bytes missing from the disk space that is reserved for Raft",
-            own.raft_lacking_bytes,
+            own.volume.raft_lacking_bytes,
         );
         if let Some(seconds) = usage.evicted_idle_seconds {
             let help = "Idle time of the last evicted blob, apart from those of instances with a fallback; absent before the first eviction";

@@ -277,10 +277,15 @@ impl ClusterStatus {
             let when = match (&self.finalizes_at, &self.upgrade_held_by[..]) {
                 (Some(time), _) => format!("at {time}, or"),
                 (None, []) => "by itself, or".into(),
-                (None, names) => format!("(held by upgrade.hold on {}) only", names_text(names.to_vec())),
+                (None, names) => format!(
+                    "(held by upgrade.hold on {}) only",
+                    names_text(names.to_vec())
+                ),
             };
-            return format!("{everywhere} · the upgrade is finalized {when} with `weir finalize`; no node can be rolled back after that");
-}
+            return format!(
+                "{everywhere} · the upgrade is finalized {when} with `weir finalize`; no node can be rolled back after that"
+            );
+        }
         let each = versions
             .iter()
             .map(|(version, names)| format!("{version} on {}", names.join(", ")));

@@ -1,6 +1,6 @@
 //! Tests of the text of `weir status`.
 
-use weir_core::report::{StoreUsage, VolumeState};
+use weir_core::report::{VolumeReport, VolumeState};
 use weir_state::placement::failure_impact::FailureImpact;
 
 use super::*;
@@ -15,10 +15,10 @@ fn node(name: &str) -> NodeStatus {
         state: "active".into(),
         capacity_bytes: 2 * TIB,
         version: "0.4.1".into(),
-        usage: StoreUsage {
+        usage: VolumeReport {
             used_bytes: TIB / 2,
             evicted_idle_seconds: Some(41 * 86_400),
-            ..StoreUsage::default()
+            ..VolumeReport::default()
         },
         repair: RepairStatus {
             settled: true,

@@ -101,7 +101,7 @@ impl Directory {
     /// Opens a store unless there is a working one. Blocks.
     fn repair(&self) -> anyhow::Result<()> {
         if let Some(claimed) = self.current() {
-            let state = claimed.store.report().volume;
+            let state = claimed.store.report().volume.state();
             claimed
                 .is_stalled
                 .store(state == VolumeState::Stalled, Relaxed);
