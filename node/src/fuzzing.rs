@@ -34,6 +34,10 @@ use weir_core::{
     testing::{MemoryStore, SimDisk, fuzzing::Target, sample},
     text_file,
 };
+use weir_daemon::{
+    assemble::{ClientPort, ClientPortParts},
+    config::Config,
+};
 use weir_proto::reapi::FindMissingBlobsRequest;
 use weir_reapi::{
     digest,
@@ -52,11 +56,7 @@ use weir_state::{
 };
 use weir_store::{Capacity, LocalStore, OpenError, StoreConfig, fsck};
 
-use crate::{
-    assemble::{ClientPort, ClientPortParts},
-    cli::{self, ClusterDocument},
-    config::Config,
-};
+use crate::cli::{self, ClusterDocument};
 
 /// The fuzz targets of this crate.
 pub const TARGETS: &[Target] = &[

@@ -18,6 +18,6 @@ static ALLOCATOR: cap::Cap<MiMalloc> = cap::Cap::new(MiMalloc, usize::MAX);
 
 fn main() -> ExitCode {
     #[cfg(debug_assertions)]
-    weir_node::HEAP_COUNTER.get_or_init(|| || ALLOCATOR.allocated());
+    weir_daemon::allocator::HEAP_COUNTER.get_or_init(|| || ALLOCATOR.allocated());
     weir_node::cli::main()
 }

@@ -8,7 +8,7 @@ use weir_chaos_tests::{
     harness::fleet::{Fleet, Options},
     workloads::buildstream::Remotes,
 };
-use weir_node::config::ApiConfig;
+use weir_daemon::config::ApiConfig;
 
 use super::MIB;
 use crate::common::{imported_tree::ImportedTree, launcher::Cluster, table::Figures};

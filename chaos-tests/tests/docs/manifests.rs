@@ -8,7 +8,7 @@ use std::{path::Path, process::Command};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use weir_chaos_tests::Trial;
-use weir_node::config::Config;
+use weir_daemon::config::Config;
 
 use crate::{TIMEOUT, root, samples::python_with_yaml};
 

@@ -18,7 +18,8 @@ use weir_chaos_tests::{
     chaos::{mutants::table::Mutant, run::target::Target},
     harness::{process, pypi, tools::require},
 };
-use weir_node::{cli::ClusterDocument, config::Config};
+use weir_daemon::config::Config;
+use weir_node::cli::ClusterDocument;
 use weir_replication::retention::rules::Rules;
 
 use crate::{TIMEOUT, blocks::Block, pages};

@@ -76,7 +76,7 @@ pub mod simulated {
     }
 
     /// Returns `true` if this thread is running a simulation.
-    pub(crate) fn is_on() -> bool {
+    pub fn is_on() -> bool {
         GENERATOR.with_borrow(Option::is_some)
     }
 

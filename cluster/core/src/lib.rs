@@ -10,7 +10,6 @@ pub mod clock;
 mod conversions;
 pub mod disk;
 pub mod entropy;
-pub mod journal;
 pub mod memory;
 pub mod progress;
 pub mod report;

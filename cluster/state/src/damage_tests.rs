@@ -9,8 +9,12 @@ use super::{
     tests::{Machine, key, value},
     *,
 };
-use crate::testing::{archive_config, set_archive, states::joining_member as member};
-use crate::{testing::commands::pin_refs, testing::commands::set_refs};
+use crate::testing::{
+    archive_config,
+    commands::{pin_refs, set_refs},
+    set_archive,
+    states::joining_member as member,
+};
 
 impl Machine {
     /// Pushes and pins a ref.

@@ -7,8 +7,14 @@ use super::{
     upstreams::{MAX_CONFIG_BYTES, MAX_UPSTREAMS, Upstream, identity},
     *,
 };
-use crate::testing::{archive_config, set_archive};
-use crate::{legacy::Superseded, testing::commands::pin_refs, testing::commands::set_refs};
+use crate::{
+    legacy::Superseded,
+    testing::{
+        archive_config,
+        commands::{pin_refs, set_refs},
+        set_archive,
+    },
+};
 
 impl Machine {
     fn push(&mut self, uri: &str, text: &str) {

@@ -11,8 +11,7 @@ use super::{
     tests::{Machine, key, value},
     *,
 };
-use crate::legacy::Superseded;
-use crate::refs::manifest::ArtifactParts;
+use crate::{legacy::Superseded, refs::manifest::ArtifactParts};
 
 const GOOD: RefFlags = RefFlags::INSPECTED;
 const FAILED: RefFlags = GOOD.union(RefFlags::FAILED);

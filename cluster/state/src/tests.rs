@@ -12,8 +12,11 @@ use super::{
     settings::{MAX_INITIAL_NODES, MAX_REF_PATIENCE_MS, MAX_REPLICAS},
     *,
 };
-use crate::testing::{init_cluster, states::joining_member as member};
-use crate::{testing::commands::pin_refs, testing::commands::set_refs};
+use crate::testing::{
+    commands::{pin_refs, set_refs},
+    init_cluster,
+    states::joining_member as member,
+};
 
 type RefStore = BTreeMap<RefKey, Ref>;
 

@@ -22,7 +22,6 @@ pub mod guard;
 mod history;
 pub mod joining;
 mod members;
-mod monitor;
 mod pages;
 mod privacy;
 mod progress;
@@ -32,7 +31,6 @@ mod refs;
 mod results;
 mod service;
 pub mod sources;
-pub mod status;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -45,11 +43,14 @@ use tonic::{
     service::{Routes, interceptor::InterceptedService},
 };
 use tower::layer::layer_fn;
-use weir_api::browse::builds::BuildLogs;
 use weir_api::grpc::add_admitted;
 use weir_archive::Archive;
 use weir_auth::{access::AccessSource, tls::NodeCa};
 use weir_core::{ClusterId, Error, NodeId, background, disk::Disk, report::Report};
+use weir_monitor::{
+    Monitor, build_logs::BuildLogsService, history::History, links::Links, member_reports::Poller,
+    status::ClusterStatus, tracker::Tracker,
+};
 use weir_proto::cluster::{
     admin_server::AdminServer, backups_server::BackupsServer, build_logs_server::BuildLogsServer,
     ca_rotation_server::CaRotationServer, history_server::HistoryServer, pins_server::PinsServer,
@@ -62,16 +63,15 @@ use weir_replication::{
     },
     retention::RetentionAdmin,
 };
-use weir_server::listen::admission::Limits;
-use weir_server::{readiness::Readiness, telemetry::metrics::Metrics};
+use weir_server::{listen::admission::Limits, readiness::Readiness, telemetry::metrics::Metrics};
 use weir_service::{
     grpc_status::from_error, publish::Publisher, read_through::Transfers, refs::RefFinder,
     removals::RemovalLog, result_finder::ResultFinder,
 };
 use weir_state::{consensus::Consensus, placement::view::View};
 use weir_upstream::UpstreamClients;
+use weir_web::browse::builds::BuildLogs;
 
-pub use crate::refs::{filter::pin_label, keys as artifact_keys};
 use crate::{
     attribution::Attributed,
     cluster_handle::ClusterHandle,
@@ -79,17 +79,14 @@ use crate::{
     dashboard::search::Searcher,
     history::HistoryService,
     members::{Members, rotate_ca::members::CaRotationService},
-    monitor::{
-        Monitor, build_logs::BuildLogsService, history::History, links::Links,
-        member_reports::Poller, tracker::Tracker,
-    },
     purges::Purges,
     refs::{Refs, pins::PinsService},
     results::Results,
     service::AdminService,
     sources::{Sources, archive::backups::BackupsService},
-    status::ClusterStatus,
 };
+
+pub use crate::refs::{filter::pin_label, keys as artifact_keys};
 
 /// Dependencies of the admin listener.
 pub struct AdminParts {
@@ -168,13 +165,13 @@ impl Admin {
             report,
         };
         let monitor = Arc::new(Monitor {
-            cluster: cluster.clone(),
+            cluster: parts.cluster,
             ca: parts.ca.clone(),
             history_folder: parts.history_folder.clone(),
             metrics: parts.metrics.clone(),
             poller: poller.clone(),
             retention: parts.retention.clone(),
-            start_scrub: parts.scrub.clone(),
+
             upstreams: parts.upstreams.clone(),
             tracker: Tracker::default(),
             links: Links::default(),
@@ -203,6 +200,7 @@ impl Admin {
             ca: parts.ca.clone(),
             monitor: monitor.clone(),
             poller: poller.clone(),
+            start_scrub: parts.scrub,
         });
         let purges = Arc::new(Purges {
             cluster: cluster.clone(),
@@ -233,21 +231,21 @@ impl Admin {
         });
         let weak = || Arc::downgrade(&monitor);
         background::spawn("member-reports", |task| {
-            monitor::poll_in_background(weak(), task)
+            weir_monitor::poll_in_background(weak(), task)
         });
         background::spawn("deduplication-statistics", |task| {
-            monitor::deduplication_stats::count_in_background(weak(), counted, task)
+            weir_monitor::deduplication_stats::count_in_background(weak(), counted, task)
         });
         if let Some(log) = monitor.metrics.activity.builds() {
             background::spawn("build-starts", |task| {
-                monitor::build_logs::announce_starts(weak(), log, task)
+                weir_monitor::build_logs::announce_starts(weak(), log, task)
             });
         }
         background::spawn("upgrade", |task| {
             members::upgrade::run(Arc::downgrade(&members), task)
         });
         background::spawn("hidden-pins", |task| {
-            monitor::hidden_pins::search_in_background(weak(), task)
+            weir_monitor::hidden_pins::search_in_background(weak(), task)
         });
         background::spawn("ref-sweeps", |task| {
             refs::sweeps::run(Arc::downgrade(&refs), task)
@@ -361,7 +359,7 @@ impl Admin {
 
     /// Returns a function that tells the web pages why pushes fail, if they do.
     #[must_use]
-    pub fn push_failure(&self) -> weir_api::ui::PushFailureSource {
+    pub fn push_failure(&self) -> weir_web::ui::PushFailureSource {
         let monitor = Arc::clone(&self.monitor);
         Arc::new(move || monitor.push_failure().map(|it| it.text()))
     }

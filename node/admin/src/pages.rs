@@ -12,11 +12,11 @@ use axum::{
 };
 use weir_api::http::error_status::Rejection;
 use weir_auth::access::Permission;
-use weir_server::listen::caller::Connection;
-use weir_server::readiness::VERSION_HEADER;
+use weir_monitor::{metrics, status::ClusterStatus};
+use weir_server::{listen::caller::Connection, readiness::VERSION_HEADER};
 use weir_state::ClusterVersion;
 
-use crate::{Admin, dashboard, monitor::metrics, status::ClusterStatus};
+use crate::{Admin, dashboard};
 
 pub(crate) fn routes() -> Router<Arc<Admin>> {
     Router::new()

@@ -3,10 +3,11 @@
 use toml::{Table, Value};
 use weir_auth::access::{AnonymousAccess, Permission};
 use weir_core::types::printable::printable;
+use weir_monitor::{rule_faults, status::ClusterStatus};
 use weir_proto::cluster::NamedPin;
 use weir_server::listen::caller::Connection;
 
-use crate::{Admin, monitor::rule_faults, status::ClusterStatus};
+use crate::Admin;
 
 /// The text that replaces a name.
 const PRIVATE: &str = "(private)";

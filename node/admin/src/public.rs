@@ -16,14 +16,13 @@ use axum::{
 use http::{StatusCode, request::Parts};
 use serde::Serialize;
 use tonic::{Status, service::Routes};
-use weir_api::{
-    http::{Figures, UsageSource, error_status::Rejection},
-    ui::session,
-};
+use weir_api::http::{Figures, UsageSource, error_status::Rejection};
 use weir_auth::access::Permission;
+use weir_monitor::status::ClusterStatus;
 use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
+use weir_web::ui::session;
 
-use crate::{Admin, status::ClusterStatus};
+use crate::Admin;
 
 /// The part of a client port that serves operators.
 pub struct PublicAdmin {

@@ -646,7 +646,7 @@ impl AdminApi for AdminService {
         request: Request<ScrubNodesRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        let begun = self.admin.monitor.scrub(&request.get_ref().node).await;
+        let begun = self.admin.members.scrub(&request.get_ref().node).await;
         begun.map(change_response(operator))
     }
 }

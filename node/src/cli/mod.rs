@@ -27,11 +27,7 @@ use clap::{Args, FromArgMatches, Parser, Subcommand};
 use futures::FutureExt;
 use rustix::fs::Mode;
 use weir_core::types::units::parse_duration as duration;
-
-pub use self::cluster::ClusterDocument;
-#[cfg(any(test, fuzzing))]
-pub(crate) use self::contents::key_list;
-pub use self::shared::connection::{Authorization, CredentialArgs, Dialer, DialerError};
+use weir_daemon::config::{Config, ConfigError};
 use weir_net::outbound::Outbound;
 
 use self::shared::{
@@ -39,7 +35,11 @@ use self::shared::{
     runner,
     terminal::{self, Output, say, say_json},
 };
-use crate::config::{Config, ConfigError};
+
+pub use self::cluster::ClusterDocument;
+#[cfg(any(test, fuzzing))]
+pub(crate) use self::contents::key_list;
+pub use self::shared::connection::{Authorization, CredentialArgs, Dialer, DialerError};
 
 /// A replicated cache cluster for BuildStream, Bazel and other build tools.
 ///
@@ -139,7 +139,7 @@ impl ConfigArgs {
 
 /// Parses the arguments and runs the command.
 pub fn main() -> ExitCode {
-    crate::panics::abort_on_panic(crate::panics::to_stderr);
+    weir_daemon::panics::abort_on_panic(weir_daemon::panics::to_stderr);
     let parsed = Cli::from_arg_matches(&overview::command().get_matches());
     let cli = parsed.unwrap_or_else(|error| error.exit());
     runner::finish(run(cli.command))

@@ -75,7 +75,7 @@ const MILLION_REFS: Shape = Shape {
 const SMALL: Shape = Shape {
     settings: &[
         "store.capacity=33554432",
-        "log.filter=info,openraft=error,openraft::raft::api::management=off,weir_store=debug,weir_node::allocator=debug",
+        "log.filter=info,openraft=error,openraft::raft::api::management=off,weir_store=debug,weir_daemon::allocator=debug",
     ],
     lease: Some(60),
     ..FIVE

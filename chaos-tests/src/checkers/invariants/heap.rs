@@ -11,8 +11,7 @@ use anyhow::{Result, ensure};
 use super::levels::median;
 
 /// The setting that makes a node log its live bytes.
-pub const LOG_SETTING: &str =
-    "log.filter=info,openraft=error,openraft::raft::api::management=off,weir_node::allocator=debug";
+pub const LOG_SETTING: &str = "log.filter=info,openraft=error,openraft::raft::api::management=off,weir_daemon::allocator=debug";
 
 /// Returns the live bytes that a node has logged so far.
 pub fn samples(log: &Path) -> Result<Vec<u64>> {

@@ -34,13 +34,16 @@ fn changed_moved_or_renamed_code_is_reported_with_its_mutant() {
         suite = "lib"
         test = "quorum::tests::waits"
         [[edit]]
-        file = "cluster/src/quorum.rs"
+        file = "cluster/raft/src/quorum.rs"
         find = "acks > 1"
         replace = 'acks > 1 || crate::mutant("Early")'
         "#,
     )
     .unwrap();
-    let (file, good) = ("cluster/src/quorum.rs", "if acks > 1 {}\nfn waits() {}");
+    let (file, good) = (
+        "cluster/raft/src/quorum.rs",
+        "if acks > 1 {}\nfn waits() {}",
+    );
     assert_eq!(errors_of(&mutant, &[(file, good)]), "");
     let changed = "fn waits() {}";
     assert_eq!(
@@ -48,10 +51,13 @@ fn changed_moved_or_renamed_code_is_reported_with_its_mutant() {
         format!("mutant Early: `find` occurs 0 times in {file}; it was \"acks > 1\"")
     );
     assert_eq!(
-        errors_of(&mutant, &[(file, changed), ("cluster/src/moved.rs", good)]),
+        errors_of(
+            &mutant,
+            &[(file, changed), ("cluster/raft/src/moved.rs", good)]
+        ),
         format!(
             "mutant Early: `find` occurs 0 times in {file}; \
-             it occurs once in cluster/src/moved.rs"
+             it occurs once in cluster/raft/src/moved.rs"
         )
     );
     let errors = errors_of(&mutant, &[(file, &good.repeat(2))]);

@@ -31,7 +31,7 @@ use weir_chaos_tests::{
 const TIMEOUT: Duration = Duration::from_secs(400);
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Offset of the first journal record, and kinds of records (`weir_core::journal`).
+/// Offset of the first journal record, and kinds of records (`weir_journal`).
 const FIRST_RECORD: usize = 40;
 const RECORD_HEADER: usize = 16;
 const ENTRY: u8 = 1;

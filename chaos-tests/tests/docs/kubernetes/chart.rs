@@ -8,7 +8,7 @@ use std::{env, fs};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use weir_chaos_tests::Trial;
-use weir_node::config::Config;
+use weir_daemon::config::Config;
 
 use super::{
     ALL_VALUES, CHART, INSTALLATION_PAGE, MAINTENANCE, MANIFEST, UPGRADE,

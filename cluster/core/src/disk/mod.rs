@@ -180,7 +180,7 @@ pub fn read_exact_at(file: &dyn DiskFile, len: usize, offset: u64) -> io::Result
     Ok(buffer)
 }
 
-pub(crate) static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+pub static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// Writes `len` zeros starting at offset `from`. Syncing previously written space costs half as
 /// much as syncing preallocated space, whose first use the file system has to journal.

@@ -3,14 +3,13 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use super::is_chunkable;
 use weir_core::{
     Digest, Error,
     blob::{Copies, Lease, SMALL_BLOB_BYTES, batches_by_size},
 };
 
 use super::{
-    ChunkList, Chunked, ListRecord, chunkable,
+    ChunkList, Chunked, ListRecord, chunkable, is_chunkable,
     lists::{Access, groups},
 };
 

@@ -6,7 +6,6 @@ use std::{
     sync::Arc,
 };
 
-use super::{chunkable, is_chunkable};
 use async_trait::async_trait;
 use bytes::Bytes;
 use weir_core::{
@@ -16,7 +15,7 @@ use weir_core::{
 };
 
 use super::{
-    ChunkList, Chunked, ListRecord,
+    ChunkList, Chunked, ListRecord, chunkable, is_chunkable,
     lists::{Access, groups},
     lookup::distinct,
 };

@@ -12,7 +12,6 @@ use std::{
     sync::{Arc, OnceLock, atomic::Ordering},
 };
 
-use super::is_chunkable;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{
@@ -37,6 +36,7 @@ use weir_core::{
 use super::{
     ChunkList, Chunked, MAX_CHUNK_BYTES,
     cut::chunk_lengths,
+    is_chunkable,
     lists::{Access, compute, task_failed},
     lookup::{distinct, select},
     progress::{Interruption, ProgressRecorder},

@@ -5,24 +5,17 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::TryStreamExt;
-use weir_core::blob::Lease;
-use weir_proto::cluster::{
-    GetBatchRequest, GetRequest, LackingRequest, ListRequest, OfferRequest, ReportRequest,
-    ResultEventsRequest, ScrubRequest, SummariesRequest,
-};
-
-pub use super::{
-    call::GrpcPeers,
-    dial::{Dial, plain},
-};
-
 use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
-        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, ScanPage,
+        BlobStore, BlobStream, Frame, FrameStream, Held, Lease, Listing, OfferVerdict, ScanPage,
         SlotQuery, Summaries, Verified, Version,
     },
     types::{digest::pack, key::ActionKey},
+};
+use weir_proto::cluster::{
+    GetBatchRequest, GetRequest, LackingRequest, ListRequest, OfferRequest, ReportRequest,
+    ResultEventsRequest, ScrubRequest, SummariesRequest,
 };
 use weir_state::{
     ResultFilter,
@@ -38,6 +31,11 @@ use super::{
     },
     deadline::{REPAIR_DEADLINE, STEP_DEADLINE, with_deadline},
     remote_store::RemoteStore,
+};
+
+pub use super::{
+    call::GrpcPeers,
+    dial::{Dial, plain},
 };
 
 #[async_trait]

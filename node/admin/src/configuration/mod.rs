@@ -13,6 +13,7 @@ use std::sync::Arc;
 use tonic::Status;
 use weir_auth::access::{Access, Fault, StoredRules};
 use weir_core::types::units::display::duration_text;
+use weir_monitor::Monitor;
 use weir_proto::cluster::Rules;
 use weir_replication::retention::RetentionAdmin;
 use weir_state::{
@@ -21,7 +22,7 @@ use weir_state::{
 };
 
 use self::change::Change;
-use crate::{cluster_handle::ClusterHandle, guard::Guard, monitor::Monitor};
+use crate::{cluster_handle::ClusterHandle, guard::Guard};
 
 const UNCHANGED: &str = "nothing changes: the cluster has these rules already";
 

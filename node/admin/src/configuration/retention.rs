@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tonic::Status;
 use weir_core::report::CompressionRatio;
+use weir_monitor::status::{RetentionPlan, StoredEstimate};
 use weir_proto::cluster::PlanRetentionResponse;
 use weir_replication::retention::{rules::Rules, survey::Survey};
 use weir_state::ClusterState;
@@ -12,7 +13,6 @@ use weir_state::ClusterState;
 use crate::{
     configuration::Configuration,
     progress::{Updates, run_while_connected},
-    status::{RetentionPlan, StoredEstimate},
     to_status,
 };
 

@@ -5,9 +5,9 @@ use weir_core::{
     report::Traffic,
     types::units::display::{bytes_text, duration_text, time_text},
 };
+use weir_monitor::history::{History, Period};
 
 use super::figure;
-use crate::monitor::history::{History, Period};
 
 /// Definition of the chart for one traffic statistic.
 struct Chart {

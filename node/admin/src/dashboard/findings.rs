@@ -2,7 +2,6 @@
 //! removed.
 
 use maud::{Html, html};
-use weir_api::ui::link::Link;
 use weir_core::{
     Digest,
     blob::CopyStatus,
@@ -11,6 +10,7 @@ use weir_core::{
 use weir_proto::cluster::{ExplainResultResponse, RefRow};
 use weir_replication::retention::ChunkStatus;
 use weir_state::refs::{artifact_name::ArtifactName, rows::pins_of_row};
+use weir_web::ui::link::Link;
 
 use crate::dashboard::search::{Findings, Search};
 

@@ -1,4 +1,4 @@
-//! Dashboard: the pages for operators, in the [layout](weir_api::ui::layout) of all
+//! Dashboard: the pages for operators, in the [layout](weir_web::ui::layout) of all
 //! pages. They change nothing. Client ports serve only the paths below `/ui/`.
 
 mod chart;
@@ -16,15 +16,16 @@ use axum::{
     routing::get,
 };
 use http::request::Parts;
-use weir_api::ui::{
+use weir_auth::access::Permission;
+use weir_core::clock::unix_now;
+use weir_monitor::history::Period;
+use weir_server::listen::{Port, caller::Connection};
+use weir_web::ui::{
     layout::{self, Frame, Page, figure},
     session,
 };
-use weir_auth::access::Permission;
-use weir_core::clock::unix_now;
-use weir_server::listen::{Port, caller::Connection};
 
-use crate::{Admin, dashboard::search::Search, monitor::history::Period, pages, privacy};
+use crate::{Admin, dashboard::search::Search, pages, privacy};
 
 /// Interval at which the browser reloads the overview.
 const REFRESH_SECONDS: u32 = 30;

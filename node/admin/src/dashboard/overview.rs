@@ -8,9 +8,9 @@ use weir_core::{
     report::VolumeState,
     types::units::display::{bytes_text, duration_text, names_text, time_text, used_text},
 };
+use weir_monitor::status::{ClusterStatus, DataSizes, NodeStatus, forecast_text};
 
 use super::figure;
-use crate::status::{ClusterStatus, DataSizes, NodeStatus, forecast_text};
 
 pub(super) fn overview(status: &ClusterStatus, charts: &Html, retention_rules: &str) -> Html {
     html! {
@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn the_header_is_a_diagnosis_that_ends_with_the_guarantees() {
         let status = ClusterStatus {
-            promises: vec![crate::status::DegradedGuarantee {
+            promises: vec![weir_monitor::status::DegradedGuarantee {
                 promise: "P3, P4".into(),
                 promise_names: Vec::new(),
                 what: "<n2> is down".into(),

@@ -8,6 +8,7 @@ pub(crate) mod join_tokens;
 pub(crate) mod plan;
 mod private_upgrade;
 pub(crate) mod rotate_ca;
+mod scrub;
 pub(crate) mod upgrade;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -15,21 +16,20 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tonic::Status;
 use weir_auth::tls::NodeCa;
 use weir_core::{ClusterId, NodeId, report::Report, types::units::display::bytes_text};
+use weir_monitor::{
+    Monitor,
+    member_reports::{MemberReports, Poller, fetch_report},
+    status::count_text,
+};
 use weir_proto::cluster::{JoinRequest, RelabelRequest, RemoveRequest};
+use weir_replication::peer::server::ScrubTrigger;
 use weir_state::{
     ClusterState, ClusterVersion, Command, Member, MemberStatus,
     membership::labels,
     placement::{failure_impact::last_copies, view::View},
 };
 
-use crate::{
-    cluster_handle::ClusterHandle,
-    monitor::{
-        Monitor,
-        member_reports::{MemberReports, Poller, fetch_report},
-    },
-    status::count_text,
-};
+use crate::cluster_handle::ClusterHandle;
 
 /// Number of attempts to reach a member before it counts as dead. A restart or one lost message
 /// must not cost a node its membership.
@@ -45,6 +45,7 @@ pub(crate) struct Members {
     pub(crate) ca: Arc<NodeCa>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) poller: Poller,
+    pub(crate) start_scrub: ScrubTrigger,
 }
 
 impl Members {

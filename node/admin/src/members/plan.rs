@@ -4,6 +4,10 @@ use std::collections::BTreeSet;
 
 use tonic::Status;
 use weir_core::{Error, task::spawn_blocking, types::units::display::bytes_text};
+use weir_monitor::{
+    member_reports::MemberReports,
+    status::{Plan, PlanNode},
+};
 use weir_proto::cluster::PlanRequest;
 use weir_state::{
     ClusterState,
@@ -14,8 +18,6 @@ use weir_state::{
 use crate::{
     configuration as change_settings,
     members::{self, Members},
-    monitor::member_reports::MemberReports,
-    status::{Plan, PlanNode},
     to_status,
 };
 
@@ -173,7 +175,7 @@ fn document(change: String, seen: &Preview, reports: &MemberReports, notes: Vec<
     let able = seen.state.members.keys().copied().collect();
     let voters = choose_voters(&seen.state, &present, &able);
     let (zones, singles) =
-        crate::monitor::status_document::losses(&seen.state, &seen.placement, &voters);
+        weir_monitor::status_document::losses(&seen.state, &seen.placement, &voters);
     Plan {
         change,
         from_epoch: seen.from.0,

@@ -4,9 +4,10 @@ use std::{sync::Weak, time::Duration};
 
 use tonic::Status;
 use weir_core::background::Task;
+use weir_monitor::member_reports::MemberReports;
 use weir_state::{ClusterVersion, Command};
 
-use crate::{members::Members, monitor::member_reports::MemberReports};
+use crate::members::Members;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

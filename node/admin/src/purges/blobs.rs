@@ -24,6 +24,7 @@ use weir_core::{
     BlobHash, Digest, DigestFunction, Error, Keyspace, blob::SMALL_BLOB_BYTES,
     types::hasher::Hasher,
 };
+use weir_monitor::status::count_phrase;
 use weir_proto::cluster::{
     BlobHashes, PurgeBlobsRequest, PurgeBlobsResponse, purge_blobs_response::Event,
 };
@@ -37,7 +38,6 @@ use crate::{
     progress::{UpdateSender, Updates, run_to_completion},
     purges::{self, Purges, chunks},
     refs::{PAGE_REFS, REF_BATCH_SIZE, row},
-    status::count_phrase,
     to_status,
 };
 

@@ -12,6 +12,10 @@ use tokio::time::timeout;
 use tonic::Status;
 use weir_archive::Archive;
 use weir_core::{BlobHash, NodeId};
+use weir_monitor::{
+    member_reports::{Poller, fetch_report},
+    status::count_text,
+};
 use weir_proto::cluster::{
     BlobHashes, ListPurgesResponse,
     list_purges_response::{Node, Purge},
@@ -20,11 +24,7 @@ use weir_replication::{chunking::purge::ChunkPurger, retention::RetentionAdmin};
 use weir_service::result_finder::ResultFinder;
 use weir_state::{Command, ContentHash, blob_purges::MAX_BLOB_PURGES};
 
-use crate::{
-    cluster_handle::ClusterHandle,
-    monitor::member_reports::{Poller, fetch_report},
-    status::count_text,
-};
+use crate::cluster_handle::ClusterHandle;
 
 /// Time to wait for a read barrier, after which the list is read from this node's own state.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,6 +7,7 @@ use tonic::Status;
 use weir_archive::Snapshot;
 use weir_auth::access::Access;
 use weir_core::{Digest, background::Task, throttle::DutyCycle};
+use weir_monitor::hidden_pins::access_rules;
 use weir_replication::retention::{RulesSource, report_damage};
 use weir_service::refs::visibility::{Hidden, Viewpoint, matches_checksum};
 use weir_state::{
@@ -242,13 +243,6 @@ impl<'a> Checker<'a> {
             .map(Some)
             .map_err(unreadable)
     }
-}
-
-/// Parses the cluster's access rules, which decide the keyspace of each instance.
-pub(crate) fn access_rules(state: &ClusterState) -> Result<Access, Status> {
-    Access::read(&state.access.text).map_err(|error| {
-        Status::failed_precondition(format!("the access rules cannot be read: {error}"))
-    })
 }
 
 pub(crate) fn unreadable(error: anyhow::Error) -> Status {

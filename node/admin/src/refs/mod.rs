@@ -22,6 +22,7 @@ use tonic::Status;
 use weir_archive::Archive;
 use weir_auth::access::Permission;
 use weir_core::NodeId;
+use weir_monitor::{Monitor, hidden_pins::access_rules};
 use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
 use weir_replication::retention::{RetentionAdmin, RulesSource};
 use weir_server::listen::caller::Connection;
@@ -35,11 +36,12 @@ use weir_state::{
 };
 
 use self::filter::Filter;
-pub(crate) use self::selection::{Selected, Selection};
 use crate::{
-    cluster_handle::ClusterHandle, guard::Consent, monitor::Monitor, privacy::hide_pin_details,
-    refs::pins::Actor, to_status,
+    cluster_handle::ClusterHandle, guard::Consent, privacy::hide_pin_details, refs::pins::Actor,
+    to_status,
 };
+
+pub(crate) use self::selection::{Selected, Selection};
 pub(crate) use weir_state::refs::rows::row;
 
 /// Number of refs that are read per page.
@@ -162,7 +164,7 @@ impl Refs {
         actor: Actor,
     ) -> Result<Arc<Selection>, Status> {
         self.wait_for_refs(&filter).await?;
-        let access = damage::access_rules(&self.cluster.consensus.state().borrow())?;
+        let access = access_rules(&self.cluster.consensus.state().borrow())?;
         let filter = Filter::new(filter, self.cluster.now())?.for_releases(access);
         Ok(Selection::new(&self.cluster.consensus, filter, actor))
     }

@@ -18,6 +18,7 @@ use weir_core::{
     background::Task,
     throttle::{DutyCycle, Pacer},
 };
+use weir_monitor::build_reserve::{Headroom, Waiting};
 use weir_replication::retention::{
     RulesSource,
     rules::{Rules, Subject},
@@ -25,10 +26,7 @@ use weir_replication::retention::{
 use weir_state::{ClusterState, Command, Ref, RefFlags, RefKey, push::Protection};
 
 use super::{PAGE_REFS, REF_BATCH_SIZE, Refs};
-use crate::{
-    monitor::build_reserve::{Headroom, Waiting},
-    to_status,
-};
+use crate::to_status;
 
 /// Duty cycles that determine the pause after each page of refs, and the pause between two rounds.
 const PAGE_DUTY_CYCLE: DutyCycle = DutyCycle::new(1.0, Duration::from_secs(1));

@@ -5,10 +5,6 @@ use axum::{Router, body::Body};
 use http::{HeaderMap, Request, StatusCode, request::Builder};
 use http_body_util::BodyExt;
 use tower::ServiceExt;
-use weir_api::{
-    browse::{Browser, BrowserParts},
-    ui::{self, UiParts, link::Link},
-};
 use weir_auth::access::{Access, AccessSource, Identity, Sessions, token_hash};
 use weir_core::{Digest, blob::put_bytes, types::key::ActionKey};
 use weir_proto::cluster::{
@@ -20,12 +16,16 @@ use weir_server::{
     build_log::Call,
     listen::{Port, caller::Connection, notes::Noted},
 };
-use weir_state::testing::commands::set_refs;
 use weir_state::{
     RefKey, RefKind, RefValue,
     action_records::ResultEvent,
     consensus::{RemovedRefs, RemovedRefsSink},
     refs::artifact_name::{FORMATS, PREFIX},
+    testing::commands::set_refs,
+};
+use weir_web::{
+    browse::{Browser, BrowserParts},
+    ui::{self, UiParts, link::Link},
 };
 
 use super::*;

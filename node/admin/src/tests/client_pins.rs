@@ -10,9 +10,9 @@ use weir_proto::cluster::{
     AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest, pins_client::PinsClient,
 };
 use weir_server::listen::{Port, caller::Connection};
-use weir_state::testing::commands::set_refs;
 use weir_state::{
     RefKey, RefKind, apply::MAX_REFS_PER_COMMAND, consensus::Consensus, refs::rows::pins_of_row,
+    testing::commands::set_refs,
 };
 
 use super::{

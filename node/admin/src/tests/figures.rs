@@ -8,6 +8,7 @@ use weir_core::{
     report::{CertificateReport, VolumeReport},
     testing::manual::{check_or_update, read, replace_section},
 };
+use weir_monitor::{metrics, safe_to_stop, status::SlotCopies, status_document};
 use weir_server::{
     config::ApiConfig,
     listen::admission::Limits,
@@ -23,10 +24,6 @@ use weir_state::{
 };
 
 use super::*;
-use crate::{
-    monitor::{metrics, safe_to_stop, status_document},
-    status::SlotCopies,
-};
 
 pub(super) async fn page(cluster: &Cluster, own: &Report) -> String {
     let reports = MemberReports::collect(&cluster.admin.monitor.poller).await;

@@ -17,10 +17,10 @@ use weir_proto::cluster::{
     RevertSummary, history_client::HistoryClient, pins_client::PinsClient, revert_response::Event,
 };
 use weir_server::listen::{Port, caller::Connection};
-use weir_state::testing::commands::set_refs;
 use weir_state::{
     RefFlags, RefKey, RefKind, RefValue,
     push::{Push, PushedName},
+    testing::commands::set_refs,
 };
 
 use super::{

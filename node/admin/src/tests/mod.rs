@@ -17,8 +17,10 @@ use weir_core::{
     clock::unix_now,
     report::{Report, VolumeState},
 };
-use weir_proto::cluster::{JoinRequest, PlanRequest, RelabelRequest, RemoveRequest};
-use weir_proto::cluster::{RefFilter, RefRow};
+use weir_monitor::{degraded, member_reports::MemberReports, tracker::Tracker};
+use weir_proto::cluster::{
+    JoinRequest, PlanRequest, RefFilter, RefRow, RelabelRequest, RemoveRequest,
+};
 use weir_replication::{
     chunking::{Chunked, purge::ChunkPurger},
     retention::RetentionAdmin,
@@ -46,7 +48,6 @@ use crate::{
     Admin, AdminParts,
     guard::{Consent, Guard},
     joining::{JoinSecret, token_name},
-    monitor::{degraded, member_reports::MemberReports, tracker::Tracker},
 };
 
 mod access_rules;

@@ -9,8 +9,8 @@ use weir_state::{
     Command, ContentHash, Pin, RefKey, RefKind, RefValue, Response,
     consensus::Consensus,
     refs::manifest::{self, ArtifactParts},
+    testing::commands::{pin_refs, set_refs},
 };
-use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use super::{Cluster, NOT_NOW, assert_rejected};
 

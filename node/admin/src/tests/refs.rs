@@ -4,11 +4,11 @@
 use futures::{StreamExt, stream};
 use weir_core::Digest;
 use weir_proto::cluster::RefFilter;
-use weir_state::testing::commands::set_refs;
 use weir_state::{
     Command, RefKey, RefKind, RefValue,
     consensus::Consensus,
     refs::{artifact_name::FORMATS, manifest::ArtifactParts},
+    testing::commands::set_refs,
 };
 
 use super::Cluster;

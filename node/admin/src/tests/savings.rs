@@ -5,16 +5,16 @@ use weir_core::{
     ClusterId, Digest,
     report::{Census, Traffic},
 };
+use weir_monitor::{
+    data_sizes, metrics,
+    status::{ClusterStatus, DataSizes},
+};
 use weir_state::{
     ClusterVersion,
     retention::{Usage, UsageRow},
 };
 
 use super::*;
-use crate::{
-    monitor::{data_sizes, metrics},
-    status::{ClusterStatus, DataSizes},
-};
 
 const GIB: u64 = 1 << 30;
 
@@ -51,13 +51,13 @@ fn node(reports: &mut MemberReports, id: u64) -> &mut Report {
 #[tokio::test]
 async fn status_and_metrics_add_up_the_savings_of_all_copies() {
     let cluster = Cluster::of(3, 3, 2);
-    let (parts, mut reports) = (&cluster.admin.cluster, mixed_reports(&cluster).await);
+    let (parts, mut reports) = (&cluster.admin.monitor, mixed_reports(&cluster).await);
     let leader = node(&mut reports, 1);
     leader.census = Some(CENSUS);
     (leader.chunked_upload_bytes, leader.chunked_upload_new_bytes) = (50, 5);
 
     let status =
-        crate::monitor::status_document::document(parts, &reports, Vec::new(), Traffic::default());
+        weir_monitor::status_document::document(parts, &reports, Vec::new(), Traffic::default());
     let mut json = serde_json::to_value(&status).unwrap();
     let expected = serde_json::json!({
         "logical_bytes": 2_700,

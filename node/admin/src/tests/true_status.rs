@@ -2,12 +2,12 @@
 //! can do, not from placement alone.
 
 use weir_core::report::{CertificateReport, RepairReport, Traffic, VolumeReport};
-
-use super::*;
-use crate::{
-    monitor::metrics,
+use weir_monitor::{
+    metrics,
     status::{ClusterStatus, Health},
 };
+
+use super::*;
 
 const NOW: u64 = 1_800_000_000;
 const DAY: u64 = 86_400;
@@ -66,8 +66,8 @@ impl Scene {
     fn status(&self) -> ClusterStatus {
         let (admin, reports) = (&self.cluster.admin, &self.reports);
         let promises = admin.monitor.promises(reports);
-        crate::monitor::status_document::document(
-            &admin.cluster,
+        weir_monitor::status_document::document(
+            &admin.monitor,
             reports,
             promises,
             Traffic::default(),

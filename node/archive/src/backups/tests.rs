@@ -4,12 +4,11 @@ use std::{collections::BTreeMap, io::Write, sync::Arc};
 
 use object_store::memory::InMemory;
 use weir_core::NodeId;
-use weir_state::testing::commands::set_refs;
 use weir_state::{
     ClusterVersion, RefKind, RefValue, Settings,
     archive::{ArchiveId, BackupId},
     consensus::Consensus,
-    testing::{MemoryConsensus, archive_config, member, set_archive},
+    testing::{MemoryConsensus, archive_config, commands::set_refs, member, set_archive},
 };
 
 use super::{composer::PAGE_REFS, *};

@@ -2,8 +2,7 @@
 //! without a round.
 
 use serde_json::Value;
-use weir_state::testing::commands::set_refs;
-use weir_state::{NewPin, PinId, archive::BackupId};
+use weir_state::{NewPin, PinId, archive::BackupId, testing::commands::set_refs};
 
 use super::*;
 use crate::{

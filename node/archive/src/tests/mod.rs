@@ -23,9 +23,12 @@ use weir_state::{
     Command, ContentHash, Pin, RefKind, RefValue, Settings,
     archive::{ArchiveConfig, ArchiveProgress, ArchiveStep},
     refs::manifest::{self, ArtifactParts},
-    testing::{archive_config, set_archive},
+    testing::{
+        archive_config,
+        commands::{pin_refs, set_refs},
+        set_archive,
+    },
 };
-use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use super::{
     archiver::Archiver,

@@ -3,7 +3,7 @@
 //! All ports use the same stack, and differ only in their [`PortSettings`]:
 //!
 //! ```text
-//! accept, handshake (TLS) ─► HTTP/2, HTTP/1.1 ─► identify ─► layers (weir_node::serve) ─► routes
+//! accept, handshake (TLS) ─► HTTP/2, HTTP/1.1 ─► identify ─► layers (weir_daemon::serve) ─► routes
 //!   Connection                                  identity,        a protocol: Caller, admission │
 //!                                               access rules                                   ▼
 //!                                                                                        service

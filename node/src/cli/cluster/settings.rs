@@ -2,7 +2,8 @@
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
-use weir_admin::{guard::Consent, status::table};
+use weir_admin::guard::Consent;
+use weir_monitor::status::table;
 use weir_proto::cluster::SettleRequest;
 
 use crate::cli::{

@@ -12,10 +12,10 @@ use std::{
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
-use weir_admin::status::time_text;
-use weir_api::client_config::client::DEFAULT_DIR;
 use weir_core::task::spawn_blocking;
+use weir_monitor::status::time_text;
 use weir_proto::cluster::{BeginLoginRequest, FinishLoginRequest, login_client::LoginClient};
+use weir_web::client_config::client::DEFAULT_DIR;
 
 use crate::cli::shared::{
     client_tokens::write,

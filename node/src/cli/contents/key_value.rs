@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use weir_admin::status::table;
 use weir_auth::access::SPACES;
 use weir_core::types::units::display::{bytes_text, time_text};
+use weir_monitor::status::table;
 use weir_proto::cluster::{ResultFilter, ResultRow};
 
 use crate::cli::{

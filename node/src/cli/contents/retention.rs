@@ -4,11 +4,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weir_admin::{
-    guard::Consent,
-    status::{RetentionPlan, evicted_text, usage_text},
-};
+use weir_admin::guard::Consent;
 use weir_core::types::units::display::time_text;
+use weir_monitor::status::{RetentionPlan, evicted_text, usage_text};
 use weir_proto::cluster::{GetRetentionRequest, PlanRetentionRequest, Rules};
 use weir_replication::retention::rules;
 

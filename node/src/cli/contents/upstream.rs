@@ -3,8 +3,9 @@
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weir_admin::{guard::Consent, status::table};
+use weir_admin::guard::Consent;
 use weir_core::types::units::display::bytes_text;
+use weir_monitor::status::table;
 use weir_proto::{
     cluster as proto,
     cluster::{ListUpstreamsRequest, RemoveUpstreamRequest, UpstreamRow},

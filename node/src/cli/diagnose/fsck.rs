@@ -10,19 +10,17 @@ use std::{
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde::Serialize;
-use weir_cluster::raft;
+use weir_cluster;
 use weir_core::{Digest, disk::RealDisk};
+use weir_daemon::data_dir::{DataDir, STATE};
 use weir_store::fsck::{self, FsckReport, Holdings, Place};
 
-use crate::{
-    cli::{
-        Output, say,
-        shared::{
-            runner::Exit,
-            terminal::{json_help, note},
-        },
+use crate::cli::{
+    Output, say,
+    shared::{
+        runner::Exit,
+        terminal::{json_help, note},
     },
-    data_dir::{DataDir, STATE},
 };
 
 /// Exit status for damage. 1 and 2 mean that the check itself failed.

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::Args;
-use weir_admin::status::{ClusterStatus, NodeStatus, table};
 use weir_core::types::units::display::bytes_text;
+use weir_monitor::status::{ClusterStatus, NodeStatus, table};
 use weir_proto::cluster::ScrubNodesRequest;
 
 use crate::cli::{

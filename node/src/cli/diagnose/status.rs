@@ -2,7 +2,7 @@
 
 use anyhow::bail;
 use clap::Args;
-use weir_admin::status::Health;
+use weir_monitor::status::Health;
 
 use crate::cli::{
     NodeArgs, Output, say,

@@ -5,13 +5,13 @@ use std::{env, fs, os::unix::fs::MetadataExt, path::Path};
 use rustix::fs::Access;
 use tokio::time::sleep;
 use weir_core::types::printable::shell_word;
-
-use super::waiting::POLL_INTERVAL;
-use crate::{
-    cli::ConfigArgs,
+use weir_daemon::{
     config::Config,
     data_dir::{DataDir, DataDirError},
 };
+
+use super::waiting::POLL_INTERVAL;
+use crate::cli::ConfigArgs;
 
 /// The environment variable for `weir serve --join-only`.
 pub(crate) const VARIABLE: &str = "WEIR_JOIN_ONLY";

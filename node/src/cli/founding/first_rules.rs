@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use weir_auth::access::{Access, Fault, edit};
 use weir_core::text_file;
 
-use crate::config::PRIVATE_RULES;
+use weir_daemon::config::PRIVATE_RULES;
 
 const PUBLIC_RULES: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"pull\"\n";
 

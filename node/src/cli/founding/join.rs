@@ -12,15 +12,15 @@ use weir_admin::joining::{
     client::{self, JoinError, Joined},
 };
 use weir_core::{NodeId, text_file};
+use weir_daemon::{
+    config::Config,
+    data_dir::{DataDir, Identity, Origin},
+};
 use weir_proto::cluster::JoinRequest;
 use weir_server::listen::{Listener, PortSettings};
 
 use super::join_token;
-use crate::{
-    cli::NodeArgs,
-    config::Config,
-    data_dir::{DataDir, Identity, Origin},
-};
+use crate::cli::NodeArgs;
 
 /// Timeout for a cluster that is still being created or is electing a leader.
 const TIMEOUT: Duration = Duration::from_secs(30);

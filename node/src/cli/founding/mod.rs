@@ -12,17 +12,16 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 use weir_admin::joining::JoinSecret;
 use weir_auth::tls::ClusterCa;
-use weir_core::entropy;
-use weir_core::{ClusterId, NodeId, clock::unix_now};
+use weir_core::{ClusterId, NodeId, clock::unix_now, entropy};
+use weir_daemon::{
+    config::Config,
+    data_dir::{BLOBS, DataDir, Founding, Origin},
+};
 use weir_state::{JoinToken, Settings};
 use weir_store::reset_retention_marks;
 
 use self::join::read_secret;
-use crate::{
-    cli::{duration, shared::terminal::note},
-    config::Config,
-    data_dir::{BLOBS, DataDir, Founding, Origin},
-};
+use crate::cli::{duration, shared::terminal::note};
 
 /// Arguments for a secret with which the other nodes of a new cluster join.
 #[derive(Args)]

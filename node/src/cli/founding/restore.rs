@@ -4,15 +4,21 @@ use std::{cell::RefCell, collections::BTreeMap, io, iter};
 
 use anyhow::{Context, anyhow};
 use serde::Serialize;
-use weir_admin::status::{count_phrase, count_text};
 use weir_archive::backup_format::{Positions, SavedRecord, Verified};
 use weir_auth::{
     access::{Access, edit},
     tls::ClusterCa,
 };
-use weir_cluster::raft::recovery;
-use weir_core::{BlobHash, ClusterId, Digest, NodeId, types::units::display::time_text};
-use weir_core::{entropy, types::printable::shell_word};
+use weir_cluster::recovery;
+use weir_core::{
+    BlobHash, ClusterId, Digest, NodeId, entropy,
+    types::{printable::shell_word, units::display::time_text},
+};
+use weir_daemon::{
+    config::Config,
+    data_dir::{DataDir, Founding, Identity, Origin},
+};
+use weir_monitor::status::{count_phrase, count_text};
 use weir_state::{
     BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
     Settings,
@@ -23,17 +29,13 @@ use weir_state::{
     settings::MAX_INITIAL_NODES,
 };
 
-use crate::{
-    cli::shared::{
-        backups::{
-            bases::MissingBackups,
-            source::{Opened, Source},
-            unknown_history,
-        },
-        settings::INITIAL_NODES_SETTING,
+use crate::cli::shared::{
+    backups::{
+        bases::MissingBackups,
+        source::{Opened, Source},
+        unknown_history,
     },
-    config::Config,
-    data_dir::{DataDir, Founding, Identity, Origin},
+    settings::INITIAL_NODES_SETTING,
 };
 
 /// The revision that all restored refs and rules get.

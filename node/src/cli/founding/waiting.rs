@@ -15,12 +15,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tonic::Status;
 use weir_auth::access::{Access, AccessSource};
 use weir_core::types::printable::printable;
+use weir_daemon::config::Config;
 use weir_server::listen::{Listener, PortSettings};
 
-use crate::{
-    cli::shared::{runner, terminal::note},
-    config::Config,
-};
+use crate::cli::shared::{runner, terminal::note};
 
 /// Interval between two checks of this machine's addresses or data directory.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);

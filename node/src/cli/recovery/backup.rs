@@ -11,9 +11,10 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
 use tonic::Code;
-use weir_admin::status::count_phrase;
 use weir_archive::backup_format::{Head, Writer};
 use weir_core::clock::unix_now;
+use weir_daemon::data_dir::{DataDir, Salvaged};
+use weir_monitor::status::count_phrase;
 use weir_proto::cluster::{GetAccessRequest, WriteBackupRequest, backups_client::BackupsClient};
 use weir_state::{
     Pin, PinId,
@@ -21,15 +22,12 @@ use weir_state::{
     refs::RefCounts,
 };
 
-use crate::{
-    cli::{
-        NodeArgs, Output,
-        shared::{
-            backups::{STDIO_NAME, age_text},
-            terminal::{ProgressLine, keep_output_private, note},
-        },
+use crate::cli::{
+    NodeArgs, Output,
+    shared::{
+        backups::{STDIO_NAME, age_text},
+        terminal::{ProgressLine, keep_output_private, note},
     },
-    data_dir::{DataDir, Salvaged},
 };
 
 const CANNOT_LIST_REFS: &str =

@@ -4,10 +4,10 @@
 use std::{collections::BTreeSet, mem};
 
 use weir_core::types::units::exact_bytes;
+use weir_daemon::config::Config;
 use weir_state::Settings;
 
 use super::markdown::{code, prose, table};
-use crate::config::Config;
 
 /// A section of the sample.
 struct Section {

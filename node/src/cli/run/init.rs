@@ -6,24 +6,22 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use weir_admin::joining::check_domains_are_free;
 use weir_auth::tls::ClusterCa;
+use weir_daemon::data_dir::{DataDir, Founding};
 use weir_net::outbound::{Outbound, OutboundConfig};
 use weir_state::{Settings, archive::signing::Fingerprint};
 
-use crate::{
-    cli::{
-        ConfigArgs, Output,
-        founding::{
-            JoinSecretArgs, check, empty_volume::start_hint, first_rules::first_rules, id_for,
-            init, missing_tls, restore::Restorable,
-        },
-        shared::{
-            backups::source::Source,
-            bucket_args::BucketArgs,
-            runner,
-            settings::{self, apply_setting},
-        },
+use crate::cli::{
+    ConfigArgs, Output,
+    founding::{
+        JoinSecretArgs, check, empty_volume::start_hint, first_rules::first_rules, id_for, init,
+        missing_tls, restore::Restorable,
     },
-    data_dir::{DataDir, Founding},
+    shared::{
+        backups::source::Source,
+        bucket_args::BucketArgs,
+        runner,
+        settings::{self, apply_setting},
+    },
 };
 
 /// Create a new cluster with this machine as its first node

@@ -4,17 +4,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 use weir_admin::joining::Invitation;
+use weir_daemon::data_dir::DataDir;
 
-use crate::{
-    cli::{
-        ConfigArgs, NodeArgs, Output,
-        founding::{
-            empty_volume::start_hint,
-            id_for,
-            join::{JoinWait, invite, join, parse_token, read_secret},
-        },
+use crate::cli::{
+    ConfigArgs, NodeArgs, Output,
+    founding::{
+        empty_volume::start_hint,
+        id_for,
+        join::{JoinWait, invite, join, parse_token, read_secret},
     },
-    data_dir::DataDir,
 };
 
 /// Add this machine to an existing cluster

@@ -6,7 +6,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, builder::NonEmptyStringValueParser};
 use http::{Method, StatusCode};
 use tokio::time::sleep;
-use weir_admin::status::ClusterStatus;
+use weir_monitor::status::ClusterStatus;
 
 use crate::cli::{
     NodeArgs, duration, say,

@@ -3,8 +3,8 @@
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::{Value, json};
-use weir_admin::status::{count_phrase, count_text};
 use weir_core::types::{printable::printable, units::display::time_text};
+use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::{
     BlocksRequest, RevertRequest, RevertSummary, RevertedRef, revert_response::Event,
     reverted_ref::Action,

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::Context;
 use serde::de::DeserializeOwned;
 use tonic::{Code, Streaming};
-use weir_admin::status::ClusterStatus;
 use weir_auth::tls::IssuedNames;
 use weir_core::clock::unix_now;
+use weir_monitor::status::ClusterStatus;
 use weir_proto::cluster::{StatusRequest, StatusResponse, admin_client::AdminClient};
 
 use super::connection::Connection;

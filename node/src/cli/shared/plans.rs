@@ -1,7 +1,7 @@
 //! Describes changes of the nodes, and prints their plans.
 
 use clap::Args;
-use weir_admin::status::Plan;
+use weir_monitor::status::Plan;
 use weir_proto::cluster::{PlanRequest, RelabelRequest};
 
 use crate::cli::{NodeArgs, Output, say};

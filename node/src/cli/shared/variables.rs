@@ -4,9 +4,10 @@ use std::env;
 
 use clap::{Command, CommandFactory};
 use weir_core::types::hasher::DISABLE_VARIABLE;
+use weir_daemon::config::Config;
 use weir_net::outbound::{NO_PROXY_VARIABLE, PROXY_VARIABLE};
 
-use crate::{cli::Cli, config::Config};
+use crate::cli::Cli;
 
 /// Returns a warning for each variable whose name is close to a known one. Other names that start
 /// with `WEIR_` are ignored: scripts have their own, and Kubernetes sets some for each service.

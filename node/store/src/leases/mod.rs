@@ -35,8 +35,8 @@ use parking_lot::{Mutex, MutexGuard};
 use weir_core::{
     Keyspace,
     disk::{Disk, is_full, is_shortage},
-    journal::{Journal, JournalConfig, JournalError},
 };
+use weir_journal::{Journal, JournalConfig, JournalError};
 
 pub(crate) use self::write::Leases;
 use crate::{

@@ -11,10 +11,8 @@ use std::{
 };
 
 use tokio::sync::oneshot;
-use weir_core::{
-    Error,
-    journal::{Journal, JournalError, Position, Record},
-};
+use weir_core::Error;
+use weir_journal::{Journal, JournalError, Position, Record};
 
 use super::{
     CLOCK_STEP, ENTRY, HEAD, JournalState, KIND, QUEUED_MAX, RENEWAL_BATCH_SIZE, clear, describe,

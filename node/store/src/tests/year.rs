@@ -30,9 +30,11 @@ use weir_state::{
     consensus::Consensus,
     placement::view::{self, View},
     refs::manifest::{self, ArtifactParts},
-    testing::MemoryConsensus,
+    testing::{
+        MemoryConsensus,
+        commands::{pin_refs, set_refs},
+    },
 };
-use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use super::compressible;
 use crate::{Capacity, LocalStore, StoreConfig};

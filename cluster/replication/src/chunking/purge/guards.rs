@@ -2,10 +2,9 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use crate::chunking::chunkable;
 use weir_core::{Digest, Error, blob::ClusterBlobs};
 
-use crate::chunking::{Chunked, lists::Access};
+use crate::chunking::{Chunked, chunkable, lists::Access};
 
 impl Chunked {
     /// Sets the hashes of the chunks that the stores are erasing, and therefore discard on upload.

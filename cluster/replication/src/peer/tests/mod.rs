@@ -16,11 +16,10 @@ use tokio::{
     sync::{mpsc, watch},
     task::AbortHandle,
 };
-use weir_core::report::VolumeReport;
 use weir_core::{
     ClusterId, Digest, Epoch, Error, NodeId,
     blob::{BlobStore, ByteRange, Lease, Put, Upload, Verified, collect, put_bytes},
-    report::{Report, VolumeState},
+    report::{Report, VolumeReport, VolumeState},
     testing::{MemoryStore, conformance, sample},
 };
 use weir_state::{

@@ -1,7 +1,8 @@
 //! Tests that a minority of wrong clocks cannot expire anything.
 
-use super::*;
 use weir_state::testing::commands::pin_refs;
+
+use super::*;
 
 const TODAY: u64 = 100 * DAY;
 const FAR_AHEAD: u64 = 5_000 * DAY;

@@ -1,8 +1,9 @@
 //! Tests that a pin survives the loss of a blob, and that a node derives the marks that it has
 //! missed.
 
-use super::*;
 use weir_state::testing::commands::pin_refs;
+
+use super::*;
 
 const ALL: Missed = Missed {
     pushes_after: None,

@@ -22,9 +22,11 @@ use weir_state::{
     Command, Pin, RefKind, RefValue, Response, Settings,
     placement::view::View,
     refs::manifest::{self, ArtifactParts},
-    testing::states::epoch_of,
+    testing::{
+        commands::{pin_refs, set_refs},
+        states::epoch_of,
+    },
 };
-use weir_state::{testing::commands::pin_refs, testing::commands::set_refs};
 
 use super::*;
 use crate::{

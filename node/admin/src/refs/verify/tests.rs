@@ -11,8 +11,9 @@ use weir_proto::{
     cluster::{AddPinRequest, VerifiedRef, VerifyRefsRequest},
 };
 use weir_reapi::digest::to_wire;
-use weir_state::testing::commands::set_refs;
-use weir_state::{Command, RefKey, RefKind, RefValue, refs::artifact_name::PREFIX};
+use weir_state::{
+    Command, RefKey, RefKind, RefValue, refs::artifact_name::PREFIX, testing::commands::set_refs,
+};
 
 use crate::{refs::pins::Actor, tests::Cluster};
 

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 use weir_archive::verify::{Finding, Repairs};
 use weir_core::types::printable::printable;
+use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::{
     ArchiveUpdate, DamagedObject, IncompleteRef, VerifyArchiveRequest, VerifyArchiveResponse,
 };
@@ -20,7 +21,6 @@ use super::failure;
 use crate::{
     progress::{Updates, with_progress},
     sources::Sources,
-    status::{count_phrase, count_text},
     to_status,
 };
 

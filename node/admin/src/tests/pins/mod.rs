@@ -7,10 +7,12 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 use weir_core::{ClusterId, Digest, NodeId, blob::put_bytes, clock::unix_now};
 use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RefRow, RemovePinsRequest};
-use weir_state::testing::commands::pin_refs;
 use weir_state::{
-    ClusterVersion, Command, Pin, RefKey, RefKind, Settings, consensus::Consensus,
-    refs::rows::pins_of_row, retention::UsageRow, testing::MemoryConsensus,
+    ClusterVersion, Command, Pin, RefKey, RefKind, Settings,
+    consensus::Consensus,
+    refs::rows::pins_of_row,
+    retention::UsageRow,
+    testing::{MemoryConsensus, commands::pin_refs},
 };
 
 use super::{Cluster, assert_rejected, member, refs::push};
@@ -326,7 +328,7 @@ async fn the_name_of_a_rule_reaches_the_metrics_escaped() {
         name: "a\x1b[2J\r\n\"b".into(),
         ..UsageRow::default()
     });
-    let text = crate::status::usage_text(&usage);
+    let text = weir_monitor::status::usage_text(&usage);
     let end = Command::EndPass {
         pass: 1,
         changed: 0,

@@ -2,8 +2,7 @@
 //! earlier release stored, and long lists of releases stay usable.
 
 use weir_reapi::inspect::testing::artifact_message;
-use weir_state::testing::commands::set_refs;
-use weir_state::{RefFlags, RefValue};
+use weir_state::{RefFlags, RefValue, testing::commands::set_refs};
 
 use super::*;
 

@@ -1,9 +1,10 @@
 //! Writes the cluster's configuration as a document for `weir apply`.
 
 use toml_edit::{DocumentMut, Item, Value};
-use weir_admin::{sources::upstreams::from_message, status::ClusterStatus};
+use weir_admin::sources::upstreams::from_message;
 use weir_auth::access::StoredRules;
 use weir_core::types::units::{duration_text, exact_bytes};
+use weir_monitor::status::ClusterStatus;
 use weir_proto::cluster::{
     GetAccessRequest, GetRetentionRequest, ListUpstreamsRequest, StatusRequest,
 };

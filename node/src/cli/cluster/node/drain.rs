@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::Args;
-use weir_admin::status::{ClusterStatus, NodeStatus};
+use weir_monitor::status::{ClusterStatus, NodeStatus};
 use weir_proto::cluster::DrainRequest;
 
 use crate::cli::{
@@ -174,7 +174,7 @@ fn waits_for(status: &ClusterStatus, node: &NodeStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weir_admin::status::{EpochStatus, RepairStatus};
+    use weir_monitor::status::{EpochStatus, RepairStatus};
 
     use super::*;
 

@@ -11,18 +11,18 @@ use clap::{
     Args, ValueEnum,
     builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
 };
-use weir_api::client_config::{
-    client::{
-        Auth, Client, DEFAULT_DIR, OtherServer, PROXY_PORT, PROXY_VARIABLE, Role, WORKSPACE_DIR,
-    },
-    tools::Tool,
-};
 use weir_auth::{
     access::{Access, Identity, Permission},
     tls::IssuedNames,
 };
 use weir_core::types::instance_name::{InstanceScope, is_unprintable};
 use weir_proto::cluster::GetAccessRequest;
+use weir_web::client_config::{
+    client::{
+        Auth, Client, DEFAULT_DIR, OtherServer, PROXY_PORT, PROXY_VARIABLE, Role, WORKSPACE_DIR,
+    },
+    tools::Tool,
+};
 
 use crate::cli::{
     NodeArgs, Output,

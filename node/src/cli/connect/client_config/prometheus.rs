@@ -5,10 +5,10 @@
 
 use anyhow::{bail, ensure};
 use serde_json::json;
-use weir_admin::status::ClusterStatus;
-use weir_api::client_config::client::Auth;
 use weir_auth::access::Permission;
+use weir_monitor::status::ClusterStatus;
 use weir_net::address::host_and_port;
+use weir_web::client_config::client::Auth;
 
 use super::ClientConfig;
 use crate::cli::{

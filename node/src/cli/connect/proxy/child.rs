@@ -14,7 +14,7 @@ use tokio::{
     process::{Child, Command},
     signal::unix::{self, SignalKind, signal},
 };
-use weir_api::client_config::client::PROXY_VARIABLE;
+use weir_web::client_config::client::PROXY_VARIABLE;
 
 use crate::cli::shared::terminal::note;
 

@@ -9,16 +9,16 @@ use std::{ffi::OsString, io, net::SocketAddr, path::PathBuf, sync::Arc, time::Du
 use anyhow::Context;
 use clap::Args;
 use tokio::time::timeout;
-use weir_api::client_config::{
-    client::{Client, PROXY_PORT, Role},
-    tools::Tool,
-};
 use weir_core::types::{
     instance_name::InstanceScope,
     units::{display::bytes_text, parse_bytes},
 };
 use weir_proxy::Traffic;
 use weir_server::listen::RunningServer;
+use weir_web::client_config::{
+    client::{Client, PROXY_PORT, Role},
+    tools::Tool,
+};
 
 use self::{
     child::Signals,

@@ -5,8 +5,8 @@ mod purge;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use weir_admin::status::count_text;
 use weir_core::types::units::display::time_text;
+use weir_monitor::status::count_text;
 use weir_proto::cluster::{
     LiftPurgesRequest, ListPurgesRequest, ListPurgesResponse, list_purges_response::Node,
 };

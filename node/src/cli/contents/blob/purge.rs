@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
-use weir_admin::status::{count_phrase, count_text};
+use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::{
     BlobHashes, PurgeBlobsRequest, PurgedChunks, RefRow, list_purges_response::Node,
     purge_blobs_response::Event, purged_chunks,

@@ -6,7 +6,6 @@ use std::{
     io::{self, Read},
 };
 
-use crate::cli::shared::errors::no_client_port;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
@@ -20,7 +19,11 @@ use weir_reapi::{
 };
 
 use super::{layout::BlobFile, totals::BlobTotals};
-use crate::cli::shared::{connection::address::Address, errors::RpcResult, terminal::note};
+use crate::cli::shared::{
+    connection::address::Address,
+    errors::{RpcResult, no_client_port},
+    terminal::note,
+};
 
 /// Maximum size in bytes of a blob that is uploaded in a batch. A batch is limited by
 /// [`GROUP_BYTES`] and [`GROUP_BLOBS`].

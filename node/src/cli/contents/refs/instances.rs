@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weir_admin::status::count_text;
 use weir_core::types::printable::printable;
+use weir_monitor::status::count_text;
 
 /// Maximum number of instances, and of keys per instance, that a warning names.
 const MAX_LISTED: usize = 5;

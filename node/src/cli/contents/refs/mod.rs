@@ -15,11 +15,9 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
-use weir_admin::{
-    guard::Consent,
-    status::{count_phrase, count_text},
-};
+use weir_admin::guard::Consent;
 use weir_core::clock::unix_now;
+use weir_monitor::status::{count_phrase, count_text};
 use weir_state::refs::rows::pins_of_row;
 
 use self::{

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
 use tonic::{Code, Status, Streaming};
-use weir_api::browse::catalog::Selector;
 use weir_core::{Digest, types::digest};
 use weir_proto::cluster::{
     FindArtifactsRequest, FindPreviousRequest, PeekBlobsRequest, ReadBlobsResponse,
     browse_client::BrowseClient,
 };
 use weir_reapi::inspect::{Artifact, Content, Error, Source, Target, closest::closest};
+use weir_web::browse::catalog::Selector;
 
 use crate::cli::{
     NodeArgs,

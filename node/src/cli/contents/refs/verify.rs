@@ -2,8 +2,8 @@
 
 use clap::Args;
 use serde_json::{Value, json};
-use weir_admin::status::{count_phrase, count_text};
 use weir_core::types::{printable::printable, units::display::bytes_text};
+use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::{RefRow, VerifiedRef, VerifyRefsRequest};
 use weir_state::refs::RefFlags;
 

@@ -5,14 +5,12 @@ mod verify;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use tonic::Streaming;
-use weir_admin::{
-    guard::Consent,
-    status::{ArchiveStatus, count_text},
-};
+use weir_admin::guard::Consent;
 use weir_core::types::{
     printable::printable,
     units::display::{bytes_text, duration_text, time_text},
 };
+use weir_monitor::status::{ArchiveStatus, count_text};
 use weir_proto::cluster::{ArchiveUpdate, RemoveArchiveRequest, SyncArchiveRequest};
 
 use crate::cli::{

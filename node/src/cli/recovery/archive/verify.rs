@@ -3,8 +3,8 @@
 use anyhow::ensure;
 use clap::Args;
 use serde_json::{Value, json};
-use weir_admin::status::{count_phrase, count_text};
 use weir_core::types::{printable::printable, units::display::bytes_text};
+use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::{VerifyArchiveRequest, VerifyArchiveResponse};
 
 use crate::cli::{

@@ -8,25 +8,24 @@ use std::{collections::BTreeSet, sync::Arc};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use weir_admin::status::share_text;
-use weir_cluster::raft::recovery::{self, LogEnd, Salvage};
-use weir_core::entropy;
-use weir_core::{ClusterId, NodeId, types::units::display::names_text};
+use weir_cluster::recovery::{self, LogEnd, Salvage};
+use weir_core::{ClusterId, NodeId, entropy, types::units::display::names_text};
+use weir_daemon::{
+    config::Config,
+    data_dir::{DataDir, Founding, Identity, Origin, Salvaged},
+};
+use weir_monitor::status::share_text;
 use weir_state::{
     ClusterState,
     placement::{failure_impact::slots_without, view::View},
 };
 
 use self::survey::Survey;
-use crate::{
-    cli::{
-        ConfigArgs, Output,
-        founding::empty_volume::start_hint,
-        say,
-        shared::{backups::age_text, removal::Preview, runner, terminal::note},
-    },
-    config::Config,
-    data_dir::{DataDir, Founding, Identity, Origin, Salvaged},
+use crate::cli::{
+    ConfigArgs, Output,
+    founding::empty_volume::start_hint,
+    say,
+    shared::{backups::age_text, removal::Preview, runner, terminal::note},
 };
 
 /// Maximum number of former clusters whose members a node recognizes.

@@ -9,15 +9,15 @@ use anyhow::{bail, ensure};
 use futures::future::join_all;
 use tokio::sync::watch;
 use weir_auth::tls::NodeTls;
-use weir_cluster::raft::{
+use weir_cluster::{
     Located, Reply, locate,
     recovery::{LogEnd, Salvage},
 };
 use weir_core::{NodeId, types::units::display::names_text};
+use weir_daemon::{config::Config, data_dir::DataDir};
 use weir_state::ClusterState;
 
 use super::names;
-use crate::{config::Config, data_dir::DataDir};
 
 pub(super) struct Survey {
     /// The other members that respond, each with its reported state if its release can report one.

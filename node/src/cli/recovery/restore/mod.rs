@@ -12,10 +12,10 @@ use futures::stream;
 use weir_admin::{
     guard::Consent,
     sources::{archive, upstreams},
-    status::count_text,
 };
 use weir_archive::backup_format::{BackupNode, Head, SavedRef};
 use weir_auth::access::AccessChanges;
+use weir_monitor::status::count_text;
 use weir_proto::cluster::{
     AddUpstreamRequest, GetRetentionRequest, ListPurgesRequest, Pin, RefRow, RelabelRequest, Rules,
     SavedValue, SetArchiveRequest, SettleRequest,
@@ -351,7 +351,7 @@ impl Restore {
         } in nodes
         {
             let known = status.nodes.iter().find(|node| node.id == *id);
-            let is_as_before = |node: &weir_admin::status::NodeStatus| {
+            let is_as_before = |node: &weir_monitor::status::NodeStatus| {
                 (&node.zone, &node.host, node.weight) == (zone, host, *weight)
             };
             match known {

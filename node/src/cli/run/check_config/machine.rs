@@ -7,7 +7,7 @@ use rustix::fs::Access;
 use rustls::{client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
 use weir_auth::tls::read_identity;
 
-use crate::{config::Config, data_dir::DataDir};
+use weir_daemon::{config::Config, data_dir::DataDir};
 
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let data = data_directory(&config.node.data).err();

@@ -10,22 +10,20 @@ use serde::Serialize;
 use serde_json::json;
 use weir_auth::{access::Access, tls};
 use weir_core::text_file;
+use weir_daemon::config::{Config, ConfigError};
 use weir_net::outbound::Outbound;
 use weir_replication::retention::rules::Rules;
 use weir_state::Settings;
 
-use crate::{
-    cli::{
-        ConfigArgs, Output, say, say_json,
-        shared::{
-            rules_file,
-            runner::Exit,
-            settings::{self, apply_setting},
-            terminal::note,
-            variables,
-        },
+use crate::cli::{
+    ConfigArgs, Output, say, say_json,
+    shared::{
+        rules_file,
+        runner::Exit,
+        settings::{self, apply_setting},
+        terminal::note,
+        variables,
     },
-    config::{Config, ConfigError},
 };
 
 /// Check a configuration file and print it with every default filled in

@@ -2,7 +2,7 @@
 
 use std::{fmt::Write, path::Path};
 
-use weir_admin::status::ClusterStatus;
+use weir_monitor::status::ClusterStatus;
 
 use super::layout::Layout;
 

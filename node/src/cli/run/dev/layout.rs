@@ -7,10 +7,11 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use weir_daemon::config::Config;
 use weir_store::Capacity;
 
 use super::Dev;
-use crate::{cli::NodeArgs, config::Config};
+use crate::cli::NodeArgs;
 
 pub(super) struct Layout {
     pub(super) dir: PathBuf,

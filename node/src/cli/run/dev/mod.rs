@@ -18,29 +18,28 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
-use weir_admin::status::ClusterStatus;
 use weir_auth::tls::ClusterCa;
 use weir_core::{
     NodeId,
     disk::{RealDisk, replace_file},
+    entropy,
+    types::printable::shell_word,
 };
-use weir_core::{entropy, types::printable::shell_word};
+use weir_daemon::data_dir::Founding;
+use weir_monitor::status::ClusterStatus;
 use weir_state::Settings;
 
 use self::{
     layout::{DevNode, Layout},
     processes::NodeProcesses,
 };
-use crate::{
-    cli::{
-        founding::{
-            self,
-            join::{self, JoinWait},
-        },
-        say,
-        shared::settings,
+use crate::cli::{
+    founding::{
+        self,
+        join::{self, JoinWait},
     },
-    data_dir::Founding,
+    say,
+    shared::settings,
 };
 
 /// Timeout for all nodes to become ready.

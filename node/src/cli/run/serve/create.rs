@@ -15,32 +15,31 @@ use weir_auth::{
     access::{Access, Identity},
     tls::ClusterCa,
 };
-use weir_core::NodeId;
-use weir_core::entropy;
+use weir_core::{NodeId, entropy};
+use weir_daemon::{
+    config::{Config, StartOptions},
+    data_dir::{DataDir, Founding},
+};
 use weir_server::listen::{Listener, PortSettings};
 use weir_state::Settings;
 
 use super::introduction::{TokenCreator, introduction};
-use crate::{
-    cli::{
-        founding::{
-            JoinSecretArgs,
-            empty_volume::{
-                self, has_node, how_to_found, how_to_join, is_bare_mount_point, wait_for_node,
-            },
-            first_rules::first_rules,
-            init,
-            join::{self, JoinWait, Rejected},
-            waiting::{POLL_INTERVAL, Waiting},
+use crate::cli::{
+    founding::{
+        JoinSecretArgs,
+        empty_volume::{
+            self, has_node, how_to_found, how_to_join, is_bare_mount_point, wait_for_node,
         },
-        say,
-        shared::{
-            settings::{self, apply_setting},
-            terminal::note,
-        },
+        first_rules::first_rules,
+        init,
+        join::{self, JoinWait, Rejected},
+        waiting::{POLL_INTERVAL, Waiting},
     },
-    config::{Config, StartOptions},
-    data_dir::{DataDir, Founding},
+    say,
+    shared::{
+        settings::{self, apply_setting},
+        terminal::note,
+    },
 };
 
 /// The pause after a rejected join, which doubles up to the maximum. A rejection may cost the cluster

@@ -6,14 +6,15 @@
 
 use std::{env, fs};
 
-use weir_api::client_config::{
+use weir_auth::access::Permission;
+use weir_core::types::printable::shell_word;
+use weir_daemon::config::Config;
+use weir_web::client_config::{
     buildstream_config,
     client::{Auth, Role},
 };
-use weir_auth::access::Permission;
-use weir_core::types::printable::shell_word;
 
-use crate::{cli::founding::missing_tls, config::Config};
+use crate::cli::founding::missing_tls;
 
 /// The command with which an operator creates the first token.
 pub(super) struct TokenCreator(String);

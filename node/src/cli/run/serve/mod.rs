@@ -8,17 +8,16 @@ use std::time::Duration;
 use anyhow::ensure;
 use clap::Args;
 use weir_core::types::{hasher::Backend, printable::printable};
+use weir_daemon::{
+    allocator, serve,
+    telemetry::{self, Telemetry},
+};
 
 use self::create::Create;
-use crate::{
-    allocator,
-    cli::{
-        ConfigArgs,
-        founding::waiting,
-        shared::{runner::Exit, variables},
-    },
-    serve,
-    telemetry::{self, Telemetry},
+use crate::cli::{
+    ConfigArgs,
+    founding::waiting,
+    shared::{runner::Exit, variables},
 };
 
 /// Maximum time to wait at exit for remaining blocking work, which may hang on a disk.

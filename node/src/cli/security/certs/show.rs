@@ -3,9 +3,9 @@
 use std::{collections::HashSet, path::Path};
 
 use anyhow::Context;
-use weir_admin::status::table;
 use weir_auth::tls::{CertificateNames, authority, certificate_expiry};
 use weir_core::{clock::seconds_until, types::units::display::duration_text};
+use weir_monitor::status::table;
 use weir_net::pem::{PemFile, read_certificates};
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 

@@ -8,16 +8,14 @@ use std::collections::BTreeSet;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use weir_admin::{
-    guard::Consent,
-    status::{table, time_text},
-};
+use weir_admin::guard::Consent;
 use weir_auth::access::{
     Access, Credential, Identity, Permission, Principal,
     edit::{self, Grant, TokenRule},
     new_token, token_hash,
 };
 use weir_core::types::printable::shell_word;
+use weir_monitor::status::{table, time_text};
 use weir_state::client_tokens::{ClientToken, TokenEdit};
 
 use super::{

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use anyhow::{Context, ensure};
 use futures::future::join_all;
 use tokio::time::timeout;
-use weir_admin::status::{ClusterStatus, NodeStatus};
+use weir_monitor::status::{ClusterStatus, NodeStatus};
 
 use super::{NodeArgs, Target, introduction};
 

@@ -6,8 +6,8 @@ mod shell;
 use std::process::Command;
 
 use clap::{Parser, ValueEnum};
-use weir_api::client_config::tools::Output;
 use weir_core::types::printable::shell_word;
+use weir_web::client_config::tools::Output;
 
 use super::*;
 

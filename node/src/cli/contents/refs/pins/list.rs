@@ -1,8 +1,8 @@
 //! `weir ref pins`: the pins by name.
 
 use futures::TryStreamExt;
-use weir_admin::status::table;
 use weir_core::types::units::display::bytes_text;
+use weir_monitor::status::table;
 use weir_proto::cluster::pins_client::PinsClient;
 
 use crate::cli::{

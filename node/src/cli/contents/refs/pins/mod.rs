@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use anyhow::{bail, ensure};
 use clap::Args;
 use futures::TryStreamExt;
-use weir_admin::status::{count_phrase, count_text};
 use weir_core::{
     clock::{seconds_until, unix_now},
     types::units::display::{duration_text, time_text},
 };
+use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::{AddPinRequest, NamedPin, RemovePinsRequest, pins_client::PinsClient};
 use weir_replication::retention::document::{is_forever, minutes_warning};
 use weir_state::refs::rows::pins_of_row;
