@@ -10,10 +10,10 @@ static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
     let all = [
         weir_archive::fuzzing::TARGETS,
         weir_auth::access::fuzzing::TARGETS,
-        weir_cluster::fuzzing::TARGETS,
+        weir_raft::fuzzing::TARGETS,
         weir_node::fuzzing::TARGETS,
-        weir_server::listen::fuzzing::TARGETS,
-        weir_service::downloads::fuzzing::TARGETS,
+        weir_listener::listen::fuzzing::TARGETS,
+        weir_cache::downloads::fuzzing::TARGETS,
     ];
     let target = all.into_iter().flatten().find(|(known, _)| *known == name);
     target

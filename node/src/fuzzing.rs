@@ -21,12 +21,8 @@ use tokio::{
 };
 use tonic::{Code, body::Body, service::Routes};
 use tower::ServiceExt;
-use weir_api::{
-    grpc::{find_missing_codec::FindMissingRequest, resource_name},
-    http::Usage,
-};
 use weir_auth::access::{Access, AccessSource, Identity, StoredRules};
-use weir_cluster::fuzzing::Damage;
+use weir_cache::compression::Decoder;
 use weir_core::{
     ClusterId, Digest, Error, NodeId,
     blob::{BlobStore, CheckedFrame, FRAME_BYTES, Frame, Verified, put_bytes},
@@ -38,22 +34,26 @@ use weir_daemon::{
     assemble::{ClientPort, ClientPortParts},
     config::Config,
 };
+use weir_listener::{
+    config::ApiConfig,
+    listen::{Port, caller::Connection},
+};
+use weir_metadata::{
+    Settings,
+    testing::{MemoryConsensus, member},
+};
 use weir_proto::reapi::FindMissingBlobsRequest;
+use weir_protocols::{
+    grpc::{find_missing_codec::FindMissingRequest, resource_name},
+    http::Usage,
+};
+use weir_raft::fuzzing::Damage;
 use weir_reapi::{
     digest,
     inspect::{Artifact, directory, log, yaml},
     tree,
 };
 use weir_replication::testing::action_cache;
-use weir_server::{
-    config::ApiConfig,
-    listen::{Port, caller::Connection},
-};
-use weir_service::compression::Decoder;
-use weir_state::{
-    Settings,
-    testing::{MemoryConsensus, member},
-};
 use weir_store::{Capacity, LocalStore, OpenError, StoreConfig, fsck};
 
 use crate::cli::{self, ClusterDocument};

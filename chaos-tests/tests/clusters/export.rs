@@ -21,6 +21,7 @@ use weir_chaos_tests::{
     },
 };
 use weir_core::{DigestFunction, Keyspace};
+use weir_metadata::refs::artifact_name;
 use weir_proto::{
     asset::{PushBlobRequest, push_client::PushClient},
     buildstream::v2::Artifact,
@@ -29,7 +30,6 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
-use weir_state::refs::artifact_name;
 
 /// Only a test that hangs reaches these timeouts.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -98,7 +98,7 @@ pub(crate) fn describe_nodes(runner: &Runner<Machines>) {
             "echo '--- status at port {port}'; timeout 20 weir status --tasks --node http://127.0.0.1:{port}\n"
         );
     }
-    script += "echo '--- events'; cd ..; grep -rE --include='*.log' '^20.* (WARN|ERROR|weir_cluster)' cache-* laptop |\n\
+    script += "echo '--- events'; cd ..; grep -rE --include='*.log' '^20.* (WARN|ERROR|weir_raft)' cache-* laptop |\n\
                sort -t : -k 2 | tail -n 100";
     match runner.run(LAPTOP, &script) {
         Ok(printed) => runner.trial.step(printed),

@@ -14,7 +14,7 @@
 //!
 //! Each task has its own loop, because tasks are woken by different events: a timer, a change of
 //! the agreed state, a queue or a signal. Regular work that only the leader does shares
-//! `weir_state::leader_loop`. The task list is global to the process, which runs one node.
+//! `weir_metadata::leader_loop`. The task list is global to the process, which runs one node.
 
 use std::{
     fmt::Display,

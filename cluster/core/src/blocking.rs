@@ -1,7 +1,7 @@
 //! Runs blocking work such as hashing, disk I/O and slow drops on other threads, so that it does
 //! not delay requests.
 //!
-//! In a simulation (see `weir_cluster::simulation`) all such work runs inline, so that a run
+//! In a simulation (see `weir_raft::simulation`) all such work runs inline, so that a run
 //! depends only on its seed.
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]

@@ -1,7 +1,7 @@
 //! Random numbers for everything outside the policy code, which takes a seeded
 //! generator as a parameter.
 //!
-//! In a simulation (see `weir_cluster::simulation`), everything on the thread shares one seeded
+//! In a simulation (see `weir_raft::simulation`), everything on the thread shares one seeded
 //! generator, so that a run depends only on its seed.
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]

@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_core::clock::WallClock;
-use weir_state::ClusterTime;
+use weir_metadata::ClusterTime;
 
 /// Maximum difference from another node's clock, in seconds, at which the local clock is used
 /// instead. Remote readings are rounded and delayed, so a correct local clock is more precise.

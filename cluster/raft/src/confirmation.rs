@@ -1,4 +1,4 @@
-//! Renews this node's [confirmation](weir_state::freshness), and waits out those of other nodes.
+//! Renews this node's [confirmation](weir_metadata::freshness), and waits out those of other nodes.
 //!
 //! A change is in force on a node that has applied it, and on one whose confirmation has expired
 //! since. Only a barrier that began before the change can confirm a state without it, so nobody has
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 use weir_core::{Error, NodeId, types::units::display::names_text};
-use weir_state::{ReadMode, consensus::Consensus, freshness::LIFETIME};
+use weir_metadata::{ReadMode, consensus::Consensus, freshness::LIFETIME};
 
 use crate::{
     Raft,

@@ -21,15 +21,15 @@ use tokio::{
 };
 use tracing::{Instrument, Span};
 use weir_core::{ClusterId, Error, NodeId, blocking, entropy, types::error::QuorumError};
-use weir_proto::cluster::raft_server::RaftServer;
-use weir_replication::peer::identity::RemovalNotice;
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Ref, RefKey, RequestId, Response,
     consensus::{Consensus, Roles},
     freshness::Freshness,
     history::Author,
     records::{Record, RecordKey},
 };
+use weir_proto::cluster::raft_server::RaftServer;
+use weir_replication::peer::identity::RemovalNotice;
 
 use crate::{
     Raft,

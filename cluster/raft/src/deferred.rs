@@ -11,14 +11,14 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use tokio::{sync::watch, time::timeout};
 use weir_core::{Error, NodeId};
-use weir_proto::cluster::raft_server::RaftServer;
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Ref, RefKey, Response,
     consensus::{Consensus, Roles},
     freshness::Freshness,
     membership::{CheckIn, Start},
     records::{Record, RecordKey},
 };
+use weir_proto::cluster::raft_server::RaftServer;
 
 use crate::{
     consensus::RaftConsensus,

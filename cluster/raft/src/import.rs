@@ -17,7 +17,7 @@ use openraft::{
 };
 use weir_core::disk::Disk;
 use weir_journal::{Journal, JournalConfig, JournalError, Replay, dry_run::DryRun};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Ref, RefKey, RequestId,
     records::{Row, RowKey},
 };

@@ -1,4 +1,4 @@
-//! Implementation of [`Consensus`](weir_state::consensus::Consensus) with openraft. No other crate
+//! Implementation of [`Consensus`](weir_metadata::consensus::Consensus) with openraft. No other crate
 //! uses that one.
 //!
 //! ```text

@@ -16,11 +16,11 @@ use tokio::{
     sync::{Semaphore, mpsc},
 };
 use weir_core::{ClusterId, Error, NodeId, background, clock::WallClock, disk::Disk, task::spawn};
-use weir_replication::peer::{dial::Dial, identity::RemovalNotice};
-use weir_state::{
+use weir_metadata::{
     ClusterVersion, Command, Member, Response, Settings,
     consensus::{Consensus, RemovedRefsSink},
 };
+use weir_replication::peer::{dial::Dial, identity::RemovalNotice};
 
 use crate::{
     Divergence, LogStore, Raft,

@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, io, mem, sync::Arc};
 
 use bytes::Buf;
 use serde::{Deserialize, Serialize};
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     client_tokens::{Checklist, ClientToken, ClientTokens},
 };
@@ -169,7 +169,7 @@ fn edit<K: Ord, V>(map: &mut BTreeMap<K, V>, edits: Edits<K, V>) {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use weir_state::{ClusterVersion, testing::states::state_of};
+    use weir_metadata::{ClusterVersion, testing::states::state_of};
 
     use super::*;
 

@@ -9,7 +9,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use weir_state::{Command, Response, command::RequestId};
+use weir_metadata::{Command, Response, command::RequestId};
 
 /// A command with a request id, which ensures that it is applied only once even if it is resent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

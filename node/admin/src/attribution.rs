@@ -22,8 +22,8 @@ use weir_core::{
     Error,
     task::{REQUESTER, Requester},
 };
-use weir_server::listen::{Port, caller::Connection};
-use weir_state::{
+use weir_listener::listen::{Port, caller::Connection};
+use weir_metadata::{
     Command,
     consensus::{Consensus, cluster_now},
     history::Author,
@@ -40,7 +40,7 @@ const JOINING_NODE: &str = "join-token";
 pub(crate) async fn propose(
     consensus: &dyn Consensus,
     mut command: Command,
-) -> Result<weir_state::Response, Error> {
+) -> Result<weir_metadata::Response, Error> {
     if command.withdraws() {
         let _ = REQUESTER.try_with(|it| it.has_withdrawn.store(true, Relaxed));
     }

@@ -9,16 +9,16 @@ use futures::{
 };
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, service::interceptor::InterceptedService};
-use weir_api::grpc::{arguments::connection, with_permit};
 use weir_core::{Digest, types::digest};
+use weir_listener::listen::admission::Limits;
+use weir_metadata::{RefKind, refs::artifact_name::ArtifactName};
 use weir_proto::cluster::{
     FindArtifactsRequest, FindArtifactsResponse, FindPreviousRequest, FoundArtifact,
     PeekBlobsRequest, PreviousValue, ReadBlobsResponse,
     browse_server::{Browse, BrowseServer},
 };
+use weir_protocols::grpc::{arguments::connection, with_permit};
 use weir_reapi::inspect::{self, BATCH_BLOBS, BATCH_BYTES, Source, Target};
-use weir_server::listen::admission::Limits;
-use weir_state::{RefKind, refs::artifact_name::ArtifactName};
 use weir_web::browse::{Browser, Instance, catalog::Selector};
 
 use crate::{Admit, service::reject_web_pages, to_status};

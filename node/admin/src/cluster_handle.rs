@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tonic::Status;
 use weir_core::{ClusterId, NodeId};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Ref, RefKey, Response,
     consensus::{Consensus, cluster_now},
     history::Description,

@@ -16,7 +16,7 @@ use http::HeaderMap;
 use http_body_util::{BodyStream, StreamBody};
 use tonic::Status;
 use weir_core::task::REQUESTER;
-use weir_state::consensus::Consensus;
+use weir_metadata::consensus::Consensus;
 
 /// Middleware for the gRPC services of the admin port, inside [`Attributed`](crate::attribution::Attributed).
 pub(crate) async fn wait_for_nodes(

@@ -43,10 +43,15 @@ use tonic::{
     service::{Routes, interceptor::InterceptedService},
 };
 use tower::layer::layer_fn;
-use weir_api::grpc::add_admitted;
 use weir_archive::Archive;
 use weir_auth::{access::AccessSource, tls::NodeCa};
+use weir_cache::{
+    grpc_status::from_error, publish::Publisher, read_through::Transfers, refs::RefFinder,
+    removals::RemovalLog, result_finder::ResultFinder,
+};
 use weir_core::{ClusterId, Error, NodeId, background, disk::Disk, report::Report};
+use weir_listener::{listen::admission::Limits, readiness::Readiness, telemetry::metrics::Metrics};
+use weir_metadata::{consensus::Consensus, placement::view::View};
 use weir_monitor::{
     Monitor, build_logs::BuildLogsService, history::History, links::Links, member_reports::Poller,
     status::ClusterStatus, tracker::Tracker,
@@ -55,6 +60,7 @@ use weir_proto::cluster::{
     admin_server::AdminServer, backups_server::BackupsServer, build_logs_server::BuildLogsServer,
     ca_rotation_server::CaRotationServer, history_server::HistoryServer, pins_server::PinsServer,
 };
+use weir_protocols::grpc::add_admitted;
 use weir_replication::{
     chunking::purge::ChunkPurger,
     peer::{
@@ -63,12 +69,6 @@ use weir_replication::{
     },
     retention::RetentionAdmin,
 };
-use weir_server::{listen::admission::Limits, readiness::Readiness, telemetry::metrics::Metrics};
-use weir_service::{
-    grpc_status::from_error, publish::Publisher, read_through::Transfers, refs::RefFinder,
-    removals::RemovalLog, result_finder::ResultFinder,
-};
-use weir_state::{consensus::Consensus, placement::view::View};
 use weir_upstream::UpstreamClients;
 use weir_web::browse::builds::BuildLogs;
 
@@ -323,7 +323,7 @@ impl Admin {
     /// Starts the task that erases the parts in which clients upload purged blobs again.
     pub fn erase_returned_parts(
         &self,
-        returned: tokio::sync::mpsc::Receiver<weir_service::parts::Returned>,
+        returned: tokio::sync::mpsc::Receiver<weir_cache::parts::Returned>,
     ) {
         let search = self.purges.chunk_search();
         background::spawn("purge-returned-parts", |task| {

@@ -10,11 +10,11 @@ use axum::{
     response::{IntoResponse, Response as AxumResponse},
     routing::get,
 };
-use weir_api::http::error_status::Rejection;
 use weir_auth::access::Permission;
+use weir_listener::{listen::caller::Connection, readiness::VERSION_HEADER};
+use weir_metadata::ClusterVersion;
 use weir_monitor::{metrics, status::ClusterStatus};
-use weir_server::{listen::caller::Connection, readiness::VERSION_HEADER};
-use weir_state::ClusterVersion;
+use weir_protocols::http::error_status::Rejection;
 
 use crate::{Admin, dashboard};
 

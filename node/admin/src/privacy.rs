@@ -3,9 +3,9 @@
 use toml::{Table, Value};
 use weir_auth::access::{AnonymousAccess, Permission};
 use weir_core::types::printable::printable;
+use weir_listener::listen::caller::Connection;
 use weir_monitor::{rule_faults, status::ClusterStatus};
 use weir_proto::cluster::NamedPin;
-use weir_server::listen::caller::Connection;
 
 use crate::Admin;
 

@@ -16,10 +16,10 @@ use axum::{
 use http::{StatusCode, request::Parts};
 use serde::Serialize;
 use tonic::{Status, service::Routes};
-use weir_api::http::{Figures, UsageSource, error_status::Rejection};
 use weir_auth::access::Permission;
+use weir_listener::{listen::caller::Connection, telemetry::requests::is_grpc};
 use weir_monitor::status::ClusterStatus;
-use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
+use weir_protocols::http::{Figures, UsageSource, error_status::Rejection};
 use weir_web::ui::session;
 
 use crate::Admin;

@@ -5,12 +5,9 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::{Stream, TryFutureExt, TryStreamExt, stream};
 use tonic::Status;
 use weir_auth::access::Access;
+use weir_cache::result_finder::{Finding, ResultFinder, find_with_fallback};
 use weir_core::{BlobHash, DigestFunction, Error, NodeId, types::key::ActionKey};
-use weir_proto::cluster::{
-    ActionRecord, ExplainResultRequest, ExplainResultResponse, ResultFilter, ResultRow,
-};
-use weir_service::result_finder::{Finding, ResultFinder, find_with_fallback};
-use weir_state::{
+use weir_metadata::{
     Command,
     action_records::{
         ResultEvent,
@@ -18,6 +15,9 @@ use weir_state::{
         written,
     },
     identity::displayed,
+};
+use weir_proto::cluster::{
+    ActionRecord, ExplainResultRequest, ExplainResultResponse, ResultFilter, ResultRow,
 };
 
 use crate::{cluster_handle::ClusterHandle, to_status};

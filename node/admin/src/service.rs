@@ -6,8 +6,8 @@ use futures::{StreamExt, TryStreamExt, future::ready, stream};
 use http::header::ORIGIN;
 use serde::Serialize;
 use tonic::{Request, Response, Status, Streaming};
-use weir_api::grpc::arguments::connection;
 use weir_auth::{access::Permission, tls::IssuedNames};
+use weir_listener::{listen::caller::Connection, telemetry::requests::is_grpc};
 use weir_proto::cluster::{
     AddUpstreamRequest, ApplyRequest, ApplyResponse, ArchiveUpdate, ChangeResponse,
     CreateJoinTokenRequest, CreateJoinTokenResponse, DiagnosticsRequest, DiagnosticsResponse,
@@ -23,7 +23,7 @@ use weir_proto::cluster::{
     SyncArchiveRequest, VerifyArchiveRequest, VerifyArchiveResponse, VerifyRefsRequest,
     VerifyRefsResponse, admin_server::Admin as AdminApi,
 };
-use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
+use weir_protocols::grpc::arguments::connection;
 
 use crate::{
     Admin, caveats,

@@ -6,7 +6,7 @@ use std::{collections::HashSet, mem, sync::Arc, time::Duration};
 use anyhow::Context;
 use tokio::time::Instant;
 use weir_core::{Digest, background::Task, throttle::DutyCycle};
-use weir_state::{
+use weir_metadata::{
     Command,
     archive::{self, ArchiveProgress, ArchiveStep, NO_ARCHIVE},
     leader_loop::{LeaderLoop, Turn},

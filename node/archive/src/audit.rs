@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 use anyhow::Context;
 use tokio::time::Instant;
 use weir_core::background::Task;
-use weir_state::{
+use weir_metadata::{
     archive::{
         NO_ARCHIVE,
         signing::{MAX_NAMED_BACKUPS, Signing, Trust},

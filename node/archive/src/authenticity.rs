@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use weir_core::types::printable::printable;
-use weir_state::archive::{
+use weir_metadata::archive::{
     Archive,
     signing::{Fingerprint, Trust},
 };

@@ -12,12 +12,12 @@ use futures::{
     stream::{self, BoxStream},
 };
 use tokio::time::Instant;
+use weir_cache::sources::{SourceError, SourceStream};
 use weir_core::{
     Digest,
     blob::{SMALL_BLOB_BYTES, batches_by_size},
 };
-use weir_service::sources::{SourceError, SourceStream};
-use weir_state::archive::PackId;
+use weir_metadata::archive::PackId;
 
 use super::{
     bucket::{Bucket, BucketError, Tag},

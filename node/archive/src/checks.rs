@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use weir_core::{Digest, clock::unix_now};
-use weir_state::archive::PackId;
+use weir_metadata::archive::PackId;
 
 use super::{bucket::Tag, pack::Entry};
 

@@ -4,7 +4,7 @@
 //! so a grace period begins at the later of the two times, and ends by the earlier.
 
 use weir_core::clock::unix_now;
-use weir_state::consensus::cluster_now;
+use weir_metadata::consensus::cluster_now;
 
 use crate::{Archive, bucket::Bucket};
 

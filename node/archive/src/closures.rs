@@ -5,18 +5,18 @@ use std::collections::HashSet;
 
 use bytes::BytesMut;
 use futures::TryStreamExt;
+use weir_cache::sources::SourceError;
 use weir_core::{
     Digest, Error,
     blob::{ClusterBlobs, SMALL_BLOB_BYTES, Verified, put_blob},
 };
+use weir_metadata::{
+    Ref, RefKey, RefKind,
+    refs::{closure, manifest::ArtifactParts},
+};
 use weir_reapi::{
     artifact::{Format, References, in_parts},
     tree::{self, BatchLimits, Frontier},
-};
-use weir_service::sources::SourceError;
-use weir_state::{
-    Ref, RefKey, RefKind,
-    refs::{closure, manifest::ArtifactParts},
 };
 
 use super::{Archive, catalog::Catalog, writer::combine_errors};

@@ -10,12 +10,12 @@
 use std::collections::{BTreeMap, HashSet};
 
 use anyhow::Context;
-use weir_replication::retention::report_damage;
-use weir_state::{
+use weir_metadata::{
     Command,
     archive::{ArchiveProgress, ArchiveStep, MAX_RETIRED_PACKS, NO_ARCHIVE, PackId},
     damage::Damage,
 };
+use weir_replication::retention::report_damage;
 
 use super::{
     backups,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use weir_core::Error;
-use weir_state::{
+use weir_metadata::{
     Pin, PinId, Ref, RefFlags,
     consensus::Consensus,
     records::{Record, RecordKey},

@@ -5,7 +5,7 @@ use std::io::Write;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use weir_core::{Digest, testing::fuzzing::Target, types::digest::hex};
-use weir_state::archive::PackId;
+use weir_metadata::archive::PackId;
 
 use crate::{
     backup_format::{Head, SavedRef, VERSION, Verified, Writer, scan},

@@ -15,7 +15,7 @@ use weir_core::{
     task::spawn_blocking,
     types::printable::{printable, shell_word},
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState, RefFlags, RefKey,
     archive::{ArchiveConfig, ArchiveId, ArchiveProgress},
     blocks,

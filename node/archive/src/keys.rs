@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use weir_core::task::REQUESTER;
-use weir_state::{
+use weir_metadata::{
     Command,
     archive::{
         ArchiveStep, NO_ARCHIVE,

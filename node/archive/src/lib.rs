@@ -63,12 +63,12 @@ mod writer;
 use std::{sync::Arc, time::Duration};
 
 use weir_core::{NodeId, background, blob::ClusterBlobs, disk::Disk, memory::MemoryShares};
+use weir_metadata::{ClusterState, Ref, RefKey, consensus::Consensus, leader_loop::LeaderJob};
 use weir_replication::retention::RetentionAdmin;
-use weir_state::{ClusterState, Ref, RefKey, consensus::Consensus, leader_loop::LeaderJob};
 
 pub(crate) use self::reader::ArchiveReader;
 pub use self::{probe::CANNOT_WRITE_BACKUPS, queries::Snapshot};
-use weir_server::spool::Spool;
+use weir_listener::spool::Spool;
 
 /// Target size of a pack. Packs are smaller if memory is limited.
 const PACK_BYTES: u64 = 64 << 20;

@@ -5,7 +5,7 @@
 use std::{collections::HashSet, sync::Arc};
 
 use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
-use weir_state::{ClusterState, archive::PackId};
+use weir_metadata::{ClusterState, archive::PackId};
 
 use super::{index::Index, pack::Table};
 

@@ -3,9 +3,9 @@
 use std::{collections::HashSet, sync::Arc};
 
 use anyhow::Context;
+use weir_cache::sources::SourceError;
 use weir_core::memory;
-use weir_service::sources::SourceError;
-use weir_state::{Command, Ref, RefKey};
+use weir_metadata::{Command, Ref, RefKey};
 
 use super::{
     backups::{self, ArchivedRef, Backup},

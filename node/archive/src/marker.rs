@@ -12,7 +12,7 @@ use weir_core::{
     ClusterId,
     types::printable::{printable, shell_word},
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     archive::{ArchiveConfig, ArchiveId},
 };

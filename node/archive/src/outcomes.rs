@@ -3,13 +3,13 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use weir_cache::sources::BlobSource;
 use weir_core::Digest;
+use weir_metadata::{Ref, RefFlags, RefKey, refs::artifact_name::ArtifactName};
 use weir_reapi::{
     artifact::SOURCE_PREFIX,
     inspect::{Build, Content, Error, Part, Source},
 };
-use weir_service::sources::BlobSource;
-use weir_state::{Ref, RefFlags, RefKey, refs::artifact_name::ArtifactName};
 
 use crate::Archive;
 

@@ -20,7 +20,7 @@ use weir_core::{
     blob::{Frame, SMALL_BLOB_BYTES, Verified},
     types::digest::{NAME_BYTES, PACKED_BYTES},
 };
-use weir_state::archive::PackId;
+use weir_metadata::archive::PackId;
 
 use super::bucket::Object;
 

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future::join_all, stream};
 use tokio::time::sleep;
 use weir_core::background::Task;
+use weir_metadata::{ClusterState, archive::ArchiveConfig};
 use weir_net::retry::Backoff;
-use weir_state::{ClusterState, archive::ArchiveConfig};
 
 use crate::{
     Archive, backups,

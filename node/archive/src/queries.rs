@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use futures::TryStreamExt;
+use weir_cache::sources::SourceError;
 use weir_core::Digest;
-use weir_service::sources::SourceError;
-use weir_state::{ContentHash, archive::PackId};
+use weir_metadata::{ContentHash, archive::PackId};
 
 use super::{Archive, catalog::Catalog};
 

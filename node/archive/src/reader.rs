@@ -13,9 +13,9 @@ use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout},
 };
+use weir_cache::sources::{BlobSource, SourceError, SourceStream};
 use weir_core::{Digest, background::Task, blob::SMALL_BLOB_BYTES};
-use weir_service::sources::{BlobSource, SourceError, SourceStream};
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     archive::{BucketConfig, NO_ARCHIVE},
 };

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{bail, ensure};
 use tokio::time::Instant;
 use weir_core::{Digest, types::printable::printable};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Ref, RefKey, Response,
     archive::{ArchiveConfig, ArchiveProgress, ArchiveStep, MAX_ERROR_BYTES, PackId},
 };

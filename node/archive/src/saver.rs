@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use anyhow::{Context, ensure};
 use tokio::time::Instant;
 use weir_core::{background::Task, throttle::DutyCycle};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, RefKey,
     archive::{ArchiveConfig, ArchiveStep, BackupId, NO_ARCHIVE, signing::Fingerprint},
     leader_loop::{LeaderLoop, Turn},

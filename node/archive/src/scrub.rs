@@ -7,7 +7,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use weir_core::background::Task;
-use weir_state::{
+use weir_metadata::{
     Command,
     archive::{ArchiveStep, DEFAULT_SCRUB_BYTES, PackId, ScrubPosition},
     leader_loop::{LeaderLoop, Turn},

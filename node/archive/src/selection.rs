@@ -7,11 +7,11 @@
 use std::{collections::HashSet, sync::Arc};
 
 use weir_core::{Digest, Error};
+use weir_metadata::{ClusterState, Ref, RefKey};
 use weir_replication::retention::{
     RulesSource,
     rules::{Kept, Rules},
 };
-use weir_state::{ClusterState, Ref, RefKey};
 
 use super::Archive;
 

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use weir_core::Digest;
-use weir_state::{Ref, RefKey, archive::PackId};
+use weir_metadata::{Ref, RefKey, archive::PackId};
 
 use super::{
     Archive,

@@ -12,13 +12,13 @@ use std::{
 use anyhow::ensure;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt};
+use weir_cache::sources::{SourceError, SourceStream};
 use weir_core::{
     Digest, Error,
     blob::{ClusterBlobs, SMALL_BLOB_BYTES, Stage, Verified, batches_by_size},
 };
+use weir_metadata::{ClusterState, archive::PackId};
 use weir_replication::chunking::chunk_lengths;
-use weir_service::sources::{SourceError, SourceStream};
-use weir_state::{ClusterState, archive::PackId};
 
 use super::{
     Archive,

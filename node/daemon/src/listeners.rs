@@ -6,8 +6,8 @@ use futures::future::try_join_all;
 use tracing::{info, warn};
 use weir_auth::tls::Tls;
 use weir_core::{disk::open_files::OpenFiles, shortage::Resource};
+use weir_listener::listen::{ConnectionLimits, Listener, PortSettings};
 use weir_net::http2::WindowBudget;
-use weir_server::listen::{ConnectionLimits, Listener, PortSettings};
 
 use crate::{config::Config, data_dir::DataDir};
 

@@ -30,11 +30,11 @@ use weir_core::{
     task::spawn,
     types::{hasher::Backend, units::display::bytes_text},
 };
-use weir_net::outbound::Outbound;
-use weir_server::{
+use weir_listener::{
     listen::RunningServer,
     telemetry::requests::{Callers, RequestLayer},
 };
+use weir_net::outbound::Outbound;
 
 use crate::{
     assemble::Node,

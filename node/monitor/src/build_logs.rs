@@ -10,13 +10,13 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use weir_core::{NodeId, background::Task, clock::system_now, task::spawn};
+use weir_listener::build_log::BuildLog;
 use weir_proto::cluster::{
     BuildQuery, BuildRecords, BuildStarts, BuildStartsNoted,
     build_logs_client::BuildLogsClient,
     build_logs_server::{self, BuildLogsServer},
 };
 use weir_replication::peer::{dial::Channel, identity};
-use weir_server::build_log::BuildLog;
 use weir_web::browse::builds::{BuildLogs, Gathered};
 
 use crate::Monitor;

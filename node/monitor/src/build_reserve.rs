@@ -1,7 +1,7 @@
 //! The limit that the setting `build_reserve` puts on retained blobs
 //! (docs/design/retention.md#the-build-reserve).
 
-use weir_state::placement::degraded::Degraded;
+use weir_metadata::placement::degraded::Degraded;
 
 use super::{Monitor, member_reports::MemberReports};
 use crate::status::{bytes_text, count_phrase};

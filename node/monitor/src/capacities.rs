@@ -12,7 +12,7 @@ use weir_core::{
     report::Report,
     types::units::display::{bytes_text, names_text},
 };
-use weir_state::placement::{Placement, degraded::Degraded, failure_impact::last_copies};
+use weir_metadata::placement::{Placement, degraded::Degraded, failure_impact::last_copies};
 
 use crate::member_reports::MemberReports;
 

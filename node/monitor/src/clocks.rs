@@ -2,7 +2,7 @@
 //! one that serves the request.
 
 use weir_core::{clock::unix_now, report::Report, types::units::display::duration_text};
-use weir_state::placement::degraded::Degraded;
+use weir_metadata::placement::degraded::Degraded;
 
 use crate::member_reports::MemberReports;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weir_core::{NodeId, Slot, report::Report, types::ids::SLOTS};
-use weir_state::placement::Placement;
+use weir_metadata::placement::Placement;
 
 use crate::{member_reports::MemberReports, status::SlotCopies};
 

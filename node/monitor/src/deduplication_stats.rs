@@ -14,8 +14,8 @@ use weir_core::{
     report::{Census, Report},
     throttle::{DutyCycle, Pacer},
 };
+use weir_metadata::leader_loop::{LeaderLoop, Turn};
 use weir_replication::retention::RulesSource;
-use weir_state::leader_loop::{LeaderLoop, Turn};
 
 use crate::Monitor;
 

@@ -11,7 +11,7 @@ use weir_core::{
         units::display::{bytes_text, duration_text, names_text},
     },
 };
-use weir_state::{
+use weir_metadata::{
     MemberStatus,
     placement::degraded::{Degraded, MOVING},
 };
@@ -267,7 +267,7 @@ fn until_moved(reports: &MemberReports) -> String {
 fn node_down(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let why = reports.by_node.get(&id)?.as_ref().err()?;
     let member = reports.members().get(&id)?;
-    let owns_in = |placement: &weir_state::placement::Placement| placement.contains(id);
+    let owns_in = |placement: &weir_metadata::placement::Placement| placement.contains(id);
     let needed = reports.view.placements().iter().any(|p| owns_in(p));
     // A member that has never owned blobs, such as one before its first start, does not reduce
     // redundancy.

@@ -11,16 +11,16 @@ use std::{
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use weir_auth::access::Access;
+use weir_cache::{
+    grpc_status::from_error,
+    refs::visibility::{Hidden, Viewpoint},
+};
 use weir_core::{
     background::Task,
     throttle::{DutyCycle, Pacer},
     types::printable::printable,
 };
-use weir_service::{
-    grpc_status::from_error,
-    refs::visibility::{Hidden, Viewpoint},
-};
-use weir_state::{ClusterState, damage::MAX_DAMAGED_REFS, placement::degraded::Degraded};
+use weir_metadata::{ClusterState, damage::MAX_DAMAGED_REFS, placement::degraded::Degraded};
 
 use super::Monitor;
 use crate::status::DamagedRef;

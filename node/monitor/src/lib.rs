@@ -40,12 +40,12 @@ use weir_core::{
     report::Report,
     task::{spawn, spawn_blocking},
 };
-use weir_replication::{peer::server::ReportSource, retention::RetentionAdmin};
-use weir_server::telemetry::metrics::Metrics;
-use weir_state::{
+use weir_listener::telemetry::metrics::Metrics;
+use weir_metadata::{
     consensus::{Consensus, cluster_now},
     leader_loop::LeaderJob,
 };
+use weir_replication::{peer::server::ReportSource, retention::RetentionAdmin};
 use weir_upstream::UpstreamClients;
 
 use self::{

@@ -10,7 +10,7 @@ use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use weir_core::{Error, NodeId, types::units::display::names_text};
-use weir_state::placement::degraded::Degraded;
+use weir_metadata::placement::degraded::Degraded;
 
 use crate::{
     Monitor,

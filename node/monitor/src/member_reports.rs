@@ -8,12 +8,12 @@ use weir_core::{
     Error, NodeId,
     report::{CompressionRatio, Report, VolumeState},
 };
-use weir_replication::peer::{Peers, server::ReportSource};
-use weir_state::{
+use weir_metadata::{
     Member,
     consensus::{Consensus, Roles},
     placement::view::View,
 };
+use weir_replication::peer::{Peers, server::ReportSource};
 
 /// Timeout for a member's report. A member that exceeds it counts as down.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(2);

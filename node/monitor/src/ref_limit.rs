@@ -4,9 +4,9 @@
 //! their removal could be applied. A ref takes twice its size on disk, and five times while a
 //! snapshot replaces the previous one.
 
+use weir_cache::publish::PushLimits;
 use weir_core::types::units::display::bytes_text;
-use weir_service::publish::PushLimits;
-use weir_state::placement::degraded::Degraded;
+use weir_metadata::placement::degraded::Degraded;
 
 use super::{Monitor, member_reports::MemberReports};
 

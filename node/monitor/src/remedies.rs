@@ -1,7 +1,7 @@
 //! What an operator can do about each kind of degradation.
 
 use weir_core::report::VolumeState;
-use weir_state::placement::degraded::{Degraded, MOVING};
+use weir_metadata::placement::degraded::{Degraded, MOVING};
 
 use crate::member_reports::MemberReports;
 

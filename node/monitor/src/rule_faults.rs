@@ -2,8 +2,8 @@
 
 use parking_lot::Mutex;
 use weir_auth::access::{Access, Fault};
+use weir_metadata::{ClusterState, Document, placement::degraded::Degraded};
 use weir_replication::retention::rules::Rules;
-use weir_state::{ClusterState, Document, placement::degraded::Degraded};
 
 use super::member_reports::MemberReports;
 

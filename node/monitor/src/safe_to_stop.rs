@@ -10,7 +10,7 @@ use weir_core::{
     NodeId,
     report::{Report, VolumeState},
 };
-use weir_state::placement::failure_impact::{last_copies, serves_records};
+use weir_metadata::placement::failure_impact::{last_copies, serves_records};
 
 use crate::{
     capacities::OwnerCapacities, clocks, copies, member_reports::MemberReports, status::NodeLoss,

@@ -8,7 +8,7 @@ use weir_core::{
     report::{Report, Traffic, VolumeReport, VolumeState},
     types::units::display::time_text,
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState, Member, MemberStatus,
     damage::MAX_DAMAGED_REFS,
     placement::{

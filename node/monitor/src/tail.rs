@@ -2,9 +2,9 @@
 
 use futures::{Stream, StreamExt, future::ready};
 use tokio_stream::wrappers::{BroadcastStream, errors::BroadcastStreamRecvError};
+use weir_listener::telemetry::request_names::is_success;
+use weir_metadata::refs::is_within;
 use weir_proto::cluster::{RequestFilter, RequestRow};
-use weir_server::telemetry::request_names::is_success;
-use weir_state::refs::is_within;
 
 use crate::Monitor;
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use parking_lot::Mutex;
-use weir_state::placement::degraded::Degraded;
+use weir_metadata::placement::degraded::Degraded;
 
 use super::{build_reserve::Waiting, hidden_pins::HiddenPins};
 use crate::status::{DegradedGuarantee, guarantee_name};

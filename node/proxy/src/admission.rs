@@ -2,9 +2,9 @@
 
 use http::{HeaderValue, header, request::Parts, uri::Authority};
 use percent_encoding::percent_decode_str;
-use weir_api::http::is_cache_path;
+use weir_listener::telemetry::requests::is_grpc;
 use weir_net::address::is_loopback;
-use weir_server::telemetry::requests::is_grpc;
+use weir_protocols::http::is_cache_path;
 
 /// The gRPC packages that build tools use. Weir's own package has the calls for operators.
 const PACKAGES: [&str; 6] = [

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use tonic::Status;
+use weir_cache::compression::compress_piece;
 use weir_core::{
     blob::{MIN_COMPRESSED_BYTES, may_shrink},
     blocking,
 };
 use weir_proto::reapi::compressor::Value as Compressor;
-use weir_service::compression::compress_piece;
 
 /// Compresses a blob, unless that would not make it smaller. Blocks.
 pub(crate) fn smallest_form(plain: Bytes) -> (Bytes, Compressor) {

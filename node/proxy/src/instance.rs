@@ -11,9 +11,9 @@ use std::{
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use tokio::{sync::OnceCell, time::Instant};
-use weir_api::grpc::{arguments::digest_function, capabilities::MAY_KEY};
 use weir_core::{Digest, DigestFunction, Keyspace, sized_lru::SizedLru};
 use weir_proto::reapi;
+use weir_protocols::grpc::{arguments::digest_function, capabilities::MAY_KEY};
 use weir_reapi::{client::Client, digest, transfer::Features};
 
 use crate::link::Link;

@@ -41,7 +41,7 @@ use std::{
 use futures::FutureExt;
 use weir_auth::access::{Access, AccessSource};
 use weir_core::blob::BlobStore;
-use weir_server::listen::{Listener, PortSettings, RunningServer, local_user::Stranger};
+use weir_listener::listen::{Listener, PortSettings, RunningServer, local_user::Stranger};
 
 pub use self::link::{Opened, Server};
 use self::{

@@ -7,7 +7,7 @@ use http::{Request, Response, StatusCode, header::CONTENT_TYPE, request::Parts};
 use http_body_util::{BodyExt, Full};
 use prost::Message;
 use tonic::{Code, Status, body::Body};
-use weir_server::telemetry::requests::is_grpc;
+use weir_listener::telemetry::requests::is_grpc;
 
 use crate::{
     Proxy,

@@ -7,11 +7,11 @@ use std::collections::HashMap;
 
 use prost::Message;
 use weir_core::{Digest, Keyspace};
-use weir_proto::{buildstream::v2::Artifact, reapi};
-use weir_state::{
+use weir_metadata::{
     RefKind,
     refs::{artifact_name, manifest::ArtifactParts},
 };
+use weir_proto::{buildstream::v2::Artifact, reapi};
 
 use crate::digest;
 

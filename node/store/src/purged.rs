@@ -9,7 +9,7 @@ use std::{
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use weir_core::{Digest, types::key::BlobKind};
-use weir_state::action_records::stored_inlines_purged;
+use weir_metadata::action_records::stored_inlines_purged;
 
 use crate::layout::record::NewRecord;
 

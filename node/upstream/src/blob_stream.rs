@@ -7,12 +7,12 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use tokio::{sync::OwnedSemaphorePermit, task::yield_now};
 use tonic::Streaming;
-use weir_core::{Digest, blob::FRAME_BYTES, memory};
-use weir_proto::{bytestream::ReadResponse, reapi::compressor::Value as Compressor};
-use weir_service::{
+use weir_cache::{
     compression::{Decoder, decoder_bytes},
     sources::{SourceError, SourceStream},
 };
+use weir_core::{Digest, blob::FRAME_BYTES, memory};
+use weir_proto::{bytestream::ReadResponse, reapi::compressor::Value as Compressor};
 
 use super::{
     failure::{Failure, Kind},

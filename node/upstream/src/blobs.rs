@@ -10,13 +10,13 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
+use weir_cache::sources::{BlobSource, SourceError, SourceStream};
 use weir_core::{Digest, blob::Frame, task::spawn_blocking};
 use weir_proto::reapi::{ServerCapabilities, compressor::Value as Compressor};
 use weir_reapi::{
     client::ReadBlob,
     transfer::{Features, batch_cost, batches},
 };
-use weir_service::sources::{BlobSource, SourceError, SourceStream};
 
 use super::{
     blob_stream,

@@ -6,8 +6,8 @@ use std::{fmt, sync::Arc, time::Duration};
 use futures::future::join_all;
 use tokio::time::Instant;
 use weir_core::{ClusterId, Digest, Keyspace};
-use weir_server::listen::via::{LOOP_KEY, Via};
-use weir_state::{RefKind, upstreams::Upstream};
+use weir_listener::listen::via::{LOOP_KEY, Via};
+use weir_metadata::{RefKind, upstreams::Upstream};
 
 use super::{
     Client,

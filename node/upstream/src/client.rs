@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Semaphore;
 use weir_core::memory;
-use weir_state::upstreams::Upstream;
+use weir_metadata::upstreams::Upstream;
 
 use super::{
     blob_stream, features::Announced, link::Link, rate::RateLimit, rejections::RejectedLookups,

@@ -8,8 +8,8 @@ use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use weir_auth::tls::read_identity;
 use weir_core::text_file;
+use weir_metadata::upstreams::Upstream;
 use weir_net::{outbound::TlsClient, pem::parse_cas, token::clean_token};
-use weir_state::upstreams::Upstream;
 
 /// Maximum length of a token in bytes. Servers limit all headers together to about this much.
 const TOKEN_BYTES: usize = 8 << 10;

@@ -3,9 +3,9 @@
 use std::fmt::Display;
 
 use tonic::{Code, Status};
+use weir_cache::sources::{ABSENT_KEY, Miss, SourceError};
 use weir_core::{Digest, types::printable::printable};
 use weir_proto::UNCONFIRMED_KEY;
-use weir_service::sources::{ABSENT_KEY, Miss, SourceError};
 
 /// Maximum number of characters retained from an upstream's error message.
 const MESSAGE_CHARS: usize = 300;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weir_core::ClusterId;
+use weir_listener::listen::via::CLUSTER_KEY;
 use weir_reapi::transfer::Features;
-use weir_server::listen::via::CLUSTER_KEY;
 
 use super::{
     failure::{Failure, Kind},

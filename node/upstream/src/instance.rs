@@ -6,9 +6,9 @@ use http::HeaderValue;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use weir_core::{Digest, Keyspace};
+use weir_metadata::upstreams::Upstream;
 use weir_proto::reapi;
 use weir_reapi::digest;
-use weir_state::upstreams::Upstream;
 
 use super::{Client, failure::Failure};
 

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Every response is checked against its request, and bounded in size and time. Hashes are not
-//! checked here, but by `weir_service::read_through`. Requests are built from scratch, so no client
+//! checked here, but by `weir_cache::read_through`. Requests are built from scratch, so no client
 //! header reaches an upstream.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -34,9 +34,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use weir_server::listen::caller::Caller;
-use weir_service::sources::{UpstreamCache, Upstreams};
-use weir_state::ClusterState;
+use weir_cache::sources::{UpstreamCache, Upstreams};
+use weir_listener::listen::caller::Caller;
+use weir_metadata::ClusterState;
 
 use self::instance::RemoteInstance;
 pub use self::{

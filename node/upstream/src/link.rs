@@ -12,14 +12,14 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Code, Status, transport::Channel};
+use weir_cache::sources::Miss;
 use weir_core::{
     Keyspace,
     task::{spawn, spawn_blocking},
 };
+use weir_metadata::upstreams::Upstream;
 use weir_net::retry::Backoff;
 use weir_reapi::client::Client;
-use weir_service::sources::Miss;
-use weir_state::upstreams::Upstream;
 
 use super::{
     breaker::Breaker,

@@ -6,18 +6,18 @@ use async_trait::async_trait;
 use futures::{StreamExt, stream::FuturesOrdered};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
+use weir_cache::{
+    downloads::{CHECKSUM, is_web_url},
+    sources::{Miss, Reply, SourceError, UpstreamCache, UpstreamRef},
+    withdrawals::CopyDescription,
+};
 use weir_core::{BlobHash, Digest, DigestFunction};
+use weir_metadata::{RefKind, upstreams::Upstream};
 use weir_proto::{
     asset::{FetchBlobRequest, Qualifier},
     reapi::ActionResult,
 };
 use weir_reapi::client::{Client, Fetched};
-use weir_service::{
-    downloads::{CHECKSUM, is_web_url},
-    sources::{Miss, Reply, SourceError, UpstreamCache, UpstreamRef},
-    withdrawals::CopyDescription,
-};
-use weir_state::{RefKind, upstreams::Upstream};
 
 use super::{
     failure::{Failure, Kind, rejects_instance},

@@ -18,8 +18,8 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Status, body::Body, transport::Channel};
 use tower::{Service, ServiceExt};
 use weir_core::task::spawn_blocking;
+use weir_listener::listen::via::VIA;
 use weir_net::outbound::{Destination, Outbound, Socket, USER_AGENT};
-use weir_server::listen::via::VIA;
 
 use super::{Address, credentials::Credentials};
 

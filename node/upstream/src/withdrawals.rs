@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weir_cache::withdrawals::CopyDescription;
 use weir_core::types::digest;
+use weir_metadata::RefKind;
 use weir_proto::cluster::{
     CheckCopyRequest, CheckCopyResponse, check_copy_request::Ref,
     withdrawals_client::WithdrawalsClient,
 };
-use weir_service::withdrawals::CopyDescription;
-use weir_state::RefKind;
 
 use super::{failure::Failure, instance::RemoteInstance, link::RetryPolicy};
 
@@ -29,7 +29,7 @@ pub(super) struct LastWithdrawal {
 }
 
 impl RemoteInstance {
-    /// Implements [`UpstreamCache::quiet_time`](weir_service::sources::UpstreamCache::quiet_time).
+    /// Implements [`UpstreamCache::quiet_time`](weir_cache::sources::UpstreamCache::quiet_time).
     pub(super) async fn time_since_withdrawal(&self) -> Option<Duration> {
         let max_age = MAX_AGE.min(Duration::from_secs(
             self.client.config.refresh_seconds.into(),

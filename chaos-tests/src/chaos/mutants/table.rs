@@ -13,7 +13,7 @@ pub const TABLE_DIR: &str = "chaos-tests/mutants";
 
 /// Package, suite and name of the seeded simulation test, which catches some mutants.
 const SIMULATION: (&str, &str, &str) = (
-    "weir-cluster",
+    "weir-raft",
     "weir-daemon",
     "weir-journal",
     "weir-monitor",

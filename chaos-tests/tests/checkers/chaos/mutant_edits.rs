@@ -30,7 +30,7 @@ fn changed_moved_or_renamed_code_is_reported_with_its_mutant() {
         r#"
         name = "Early"
         breaks = "an answer comes early"
-        package = "weir-cluster"
+        package = "weir-raft"
         suite = "lib"
         test = "quorum::tests::waits"
         [[edit]]
@@ -64,7 +64,7 @@ fn changed_moved_or_renamed_code_is_reported_with_its_mutant() {
     assert!(errors.contains("occurs 2 times"), "{errors}");
     let errors = errors_of(&mutant, &[(file, "if acks > 1 {}")]);
     assert!(
-        errors.contains("no test quorum::tests::waits in lib of weir-cluster"),
+        errors.contains("no test quorum::tests::waits in lib of weir-raft"),
         "{errors}"
     );
     let mut renamed = mutant;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use weir_chaos_tests::checkers::oracle::placement::{Owners, Place};
 use weir_core::{Epoch, NodeId, Slot};
-use weir_state::{EpochPlan, Share, placement::Placement};
+use weir_metadata::{EpochPlan, Share, placement::Placement};
 
 fn check(replicas: u32, nodes: &BTreeMap<u64, Place>, what: &str) {
     let shares = nodes.iter().map(|(id, place)| {

@@ -21,7 +21,7 @@ use weir_core::{
     disk::{Disk, read_exact_at},
     testing::SimDisk,
 };
-use weir_state::{
+use weir_metadata::{
     BlobPurges, ChunkProof, ClusterState, ClusterVersion, Command, ContentHash, Document,
     EpochPlan, JoinKey, JoinToken, Member, MemberStatus, NewPin, Pin, PinId, Purges, ReadMode, Ref,
     RefFlags, RefKey, RefKind, RefValue, RequestId, ResultFilter, Retention, Settings, Share,
@@ -307,7 +307,7 @@ fn blob_purges_stay_as_they_are() {
     let mut state = snapshot_header().state;
     for command in [purge, erased] {
         check("command", &command);
-        weir_state::apply(&mut state, &BTreeMap::new(), 7, command).unwrap();
+        weir_metadata::apply(&mut state, &BTreeMap::new(), 7, command).unwrap();
     }
     check("state", &state);
     check("command", &Command::LiftPurges { hashes });
@@ -329,7 +329,7 @@ fn purges_of_chunked_blobs_stay_as_they_are() {
     let mut state = snapshot_header().state;
     for command in [Command::BeginChunkSearch, purge, Command::BeginChunkSearch] {
         check("command", &command);
-        weir_state::apply(&mut state, &BTreeMap::new(), 7, command).unwrap();
+        weir_metadata::apply(&mut state, &BTreeMap::new(), 7, command).unwrap();
     }
     check("state", &state);
     check("command", &Command::EndChunkSearch { search: 7 });
@@ -377,7 +377,7 @@ fn upstreams_and_downloads_stay_as_they_are() {
         Command::SetUpstream { name, upstream },
     );
     check("command", &set);
-    weir_state::apply(&mut state, &BTreeMap::new(), 7, set).unwrap();
+    weir_metadata::apply(&mut state, &BTreeMap::new(), 7, set).unwrap();
     state
         .settings
         .downloads
@@ -433,7 +433,7 @@ fn the_archive_stays_as_it_is() {
     for step in sources.map(configure).into_iter().chain(steps) {
         let command = Command::ChangeArchive { step };
         check("command", &command);
-        weir_state::apply(&mut state, &BTreeMap::new(), round, command).unwrap();
+        weir_metadata::apply(&mut state, &BTreeMap::new(), round, command).unwrap();
     }
     check("state", &state);
     let (refs, archive) = (vec![(key(), 4)], ArchiveId(3));
@@ -516,7 +516,7 @@ fn deletion_proofs_stay_as_they_are() {
     (state.version, state.retention.pinned) = (ClusterVersion(9), 5);
     for command in commands {
         check("command", &command);
-        let effects = weir_state::apply(&mut state, &BTreeMap::new(), 7, command);
+        let effects = weir_metadata::apply(&mut state, &BTreeMap::new(), 7, command);
         assert!(effects.unwrap().changed);
     }
     check("state", &state);
@@ -601,7 +601,7 @@ fn releases_and_the_history_stay_as_they_are() {
     let (mut state, mut rows) = (snapshot_header().state, MemoryRows::default());
     state.version = ClusterVersion(12);
     for command in commands.clone() {
-        rows.write(&weir_state::apply(&mut state, &rows, 7, command).unwrap());
+        rows.write(&weir_metadata::apply(&mut state, &rows, 7, command).unwrap());
     }
     check("commands", &Vec::from(commands));
     check("state", &state);
@@ -808,7 +808,7 @@ fn snapshot_header() -> SnapshotHeader {
                 text: "r".into(),
                 revision: 6,
             },
-            authority: weir_state::authority::Authority::default(),
+            authority: weir_metadata::authority::Authority::default(),
             join_tokens: BTreeMap::from([(5, join_token())]),
             retention: Retention::default(),
             purges: Purges::default(),

@@ -15,7 +15,7 @@
 //! The tempting alternative is to use openraft's own `serde` derives. But then an upgrade of that
 //! crate could change the on-disk format, whereas the forms here only change when we edit them.
 //!
-//! [`ClusterVersion`]: weir_state::ClusterVersion
+//! [`ClusterVersion`]: weir_metadata::ClusterVersion
 
 #[cfg(test)]
 mod golden_tests;

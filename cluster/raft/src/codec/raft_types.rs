@@ -175,7 +175,7 @@ mod tests {
     use std::fmt::Debug;
 
     use weir_core::NodeId;
-    use weir_state::{Command, command::RequestId};
+    use weir_metadata::{Command, command::RequestId};
 
     use super::*;
     use crate::codec::{VERSION, decode, encode};

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use weir_core::Error;
-use weir_state::{
+use weir_metadata::{
     ClusterState, Ref, RefKey, RequestId, Response,
     command::Command,
     records::{Record, RecordKey},

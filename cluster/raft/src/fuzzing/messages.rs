@@ -4,7 +4,7 @@ use std::{io, sync::Arc};
 
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use weir_core::disk::Disk;
-use weir_state::{
+use weir_metadata::{
     ClusterState, ClusterVersion, Ref, RefKey,
     command::Command,
     records::{Record, RecordKey, Row},

@@ -19,14 +19,14 @@ use weir_core::{
     types::digest::pack,
 };
 use weir_journal::{FIRST_MARK, Journal, JournalConfig, JournalError, Record};
+use weir_metadata::{
+    Ref, RefKey, RefKind, RefValue,
+    refs::manifest::{self, ArtifactParts},
+};
 use weir_proto::cluster::{ListRequest, ListResponse, SummariesResponse};
 use weir_replication::{
     peer::codec::{self, inventory},
     retention::rules::Rules,
-};
-use weir_state::{
-    Ref, RefKey, RefKind, RefValue,
-    refs::manifest::{self, ArtifactParts},
 };
 
 /// The fuzz targets of this crate, by name.

@@ -13,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_core::NodeId;
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     apply::{MAX_LABEL_BYTES, MAX_MEMBERS},
 };
@@ -137,7 +137,7 @@ impl Addresses {
 
 #[cfg(test)]
 mod tests {
-    use weir_state::testing::states::joining_member as member;
+    use weir_metadata::testing::states::joining_member as member;
 
     use super::*;
 

@@ -40,7 +40,7 @@ use futures::future::join_all;
 use openraft::ServerState;
 use tokio::time::{Instant, sleep};
 use weir_core::NodeId;
-use weir_state::{
+use weir_metadata::{
     UnsupportedVersion,
     consensus::Consensus,
     membership::{self, CheckIn, LeaderRecord, Start},

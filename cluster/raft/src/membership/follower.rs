@@ -11,7 +11,7 @@ use futures::future::join_all;
 use openraft::ServerState;
 use tokio::time::{Instant, sleep};
 use weir_core::{Error, NodeId};
-use weir_state::{consensus::Consensus, membership::Start};
+use weir_metadata::{consensus::Consensus, membership::Start};
 
 use super::{
     audit::Audit,

@@ -1,6 +1,6 @@
 //! Raft membership: which nodes participate, which of them vote, and which one leads.
 //!
-//! The policy is in [`weir_state::membership`]. This module executes it.
+//! The policy is in [`weir_metadata::membership`]. This module executes it.
 
 pub(crate) mod addresses;
 pub(crate) mod audit;

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use openraft::ServerState;
 use tokio::time::sleep;
 use weir_core::NodeId;
-use weir_state::{MemberStatus, consensus::Consensus};
+use weir_metadata::{MemberStatus, consensus::Consensus};
 
 use super::reconciler::has_responded_within;
 use crate::{consensus::RaftConsensus, transport::progress::ProgressRequest};

@@ -1,7 +1,7 @@
 //! Membership reconciler: the leader's loop that makes Raft's learners and voters
 //! follow the node table.
 //!
-//! This is a simple loop around [`weir_state::membership`]. Losing leadership may interrupt any
+//! This is a simple loop around [`weir_metadata::membership`]. Losing leadership may interrupt any
 //! step; the next leader's loop then reads the state and continues.
 //!
 //! The loop makes one membership change at a time, in this order: finish an incomplete change; add
@@ -17,7 +17,7 @@ use openraft::{
 };
 use tokio::time::Instant;
 use weir_core::{NodeId, background::Task, blocking, entropy, report::VolumeState};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, LIVE_EPOCHS, MemberStatus, RequestId,
     consensus::Consensus,
     membership::{Silence, choose_voters, to_remove},

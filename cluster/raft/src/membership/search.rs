@@ -11,7 +11,7 @@ use futures::future::join_all;
 use rand::seq::IteratorRandom;
 use tokio::time::sleep;
 use weir_core::{NodeId, background::Task, entropy};
-use weir_state::consensus::Consensus;
+use weir_metadata::consensus::Consensus;
 
 use super::addresses::MAX_HINTS;
 use crate::{

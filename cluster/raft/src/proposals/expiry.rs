@@ -9,7 +9,7 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use weir_state::{Command, consensus::Consensus};
+use weir_metadata::{Command, consensus::Consensus};
 
 use crate::consensus::RaftConsensus;
 

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::Instrument;
 use weir_core::task::spawn;
-use weir_state::RequestId;
+use weir_metadata::RequestId;
 
 use crate::{
     transport::messages::{ForwardResponse, Forwarded},
@@ -124,7 +124,7 @@ mod tests {
     use std::time::Duration;
 
     use tokio::{sync::oneshot, time::timeout};
-    use weir_state::{Command, Response};
+    use weir_metadata::{Command, Response};
 
     use super::*;
 

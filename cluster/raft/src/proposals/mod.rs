@@ -22,8 +22,8 @@ use rand::RngExt;
 use tokio::{sync::mpsc, time::sleep};
 use tracing::{Instrument, Span};
 use weir_core::entropy;
+use weir_metadata::Response;
 use weir_replication::peer::trace_context;
-use weir_state::Response;
 
 use self::overlap::Overlap;
 use crate::{
@@ -202,8 +202,8 @@ pub(crate) async fn pause() {
 #[cfg(test)]
 mod tests {
     use tokio::sync::oneshot;
-    use weir_state::testing::commands::set_refs;
-    use weir_state::{RefKey, RefKind, RequestId};
+    use weir_metadata::testing::commands::set_refs;
+    use weir_metadata::{RefKey, RefKind, RequestId};
 
     use super::*;
     use crate::{

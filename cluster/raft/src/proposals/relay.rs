@@ -14,7 +14,7 @@ use std::{sync::Arc, time::Duration};
 use openraft::errors::Fatal;
 use tokio::time::sleep;
 use weir_core::{blocking, entropy};
-use weir_state::{Command, RequestId, Response};
+use weir_metadata::{Command, RequestId, Response};
 
 use super::pause;
 use crate::{

@@ -4,7 +4,7 @@ use std::{fs, io, iter, path::Path, sync::Arc};
 
 use weir_core::disk::Disk;
 use weir_journal::dry_run::DryRun;
-use weir_state::records::{Row, RowKey};
+use weir_metadata::records::{Row, RowKey};
 
 use crate::{
     ref_store::{RefStoreDirectory, RowStore, RowStores},

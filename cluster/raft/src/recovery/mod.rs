@@ -25,7 +25,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weir_core::{ClusterId, NodeId, disk::Disk};
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     records::{Row, RowKey},
     refs::RefCounts,

@@ -13,7 +13,7 @@ use std::{
 
 use openraft::{EntryPayload, LogIdOptionExt};
 use weir_core::{Error, NodeId};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Ref, RefKey, RefRows, Response,
     records::{Record, RecordKey, Row, RowKey},
 };
@@ -113,7 +113,7 @@ impl Replayed {
                 EntryPayload::Membership(next) => membership = next,
                 EntryPayload::Normal(proposal) if !done.contains(&proposal.request) => {
                     let (index, command) = (entry.log_id.index, proposal.command.clone());
-                    let effects = weir_state::apply(&mut state, &rows, index, command);
+                    let effects = weir_metadata::apply(&mut state, &rows, index, command);
                     let effects = effects.map_err(io::Error::other)?;
                     if matches!(effects.response, Response::Done { .. }) {
                         done.insert(proposal.request);

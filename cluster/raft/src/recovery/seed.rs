@@ -8,7 +8,7 @@ use std::{
 
 use openraft::storage::RaftLogStorage;
 use weir_core::{NodeId, blocking::block_on, disk::Disk};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Ref, RefKey,
     records::{Row, RowKey},
 };

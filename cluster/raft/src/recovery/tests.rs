@@ -10,7 +10,7 @@ use openraft::{
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::task::coop::{consume_budget, has_budget_remaining};
 use weir_core::testing::SimDisk;
-use weir_state::{
+use weir_metadata::{
     Command, Document, MemberStatus, NewPin, Pin, PinId, Ref, RequestId,
     history::Author,
     records::MemoryRows,
@@ -44,7 +44,7 @@ impl Node {
         println!("seed {seed_number}");
         let mut rng = SmallRng::seed_from_u64(seed_number);
         let (disk, mut state) = (SimDisk::new(), (*state_of(&["a", "b", "c"], 3, 2)).clone());
-        state.version = weir_state::ClusterVersion::NEWEST;
+        state.version = weir_metadata::ClusterVersion::NEWEST;
         let refs: BTreeMap<_, _> = (0..300).map(|n| (key(n), Ref::new(value(n), 1))).collect();
         let (files, rows) = (Arc::new(disk.clone()), refs.clone().into_iter().map(Ok));
         seed(files.clone(), NodeId(1), FIRST, state.clone(), rows).unwrap();
@@ -86,7 +86,8 @@ impl Node {
             let command = state.attributed(command, Author::default(), index);
             // A resent proposal must not be applied twice.
             let proposal = last.take().filter(|_| index % 7 == 0).unwrap_or_else(|| {
-                let effects = weir_state::apply(&mut state, &rows, index, command.clone()).unwrap();
+                let effects =
+                    weir_metadata::apply(&mut state, &rows, index, command.clone()).unwrap();
                 rows.write(&effects);
                 let request = RequestId(index.into());
                 Proposal { request, command }

@@ -14,7 +14,7 @@ use weir_core::{
     blocking::Throttle,
     disk::{Disk, RealDisk},
 };
-use weir_state::records::{Row, RowKey};
+use weir_metadata::records::{Row, RowKey};
 
 use super::{
     RowSum, decode,

@@ -39,7 +39,7 @@ use std::{
 
 use parking_lot::{Mutex, RwLock};
 use weir_core::disk::{Disk, DiskFile, RealDisk, read_exact_at};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Ref,
     records::{Record, Row, RowKey},
 };

@@ -6,7 +6,7 @@ use weir_core::{
     Digest,
     types::{digest::PACKED_BYTES, key::KEYSPACE_BYTES},
 };
-use weir_state::{PinId, RefKey, RefKind, history::Lane, records::RecordKey};
+use weir_metadata::{PinId, RefKey, RefKind, history::Lane, records::RecordKey};
 
 /// The first byte of every encoded record key. It is greater than the first byte of any ref key.
 pub(super) const RECORDS: u8 = 0x80;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io, ops::Bound, sync::Arc};
 
 use parking_lot::Mutex;
 use weir_core::Error;
-use weir_state::{
+use weir_metadata::{
     ClusterState, Ref, RefKey, RefRows,
     records::{Record, RecordKey, Row, RowKey},
 };

@@ -34,7 +34,7 @@ pub(crate) mod tests;
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use weir_state::{
+use weir_metadata::{
     ClusterState, Ref, RefKey, RefRows, RequestId,
     records::{Record, RecordKey, Row, RowKey},
 };

@@ -1,7 +1,7 @@
 //! Checksums of sets of rows. They are sums of hashes, so they do not depend on the order of the
 //! rows, and a change updates them without reading other rows.
 
-use weir_state::records::{Row, RowKey};
+use weir_metadata::records::{Row, RowKey};
 
 use super::key_codec::{RECORDS, encode_key, encode_record_key};
 use crate::codec;

@@ -17,7 +17,7 @@ use std::{io, mem, sync::Arc, thread, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use weir_core::{Error, blocking::Throttle};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Ref, RefKey, RefRows,
     records::{Record, RecordKey, Row, RowKey},
 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;
 use weir_core::{blob::put_bytes, entropy, testing::sample};
-use weir_state::{Command, Settings};
+use weir_metadata::{Command, Settings};
 
 use super::{
     Outcome, clients,

@@ -11,7 +11,7 @@ use weir_core::{
     entropy,
     testing::sample,
 };
-use weir_state::{
+use weir_metadata::{
     RefKey, RefKind, RefValue, Response, consensus::Consensus, placement::view::View,
     testing::commands::set_refs,
 };

@@ -15,11 +15,11 @@ use weir_core::{
     entropy,
     testing::MemoryStore,
 };
-use weir_replication::chunking::ChunkingConfig;
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, MemberStatus, Response, Settings, consensus::Consensus,
     placement::view::View, settings::MAX_INITIAL_NODES,
 };
+use weir_replication::chunking::ChunkingConfig;
 
 use super::{
     clients::{KEYS, ref_key},

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use weir_core::{Digest, entropy};
-use weir_state::consensus::Consensus;
+use weir_metadata::consensus::Consensus;
 
 use super::{
     Outcome,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use rand::seq::IteratorRandom;
 use tokio::time::{Instant, sleep};
 use weir_core::{NodeId, entropy};
-use weir_state::{Command, Response, consensus::Consensus};
+use weir_metadata::{Command, Response, consensus::Consensus};
 
 use super::{
     Outcome,

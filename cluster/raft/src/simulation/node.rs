@@ -22,6 +22,10 @@ use weir_core::{
     testing::{Keep, MemoryStore, SimDisk},
 };
 use weir_journal::JournalConfig;
+use weir_metadata::{
+    Command, Member, Response, Settings, action_records::ResultEvents, consensus::Consensus,
+    membership::Start, placement::view,
+};
 use weir_replication::{
     action_cache::ActionCache,
     chunking::{Chunked, ChunkingConfig},
@@ -33,10 +37,6 @@ use weir_replication::{
     },
     repair::{Repair, RepairParts},
     retention::{RetentionParts, RetentionTask},
-};
-use weir_state::{
-    Command, Member, Response, Settings, action_records::ResultEvents, consensus::Consensus,
-    membership::Start, placement::view,
 };
 
 use super::{
@@ -464,7 +464,7 @@ fn address_of(member: &Member) -> String {
 /// Returns a node's entry for the node table.
 pub(super) fn member(number: usize, zone: usize) -> Member {
     let mut member =
-        weir_state::testing::states::joining_member(&format!("n{number}"), &format!("z{zone}"));
+        weir_metadata::testing::states::joining_member(&format!("n{number}"), &format!("z{zone}"));
     member.peer_address = address(number);
     member
 }

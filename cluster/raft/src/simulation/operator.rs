@@ -6,7 +6,7 @@ use rand::{RngExt, seq::IteratorRandom};
 use tokio::{task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 use weir_core::{NodeId, entropy};
-use weir_state::{Command, MemberStatus, Settings};
+use weir_metadata::{Command, MemberStatus, Settings};
 
 use super::cluster::{Cluster, pause, within};
 

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use weir_core::{
     Digest, Error, NodeId, blob::put_bytes, entropy, testing::sample, types::ids::SLOTS,
 };
-use weir_state::{
+use weir_metadata::{
     Command, Settings,
     consensus::Consensus,
     placement::{

@@ -128,7 +128,7 @@ impl Recorder {
         // transaction.
         let history = applied
             .records
-            .get(&weir_state::records::RecordKey::HistoryIndex);
+            .get(&weir_metadata::records::RecordKey::HistoryIndex);
         let _ = write!(text, "{history:?}{}", applied.records.len());
         let sum = crc32c::crc32c(text.as_bytes());
         let known = self.record().applied.get(&index).copied();

@@ -13,15 +13,15 @@ use weir_core::{
     blob::{BlobStore, Lease, Summaries, Summary, Version, put_bytes},
     testing::sample,
 };
-use weir_replication::repair::{
-    peer_summaries::{PeerSummaries, SparseSummaries},
-    plan,
-};
-use weir_state::{
+use weir_metadata::{
     Command,
     consensus::Consensus,
     placement::{Placement, view::View},
     testing::states::{epoch_of, state_of},
+};
+use weir_replication::repair::{
+    peer_summaries::{PeerSummaries, SparseSummaries},
+    plan,
 };
 
 use super::{cluster::Cluster, leadership::known_leader, operator, raft::set_ref, simulate};

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
 use weir_core::entropy;
-use weir_state::{
+use weir_metadata::{
     Command, ContentHash,
     client_tokens::{ClientToken, TokenEdit},
     consensus::Consensus,

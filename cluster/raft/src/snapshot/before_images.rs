@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, io, sync::Arc};
 
 use weir_core::entropy;
-use weir_state::records::{Row, RowKey};
+use weir_metadata::records::{Row, RowKey};
 
 use super::format::SnapshotHeader;
 use crate::{

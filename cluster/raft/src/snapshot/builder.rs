@@ -11,7 +11,7 @@ use weir_core::{
     blocking::{self, Throttle},
     disk::is_shortage,
 };
-use weir_state::records::{Row, RowKey};
+use weir_metadata::records::{Row, RowKey};
 
 use super::{
     Snapshot, SnapshotData, SnapshotFile,

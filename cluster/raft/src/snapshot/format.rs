@@ -22,7 +22,7 @@ use weir_core::{
     Error,
     disk::{Disk, DiskFile, read_exact_at},
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState, Ref, RefKey,
     records::{Record, RecordKey, Row, RowKey},
 };

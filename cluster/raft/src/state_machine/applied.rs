@@ -8,7 +8,7 @@ use std::{io, ops::Range, sync::Arc};
 use futures::{FutureExt, future::BoxFuture};
 use openraft::{EntryPayload, RaftLogReader, storage::RaftLogStorage};
 use weir_core::Error;
-use weir_state::{
+use weir_metadata::{
     ClusterState, Ref, RefKey, RefRows, Response,
     consensus::{RemovedRefs, RemovedRefsSink},
     records::{Record, RecordKey, Row, RowKey},
@@ -168,7 +168,7 @@ impl AppliedState {
                         Response::Done { revision }
                     } else {
                         let effects =
-                            weir_state::apply(&mut state, &overlay, index, proposal.command)
+                            weir_metadata::apply(&mut state, &overlay, index, proposal.command)
                                 .map_err(io::Error::other)?;
                         changed |= effects.changed;
                         let written = overlay.write(effects.rows, effects.records);

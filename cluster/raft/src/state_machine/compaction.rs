@@ -18,7 +18,7 @@ const MAX_WRITE_DELAY: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl StateMachine {
-    /// Implements [`Consensus::compacted`](weir_state::consensus::Consensus::compacted).
+    /// Implements [`Consensus::compacted`](weir_metadata::consensus::Consensus::compacted).
     pub(crate) async fn wait_compacted(&self) {
         let waiting = async {
             while self.shared.rows().is_some_and(|rows| rows.is_bloated()) {

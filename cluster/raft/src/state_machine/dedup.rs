@@ -12,7 +12,7 @@ use std::{
 };
 
 use hashbrown::HashTable;
-use weir_state::{ClusterState, RequestId};
+use weir_metadata::{ClusterState, RequestId};
 
 use crate::ref_store::RequestBatch;
 

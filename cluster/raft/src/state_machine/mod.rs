@@ -43,7 +43,7 @@ use weir_core::{
     blocking::{self, BackgroundDrop},
     disk::Disk,
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState, Ref, RefKey, Response,
     consensus::RemovedRefsSink,
     freshness::Confirmation,

@@ -10,7 +10,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use openraft::LogIdOptionExt;
 use weir_core::{blocking, disk::is_shortage};
-use weir_state::Response;
+use weir_metadata::Response;
 
 use super::{BATCH_ENTRIES, StateMachine, applied::AppliedState};
 

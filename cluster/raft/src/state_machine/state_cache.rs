@@ -15,7 +15,7 @@ use std::{io, path::Path, sync::Arc};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use weir_core::disk::Disk;
-use weir_state::{ClusterState, freshness::Confirmation};
+use weir_metadata::{ClusterState, freshness::Confirmation};
 
 use super::state_file::{CommittedState, NAME, StateFile};
 use crate::Divergence;
@@ -155,7 +155,7 @@ impl StateCache {
 #[cfg(test)]
 mod tests {
     use weir_core::{ClusterId, disk::read_exact_at, testing::SimDisk};
-    use weir_state::{ClusterVersion, testing::states::state_of};
+    use weir_metadata::{ClusterVersion, testing::states::state_of};
 
     use super::*;
 

@@ -13,7 +13,7 @@ use std::{io, path::Path};
 use bytes::{Buf, BufMut};
 use serde::{Deserialize, Serialize};
 use weir_core::disk::{Disk, read_exact_at, replace_file};
-use weir_state::{ClusterState, ClusterVersion};
+use weir_metadata::{ClusterState, ClusterVersion};
 
 use crate::{
     codec::{decode, encode},

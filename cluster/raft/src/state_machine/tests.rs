@@ -6,7 +6,7 @@ use futures::FutureExt;
 use openraft::{EntryPayload, RaftSnapshotBuilder, storage::RaftStateMachine};
 use tempfile::TempDir;
 use weir_core::{ClusterId, background::Task, disk::RealDisk};
-use weir_state::{
+use weir_metadata::{
     Command, RequestId, Settings,
     records::{Row, RowKey},
     testing::{
@@ -165,7 +165,7 @@ async fn the_history_of_large_pins_makes_no_page_that_sled_could_leak() {
     node.apply(2, 2, set_refs(keys.clone(), value(2))).await;
     for index in 3..23 {
         let refs = keys.iter().map(|key| (key.clone(), 2)).collect();
-        let pin = Some(weir_state::Pin {
+        let pin = Some(weir_metadata::Pin {
             until: None,
             note: format!("{index:0256}"),
         });

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
-use weir_state::ClusterState;
+use weir_metadata::ClusterState;
 
 use crate::{
     codec,

@@ -3,7 +3,7 @@
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest};
 use serde::{Deserialize, Serialize};
 use weir_core::Error;
-use weir_state::Response;
+use weir_metadata::Response;
 
 use crate::types::{LogId, Proposal, SnapshotMeta, TypeConfig, Vote};
 

@@ -17,6 +17,11 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
 use tonic::{Code, Request, Response, Status};
 use weir_core::{ClusterId, Error, NodeId, report::Report};
+use weir_metadata::{
+    ClusterState,
+    apply::MAX_MEMBERS,
+    membership::{CheckIn, Start},
+};
 use weir_proto::cluster::{
     Payload as Message, ReportRequest, peer_client::PeerClient, raft_client::RaftClient,
 };
@@ -25,11 +30,6 @@ use weir_replication::peer::{
     dial::{Channel, Dial},
     identity::{self, RemovalNotice, is_misdirected, stamp},
     link::Link,
-};
-use weir_state::{
-    ClusterState,
-    apply::MAX_MEMBERS,
-    membership::{CheckIn, Start},
 };
 
 use super::{

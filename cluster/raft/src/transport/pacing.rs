@@ -19,7 +19,7 @@ use tokio::{
     sync::oneshot,
     time::{Instant, timeout},
 };
-use weir_state::{Command, placement::NODE_LIMIT};
+use weir_metadata::{Command, placement::NODE_LIMIT};
 
 use crate::types::{LogId, TypeConfig};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use weir_core::{NodeId, types::key::ActionKey};
-use weir_state::{
+use weir_metadata::{
     ResultFilter,
     action_records::{self, FoundResult, ResultEvent, ResultPage},
 };

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, timeout, timeout_at};
 use weir_core::{Digest, Epoch, Error, Keyspace, NodeId, blob::Verified, types::key::ActionKey};
-use weir_state::placement::{NODE_LIMIT, view::View};
+use weir_metadata::placement::{NODE_LIMIT, view::View};
 
 use super::{ActionCache, Parts, quorum::JointQuorum};
 use crate::{

@@ -50,7 +50,7 @@ use weir_core::{
     blob::{BlobStore, Inventory, SMALL_BLOB_BYTES, Verified},
     types::key::{ActionKey, RECORD_HEAD_BYTES},
 };
-use weir_state::{
+use weir_metadata::{
     action_records::{ResultEvents, version_of},
     placement::view::{self, View},
 };

@@ -6,7 +6,7 @@
 //! because a reader could not query all of them.
 
 use weir_core::{NodeId, Slot};
-use weir_state::placement::{record_quorum::RecordQuorum, view::View};
+use weir_metadata::placement::{record_quorum::RecordQuorum, view::View};
 
 /// The read and write quorums of one slot across all live epochs. See the [module](self).
 pub(super) struct JointQuorum {
@@ -73,7 +73,7 @@ impl JointQuorum {
 mod tests {
     use std::sync::Arc;
 
-    use weir_state::{
+    use weir_metadata::{
         ClusterState,
         testing::states::{epoch_of, node, state_of},
     };

@@ -6,11 +6,11 @@ use futures::future::join_all;
 use prost::Message;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weir_core::{BlobHash, Digest};
-use weir_proto::cluster::ActionRecord;
-use weir_state::{
+use weir_metadata::{
     ClusterState, ResultFilter,
     testing::states::{epoch_of, node},
 };
+use weir_proto::cluster::ActionRecord;
 
 use super::*;
 use crate::{

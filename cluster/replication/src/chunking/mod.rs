@@ -48,7 +48,7 @@ use weir_core::{
     blob::{ChunkList, ClusterBlobs, Lease, ListRecord},
     types::key::BlobKind,
 };
-use weir_state::{ClusterState, consensus::Consensus};
+use weir_metadata::{ClusterState, consensus::Consensus};
 
 pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES, chunk_lengths};
 use self::lists::ListCache;

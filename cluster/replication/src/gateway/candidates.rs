@@ -4,7 +4,7 @@
 //! owners in ring order, then the fallback replicas in ring order ([`View::fallbacks`]).
 
 use weir_core::{Digest, Error, NodeId};
-use weir_state::placement::view::{Holders, View};
+use weir_metadata::placement::view::{Holders, View};
 
 use super::{epoch_retry::newer_epoch, quorum_error::quorum_error};
 
@@ -87,7 +87,7 @@ pub fn absence(
 
 #[cfg(test)]
 mod tests {
-    use weir_state::testing::states::{node, state_of};
+    use weir_metadata::testing::states::{node, state_of};
 
     use super::*;
 

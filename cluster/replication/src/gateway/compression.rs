@@ -13,7 +13,7 @@ use weir_core::{
     blob::{CheckedFrame, Verified},
     blocking,
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{GatewayState, framing::Part};
 
@@ -95,7 +95,7 @@ mod tests {
     use std::time::Duration;
 
     use weir_core::{NodeId, blob::BlobStore, testing::frames::compressible};
-    use weir_state::Settings;
+    use weir_metadata::Settings;
 
     use super::*;
     use crate::testing::TestCluster;

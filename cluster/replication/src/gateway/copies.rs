@@ -7,7 +7,7 @@ use weir_core::{
     Digest, Error, NodeId,
     blob::{CopyStatus, SMALL_BLOB_BYTES},
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     GatewayState,

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 use weir_core::{Epoch, Error, NodeId};
-use weir_state::placement::view::{self, View};
+use weir_metadata::placement::view::{self, View};
 
 /// Maximum number of retries of one request. Each retry implies another membership change during
 /// the request. Nodes that join together start one epoch each, so a few in a row are normal. Beyond
@@ -60,7 +60,7 @@ impl EpochRetry {
 
 #[cfg(test)]
 mod tests {
-    use weir_state::testing::states::{epoch_of, node, state_of};
+    use weir_metadata::testing::states::{epoch_of, node, state_of};
 
     use super::*;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use weir_core::{Digest, NodeId};
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 /// Maximum number of nodes queried concurrently. This is background work, and must not flood a
 /// large cluster.

@@ -8,7 +8,7 @@ use weir_core::{
     Digest, Epoch, NodeId,
     blob::{BlobStore, Inventory},
 };
-use weir_state::placement::{
+use weir_metadata::placement::{
     NODE_LIMIT,
     view::{self, View},
 };

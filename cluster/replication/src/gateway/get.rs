@@ -15,7 +15,7 @@ use std::{collections::VecDeque, ops::Range, pin::pin, sync::Arc};
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{sync::Notify, time::Instant};
 use weir_core::{Digest, Error, NodeId, blob::ByteRange, progress};
-use weir_state::placement::view::{Holders, View};
+use weir_metadata::placement::view::{Holders, View};
 
 use super::{
     GatewayState,

@@ -21,7 +21,7 @@ use tokio::{
 };
 use tracing::Instrument;
 use weir_core::{Digest, Epoch, Error, NodeId};
-use weir_state::placement::view::{Holders, View};
+use weir_metadata::placement::view::{Holders, View};
 
 use super::{
     GatewayState, MESSAGE_BYTES,
@@ -379,7 +379,7 @@ impl<B: WholeBlob> Batch<'_, B> {
 /// Those nodes rarely have the blob. The tempting alternative, querying them one by one, made every
 /// reference to a blob that was never uploaded cost 32 round trips.
 ///
-/// [`REACH`]: weir_state::placement::REACH
+/// [`REACH`]: weir_metadata::placement::REACH
 fn next_readers<B>(
     gateway: &GatewayState,
     view: &View,

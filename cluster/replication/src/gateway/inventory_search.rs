@@ -8,7 +8,7 @@ use weir_core::{
     blob::{Held, listing},
     types::{error::QuorumError, key::BlobKind},
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{GatewayState, Replicated, fan_out::CONCURRENT_NODES};
 

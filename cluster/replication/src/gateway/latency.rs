@@ -5,7 +5,7 @@ use std::{collections::HashMap, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_core::NodeId;
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::read_order::Distance;
 

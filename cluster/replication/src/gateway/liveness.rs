@@ -17,7 +17,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use weir_core::{Error, NodeId, task::spawn};
-use weir_state::placement::NODE_LIMIT;
+use weir_metadata::placement::NODE_LIMIT;
 
 use super::GatewayState;
 use crate::peer::deadline::{LOOKUP_DEADLINE, STEP_DEADLINE, with_deadline};

@@ -11,7 +11,7 @@ use weir_core::{
     Digest,
     blob::{Lease, MarkOutcome},
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     EpochRetry, GatewayState,

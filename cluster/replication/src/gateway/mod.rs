@@ -93,7 +93,7 @@ use weir_core::{
     },
     memory,
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use crate::peer::{Foreground, Peers};
 

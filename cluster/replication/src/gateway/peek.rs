@@ -9,7 +9,7 @@ use weir_core::{
     Digest, Error, NodeId,
     blob::{BlobStream, Frame, SMALL_BLOB_BYTES, batches_by_size, collect},
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     GatewayState,

@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use futures::{StreamExt, stream};
 use weir_core::{Digest, Error, NodeId, blob::Presence};
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     GatewayState,

@@ -31,7 +31,7 @@ use weir_core::{
     task::spawn,
     types::error::Mismatch,
 };
-use weir_state::placement::quorum_size::QuorumSize;
+use weir_metadata::placement::quorum_size::QuorumSize;
 
 use super::{
     GatewayState, compression,

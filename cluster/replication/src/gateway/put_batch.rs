@@ -23,7 +23,7 @@ use weir_core::{
     memory,
     task::spawn,
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     Calls, EpochRetry, GatewayState, MESSAGE_BYTES,

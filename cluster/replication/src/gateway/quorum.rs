@@ -4,7 +4,7 @@
 //! zones if no node in another zone is alive and accepts the blob. The tempting alternative, always
 //! requiring the zones, would stop all uploads in a two-zone cluster when the smaller zone is down.
 
-use weir_state::placement::quorum_size::{QuorumSize, ZoneSet};
+use weir_metadata::placement::quorum_size::{QuorumSize, ZoneSet};
 
 /// Counts the acknowledgements of one blob. The caller must count each node only once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use weir_core::NodeId;
-use weir_state::placement::view::Holders;
+use weir_metadata::placement::view::Holders;
 
 /// A node's distance from the reading node. Nodes with a smaller distance are queried first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -20,7 +20,7 @@ use weir_core::{
     Digest, Epoch, Error, NodeId,
     blob::{CheckedFrame, Put, REPLAY_BYTES, Upload},
 };
-use weir_state::placement::{quorum_size::QuorumSize, view::View};
+use weir_metadata::placement::{quorum_size::QuorumSize, view::View};
 
 use super::{
     EpochRetry, GatewayState,

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use weir_core::{BlobHash, Error, NodeId};
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     GatewayState,

@@ -18,7 +18,7 @@ use weir_core::{
     Digest, Error,
     blob::{ByteRange, Lease, Put, Upload, Verified, copy_stream},
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{GatewayState, find_missing::find_missing, get, put, put_batch};
 

@@ -15,7 +15,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use weir_core::{Digest, Error, NodeId, blob::Lease, task::spawn};
-use weir_state::placement::{NODE_LIMIT, view::View};
+use weir_metadata::placement::{NODE_LIMIT, view::View};
 
 /// How long a lookup waits for the first owners before it also queries the spares.
 pub(crate) const SPARE_DELAY: Duration = Duration::from_millis(10);

@@ -15,10 +15,10 @@ use weir_core::{
     progress,
     types::digest::pack,
 };
+use weir_metadata::ClusterState;
 use weir_proto::cluster::{
     GetBatchRequest, GetRequest, get_batch_response::Item, peer_client::PeerClient,
 };
-use weir_state::ClusterState;
 
 use super::{
     coalesce::{Coalescer, GROUP_BYTES},

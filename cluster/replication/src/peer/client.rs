@@ -13,13 +13,13 @@ use weir_core::{
     },
     types::{digest::pack, key::ActionKey},
 };
+use weir_metadata::{
+    ResultFilter,
+    action_records::{self, ResultEvent, ResultPage},
+};
 use weir_proto::cluster::{
     GetBatchRequest, GetRequest, LackingRequest, ListRequest, OfferRequest, ReportRequest,
     ResultEventsRequest, ScrubRequest, SummariesRequest,
-};
-use weir_state::{
-    ResultFilter,
-    action_records::{self, ResultEvent, ResultPage},
 };
 
 use super::{

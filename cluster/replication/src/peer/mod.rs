@@ -41,7 +41,7 @@ use weir_core::{
     report::Report,
     types::key::ActionKey,
 };
-use weir_state::{
+use weir_metadata::{
     ResultFilter,
     action_records::{ResultEvent, ResultPage},
 };
@@ -101,7 +101,7 @@ pub trait Peers: Send + Sync + 'static {
         self.newest_result(to, epoch, space, action).await
     }
 
-    /// Calls [`action_records::find`](weir_state::action_records::find) on a node.
+    /// Calls [`action_records::find`](weir_metadata::action_records::find) on a node.
     async fn find_results(
         &self,
         to: NodeId,
@@ -110,7 +110,7 @@ pub trait Peers: Send + Sync + 'static {
     ) -> Result<ResultPage, Error>;
 
     /// Fetches the events that a node has recorded for an action's result
-    /// ([`weir_state::action_records::ResultEvents`]).
+    /// ([`weir_metadata::action_records::ResultEvents`]).
     async fn result_events(&self, to: NodeId, action: ActionKey)
     -> Result<Vec<ResultEvent>, Error>;
 

@@ -11,8 +11,8 @@ use weir_core::{
     blob::{BlobStore, Inventory, Verified},
     types::{digest::pack, key::ActionKey},
 };
+use weir_metadata::action_records::codec::action_key;
 use weir_proto::cluster::{NewestResultRequest, NewestResultResponse, peer_client::PeerClient};
-use weir_state::action_records::codec::action_key;
 
 use super::{
     EpochFenced,

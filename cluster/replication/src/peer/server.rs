@@ -23,6 +23,11 @@ use weir_core::{
         Upload, batch_outcome, plain_frames,
     },
 };
+use weir_metadata::{
+    action_records::{self, ResultEvents},
+    membership::{CheckIn, Start},
+    placement::view::View,
+};
 use weir_proto::cluster::{
     CheckInRequest, CheckInResponse, FindMissingRequest, FindMissingResponse, FindResultsRequest,
     FindResultsResponse, GetBatchRequest, GetBatchResponse, GetRequest, GetResponse,
@@ -31,11 +36,6 @@ use weir_proto::cluster::{
     PutRequest, PutResponse, ReportRequest, ResultEventsRequest, ResultEventsResponse,
     ScrubRequest, ScrubResponse, SizeOfRequest, SizeOfResponse, SummariesRequest,
     SummariesResponse, peer_server, put_batch_response,
-};
-use weir_state::{
-    action_records::{self, ResultEvents},
-    membership::{CheckIn, Start},
-    placement::view::View,
 };
 
 use super::{

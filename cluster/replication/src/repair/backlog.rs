@@ -6,7 +6,7 @@
 //! again, looks like a missing one.
 
 use weir_core::{Digest, blob::Held};
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     peer_summaries::{PeerSummaries, SparseSummaries},

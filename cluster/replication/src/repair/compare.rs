@@ -13,7 +13,7 @@ use weir_core::{
     Error, NodeId, Slot,
     blob::{Held, SlotQuery, Summary, listing},
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     fetch::{Fetcher, Outcome},

@@ -59,7 +59,7 @@ use tokio::{
     task::AbortHandle,
 };
 use weir_core::{Digest, NodeId, background, blob::Inventory, report::RepairReport, task::spawn};
-use weir_state::{consensus::Consensus, placement::view::View};
+use weir_metadata::{consensus::Consensus, placement::view::View};
 
 use crate::{
     gateway::MissingReplica,

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use weir_core::{Error, blob::Held};
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     peer_summaries::PeerSummaries,

@@ -21,7 +21,7 @@ use weir_core::{
     Digest, NodeId, Slot,
     blob::{Held, Inventory},
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use crate::{gateway::MissingReplica, peer::Peers};
 

@@ -10,7 +10,7 @@ use weir_core::{
     NodeId, Slot, SlotSet,
     blob::{Summaries, Summary, Version},
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 /// Summaries of a member's blobs, from its last response. Empty slots are omitted, because in a
 /// large cluster each node holds few slots.

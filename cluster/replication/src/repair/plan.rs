@@ -15,7 +15,7 @@ use weir_core::{
     blob::{Held, SMALL_BLOB_BYTES},
     types::ids::SLOTS,
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     peer_summaries::{ComparisonCache, PeerSummaries, SparseSummaries},

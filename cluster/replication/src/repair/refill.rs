@@ -15,7 +15,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_core::{Digest, Error, NodeId, SlotSet, blob::Held};
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     backlog::missing_blobs,

@@ -10,7 +10,7 @@ use weir_core::{
     NodeId, Slot,
     blob::{Held, OfferVerdict, Summary},
 };
-use weir_state::placement::{REPLICA_LIMIT, view::View};
+use weir_metadata::placement::{REPLICA_LIMIT, view::View};
 
 use super::peer_summaries::{PeerSummaries, SparseSummaries};
 

@@ -15,7 +15,7 @@ use weir_core::{
     Error,
     blob::{Frame, FrameStream},
 };
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::budget::Budget;
 use crate::peer::Foreground;

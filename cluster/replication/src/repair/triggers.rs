@@ -8,7 +8,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use weir_core::{Digest, Epoch, NodeId, Slot};
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 /// Delay between an offer or a report of a missing copy and the round, so that one round handles
 /// many of them.

@@ -13,7 +13,7 @@ use tokio::{
     time::Instant,
 };
 use weir_core::{Error, NodeId, Slot, SlotSet, background::Task, blob::Inventory, entropy};
-use weir_state::{Command, consensus::Consensus, placement::view::View};
+use weir_metadata::{Command, consensus::Consensus, placement::view::View};
 
 use super::{
     RepairParts, backlog,

@@ -12,7 +12,7 @@ use weir_core::{
     Digest, Error,
     blob::{BlobStream, ChunkList, ClusterBlobs, CopyStatus, Frame, Lease, Presence},
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, ContentHash, Ref, RefKey, consensus::Consensus, damage::Damage,
     refs::manifest::ArtifactParts,
 };

@@ -11,7 +11,7 @@ use weir_core::{
     Digest, Error,
     blob::{BlobStore, ClusterBlobs, Lease, Presence, SMALL_BLOB_BYTES},
 };
-use weir_state::{Ref, RefKey, consensus::Consensus};
+use weir_metadata::{Ref, RefKey, consensus::Consensus};
 
 use super::{
     PAGE_REFS, RetentionParts,

@@ -4,7 +4,7 @@
 //! pushes. It errs on the safe side: a rule that only several new rules cover together is reported.
 
 use weir_core::types::glob::Glob;
-use weir_state::refs::is_within;
+use weir_metadata::refs::is_within;
 
 use super::rules::{Keep, Rule, Rules};
 

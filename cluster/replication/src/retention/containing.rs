@@ -7,7 +7,7 @@ use weir_core::{
     Digest, Error,
     blob::{ClusterBlobs, batches_by_size},
 };
-use weir_state::{ClusterState, ContentHash, Ref, refs::closure};
+use weir_metadata::{ClusterState, ContentHash, Ref, refs::closure};
 
 /// Maximum total size of the manifests held in memory together, unless a single one is larger.
 const BATCH_BYTES: u64 = 16 << 20;

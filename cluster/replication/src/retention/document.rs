@@ -7,7 +7,7 @@ use weir_core::types::{
     printable::printable,
     units::parse_duration,
 };
-use weir_state::refs::{artifact_name::normal_element, manifest::ArtifactParts};
+use weir_metadata::refs::{artifact_name::normal_element, manifest::ArtifactParts};
 
 use super::rules::{Keep, MAX_RULES, NO_RULE, PINS, Rule, Rules};
 

@@ -5,7 +5,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use weir_core::{Digest, Error};
-use weir_state::{Ref, RefKey, RefKind, consensus::Consensus, refs::artifact_name::alias};
+use weir_metadata::{Ref, RefKey, RefKind, consensus::Consensus, refs::artifact_name::alias};
 
 use super::{
     PAGE_REFS,

@@ -4,7 +4,7 @@
 //! alternative, the leader's own clock, would expire every timed pin and rule as soon as one
 //! machine is set to the wrong year. A clock that is behind only delays expiry.
 //!
-//! Cluster time ([`weir_state::consensus::Consensus::now`]) is not strict enough for this. It must
+//! Cluster time ([`weir_metadata::consensus::Consensus::now`]) is not strict enough for this. It must
 //! never fail or wait, so it is the median of the clocks that the leader has seen so far. With five
 //! voters, two of them down and two ahead, it is ahead. This clock needs fresh responses from a
 //! majority, uses the earliest, and fails without them.

@@ -70,7 +70,7 @@ use std::{
 
 use tokio::{sync::mpsc, task::AbortHandle};
 use weir_core::{Digest, NodeId, background, blob::ClusterBlobs, clock::WallClock};
-use weir_state::{RefKey, consensus::Consensus};
+use weir_metadata::{RefKey, consensus::Consensus};
 
 pub use self::{
     admin::{RetentionAdmin, report_damage},

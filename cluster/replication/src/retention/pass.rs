@@ -17,7 +17,7 @@ use weir_core::{
     blob::{ClusterBlobs, Presence, SMALL_BLOB_BYTES, batch_len, batches_by_size},
     memory,
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Ref, RefKey,
     consensus::Consensus,
     refs::{closure::of_ref, manifest::ArtifactParts},

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use weir_core::blob::Lease;
-use weir_state::{ClusterState, Document, Ref, RefFlags, RefKey};
+use weir_metadata::{ClusterState, Document, Ref, RefFlags, RefKey};
 
 use super::rules::Rules;
 

@@ -21,11 +21,11 @@ use weir_core::{
     blob::{ClusterBlobs, batches_by_size},
     memory,
 };
-use weir_proto::buildstream::v2::Artifact;
-use weir_state::{
+use weir_metadata::{
     Ref, RefKey, RefKind,
     refs::{artifact_name::PREFIX, metadata},
 };
+use weir_proto::buildstream::v2::Artifact;
 
 use super::pass::cache_key;
 

@@ -15,7 +15,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 use weir_core::{Digest, Error, NodeId, background::Task, blob::ClusterBlobs, throttle::DutyCycle};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Ref, RefKey, Response, consensus::Consensus, damage::Damage,
     refs::manifest::ArtifactParts,
 };

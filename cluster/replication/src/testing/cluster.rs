@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::watch;
 use weir_core::{Digest, NodeId, testing::MemoryStore};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Settings,
     action_records::ResultEvents,
     consensus::Consensus,

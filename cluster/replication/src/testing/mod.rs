@@ -7,7 +7,7 @@ mod peers;
 use std::{collections::BTreeMap, sync::Arc};
 
 use weir_core::{NodeId, testing::MemoryStore};
-use weir_state::{action_records::ResultEvents, consensus::Consensus, placement::view};
+use weir_metadata::{action_records::ResultEvents, consensus::Consensus, placement::view};
 
 pub use self::{
     cluster::{TestCluster, TestNode},

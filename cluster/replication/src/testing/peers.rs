@@ -17,7 +17,7 @@ use weir_core::{
     testing::MemoryStore,
     types::key::ActionKey,
 };
-use weir_state::{
+use weir_metadata::{
     ResultFilter,
     action_records::{self, ResultEvent, ResultPage},
     placement::view::View,

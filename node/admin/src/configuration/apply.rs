@@ -10,17 +10,17 @@ use std::sync::Arc;
 use futures::future::join_all;
 use tonic::Status;
 use weir_auth::access::{Access, Identity, StoredRules, edit};
+use weir_listener::listen::caller::Connection;
+use weir_metadata::{
+    ClusterState, Command, Settings,
+    archive::{ArchiveConfig, DEFAULT_SCRUB_BYTES},
+    upstreams::MAX_UPSTREAMS,
+};
 use weir_proto::cluster::{
     self as proto, AddUpstreamRequest, ApplyRequest, ApplyResponse, Rules, SetArchiveRequest,
     apply_request::Access as AccessPart, apply_response::Part,
 };
 use weir_replication::retention::rules::Rules as RetentionRules;
-use weir_server::listen::caller::Connection;
-use weir_state::{
-    ClusterState, Command, Settings,
-    archive::{ArchiveConfig, DEFAULT_SCRUB_BYTES},
-    upstreams::MAX_UPSTREAMS,
-};
 
 use super::{access_change, change::Change, effects, retention_change, settings_change};
 use crate::{

@@ -1,7 +1,7 @@
 //! A change of the configuration that has been validated, but not yet proposed.
 
 use tonic::Status;
-use weir_state::{ClusterState, Command};
+use weir_metadata::{ClusterState, Command};
 
 use crate::{cluster_handle::ClusterHandle, guard::Guard};
 

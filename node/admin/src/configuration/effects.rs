@@ -7,9 +7,9 @@ use std::{
 
 use tokio::time::Instant;
 use weir_auth::access::{Access, Effect, Permission};
+use weir_cache::refs::visibility::Viewpoint;
 use weir_core::{Error, types::printable::printable};
-use weir_service::refs::visibility::Viewpoint;
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     releases::{ReleaseReader, ReleaseSet},
 };

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use tonic::Status;
 use weir_auth::access::{Access, Fault, StoredRules};
 use weir_core::types::units::display::duration_text;
-use weir_monitor::Monitor;
-use weir_proto::cluster::Rules;
-use weir_replication::retention::RetentionAdmin;
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Document, Settings, client_tokens::ClientTokens, freshness::Freshness,
     settings::SettingError,
 };
+use weir_monitor::Monitor;
+use weir_proto::cluster::Rules;
+use weir_replication::retention::RetentionAdmin;
 
 use self::change::Change;
 use crate::{cluster_handle::ClusterHandle, guard::Guard};

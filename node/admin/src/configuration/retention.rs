@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use tonic::Status;
 use weir_core::report::CompressionRatio;
+use weir_metadata::ClusterState;
 use weir_monitor::status::{RetentionPlan, StoredEstimate};
 use weir_proto::cluster::PlanRetentionResponse;
 use weir_replication::retention::{rules::Rules, survey::Survey};
-use weir_state::ClusterState;
 
 use crate::{
     configuration::Configuration,

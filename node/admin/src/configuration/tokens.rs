@@ -9,11 +9,11 @@ use std::{
 use tonic::Status;
 use weir_auth::access::{Access, AccessSource, Identity};
 use weir_core::background::Task;
-use weir_proto::cluster::{EditTokensRequest, GetTokensResponse, Rules};
-use weir_state::{
+use weir_metadata::{
     Command,
     client_tokens::{ClientTokens, TokenEdit},
 };
+use weir_proto::cluster::{EditTokensRequest, GetTokensResponse, Rules};
 
 use super::{Configuration, access_change, change::Change};
 use crate::guard::Guard;

@@ -7,9 +7,9 @@ use weir_core::{
     blob::CopyStatus,
     types::units::display::{bytes_text, duration_text, time_text},
 };
+use weir_metadata::refs::{artifact_name::ArtifactName, rows::pins_of_row};
 use weir_proto::cluster::{ExplainResultResponse, RefRow};
 use weir_replication::retention::ChunkStatus;
-use weir_state::refs::{artifact_name::ArtifactName, rows::pins_of_row};
 use weir_web::ui::link::Link;
 
 use crate::dashboard::search::{Findings, Search};

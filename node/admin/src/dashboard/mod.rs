@@ -18,8 +18,8 @@ use axum::{
 use http::request::Parts;
 use weir_auth::access::Permission;
 use weir_core::clock::unix_now;
+use weir_listener::listen::{Port, caller::Connection};
 use weir_monitor::history::Period;
-use weir_server::listen::{Port, caller::Connection};
 use weir_web::ui::{
     layout::{self, Frame, Page, figure},
     session,

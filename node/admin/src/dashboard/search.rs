@@ -8,12 +8,12 @@ use std::{
 };
 
 use tonic::Status;
+use weir_cache::result_finder::ResultFinder;
 use weir_core::{BlobHash, Digest, DigestFunction, Error, blob::CopyStatus};
+use weir_listener::listen::caller::Connection;
+use weir_metadata::{Ref, RefKey, refs::artifact_name::normal_element, releases::ReleaseReader};
 use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, RemovedRef};
 use weir_replication::retention::{ChunkStatus, RetentionAdmin};
-use weir_server::listen::caller::Connection;
-use weir_service::result_finder::ResultFinder;
-use weir_state::{Ref, RefKey, refs::artifact_name::normal_element, releases::ReleaseReader};
 
 use crate::{
     cluster_handle::ClusterHandle,

@@ -7,8 +7,8 @@ pub(crate) mod risks;
 
 use tonic::{Request, Status, metadata::MetadataValue};
 use weir_auth::access::Permission;
-use weir_server::listen::caller::Connection;
-use weir_state::{
+use weir_listener::listen::caller::Connection;
+use weir_metadata::{
     ClusterState, Command, Response,
     history::{Description, describe},
     records::MemoryRows,
@@ -130,7 +130,7 @@ pub(crate) fn simulate(state: &mut ClusterState, command: Command) -> Result<Des
         .check_version(state.version)
         .map_err(Status::failed_precondition)?;
     let diff = describe(state, &command).unwrap_or_default();
-    let effects = weir_state::apply(state, &MemoryRows::default(), 0, command);
+    let effects = weir_metadata::apply(state, &MemoryRows::default(), 0, command);
     match effects.map_err(crate::to_status)?.response {
         Response::Refused { reason } => Err(Status::failed_precondition(reason)),
         Response::Done { .. } => Ok(diff),

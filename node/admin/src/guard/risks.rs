@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use weir_auth::access::{Access, Identity, Permission};
+use weir_listener::listen::caller::Connection;
+use weir_metadata::{ClusterState, ReadMode, Settings, upstreams::Upstream};
 use weir_replication::retention::rules::Rules;
-use weir_server::listen::caller::Connection;
-use weir_state::{ClusterState, ReadMode, Settings, upstreams::Upstream};
 
 /// Describes each risk of going from one state to the other.
 pub(crate) fn between(

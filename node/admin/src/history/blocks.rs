@@ -4,14 +4,14 @@ use std::mem;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::Status;
-use weir_proto::cluster::BlockedPush;
-use weir_state::{
+use weir_metadata::{
     Command,
     blocks::is_for_all_instances,
     history::Description,
     identity::{IdentityPattern, displayed},
     records::{Record, RecordKey},
 };
+use weir_proto::cluster::BlockedPush;
 
 use super::ref_name;
 use crate::{cluster_handle::ClusterHandle, progress::Updates, refs::REF_BATCH_SIZE, to_status};

@@ -7,12 +7,8 @@ use tokio::time::timeout;
 use tonic::Status;
 use weir_auth::access::Permission;
 use weir_core::types::glob::Glob;
-use weir_proto::cluster::{
-    HistoryEntry, ListHistoryRequest, ListHistoryResponse,
-    history_entry::{AdminChange, Change, Dropped, PinChange, RefChange, Value},
-};
-use weir_server::listen::caller::Connection;
-use weir_state::{
+use weir_listener::listen::caller::Connection;
+use weir_metadata::{
     Ref, RefKey,
     history::{
         Description, Entry, Event, Lane,
@@ -21,6 +17,10 @@ use weir_state::{
     },
     identity::{IdentityPattern, details, displayed},
     refs::{artifact_name::any_uri, is_within, rows::named_pin},
+};
+use weir_proto::cluster::{
+    HistoryEntry, ListHistoryRequest, ListHistoryResponse,
+    history_entry::{AdminChange, Change, Dropped, PinChange, RefChange, Value},
 };
 
 use super::{HistoryService, ref_name};

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 use weir_auth::access::Permission;
+use weir_cache::read_through::Transfers;
+use weir_metadata::{
+    ClusterState, RefKey,
+    identity::{IdentityPattern, MAX_STORED_BYTES},
+};
 use weir_proto::cluster::{
     BlockedPush, BlocksRequest, ListHistoryRequest, ListHistoryResponse, RefName, RevertRequest,
     RevertResponse, history_server::History,
-};
-use weir_service::read_through::Transfers;
-use weir_state::{
-    ClusterState, RefKey,
-    identity::{IdentityPattern, MAX_STORED_BYTES},
 };
 
 use crate::{

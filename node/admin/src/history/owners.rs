@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use weir_core::Error;
-use weir_state::{
+use weir_metadata::{
     consensus::Consensus,
     history::{
         Event, Lane,

@@ -17,12 +17,12 @@ use weir_auth::{
 };
 use weir_core::entropy::rng;
 use weir_core::{ClusterId, NodeId};
+use weir_listener::listen::{Listener, RunningServer};
+use weir_metadata::JoinKey;
 use weir_proto::cluster::{
     IdentifyRequest, IdentifyResponse, JoinRequest, JoinResponse,
     joining_server::{Joining, JoiningServer},
 };
-use weir_server::listen::{Listener, RunningServer};
-use weir_state::JoinKey;
 
 use super::{
     JoinSecret,
@@ -141,7 +141,7 @@ impl Joining for BootstrapService {
 mod tests {
     use std::time::Duration;
 
-    use weir_server::listen::PortSettings;
+    use weir_listener::listen::PortSettings;
 
     use super::*;
     use crate::joining::client::{JoinError, join};

@@ -20,9 +20,9 @@ use tonic::{
 };
 use weir_auth::tls::ClusterCa;
 use weir_core::ClusterId;
+use weir_metadata::ClusterVersion;
 use weir_net::dial;
 use weir_proto::cluster::{JoinRequest, joining_client::JoiningClient};
-use weir_state::ClusterVersion;
 
 use super::{JoinSecret, Prover, mac, token_name};
 

@@ -7,8 +7,8 @@ use std::{net::SocketAddr, time::Duration};
 
 use futures::future::try_join_all;
 use tokio::time::timeout;
-use weir_api::grpc::capabilities::CALLER_KEY;
 use weir_net::dial;
+use weir_protocols::grpc::capabilities::CALLER_KEY;
 use weir_reapi::client::Client;
 
 use super::client::connect_as;

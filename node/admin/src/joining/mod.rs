@@ -28,7 +28,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use rand::distr::{Alphanumeric, SampleString};
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
-use weir_state::{JoinKey, JoinToken};
+use weir_metadata::{JoinKey, JoinToken};
 
 pub use bootstrap::Bootstrap;
 pub use domain::{DomainInUse, check_domains_are_free};

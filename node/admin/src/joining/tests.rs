@@ -14,9 +14,9 @@ use weir_auth::{
     tls::{ClusterCa, NodeTls, PeerTlsMode},
 };
 use weir_core::{ClusterId, NodeId, clock::unix_now};
+use weir_listener::listen::{Listener, PortSettings, RunningServer};
+use weir_metadata::{Command, consensus::Consensus};
 use weir_proto::cluster::JoinRequest;
-use weir_server::listen::{Listener, PortSettings, RunningServer};
-use weir_state::{Command, consensus::Consensus};
 
 use super::{
     Invitation, JoinSecret, JoiningService,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tonic::Status;
-use weir_state::{Command, JoinToken};
+use weir_metadata::{Command, JoinToken};
 
 use crate::{
     joining::{Invitation, JoinSecret, token_name},

@@ -1,6 +1,6 @@
 //! Membership changes by operators: join, drain, remove, relabel.
 //!
-//! The rules that all nodes agree on are in [`weir_state`]. The checks here need more than the
+//! The rules that all nodes agree on are in [`weir_metadata`]. The checks here need more than the
 //! agreed state: whether a member responds, and whether the blobs that it holds are also stored
 //! elsewhere.
 
@@ -16,6 +16,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tonic::Status;
 use weir_auth::tls::NodeCa;
 use weir_core::{ClusterId, NodeId, report::Report, types::units::display::bytes_text};
+use weir_metadata::{
+    ClusterState, ClusterVersion, Command, Member, MemberStatus,
+    membership::labels,
+    placement::{failure_impact::last_copies, view::View},
+};
 use weir_monitor::{
     Monitor,
     member_reports::{MemberReports, Poller, fetch_report},
@@ -23,11 +28,6 @@ use weir_monitor::{
 };
 use weir_proto::cluster::{JoinRequest, RelabelRequest, RemoveRequest};
 use weir_replication::peer::server::ScrubTrigger;
-use weir_state::{
-    ClusterState, ClusterVersion, Command, Member, MemberStatus,
-    membership::labels,
-    placement::{failure_impact::last_copies, view::View},
-};
 
 use crate::cluster_handle::ClusterHandle;
 

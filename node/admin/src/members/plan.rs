@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use tonic::Status;
 use weir_core::{Error, task::spawn_blocking, types::units::display::bytes_text};
+use weir_metadata::{
+    ClusterState,
+    membership::choose_voters,
+    placement::preview::{Change, Preview, preview},
+};
 use weir_monitor::{
     member_reports::MemberReports,
     status::{Plan, PlanNode},
 };
 use weir_proto::cluster::PlanRequest;
-use weir_state::{
-    ClusterState,
-    membership::choose_voters,
-    placement::preview::{Change, Preview, preview},
-};
 
 use crate::{
     configuration as change_settings,

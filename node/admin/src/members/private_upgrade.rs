@@ -9,9 +9,9 @@ use std::{sync::Weak, time::Duration};
 use tonic::Status;
 use weir_auth::access::{Access, StoredRules, edit};
 use weir_core::background::Task;
+use weir_metadata::{ClusterState, Command};
 use weir_monitor::member_reports::MemberReports;
 use weir_net::address::{host_and_port, is_loopback};
-use weir_state::{ClusterState, Command};
 
 use super::Members;
 

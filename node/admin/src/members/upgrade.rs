@@ -4,8 +4,8 @@ use std::{sync::Weak, time::Duration};
 
 use tonic::Status;
 use weir_core::background::Task;
+use weir_metadata::{ClusterVersion, Command};
 use weir_monitor::member_reports::MemberReports;
-use weir_state::{ClusterVersion, Command};
 
 use crate::members::Members;
 

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Blobs that may be stored as chunks are purged through `chunk_search`. Last, the records of the
-//! action cache are searched for [other forms](weir_service::parts) of the blobs, and the purge is
+//! action cache are searched for [other forms](weir_cache::parts) of the blobs, and the purge is
 //! repeated if there are any. Gateways notice the forms that are uploaded after the first purge.
 //!
 //! The second search finds what was pushed during the first. Later pushes are discarded by their
@@ -20,19 +20,19 @@ use std::{
 use futures::TryStreamExt;
 use tonic::Status;
 use weir_auth::access::Access;
+use weir_cache::parts::Forms;
 use weir_core::{
     BlobHash, Digest, DigestFunction, Error, Keyspace, blob::SMALL_BLOB_BYTES,
     types::hasher::Hasher,
+};
+use weir_metadata::{
+    ClusterState, Command, ContentHash, Ref, RefKey, ResultFilter, purges::MAX_PURGED_ACTIONS,
 };
 use weir_monitor::status::count_phrase;
 use weir_proto::cluster::{
     BlobHashes, PurgeBlobsRequest, PurgeBlobsResponse, purge_blobs_response::Event,
 };
 use weir_replication::chunking::purge::ChunkSurvey;
-use weir_service::parts::Forms;
-use weir_state::{
-    ClusterState, Command, ContentHash, Ref, RefKey, ResultFilter, purges::MAX_PURGED_ACTIONS,
-};
 
 use crate::{
     progress::{UpdateSender, Updates, run_to_completion},

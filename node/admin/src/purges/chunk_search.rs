@@ -6,14 +6,14 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use weir_cache::parts::Forms;
 use weir_core::{Digest, Error};
+use weir_metadata::{
+    ChunkProof, ClusterState, Command, ContentHash, Ref, RefKey, Response, consensus::Consensus,
+};
 use weir_replication::{
     chunking::purge::{ChunkPurger, ChunkSurvey, erasure_list::MAX_HASHES},
     retention::{PAGE_REFS, RetentionAdmin, closure_batch_len},
-};
-use weir_service::parts::Forms;
-use weir_state::{
-    ChunkProof, ClusterState, Command, ContentHash, Ref, RefKey, Response, consensus::Consensus,
 };
 
 /// Time for the other gateways to learn that chunking is suspended, before the search begins.

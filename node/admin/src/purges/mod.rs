@@ -11,7 +11,9 @@ use futures::future::join_all;
 use tokio::time::timeout;
 use tonic::Status;
 use weir_archive::Archive;
+use weir_cache::result_finder::ResultFinder;
 use weir_core::{BlobHash, NodeId};
+use weir_metadata::{Command, ContentHash, blob_purges::MAX_BLOB_PURGES};
 use weir_monitor::{
     member_reports::{Poller, fetch_report},
     status::count_text,
@@ -21,8 +23,6 @@ use weir_proto::cluster::{
     list_purges_response::{Node, Purge},
 };
 use weir_replication::{chunking::purge::ChunkPurger, retention::RetentionAdmin};
-use weir_service::result_finder::ResultFinder;
-use weir_state::{Command, ContentHash, blob_purges::MAX_BLOB_PURGES};
 
 use crate::cluster_handle::ClusterHandle;
 

@@ -6,8 +6,8 @@
 use std::{collections::BTreeSet, iter, time::Duration};
 
 use tokio::{sync::mpsc, time::sleep};
+use weir_cache::parts::{Forms, Returned};
 use weir_core::background::Task;
-use weir_service::parts::{Forms, Returned};
 
 use super::chunk_search::{ChunkSearch, SearchError};
 

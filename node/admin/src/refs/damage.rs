@@ -6,16 +6,16 @@ use tokio::{sync::OnceCell, time::Instant};
 use tonic::Status;
 use weir_archive::Snapshot;
 use weir_auth::access::Access;
+use weir_cache::refs::visibility::{Hidden, Viewpoint, matches_checksum};
 use weir_core::{Digest, background::Task, throttle::DutyCycle};
-use weir_monitor::hidden_pins::access_rules;
-use weir_replication::retention::{RulesSource, report_damage};
-use weir_service::refs::visibility::{Hidden, Viewpoint, matches_checksum};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Ref, RefKey,
     archive::ArchiveStep,
     damage::Damage,
     leader_loop::{LeaderLoop, Turn},
 };
+use weir_monitor::hidden_pins::access_rules;
+use weir_replication::retention::{RulesSource, report_damage};
 
 use crate::{refs::Refs, to_status};
 

@@ -3,9 +3,8 @@
 use tonic::Status;
 use weir_auth::access::Access;
 use weir_core::types::glob::Glob;
-use weir_proto::cluster::RefFilter;
-use weir_server::listen::caller::Connection;
-use weir_state::{
+use weir_listener::listen::caller::Connection;
+use weir_metadata::{
     Ref, RefKey,
     identity::IdentityPattern,
     refs::{
@@ -13,6 +12,7 @@ use weir_state::{
         is_within,
     },
 };
+use weir_proto::cluster::RefFilter;
 
 use super::keys::{ArtifactKeys, MAX_KEYS};
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use weir_state::refs::artifact_name::{ArtifactName, KEY_DIGITS, SHORT_KEY_DIGITS};
+use weir_metadata::refs::artifact_name::{ArtifactName, KEY_DIGITS, SHORT_KEY_DIGITS};
 
 /// Maximum number of keys in one filter. A request of 4 MiB can hold this many full keys.
 pub const MAX_KEYS: usize = 50_000;

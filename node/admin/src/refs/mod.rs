@@ -21,19 +21,19 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use weir_archive::Archive;
 use weir_auth::access::Permission;
-use weir_core::NodeId;
-use weir_monitor::{Monitor, hidden_pins::access_rules};
-use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
-use weir_replication::retention::{RetentionAdmin, RulesSource};
-use weir_server::listen::caller::Connection;
-use weir_service::{
+use weir_cache::{
     refs::{RefFinder, aliases::stored},
     removals::RemovalLog,
 };
-use weir_state::{
+use weir_core::NodeId;
+use weir_listener::listen::caller::Connection;
+use weir_metadata::{
     Command, Ref, RefKey, consensus::Consensus, history::visible_reason, leader_loop::LeaderJob,
     refs::artifact_name::ArtifactName,
 };
+use weir_monitor::{Monitor, hidden_pins::access_rules};
+use weir_proto::cluster::{RefFilter, RefRow, RemovedRef};
+use weir_replication::retention::{RetentionAdmin, RulesSource};
 
 use self::filter::Filter;
 use crate::{
@@ -42,7 +42,7 @@ use crate::{
 };
 
 pub(crate) use self::selection::{Selected, Selection};
-pub(crate) use weir_state::refs::rows::row;
+pub(crate) use weir_metadata::refs::rows::row;
 
 /// Number of refs that are read per page.
 pub(crate) const PAGE_REFS: usize = 2_000;

@@ -18,12 +18,12 @@ use weir_core::{
     background::Task,
     throttle::{DutyCycle, Pacer},
 };
+use weir_metadata::{ClusterState, Command, Ref, RefFlags, RefKey, push::Protection};
 use weir_monitor::build_reserve::{Headroom, Waiting};
 use weir_replication::retention::{
     RulesSource,
     rules::{Rules, Subject},
 };
-use weir_state::{ClusterState, Command, Ref, RefFlags, RefKey, push::Protection};
 
 use super::{PAGE_REFS, REF_BATCH_SIZE, Refs};
 use crate::to_status;

@@ -8,17 +8,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream::BoxStream};
 use tonic::Status;
+use weir_cache::{
+    read_through::{PeekError, or_archived},
+    sources::{BlobSource, SourceError},
+};
 use weir_core::{
     Digest, Error,
     blob::{Frame, SMALL_BLOB_BYTES, batches_by_size},
     blocking,
 };
+use weir_metadata::refs::rows::digest;
 use weir_proto::cluster::{ReadBlobsRequest, ReadBlobsResponse};
-use weir_service::{
-    read_through::{PeekError, or_archived},
-    sources::{BlobSource, SourceError},
-};
-use weir_state::refs::rows::digest;
 
 use crate::{
     progress::{UpdateSender, Updates, run_while_connected},

@@ -8,7 +8,7 @@ use std::{sync::Weak, time::Duration};
 
 use tokio::time::Instant;
 use weir_core::{Error, background::Task, throttle::DutyCycle};
-use weir_state::{
+use weir_metadata::{
     history::{Event, Lane, REPLACED_VALUE_SECONDS},
     leader_loop::{LeaderLoop, Turn},
     records::{Record, RecordKey},

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use tonic::Status;
 use weir_core::Error;
-use weir_proto::cluster::RefRow;
-use weir_state::{
+use weir_metadata::{
     Pin, PinId, Ref, RefKey, consensus::Consensus, refs::rows::row, releases::ReleaseReader,
 };
+use weir_proto::cluster::RefRow;
 
 use super::{filter::Filter, pins::Actor};
 use crate::to_status;

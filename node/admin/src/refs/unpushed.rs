@@ -12,6 +12,12 @@ use weir_core::{
     blob::{SMALL_BLOB_BYTES, batches_by_size},
     throttle::{DutyCycle, Pacer},
 };
+use weir_listener::config::MAX_CLOSURE_DIGESTS;
+use weir_metadata::{
+    Ref, RefKey,
+    damage::Damage,
+    refs::{ClosureId, manifest::ArtifactParts},
+};
 use weir_reapi::{
     artifact::{Format, OPTIONAL, in_parts},
     tree::{
@@ -20,12 +26,6 @@ use weir_reapi::{
     },
 };
 use weir_replication::retention::report_damage;
-use weir_server::config::MAX_CLOSURE_DIGESTS;
-use weir_state::{
-    Ref, RefKey,
-    damage::Damage,
-    refs::{ClosureId, manifest::ArtifactParts},
-};
 
 use crate::refs::{PAGE_REFS, Refs};
 

@@ -9,7 +9,7 @@ use futures::{StreamExt, stream};
 use tokio::time::Instant;
 use tonic::Status;
 use weir_core::throttle::{DutyCycle, Pacer};
-use weir_state::{Command, Ref, RefFlags, RefKey};
+use weir_metadata::{Command, Ref, RefFlags, RefKey};
 
 use super::{PAGE_REFS, REF_BATCH_SIZE, Refs};
 use crate::to_status;

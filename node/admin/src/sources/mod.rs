@@ -6,8 +6,8 @@ pub mod upstreams;
 use std::sync::Arc;
 
 use weir_archive::Archive;
+use weir_cache::read_through::Transfers;
 use weir_replication::retention::RetentionAdmin;
-use weir_service::read_through::Transfers;
 use weir_upstream::UpstreamClients;
 
 use crate::cluster_handle::ClusterHandle;

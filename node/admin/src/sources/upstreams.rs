@@ -13,12 +13,12 @@ use weir_core::{
         units::display::names_text,
     },
 };
-use weir_net::pem;
-use weir_proto::cluster::{self as proto, AddUpstreamRequest, ListUpstreamsResponse, UpstreamRow};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command,
     upstreams::{self, Upstream},
 };
+use weir_net::pem;
+use weir_proto::cluster::{self as proto, AddUpstreamRequest, ListUpstreamsResponse, UpstreamRow};
 use weir_upstream::{Address, CheckError, Client};
 
 use crate::{configuration::change::Change, guard::Guard, sources::Sources};

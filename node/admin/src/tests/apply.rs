@@ -2,8 +2,8 @@
 //! cluster version of all parts before it changes any.
 
 use weir_auth::access::Access;
+use weir_metadata::ClusterVersion;
 use weir_proto::cluster::{ApplyRequest, apply_request::Access::AccessRules};
-use weir_state::ClusterVersion;
 
 use super::{Cluster, NOT_NOW, assert_rejected, rights::anybody};
 use crate::configuration::apply::apply;

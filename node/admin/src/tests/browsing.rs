@@ -7,22 +7,22 @@ use http_body_util::BodyExt;
 use tower::ServiceExt;
 use weir_auth::access::{Access, AccessSource, Identity, Sessions, token_hash};
 use weir_core::{Digest, blob::put_bytes, types::key::ActionKey};
-use weir_proto::cluster::{
-    BuildClient, BuildEntry, Rules,
-    build_entry::{Cache, Outcome},
-};
-use weir_reapi::inspect::testing::Memory;
-use weir_server::{
+use weir_listener::{
     build_log::Call,
     listen::{Port, caller::Connection, notes::Noted},
 };
-use weir_state::{
+use weir_metadata::{
     RefKey, RefKind, RefValue,
     action_records::ResultEvent,
     consensus::{RemovedRefs, RemovedRefsSink},
     refs::artifact_name::{FORMATS, PREFIX},
     testing::commands::set_refs,
 };
+use weir_proto::cluster::{
+    BuildClient, BuildEntry, Rules,
+    build_entry::{Cache, Outcome},
+};
+use weir_reapi::inspect::testing::Memory;
 use weir_web::{
     browse::{Browser, BrowserParts},
     ui::{self, UiParts, link::Link},

@@ -3,13 +3,13 @@
 
 use futures::TryStreamExt;
 use weir_core::{Digest, NodeId, blob::put_bytes, testing::sample};
-use weir_proto::cluster::VerifyRefsRequest;
-use weir_state::{
+use weir_metadata::{
     Command, RefFlags, RefKey, RefKind, RefValue,
     consensus::Consensus,
     push::{Push, PushedName},
     testing::{archive_config, set_archive},
 };
+use weir_proto::cluster::VerifyRefsRequest;
 
 use super::Cluster;
 use crate::tests::confirmed;

@@ -4,8 +4,8 @@
 use futures::TryStreamExt;
 use tonic::Request;
 use weir_auth::access::Access;
+use weir_metadata::upstreams::Upstream;
 use weir_proto::cluster::{AddUpstreamRequest, ApplyRequest, Rules, admin_server::Admin as _};
-use weir_state::upstreams::Upstream;
 
 use super::{Cluster, rights::anybody};
 use crate::{guard::Consent, service::AdminService, sources::upstreams::to_message};

@@ -6,13 +6,13 @@ use http::Request;
 use tonic::{Code, Status, body::Body, service::Routes};
 use tower::{ServiceExt, util::BoxCloneService};
 use weir_auth::access::{Access, AccessSource, Identity, token_hash};
-use weir_proto::cluster::{
-    AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest, pins_client::PinsClient,
-};
-use weir_server::listen::{Port, caller::Connection};
-use weir_state::{
+use weir_listener::listen::{Port, caller::Connection};
+use weir_metadata::{
     RefKey, RefKind, apply::MAX_REFS_PER_COMMAND, consensus::Consensus, refs::rows::pins_of_row,
     testing::commands::set_refs,
+};
+use weir_proto::cluster::{
+    AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest, pins_client::PinsClient,
 };
 
 use super::{

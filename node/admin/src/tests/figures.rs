@@ -8,8 +8,7 @@ use weir_core::{
     report::{CertificateReport, VolumeReport},
     testing::manual::{check_or_update, read, replace_section},
 };
-use weir_monitor::{metrics, safe_to_stop, status::SlotCopies, status_document};
-use weir_server::{
+use weir_listener::{
     config::ApiConfig,
     listen::admission::Limits,
     telemetry::{
@@ -17,11 +16,12 @@ use weir_server::{
         requests::{Callers, RequestLayer},
     },
 };
-use weir_state::{
+use weir_metadata::{
     archive::{ArchiveConfig, ArchiveId, ArchiveStep, BucketConfig, CredentialSource},
     push::DropReason,
     upstreams::Upstream,
 };
+use weir_monitor::{metrics, safe_to_stop, status::SlotCopies, status_document};
 
 use super::*;
 

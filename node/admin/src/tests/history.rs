@@ -12,15 +12,15 @@ use weir_auth::{
     tls::CertificateNames,
 };
 use weir_core::{Digest, blob::put_bytes};
-use weir_proto::cluster::{
-    BlocksRequest, HistoryEntry, ListHistoryRequest, RemovePinsRequest, RevertRequest,
-    RevertSummary, history_client::HistoryClient, pins_client::PinsClient, revert_response::Event,
-};
-use weir_server::listen::{Port, caller::Connection};
-use weir_state::{
+use weir_listener::listen::{Port, caller::Connection};
+use weir_metadata::{
     RefFlags, RefKey, RefKind, RefValue,
     push::{Push, PushedName},
     testing::commands::set_refs,
+};
+use weir_proto::cluster::{
+    BlocksRequest, HistoryEntry, ListHistoryRequest, RemovePinsRequest, RevertRequest,
+    RevertSummary, history_client::HistoryClient, pins_client::PinsClient, revert_response::Event,
 };
 
 use super::{

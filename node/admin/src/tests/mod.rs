@@ -12,10 +12,27 @@ use futures::TryStreamExt;
 use tonic::{Code, Status};
 use weir_archive::{Archive, ArchiveParts};
 use weir_auth::access::Access;
+use weir_cache::{
+    read_through::Transfers, removals::RemovalLog, result_finder::ResultFinder,
+    settings::ClusterSettings,
+};
 use weir_core::{
     ClusterId, Epoch, NodeId,
     clock::unix_now,
     report::{Report, VolumeState},
+};
+use weir_listener::{
+    config::ApiConfig,
+    listen::admission::Limits,
+    readiness::Readiness,
+    spool::Spool,
+    telemetry::{activity::Activity, metrics::Metrics},
+};
+use weir_metadata::{
+    ClusterVersion, Command, Member, MemberStatus, Settings,
+    consensus::Consensus,
+    placement::degraded::Degraded,
+    testing::{MemoryConsensus, init_cluster},
 };
 use weir_monitor::{degraded, member_reports::MemberReports, tracker::Tracker};
 use weir_proto::cluster::{
@@ -25,23 +42,6 @@ use weir_replication::{
     chunking::{Chunked, purge::ChunkPurger},
     retention::RetentionAdmin,
     testing::{Faults, TestCluster},
-};
-use weir_server::{
-    config::ApiConfig,
-    listen::admission::Limits,
-    readiness::Readiness,
-    spool::Spool,
-    telemetry::{activity::Activity, metrics::Metrics},
-};
-use weir_service::{
-    read_through::Transfers, removals::RemovalLog, result_finder::ResultFinder,
-    settings::ClusterSettings,
-};
-use weir_state::{
-    ClusterVersion, Command, Member, MemberStatus, Settings,
-    consensus::Consensus,
-    placement::degraded::Degraded,
-    testing::{MemoryConsensus, init_cluster},
 };
 
 use crate::{

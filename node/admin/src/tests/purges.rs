@@ -4,13 +4,13 @@
 use futures::StreamExt;
 use tonic::{Code, Status};
 use weir_core::{Digest, DigestFunction, Keyspace, NodeId, blob::put_bytes};
-use weir_proto::cluster::{BlobHashes, PurgeBlobsRequest, purge_blobs_response::Event};
-use weir_state::{
+use weir_metadata::{
     Command, ContentHash, Pin, RefKey, RefKind, RefValue, Response,
     consensus::Consensus,
     refs::manifest::{self, ArtifactParts},
     testing::commands::{pin_refs, set_refs},
 };
+use weir_proto::cluster::{BlobHashes, PurgeBlobsRequest, purge_blobs_response::Event};
 
 use super::{Cluster, NOT_NOW, assert_rejected};
 

@@ -3,13 +3,13 @@
 
 use futures::{StreamExt, stream};
 use weir_core::Digest;
-use weir_proto::cluster::RefFilter;
-use weir_state::{
+use weir_metadata::{
     Command, RefKey, RefKind, RefValue,
     consensus::Consensus,
     refs::{artifact_name::FORMATS, manifest::ArtifactParts},
     testing::commands::set_refs,
 };
+use weir_proto::cluster::RefFilter;
 
 use super::Cluster;
 

@@ -4,11 +4,11 @@
 use futures::TryStreamExt;
 use prost::Message;
 use weir_core::{BlobHash, Digest, DigestFunction, Keyspace, types::key::ActionKey};
+use weir_metadata::action_records::ResultEvent;
 use weir_proto::{
     cluster::{ActionRecord, ExplainResultRequest, ResultFilter, Value},
     reapi::{self, ActionResult, OutputFile},
 };
-use weir_state::action_records::ResultEvent;
 
 use super::Cluster;
 

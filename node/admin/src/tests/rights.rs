@@ -15,7 +15,7 @@ use weir_auth::{
     access::{Access, AccessSource, Identity},
     tls::CertificateNames,
 };
-use weir_server::listen::{Port, caller::Connection};
+use weir_listener::listen::{Port, caller::Connection};
 
 use super::Cluster;
 use crate::tests::confirmed;

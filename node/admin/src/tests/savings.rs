@@ -5,13 +5,13 @@ use weir_core::{
     ClusterId, Digest,
     report::{Census, Traffic},
 };
+use weir_metadata::{
+    ClusterVersion,
+    retention::{Usage, UsageRow},
+};
 use weir_monitor::{
     data_sizes, metrics,
     status::{ClusterStatus, DataSizes},
-};
-use weir_state::{
-    ClusterVersion,
-    retention::{Usage, UsageRow},
 };
 
 use super::*;

@@ -1,8 +1,8 @@
 //! Tests of finalizing an upgrade, and of nodes with other versions.
 
 use tonic::Code;
+use weir_metadata::ClusterVersion;
 use weir_proto::cluster::JoinRequest;
-use weir_state::ClusterVersion;
 
 use super::{Cluster, assert_rejected};
 

@@ -1,8 +1,8 @@
 //! Protects: only valid upstreams reach the agreed state, and none is replaced by accident.
 
 use tonic::{Code, Status};
+use weir_metadata::upstreams::Upstream;
 use weir_proto::cluster::AddUpstreamRequest;
-use weir_state::upstreams::Upstream;
 
 use super::{Cluster, assert_rejected};
 use crate::{sources::upstreams::to_message, tests::confirmed};

@@ -8,8 +8,8 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest, Sha256};
+use weir_metadata::{Pin, PinId};
 use weir_proto::cluster::RefRow;
-use weir_state::{Pin, PinId};
 
 use super::{
     BackupRef, Head, INCREMENT_VERSION, INLINE_PINS_VERSION, ReleaseTable, SavedRecord, SavedRef,
@@ -193,7 +193,7 @@ pub(super) fn hex(sum: Sha256) -> String {
 #[cfg(test)]
 mod tests {
     use weir_core::ClusterId;
-    use weir_state::ClusterState;
+    use weir_metadata::ClusterState;
 
     use super::*;
     use crate::backup_format::Writer;

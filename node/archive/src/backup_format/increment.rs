@@ -7,7 +7,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use weir_state::RefKey;
+use weir_metadata::RefKey;
 
 /// Identifies a ref by its key, and any other line by its text.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

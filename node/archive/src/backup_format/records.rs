@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use weir_core::{ClusterId, Digest};
-use weir_proto::cluster::{NamedPin, Pin, RefRow};
-use weir_state::{
+use weir_metadata::{
     ClusterState, ClusterVersion, Purges, ReadMode, RefKey,
     archive::{ArchiveConfig, signing::Trust},
     client_tokens::TokenTable,
@@ -14,6 +13,7 @@ use weir_state::{
     refs::FirstPush,
     upstreams::Upstreams,
 };
+use weir_proto::cluster::{NamedPin, Pin, RefRow};
 
 use super::{INCREMENT_VERSION, Positions, VERSION};
 

@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, mem, ops::Range};
 
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
-use weir_proto::cluster::{self as proto, RefRow};
-use weir_state::{
+use weir_metadata::{
     Pin, PinId,
     refs::rows::{named_pin, pins_of_row, ref_of_row},
 };
+use weir_proto::cluster::{self as proto, RefRow};
 
 use super::LineId;
 

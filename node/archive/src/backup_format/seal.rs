@@ -8,7 +8,7 @@ use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use weir_state::archive::signing::{Fingerprint, MAX_BACKUP_NAME_BYTES, SigningKey};
+use weir_metadata::archive::signing::{Fingerprint, MAX_BACKUP_NAME_BYTES, SigningKey};
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Signature {

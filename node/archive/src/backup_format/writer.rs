@@ -9,14 +9,14 @@ use std::{
 use anyhow::Context;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
-use weir_proto::cluster::RefRow;
-use weir_state::{
+use weir_metadata::{
     Pin, PinId, Ref, RefKey,
     archive::signing::SigningKey,
     records::{Record, RecordKey},
     refs::{RefCounts, rows::row as row_of_ref},
     releases::ReleaseSet,
 };
+use weir_proto::cluster::RefRow;
 
 use super::{
     BackupRef, Head, LineId, LineIndex, LineSelector, ReleaseTable, SavedRecord,

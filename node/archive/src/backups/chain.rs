@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weir_state::archive::signing::Fingerprint;
+use weir_metadata::archive::signing::Fingerprint;
 
 use super::Backup;
 use crate::backup_format::{LineIndex, LineSelector};

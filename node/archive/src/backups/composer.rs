@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, mem, sync::Arc};
 
 use anyhow::Context;
 use weir_core::task::spawn_blocking;
-use weir_state::{
+use weir_metadata::{
     ClusterState, RefKey, consensus::Consensus, records::RecordKey, refs::RefCounts,
     releases::ReleaseReader,
 };

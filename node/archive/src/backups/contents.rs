@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weir_state::{
+use weir_metadata::{
     Ref, RefFlags, RefKey,
     consensus::Consensus,
     history::Lane,

@@ -17,8 +17,8 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use sha2::{Digest, Sha256};
 use weir_core::{blocking::block_on, task::spawn_blocking};
-use weir_server::spool::{Spool, SpoolFile};
-use weir_state::{Ref, RefKey, refs::rows::ref_of_row};
+use weir_listener::spool::{Spool, SpoolFile};
+use weir_metadata::{Ref, RefKey, refs::rows::ref_of_row};
 
 pub(super) use self::{
     chain::Chain,

@@ -7,7 +7,7 @@ use time::{
     OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem,
     macros::format_description,
 };
-use weir_state::archive::{BackupId, signing::MAX_BACKUP_NAME_BYTES};
+use weir_metadata::archive::{BackupId, signing::MAX_BACKUP_NAME_BYTES};
 
 pub(crate) const DIRECTORY: &str = "backups";
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io::Write, sync::Arc};
 
 use object_store::memory::InMemory;
 use weir_core::NodeId;
-use weir_state::{
+use weir_metadata::{
     ClusterVersion, RefKind, RefValue, Settings,
     archive::{ArchiveId, BackupId},
     consensus::Consensus,

@@ -13,7 +13,7 @@ use object_store::{CredentialProvider, aws::AwsCredential};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_core::{task::spawn_blocking, text_file};
-use weir_state::archive::CredentialSource;
+use weir_metadata::archive::CredentialSource;
 
 const KEY_ID: &str = "aws_access_key_id";
 const SECRET_KEY: &str = "aws_secret_access_key";

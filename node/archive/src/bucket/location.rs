@@ -6,7 +6,7 @@ use std::fmt;
 use anyhow::{Context, ensure};
 use object_store::path::Path;
 use url::Url;
-use weir_state::archive::BucketConfig;
+use weir_metadata::archive::BucketConfig;
 
 const SCHEME: &str = "s3://";
 

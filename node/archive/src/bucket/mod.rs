@@ -34,11 +34,11 @@ use object_store::{
 };
 use serde::{Deserialize, Serialize};
 use weir_core::{task::spawn_blocking, types::printable::printable};
+use weir_metadata::archive::BucketConfig;
 use weir_net::{
     outbound::http::innermost,
     retry::{Backoff, Retries},
 };
-use weir_state::archive::BucketConfig;
 
 pub(crate) use self::conditional::Replaces;
 pub use self::location::Location;

@@ -6,7 +6,7 @@ use axum::{body::Body, extract::Request, response::Response};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use weir_core::task::AbortOnDrop;
-use weir_state::archive::CredentialSource;
+use weir_metadata::archive::CredentialSource;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 //! without a round.
 
 use serde_json::Value;
-use weir_state::{NewPin, PinId, archive::BackupId, testing::commands::set_refs};
+use weir_metadata::{NewPin, PinId, archive::BackupId, testing::commands::set_refs};
 
 use super::*;
 use crate::{
@@ -187,7 +187,7 @@ async fn rules_pins_and_unpins_are_backed_up_in_the_middle_of_a_round() {
         pin: node.get("a").longest_pin().unwrap().clone(),
         force: false,
     };
-    let block = Some(weir_state::push::Block {
+    let block = Some(weir_metadata::push::Block {
         writer: "token:bad".into(),
         at: 1,
     });

@@ -1,7 +1,7 @@
 //! Protects: later history and damage cause no avoidable loss, and that a purge leaves no piece of
 //! the blob behind.
 
-use weir_state::{ClusterVersion, testing::commands::pin_refs};
+use weir_metadata::{ClusterVersion, testing::commands::pin_refs};
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use weir_state::{NewPin, PinId, testing::commands::set_refs};
+use weir_metadata::{NewPin, PinId, testing::commands::set_refs};
 
 use super::*;
 use crate::{

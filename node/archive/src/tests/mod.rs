@@ -18,8 +18,7 @@ use weir_core::{
     blob::{ClusterBlobs, Put, put_bytes},
     testing::{MemoryStore, sample},
 };
-use weir_replication::{chunking::Chunked, testing::TestCluster};
-use weir_state::{
+use weir_metadata::{
     Command, ContentHash, Pin, RefKind, RefValue, Settings,
     archive::{ArchiveConfig, ArchiveProgress, ArchiveStep},
     refs::manifest::{self, ArtifactParts},
@@ -29,6 +28,7 @@ use weir_state::{
         set_archive,
     },
 };
+use weir_replication::{chunking::Chunked, testing::TestCluster};
 
 use super::{
     archiver::Archiver,

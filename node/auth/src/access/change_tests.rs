@@ -1,6 +1,6 @@
 //! Protects: the comparison of two sets of rules names everybody who gains or loses something.
 
-use weir_state::client_tokens::{ClientToken, ClientTokens};
+use weir_metadata::client_tokens::{ClientToken, ClientTokens};
 
 use super::{
     Access, AccessChanges, token_hash,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use weir_state::client_tokens::ClientTokens;
+use weir_metadata::client_tokens::ClientTokens;
 
 use super::{Access, DocumentError, Identity, effects::named_callers};
 

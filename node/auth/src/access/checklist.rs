@@ -12,7 +12,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use weir_core::types::glob::Glob;
-use weir_state::client_tokens::{Checklist, Matches, Person};
+use weir_metadata::client_tokens::{Checklist, Matches, Person};
 
 use super::{Access, claims, document::sha256, identity::Who};
 

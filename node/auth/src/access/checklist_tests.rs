@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Value, json};
 use weir_core::{ClusterId, clock::unix_now};
-use weir_state::{
+use weir_metadata::{
     ClusterState, ClusterVersion, Command, Response, client_tokens::MAX_TOKENS_PER_PERSON,
     records::MemoryRows,
 };
@@ -66,7 +66,7 @@ impl Cluster {
         let (signed_in, _, command) = issue(rules, login, person, unix_now()).unwrap();
 
         let effects =
-            weir_state::apply(&mut self.state, &MemoryRows::default(), 1, command.clone());
+            weir_metadata::apply(&mut self.state, &MemoryRows::default(), 1, command.clone());
         assert_eq!(effects.unwrap().response, Response::Done { revision: 1 });
         self.token = signed_in.token;
         command
@@ -269,7 +269,7 @@ fn a_token_that_an_earlier_release_issued_with_all_claims_follows_new_rules() {
         token,
         checklist: None,
     };
-    weir_state::apply(&mut cluster.state, &MemoryRows::default(), 1, earlier).unwrap();
+    weir_metadata::apply(&mut cluster.state, &MemoryRows::default(), 1, earlier).unwrap();
     for (group, expected) in [("temps", "denied"), ("other", "allowed")] {
         let denial = format!("claims = {{ groups = '{group}' }}, may = 'nothing'");
         assert_eq!(

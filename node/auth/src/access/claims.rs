@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde_json::{Map, Value};
 use weir_core::types::glob::Glob;
-use weir_state::client_tokens::Claims;
+use weir_metadata::client_tokens::Claims;
 
 use super::Principal;
 

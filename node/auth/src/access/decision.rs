@@ -1,7 +1,7 @@
 //! Authorization decisions: what a caller may do in an instance, and the error message for a denied
 //! request.
 
-use weir_state::refs::is_within;
+use weir_metadata::refs::is_within;
 
 use super::{Access, Identity, Permission, identity::Who, rule::Rule};
 

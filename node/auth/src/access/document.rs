@@ -37,7 +37,7 @@ pub struct Access {
     /// `true` in the copy of an empty document that the node's own operator gets.
     pub(super) is_open: bool,
     /// `true` while `--private` still overrides the rules on this node, which ends with the
-    /// upgrade to [`ClusterVersion::NEWEST`](weir_state::ClusterVersion).
+    /// upgrade to [`ClusterVersion::NEWEST`](weir_metadata::ClusterVersion).
     pub(super) denies_anonymous: bool,
 }
 

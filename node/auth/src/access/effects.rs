@@ -5,7 +5,7 @@ use std::{
     fmt,
 };
 
-use weir_state::refs::is_within;
+use weir_metadata::refs::is_within;
 
 use super::{Access, Identity, Permission, rule::Rule};
 

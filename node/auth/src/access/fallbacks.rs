@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weir_state::refs::is_within;
+use weir_metadata::refs::is_within;
 
 use super::{Access, Identity, isolation::SPACES};
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weir_core::types::instance_name::{impossible_instance, invisible_character};
-use weir_state::refs::is_within;
+use weir_metadata::refs::is_within;
 
 use super::{
     Access, Identity, SPACES,

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use weir_core::testing::fuzzing::Target;
-use weir_state::client_tokens::ClientTokens;
+use weir_metadata::client_tokens::ClientTokens;
 
 use super::{Access, Attempt, Channel, Identity, Principal, claims, jwt::Payload};
 

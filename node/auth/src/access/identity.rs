@@ -8,7 +8,7 @@ use std::{
 };
 
 use weir_core::{NodeId, types::glob::Glob};
-use weir_state::{
+use weir_metadata::{
     client_tokens::{Claims, ClientTokens, Person},
     identity::{displayed_token, with_aliases},
 };
@@ -196,7 +196,7 @@ impl Identity {
         }
     }
 
-    /// Returns the [stored form](weir_state::identity), which has every name that a rule can match.
+    /// Returns the [stored form](weir_metadata::identity), which has every name that a rule can match.
     #[must_use]
     pub fn with_aliases(&self) -> String {
         match self {
@@ -365,7 +365,7 @@ impl fmt::Display for Who {
 
 #[cfg(test)]
 mod tests {
-    use weir_state::identity::{IdentityPattern, displayed};
+    use weir_metadata::identity::{IdentityPattern, displayed};
 
     use super::*;
 

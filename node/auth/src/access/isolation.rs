@@ -12,7 +12,7 @@ use std::{
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use weir_core::{DigestFunction, Keyspace, types::units::parse_seconds};
-use weir_state::refs::is_within;
+use weir_metadata::refs::is_within;
 
 use super::{Access, DocumentError};
 

@@ -24,8 +24,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use weir_core::{task::spawn_blocking, text_file, types::units::parse_seconds};
+use weir_metadata::client_tokens::Person;
 use weir_net::token::clean_token;
-use weir_state::client_tokens::Person;
 
 use super::{
     Access, Attempt, claims,

@@ -151,7 +151,7 @@ mod tests {
         let stored = StoredRules::parse(&StoredRules::parse(&oldest).replaced_by(""));
         let later = Vec::from_iter((0..MAX_REVOCATIONS).map(|id| format!("{id:x}"))).join(" ");
         let full = stored.replaced_by(&format!("{LINE_PREFIX}{later}"));
-        assert!(full.len() < weir_state::apply::MAX_ACCESS_BYTES / 2);
+        assert!(full.len() < weir_metadata::apply::MAX_ACCESS_BYTES / 2);
         let full = StoredRules::parse(&full);
         assert!(full.revived_by(&oldest).is_empty());
         assert!(full.check_tokens(&oldest, false).is_err());

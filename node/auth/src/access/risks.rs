@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use weir_state::refs::is_within;
+use weir_metadata::refs::is_within;
 
 use super::{Access, CallerLimits, Identity, changes::places, jwt::Issuer, strangers::Opening};
 

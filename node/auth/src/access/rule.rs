@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use serde::Deserialize;
 use weir_core::types::units::deserialize;
-use weir_state::refs::is_within;
+use weir_metadata::refs::is_within;
 
 use super::{
     Access, CallerLimits, Identity, Permission,

@@ -14,7 +14,7 @@ use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use oauth2::url::form_urlencoded;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use weir_core::types::printable::printable;
-use weir_state::{
+use weir_metadata::{
     Command, Response,
     client_tokens::{Claims, ClientToken, Person},
     consensus::{Consensus, cluster_now},

@@ -11,7 +11,7 @@ use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
 };
-use weir_state::client_tokens::Person;
+use weir_metadata::client_tokens::Person;
 
 use super::{
     Access, Attempt, Channel,

@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use weir_core::task::spawn;
-use weir_state::{ClusterState, ClusterVersion, consensus::Consensus, freshness::Freshness};
+use weir_metadata::{ClusterState, ClusterVersion, consensus::Consensus, freshness::Freshness};
 
 use super::{Access, Sessions};
 

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use http::{HeaderMap, Uri, header::AUTHORIZATION};
 use tokio::{sync::watch, time::sleep};
 use weir_core::ClusterId;
-use weir_state::ClusterState;
+use weir_metadata::ClusterState;
 
 use super::{Access, AccessSource, Denied, Identity, Permission, Permit, token_hash};
 use crate::tls::CertificateNames;

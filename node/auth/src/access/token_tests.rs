@@ -5,7 +5,7 @@ use std::{collections::HashSet, sync::Arc};
 
 use tokio::sync::watch;
 use weir_core::{ClusterId, clock::unix_now};
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     client_tokens::{ClientToken, ClientTokens, Person, TokenEdit},
 };

@@ -10,7 +10,7 @@ use std::{
 
 use rand::distr::{Alphanumeric, SampleString};
 use weir_core::clock::unix_now;
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     client_tokens::{Claims, ClientToken, ClientTokens, TokenEdit},
 };

@@ -27,9 +27,9 @@ use rustls::{
 };
 use tokio::sync::watch;
 use weir_core::{ClusterId, NodeId};
+use weir_metadata::ClusterState;
 use weir_net::http2::WindowBudget;
 use weir_replication::peer::dial::{Dial, Dialer, Renewal};
-use weir_state::ClusterState;
 
 use super::{
     CertificateNames, ClusterCa, Revocation,

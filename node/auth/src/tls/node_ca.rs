@@ -9,7 +9,7 @@ use std::{path::PathBuf, sync::Arc};
 use anyhow::Context;
 use tokio::sync::Mutex;
 use weir_core::task::{spawn, spawn_blocking};
-use weir_state::{authority::CaId, consensus::Consensus};
+use weir_metadata::{authority::CaId, consensus::Consensus};
 
 use super::{ClusterCa, IssuedNames, NodeTls, Tls};
 

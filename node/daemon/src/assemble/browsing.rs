@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use tonic::service::Routes;
 use weir_admin::browse_service::BrowseService;
-use weir_api::grpc;
-use weir_server::listen::admission::Limits;
+use weir_listener::listen::admission::Limits;
+use weir_protocols::grpc;
 use weir_web::ui::{self, UiParts};
 
 pub fn add_for_clients(routes: Routes, parts: &UiParts, limits: &Arc<Limits>) -> Routes {

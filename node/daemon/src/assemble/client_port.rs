@@ -6,22 +6,7 @@ use axum::{body::Body, extract::Request, response::Response};
 use tokio::sync::mpsc;
 use tonic::service::Routes;
 use tonic_reflection::server::Error;
-use weir_api::{
-    grpc::{self, Health},
-    http::{HttpCache, JsonMapping, UsageSource},
-};
-use weir_core::blob::BlobStore;
-use weir_replication::{action_cache::ActionCache, chunking::Chunked, retention::Suspect};
-use weir_server::{
-    config::ApiConfig,
-    listen::admission::Limits,
-    spool::Spool,
-    telemetry::{
-        metrics::{DroppedPushes, Lookups},
-        requests::is_grpc,
-    },
-};
-use weir_service::{
+use weir_cache::{
     ServiceParts, Services,
     parts::Returned,
     publish::{Publisher, RejectionSource},
@@ -30,7 +15,22 @@ use weir_service::{
     result_finder::ResultFinder,
     sources::BlobSource,
 };
-use weir_state::consensus::Consensus;
+use weir_core::blob::BlobStore;
+use weir_listener::{
+    config::ApiConfig,
+    listen::admission::Limits,
+    spool::Spool,
+    telemetry::{
+        metrics::{DroppedPushes, Lookups},
+        requests::is_grpc,
+    },
+};
+use weir_metadata::consensus::Consensus;
+use weir_protocols::{
+    grpc::{self, Health},
+    http::{HttpCache, JsonMapping, UsageSource},
+};
+use weir_replication::{action_cache::ActionCache, chunking::Chunked, retention::Suspect};
 use weir_upstream::UpstreamClients;
 
 /// Dependencies of the client port.

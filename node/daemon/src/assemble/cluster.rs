@@ -11,21 +11,21 @@ use weir_auth::{
         acme::{Acme, AcmeParts},
     },
 };
-use weir_cluster::DeferredConsensus;
+use weir_cache::removals::RemovalLog;
 use weir_core::{Digest, NodeId, blob::ClusterBlobs, clock::unix_now, disk::RealDisk};
+use weir_metadata::{
+    ClusterState,
+    consensus::Consensus,
+    placement::view::{self, View},
+};
 use weir_net::http2::WindowBudget;
+use weir_raft::DeferredConsensus;
 use weir_replication::{
     chunking::Chunked,
     gateway::Replicated,
     peer::{Peers, client::GrpcPeers, identity::RemovalNotice},
     repair::Repair,
     retention::{self, RetentionParts, RetentionTask, survey::ListedName},
-};
-use weir_service::removals::RemovalLog;
-use weir_state::{
-    ClusterState,
-    consensus::Consensus,
-    placement::view::{self, View},
 };
 use weir_store::LocalStore;
 

@@ -4,10 +4,10 @@ use std::{future::ready, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use tokio::{sync::watch, time::timeout};
+use weir_cache::publish::RejectionSource;
 use weir_core::NodeId;
+use weir_metadata::placement::view::View;
 use weir_replication::peer::Peers;
-use weir_service::publish::RejectionSource;
-use weir_state::placement::view::View;
 use weir_store::LocalStore;
 
 use super::cluster::Cluster;

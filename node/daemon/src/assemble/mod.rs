@@ -49,7 +49,7 @@ use weir_auth::{
     access::AccessSource,
     tls::{NodeTls, Tls},
 };
-use weir_server::telemetry::metrics::Metrics;
+use weir_listener::telemetry::metrics::Metrics;
 
 use self::{cluster::Cluster, services::Services, storage::Storage};
 use crate::{config::Config, data_dir::DataDir};

@@ -13,7 +13,7 @@ use weir_core::{
     text_file,
     types::printable::printable,
 };
-use weir_state::{ClusterState, Settings};
+use weir_metadata::{ClusterState, Settings};
 
 use crate::{
     config::{Config, NodeConfig, StartOptions},

@@ -15,12 +15,12 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
 use tonic::{body::Body, service::Routes};
 use weir_core::NodeId;
+use weir_listener::telemetry::peer_bytes::{PeerBytes, ZoneBytes};
+use weir_metadata::ClusterState;
 use weir_replication::peer::{
     dial::{BodyObserver, Dial},
     identity::FROM_KEY,
 };
-use weir_server::telemetry::peer_bytes::{PeerBytes, ZoneBytes};
-use weir_state::ClusterState;
 
 pub(super) struct PeerMeter {
     pub(super) bytes: PeerBytes,

@@ -12,9 +12,9 @@ use tonic::{Status, service::Routes};
 use weir_admin::joining::limit::{Joins, limit};
 use weir_auth::{access::Identity, tls::NodeTls};
 use weir_core::NodeId;
+use weir_listener::listen::caller::Connection;
+use weir_metadata::ClusterState;
 use weir_replication::peer::identity::{self, CLUSTER_KEY, FROM_KEY};
-use weir_server::listen::caller::Connection;
-use weir_state::ClusterState;
 
 use crate::{config::Config, data_dir::DataDir};
 
@@ -137,6 +137,8 @@ mod tests {
         },
     };
     use weir_core::ClusterId;
+    use weir_listener::listen::{Listener, PortSettings, RunningServer};
+    use weir_metadata::ClusterState;
     use weir_proto::cluster::{
         AcmeState, JoinRequest, ReportRequest, acme_client::AcmeClient,
         joining_client::JoiningClient, peer_client::PeerClient,
@@ -145,8 +147,6 @@ mod tests {
         dial::{self, Dial, Dialer},
         identity::stamp,
     };
-    use weir_server::listen::{Listener, PortSettings, RunningServer};
-    use weir_state::ClusterState;
 
     use super::*;
 

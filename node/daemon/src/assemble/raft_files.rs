@@ -13,13 +13,13 @@ use std::{
 
 use anyhow::{Context, anyhow};
 use arc_swap::ArcSwap;
-use weir_cluster::{LogConfig, LogStore, StartError, StateCache};
 use weir_core::{
     background::{self, Task},
     disk::{Disk, RealDisk, is_shortage},
     task::spawn_blocking,
 };
 use weir_journal::{JournalError, reserve::ReservedDisk};
+use weir_raft::{LogConfig, LogStore, StartError, StateCache};
 
 use crate::data_dir::{self, DataDir, RAFT};
 

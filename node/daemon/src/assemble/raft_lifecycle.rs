@@ -7,21 +7,21 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tracing::{debug, error, info, warn};
 use weir_admin::joining::token_name;
-use weir_cluster::{
-    Barred, CatchUp, DeferredConsensus, Divergence, Location, RaftConsensus, Setup, Standing,
-    StartError,
-};
 use weir_core::{
     Error, NodeId,
     clock::unix_now,
     task::{spawn, spawn_blocking},
 };
-use weir_replication::peer::{dial::Dial, identity::RemovalNotice};
-use weir_state::{
+use weir_metadata::{
     Command, Member, MemberStatus, Response,
     consensus::{Consensus, RemovedRefsSink},
     membership::Start,
 };
+use weir_raft::{
+    Barred, CatchUp, DeferredConsensus, Divergence, Location, RaftConsensus, Setup, Standing,
+    StartError,
+};
+use weir_replication::peer::{dial::Dial, identity::RemovalNotice};
 
 use super::{
     raft_files::{self, RaftFiles},

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use weir_core::{NodeId, task::spawn};
-use weir_state::ClusterState;
+use weir_metadata::ClusterState;
 
 use crate::data_dir::{Boots, DataDir, DataDirError};
 
@@ -68,7 +68,7 @@ mod tests {
     use tokio::time::sleep;
     use weir_auth::tls::ClusterCa;
     use weir_core::ClusterId;
-    use weir_state::testing::states::{node, state_of};
+    use weir_metadata::testing::states::{node, state_of};
 
     use super::*;
     use crate::data_dir::{Origin, STATE};

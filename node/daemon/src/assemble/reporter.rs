@@ -9,16 +9,16 @@ use std::{
 };
 
 use weir_auth::tls::{Claims, Tls, acme::Acme};
-use weir_cluster::DeferredConsensus;
 use weir_core::{clock::unix_now, report::Report, shortage};
+use weir_listener::telemetry::metrics::Metrics;
+use weir_metadata::{ClusterVersion, consensus::Consensus, freshness::Freshness};
+use weir_raft::DeferredConsensus;
 use weir_replication::{
     chunking::{Chunked, purge::ChunkPurger},
     peer::server::ReportSource,
     repair::Repair,
     retention::RetentionTask,
 };
-use weir_server::telemetry::metrics::Metrics;
-use weir_state::{ClusterVersion, consensus::Consensus, freshness::Freshness};
 use weir_store::LocalStore;
 
 use super::{cluster::Cluster, notices, raft_files::RaftFiles};

@@ -4,30 +4,30 @@ use std::sync::Arc;
 
 use tonic::service::Routes;
 use weir_admin::{Admin, AdminParts, joining::JoiningService, public::PublicAdmin};
-use weir_api::{
-    grpc::{self, Health},
-    http::{Usage, UsageSource},
-};
 use weir_archive::{Archive, ArchiveParts};
 use weir_auth::{
     access::{AccessSource, SignIn},
     tls::Tls,
 };
 use weir_core::{disk::RealDisk, task::spawn};
-use weir_replication::{
-    action_cache::ActionCache,
-    chunking::purge::ChunkPurger,
-    peer::server::{CheckInSource, PeerParts, PeerService, ScrubTrigger},
-    retention::RetentionAdmin,
-};
-use weir_server::{
+use weir_listener::{
     build_log::BuildLog,
     listen::admission::Limits,
     readiness::Readiness,
     spool::Spool,
     telemetry::{MeteredStore, activity::Activity, metrics::Metrics},
 };
-use weir_state::consensus::Consensus;
+use weir_metadata::consensus::Consensus;
+use weir_protocols::{
+    grpc::{self, Health},
+    http::{Usage, UsageSource},
+};
+use weir_replication::{
+    action_cache::ActionCache,
+    chunking::purge::ChunkPurger,
+    peer::server::{CheckInSource, PeerParts, PeerService, ScrubTrigger},
+    retention::RetentionAdmin,
+};
 use weir_store::INDEX_BYTES_PER_BLOB;
 use weir_web::{
     browse::{Browser, BrowserParts},

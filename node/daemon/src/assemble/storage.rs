@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use tracing::warn;
-use weir_cluster::{CatchUp, LogStore, StateCache};
 use weir_core::{disk::RealDisk, task::spawn_blocking};
+use weir_raft::{CatchUp, LogStore, StateCache};
 use weir_store::LocalStore;
 
 use super::raft_files::RaftFiles;

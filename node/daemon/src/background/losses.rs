@@ -8,8 +8,8 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 use weir_core::{Error, NodeId, background::Task};
+use weir_metadata::{ClusterState, Command, consensus::Consensus};
 use weir_replication::repair::Repair;
-use weir_state::{ClusterState, Command, consensus::Consensus};
 
 use weir_store::LocalStore;
 

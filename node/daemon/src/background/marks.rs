@@ -23,13 +23,13 @@ use weir_core::{
     disk::{Disk, read_exact_at, replace_file},
     task::spawn_blocking,
 };
+use weir_metadata::{
+    ClusterState, Command,
+    consensus::{Consensus, cluster_now},
+};
 use weir_replication::{
     repair::Repair,
     retention::{MarkCatchUp, Missed},
-};
-use weir_state::{
-    ClusterState, Command,
-    consensus::{Consensus, cluster_now},
 };
 
 use weir_store::LocalStore;

@@ -20,6 +20,11 @@ use weir_core::{
     task::{spawn, spawn_blocking},
     throttle::DutyCycle,
 };
+use weir_metadata::{
+    Command,
+    consensus::{Consensus, cluster_now},
+    placement::view::View,
+};
 use weir_monitor::status::kept_text;
 use weir_replication::{
     chunking::{Chunked, purge::ChunkPurger},
@@ -27,11 +32,6 @@ use weir_replication::{
     peer::Peers,
     repair::{INTERVAL, Repair, RepairParts},
     retention::RetentionAdmin,
-};
-use weir_state::{
-    Command,
-    consensus::{Consensus, cluster_now},
-    placement::view::View,
 };
 
 use weir_store::LocalStore;

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use weir_core::{Error, NodeId, background::Task};
-use weir_state::{Command, consensus::Consensus};
+use weir_metadata::{Command, consensus::Consensus};
 
 /// The pause between two requests doubles from the first value to the second. Without it, a node
 /// that the leader cannot reach would keep passes running all the time.
@@ -48,7 +48,7 @@ async fn request(me: NodeId, consensus: &dyn Consensus) -> Result<(), Error> {
 #[cfg(test)]
 pub(super) mod tests {
     use weir_core::Digest;
-    use weir_state::{
+    use weir_metadata::{
         Pin, RefKey, RefKind, RefValue, Response, Settings,
         testing::{MemoryConsensus, member},
     };

@@ -3,7 +3,7 @@
 //! It has one section for each component. Components import their section from here, and this
 //! module imports none of them, apart from the store and Raft, which define their own.
 //! Values that must be the same on all nodes are cluster settings
-//! instead ([`weir_state::Settings`]).
+//! instead ([`weir_metadata::Settings`]).
 //!
 //! Every key has a default. All errors are reported together, each with its file, line, key and the
 //! expected value.
@@ -24,9 +24,9 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weir_cluster::RaftConfig;
 use weir_core::{memory, text_file, types::units::deserialize::bytes};
-use weir_state::membership::labels::{check_label, check_weight};
+use weir_metadata::membership::labels::{check_label, check_weight};
+use weir_raft::RaftConfig;
 use weir_store::StoreConfig;
 
 pub use advertise::{Addresses, AdvertiseConfig};
@@ -37,8 +37,8 @@ pub use start::PRIVATE_RULES;
 pub use start::StartOptions;
 pub use trace::TraceConfig;
 pub use weir_auth::tls::{PeerTlsMode, TlsConfig, acme::AcmeConfig};
+pub use weir_listener::config::{ApiConfig, ListenConfig, ShutdownConfig, TrustedProxy};
 pub use weir_net::outbound::OutboundConfig;
-pub use weir_server::config::{ApiConfig, ListenConfig, ShutdownConfig, TrustedProxy};
 
 /// Maximum number of addresses in `node.seeds`. A node without a leader calls all of them once a
 /// second.
@@ -116,7 +116,7 @@ pub struct UpgradeConfig {
 #[serde(deny_unknown_fields, default)]
 pub struct LogConfig {
     /// The log filter: a level (`error`, `warn`, `info`, `debug`, `trace`), or levels by module
-    /// (`info,weir_cluster=debug`). The variable `WEIR_LOG` overrides it. By default openraft
+    /// (`info,weir_raft=debug`). The variable `WEIR_LOG` overrides it. By default openraft
     /// logs only errors, and nothing for a rejected membership change, whose caller receives the
     /// error.
     pub filter: String,

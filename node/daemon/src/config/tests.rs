@@ -1,6 +1,6 @@
 use std::ffi::OsString;
 
-use weir_state::ring::WEIGHT_LIMIT;
+use weir_metadata::ring::WEIGHT_LIMIT;
 use weir_store::Capacity;
 
 use super::*;

@@ -7,13 +7,13 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weir_cluster::CatchUp;
 use weir_core::{
     ClusterId,
     clock::unix_now,
     disk::{RealDisk, replace_file},
 };
-use weir_state::{ClusterVersion, membership::Start};
+use weir_metadata::{ClusterVersion, membership::Start};
+use weir_raft::CatchUp;
 
 use super::{DataDir, DataDirError, FORMAT, failed_in};
 

@@ -7,7 +7,7 @@ use weir_core::{
     ClusterId, NodeId,
     disk::{RealDisk, replace_file},
 };
-use weir_state::{JoinToken, Settings};
+use weir_metadata::{JoinToken, Settings};
 
 use super::{DataDirError, FORMAT, IDENTITY_FILE, failed, failed_in};
 

@@ -8,8 +8,8 @@ use std::{
 
 use anyhow::{Context, ensure};
 use tempfile::TempDir;
-use weir_cluster::recovery::{NodeFiles, Salvage};
 use weir_core::disk::RealDisk;
+use weir_raft::recovery::{NodeFiles, Salvage};
 
 use super::{
     DataDir, DataDirError, LEFT, RAFT, STATE, acquire_lock, failed, read_identity, remove_tree,

@@ -24,13 +24,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tracing::{debug, info, warn};
-use weir_cluster::{
+use weir_core::{NodeId, disk::RealDisk, types::units::display::names_text};
+use weir_metadata::{ClusterState, ClusterVersion, Command, consensus::Consensus};
+use weir_raft::{
     DeferredConsensus, StateCache,
     recovery::{NodeFiles, Salvage},
 };
-use weir_core::{NodeId, disk::RealDisk, types::units::display::names_text};
 use weir_replication::peer::{Peers, client::GrpcPeers, identity::RemovalNotice};
-use weir_state::{ClusterState, ClusterVersion, Command, consensus::Consensus};
 
 use super::ports;
 use crate::{
@@ -228,7 +228,7 @@ impl OldCluster {
 
 #[cfg(test)]
 mod tests {
-    use weir_state::testing::states::{node, state_of};
+    use weir_metadata::testing::states::{node, state_of};
 
     use super::*;
 

@@ -16,18 +16,18 @@ use weir_auth::{
     access::{Access, AccessSource},
     tls::NodeTls,
 };
-use weir_cluster::DeferredConsensus;
 use weir_core::{
     clock::unix_now,
     report::{Report, VolumeReport, VolumeState},
 };
+use weir_listener::{listen::RunningServer, telemetry::requests::is_grpc};
+use weir_metadata::{ClusterVersion, consensus::Consensus};
 use weir_proto::{cluster::ReportRequest, codec::ReservingCodec};
+use weir_raft::DeferredConsensus;
 use weir_replication::peer::{
     codec::check_in::{check_in_response, start_of},
     identity,
 };
-use weir_server::{listen::RunningServer, telemetry::requests::is_grpc};
-use weir_state::{ClusterVersion, consensus::Consensus};
 
 use crate::{
     assemble::peer_port,

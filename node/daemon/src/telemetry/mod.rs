@@ -1,4 +1,4 @@
-//! The log and the exported traces of the process. Metrics are in `weir-server`.
+//! The log and the exported traces of the process. Metrics are in `weir-listener`.
 //!
 //! Spans have the level DEBUG. If neither the log nor a collector needs them, a span costs only a
 //! flag check.

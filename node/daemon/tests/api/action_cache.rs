@@ -6,11 +6,11 @@ use prost::Message;
 use tonic::{Code, transport::Channel};
 use weir_core::{Digest, blob::put_bytes};
 use weir_daemon::config::ApiConfig;
+use weir_metadata::{Command, ContentHash, Settings, consensus::Consensus};
 use weir_proto::reapi::{
     ActionResult, ExecutedActionMetadata, GetActionResultRequest, OutputDirectory, OutputFile,
     Tree, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
 };
-use weir_state::{Command, ContentHash, Settings, consensus::Consensus};
 
 use crate::{
     cluster::Cluster,

@@ -1,11 +1,11 @@
 use tonic::{Code, Status, transport::Channel};
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::{ReadMode, Settings};
 use weir_proto::asset::{
     FetchBlobRequest, FetchBlobResponse, FetchDirectoryRequest, PushBlobRequest,
     PushDirectoryRequest, Qualifier, fetch_client::FetchClient, push_client::PushClient,
 };
-use weir_state::{ReadMode, Settings};
 
 use crate::{
     requests,

@@ -5,6 +5,7 @@ use tonic::{Code, Status, client::Grpc};
 use tonic_prost::ProstCodec;
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::{
     asset::{
         FetchBlobRequest, PushBlobRequest, fetch_client::FetchClient, push_client::PushClient,
@@ -16,7 +17,6 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
-use weir_state::Settings;
 
 use crate::{
     bytestream::{message, upload_name, write},
@@ -51,7 +51,7 @@ where
 impl Server {
     /// Returns the number of writes that consensus has applied since the cluster was created.
     fn consensus_refs(&self) -> u64 {
-        use weir_state::consensus::Consensus;
+        use weir_metadata::consensus::Consensus;
         self.consensus.roles().last_applied - 3
     }
 }

@@ -6,10 +6,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, transport::Channel};
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::bytestream::{
     QueryWriteStatusRequest, ReadRequest, WriteRequest, byte_stream_client::ByteStreamClient,
 };
-use weir_state::Settings;
 
 use crate::{
     requests,

@@ -5,8 +5,8 @@ use http::{Request, header::AUTHORIZATION};
 use tonic::Code;
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::bytestream::byte_stream_client::ByteStreamClient;
-use weir_state::Settings;
 
 use crate::{
     requests,

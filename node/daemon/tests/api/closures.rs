@@ -8,15 +8,15 @@ use weir_core::{
     blob::{BlobStore, ByteRange, collect},
 };
 use weir_daemon::config::ApiConfig;
+use weir_metadata::{
+    Settings,
+    consensus::Consensus,
+    refs::manifest::{self, ArtifactParts},
+};
 use weir_proto::{
     asset::PushBlobRequest,
     buildstream::v2::{Artifact, artifact},
     reapi,
-};
-use weir_state::{
-    Settings,
-    consensus::Consensus,
-    refs::manifest::{self, ArtifactParts},
 };
 
 use crate::{

@@ -4,18 +4,18 @@ use std::{ops::Deref, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
-use weir_api::http::Usage;
 use weir_auth::access::Access;
 use weir_core::{Digest, NodeId, blob::put_bytes};
 use weir_daemon::{assemble::ClientPortParts, config::ApiConfig};
+use weir_metadata::{
+    Ref, RefKey, RefKind, Settings, consensus::Consensus, testing::commands::set_refs,
+};
 use weir_proto::asset::{PushBlobRequest, push_client::PushClient};
+use weir_protocols::http::Usage;
 use weir_replication::{
     gateway::Replicated,
     retention::{RetentionParts, RetentionTask},
     testing::{TestCluster, TestNode},
-};
-use weir_state::{
-    Ref, RefKey, RefKind, Settings, consensus::Consensus, testing::commands::set_refs,
 };
 
 use crate::{

@@ -8,6 +8,7 @@ use http::Request;
 use tonic::{Code, Status, transport::Channel};
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::{
     bytestream::WriteRequest,
     reapi::{
@@ -16,7 +17,6 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient,
     },
 };
-use weir_state::Settings;
 
 use crate::{
     bytestream::{message, messages, read, status, upload_name, write},

@@ -7,6 +7,7 @@ use http_body_util::Full;
 use tonic::Code;
 use weir_core::{Digest, NodeId, blob::put_bytes};
 use weir_daemon::config::ApiConfig;
+use weir_metadata::{ReadMode, Settings};
 use weir_proto::{
     asset::{
         FetchBlobRequest, PushBlobRequest, PushDirectoryRequest, fetch_client::FetchClient,
@@ -22,7 +23,6 @@ use weir_proto::{
     },
 };
 use weir_replication::testing::Faults;
-use weir_state::{ReadMode, Settings};
 
 use crate::{
     asset::{fetch_from, uris},

@@ -4,6 +4,7 @@
 use tonic::Code;
 use weir_core::{Digest, DigestFunction, Keyspace, blob::BlobStore};
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::{
     asset::{
         FetchBlobRequest, PushBlobRequest, fetch_client::FetchClient, push_client::PushClient,
@@ -16,7 +17,6 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
-use weir_state::Settings;
 
 use crate::{
     requests,

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use tonic::Code;
 use weir_core::{Digest, NodeId, blob::put_bytes};
+use weir_metadata::{Command, consensus::Consensus, refs::manifest::ArtifactParts};
 use weir_proto::asset::{PushBlobRequest, push_client::PushClient};
-use weir_state::{Command, consensus::Consensus, refs::manifest::ArtifactParts};
 
 use crate::{
     asset::{fetch_from, push},

@@ -2,10 +2,10 @@
 //! release stored, and the pusher is informed without an error.
 
 use weir_core::Digest;
-use weir_reapi::inspect::testing::artifact_message;
-use weir_state::{
+use weir_metadata::{
     Command, consensus::Consensus, refs::artifact_name::PREFIX, testing::commands::set_refs,
 };
+use weir_reapi::inspect::testing::artifact_message;
 
 use crate::{
     asset::{fetch, push, pusher},

@@ -13,11 +13,11 @@ use tonic::{Code, client::Grpc};
 use tonic_prost::ProstCodec;
 use weir_core::{Digest, blob::BlobStore};
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::{
     bytestream::byte_stream_client::ByteStreamClient,
     reapi::{ActionResult, GetActionResultRequest},
 };
-use weir_state::Settings;
 
 use crate::{
     compression::{self, blob, compress},

@@ -5,7 +5,7 @@ use base64::{Engine, engine::general_purpose::URL_SAFE};
 use http::{Request, header::AUTHORIZATION};
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
-use weir_state::Settings;
+use weir_metadata::Settings;
 
 use crate::support::{Server, sample};
 

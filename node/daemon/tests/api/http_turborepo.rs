@@ -5,7 +5,7 @@ use http::{Request, Response, request::Builder};
 use serde_json::{Value, json};
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
-use weir_state::Settings;
+use weir_metadata::Settings;
 
 use crate::support::{Server, sample};
 

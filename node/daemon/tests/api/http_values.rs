@@ -9,7 +9,7 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use weir_core::Keyspace;
 use weir_daemon::config::ApiConfig;
-use weir_state::{Command, ResultFilter, Settings, consensus::Consensus};
+use weir_metadata::{Command, ResultFilter, Settings, consensus::Consensus};
 
 use crate::support::{Server, sample};
 

@@ -11,8 +11,8 @@ use tonic::transport::Endpoint;
 use weir_auth::access::Access;
 use weir_core::NodeId;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_replication::testing::{Faults, FaultyPeers, TestCluster};
-use weir_state::Settings;
 
 use crate::{
     cluster::port_of,

@@ -6,10 +6,10 @@
 use tonic::{Code, Status};
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::{Command, Settings, consensus::Consensus};
 use weir_proto::asset::{
     FetchBlobRequest, FetchBlobResponse, PushBlobRequest, fetch_client::FetchClient,
 };
-use weir_state::{Command, Settings, consensus::Consensus};
 
 use crate::{
     asset::{push, pusher},

@@ -6,6 +6,7 @@ use http::Request;
 use tonic::{Code, Status};
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::{
     asset::{
         FetchDirectoryRequest, PushDirectoryRequest, fetch_client::FetchClient,
@@ -17,7 +18,6 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
-use weir_state::Settings;
 
 use crate::{
     requests,

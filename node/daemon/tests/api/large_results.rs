@@ -7,12 +7,12 @@ use prost::Message;
 use tonic::{Code, Status, transport::Channel};
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::reapi::{
     ActionResult, Directory, ExecutedActionMetadata, FileNode, GetActionResultRequest,
     OutputDirectory, OutputFile, Tree, action_cache_client::ActionCacheClient,
     content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
 };
-use weir_state::Settings;
 
 use crate::{
     requests,

@@ -12,11 +12,11 @@ use tokio::{
 use tonic::Code;
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::reapi::{
     ActionResult, OutputFile, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
     content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
 };
-use weir_state::Settings;
 
 use crate::{
     requests,

@@ -9,10 +9,14 @@ use http::Request;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tonic::Code;
-use weir_api::http::Usage;
 use weir_auth::access::Access;
 use weir_core::{Digest, Error};
 use weir_daemon::{assemble::ClientPortParts, config::ApiConfig};
+use weir_metadata::{
+    ClusterState, Command, ContentHash, Ref, RefKey, Response,
+    consensus::{Consensus, Roles},
+    testing::MemoryConsensus,
+};
 use weir_proto::{
     asset::push_client::PushClient,
     reapi::{
@@ -20,12 +24,8 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient,
     },
 };
+use weir_protocols::http::Usage;
 use weir_replication::testing::action_cache;
-use weir_state::{
-    ClusterState, Command, ContentHash, Ref, RefKey, Response,
-    consensus::{Consensus, Roles},
-    testing::MemoryConsensus,
-};
 
 use crate::{
     asset::{fetch_directory, push_directory, pusher},

@@ -3,6 +3,12 @@
 use tonic::{Code, transport::Channel};
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::{
+    Command, Pin, Ref, RefKey, RefKind, Response, Settings,
+    consensus::Consensus,
+    push::Block,
+    testing::commands::{pin_refs, set_refs},
+};
 use weir_proto::{
     asset::{FetchDirectoryRequest, PushDirectoryRequest, fetch_client::FetchClient},
     buildstream::v2::{
@@ -10,12 +16,6 @@ use weir_proto::{
         reference_storage_client::ReferenceStorageClient,
     },
     reapi,
-};
-use weir_state::{
-    Command, Pin, Ref, RefKey, RefKind, Response, Settings,
-    consensus::Consensus,
-    push::Block,
-    testing::commands::{pin_refs, set_refs},
 };
 
 use self::Version::{OneFour, OneSix};

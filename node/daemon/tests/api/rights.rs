@@ -15,6 +15,7 @@ use tonic_reflection::pb::v1::{
 };
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::{
     asset::{
         FetchBlobRequest, FetchDirectoryRequest, PushBlobRequest, PushDirectoryRequest,
@@ -33,7 +34,6 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
-use weir_state::Settings;
 
 use crate::{
     discovery::ask,

@@ -13,6 +13,9 @@ use weir_core::{
     testing::MemoryStore,
 };
 use weir_daemon::config::ApiConfig;
+use weir_metadata::{
+    ClusterState, Command, ContentHash, Settings, consensus::Consensus, testing::MemoryConsensus,
+};
 use weir_proto::reapi::{
     self, BatchUpdateBlobsRequest, FastCdc2020Params, GetCapabilitiesRequest, SpliceBlobRequest,
     SplitBlobRequest, batch_update_blobs_request, capabilities_client::CapabilitiesClient,
@@ -21,9 +24,6 @@ use weir_proto::reapi::{
 use weir_replication::{
     chunking::Chunked,
     testing::{Faults, FaultyPeers, TestCluster},
-};
-use weir_state::{
-    ClusterState, Command, ContentHash, Settings, consensus::Consensus, testing::MemoryConsensus,
 };
 
 use crate::{

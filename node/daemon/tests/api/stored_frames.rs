@@ -7,10 +7,10 @@ use weir_core::{
     blob::{FRAME_BYTES, Frame},
     testing::frames::{compressible, put_compressed},
 };
+use weir_metadata::{Command, ContentHash, consensus::Consensus};
 use weir_proto::reapi::{
     BatchReadBlobsRequest, content_addressable_storage_client::ContentAddressableStorageClient,
 };
-use weir_state::{Command, ContentHash, consensus::Consensus};
 
 use crate::{
     bytestream::read,

@@ -21,7 +21,6 @@ use tonic::{
 };
 use tonic_health::ServingStatus;
 use tower::BoxError;
-use weir_api::http::Usage;
 use weir_auth::access::{Access, AccessSource};
 use weir_core::{
     BlobHash, ClusterId, Digest, Error, NodeId,
@@ -36,17 +35,18 @@ use weir_daemon::{
     assemble::{ClientPort, ClientPortParts},
     config::ApiConfig,
 };
-use weir_proto::reapi;
-use weir_replication::testing::action_cache;
-use weir_server::listen::{Listener, PortSettings};
-use weir_state::{
+use weir_listener::listen::{Listener, PortSettings};
+use weir_metadata::{
     Command, Settings,
     consensus::Consensus,
     testing::{MemoryConsensus, init_cluster},
 };
+use weir_proto::reapi;
+use weir_protocols::http::Usage;
+use weir_replication::testing::action_cache;
 
 pub(crate) use weir_core::testing::sample;
-pub(crate) use weir_state::testing::member;
+pub(crate) use weir_metadata::testing::member;
 
 /// A node's client port.
 pub(crate) struct Server {

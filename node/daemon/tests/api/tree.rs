@@ -5,11 +5,11 @@ use prost::Message;
 use tonic::Code;
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::reapi::{
     GetTreeRequest, GetTreeResponse,
     content_addressable_storage_client::ContentAddressableStorageClient as Client,
 };
-use weir_state::Settings;
 
 use crate::{
     requests,

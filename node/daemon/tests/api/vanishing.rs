@@ -6,8 +6,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use weir_core::Digest;
 use weir_daemon::config::ApiConfig;
+use weir_metadata::Settings;
 use weir_proto::bytestream::WriteResponse;
-use weir_state::Settings;
 
 use crate::{
     bytestream::{client, message, messages, read, status, upload_name, write},

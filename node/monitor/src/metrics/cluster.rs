@@ -2,11 +2,11 @@
 
 use prometheus_client::metrics::{family::Family, gauge::Gauge};
 use weir_core::{NodeId, types::printable::printable};
-use weir_replication::retention::rules::NO_RULE;
-use weir_state::{
+use weir_metadata::{
     MemberStatus,
     retention::{Usage, UsageRow},
 };
+use weir_replication::retention::rules::NO_RULE;
 
 use super::Page;
 use crate::{

@@ -24,7 +24,7 @@ use weir_core::{
     clock::unix_now,
     report::{CertificateReport, Report, VolumeState},
 };
-use weir_server::telemetry::metrics::Metrics;
+use weir_listener::telemetry::metrics::Metrics;
 
 use crate::{member_reports::MemberReports, status::certificates::expiries};
 

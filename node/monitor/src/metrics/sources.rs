@@ -1,7 +1,7 @@
 //! Metrics of upstreams and the archive. A cluster without them exports none.
 
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
-use weir_state::archive::ArchiveProgress;
+use weir_metadata::archive::ArchiveProgress;
 use weir_upstream::{Counts, UpstreamClients};
 
 use super::Page;

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use weir_core::types::printable::printable;
-use weir_state::{ClusterState, archive::DEFAULT_SCRUB_BYTES};
+use weir_metadata::{ClusterState, archive::DEFAULT_SCRUB_BYTES};
 
 use super::{bytes_text, count_text, duration_text};
 

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use weir_core::report::{Traffic, VolumeReport, VolumeState};
-use weir_state::{placement::failure_impact::FailureImpact, retention::Usage as RetentionUsage};
+use weir_metadata::{placement::failure_impact::FailureImpact, retention::Usage as RetentionUsage};
 
 pub use archive::ArchiveStatus;
 pub use data_sizes::DataSizes;

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use serde::{Deserialize, Serialize};
 use weir_core::types::printable::printable;
+use weir_metadata::retention::{Retention, Usage, UsageRow};
 use weir_replication::retention::rules::NO_RULE;
-use weir_state::retention::{Retention, Usage, UsageRow};
 
 use super::{NodeStatus, bytes_text, duration_text, table};
 use crate::build_reserve::NEAR_LIMIT_PERCENT;

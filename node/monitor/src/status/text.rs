@@ -8,7 +8,7 @@ use weir_core::{
     report::VolumeReport,
     types::{ids::SLOTS, printable::printable},
 };
-use weir_state::placement::failure_impact::FailureImpact;
+use weir_metadata::placement::failure_impact::FailureImpact;
 
 use super::{ClusterStatus, NodeLoss, NodeStatus, RepairStatus, ZoneLoss};
 

@@ -1,7 +1,7 @@
 //! Warnings about client tokens that are in use, and are about to expire.
 
 use serde::{Deserialize, Serialize};
-use weir_state::client_tokens::ClientTokens;
+use weir_metadata::client_tokens::ClientTokens;
 
 use super::time_text;
 

@@ -11,6 +11,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
+use weir_cache::compression::decoded;
 use weir_core::{
     Digest,
     blob::{Upload, batch_len},
@@ -19,7 +20,6 @@ use weir_core::{
 use weir_net::retry::{Backoff, Retries};
 use weir_proto::reapi::compressor::Value as Compressor;
 use weir_reapi::client::{MAX_CALL_DIGESTS, is_interruption};
-use weir_service::compression::decoded;
 
 use super::{
     Reader,

@@ -19,8 +19,9 @@ use http_body::Frame;
 use http_body_util::{BodyExt, Limited, StreamBody};
 use prost::Message;
 use tonic::{Status, body::Body};
-use weir_api::grpc::resource_name;
+use weir_cache::compression::raw_frame;
 use weir_core::{Digest, blob::STREAM_BUFFER_BYTES};
+use weir_metadata::RefKind;
 use weir_proto::{
     asset::{FetchBlobRequest, FetchBlobResponse},
     bytestream::{ReadRequest, ReadResponse},
@@ -30,9 +31,8 @@ use weir_proto::{
     },
     rpc,
 };
+use weir_protocols::grpc::resource_name;
 use weir_reapi::artifact::Format;
-use weir_service::compression::raw_frame;
-use weir_state::RefKind;
 
 use self::{credit::Credit, loads::Loads, read_ahead::Hints};
 use crate::{

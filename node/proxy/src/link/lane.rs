@@ -1,7 +1,7 @@
 //! The two connections to a node, which keep lookups from queueing behind blobs.
 
 use http::request::Parts;
-use weir_server::telemetry::requests::is_grpc;
+use weir_listener::telemetry::requests::is_grpc;
 
 #[derive(Clone, Copy)]
 pub(super) enum Lane {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt, stream, stream::BoxStream};
 use http::{HeaderMap, HeaderName};
 use tonic::{Code, Status, Streaming, codec::Codec};
-use weir_api::grpc::resource_name;
+use weir_cache::compression::{compress_piece, decoded};
 use weir_core::{
     Digest,
     blob::{MIN_COMPRESSED_BYTES, STREAM_BUFFER_BYTES},
@@ -22,8 +22,8 @@ use weir_proto::{
     codec::ReservingCodec,
     reapi::{BatchUpdateBlobsRequest, compressor::Value as Compressor},
 };
+use weir_protocols::grpc::resource_name;
 use weir_reapi::client::Client;
-use weir_service::compression::{compress_piece, decoded};
 
 use crate::{
     Proxy,

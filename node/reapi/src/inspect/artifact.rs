@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use prost::Message;
 use weir_core::Digest;
+use weir_metadata::refs::artifact_name::{ArtifactName, normal_element};
 use weir_proto::{buildstream::v2::artifact::LogFile, fields::fields, reapi};
-use weir_state::refs::artifact_name::{ArtifactName, normal_element};
 
 use super::{Error, Node, Source, read_one, resolve, yaml};
 use crate::digest;

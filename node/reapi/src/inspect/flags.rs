@@ -1,7 +1,7 @@
 //! Determines whether a ref is a failed build, and whether its key is a weak key.
 
 use weir_core::Digest;
-use weir_state::{RefFlags, RefKey, RefKind, refs::artifact_name::ArtifactName};
+use weir_metadata::{RefFlags, RefKey, RefKind, refs::artifact_name::ArtifactName};
 
 use super::{Artifact, Error, Part, Source, Target};
 

@@ -1,9 +1,9 @@
 //! Reads the YAML files in which BuildStream records how an artifact was built.
 
 use weir_core::Digest;
-use weir_state::refs::metadata::MAX_BYTES;
-pub(crate) use weir_state::refs::metadata::Values;
-pub use weir_state::refs::metadata::flatten;
+use weir_metadata::refs::metadata::MAX_BYTES;
+pub(crate) use weir_metadata::refs::metadata::Values;
+pub use weir_metadata::refs::metadata::flatten;
 
 use super::{Error, Source, read_one};
 

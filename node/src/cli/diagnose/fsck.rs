@@ -10,9 +10,9 @@ use std::{
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde::Serialize;
-use weir_cluster;
 use weir_core::{Digest, disk::RealDisk};
 use weir_daemon::data_dir::{DataDir, STATE};
+use weir_raft;
 use weir_store::fsck::{self, FsckReport, Holdings, Place};
 
 use crate::cli::{

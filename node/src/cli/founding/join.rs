@@ -16,8 +16,8 @@ use weir_daemon::{
     config::Config,
     data_dir::{DataDir, Identity, Origin},
 };
+use weir_listener::listen::{Listener, PortSettings};
 use weir_proto::cluster::JoinRequest;
-use weir_server::listen::{Listener, PortSettings};
 
 use super::join_token;
 use crate::cli::NodeArgs;

@@ -17,7 +17,7 @@ use weir_daemon::{
     config::Config,
     data_dir::{BLOBS, DataDir, Founding, Origin},
 };
-use weir_state::{JoinToken, Settings};
+use weir_metadata::{JoinToken, Settings};
 use weir_store::reset_retention_marks;
 
 use self::join::read_secret;

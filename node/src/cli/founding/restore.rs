@@ -9,7 +9,6 @@ use weir_auth::{
     access::{Access, edit},
     tls::ClusterCa,
 };
-use weir_cluster::recovery;
 use weir_core::{
     BlobHash, ClusterId, Digest, NodeId, entropy,
     types::{printable::shell_word, units::display::time_text},
@@ -18,8 +17,7 @@ use weir_daemon::{
     config::Config,
     data_dir::{DataDir, Founding, Identity, Origin},
 };
-use weir_monitor::status::{count_phrase, count_text};
-use weir_state::{
+use weir_metadata::{
     BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
     Settings,
     archive::{Archive, CredentialSource, History, signing::Signing},
@@ -28,6 +26,8 @@ use weir_state::{
     refs::{RefCounts, rows::ref_of_row},
     settings::MAX_INITIAL_NODES,
 };
+use weir_monitor::status::{count_phrase, count_text};
+use weir_raft::recovery;
 
 use crate::cli::shared::{
     backups::{

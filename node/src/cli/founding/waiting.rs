@@ -16,7 +16,7 @@ use tonic::Status;
 use weir_auth::access::{Access, AccessSource};
 use weir_core::types::printable::printable;
 use weir_daemon::config::Config;
-use weir_server::listen::{Listener, PortSettings};
+use weir_listener::listen::{Listener, PortSettings};
 
 use crate::cli::shared::{runner, terminal::note};
 

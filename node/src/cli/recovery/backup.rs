@@ -14,13 +14,13 @@ use tonic::Code;
 use weir_archive::backup_format::{Head, Writer};
 use weir_core::clock::unix_now;
 use weir_daemon::data_dir::{DataDir, Salvaged};
-use weir_monitor::status::count_phrase;
-use weir_proto::cluster::{GetAccessRequest, WriteBackupRequest, backups_client::BackupsClient};
-use weir_state::{
+use weir_metadata::{
     Pin, PinId,
     records::{Record, RecordKey, Row, RowKey},
     refs::RefCounts,
 };
+use weir_monitor::status::count_phrase;
+use weir_proto::cluster::{GetAccessRequest, WriteBackupRequest, backups_client::BackupsClient};
 
 use crate::cli::{
     NodeArgs, Output,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, mem};
 
 use weir_core::types::units::exact_bytes;
 use weir_daemon::config::Config;
-use weir_state::Settings;
+use weir_metadata::Settings;
 
 use super::markdown::{code, prose, table};
 

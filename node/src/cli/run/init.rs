@@ -7,8 +7,8 @@ use clap::Args;
 use weir_admin::joining::check_domains_are_free;
 use weir_auth::tls::ClusterCa;
 use weir_daemon::data_dir::{DataDir, Founding};
+use weir_metadata::{Settings, archive::signing::Fingerprint};
 use weir_net::outbound::{Outbound, OutboundConfig};
-use weir_state::{Settings, archive::signing::Fingerprint};
 
 use crate::cli::{
     ConfigArgs, Output,

@@ -4,12 +4,12 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 use weir_core::types::{printable::printable, units::display::time_text};
+use weir_metadata::push::MAX_BLOCKS;
 use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::{
     BlocksRequest, RevertRequest, RevertSummary, RevertedRef, revert_response::Event,
     reverted_ref::Action,
 };
-use weir_state::push::MAX_BLOCKS;
 
 use crate::cli::{
     NodeArgs, Output,

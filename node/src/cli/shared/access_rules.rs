@@ -6,8 +6,8 @@ use anyhow::Context;
 use tonic::{Code, Status};
 use weir_admin::guard::Consent;
 use weir_auth::access::{Access, StoredRules, edit};
+use weir_metadata::client_tokens::{ClientTokens, TokenEdit};
 use weir_proto::cluster::{EditTokensRequest, GetTokensRequest, Rules};
-use weir_state::client_tokens::{ClientTokens, TokenEdit};
 
 use super::admin_client::Client;
 use crate::cli::NodeArgs;

@@ -4,8 +4,8 @@ use clap::Args;
 use weir_admin::sources::archive::{from_message, to_message};
 use weir_archive::bucket::Location;
 use weir_core::types::units::{display::duration_text, parse_bytes, parse_seconds};
+use weir_metadata::archive::{ArchiveConfig, ArchiveId};
 use weir_proto::cluster::{GetArchiveRequest, SetArchiveRequest};
-use weir_state::archive::{ArchiveConfig, ArchiveId};
 
 use super::{admin_client::Client, bucket_args::BucketArgs};
 

@@ -12,15 +12,15 @@ use std::{
 use anyhow::Context;
 use weir_archive::backup_format::BackupRef;
 use weir_core::{Digest, blob::SMALL_BLOB_BYTES, types::hasher::Hasher};
-use weir_reapi::{
-    artifact::{self, Format},
-    tree::closure::{ClosureLimits, ClosureWalk},
-};
-use weir_server::config::{ApiConfig, MAX_CLOSURE_DIGESTS};
-use weir_state::refs::{
+use weir_listener::config::{ApiConfig, MAX_CLOSURE_DIGESTS};
+use weir_metadata::refs::{
     RefKind,
     closure::{self, Unreadable},
     manifest::ArtifactParts,
+};
+use weir_reapi::{
+    artifact::{self, Format},
+    tree::closure::{ClosureLimits, ClosureWalk},
 };
 
 use super::terminal::note;

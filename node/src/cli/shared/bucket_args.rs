@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use weir_admin::sources::archive::ENVIRONMENT;
 use weir_archive::bucket::Location;
-use weir_state::archive::{BucketConfig, CredentialSource};
+use weir_metadata::archive::{BucketConfig, CredentialSource};
 
 use super::ca_option::read_ca;
 

@@ -6,7 +6,7 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use tonic::Status;
 use weir_admin::guard::{Consent, needs_confirmation};
-use weir_state::ClusterVersion;
+use weir_metadata::ClusterVersion;
 
 use super::{connection::NodeArgs, terminal::note};
 

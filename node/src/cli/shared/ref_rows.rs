@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 use weir_core::types::{printable::printable, units::display::time_text};
+use weir_metadata::refs::{RefFlags, rows::pins_of_row};
 use weir_proto::cluster::{NamedPin, RefRow};
-use weir_state::refs::{RefFlags, rows::pins_of_row};
 
 pub(crate) fn line(row: &RefRow) -> String {
     padded_line(row, (0, 0))

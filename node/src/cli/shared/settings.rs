@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use weir_core::types::instance_name::unlikely_instance;
-use weir_state::Settings;
+use weir_metadata::Settings;
 
 use super::terminal::warn_once;
 
@@ -21,7 +21,7 @@ pub(crate) fn apply_setting(settings: &mut Settings, text: &str) -> anyhow::Resu
 
 /// Returns warnings about `name=value` assignments whose values are valid but can match nothing.
 pub(crate) fn warnings(assignments: &[String]) -> Vec<String> {
-    let mut settings = weir_state::Settings::default();
+    let mut settings = weir_metadata::Settings::default();
     for (name, value) in assignments.iter().filter_map(|it| it.split_once('=')) {
         // Errors are reported where the setting is applied.
         let _ = settings.set(name, value);
@@ -49,7 +49,7 @@ pub(crate) fn assignments(words: &[String]) -> Vec<String> {
     let mut assignments: Vec<String> = Vec::new();
     for word in words {
         let continues = |last: &&mut String| word.starts_with('=') || last.contains('=');
-        let is_name = weir_state::Settings::NAMES.contains(&word.as_str());
+        let is_name = weir_metadata::Settings::NAMES.contains(&word.as_str());
         let starts = is_name || word.find('=').is_some_and(|at| at > 0);
         match assignments.last_mut().filter(continues) {
             Some(last) if !starts => *last = format!("{last} {word}"),

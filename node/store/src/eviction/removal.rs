@@ -12,7 +12,7 @@ use weir_core::{
     clock::unix_now,
     types::key::{ActionKey, BlobKind},
 };
-use weir_state::action_records::{ResultEvent, ResultEvents};
+use weir_metadata::action_records::{ResultEvent, ResultEvents};
 
 use super::{candidates::CandidateList, compaction::Compaction};
 use crate::{

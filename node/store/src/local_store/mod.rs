@@ -19,7 +19,7 @@ use weir_core::{
     blob::Lease,
     report::{Report, ScrubReport, VolumeReport, VolumeState},
 };
-use weir_state::action_records::ResultEvents;
+use weir_metadata::action_records::ResultEvents;
 
 use crate::{
     admission::Admission,

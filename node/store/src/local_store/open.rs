@@ -8,7 +8,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use weir_core::disk::{Disk, open_files::OpenFiles};
-use weir_state::action_records::ResultEvents;
+use weir_metadata::action_records::ResultEvents;
 
 use super::LocalStore;
 use crate::{

@@ -14,7 +14,7 @@ use weir_core::{
     disk::{DiskFile, is_process_limit},
     types::key::BlobKind,
 };
-use weir_state::action_records::stored_inlines_purged;
+use weir_metadata::action_records::stored_inlines_purged;
 
 use super::Eraser;
 use crate::{

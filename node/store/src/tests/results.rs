@@ -11,7 +11,7 @@ use weir_core::{
     testing::SimDisk,
     types::key::ActionKey,
 };
-use weir_state::action_records::ResultEvent;
+use weir_metadata::action_records::ResultEvent;
 
 use super::{LEASE_OVER, small};
 use crate::LocalStore;

@@ -19,13 +19,7 @@ use weir_core::{
     blob::{BlobStore, ChunkList, ClusterBlobs, Held, Inventory, Verified, put_bytes},
     testing::{SimDisk, sample},
 };
-use weir_replication::{
-    chunking::{Chunked, ChunkingConfig, MAX_CHUNK_BYTES},
-    gateway::Replicated,
-    retention::{RetentionAdmin, RetentionParts, RulesSource, rules::Rules, sweep_now},
-    testing::{Faults, FaultyPeers},
-};
-use weir_state::{
+use weir_metadata::{
     Command, Member, MemberStatus, Pin, Ref, RefKey, RefKind, RefValue, Settings,
     consensus::Consensus,
     placement::view::{self, View},
@@ -34,6 +28,12 @@ use weir_state::{
         MemoryConsensus,
         commands::{pin_refs, set_refs},
     },
+};
+use weir_replication::{
+    chunking::{Chunked, ChunkingConfig, MAX_CHUNK_BYTES},
+    gateway::Replicated,
+    retention::{RetentionAdmin, RetentionParts, RulesSource, rules::Rules, sweep_now},
+    testing::{Faults, FaultyPeers},
 };
 
 use super::compressible;

@@ -9,14 +9,14 @@ use std::{
 use async_trait::async_trait;
 use futures::future::join_all;
 use tokio::time::timeout;
+use weir_cache::removals::Removal;
 use weir_core::{BlobHash, types::key::ActionKey};
+use weir_listener::{build_log::merge, listen::caller::Connection};
+use weir_metadata::history::visible_reason;
 use weir_proto::cluster::{
     Build, BuildClient, BuildEntry, BuildQuery, BuildRecords, Rebuild,
     build_entry::{Cache, Outcome},
 };
-use weir_server::{build_log::merge, listen::caller::Connection};
-use weir_service::removals::Removal;
-use weir_state::history::visible_reason;
 
 use super::{Browser, Instance};
 

@@ -8,13 +8,13 @@ use std::{
 };
 
 use weir_core::{Digest, Error};
-use weir_reapi::inspect::{Target, closest::MAX_CANDIDATES};
-use weir_replication::retention::RulesSource;
-use weir_state::{
+use weir_metadata::{
     Ref, RefKey, RefKind,
     refs::artifact_name::{ArtifactName, FORMATS, SHORT_KEY_DIGITS, normal_element},
     releases::ReleaseReader,
 };
+use weir_reapi::inspect::{Target, closest::MAX_CANDIDATES};
+use weir_replication::retention::RulesSource;
 
 use super::{Instance, names::Names};
 

@@ -4,8 +4,8 @@
 use std::{collections::BTreeSet, ops::Bound};
 
 use weir_core::Error;
-use weir_server::listen::caller::Connection;
-use weir_state::{RefKey, RefKind};
+use weir_listener::listen::caller::Connection;
+use weir_metadata::{RefKey, RefKind};
 
 use super::{Browser, Instance, catalog::NamePage, names::first_after};
 

@@ -20,14 +20,14 @@ pub(crate) mod space;
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
+use weir_cache::{removals::RemovalLog, result_finder::ResultFinder, sources::BlobSource};
 use weir_core::{Keyspace, blob::ClusterBlobs};
-use weir_replication::retention::RetentionAdmin;
-use weir_server::listen::caller::Connection;
-use weir_service::{removals::RemovalLog, result_finder::ResultFinder, sources::BlobSource};
-use weir_state::{
+use weir_listener::listen::caller::Connection;
+use weir_metadata::{
     ClusterState,
     consensus::{Consensus, cluster_now},
 };
+use weir_replication::retention::RetentionAdmin;
 
 use self::{
     builds::BuildLogs, history::EntryIndex, recount::Recount, releases::Releases, sizes::TreeSizes,
@@ -84,9 +84,9 @@ impl Browser {
         self: &Arc<Self>,
         viewer: &Connection,
         name: &str,
-    ) -> Result<Instance, weir_service::Error> {
+    ) -> Result<Instance, weir_cache::Error> {
         let caller = viewer.caller(name);
-        let caller = caller.map_err(|error| weir_service::Error::invalid(error.to_string()))?;
+        let caller = caller.map_err(|error| weir_cache::Error::invalid(error.to_string()))?;
         if !viewer.may_see(name) {
             caller.check_pull()?;
         }

@@ -2,7 +2,7 @@
 //! each name takes one seek, however many refs it has, and no index is needed.
 
 use weir_core::Error;
-use weir_state::{
+use weir_metadata::{
     Ref, RefKey, RefKind,
     consensus::Consensus,
     refs::artifact_name::{ArtifactName, FORMATS},

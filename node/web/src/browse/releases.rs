@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use weir_core::Error;
-use weir_state::{ClusterState, Ref, RefKey, releases::ReleaseReader};
+use weir_metadata::{ClusterState, Ref, RefKey, releases::ReleaseReader};
 
 use super::{
     Browser, Instance,

@@ -6,9 +6,9 @@ use std::collections::HashMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use weir_cache::read_through::or_archived;
 use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
 use weir_reapi::inspect::{Content, Error, Source, Target};
-use weir_service::read_through::or_archived;
 
 use super::Instance;
 

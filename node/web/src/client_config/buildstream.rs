@@ -3,8 +3,8 @@
 use std::fmt::Write;
 
 use weir_auth::access::Permission;
+use weir_cache::publish::index_setting;
 use weir_core::types::printable::shell_word;
-use weir_service::publish::index_setting;
 
 use super::{
     client::{Auth, CA, CERTIFICATE, Client, KEY, OtherServer, TOKEN, quoted, yaml_path},

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use maud::html;
+use weir_metadata::identity::displayed;
 use weir_reapi::inspect::log::excerpt;
-use weir_state::identity::displayed;
 
 use super::{
     Failure, Visit,

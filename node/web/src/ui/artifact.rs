@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use maud::{Html, html};
 use tokio::time::timeout;
+use weir_metadata::refs::artifact_name::ArtifactName;
 use weir_reapi::inspect::{Artifact, Part, log};
-use weir_state::refs::artifact_name::ArtifactName;
 
 use super::{
     Failure, Visit,

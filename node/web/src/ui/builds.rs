@@ -3,9 +3,9 @@
 use futures::{StreamExt, stream};
 use maud::{Html, html};
 use weir_core::types::units::display::{bytes_text, duration_text};
+use weir_listener::build_log::{Class, NAMES_PER_CLASS};
+use weir_metadata::refs::artifact_name::ArtifactName;
 use weir_proto::cluster::{Build, BuildClient, BuildEntry, build_entry::Cache};
-use weir_server::build_log::{Class, NAMES_PER_CLASS};
-use weir_state::refs::artifact_name::ArtifactName;
 
 use super::{
     Failure, Visit,

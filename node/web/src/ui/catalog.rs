@@ -3,8 +3,8 @@
 use futures::future::{join_all, try_join_all};
 use maud::{Html, html};
 use weir_core::BlobHash;
+use weir_metadata::refs::artifact_name::ArtifactName;
 use weir_reapi::inspect::Artifact;
-use weir_state::refs::artifact_name::ArtifactName;
 
 use super::{
     Failure, Visit, builds,

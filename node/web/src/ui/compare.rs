@@ -3,6 +3,7 @@
 
 use maud::{Html, html};
 use weir_core::Digest;
+use weir_metadata::refs::artifact_name::ArtifactName;
 use weir_proto::cluster::{Rebuild, rebuild::Push};
 use weir_reapi::inspect::{
     self, Artifact, Target,
@@ -10,7 +11,6 @@ use weir_reapi::inspect::{
     comparison::{Cause, Changed, Comparison, UNRECORDED_CHANGE},
     file_changes::{FileChange, FileChanges},
 };
-use weir_state::refs::artifact_name::ArtifactName;
 
 use super::{
     Failure, Visit,

@@ -5,7 +5,7 @@ use clap::ValueEnum;
 use maud::html;
 use weir_auth::access::Identity;
 use weir_core::types::instance_name::InstanceScope;
-use weir_server::listen::Port;
+use weir_listener::listen::Port;
 
 use super::{
     Failure, Visit,

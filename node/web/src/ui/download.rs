@@ -16,8 +16,8 @@ use http::header::{
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use weir_core::Digest;
+use weir_listener::listen::admission::response::hold_permit;
 use weir_reapi::inspect::{Artifact, BATCH_BYTES, Content, Node, Source, resolve, tar};
-use weir_server::listen::admission::response::hold_permit;
 
 use super::{
     Failure, Visit,

@@ -6,8 +6,8 @@ use axum::response::Response;
 use http::{StatusCode, header::AUTHORIZATION};
 use maud::html;
 use weir_auth::access::Denied;
+use weir_listener::listen::admission::memory_budget::Overloaded;
 use weir_reapi::inspect;
-use weir_server::listen::admission::memory_budget::Overloaded;
 
 use super::{
     Visit,
@@ -103,17 +103,17 @@ impl From<Overloaded> for Failure {
 
 /// A denied request gets 403 and never 401, on which a browser would show its own login dialog
 /// instead of the form.
-impl From<weir_service::Error> for Failure {
-    fn from(error: weir_service::Error) -> Self {
+impl From<weir_cache::Error> for Failure {
+    fn from(error: weir_cache::Error) -> Self {
         match error {
-            weir_service::Error::Denied(Denied::NoRules | Denied::CutOff { .. }) => {
+            weir_cache::Error::Denied(Denied::NoRules | Denied::CutOff { .. }) => {
                 Self::unavailable(error)
             }
-            weir_service::Error::Denied(Denied::Unauthenticated(_)) => Self {
+            weir_cache::Error::Denied(Denied::Unauthenticated(_)) => Self {
                 needs_login: true,
                 ..Self::new(StatusCode::FORBIDDEN, error)
             },
-            weir_service::Error::Denied(_) => Self::new(StatusCode::FORBIDDEN, error),
+            weir_cache::Error::Denied(_) => Self::new(StatusCode::FORBIDDEN, error),
             _ => Self::invalid(error),
         }
     }

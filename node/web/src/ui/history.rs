@@ -6,7 +6,7 @@ use maud::{Html, html};
 use tokio::time::timeout;
 use weir_auth::access::Permission;
 use weir_core::Digest;
-use weir_state::{
+use weir_metadata::{
     Ref, RefKey,
     history::{Entry, Event, visible_reason},
     identity::displayed,

@@ -10,7 +10,7 @@ use http::header::{
 };
 use maud::{DOCTYPE, Html, html};
 use weir_auth::access::Identity;
-use weir_server::listen::{Port, caller::Connection};
+use weir_listener::listen::{Port, caller::Connection};
 
 use super::{link::Link, widgets::text};
 

@@ -33,20 +33,20 @@ use axum::{
 };
 use http::{Method, StatusCode, request::Parts};
 use tokio::{sync::Semaphore, time::timeout};
-use weir_api::http::UsageSource;
 use weir_auth::{
     access::{Permission, SignIn},
     tls::NodeCa,
 };
 use weir_core::NodeId;
-use weir_reapi::inspect::Part;
-use weir_server::{
+use weir_listener::{
     build_log::Class,
     listen::{
         admission::{Limits, memory_budget::Share, response::ResponsePermit},
         caller::Connection,
     },
 };
+use weir_protocols::http::UsageSource;
+use weir_reapi::inspect::Part;
 
 use self::{
     failure::Failure,
@@ -195,7 +195,7 @@ impl Visit<'_> {
             // The dashboard passes a request on to these routes only if the viewer has to log in.
             "dashboard" | "search" => {
                 let checked = self.viewer.check_operator(Permission::Pull);
-                checked.map_err(weir_service::Error::from)?;
+                checked.map_err(weir_cache::Error::from)?;
                 session::login_page(self)
             }
             "builds" => builds::list(self).await?,

@@ -4,9 +4,9 @@
 use std::{cmp::Reverse, collections::HashMap};
 
 use maud::{Html, html};
+use weir_cache::refs::without_secrets;
 use weir_core::types::units::display::bytes_text;
-use weir_service::refs::without_secrets;
-use weir_state::refs::artifact_name::ArtifactName;
+use weir_metadata::refs::artifact_name::ArtifactName;
 
 use super::{
     Failure, Visit,

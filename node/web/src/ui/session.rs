@@ -18,7 +18,7 @@ use maud::{Html, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use url::form_urlencoded;
 use weir_auth::access::{AccessSource, Identity};
-use weir_server::listen::caller::Connection;
+use weir_listener::listen::caller::Connection;
 
 use super::{Failure, Visit, layout::Page, link::Link, sign_in};
 

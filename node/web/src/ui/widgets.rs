@@ -7,8 +7,8 @@ use weir_core::types::{
     printable::{printable, printable_lines},
     units::display::{names_text, time_text},
 };
+use weir_metadata::refs::artifact_name::ArtifactName;
 use weir_reapi::inspect::{self, log::Excerpt};
-use weir_state::refs::artifact_name::ArtifactName;
 
 use super::{Failure, Visit, link::Link};
 use crate::browse::{Instance, recount::Latest};

@@ -12,7 +12,7 @@ use weir_core::{
     testing::{Keep, SimDisk},
 };
 use weir_journal::{Journal, JournalConfig, JournalError, Record};
-use weir_state::{Command, command::RequestId};
+use weir_metadata::{Command, command::RequestId};
 
 use super::{LogConfig, LogStore, index};
 use crate::{

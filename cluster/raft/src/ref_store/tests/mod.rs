@@ -12,7 +12,7 @@ use std::{
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use weir_core::{Digest, testing::SimDisk};
-use weir_state::{RefKind, RefValue};
+use weir_metadata::{RefKind, RefValue};
 
 use super::*;
 use crate::{snapshot::Snapshots, types::CommittedLeaderId};

@@ -6,12 +6,12 @@ use weir_core::{
     ClusterId, NodeId,
     disk::{Disk, RealDisk},
 };
-use weir_replication::peer::dial::plain;
-use weir_state::{
+use weir_metadata::{
     Settings,
     consensus::Consensus,
     testing::{commands::set_refs, states::joining_member},
 };
+use weir_replication::peer::dial::plain;
 
 use super::*;
 use crate::{

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use weir_core::{Epoch, Error};
-use weir_state::{Command, MemberStatus, Response, consensus::Consensus};
+use weir_metadata::{Command, MemberStatus, Response, consensus::Consensus};
 
 use super::{LIMIT, check, id_of, leader, raft_of, set_ref, until};
 use crate::{RaftConfig, simulation::operator};

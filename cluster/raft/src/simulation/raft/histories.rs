@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
-use weir_state::{RefKey, consensus::Consensus};
+use weir_metadata::{RefKey, consensus::Consensus};
 
 use super::{barred, check, id_of, leader, raft_of, set_ref, until};
 use crate::{

@@ -4,7 +4,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use tokio::time::{Instant, sleep};
-use weir_state::{Command, Pin, consensus::Consensus, testing::commands::pin_refs};
+use weir_metadata::{Command, Pin, consensus::Consensus, testing::commands::pin_refs};
 
 use super::{check, id_of, leader, raft_of, set_ref, until};
 use crate::simulation::node::BEGAN;

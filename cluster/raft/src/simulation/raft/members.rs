@@ -10,8 +10,8 @@ use std::{
 
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use weir_metadata::{Command, LIVE_EPOCHS, consensus::Consensus};
 use weir_replication::peer::{Peers, client::GrpcPeers, dial::Dial, identity::RemovalNotice};
-use weir_state::{Command, LIVE_EPOCHS, consensus::Consensus};
 
 use super::{barred, check, id_of, leader, raft_of, set_ref, until};
 use crate::{

@@ -14,7 +14,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use weir_core::{Digest, NodeId};
-use weir_state::{Command, RefKey, RefKind, RefValue, testing::commands::set_refs};
+use weir_metadata::{Command, RefKey, RefKind, RefValue, testing::commands::set_refs};
 
 use super::{cluster::Cluster, leadership::known_leader, simulate};
 use crate::{Barred, RaftConsensus};

@@ -18,12 +18,12 @@ use tokio::{
 };
 use tonic::{Request, Response, Status, Streaming};
 use weir_core::{ClusterId, Error, NodeId, blocking};
+use weir_metadata::ClusterState;
 use weir_proto::cluster::{
     Payload as Message, SnapshotChunk,
     raft_server::{Raft as RaftApi, RaftServer},
 };
 use weir_replication::peer::identity;
-use weir_state::ClusterState;
 
 use super::{
     ADDRESS_KEY, CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES, QUORUM_KEY, TERM_KEY,

@@ -9,13 +9,13 @@ use tonic::{
     transport::{Server, server::TcpIncoming},
 };
 use weir_core::disk::{Disk, RealDisk};
-use weir_proto::cluster::raft_client::RaftClient;
-use weir_replication::peer::dial::plain;
-use weir_state::{
+use weir_metadata::{
     Response as Applied, Settings,
     consensus::Consensus,
     testing::{commands::set_refs, states::joining_member as member},
 };
+use weir_proto::cluster::raft_client::RaftClient;
+use weir_replication::peer::dial::plain;
 
 use super::*;
 use crate::{

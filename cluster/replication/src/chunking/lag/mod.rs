@@ -9,7 +9,7 @@ mod tests;
 use std::sync::{Arc, atomic::Ordering};
 
 use weir_core::blob::ClusterBlobs;
-use weir_state::consensus::Consensus;
+use weir_metadata::consensus::Consensus;
 
 use super::{Chunked, ChunkingConfig};
 

@@ -10,7 +10,7 @@ use weir_core::{
     blob::{BlobStore, ByteRange, collect, put_bytes},
     testing::sample,
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState, ClusterVersion, Command, Ref, RefKey, Response, apply, consensus::Roles,
 };
 

@@ -20,7 +20,7 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use weir_core::{Digest, Error, blob::ClusterBlobs, types::key::BlobKind};
-use weir_state::{BlobPurges, ContentHash};
+use weir_metadata::{BlobPurges, ContentHash};
 
 use super::{ChunkList, ListRecord, lists::compute};
 use crate::gateway::Replicated;

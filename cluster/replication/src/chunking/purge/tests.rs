@@ -9,7 +9,7 @@ use weir_core::{
     blob::{BlobStore, Lease, Put, put_blob, put_bytes},
     testing::sample,
 };
-use weir_state::{ClusterState, ClusterVersion, Command, apply};
+use weir_metadata::{ClusterState, ClusterVersion, Command, apply};
 
 use super::*;
 use crate::{

@@ -31,7 +31,7 @@ use std::{
 
 use tokio::time::{Instant, sleep_until};
 use weir_core::{Digest, Error, NodeId, blob::Lease};
-use weir_state::placement::view::View;
+use weir_metadata::placement::view::View;
 
 use super::{
     Calls, EpochRetry, GatewayState, SPARE_DELAY,

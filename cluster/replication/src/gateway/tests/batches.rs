@@ -3,7 +3,7 @@ use weir_core::{
     blob::{BlobStore, Verified},
     testing::sample,
 };
-use weir_state::testing::states::{epoch_of, node};
+use weir_metadata::testing::states::{epoch_of, node};
 
 use super::network::Network;
 use crate::testing::{Faults, Verb};

@@ -6,7 +6,7 @@ use weir_core::{
     blob::{BlobStore, FRAME_BYTES, Frame},
     testing::frames::{compressible, damaged, put_compressed},
 };
-use weir_state::testing::states::node;
+use weir_metadata::testing::states::node;
 
 use super::network::Network;
 use crate::testing::Faults;

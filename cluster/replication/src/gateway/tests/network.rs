@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Deref, sync::Arc};
 
 use tokio::sync::watch;
 use weir_core::{Digest, NodeId};
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     placement::view::View,
     testing::{

@@ -6,7 +6,7 @@ use weir_core::{
     blob::{BlobStore, Lease, put_bytes},
     testing::sample,
 };
-use weir_state::testing::states::{epoch_of, node};
+use weir_metadata::testing::states::{epoch_of, node};
 
 use super::network::Network;
 use crate::testing::{Faults, Verb};

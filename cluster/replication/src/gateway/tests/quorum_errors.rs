@@ -7,7 +7,7 @@ use weir_core::{
     blob::{BlobStore, Verified},
     testing::sample,
 };
-use weir_state::testing::states::node;
+use weir_metadata::testing::states::node;
 
 use super::{network::Network, writes::upload};
 use crate::testing::{Faults, Verb};

@@ -8,7 +8,7 @@ use weir_core::{
     blob::{BlobStore, ByteRange, collect, put_bytes},
     testing::sample,
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     testing::states::{epoch_of, node},
 };

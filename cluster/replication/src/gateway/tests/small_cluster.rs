@@ -7,7 +7,7 @@ use weir_core::{
     blob::{BlobStore, Put, SMALL_BLOB_BYTES, Verified},
     testing::sample,
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     testing::states::{epoch_of, node},
 };

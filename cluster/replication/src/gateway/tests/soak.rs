@@ -9,7 +9,7 @@ use weir_core::{
     blob::{BlobStore, ByteRange, Lease, collect, put_bytes},
     testing::sample,
 };
-use weir_state::testing::states::{epoch_of, node};
+use weir_metadata::testing::states::{epoch_of, node};
 
 use super::network::Network;
 use crate::{gateway::quorum::Quorum, testing::Faults};

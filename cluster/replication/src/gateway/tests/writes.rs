@@ -6,7 +6,7 @@ use weir_core::{
     blob::{BlobStore, ByteRange, Lease, Put, STREAM_BUFFER_BYTES, Verified, collect},
     testing::sample,
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     placement::view::View,
     testing::states::{epoch_of, node},

@@ -1,11 +1,11 @@
 //! Protobuf conversions of check-ins.
 
 use weir_core::NodeId;
-use weir_proto::cluster::{CheckInRequest, CheckInResponse};
-use weir_state::{
+use weir_metadata::{
     ClusterVersion,
     membership::{CheckIn, Start},
 };
+use weir_proto::cluster::{CheckInRequest, CheckInResponse};
 
 pub fn check_in_message(me: NodeId, start: &Start) -> CheckInRequest {
     CheckInRequest {

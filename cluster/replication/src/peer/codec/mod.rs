@@ -18,8 +18,8 @@ use weir_core::{
         key::{ActionKey, KEYSPACE_BYTES},
     },
 };
+use weir_metadata::action_records::codec::action_key;
 use weir_proto::cluster::NewestResultRequest;
-use weir_state::action_records::codec::action_key;
 
 /// Maximum size of a message in either direction. It is twice the target size of a batch, which
 /// leaves space for digests, framing and a blob that fills a message by itself.

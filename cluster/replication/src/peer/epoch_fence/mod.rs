@@ -45,7 +45,7 @@ use weir_core::{
     },
     types::key::{ActionKey, BlobKind},
 };
-use weir_state::{
+use weir_metadata::{
     action_records::version_of,
     placement::view::{self, View},
 };

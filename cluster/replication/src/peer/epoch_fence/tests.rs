@@ -4,7 +4,7 @@ use weir_core::{
     blob::batch_outcome,
     testing::{MemoryStore, conformance, sample},
 };
-use weir_state::testing::states::{epoch_of, node, state_of};
+use weir_metadata::testing::states::{epoch_of, node, state_of};
 
 use super::*;
 

@@ -22,7 +22,7 @@ use weir_core::{
     report::{Report, VolumeReport, VolumeState},
     testing::{MemoryStore, conformance, sample},
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState, ClusterVersion, EpochPlan, Member, MemberStatus, Share,
     action_records::ResultEvents, membership::CheckIn, placement::view::View,
     testing::states::epoch_of,

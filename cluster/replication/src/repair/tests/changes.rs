@@ -7,7 +7,7 @@ use weir_core::{
     blob::{BlobStore, ByteRange, put_bytes},
     testing::sample,
 };
-use weir_state::Command;
+use weir_metadata::Command;
 
 use super::cluster::{Cluster, id};
 

@@ -19,7 +19,7 @@ use weir_core::{
     report::RepairReport,
     testing::{MemoryStore, sample},
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Member, Response, Settings,
     consensus::Consensus,
     placement::view::View,

@@ -16,7 +16,7 @@ use weir_core::{
     report::Report,
     types::key::ActionKey,
 };
-use weir_state::{
+use weir_metadata::{
     ResultFilter,
     action_records::{ResultEvent, ResultPage},
 };

@@ -10,7 +10,7 @@ use weir_core::{
     Digest, NodeId,
     blob::{Held, OfferVerdict, Summaries, Version},
 };
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     placement::view::View,
     testing::states::{epoch_of, state_of},

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::{sleep, timeout};
 use weir_core::Error;
-use weir_state::{Command, MemberStatus};
+use weir_metadata::{Command, MemberStatus};
 
 use super::cluster::{Cluster, TIMEOUT, id};
 use crate::testing::Faults;
@@ -90,7 +90,7 @@ impl Run {
             }
             8 => {
                 let replicas = self.rng.random_range(2..5);
-                let settings = weir_state::Settings {
+                let settings = weir_metadata::Settings {
                     replicas,
                     ..self.cluster.state().settings.clone()
                 };

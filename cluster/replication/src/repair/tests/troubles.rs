@@ -6,7 +6,7 @@ use weir_core::{
     blob::{BlobStore, put_bytes},
     testing::sample,
 };
-use weir_state::Command;
+use weir_metadata::Command;
 
 use super::cluster::{Cluster, INTERVAL, id};
 use crate::testing::{Faults, Verb};

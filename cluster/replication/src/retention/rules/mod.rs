@@ -6,7 +6,7 @@
 //! longer used.
 
 use weir_core::types::glob::Glob;
-use weir_state::{
+use weir_metadata::{
     Ref, RefFlags, RefKey,
     push::Protection,
     refs::{

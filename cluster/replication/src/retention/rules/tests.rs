@@ -1,6 +1,6 @@
 use proptest::prelude::*;
 use weir_core::Digest;
-use weir_state::{Pin, RefKind, RefValue};
+use weir_metadata::{Pin, RefKind, RefValue};
 
 use super::*;
 

@@ -15,7 +15,7 @@ use std::{
 
 use indexmap::IndexMap;
 use weir_core::{Digest, blob::SMALL_BLOB_BYTES, types::census::Census};
-use weir_state::{
+use weir_metadata::{
     refs::manifest::ArtifactParts,
     retention::{MAX_USAGE_ROWS, Usage, UsageRow},
 };

@@ -1,7 +1,7 @@
 //! Tests that an archived ref frees its space on the nodes without being removed, and is protected
 //! on them again once the cluster has no archive.
 
-use weir_state::{
+use weir_metadata::{
     archive::{ArchiveId, ArchiveStep},
     testing::{archive_config, set_archive},
 };

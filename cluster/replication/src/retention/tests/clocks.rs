@@ -1,6 +1,6 @@
 //! Tests that a minority of wrong clocks cannot expire anything.
 
-use weir_state::testing::commands::pin_refs;
+use weir_metadata::testing::commands::pin_refs;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Tests that a pin survives the loss of a blob, and that a node derives the marks that it has
 //! missed.
 
-use weir_state::testing::commands::pin_refs;
+use weir_metadata::testing::commands::pin_refs;
 
 use super::*;
 

@@ -12,7 +12,7 @@ use weir_core::{
         Verified,
     },
 };
-use weir_state::ContentHash;
+use weir_metadata::ContentHash;
 
 use super::*;
 

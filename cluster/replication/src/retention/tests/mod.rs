@@ -18,7 +18,7 @@ use weir_core::{
     blob::{Inventory, collect, put_bytes},
     testing::sample,
 };
-use weir_state::{
+use weir_metadata::{
     Command, Pin, RefKind, RefValue, Response, Settings,
     placement::view::View,
     refs::manifest::{self, ArtifactParts},

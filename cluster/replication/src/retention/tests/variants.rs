@@ -2,8 +2,8 @@
 //! without proof that newer ones replace it.
 
 use prost::Message;
+use weir_metadata::refs::artifact_name::PREFIX;
 use weir_proto::{buildstream::v2::Artifact, reapi};
-use weir_state::refs::artifact_name::PREFIX;
 
 use super::{super::rules::Rules, *};
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use tonic::Status;
+use weir_cache::sources::BlobSource;
 use weir_core::{Digest, Error};
+use weir_metadata::Ref;
 use weir_replication::retention::RulesSource;
-use weir_service::sources::BlobSource;
-use weir_state::Ref;
 
 use super::step::Step;
 use crate::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use weir_core::Error;
-use weir_state::{
+use weir_metadata::{
     Ref, RefKey,
     blocks::is_blocked_exactly,
     consensus::Consensus,

@@ -27,10 +27,7 @@ use std::{
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::Status;
 use weir_core::types::units::display::time_text;
-use weir_proto::cluster::{
-    ResultFilter, RevertResponse, RevertSummary, revert_response::Event, reverted_ref::Action,
-};
-use weir_state::{
+use weir_metadata::{
     Command, RefKey,
     archive::ArchiveStep,
     history::{
@@ -39,6 +36,9 @@ use weir_state::{
     },
     identity::IdentityPattern,
     push::MAX_BLOCKS,
+};
+use weir_proto::cluster::{
+    ResultFilter, RevertResponse, RevertSummary, revert_response::Event, reverted_ref::Action,
 };
 
 use self::{

@@ -15,7 +15,7 @@ use std::{
 };
 
 use weir_core::Error;
-use weir_state::{
+use weir_metadata::{
     Ref, RefKey, blocks,
     consensus::Consensus,
     history::{

@@ -9,7 +9,7 @@ use std::{
 };
 
 use weir_core::Digest;
-use weir_state::{
+use weir_metadata::{
     Pin, PinId, Ref, RefKey, history::Entry, identity::IdentityPattern,
     refs::artifact_name::ArtifactName,
 };

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use weir_core::{Digest, Error};
-use weir_proto::cluster::{RevertedRef, reverted_ref::Action};
-use weir_state::{
+use weir_metadata::{
     Command, NewPin, Pin, PinId, Ref, RefKey,
     blocks::in_all_instances,
     consensus::Consensus,
@@ -12,6 +11,7 @@ use weir_state::{
     refs::rows::named_pin,
     releases::ReleaseReader,
 };
+use weir_proto::cluster::{RevertedRef, reverted_ref::Action};
 
 use super::plan::{NewBlock, PinStates, REVERTED, Target, Timeline, Writer};
 use crate::{history::ref_name, refs::REF_BATCH_SIZE};

@@ -8,13 +8,13 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 use weir_auth::tls::ClusterCa;
 use weir_core::{NodeId, types::units::display::names_text};
+use weir_metadata::{ClusterState, authority::CaId};
 use weir_proto::cluster::{
     CaStepRequest, CaUsage, InspectCaRequest,
     ca_rotation_client::CaRotationClient,
     ca_rotation_server::{CaRotation, CaRotationServer},
 };
 use weir_replication::peer::identity::{self, stamp};
-use weir_state::{ClusterState, authority::CaId};
 
 use crate::members::Members;
 

@@ -1,7 +1,7 @@
 //! Rotation of the cluster CA, started by an operator.
 //!
 //! The node that the operator calls takes all members through the phases of
-//! [`weir_state::authority`], for as long as the call lasts. It can stop at any point: the
+//! [`weir_metadata::authority`], for as long as the call lasts. It can stop at any point: the
 //! cluster works in every phase, and the next call continues.
 //!
 //! Invariant: a call succeeds only with a CA that it created itself, and only if no node has left
@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use weir_auth::tls::ClusterCa;
 use weir_core::{NodeId, types::units::display::names_text};
-use weir_proto::cluster::{CaStepRequest, CaUsage, RotateCaRequest, RotateCaResponse};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command,
     authority::{CaId, Phase, Rotation, RotationStep},
 };
+use weir_proto::cluster::{CaStepRequest, CaUsage, RotateCaRequest, RotateCaResponse};
 
 use crate::{
     members::Members,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::sync::SemaphorePermit;
 use tonic::Status;
 use weir_auth::access::{Identity, Permission, Permit};
-use weir_server::listen::{Port, caller::Connection};
-use weir_state::{Pin, PinId, RefKey, consensus::Consensus};
+use weir_listener::listen::{Port, caller::Connection};
+use weir_metadata::{Pin, PinId, RefKey, consensus::Consensus};
 
 use crate::refs::{Refs, selection::PinReader};
 

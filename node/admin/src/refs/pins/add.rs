@@ -6,10 +6,10 @@
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::Status;
 use weir_core::blocking::in_place;
-use weir_proto::cluster::PinOutcome;
-use weir_state::{
+use weir_metadata::{
     Command, NewPin, Pin, Ref, RefFlags, refs::rows::named_pin, releases::ReleaseReader,
 };
+use weir_proto::cluster::PinOutcome;
 
 use super::{Actor, CLOSURE_BATCH_SIZE, Outcomes, updated};
 use crate::{

@@ -13,15 +13,15 @@ use std::{
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tonic::Status;
+use weir_cache::refs::RefFinder;
 use weir_core::blob::SMALL_BLOB_BYTES;
-use weir_proto::cluster::{AddPinRequest, CopyProgress, PinOutcome};
-use weir_reapi::inspect::Artifact;
-use weir_server::listen::caller::Connection;
-use weir_service::refs::RefFinder;
-use weir_state::{
+use weir_listener::listen::caller::Connection;
+use weir_metadata::{
     RefKey, RefKind,
     refs::artifact_name::{ArtifactName, KEY_DIGITS, PREFIX, normal_element},
 };
+use weir_proto::cluster::{AddPinRequest, CopyProgress, PinOutcome};
+use weir_reapi::inspect::Artifact;
 
 use super::{Actor, CLOSURE_BATCH_SIZE, Outcomes};
 use crate::{

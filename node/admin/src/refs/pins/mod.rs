@@ -22,9 +22,11 @@ use weir_core::{
     blocking::in_place,
     types::{glob::Glob, printable::printable, units::display::time_text},
 };
+use weir_metadata::{
+    Command, NewPin, Pin, PinId, Ref, pins::MAX_NAME_BYTES, refs::rows::named_pin,
+};
 use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest};
 use weir_replication::retention::rules::PINS;
-use weir_state::{Command, NewPin, Pin, PinId, Ref, pins::MAX_NAME_BYTES, refs::rows::named_pin};
 
 pub(crate) use self::{
     actor::{Actor, MAX_CONCURRENT_CLIENT_CALLS},

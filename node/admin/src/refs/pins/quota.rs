@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, pin::pin, sync::Arc};
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::Status;
 use weir_core::types::units::display::bytes_text;
+use weir_listener::listen::caller::Connection;
 use weir_proto::cluster::RefFilter;
 use weir_replication::retention::DistinctBytes;
-use weir_server::listen::caller::Connection;
 
 use super::{Actor, CLOSURE_BATCH_SIZE};
 use crate::refs::{Refs, Selection};

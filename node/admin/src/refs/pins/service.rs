@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use futures::{StreamExt, stream::BoxStream};
 use tonic::{Request, Response, Status};
-use weir_api::grpc::arguments::connection;
 use weir_proto::cluster::{
     AddPinRequest, PinSummary, RefFilter, RemovePinsRequest, pins_server::Pins,
 };
+use weir_protocols::grpc::arguments::connection;
 
 use super::{Actor, Outcomes};
 use crate::{refs::Refs, service::reject_web_pages};

@@ -9,13 +9,13 @@ use std::{
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tonic::Status;
 use weir_core::Digest;
-use weir_proto::cluster::{PinSummary, RefFilter};
-use weir_replication::retention::DistinctBytes;
-use weir_state::{
+use weir_metadata::{
     Pin, PinId, Ref,
     refs::rows::named_pin,
     releases::{MAX_RELEASES, ReleaseSet},
 };
+use weir_proto::cluster::{PinSummary, RefFilter};
+use weir_replication::retention::DistinctBytes;
 
 use super::{Actor, CLOSURE_BATCH_SIZE};
 use crate::{

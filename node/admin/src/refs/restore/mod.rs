@@ -9,13 +9,13 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::sync::Semaphore;
 use tonic::Status;
 use weir_core::Digest;
-use weir_proto::cluster::{LostPin, RefRow, RestoreRefsResponse};
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command, Ref, RefKey,
     archive::{ArchiveId, ArchiveStep},
     push::Replacement,
     refs::rows::ref_of_row,
 };
+use weir_proto::cluster::{LostPin, RefRow, RestoreRefsResponse};
 
 use self::precedence::Precedence;
 use crate::{

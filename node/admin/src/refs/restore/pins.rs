@@ -1,7 +1,7 @@
 //! Gives a restored ref the pins that it had in the backup.
 
 use tonic::Status;
-use weir_state::{
+use weir_metadata::{
     Command, NewPin, Pin, PinId, Ref, RefKey,
     releases::{MAX_BATCH_PINS, PinBatch, ReleaseReader},
 };

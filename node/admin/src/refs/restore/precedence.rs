@@ -1,7 +1,7 @@
 //! Decides between the value that a ref has in a backup and the one that it has in the cluster.
 
 use tonic::Status;
-use weir_state::{Ref, RefFlags, RefKey, blocks::bars_restore};
+use weir_metadata::{Ref, RefFlags, RefKey, blocks::bars_restore};
 
 use crate::{refs::Refs, to_status};
 

@@ -1,11 +1,11 @@
 //! Reads archived blobs from the bucket, as the fetch of an evicted ref does.
 
 use futures::TryStreamExt;
+use weir_cache::sources::{BlobSource, SOURCE_BATCH_BYTES, SourceError};
 use weir_core::{
     Digest,
     blob::{SMALL_BLOB_BYTES, Stage, batches_by_size},
 };
-use weir_service::sources::{BlobSource, SOURCE_BATCH_BYTES, SourceError};
 
 /// Returns the blobs of which the archive has no intact copy. Fails if the bucket does not respond.
 ///

@@ -10,8 +10,8 @@ use weir_core::{
     Digest, Error,
     blob::{ChunkList, CopyStatus, SMALL_BLOB_BYTES, verify_stream},
 };
+use weir_metadata::ClusterState;
 use weir_replication::retention::RetentionAdmin;
-use weir_state::ClusterState;
 
 /// Maximum number of stored blobs in one request to a node. The node reads them in the order of its
 /// disk, so large batches need few seeks.

@@ -22,9 +22,9 @@ use futures::TryStreamExt;
 use lru::LruCache;
 use tonic::Status;
 use weir_core::{Digest, Error, blob::batches_by_size, memory};
+use weir_metadata::{ClusterState, Ref, RefKey, damage::Damage};
 use weir_proto::cluster::{VerifiedRef, VerifyRefsRequest, VerifyRefsResponse};
 use weir_replication::retention::{DistinctBytes, report_damage};
-use weir_state::{ClusterState, Ref, RefKey, damage::Damage};
 
 use self::copies::{BATCH_BLOBS, Copies, CopyCounter};
 use crate::{

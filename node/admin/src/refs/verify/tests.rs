@@ -6,14 +6,14 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use prost::Message;
 use weir_core::{Digest, NodeId, blob::put_bytes};
+use weir_metadata::{
+    Command, RefKey, RefKind, RefValue, refs::artifact_name::PREFIX, testing::commands::set_refs,
+};
 use weir_proto::{
     buildstream::v2::Artifact,
     cluster::{AddPinRequest, VerifiedRef, VerifyRefsRequest},
 };
 use weir_reapi::digest::to_wire;
-use weir_state::{
-    Command, RefKey, RefKind, RefValue, refs::artifact_name::PREFIX, testing::commands::set_refs,
-};
 
 use crate::{refs::pins::Actor, tests::Cluster};
 

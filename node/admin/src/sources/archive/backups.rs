@@ -5,21 +5,21 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Request, Response, Status};
-use weir_api::grpc::arguments::connection;
 use weir_archive::backups::Composer;
 use weir_auth::access::Permission;
+use weir_metadata::{
+    Command, Pin, PinId, Ref, RefKey, blocks,
+    push::Block,
+    refs::{RefCounts, rows::ref_of_row},
+    releases::{MAX_BATCH_REFS, PinBatch},
+};
 use weir_proto::cluster::{
     BackupPart, InspectValuesRequest, InspectValuesResponse, PrepareRestoreRequest,
     PrepareRestoreResponse, RefRow, RestoreBlocksRequest, RestorePinsRequest,
     RestoreRecordsResponse, SavedValue, WriteBackupRequest, backups_server::Backups,
     inspect_values_response,
 };
-use weir_state::{
-    Command, Pin, PinId, Ref, RefKey, blocks,
-    push::Block,
-    refs::{RefCounts, rows::ref_of_row},
-    releases::{MAX_BATCH_REFS, PinBatch},
-};
+use weir_protocols::grpc::arguments::connection;
 
 use super::failure;
 use crate::{progress::Updates, refs::Refs, to_status};
@@ -32,7 +32,7 @@ const PART_BYTES: usize = 256 << 10;
 const MAX_CONCURRENT_INSPECTIONS: usize = 8;
 
 /// The maximum length of the identity in a block.
-const MAX_WRITER_BYTES: usize = weir_state::identity::MAX_STORED_BYTES;
+const MAX_WRITER_BYTES: usize = weir_metadata::identity::MAX_STORED_BYTES;
 
 pub(crate) struct BackupsService(pub(crate) Arc<Refs>);
 

@@ -10,11 +10,11 @@ use weir_archive::{
     marker::{self, Marker},
 };
 use weir_core::types::printable::shell_word;
-use weir_proto::cluster::SetArchiveRequest;
-use weir_state::{
+use weir_metadata::{
     ClusterState, Command,
     archive::{ArchiveConfig, ArchiveId, ArchiveStep, CredentialSource, signing::Fingerprint},
 };
+use weir_proto::cluster::SetArchiveRequest;
 
 use super::{failure, from_message};
 use crate::{guard::Guard, sources::Sources, to_status};

@@ -5,8 +5,8 @@ pub(crate) mod configure;
 mod operations;
 
 use tonic::Status;
+use weir_metadata::archive::{ArchiveConfig, ArchiveId, BucketConfig, CredentialSource};
 use weir_proto::cluster as proto;
-use weir_state::archive::{ArchiveConfig, ArchiveId, BucketConfig, CredentialSource};
 
 /// One of the names in [`CredentialSource::NAMED`].
 pub const ENVIRONMENT: &str = "environment";

@@ -6,15 +6,15 @@ use std::{mem, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tonic::Status;
 use weir_archive::verify::{Finding, Repairs};
+use weir_cache::sources::BlobSource;
 use weir_core::types::printable::printable;
+use weir_metadata::{
+    ClusterState, Command, Ref, RefKey,
+    archive::{ArchiveProgress, ArchiveStep, NO_ARCHIVE},
+};
 use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::{
     ArchiveUpdate, DamagedObject, IncompleteRef, VerifyArchiveRequest, VerifyArchiveResponse,
-};
-use weir_service::sources::BlobSource;
-use weir_state::{
-    ClusterState, Command, Ref, RefKey,
-    archive::{ArchiveProgress, ArchiveStep, NO_ARCHIVE},
 };
 
 use super::failure;

@@ -6,14 +6,14 @@ mod releases;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 use weir_core::{ClusterId, Digest, NodeId, blob::put_bytes, clock::unix_now};
-use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RefRow, RemovePinsRequest};
-use weir_state::{
+use weir_metadata::{
     ClusterVersion, Command, Pin, RefKey, RefKind, Settings,
     consensus::Consensus,
     refs::rows::pins_of_row,
     retention::UsageRow,
     testing::{MemoryConsensus, commands::pin_refs},
 };
+use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RefRow, RemovePinsRequest};
 
 use super::{Cluster, assert_rejected, member, refs::push};
 use crate::refs::pins::Actor;
@@ -245,7 +245,7 @@ async fn a_pin_that_comes_too_late_is_not_answered_as_done() {
         .await;
     push(&cluster, "token:ci", 200, "", "urn:a").await;
     let (until, note) = (None, String::new());
-    let new = weir_state::NewPin {
+    let new = weir_metadata::NewPin {
         id: Default::default(),
         pin: Pin { until, note },
         force: false,

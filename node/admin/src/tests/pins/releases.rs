@@ -1,8 +1,8 @@
 //! Protects: neither failed builds nor weak keys are pinned by accident, even among refs that an
 //! earlier release stored, and long lists of releases stay usable.
 
+use weir_metadata::{RefFlags, RefValue, testing::commands::set_refs};
 use weir_reapi::inspect::testing::artifact_message;
-use weir_state::{RefFlags, RefValue, testing::commands::set_refs};
 
 use super::*;
 

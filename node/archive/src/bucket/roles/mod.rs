@@ -13,8 +13,8 @@ use object_store::{
     aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, AwsCredentialProvider},
 };
 use url::Url;
+use weir_metadata::archive::{BucketConfig, CredentialSource};
 use weir_net::{address::is_loopback, outbound::http::innermost};
-use weir_state::archive::{BucketConfig, CredentialSource};
 
 use super::{RETRIES, transport::Transport};
 

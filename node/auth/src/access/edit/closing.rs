@@ -5,7 +5,7 @@
 //! rollback would open what the document leaves unsaid.
 
 use toml_edit::Value;
-use weir_state::refs::is_within;
+use weir_metadata::refs::is_within;
 
 use super::{deny_others, finish, splice::Text};
 use crate::access::{

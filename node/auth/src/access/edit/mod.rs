@@ -12,7 +12,7 @@ mod tests;
 use anyhow::{Context, ensure};
 use serde::Serialize;
 use toml_edit::{DocumentMut, Item, Value};
-use weir_state::{client_tokens::Claims, refs::is_within};
+use weir_metadata::{client_tokens::Claims, refs::is_within};
 
 use self::splice::Text;
 use super::{

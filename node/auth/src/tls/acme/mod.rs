@@ -36,8 +36,8 @@ use weir_core::{
     background::{self, Task},
     task::spawn_blocking,
 };
+use weir_metadata::consensus::{Consensus, cluster_now};
 use weir_proto::cluster::AcmeChallenge;
-use weir_state::consensus::{Consensus, cluster_now};
 
 pub(super) use self::served::{Served, Source};
 pub use self::{config::AcmeConfig, served::CHALLENGE_PROTOCOL};

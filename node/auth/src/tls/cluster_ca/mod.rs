@@ -22,7 +22,7 @@ use anyhow::{Context, ensure};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use sha2::{Digest, Sha256};
-use weir_state::authority::{CaId, Phase, Rotation};
+use weir_metadata::authority::{CaId, Phase, Rotation};
 
 use super::authority::{self, Issued};
 

@@ -8,8 +8,8 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use weir_admin::purges::chunk_search::ChunkSearch;
 use weir_core::NodeId;
+use weir_metadata::{ClusterState, Command};
 use weir_replication::peer::Peers;
-use weir_state::{ClusterState, Command};
 
 /// Interval at which the leader asks the members whether one of them runs the search.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -10,8 +10,8 @@ use weir_core::{
     disk::{Disk, read_exact_at, replace_file},
     task::spawn_blocking,
 };
+use weir_metadata::ChunkErasure;
 use weir_replication::{chunking::purge::erasure_list, gateway::Replicated};
-use weir_state::ChunkErasure;
 
 /// Name of the file with this node's copy of the list that is being erased. Without it, repair
 /// could restore erased chunks after a restart, from a node that has not erased them yet.

@@ -17,8 +17,8 @@ use weir_core::{
     background::{self, Task},
     task::spawn,
 };
+use weir_metadata::{BlobPurges, ClusterState, Command, Response, consensus::Consensus};
 use weir_replication::{chunking::Chunked, peer::Peers};
-use weir_state::{BlobPurges, ClusterState, Command, Response, consensus::Consensus};
 
 pub(super) use self::chunk_lists::ChunkLists;
 use weir_admin::purges::chunk_search::{ChunkSearch, SearchError};

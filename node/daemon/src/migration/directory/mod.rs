@@ -22,11 +22,11 @@ use std::{fs, io, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 use anyhow::{Context, bail, ensure};
 use tracing::{info, warn};
 use weir_auth::tls::ClusterCa;
-use weir_cluster::import;
 use weir_core::{
     disk::{Disk, RealDisk, replace_file},
     types::units::display::bytes_text,
 };
+use weir_raft::import;
 
 use self::progress::Progress;
 use super::format1::{self, raft::RaftFiles};

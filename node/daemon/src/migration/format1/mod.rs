@@ -10,7 +10,7 @@
 //! ```
 //!
 //! There is no `ca.pem`, because nodes communicated in plain text. Refs identify their manifests by
-//! digest, so manifests cannot be rewritten; `weir_state::refs::manifest` still reads the old
+//! digest, so manifests cannot be rewritten; `weir_metadata::refs::manifest` still reads the old
 //! encoding.
 
 pub(super) mod blobs;

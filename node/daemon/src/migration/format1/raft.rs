@@ -15,10 +15,10 @@ use std::{
     sync::Arc,
 };
 
-use weir_cluster::import::{self, Header, LogId, Marks, Payload};
 use weir_core::{NodeId, disk::RealDisk};
 use weir_journal::{BadRecord, Journal, Position};
-use weir_state::{Ref, RefKey};
+use weir_metadata::{Ref, RefKey};
+use weir_raft::import::{self, Header, LogId, Marks, Payload};
 
 use super::{
     damaged, list, u32_at,

@@ -10,9 +10,9 @@ use std::{
 };
 
 use serde::{Deserialize, de::DeserializeOwned};
-use weir_cluster::import;
 use weir_core::{ClusterId, Epoch, Keyspace, NodeId};
-use weir_state::{ClusterVersion, RequestId, legacy::Superseded};
+use weir_metadata::{ClusterVersion, RequestId, legacy::Superseded};
+use weir_raft::import;
 
 use super::damaged;
 
@@ -212,21 +212,21 @@ impl From<SnapshotHeader> for import::Header {
             last: old.last.map(Into::into),
             membership_entry: old.membership_entry.map(Into::into),
             membership: old.membership.into(),
-            state: weir_state::ClusterState {
+            state: weir_metadata::ClusterState {
                 cluster: old.cluster,
                 version: old.cluster.map(|_| CLUSTER_VERSION).unwrap_or_default(),
                 settings: old.settings.into(),
                 members: by_node(old.members),
                 removed: old.removed,
                 epochs: old.epochs.into_iter().map(Into::into).collect(),
-                ..weir_state::ClusterState::default()
+                ..weir_metadata::ClusterState::default()
             },
             recent: old.recent.into_iter().map(batch).collect(),
         }
     }
 }
 
-impl From<Command> for weir_state::Command {
+impl From<Command> for weir_metadata::Command {
     fn from(old: Command) -> Self {
         match old {
             Command::Found(cluster, settings) => Self::InitCluster {
@@ -279,15 +279,15 @@ impl From<Command> for weir_state::Command {
     }
 }
 
-impl From<Settings> for weir_state::Settings {
+impl From<Settings> for weir_metadata::Settings {
     fn from(old: Settings) -> Self {
         Self {
             replicas: old.replicas,
             write_quorum: old.write_quorum,
             lease_seconds: old.lease_seconds,
             ref_reads: match old.ref_reads {
-                ReadMode::Available => weir_state::ReadMode::Confirmed,
-                ReadMode::Linearizable => weir_state::ReadMode::Linearizable,
+                ReadMode::Available => weir_metadata::ReadMode::Confirmed,
+                ReadMode::Linearizable => weir_metadata::ReadMode::Linearizable,
             },
             ref_patience_ms: old.ref_patience_ms,
             initial_nodes: old.initial_nodes,
@@ -299,7 +299,7 @@ impl From<Settings> for weir_state::Settings {
     }
 }
 
-impl From<Member> for weir_state::Member {
+impl From<Member> for weir_metadata::Member {
     fn from(old: Member) -> Self {
         Self {
             name: old.name,
@@ -310,22 +310,22 @@ impl From<Member> for weir_state::Member {
             client_address: old.addresses.client,
             admin_address: old.addresses.admin,
             status: match old.status {
-                MemberStatus::Joining => weir_state::MemberStatus::Joining,
-                MemberStatus::Active => weir_state::MemberStatus::Active,
-                MemberStatus::Draining => weir_state::MemberStatus::Draining,
+                MemberStatus::Joining => weir_metadata::MemberStatus::Joining,
+                MemberStatus::Active => weir_metadata::MemberStatus::Active,
+                MemberStatus::Draining => weir_metadata::MemberStatus::Draining,
             },
             boot: old.boot,
         }
     }
 }
 
-impl From<Share> for weir_state::Share {
+impl From<Share> for weir_metadata::Share {
     fn from(Share { zone, host, weight }: Share) -> Self {
         Self { zone, host, weight }
     }
 }
 
-impl From<EpochPlan> for weir_state::EpochPlan {
+impl From<EpochPlan> for weir_metadata::EpochPlan {
     fn from(old: EpochPlan) -> Self {
         Self {
             epoch: old.epoch,
@@ -336,13 +336,13 @@ impl From<EpochPlan> for weir_state::EpochPlan {
     }
 }
 
-impl From<RefKey> for weir_state::RefKey {
+impl From<RefKey> for weir_metadata::RefKey {
     fn from(old: RefKey) -> Self {
         Self {
             kind: match old.kind {
-                RefKind::Blob => weir_state::RefKind::Blob,
-                RefKind::Directory => weir_state::RefKind::Directory,
-                RefKind::BuildStream1 => weir_state::RefKind::BuildStream1,
+                RefKind::Blob => weir_metadata::RefKind::Blob,
+                RefKind::Directory => weir_metadata::RefKind::Directory,
+                RefKind::BuildStream1 => weir_metadata::RefKind::BuildStream1,
             },
             instance: old.instance,
             uri: old.uri,
@@ -351,7 +351,7 @@ impl From<RefKey> for weir_state::RefKey {
     }
 }
 
-impl From<RefValue> for weir_state::RefValue {
+impl From<RefValue> for weir_metadata::RefValue {
     fn from(old: RefValue) -> Self {
         Self {
             digest: old.digest.into(),

@@ -10,15 +10,15 @@ use sha2::{Digest as _, Sha512};
 use tonic::{Code, Request, Status, metadata::MetadataValue};
 use weir_core::{Digest, DigestFunction};
 use weir_daemon::config::ApiConfig;
+use weir_metadata::{
+    Command, ContentHash, RefFlags, RefKey, RefKind, Settings, consensus::Consensus,
+    testing::commands::set_refs,
+};
 use weir_proto::{
     asset::{
         FetchBlobRequest, FetchBlobResponse, PushBlobRequest, Qualifier, fetch_client::FetchClient,
     },
     reapi,
-};
-use weir_state::{
-    Command, ContentHash, RefFlags, RefKey, RefKind, Settings, consensus::Consensus,
-    testing::commands::set_refs,
 };
 
 use self::origin::Origin;

@@ -1,7 +1,7 @@
 //! Protects: an upstream's files are verified, its slow downloads are awaited, and requests that
 //! depend on headers are not sent to it.
 
-use weir_state::upstreams::Upstream;
+use weir_metadata::upstreams::Upstream;
 
 use super::*;
 use crate::upstream_client::{Scripted, data, set_upstream};

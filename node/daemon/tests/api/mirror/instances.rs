@@ -6,7 +6,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tonic::Status;
 use weir_auth::access::{Access, AccessSource};
+use weir_cache::sources::Upstreams;
 use weir_core::ClusterId;
+use weir_listener::listen::{Port, caller::Connection};
 use weir_proto::{
     asset::{FetchBlobRequest, FetchBlobResponse, fetch_client::FetchClient},
     reapi::{
@@ -15,8 +17,6 @@ use weir_proto::{
     },
     rpc,
 };
-use weir_server::listen::{Port, caller::Connection};
-use weir_service::sources::Upstreams;
 use weir_upstream::UpstreamClients;
 
 use super::*;

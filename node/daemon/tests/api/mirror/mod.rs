@@ -11,13 +11,13 @@ use futures::future::join_all;
 use prost::Message;
 use tonic::Code;
 use weir_core::Digest;
+use weir_metadata::{
+    Command, ContentHash, Pin, Ref, RefKey, RefKind, consensus::Consensus, refs::manifest,
+    testing::commands::pin_refs, upstreams::Upstream,
+};
 use weir_proto::{
     buildstream::v2::Artifact,
     reapi::{ActionResult, content_addressable_storage_client::ContentAddressableStorageClient},
-};
-use weir_state::{
-    Command, ContentHash, Pin, Ref, RefKey, RefKind, consensus::Consensus, refs::manifest,
-    testing::commands::pin_refs, upstreams::Upstream,
 };
 
 use crate::{

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use weir_proto::{asset::FetchBlobResponse, rpc};
-use weir_state::{
+use weir_metadata::{
     ResultFilter,
     push::Block,
     refs::RefFlags,
     testing::{archive_config, commands::pin_refs, set_archive},
 };
+use weir_proto::{asset::FetchBlobResponse, rpc};
 
 use super::*;
 use crate::upstream_client::Scripted;
@@ -24,7 +24,7 @@ fn drop_absent(upstream: &mut Upstream) {
 async fn propose(server: &Server, command: Command) {
     let response = server.consensus.propose(command).await.unwrap();
     assert!(
-        matches!(response, weir_state::Response::Done { .. }),
+        matches!(response, weir_metadata::Response::Done { .. }),
         "{response:?}"
     );
 }
@@ -233,7 +233,7 @@ async fn what_the_upstream_has_withdrawn_is_dropped_and_what_it_has_lost_is_kept
     }
     let (writer, pushes) = ("token:ci".into(), vec![(key("reverted"), reverted)]);
     let block = Some(Block { writer, at: 1 });
-    let hashes = [weir_state::ContentHash(purged.hash)].into();
+    let hashes = [weir_metadata::ContentHash(purged.hash)].into();
     let results = ResultFilter::default();
     for withdrawal in [
         Command::BlockPushes { pushes, block },

@@ -17,6 +17,7 @@ use prost::Message;
 use tokio::net::TcpListener;
 use tonic::{Code, Status};
 use weir_core::Digest;
+use weir_metadata::{Command, consensus::Consensus, upstreams::Upstream};
 use weir_proto::{
     asset::{FetchBlobRequest, FetchBlobResponse, Qualifier, fetch_client::FetchClient},
     bytestream::{ReadRequest, ReadResponse, byte_stream_client::ByteStreamClient},
@@ -27,7 +28,6 @@ use weir_proto::{
         content_addressable_storage_client::ContentAddressableStorageClient,
     },
 };
-use weir_state::{Command, consensus::Consensus, upstreams::Upstream};
 
 use crate::{
     action_cache::{asked, client},

@@ -1,7 +1,7 @@
 //! Tests of the text of `weir status`.
 
 use weir_core::report::{VolumeReport, VolumeState};
-use weir_state::placement::failure_impact::FailureImpact;
+use weir_metadata::placement::failure_impact::FailureImpact;
 
 use super::*;
 use crate::status::{DegradedGuarantee, EpochStatus, RepairStatus, SlotCopies};

@@ -14,7 +14,7 @@ use std::collections::HashMap;
 
 use indexmap::IndexMap;
 use weir_core::{Digest, Error};
-use weir_state::refs::manifest::ArtifactParts;
+use weir_metadata::refs::manifest::ArtifactParts;
 
 use super::parse;
 

@@ -4,11 +4,11 @@ use toml_edit::{DocumentMut, Item, Value};
 use weir_admin::sources::upstreams::from_message;
 use weir_auth::access::StoredRules;
 use weir_core::types::units::{duration_text, exact_bytes};
+use weir_metadata::{archive::ArchiveConfig, upstreams::Upstream};
 use weir_monitor::status::ClusterStatus;
 use weir_proto::cluster::{
     GetAccessRequest, GetRetentionRequest, ListUpstreamsRequest, StatusRequest,
 };
-use weir_state::{archive::ArchiveConfig, upstreams::Upstream};
 
 use crate::cli::{
     NodeArgs,

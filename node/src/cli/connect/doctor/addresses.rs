@@ -7,8 +7,8 @@ use rustix::io::Errno;
 use tokio::time::timeout;
 use tonic::Request;
 use weir_core::ClusterId;
+use weir_listener::listen::via::{CLUSTER_KEY, VIA, Via};
 use weir_proto::reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient};
-use weir_server::listen::via::{CLUSTER_KEY, VIA, Via};
 
 use super::report::Report;
 use crate::cli::shared::connection::{Target, dial::DialError};

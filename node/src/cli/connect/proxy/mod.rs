@@ -13,8 +13,8 @@ use weir_core::types::{
     instance_name::InstanceScope,
     units::{display::bytes_text, parse_bytes},
 };
+use weir_listener::listen::RunningServer;
 use weir_proxy::Traffic;
-use weir_server::listen::RunningServer;
 use weir_web::client_config::{
     client::{Client, PROXY_PORT, Role},
     tools::Tool,

@@ -6,14 +6,14 @@ use std::{
 };
 
 use anyhow::Context;
+use weir_cache::values::PIECE_BYTES;
 use weir_core::{
     DigestFunction,
     types::{digest::hash_of_hex, hasher::Hasher},
 };
+use weir_metadata::ContentHash;
 use weir_proto::cluster::BlobHashes;
 use weir_replication::chunking::{MAX_CHUNK_BYTES, chunk_lengths};
-use weir_service::values::PIECE_BYTES;
-use weir_state::ContentHash;
 
 use crate::cli::shared::terminal::note;
 

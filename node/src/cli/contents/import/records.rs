@@ -7,6 +7,7 @@ use prost::Message;
 use prost_types::{Any, Timestamp};
 use weir_archive::backup_format::BackupRef;
 use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
+use weir_metadata::refs::{RefKind, artifact_name};
 use weir_proto::{
     asset::{FetchBlobResponse, FetchDirectoryResponse, Qualifier},
     buildstream::v2::Artifact,
@@ -16,7 +17,6 @@ use weir_reapi::{
     artifact::{SOURCE_PREFIX, Source},
     digest,
 };
-use weir_state::refs::{RefKind, artifact_name};
 
 use super::layout::{BlobFile, RefFile, RefFormat};
 use crate::cli::shared::blob_directory::{BlobDirectory, SavedRef};

@@ -10,6 +10,7 @@ use anyhow::{anyhow, bail};
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 use weir_core::{Digest, clock::unix_now, task::spawn_blocking};
+use weir_metadata::refs::RefKind;
 use weir_proto::{
     asset::{FetchBlobRequest, PushBlobRequest, PushDirectoryRequest, push_client::PushClient},
     buildstream::v2::{
@@ -19,7 +20,6 @@ use weir_proto::{
     reapi,
 };
 use weir_reapi::{client::Transport, digest::to_wire};
-use weir_state::refs::RefKind;
 
 use super::{
     layout::BlobFile,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::Path};
 use anyhow::{Context, bail, ensure};
 use weir_admin::artifact_keys::MAX_KEYS;
 use weir_core::{text_file, types::printable::printable};
-use weir_state::refs::artifact_name::{ArtifactName, KEY_DIGITS, SHORT_KEY_DIGITS};
+use weir_metadata::refs::artifact_name::{ArtifactName, KEY_DIGITS, SHORT_KEY_DIGITS};
 
 /// The words of the states that `bst show` prints beside a key.
 const STATES: [&str; 7] = [

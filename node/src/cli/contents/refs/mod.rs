@@ -17,8 +17,8 @@ use anyhow::ensure;
 use clap::{Args, Subcommand};
 use weir_admin::guard::Consent;
 use weir_core::clock::unix_now;
+use weir_metadata::refs::rows::pins_of_row;
 use weir_monitor::status::{count_phrase, count_text};
-use weir_state::refs::rows::pins_of_row;
 
 use self::{
     output::Lines,

@@ -7,8 +7,8 @@ use weir_core::{
     clock::unix_now,
     types::{printable::printable, units::display::time_text},
 };
+use weir_metadata::refs::{RefFlags, rows::pins_of_row};
 use weir_proto::cluster::{NamedPin, RefRow, RemovedRef};
-use weir_state::refs::{RefFlags, rows::pins_of_row};
 
 use super::selection::Selection;
 use crate::cli::{

@@ -11,11 +11,11 @@ use weir_core::types::{
     instance_name::unlikely_instance,
     printable::{printable, shell_word},
 };
-use weir_proto::cluster::{NamedPin, RefFilter, RefRow};
-use weir_state::refs::{
+use weir_metadata::refs::{
     artifact_name::{ArtifactName, normal_element},
     rows::pins_of_row,
 };
+use weir_proto::cluster::{NamedPin, RefFilter, RefRow};
 
 use super::{instances::Instances, key_list};
 use crate::cli::{

@@ -3,9 +3,9 @@
 use clap::Args;
 use serde_json::{Value, json};
 use weir_core::types::{printable::printable, units::display::bytes_text};
+use weir_metadata::refs::RefFlags;
 use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::{RefRow, VerifiedRef, VerifyRefsRequest};
-use weir_state::refs::RefFlags;
 
 use super::{
     ReadSelection,

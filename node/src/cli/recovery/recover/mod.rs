@@ -8,17 +8,17 @@ use std::{collections::BTreeSet, sync::Arc};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use weir_cluster::recovery::{self, LogEnd, Salvage};
 use weir_core::{ClusterId, NodeId, entropy, types::units::display::names_text};
 use weir_daemon::{
     config::Config,
     data_dir::{DataDir, Founding, Identity, Origin, Salvaged},
 };
-use weir_monitor::status::share_text;
-use weir_state::{
+use weir_metadata::{
     ClusterState,
     placement::{failure_impact::slots_without, view::View},
 };
+use weir_monitor::status::share_text;
+use weir_raft::recovery::{self, LogEnd, Salvage};
 
 use self::survey::Survey;
 use crate::cli::{

@@ -9,13 +9,13 @@ use anyhow::{bail, ensure};
 use futures::future::join_all;
 use tokio::sync::watch;
 use weir_auth::tls::NodeTls;
-use weir_cluster::{
+use weir_core::{NodeId, types::units::display::names_text};
+use weir_daemon::{config::Config, data_dir::DataDir};
+use weir_metadata::ClusterState;
+use weir_raft::{
     Located, Reply, locate,
     recovery::{LogEnd, Salvage},
 };
-use weir_core::{NodeId, types::units::display::names_text};
-use weir_daemon::{config::Config, data_dir::DataDir};
-use weir_state::ClusterState;
 
 use super::names;
 

@@ -15,17 +15,17 @@ use weir_admin::{
 };
 use weir_archive::backup_format::{BackupNode, Head, SavedRef};
 use weir_auth::access::AccessChanges;
-use weir_monitor::status::count_text;
-use weir_proto::cluster::{
-    AddUpstreamRequest, GetRetentionRequest, ListPurgesRequest, Pin, RefRow, RelabelRequest, Rules,
-    SavedValue, SetArchiveRequest, SettleRequest,
-};
-use weir_state::{
+use weir_metadata::{
     RefFlags,
     archive::{ArchiveConfig, signing::Fingerprint},
     client_tokens::TokenEdit,
     membership::labels::check_label,
     ring::WEIGHT_LIMIT,
+};
+use weir_monitor::status::count_text;
+use weir_proto::cluster::{
+    AddUpstreamRequest, GetRetentionRequest, ListPurgesRequest, Pin, RefRow, RelabelRequest, Rules,
+    SavedValue, SetArchiveRequest, SettleRequest,
 };
 
 use self::{

@@ -6,17 +6,17 @@ use weir_archive::{
     authenticity::Authenticator,
     backup_format::{Positions, ReleaseTable, SavedRecord, Verified},
 };
+use weir_metadata::{
+    Pin, PinId, Ref, RefKey, RefValue,
+    refs::rows::row as row_of_ref,
+    releases::{MAX_BATCH_PINS, MAX_BATCH_REFS},
+};
 use weir_proto::cluster::{
     InspectValuesRequest, PrepareRestoreRequest, RefRow, RestoreBlocksRequest, RestorePinsRequest,
     SavedValue,
     backups_client::BackupsClient,
     inspect_values_response::Value,
     restore_pins_request::{Member, Release},
-};
-use weir_state::{
-    Pin, PinId, Ref, RefKey, RefValue,
-    refs::rows::row as row_of_ref,
-    releases::{MAX_BATCH_PINS, MAX_BATCH_REFS},
 };
 
 use crate::cli::{

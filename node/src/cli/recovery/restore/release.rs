@@ -6,8 +6,8 @@ use anyhow::bail;
 use weir_admin::pin_label;
 use weir_archive::backup_format::{SavedRecord, SavedRef, Verified};
 use weir_core::{Digest, types::printable::printable};
+use weir_metadata::{RefFlags, RefKey, refs::rows::ref_of_row};
 use weir_proto::cluster::RefRow;
-use weir_state::{RefFlags, RefKey, refs::rows::ref_of_row};
 
 use super::{
     records::{Records, saved_value},

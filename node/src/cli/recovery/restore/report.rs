@@ -4,9 +4,9 @@ use anyhow::bail;
 use serde::Serialize;
 use weir_auth::access::AccessChanges;
 use weir_core::types::printable::{printable, shell_word};
+use weir_metadata::RefKey;
 use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::RestoreRefsResponse;
-use weir_state::RefKey;
 
 use crate::cli::{
     Output,

@@ -11,9 +11,9 @@ use serde_json::json;
 use weir_auth::{access::Access, tls};
 use weir_core::text_file;
 use weir_daemon::config::{Config, ConfigError};
+use weir_metadata::Settings;
 use weir_net::outbound::Outbound;
 use weir_replication::retention::rules::Rules;
-use weir_state::Settings;
 
 use crate::cli::{
     ConfigArgs, Output, say, say_json,

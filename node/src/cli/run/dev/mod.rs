@@ -26,8 +26,8 @@ use weir_core::{
     types::printable::shell_word,
 };
 use weir_daemon::data_dir::Founding;
+use weir_metadata::Settings;
 use weir_monitor::status::ClusterStatus;
-use weir_state::Settings;
 
 use self::{
     layout::{DevNode, Layout},

@@ -20,8 +20,8 @@ use weir_daemon::{
     config::{Config, StartOptions},
     data_dir::{DataDir, Founding},
 };
-use weir_server::listen::{Listener, PortSettings};
-use weir_state::Settings;
+use weir_listener::listen::{Listener, PortSettings};
+use weir_metadata::Settings;
 
 use super::introduction::{TokenCreator, introduction};
 use crate::cli::{

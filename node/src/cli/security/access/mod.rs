@@ -10,8 +10,8 @@ use weir_auth::{
     access::{self, Identity, Permission, Principal, StoredRules, edit},
     tls::CertificateNames,
 };
+use weir_metadata::client_tokens::{Claims, ClientTokens, TokenEdit};
 use weir_proto::cluster::{ApplyRequest, GetAccessRequest, Rules, apply_request};
-use weir_state::client_tokens::{Claims, ClientTokens, TokenEdit};
 
 use crate::cli::{
     NodeArgs, Output, say, say_json,

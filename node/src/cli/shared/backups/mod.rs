@@ -8,7 +8,7 @@ use weir_core::{
     clock::unix_now,
     types::units::display::{duration_text, time_text},
 };
-use weir_state::refs::RefCounts;
+use weir_metadata::refs::RefCounts;
 
 /// The file name that stands for standard input or standard output.
 pub(crate) const STDIO_NAME: &str = "-";

@@ -16,7 +16,7 @@ use weir_archive::{
     marker::Marker,
 };
 use weir_core::types::printable::printable;
-use weir_state::archive::{ArchiveConfig, BucketConfig, signing::Fingerprint};
+use weir_metadata::archive::{ArchiveConfig, BucketConfig, signing::Fingerprint};
 
 use super::{
     STDIO_NAME,
@@ -326,7 +326,7 @@ mod tests {
     use object_store::memory::InMemory;
     use weir_archive::backup_format::{Head, Writer};
     use weir_core::ClusterId;
-    use weir_state::ClusterState;
+    use weir_metadata::ClusterState;
 
     use super::*;
 

@@ -15,8 +15,8 @@ use weir_auth::access::{
     new_token, token_hash,
 };
 use weir_core::types::printable::shell_word;
+use weir_metadata::client_tokens::{ClientToken, TokenEdit};
 use weir_monitor::status::{table, time_text};
-use weir_state::client_tokens::{ClientToken, TokenEdit};
 
 use super::{
     access_rules::{Current, change},

@@ -1,9 +1,9 @@
 //! Queries a node for a client's identity and permissions.
 
 use anyhow::Context;
-use weir_api::grpc::capabilities::{CALLER_KEY, MAY_KEY};
 use weir_auth::access::Identity;
 use weir_proto::reapi::CacheCapabilities;
+use weir_protocols::grpc::capabilities::{CALLER_KEY, MAY_KEY};
 use weir_reapi::client::Client;
 
 use super::{Connection, address::Address};

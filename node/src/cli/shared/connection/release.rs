@@ -9,8 +9,8 @@ use anyhow::bail;
 use tonic::body::Body;
 use tower::ServiceExt;
 use weir_core::types::printable::printable;
-use weir_server::readiness::VERSION_HEADER;
-use weir_state::ClusterVersion;
+use weir_listener::readiness::VERSION_HEADER;
+use weir_metadata::ClusterVersion;
 
 use super::{Connection, NodeArgs};
 

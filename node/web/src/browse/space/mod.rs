@@ -14,13 +14,13 @@ use weir_core::{
     Digest, Error,
     blob::{SMALL_BLOB_BYTES, batches_by_size},
 };
-use weir_replication::retention::{RulesSource, closure_batch_len};
-use weir_state::{
+use weir_metadata::{
     Ref, RefKey,
     consensus::Consensus,
     refs::{artifact_name::ArtifactName, manifest::ArtifactParts},
     releases::ReleaseReader,
 };
+use weir_replication::retention::{RulesSource, closure_batch_len};
 
 pub(crate) use self::tally::{Dimension, GROWTH_SECONDS, Usage};
 use self::tally::{GroupId, Tally};

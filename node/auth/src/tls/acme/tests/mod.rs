@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use weir_state::{
+use weir_metadata::{
     Settings,
     testing::{MemoryConsensus, member},
 };

@@ -11,10 +11,10 @@ use weir_core::{
     clock::{seconds_until, unix_now},
     types::units::display::{duration_text, time_text},
 };
+use weir_metadata::refs::rows::pins_of_row;
 use weir_monitor::status::{count_phrase, count_text};
 use weir_proto::cluster::{AddPinRequest, NamedPin, RemovePinsRequest, pins_client::PinsClient};
 use weir_replication::retention::document::{is_forever, minutes_warning};
-use weir_state::refs::rows::pins_of_row;
 
 pub(super) use self::list::list;
 use super::{
