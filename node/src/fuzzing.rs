@@ -226,9 +226,10 @@ fn resource_name(input: &[u8]) {
         let Ok(name) = read(text) else {
             continue;
         };
-        let form = match name.is_compressed {
-            true => "compressed-blobs/zstd",
-            false => "blobs",
+        let form = if name.is_compressed {
+            "compressed-blobs/zstd"
+        } else {
+            "blobs"
         };
         let (instance, digest) = (name.scope.name(), name.digest);
         let function = name

@@ -68,12 +68,13 @@ pub fn check<M: Name>(message: &[u8]) -> Result<(), String> {
     }
     let entries = count(message, &format!(".{}", M::full_name()), MAX_DEPTH);
     let (bytes, limit) = (message.len(), ENTRIES.max(message.len() / ENTRY_BYTES));
-    match entries <= limit {
-        true => Ok(()),
-        false => Err(format!(
+    if entries <= limit {
+        Ok(())
+    } else {
+        Err(format!(
             "{} has {entries} entries in {bytes} bytes, the limit for that size is {limit}",
             M::NAME
-        )),
+        ))
     }
 }
 

@@ -173,9 +173,10 @@ fn peak_memory(weir: Weir<'_>, is_far: bool) -> Result<f64> {
     let uploads = Vec::from_iter((0..UPLOADS).map(upload));
     let server = weir.start(1)?;
     let link = Link::new(DISTANT)?;
-    let address = match is_far {
-        true => server.address.via(link.to(server.address.socket)?),
-        false => server.address.clone(),
+    let address = if is_far {
+        server.address.via(link.to(server.address.socket)?)
+    } else {
+        server.address.clone()
     };
     let flood = async { send_all(&connect(&address, CONNECTIONS).await?, UPLOADS, &uploads).await };
     block_on(flood).map_err(|error| server.explain(error))?;

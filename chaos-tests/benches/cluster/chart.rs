@@ -71,9 +71,10 @@ pub(super) fn svg(table: &Table) -> Result<String> {
             let end = EQUAL_X + ratio.log2() * DOUBLING_WIDTH;
             let y = TOP + row * ROW_HEIGHT + series * 14;
             parts.push(bar(end.min(EQUAL_X), y, (end - EQUAL_X).abs(), colour));
-            parts.push(match ratio < 1.0 {
-                true => text(end - 4.0, y + 11, "end", cell),
-                false => text(end + 4.0, y + 11, "start", cell),
+            parts.push(if ratio < 1.0 {
+                text(end - 4.0, y + 11, "end", cell)
+            } else {
+                text(end + 4.0, y + 11, "start", cell)
             });
         }
     }

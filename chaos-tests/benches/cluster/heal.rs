@@ -92,9 +92,10 @@ fn under_load<T>(
             let old = blobs[rand::random_range(0..blobs.len())];
             let new = Bytes::from(random::bytes(rand::random(), 20_000));
             let began = Instant::now();
-            match is_reader {
-                true => client.download(old).map(drop),
-                false => client.upload(new).map(drop),
+            if is_reader {
+                client.download(old).map(drop)
+            } else {
+                client.upload(new).map(drop)
             }?;
             times.push(began.elapsed());
         }

@@ -240,9 +240,12 @@ fn lookups(per_request: usize) -> Vec<Request> {
     let is_missing = |number: &usize| number.is_multiple_of(10);
     scatter((0..blobs.len()).step_by(per_request).map(|first| {
         let numbers = first..first + per_request;
-        let digests = numbers.clone().map(|number| match is_missing(&number) {
-            true => absent("blob", number),
-            false => blobs[number].digest,
+        let digests = numbers.clone().map(|number| {
+            if is_missing(&number) {
+                absent("blob", number)
+            } else {
+                blobs[number].digest
+            }
         });
         let digests = Vec::from_iter(digests);
         Request::find_missing(&digests, numbers.filter(is_missing).count())

@@ -44,17 +44,19 @@ pub(super) struct Figure {
 /// Runs a line once. The server must not have run it before.
 pub(super) fn run(line: Line, server: &Server) -> Result<Figure> {
     let plan = line.plan();
-    let address = match line.uses_refs() {
-        true => server
+    let address = if line.uses_refs() {
+        server
             .refs
             .as_ref()
-            .context("the server does not store refs")?,
-        false => &server.address,
+            .context("the server does not store refs")?
+    } else {
+        &server.address
     };
     let link = Link::new(DISTANT)?;
-    let address = match line.is_far {
-        true => address.via(link.to(address.socket)?),
-        false => address.clone(),
+    let address = if line.is_far {
+        address.via(link.to(address.socket)?)
+    } else {
+        address.clone()
     };
     let measured = block_on(async {
         for blobs in &plan.stored {

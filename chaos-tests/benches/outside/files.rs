@@ -34,9 +34,10 @@ pub(super) fn generate(trial: &Trial, contents: Contents, mib: usize) -> Result<
         let mut remaining = (mib << 20) * percent / 100;
         while remaining > 0 {
             let size = rng.random_range(sizes.clone()).min(remaining);
-            let data = match contents == Contents::Mixed && number % 5 != 0 {
-                true => random::compressible(rng.random(), size),
-                false => random::bytes(rng.random(), size),
+            let data = if contents == Contents::Mixed && number % 5 != 0 {
+                random::compressible(rng.random(), size)
+            } else {
+                random::bytes(rng.random(), size)
             };
             let directory = tree.path().join((number / FILES_PER_DIRECTORY).to_string());
             fs::create_dir_all(&directory)?;

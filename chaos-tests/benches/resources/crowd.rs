@@ -56,9 +56,10 @@ impl Crowd {
                 let (client, (begun, has_begun)) = (first.another(&address), oneshot::channel());
                 let begun = || _ = begun.send(());
                 self.spawn(async move {
-                    match is_upload {
-                        true => client.await?.trickle(begun).await,
-                        false => client.await?.stall(blob, begun).await,
+                    if is_upload {
+                        client.await?.trickle(begun).await
+                    } else {
+                        client.await?.stall(blob, begun).await
                     }
                 });
                 beginning.push(has_begun);

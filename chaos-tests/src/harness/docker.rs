@@ -56,9 +56,10 @@ pub fn available() -> Result<(), Missing> {
     for (program, package) in PROGRAMS {
         require(program, package)?;
     }
-    match rustix::process::geteuid().is_root() {
-        true => Ok(()),
-        false => Err(Missing("a Docker engine needs root".into())),
+    if rustix::process::geteuid().is_root() {
+        Ok(())
+    } else {
+        Err(Missing("a Docker engine needs root".into()))
     }
 }
 

@@ -138,9 +138,10 @@ fn find_or_build(trial: &Trial) -> Result<PathBuf> {
     trial.step("building weir");
     let mut cargo = cargo();
     cargo.args(["build", "--profile", &profile()?]);
-    match is_test() {
-        true => cargo.args(["--workspace", "--bins"]),
-        false => cargo.args(["--package", "weir-node", "--bin", "weir"]),
+    if is_test() {
+        cargo.args(["--workspace", "--bins"])
+    } else {
+        cargo.args(["--package", "weir-node", "--bin", "weir"])
     };
     cargo
         .arg("--manifest-path")

@@ -193,9 +193,10 @@ pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let to = to.join(entry.file_name());
-        match entry.file_type()?.is_dir() {
-            true => copy_dir(&entry.path(), &to)?,
-            false => fs::copy(entry.path(), &to).map(drop)?,
+        if entry.file_type()?.is_dir() {
+            copy_dir(&entry.path(), &to)?
+        } else {
+            fs::copy(entry.path(), &to).map(drop)?
         }
     }
     Ok(())

@@ -250,9 +250,10 @@ fn machine_pressure() -> String {
 /// `chaos` panic on a closed pipe.
 #[expect(clippy::print_stderr, reason = "the line is shown if a test fails")]
 pub(crate) fn print(line: impl Display) {
-    match program::is_test() {
-        true => eprintln!("{line}"),
-        false => drop(writeln!(io::stderr(), "{line}")),
+    if program::is_test() {
+        eprintln!("{line}")
+    } else {
+        drop(writeln!(io::stderr(), "{line}"))
     }
 }
 

@@ -85,9 +85,10 @@ fn contents(dir: &Path) -> Result<BTreeMap<String, Digest>> {
     let mut all = BTreeMap::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        match path.is_dir() {
-            true => all.extend(contents(&path)?),
-            false => drop(all.insert(path.display().to_string(), Digest::of(&fs::read(&path)?))),
+        if path.is_dir() {
+            all.extend(contents(&path)?)
+        } else {
+            drop(all.insert(path.display().to_string(), Digest::of(&fs::read(&path)?)))
         }
     }
     Ok(all)

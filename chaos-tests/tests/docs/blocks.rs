@@ -84,9 +84,10 @@ impl Page {
                         .blocks
                         .last_mut()
                         .context("the text is outside a block")?;
-                    match is_output {
-                        true => block.output += &more,
-                        false => block.text += &more,
+                    if is_output {
+                        block.output += &more
+                    } else {
+                        block.text += &more
                     }
                 }
                 Event::Code(span) => page.spans.push(span.into_string()),

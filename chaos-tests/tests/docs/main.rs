@@ -197,10 +197,10 @@ fn pages() -> Result<Vec<(String, Page)>> {
         for entry in fs::read_dir(root.join(&directory))? {
             let entry = entry?;
             let path = format!("{directory}/{}", entry.file_name().to_string_lossy());
-            match entry.file_type()?.is_dir() {
-                true => directories.push(path),
-                false if path.ends_with(".md") => paths.push(path),
-                false => {}
+            if entry.file_type()?.is_dir() {
+                directories.push(path);
+            } else if path.ends_with(".md") {
+                paths.push(path);
             }
         }
     }

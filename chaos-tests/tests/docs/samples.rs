@@ -49,9 +49,10 @@ fn samples_in_yaml_can_be_read() {
         let (file, log) = (trial.dir().join("sample.yaml"), trial.dir().join("log"));
         for block in blocks_in("yaml")? {
             fs::write(&file, &block.text)?;
-            let (program, words) = match block.text.contains("scrape_configs:") {
-                true => (require("promtool", "prometheus")?, ["check", "config"]),
-                false => (python.clone(), ["-c", READ_YAML]),
+            let (program, words) = if block.text.contains("scrape_configs:") {
+                (require("promtool", "prometheus")?, ["check", "config"])
+            } else {
+                (python.clone(), ["-c", READ_YAML])
             };
             let mut command = Command::new(program);
             command.args(words).arg(&file);

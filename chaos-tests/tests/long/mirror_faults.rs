@@ -261,9 +261,10 @@ fn artifact(seed: u64, number: u64) -> SyntheticArtifact {
     let file = |name: u64, max_kib: usize| {
         let mut rng = SmallRng::seed_from_u64(seed.rotate_left(32) ^ name);
         let (seed, size) = (rng.random(), rng.random_range(1..max_kib << 10));
-        Bytes::from(match rng.random() {
-            true => random::compressible(seed, size),
-            false => random::bytes(seed, size),
+        Bytes::from(if rng.random() {
+            random::compressible(seed, size)
+        } else {
+            random::bytes(seed, size)
         })
     };
     let first = 16 * (number + 1);

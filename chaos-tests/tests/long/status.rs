@@ -113,9 +113,12 @@ fn the_large_node_is_not_safe_to_stop_when_the_small_ones_have_evicted() {
 
 fn set_capacity(fleet: &Fleet, number: usize, capacity: &str) -> Result<()> {
     let file = fleet.node(number).config();
-    let replace = |line: &str| match line.starts_with("capacity = ") {
-        true => format!("capacity = {capacity:?}\n"),
-        false => format!("{line}\n"),
+    let replace = |line: &str| {
+        if line.starts_with("capacity = ") {
+            format!("capacity = {capacity:?}\n")
+        } else {
+            format!("{line}\n")
+        }
     };
     let text: String = fs::read_to_string(&file)?.lines().map(replace).collect();
     Ok(fs::write(file, text)?)

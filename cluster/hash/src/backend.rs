@@ -95,9 +95,10 @@ impl Backend {
         }
         let lanes = Avx2::detect().filter(|_| is_allowed(AVX2));
         Self {
-            single: match cfg!(target_arch = "x86_64") && is_allowed(AWS_LC) {
-                true => SingleHasher::AwsLc,
-                false => SingleHasher::Sha2,
+            single: if cfg!(target_arch = "x86_64") && is_allowed(AWS_LC) {
+                SingleHasher::AwsLc
+            } else {
+                SingleHasher::Sha2
             },
             many: lanes.map_or(BatchHasher::OneByOne, BatchHasher::Avx2),
         }

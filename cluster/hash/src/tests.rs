@@ -65,9 +65,10 @@ fn a_stream_and_a_batch_that_run_together_do_not_affect_each_other() {
             for _ in 0..random.random_range(0..8) {
                 let piece = message(random, bytes);
                 whole.extend_from_slice(piece);
-                match random.random() {
-                    true => stream.update_beside(piece, &mut batch),
-                    false => stream.update(piece),
+                if random.random() {
+                    stream.update_beside(piece, &mut batch)
+                } else {
+                    stream.update(piece)
                 }
             }
             assert_eq!(stream.finish(), expected(&whole));

@@ -256,9 +256,10 @@ async fn damage_in_the_middle_is_refused_wherever_it_is() {
     for name in segments(&sound) {
         let path = Path::new(DIR).join(&name);
         let sequence = super::segment::sequence(&name).unwrap();
-        let end = match sequence == last.segment {
-            true => u64::from(last.offset),
-            false => sound.open(&path).unwrap().len().unwrap(),
+        let end = if sequence == last.segment {
+            u64::from(last.offset)
+        } else {
+            sound.open(&path).unwrap().len().unwrap()
         };
         for offset in 0..end {
             // Bytes 36 to 40 of the header are unused.

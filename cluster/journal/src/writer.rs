@@ -95,9 +95,10 @@ impl Writer {
             for command in commands.drain(..) {
                 self.perform(command);
             }
-            let millis = match entropy::rng().random_ratio(1, 200) {
-                true => entropy::rng().random_range(50..500),
-                false => entropy::rng().random_range(0..5),
+            let millis = if entropy::rng().random_ratio(1, 200) {
+                entropy::rng().random_range(50..500)
+            } else {
+                entropy::rng().random_range(0..5)
             };
             tokio::time::sleep(std::time::Duration::from_millis(millis)).await;
             self.flush();

@@ -64,9 +64,10 @@ pub fn blocked_key(
 /// the blocks of its own instance.
 pub fn bars_restore(consensus: &dyn Consensus, key: &RefKey, saved: &Ref) -> Result<bool, Error> {
     let target = saved.value.digest;
-    match saved.has_pins() {
-        true => is_blocked_exactly(consensus, key, target),
-        false => is_blocked(consensus, key, target),
+    if saved.has_pins() {
+        is_blocked_exactly(consensus, key, target)
+    } else {
+        is_blocked(consensus, key, target)
     }
 }
 

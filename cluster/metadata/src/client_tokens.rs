@@ -229,12 +229,13 @@ impl ClientTokens {
             })?;
             let id = token.matches().map(|it| it.checklist);
             new.checklists.extend(id.zip(checklist.clone()));
-            match new.bytes_of_people() <= limit {
-                true => Ok(new),
-                false => Err(format!(
+            if new.bytes_of_people() <= limit {
+                Ok(new)
+            } else {
+                Err(format!(
                     "the tokens of people would exceed {} MiB; shorten the lifetime in [login]",
                     limit >> 20
-                )),
+                ))
             }
         };
         *self = without_expired_by(now.saturating_sub(EXPIRED_SECONDS), MAX_TOKEN_BYTES)

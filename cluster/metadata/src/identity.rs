@@ -113,9 +113,10 @@ impl IdentityPattern {
     pub fn matches(&self, stored: &str) -> bool {
         let (start, _) = (self.canonical().split_once('*')).unwrap_or((self.canonical(), ""));
         // Without a kind, `*.example` would also select everyone whose CA has such a name.
-        match start.contains(':') {
-            true => stored.split('\n').any(|name| self.0.fits(name)),
-            false => self.0.fits(displayed(stored)),
+        if start.contains(':') {
+            stored.split('\n').any(|name| self.0.fits(name))
+        } else {
+            self.0.fits(displayed(stored))
         }
     }
 }

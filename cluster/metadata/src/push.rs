@@ -110,9 +110,10 @@ impl Push {
     ) -> Decision {
         if is_blocked {
             // A bad writer may have pointed a weak key at a good artifact.
-            return match name.flags.contains(RefFlags::WEAK) {
-                true => Decision::Skip,
-                false => Decision::Drop(DropReason::Blocked),
+            return if name.flags.contains(RefFlags::WEAK) {
+                Decision::Skip
+            } else {
+                Decision::Drop(DropReason::Blocked)
             };
         }
         let is_pinned = held.is_some_and(|held| held.is_pinned_at(self.now));

@@ -122,11 +122,12 @@ impl RefValue {
 /// Checks the name of an upstream.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    match (1..=MAX_NAME_BYTES).contains(&name.len()) && name.chars().all(is_allowed) {
-        true => Ok(()),
-        false => Err(format!(
+    if (1..=MAX_NAME_BYTES).contains(&name.len()) && name.chars().all(is_allowed) {
+        Ok(())
+    } else {
+        Err(format!(
             "expected a name of 1 to {MAX_NAME_BYTES} letters, digits, dots, hyphens or underscores"
-        )),
+        ))
     }
 }
 

@@ -53,9 +53,10 @@ pub fn host_and_port(text: &str) -> Result<(String, Option<u16>), AuthorityError
 /// Formats `host:port`, with brackets around an IPv6 address.
 #[must_use]
 pub fn authority(host: &str, port: u16) -> String {
-    match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
     }
 }
 

@@ -21,9 +21,10 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// because a whole family is often unreachable.
 pub async fn resolve(name: impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
     let addresses = alternate_families(lookup_host(name).await?.collect());
-    match addresses.is_empty() {
-        true => Err(io::Error::other("the name has no address")),
-        false => Ok(addresses),
+    if addresses.is_empty() {
+        Err(io::Error::other("the name has no address"))
+    } else {
+        Ok(addresses)
     }
 }
 

@@ -54,9 +54,10 @@ impl Reading {
         let now = self
             .unix_seconds
             .saturating_add(self.at.elapsed().as_secs());
-        match now.abs_diff(own) <= TOLERANCE_SECONDS {
-            true => own,
-            false => now,
+        if now.abs_diff(own) <= TOLERANCE_SECONDS {
+            own
+        } else {
+            now
         }
     }
 }

@@ -88,9 +88,10 @@ fn role_of(raft: &Raft) -> (ServerState, u64) {
 pub(crate) async fn renew(this: Arc<RaftConsensus>) {
     while !relay::has_shut_down(&this) {
         let began = Instant::now();
-        let is_confirmed = match relay::is_needed(&this) {
-            true => relay::confirm(&this).await,
-            false => this.barrier().await.is_ok(),
+        let is_confirmed = if relay::is_needed(&this) {
+            relay::confirm(&this).await
+        } else {
+            this.barrier().await.is_ok()
         };
         if is_confirmed {
             this.machine.confirmation().record(began);

@@ -393,9 +393,10 @@ impl Consensus for RaftConsensus {
     }
 
     fn now(&self) -> Option<u64> {
-        match self.raft.is_leader() {
-            true => Some(self.clocks.as_leader(self.raft.voter_ids()).earliest),
-            false => self.clocks.as_follower(),
+        if self.raft.is_leader() {
+            Some(self.clocks.as_leader(self.raft.voter_ids()).earliest)
+        } else {
+            self.clocks.as_follower()
         }
     }
 }

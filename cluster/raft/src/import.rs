@@ -251,9 +251,10 @@ impl LogId {
 
 impl Vote {
     fn into_raft(self) -> types::Vote {
-        match self.committed {
-            true => types::Vote::new_committed(self.term, self.node),
-            false => types::Vote::new(self.term, self.node),
+        if self.committed {
+            types::Vote::new_committed(self.term, self.node)
+        } else {
+            types::Vote::new(self.term, self.node)
         }
     }
 }

@@ -181,9 +181,10 @@ impl Archiver {
             .write_refs(backlog.next, self.write_time, &mut self.incomplete.0)
             .await?;
         let has_more = backlog.has_more || written.has_more;
-        self.write_time = match has_more {
-            true => MAX_WRITE_TIME.min(2 * self.write_time),
-            false => MIN_WRITE_TIME,
+        self.write_time = if has_more {
+            MAX_WRITE_TIME.min(2 * self.write_time)
+        } else {
+            MIN_WRITE_TIME
         };
         let purge = round.state.blob_purges.latest();
         // A long backlog must not delay a purge.

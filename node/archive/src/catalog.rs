@@ -161,9 +161,10 @@ impl Catalog {
         }
         Ok(Self {
             index: Arc::new(blocking(move || builder.finish()).await?),
-            retry_at: match is_retried {
-                true => Instant::now() + RETRY_DELAY_PER_TABLE * unreachable.len() as u32,
-                false => self.retry_at,
+            retry_at: if is_retried {
+                Instant::now() + RETRY_DELAY_PER_TABLE * unreachable.len() as u32
+            } else {
+                self.retry_at
             },
             unreadable: unreadable.into(),
             unreachable: unreachable.into(),

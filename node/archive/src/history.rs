@@ -260,9 +260,10 @@ impl Archive {
         }
         let state = self.state();
         let purges = &state.blob_purges;
-        let closure = match purges.is_empty() {
-            true => None,
-            false => self.closure(saved).await.ok().flatten(),
+        let closure = if purges.is_empty() {
+            None
+        } else {
+            self.closure(saved).await.ok().flatten()
         };
         Ok(closure.is_some_and(|all| all.iter().any(|blob| purges.contains(&blob.hash))))
     }
@@ -276,9 +277,10 @@ fn is_own(state: &ClusterState, id: ArchiveId, backup: &Backup) -> bool {
     let Some(archive) = state.archive.as_ref().filter(|it| it.config.id == id) else {
         return false;
     };
-    match archive.history.is_empty() {
+    if archive.history.is_empty() {
         // Earlier cluster versions record only the time of the last backup.
-        true => backup.id.sequence == 0 && backup.taken_at <= archive.progress.backup_at,
-        false => archive.history.contains(backup.id),
+        backup.id.sequence == 0 && backup.taken_at <= archive.progress.backup_at
+    } else {
+        archive.history.contains(backup.id)
     }
 }

@@ -87,9 +87,10 @@ impl Round<'_> {
                 }
                 let closure;
                 (closure, marks) = self.mark_ref(marks, found, Need::Live).await?;
-                let is_unknown = match self.state.is_archived(found) {
-                    true => closure >= Closure::Unlisted,
-                    false => closure == Closure::Unknown && found.is_pinned_at(now),
+                let is_unknown = if self.state.is_archived(found) {
+                    closure >= Closure::Unlisted
+                } else {
+                    closure == Closure::Unknown && found.is_pinned_at(now)
                 };
                 if is_unknown {
                     marks.unknown = Some(key.clone());
@@ -100,9 +101,10 @@ impl Round<'_> {
                     }
                     complete.insert(closure_id(found));
                 } else if self.state.is_archived(found) {
-                    match marks.incomplete.len() < MAX_HEALED_REFS {
-                        true => marks.incomplete.push((key.clone(), found.clone())),
-                        false => marks.more_incomplete += 1,
+                    if marks.incomplete.len() < MAX_HEALED_REFS {
+                        marks.incomplete.push((key.clone(), found.clone()))
+                    } else {
+                        marks.more_incomplete += 1
                     }
                 }
             }

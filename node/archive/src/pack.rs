@@ -119,9 +119,10 @@ impl Entry {
     /// Decompresses and verifies the stored bytes. Returns `None` if they are damaged.
     pub(super) fn decode(&self, stored: Bytes) -> Option<Bytes> {
         let size = self.blob.size as usize;
-        let bytes = match stored.len() == size {
-            true => stored,
-            false => zstd::bulk::decompress(&stored, size).ok()?.into(),
+        let bytes = if stored.len() == size {
+            stored
+        } else {
+            zstd::bulk::decompress(&stored, size).ok()?.into()
         };
         self.blob.is_of(&bytes).then_some(bytes)
     }
@@ -150,9 +151,10 @@ pub(super) fn encode(blobs: Vec<Verified>) -> std::io::Result<Vec<(Digest, Bytes
         if compressed.is_empty() {
             compressed = compressor.compress(blob.bytes())?;
         }
-        let stored = match compressed.len() < blob.bytes().len() {
-            true => &compressed[..],
-            false => blob.bytes(),
+        let stored = if compressed.len() < blob.bytes().len() {
+            &compressed[..]
+        } else {
+            blob.bytes()
         };
         // Copy the bytes, since they may be part of a larger buffer that the pack must not keep
         // alive.
@@ -226,9 +228,10 @@ impl Table {
                 number: place,
             };
             offset = entry.range().end;
-            match offset <= file.size {
-                true => table.entries.push(entry),
-                false => table.cut_off.push(blob),
+            if offset <= file.size {
+                table.entries.push(entry)
+            } else {
+                table.cut_off.push(blob)
             }
         }
         while !rest.is_empty() {

@@ -127,9 +127,10 @@ pub(super) async fn check_writes(archive: Arc<Archive>, task: Task) {
             None => None,
         };
         run.end(trouble.as_ref());
-        let pause = match config.is_none() || (bucket.is_some() && trouble.is_none()) {
-            true => CHECK_INTERVAL,
-            false => backoff.next_pause(),
+        let pause = if config.is_none() || (bucket.is_some() && trouble.is_none()) {
+            CHECK_INTERVAL
+        } else {
+            backoff.next_pause()
         };
         archive.reader.set_write_trouble(trouble);
         let changed = async { state.wait_for(|now| config_of(now) != config).await.is_ok() };

@@ -140,9 +140,10 @@ impl ArchiveReader {
         loop {
             let seen = version(&state.borrow());
             let (run, is_due) = (task.begin(), Instant::now() >= refresh_at);
-            let catalog = match is_due {
-                true => self.refresh().await,
-                false => self.current().await,
+            let catalog = if is_due {
+                self.refresh().await
+            } else {
+                self.current().await
             };
             let is_whole = catalog.as_ref().is_ok_and(|it| it.unreachable.is_empty());
             // Tables may come from the cluster, so a listing does not show that objects can be
@@ -300,9 +301,10 @@ impl ArchiveReader {
     /// as it must not block reads of other objects.
     fn read_failed(&self, error: BucketError) -> SourceError {
         self.wanted.notify_one();
-        match error.is_rejection() {
-            true => error.into(),
-            false => self.failed(error),
+        if error.is_rejection() {
+            error.into()
+        } else {
+            self.failed(error)
         }
     }
 

@@ -65,10 +65,13 @@ impl<'a> Selector<'a> {
             backlog.archived += archived.count() as u64;
             for (key, found) in self.entering(&page).await? {
                 backlog.waiting += 1;
-                match incomplete.contains(&closure_id(found)) {
-                    true => {}
-                    false if backlog.next.len() == MAX_ROUND_REFS => backlog.has_more = true,
-                    false => backlog.next.push((key.clone(), found.clone())),
+                if incomplete.contains(&closure_id(found)) {
+                    continue;
+                }
+                if backlog.next.len() == MAX_ROUND_REFS {
+                    backlog.has_more = true;
+                } else {
+                    backlog.next.push((key.clone(), found.clone()));
                 }
             }
         }

@@ -164,9 +164,10 @@ impl PackWriter {
     }
 
     async fn flush_if_full(&mut self) -> anyhow::Result<()> {
-        match self.pack.is_full(self.pack_bytes) {
-            true => self.flush().await,
-            false => Ok(()),
+        if self.pack.is_full(self.pack_bytes) {
+            self.flush().await
+        } else {
+            Ok(())
         }
     }
 

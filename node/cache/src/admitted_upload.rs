@@ -156,9 +156,10 @@ impl Upload for AdmittedUpload {
         // A small blob is written to disk only on commit, so it has to acquire its working memory
         // now.
         let size = self.target.digest.size;
-        let _working_memory = match permit.is_reserved() && size <= SMALL_BLOB_BYTES {
-            true => Some(self.share.acquire(size * COPIES).await?),
-            false => None,
+        let _working_memory = if permit.is_reserved() && size <= SMALL_BLOB_BYTES {
+            Some(self.share.acquire(size * COPIES).await?)
+        } else {
+            None
         };
         let Some(demotions) = self.target.demotions else {
             return upload.commit().await;

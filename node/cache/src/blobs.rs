@@ -48,9 +48,10 @@ pub struct Blobs {
 /// Returns the digests translated into the caller's keyspace.
 pub(super) fn within<'a>(caller: &Caller, digests: &'a [Digest]) -> Cow<'a, [Digest]> {
     let space = caller.keyspace();
-    match digests.iter().all(|digest| digest.space == space) {
-        true => Cow::Borrowed(digests),
-        false => digests.iter().map(|digest| digest.within(space)).collect(),
+    if digests.iter().all(|digest| digest.space == space) {
+        Cow::Borrowed(digests)
+    } else {
+        digests.iter().map(|digest| digest.within(space)).collect()
     }
 }
 

@@ -64,11 +64,12 @@ struct StoredBlobs(Arc<dyn BlobStore>);
 
 impl StoredBlobs {
     async fn read_one(&self, blob: Digest) -> Result<Bytes, Error> {
-        match blob.is_empty_blob() {
-            true => Ok(Bytes::new()),
-            false => read_whole(&*self.0, blob)
+        if blob.is_empty_blob() {
+            Ok(Bytes::new())
+        } else {
+            read_whole(&*self.0, blob)
                 .await?
-                .ok_or(Error::NotFound(blob)),
+                .ok_or(Error::NotFound(blob))
         }
     }
 }

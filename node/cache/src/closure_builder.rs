@@ -426,12 +426,13 @@ impl ClosureBuilder {
     }
 
     fn check_not_purged(&self, digests: &[Digest]) -> Result<(), ClosureError> {
-        let purged = self
-            .settings
-            .with_blob_purges(|purges| match purges.is_empty() {
-                true => None,
-                false => digests.iter().find(|digest| purges.contains(&digest.hash)),
-            });
+        let purged = self.settings.with_blob_purges(|purges| {
+            if purges.is_empty() {
+                None
+            } else {
+                digests.iter().find(|digest| purges.contains(&digest.hash))
+            }
+        });
         purged.map_or(Ok(()), |digest| Err(ClosureError::Purged(*digest)))
     }
 }

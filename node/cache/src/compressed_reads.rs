@@ -102,9 +102,12 @@ impl Blobs {
         );
         let (mut small, mut large) = (small.into_iter(), large?.into_iter());
         let omitted = || BlobError::Internal("a store omitted a result".into());
-        let blobs = digests.iter().map(|digest| match is_one_frame(digest) {
-            true => content_of(*digest, small.next().ok_or_else(omitted)??),
-            false => large.next().ok_or_else(omitted)?.map(Content::Plain),
+        let blobs = digests.iter().map(|digest| {
+            if is_one_frame(digest) {
+                content_of(*digest, small.next().ok_or_else(omitted)??)
+            } else {
+                large.next().ok_or_else(omitted)?.map(Content::Plain)
+            }
         });
         let mut blobs: Vec<_> = blobs.collect();
         compress_batch(&mut blobs, &self.limits.compressors).await;
@@ -125,9 +128,10 @@ async fn try_compress<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    match bytes <= INLINE_BYTES {
-        true => Some(work()),
-        false => compressors.run(work).await,
+    if bytes <= INLINE_BYTES {
+        Some(work())
+    } else {
+        compressors.run(work).await
     }
 }
 

@@ -30,9 +30,10 @@ pub(crate) struct Demotions {
 
 /// Returns the lease that a caller's presence checks grant, which must not undo its demotions.
 pub(crate) fn lease_for(caller: &Caller, lease: Lease) -> Lease {
-    match caller.is_provisional() {
-        true => lease.with(Recency::Keep),
-        false => lease,
+    if caller.is_provisional() {
+        lease.with(Recency::Keep)
+    } else {
+        lease
     }
 }
 

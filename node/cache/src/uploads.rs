@@ -176,13 +176,14 @@ impl Blobs {
     /// Returns the bytes for which an upload that has begun may still lack space. A large blob
     /// reserves its space at the start, unless it is chunked.
     pub fn unreserved_bytes(&self, digest: Digest) -> u64 {
-        match self
+        if self
             .chunked
             .as_ref()
             .is_some_and(|it| it.should_chunk(digest))
         {
-            true => digest.size,
-            false => digest.size.min(SMALL_BLOB_BYTES),
+            digest.size
+        } else {
+            digest.size.min(SMALL_BLOB_BYTES)
         }
     }
 
@@ -245,14 +246,15 @@ impl Blobs {
             }
         }
         let upload: Box<dyn Upload> = Box::new(upload);
-        let mut upload = match is_recorded {
-            true => active(upload, "", 0, None),
-            false => active(
+        let mut upload = if is_recorded {
+            active(upload, "", 0, None)
+        } else {
+            active(
                 upload,
                 name,
                 0,
                 chunked.map(|it| Prefix::new(it, digest, start)),
-            ),
+            )
         };
         if let Some(mut received) = received {
             while let Some(bytes) = received.try_next().await? {

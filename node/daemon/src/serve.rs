@@ -90,9 +90,10 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let service = service_fn(move |request: Request<Body>| {
         let (for_operators, for_builds, public_admin) = &*services;
         let (mut head, body) = request.into_parts();
-        let service = match public_admin.claim(&mut head) {
-            true => for_operators,
-            false => for_builds,
+        let service = if public_admin.claim(&mut head) {
+            for_operators
+        } else {
+            for_builds
         };
         service.clone().call(Request::from_parts(head, body))
     });

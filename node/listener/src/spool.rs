@@ -187,9 +187,10 @@ fn check_space(file: &File, used: u64, len: u64) -> io::Result<()> {
     let volume = rustix::fs::fstatvfs(file)?;
     let free = volume.f_bavail.saturating_mul(volume.f_frsize);
     let reserve = RESERVE_BYTES.min(volume.f_blocks.saturating_mul(volume.f_frsize) / 20);
-    match used > SPOOL_BYTES || free.saturating_sub(len) < reserve {
-        true => Err(no_space()),
-        false => Ok(()),
+    if used > SPOOL_BYTES || free.saturating_sub(len) < reserve {
+        Err(no_space())
+    } else {
+        Ok(())
     }
 }
 

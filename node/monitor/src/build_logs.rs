@@ -105,10 +105,12 @@ impl BuildLogs for Monitor {
             let (query, is_up) = (&query, reports.is_up(*id));
             calls.push(async move {
                 let call = self.builds_of(*id, &member.peer_address, query);
-                let records = match is_up {
-                    _ if *id == self.poller.me => Some(self.own_builds(query)),
-                    true => timeout(CALL_TIMEOUT, call).await.ok().flatten(),
-                    false => None,
+                let records = if *id == self.poller.me {
+                    Some(self.own_builds(query))
+                } else if is_up {
+                    timeout(CALL_TIMEOUT, call).await.ok().flatten()
+                } else {
+                    None
                 };
                 records.ok_or(&member.name)
             });

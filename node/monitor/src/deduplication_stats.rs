@@ -79,9 +79,10 @@ fn knows_of_chunks(report: &Report) -> bool {
 
 /// Returns the pause after a census that took this long.
 fn pause(took: Duration, has_chunks: bool) -> Duration {
-    let shortest = match has_chunks {
-        true => PAUSE_WITH_CHUNKS,
-        false => PAUSE_WITHOUT_CHUNKS,
+    let shortest = if has_chunks {
+        PAUSE_WITH_CHUNKS
+    } else {
+        PAUSE_WITHOUT_CHUNKS
     };
     CENSUS_DUTY_CYCLE.at_least(shortest).pause(took)
 }

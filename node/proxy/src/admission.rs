@@ -44,9 +44,10 @@ pub(crate) fn check(request: &Parts) -> Result<(), Rejection> {
         return Err(Rejection::FromBrowser);
     }
     let path = request.uri.path();
-    let is_for_builds = match is_grpc(&request.headers) {
-        true => is_build_method(path),
-        false => is_cache_path(path) && !has_parent_segment(path),
+    let is_for_builds = if is_grpc(&request.headers) {
+        is_build_method(path)
+    } else {
+        is_cache_path(path) && !has_parent_segment(path)
     };
     is_for_builds.then_some(()).ok_or(Rejection::NotForBuilds)
 }

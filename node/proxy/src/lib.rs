@@ -152,9 +152,10 @@ impl Proxy {
 
     /// Waits for the memory that the transfer of this many bytes takes.
     async fn reserve_transfer(&self, bytes: u64) -> Permit {
-        match bytes <= MAX_BUFFERED_BYTES as u64 {
-            true => self.small_transfers.take(bytes).await,
-            false => self.large_transfers.take(bytes.min(STREAM_BYTES)).await,
+        if bytes <= MAX_BUFFERED_BYTES as u64 {
+            self.small_transfers.take(bytes).await
+        } else {
+            self.large_transfers.take(bytes.min(STREAM_BYTES)).await
         }
     }
 

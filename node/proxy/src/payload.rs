@@ -51,12 +51,12 @@ impl Payload {
     /// Waits for the memory that buffering this request takes. For gRPC, that is estimated from the
     /// first message.
     pub(crate) async fn reserve(&mut self, is_grpc: bool, from: &Budget) -> Result<Permit, Status> {
-        let declared = match is_grpc {
-            true => self.prefix().await?.map(|(_, length)| length as u64),
-            false => self
-                .rest
+        let declared = if is_grpc {
+            self.prefix().await?.map(|(_, length)| length as u64)
+        } else {
+            self.rest
                 .as_ref()
-                .map_or(Some(0), |it| it.size_hint().upper()),
+                .map_or(Some(0), |it| it.size_hint().upper())
         };
         let limit = MAX_BUFFERED_BYTES as u64;
         let bytes = declared.unwrap_or(limit).min(limit);

@@ -64,9 +64,10 @@ impl Proxy {
                 }
             }
         };
-        match is_grpc {
-            true => status.into_http(),
-            false => text_response(&status),
+        if is_grpc {
+            status.into_http()
+        } else {
+            text_response(&status)
         }
     }
 

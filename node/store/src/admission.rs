@@ -128,9 +128,10 @@ impl Admission {
     /// Returns the total size of the blobs that the compressor has yet to examine, or 0 if it is
     /// disabled.
     pub(crate) fn compressible_bytes(&self) -> u64 {
-        match self.compressor.is_enabled() {
-            true => self.index.counts().footprint().backlog,
-            false => 0,
+        if self.compressor.is_enabled() {
+            self.index.counts().footprint().backlog
+        } else {
+            0
         }
     }
 
@@ -226,9 +227,10 @@ impl Admission {
     fn disk_is_full(&self, size: &str, DiskSpace { total, free }: DiskSpace) -> String {
         let own = self.volume.used();
         let others = total.saturating_sub(free).saturating_sub(own);
-        let advice = match others >= own {
-            true => "; remove other files or enlarge the volume".to_owned(),
-            false => format!(", and {}", self.explain_no_eviction("enlarge the volume")),
+        let advice = if others >= own {
+            "; remove other files or enlarge the volume".to_owned()
+        } else {
+            format!(", and {}", self.explain_no_eviction("enlarge the volume"))
         };
         format!(
             "no space on the disk: {size} do not fit; of its {}, other files take {} and this \

@@ -127,9 +127,10 @@ impl StoreConfig {
 
     fn segment_bytes_on(&self, volume_bytes: u64) -> u64 {
         let fitting = self.capacity.on(volume_bytes) / SEGMENTS_MIN;
-        match fitting < self.segment_bytes {
-            true => 1 << fitting.max(SEGMENT_BYTES_MIN).ilog2(),
-            false => self.segment_bytes,
+        if fitting < self.segment_bytes {
+            1 << fitting.max(SEGMENT_BYTES_MIN).ilog2()
+        } else {
+            self.segment_bytes
         }
     }
 

@@ -119,10 +119,13 @@ pub(crate) fn publish(
     // A rename is durable only once both directories are synced.
     let synced =
         sync_directory(disk, &directory).and_then(|()| sync_directory(disk, Path::new(TEMP_DIR)));
-    synced.or_else(|error| match is_open_file_limit(&error) {
-        // No sync has failed, because a directory could not even be opened. Undo the rename.
-        true => disk.rename(&to, from).map_err(sync_failed).and(Err(error)),
-        false => Err(error),
+    synced.or_else(|error| {
+        if is_open_file_limit(&error) {
+            // No sync has failed, because a directory could not even be opened. Undo the rename.
+            disk.rename(&to, from).map_err(sync_failed).and(Err(error))
+        } else {
+            Err(error)
+        }
     })
 }
 
@@ -146,9 +149,10 @@ pub(crate) fn remove_directory(
 /// because it is missing or file descriptors are exhausted.
 pub(crate) fn sync_directory(disk: &dyn Disk, directory: &Path) -> io::Result<()> {
     disk.sync_dir(directory).map_err(|error| {
-        match is_open_file_limit(&error) || error.kind() == io::ErrorKind::NotFound {
-            true => error,
-            false => sync_failed(error),
+        if is_open_file_limit(&error) || error.kind() == io::ErrorKind::NotFound {
+            error
+        } else {
+            sync_failed(error)
         }
     })
 }

@@ -57,9 +57,10 @@ impl Headroom {
     /// does not grow.
     pub(crate) fn limit_index(&self, bytes: u64) {
         let (blobs, fitting) = (self.blobs(), bytes / INDEX_BYTES_PER_BLOB);
-        let (limit, high_water) = match blobs > fitting {
-            true => (blobs, blobs),
-            false => (fitting, fitting - fitting / STEP),
+        let (limit, high_water) = if blobs > fitting {
+            (blobs, blobs)
+        } else {
+            (fitting, fitting - fitting / STEP)
         };
         if blobs > fitting {
             tracing::warn!(

@@ -185,9 +185,10 @@ impl LeaseGrant {
 
     /// Returns the shorter of this grant and a grant of `seconds` that starts at `now`.
     pub(crate) fn at_most(self, now: u32, seconds: u32) -> Self {
-        match seconds < self.min_end.saturating_sub(now) {
-            true => Self::of(now, seconds),
-            false => self,
+        if seconds < self.min_end.saturating_sub(now) {
+            Self::of(now, seconds)
+        } else {
+            self
         }
     }
 

@@ -126,8 +126,9 @@ impl Drop for Output<'_> {
 /// a rejected upload. Any other error fences the volume.
 fn failed(volume: &Volume, error: &io::Error) -> Error {
     let doing = "cannot rewrite blobs";
-    match is_shortage(error) {
-        true => Error::Exhausted(format!("{doing}: {error}")),
-        false => volume.fence(doing, error),
+    if is_shortage(error) {
+        Error::Exhausted(format!("{doing}: {error}"))
+    } else {
+        volume.fence(doing, error)
     }
 }

@@ -425,9 +425,10 @@ impl Recovery<'_> {
         let start = start.max(SEGMENT_HEADER);
         let file = self.volume.disk.open(&segments::path(number));
         let file = file.map_err(OpenError::io("cannot open a segment"))?;
-        let end = match start < len {
-            true => self.scan_segment(number, &*file, start, newest, findings)?,
-            false => start,
+        let end = if start < len {
+            self.scan_segment(number, &*file, start, newest, findings)?
+        } else {
+            start
         };
         if end == SEGMENT_HEADER {
             return self

@@ -241,11 +241,12 @@ impl RemoteInstance {
             let read = |(blob, entry)| (blob, this.data_of(blob, entry));
             entries.into_iter().map(read).collect()
         };
-        match is_compressed {
-            true => spawn_blocking(decode)
+        if is_compressed {
+            spawn_blocking(decode)
                 .await
-                .map_err(|error| Failure::new(Kind::Unsent, error)),
-            false => Ok(decode()),
+                .map_err(|error| Failure::new(Kind::Unsent, error))
+        } else {
+            Ok(decode())
         }
     }
 

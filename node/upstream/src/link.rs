@@ -143,9 +143,10 @@ impl Link {
             _ => limit * 2 / 3,
         };
         let attempts = self.retry(retry_for, attempt);
-        let result = match is_limited {
-            true => within(start, limit, attempts).await,
-            false => attempts.await,
+        let result = if is_limited {
+            within(start, limit, attempts).await
+        } else {
+            attempts.await
         };
         request.result = Some(result.as_ref().map(drop).map_err(Failure::clone));
         result
@@ -223,11 +224,10 @@ impl Link {
             code == Some(Code::Unauthenticated) && self.config.token_file.is_some();
         let result = sent.map_err(|status| {
             let message = credentials.redact(status.message());
-            match is_token_rejected {
-                true => Failure::new(Kind::Denied, format!("the token is rejected: {message}")),
-                false => {
-                    Status::with_metadata(status.code(), message, status.metadata().clone()).into()
-                }
+            if is_token_rejected {
+                Failure::new(Kind::Denied, format!("the token is rejected: {message}"))
+            } else {
+                Status::with_metadata(status.code(), message, status.metadata().clone()).into()
             }
         });
         if !result.as_ref().is_err_and(Failure::is_outage) {

@@ -242,9 +242,10 @@ impl RemoteInstance {
         }
         // bazel-remote returns no URI if it finds the blob by its checksum, which all URIs share.
         let has_checksum = request.qualifiers.iter().any(|it| it.name == CHECKSUM);
-        let index = match fetched.uri.is_empty() && (has_checksum || request.uris.len() == 1) {
-            true => Some(0),
-            false => request.uris.iter().position(|uri| *uri == fetched.uri),
+        let index = if fetched.uri.is_empty() && (has_checksum || request.uris.len() == 1) {
+            Some(0)
+        } else {
+            request.uris.iter().position(|uri| *uri == fetched.uri)
         };
         Ok(UpstreamRef {
             index: index.ok_or_else(|| Failure::malformed("a URI that was not requested"))?,
@@ -306,9 +307,10 @@ async fn fetch_ref(
         let fetched = fetched?;
         let inner = fetched.status.clone().unwrap_or_default();
         let status = Status::new(inner.code.into(), inner.message);
-        match status.code() == Code::NotFound || rejects_instance(&status) {
-            true => Err(status),
-            false => Ok(fetched),
+        if status.code() == Code::NotFound || rejects_instance(&status) {
+            Err(status)
+        } else {
+            Ok(fetched)
         }
     };
     match flatten(client.fetch(request, is_directory).await) {

@@ -65,9 +65,10 @@ async fn connect(
     ca: Option<String>,
     credentials: Arc<Credentials>,
 ) -> anyhow::Result<TokioIo<Box<dyn Socket>>> {
-    let tls = match address.is_tls {
-        true => Some(spawn_blocking(move || credentials.tls_client(ca.as_deref())).await??),
-        false => None,
+    let tls = if address.is_tls {
+        Some(spawn_blocking(move || credentials.tls_client(ca.as_deref())).await??)
+    } else {
+        None
     };
     let (host, port, tls) = (&*address.host, address.port, tls.as_ref());
     let socket = Outbound::current()

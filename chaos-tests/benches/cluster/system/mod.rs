@@ -185,9 +185,10 @@ fn route(server: &Server, link: &Link, proxy: Option<&Path>) -> Result<Servers> 
     let refs = server.refs.as_ref().context("the server stores no refs")?;
     let blobs = server.address.via(link.to(server.address.socket)?).url();
     Ok(Servers {
-        refs: match refs.socket == server.address.socket {
-            true => blobs.clone(),
-            false => refs.via(link.to(refs.socket)?).url(),
+        refs: if refs.socket == server.address.socket {
+            blobs.clone()
+        } else {
+            refs.via(link.to(refs.socket)?).url()
         },
         blobs,
         ca: server.address.ca.clone(),

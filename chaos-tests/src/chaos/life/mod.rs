@@ -276,9 +276,10 @@ impl Life {
             let (uri, name) = (builds::os(self.night).uri, self.night.to_string());
             command(&self.fleet, &["ref", "pin", &uri, "--name", &name])?;
             self.during(Outage::NodeDown, |life| {
-                match life.night.is_multiple_of(2 * MONTH) {
-                    true => life.fleet.stop(RESTARTED)?,
-                    false => life.fleet.kill(RESTARTED),
+                if life.night.is_multiple_of(2 * MONTH) {
+                    life.fleet.stop(RESTARTED)?
+                } else {
+                    life.fleet.kill(RESTARTED)
                 }
                 life.fleet.start_all(&[RESTARTED])
             })?;

@@ -117,9 +117,10 @@ impl Suites {
         }
         let dir = artifact.manifest_path.parent().context("no package")?;
         let package = dir.file_name().context("no package")?;
-        let suite = match target.kind.iter().any(|kind| kind == "lib") {
-            true => "lib".into(),
-            false => target.name,
+        let suite = if target.kind.iter().any(|kind| kind == "lib") {
+            "lib".into()
+        } else {
+            target.name
         };
         // Each package is named after its directory.
         let key = (format!("weir-{}", package.display()), suite);

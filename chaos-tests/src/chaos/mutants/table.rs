@@ -14,9 +14,6 @@ pub const TABLE_DIR: &str = "chaos-tests/mutants";
 /// Package, suite and name of the seeded simulation test, which catches some mutants.
 const SIMULATION: (&str, &str, &str) = (
     "weir-raft",
-    "weir-daemon",
-    "weir-journal",
-    "weir-monitor",
     "lib",
     "simulation::tests::slow::seeds_of_faults_break_no_promise",
 );

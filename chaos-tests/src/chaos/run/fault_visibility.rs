@@ -101,14 +101,15 @@ pub(super) fn check(fleet: &mut Fleet, hits: &[Hit<'_>]) -> Result<bool> {
             .collect()
     };
     // Without a majority, nodes are only expected to report the missing quorum.
-    let broken = match left.len() > away.len() {
-        true => Broken {
+    let broken = if left.len() > away.len() {
+        Broken {
             down: names(Reported::Down),
             fenced: names(Reported::Fenced),
             full: names(Reported::Full),
             no_quorum: false,
-        },
-        false => no_quorum.clone(),
+        }
+    } else {
+        no_quorum.clone()
     };
     let left = left.into_iter().map(|number| (number, &broken));
     let isolated = isolated.into_iter().map(|number| (number, &no_quorum));
@@ -135,9 +136,10 @@ fn wait_for_report(fleet: &Fleet, number: usize, broken: &Broken) -> Result<()> 
             honesty::check_metrics(&fleet.get(number, "/metrics")?.1, broken)?;
             let ready = fleet.get(number, "/readyz")?;
             ensure!(ready.0 == 200, "/readyz is {ready:?}");
-            match broken.no_quorum {
-                true => rejects_pushes(fleet, number),
-                false => Ok(()),
+            if broken.no_quorum {
+                rejects_pushes(fleet, number)
+            } else {
+                Ok(())
             }
         });
         match reported {
@@ -172,9 +174,10 @@ fn expected(hits: &[Hit<'_>]) -> Option<Expected> {
             let worst = states.entry(*victim).or_insert(*kind);
             *worst = (*worst).max(*kind);
         }
-        match ISOLATING_FAULTS.contains(&hit.fault) {
-            true => isolated.extend(hit.victims),
-            false => otherwise.extend(hit.victims),
+        if ISOLATING_FAULTS.contains(&hit.fault) {
+            isolated.extend(hit.victims)
+        } else {
+            otherwise.extend(hit.victims)
         }
     }
     isolated.retain(|number| !otherwise.contains(number));

@@ -163,12 +163,13 @@ fn run_in_trial(trial: &Trial, run_options: RunOptions, report: &mut Report) -> 
         trial.step(format!("failing disks are unavailable: {reason}"));
         options.volume.backing = Backing::File;
     }
-    let builders = match scenario.work.builds {
-        true => Some(Builders {
+    let builders = if scenario.work.builds {
+        Some(Builders {
             trial: trial.clone(),
             bst: BuildStream::install(trial, Release::Two)?,
-        }),
-        false => None,
+        })
+    } else {
+        None
     };
     let fleet = match rig::available() {
         Ok(()) if !run_options.loopback => Fleet::in_testbed(trial, options)?,

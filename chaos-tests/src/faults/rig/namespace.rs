@@ -178,9 +178,10 @@ fn killed_with_parent(program: &OsStr) -> Command {
         command.args(["--pdeathsig", "KILL", "--"]).arg(program);
         command
     }
-    match *WORKS {
-        true => setpriv(program),
-        false => Command::new(program),
+    if *WORKS {
+        setpriv(program)
+    } else {
+        Command::new(program)
     }
 }
 

@@ -217,9 +217,10 @@ impl Fleet {
             }
             None => Node::on_loopback(&name, zone, dir, self.plain.clone())?,
         };
-        let mut node = match self.options.tls {
-            true => node.with_tls(),
-            false => node,
+        let mut node = if self.options.tls {
+            node.with_tls()
+        } else {
+            node
         };
         if self.options.secure {
             node.secure(node_host_name(number));

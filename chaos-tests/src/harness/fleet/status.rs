@@ -83,9 +83,10 @@ impl Fleet {
     /// Returns the endpoint of a node's client port inside the node's own namespace.
     pub fn endpoint(&self, number: usize) -> Result<Endpoint> {
         let endpoint = Endpoint::from_shared(self.node(number).own_client.clone())?;
-        Ok(match self.options.tls {
-            true => endpoint.tls_config(self.client_tls()?)?,
-            false => endpoint,
+        Ok(if self.options.tls {
+            endpoint.tls_config(self.client_tls()?)?
+        } else {
+            endpoint
         })
     }
 

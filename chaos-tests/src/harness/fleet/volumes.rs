@@ -67,9 +67,10 @@ impl Fleet {
         let texts = begun.into_iter().map(|(number, begun)| {
             let node = self.node(number);
             let (status, text) = begun.end(READ_TIMEOUT)?;
-            match status.success() || node.is_rotten {
-                true => Ok(text),
-                false => Err(anyhow!("the volume of {}: {status}: {text}", node.name)),
+            if status.success() || node.is_rotten {
+                Ok(text)
+            } else {
+                Err(anyhow!("the volume of {}: {status}: {text}", node.name))
             }
         });
         texts.collect()

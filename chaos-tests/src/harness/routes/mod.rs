@@ -161,9 +161,10 @@ impl RoutedCluster {
         start_nodes(&mut fleet)?;
         publish_names(&fleet, proxy.as_ref().map(|(host, _)| host))?;
         let cluster_ca = trial.dir().join("cluster-ca.pem");
-        let (scheme, ca) = match setup.is_plain {
-            true => ("http", String::new()),
-            false => ("https", fleet.cluster_ca()?),
+        let (scheme, ca) = if setup.is_plain {
+            ("http", String::new())
+        } else {
+            ("https", fleet.cluster_ca()?)
         };
         fs::write(&cluster_ca, ca)?;
         let proxy = match proxy {
@@ -179,9 +180,10 @@ impl RoutedCluster {
             proxy,
             route,
             url: format!("{scheme}://{CLUSTER_NAME}:{port}"),
-            ca: match route.terminates_tls() {
-                true => fleet.certificate("ca.pem"),
-                false => cluster_ca,
+            ca: if route.terminates_tls() {
+                fleet.certificate("ca.pem")
+            } else {
+                cluster_ca
             },
             token: fleet.create_token(0, "push", &["--may", "push"])?,
             fleet,

@@ -85,9 +85,10 @@ impl Proxy {
         if self.name != "haproxy" {
             fs::copy(&certificate, dir.join("cache.key"))?;
         }
-        match setup.has_wrong_ca {
-            true => fs::copy(fleet.certificate("ca.pem"), dir.join("weir-ca.pem"))?,
-            false => fs::copy(cluster_ca, dir.join("weir-ca.pem"))?,
+        if setup.has_wrong_ca {
+            fs::copy(fleet.certificate("ca.pem"), dir.join("weir-ca.pem"))?
+        } else {
+            fs::copy(cluster_ca, dir.join("weir-ca.pem"))?
         };
         let usual = format!("/etc/{}", self.name);
         let mut text = self.sample.replace(&usual, &dir.to_string_lossy());

@@ -127,9 +127,10 @@ impl State {
                     (head, format!("<Result><ETag>{tag}</ETag></Result>").into())
                 }
                 ("DELETE", is_upload) => {
-                    match is_upload {
-                        true => drop(self.uploads.remove(&key)),
-                        false => drop(self.objects.remove(&key)),
+                    if is_upload {
+                        drop(self.uploads.remove(&key))
+                    } else {
+                        drop(self.objects.remove(&key))
                     }
                     (head.status(204), Bytes::new())
                 }

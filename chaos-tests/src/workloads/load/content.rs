@@ -161,9 +161,10 @@ impl Content {
     #[must_use]
     pub fn part(&self, range: Range<u64>) -> Vec<u8> {
         let own = self.fields_hash();
-        let body = match self.length > FAMILY_ABOVE_BYTES {
-            true => self.seed ^ u64::from(self.key % FAMILIES),
-            false => own,
+        let body = if self.length > FAMILY_ABOVE_BYTES {
+            self.seed ^ u64::from(self.key % FAMILIES)
+        } else {
+            own
         };
         let repeats = if body.is_multiple_of(4) { 4 } else { 1 };
         let edited = own % self.length.div_ceil(PAGE_BYTES as u64).max(1);

@@ -105,12 +105,13 @@ impl ClientConfig {
             }
             let settings = std::iter::from_fn(|| lines.next_if(|it| it.starts_with("    ")));
             let settings = String::from_iter(settings);
-            text += &match refs == blobs {
-                true => format!("{ENTRY}{refs}\n{settings}"),
-                false => format!(
+            text += &if refs == blobs {
+                format!("{ENTRY}{refs}\n{settings}")
+            } else {
+                format!(
                     "{ENTRY}{refs}\n    type: index\n{settings}\
                      {ENTRY}{blobs}\n    type: storage\n{settings}"
-                ),
+                )
             };
             last_settings = settings;
         }

@@ -91,9 +91,10 @@ impl<'a> Machine<'a> {
         printed: &Printed,
     ) -> Result<Machine<'a>> {
         let trial = access.fleet.trial();
-        let home = trial.dir().join(match access.is_second {
-            true => "second-machines/home",
-            false => "machines/home",
+        let home = trial.dir().join(if access.is_second {
+            "second-machines/home"
+        } else {
+            "machines/home"
         });
         ensure!(!home.exists(), "the previous machine is still in use");
         let mut machine = Machine {
@@ -144,9 +145,10 @@ impl<'a> Machine<'a> {
             config,
             ..
         } = &self.printed;
-        match destination.contains("shell") {
-            true => self.profile += config,
-            false => append(&self.path(destination), config.as_bytes())?,
+        if destination.contains("shell") {
+            self.profile += config
+        } else {
+            append(&self.path(destination), config.as_bytes())?
         }
         Ok(())
     }

@@ -60,9 +60,10 @@ pub fn check_reader_and_writer(trial: &Trial, tool: &Tool) -> Result<()> {
     let local = developer.build("two")?;
     drop(developer);
 
-    let auth = match tool.supports_certificates {
-        true => "certificate",
-        false => "token",
+    let auth = if tool.supports_certificates {
+        "certificate"
+    } else {
+        "token"
     };
     let writer = cache.machine(tool, "second-ci", &["--push", "--auth", auth])?;
     let pushed = writer.build("two")?;

@@ -78,17 +78,18 @@ impl<'a> Transfers<'a> {
         let data = random::bytes(self.files, self.bytes);
         fs::write(&file, &data)?;
         let (file, hash) = (file.display(), Digest::of(&data).hex());
-        let (path, text) = match self.is_bazel {
-            true => (
+        let (path, text) = if self.is_bazel {
+            (
                 "BUILD",
                 format!("genrule(name = 'large', outs = ['out'], cmd = 'cp {file} $@ # {hash}')\n"),
-            ),
-            false => (
+            )
+        } else {
+            (
                 "large.bst",
                 format!(
                     "kind: import\nsources:\n- kind: remote\n  url: file://{file}\n  ref: '{hash}'\n"
                 ),
-            ),
+            )
         };
         fs::write(self.machine.path(path), text)?;
         self.run("", self.bazel_push_flags)
@@ -97,9 +98,10 @@ impl<'a> Transfers<'a> {
     /// Builds a new file. Fails unless the build succeeds and pushes it.
     pub fn push(&mut self) -> Result<()> {
         let log = self.build()?;
-        self.is_pushed = match self.is_bazel {
-            true => !log.contains("WARNING"),
-            false => log.contains("Pushed artifact"),
+        self.is_pushed = if self.is_bazel {
+            !log.contains("WARNING")
+        } else {
+            log.contains("Pushed artifact")
         };
         ensure!(self.is_pushed, "the build did not push:\n{log}");
         Ok(())
@@ -109,14 +111,18 @@ impl<'a> Transfers<'a> {
     pub fn pull(&mut self) -> Result<()> {
         if let Some(proxy) = self.proxy() {
             // A fault may have deleted the directory, and the proxy creates it only at its next check.
-            proxy.lock().restart(|dir| match dir.exists() {
-                true => Ok(fs::remove_dir_all(dir)?),
-                false => Ok(()),
+            proxy.lock().restart(|dir| {
+                if dir.exists() {
+                    Ok(fs::remove_dir_all(dir)?)
+                } else {
+                    Ok(())
+                }
             })?;
         }
-        let (forget, hit) = match self.is_bazel {
-            true => ("bazel clean", "1 remote cache hit"),
-            false => ("rm -rf ~/.cache/buildstream", "Pulled artifact"),
+        let (forget, hit) = if self.is_bazel {
+            ("bazel clean", "1 remote cache hit")
+        } else {
+            ("rm -rf ~/.cache/buildstream", "Pulled artifact")
         };
         let log = self.run(forget, "")?;
         ensure!(log.contains(hit), "the build did not pull:\n{log}");
@@ -125,12 +131,13 @@ impl<'a> Transfers<'a> {
 
     /// Builds the latest file with the tool's caches empty, and checks the output.
     pub fn check_output(&self) -> Result<()> {
-        let (forget, copy) = match self.is_bazel {
-            true => ("bazel clean", "cat bazel-bin/out > ~/output"),
-            false => (
+        let (forget, copy) = if self.is_bazel {
+            ("bazel clean", "cat bazel-bin/out > ~/output")
+        } else {
+            (
                 "rm -rf ~/.cache/buildstream ~/files",
                 "bst artifact checkout large.bst --directory ~/files; cat ~/files/* > ~/output",
-            ),
+            )
         };
         self.run(forget, "")?;
         self.machine.run(copy)?;
@@ -152,9 +159,10 @@ impl<'a> Transfers<'a> {
     }
 
     fn run(&self, first: &str, bazel_flags: &str) -> Result<String> {
-        let build = match self.is_bazel {
-            true => &format!("bazel build {bazel_flags} //:large"),
-            false => "bst build large.bst",
+        let build = if self.is_bazel {
+            &format!("bazel build {bazel_flags} //:large")
+        } else {
+            "bst build large.bst"
         };
         self.machine.run(&format!("{first}\n{build}"))
     }

@@ -50,9 +50,10 @@ fn files_below(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        match path.is_dir() {
-            true => found.extend(files_below(&path)?),
-            false => found.push(path),
+        if path.is_dir() {
+            found.extend(files_below(&path)?)
+        } else {
+            found.push(path)
         }
     }
     Ok(found)

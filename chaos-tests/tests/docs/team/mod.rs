@@ -93,10 +93,12 @@ pub(crate) fn follow_guides(runner: &Runner<Deployment>, bazel: &Path) -> Result
             }
             .with_context(|| block.place.clone())?;
             has_rules |= is_command && block.section == "Write the rules";
-            let checked = match has_rules {
-                false => runner.run(WORKSTATION, "check-closed").map(drop),
-                true if is_command || is_recipe => team.check(),
-                true => Ok(()),
+            let checked = if !has_rules {
+                runner.run(WORKSTATION, "check-closed").map(drop)
+            } else if is_command || is_recipe {
+                team.check()
+            } else {
+                Ok(())
             };
             checked.with_context(|| format!("after {}", block.place))?;
         }

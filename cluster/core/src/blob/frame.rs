@@ -185,9 +185,10 @@ impl Frame {
             let joined = blobs.map(|(digest, frames)| Self::join(digest, frames?));
             joined.collect()
         };
-        match is_compressed {
-            true => blocking::run(join).await.map_err(interrupted),
-            false => Ok(join()),
+        if is_compressed {
+            blocking::run(join).await.map_err(interrupted)
+        } else {
+            Ok(join())
         }
     }
 }

@@ -42,9 +42,10 @@ impl Gathered {
         let remaining = usize::try_from(self.left).unwrap_or(usize::MAX);
         self.left = self.left.saturating_sub(piece.len() as u64);
         let is_small = piece.len() < SMALL_PIECE_BYTES && self.left > 0;
-        let before = match is_small && self.copied.len() + piece.len() <= MAX_BUFFERED_BYTES {
-            true => Bytes::new(),
-            false => self.take(),
+        let before = if is_small && self.copied.len() + piece.len() <= MAX_BUFFERED_BYTES {
+            Bytes::new()
+        } else {
+            self.take()
         };
         if is_small {
             if self.copied.len() + piece.len() > PREALLOCATE_ABOVE_BYTES {

@@ -49,9 +49,12 @@ pub fn queries(slots: &[Slot], own: &[Held]) -> Vec<SlotQuery> {
             .get(slot)
             .is_some_and(|count| *count > MAX_BLOBS_LISTED_IN_FULL)
     };
-    let parts = |slot: &Slot| match is_large(slot) {
-        true => vec![Summary::default(); PARTS],
-        false => Vec::new(),
+    let parts = |slot: &Slot| {
+        if is_large(slot) {
+            vec![Summary::default(); PARTS]
+        } else {
+            Vec::new()
+        }
     };
     let queries = slots.iter().map(|slot| SlotQuery {
         slot: *slot,

@@ -239,9 +239,10 @@ impl RealDisk {
     }
 
     fn open_at(&self, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
-        let path = match path == Path::new("") {
-            true => Path::new("."),
-            false => path,
+        let path = if path == Path::new("") {
+            Path::new(".")
+        } else {
+            path
         };
         let flags = flags | OFlags::CLOEXEC;
         let mode = Mode::from_raw_mode(0o666);
@@ -356,15 +357,16 @@ impl Disk for RealDisk {
     fn check_root(&self) -> io::Result<()> {
         let opened = rustix::fs::fstat(self.dir_fd()?)?;
         let current = rustix::fs::stat(&self.root)?;
-        match (opened.st_dev, opened.st_ino) == (current.st_dev, current.st_ino) {
-            true => Ok(()),
-            false => Err(io::Error::new(
+        if (opened.st_dev, opened.st_ino) == (current.st_dev, current.st_ino) {
+            Ok(())
+        } else {
+            Err(io::Error::new(
                 io::ErrorKind::NotFound,
                 format!(
                     "{} has been replaced by another directory",
                     self.root.display()
                 ),
-            )),
+            ))
         }
     }
 }
@@ -470,8 +472,9 @@ fn extend(file: &fs::File, len: u64) -> io::Result<()> {
     WARNED.call_once(|| {
         tracing::warn!("this file system cannot reserve space; a full disk is detected late");
     });
-    match file.metadata()?.len() < len {
-        true => file.set_len(len),
-        false => Ok(()),
+    if file.metadata()?.len() < len {
+        file.set_len(len)
+    } else {
+        Ok(())
     }
 }

@@ -83,9 +83,10 @@ impl Content {
 
     fn check_capacity(&self, digest: Digest) -> Result<(), Error> {
         let sum = self.bytes + digest.size;
-        match self.limit_bytes.is_some_and(|limit| sum > limit) {
-            true => Err(Error::Exhausted("the store in memory is full".into())),
-            false => Ok(()),
+        if self.limit_bytes.is_some_and(|limit| sum > limit) {
+            Err(Error::Exhausted("the store in memory is full".into()))
+        } else {
+            Ok(())
         }
     }
 

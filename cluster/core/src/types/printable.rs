@@ -26,9 +26,10 @@ fn escape(text: &str, keep: impl Fn(char, &str) -> bool) -> Cow<'_, str> {
     }
     let mut escaped = String::new();
     for (at, c) in text.char_indices() {
-        match is_unsafe((at, c)) {
-            true => write!(escaped, "\\u{:04x}", u32::from(c)).expect("a string takes any text"),
-            false => escaped.push(c),
+        if is_unsafe((at, c)) {
+            write!(escaped, "\\u{:04x}", u32::from(c)).expect("a string takes any text")
+        } else {
+            escaped.push(c)
         }
     }
     escaped.into()

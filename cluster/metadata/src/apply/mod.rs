@@ -472,9 +472,10 @@ fn replace(
 }
 
 fn check_revision(document: &Document, expected: u64) -> Result<(), Rejection> {
-    match document.revision == expected {
-        true => Ok(()),
-        false => Err("the rules were changed meanwhile; review them, and try again".into()),
+    if document.revision == expected {
+        Ok(())
+    } else {
+        Err("the rules were changed meanwhile; review them, and try again".into())
     }
 }
 

@@ -78,9 +78,10 @@ pub(crate) fn publish(
             .as_ref()
             .filter(|held| !held.value.means_the_same(&new.value))
         {
-            let lane = match name.holds_strong_success(held) && name.retains(state, held) {
-                true => Lane::Retained,
-                false => Lane::Pushes,
+            let lane = if name.holds_strong_success(held) && name.retains(state, held) {
+                Lane::Retained
+            } else {
+                Lane::Pushes
             };
             rows.log_ref(lane, &name.key, [Some(held), Some(&new)], "")?;
         }

@@ -321,9 +321,10 @@ impl Archive {
     }
 
     pub(super) fn check_round(&self, round: Option<u64>) -> Result<(), String> {
-        match round.is_none_or(|round| round == self.round) {
-            true => Ok(()),
-            false => Err("another round of archiving has begun".into()),
+        if round.is_none_or(|round| round == self.round) {
+            Ok(())
+        } else {
+            Err("another round of archiving has begun".into())
         }
     }
 }

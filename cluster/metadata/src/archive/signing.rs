@@ -75,9 +75,10 @@ impl FromStr for Fingerprint {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.trim();
-        match text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            true => Ok(Self(text.to_ascii_lowercase())),
-            false => Err("expected the 64 hexadecimal digits that `weir archive set` printed"),
+        if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            Ok(Self(text.to_ascii_lowercase()))
+        } else {
+            Err("expected the 64 hexadecimal digits that `weir archive set` printed")
         }
     }
 }

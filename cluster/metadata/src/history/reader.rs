@@ -180,9 +180,10 @@ impl Entry {
     /// Returns the [stored identity](crate::identity) of the author, or `cluster`.
     #[must_use]
     pub fn by(&self) -> &str {
-        match self.author.is_cluster() {
-            true => "cluster",
-            false => &self.author.identity,
+        if self.author.is_cluster() {
+            "cluster"
+        } else {
+            &self.author.identity
         }
     }
 }

@@ -44,15 +44,16 @@ impl RecordQuorum {
     #[must_use]
     pub fn among(self, members: usize, is_current: bool) -> Self {
         let read = self.read.min(members);
-        match is_current {
-            true => Self {
+        if is_current {
+            Self {
                 read: read.max(1),
                 ..self
-            },
-            false => Self {
+            }
+        } else {
+            Self {
                 read,
                 write: self.write.min(members),
-            },
+            }
         }
     }
 

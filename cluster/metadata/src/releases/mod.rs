@@ -83,9 +83,10 @@ impl Memberships {
     pub(crate) fn add_all(&mut self, releases: impl IntoIterator<Item = (u64, u64)>) {
         let mut numbers = Vec::new();
         for (number, end) in releases {
-            match self.is_empty() {
-                true => self.add(number, end),
-                false => numbers.push(number),
+            if self.is_empty() {
+                self.add(number, end)
+            } else {
+                numbers.push(number)
             }
             self.first_end = self.first_end.min(end);
             self.last_end = self.last_end.max(end);

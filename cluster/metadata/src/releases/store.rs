@@ -51,9 +51,10 @@ impl Transaction<'_> {
 
     /// Removes a ref from the releases that have expired at the Unix time `now`.
     pub(crate) fn leave_ended_releases(&mut self, row: &mut Ref, now: u64) -> Result<(), Error> {
-        match row.releases.first_end <= now {
-            true => self.retain_releases(row, |end| now < end),
-            false => Ok(()),
+        if row.releases.first_end <= now {
+            self.retain_releases(row, |end| now < end)
+        } else {
+            Ok(())
         }
     }
 

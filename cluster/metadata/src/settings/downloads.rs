@@ -83,9 +83,10 @@ fn check_entries(entries: &[String]) -> Result<usize, SettingError> {
     for (number, entry) in (1..).zip(entries) {
         let parsed = entry.parse().map_err(|expected| {
             // User information and queries may hold secrets.
-            let entry = match entry.contains(['@', '?']) {
-                true => format!("entry {number}"),
-                false => format!("{entry:?}"),
+            let entry = if entry.contains(['@', '?']) {
+                format!("entry {number}")
+            } else {
+                format!("{entry:?}")
             };
             SettingError::AllowList(format!("{entry}: expected {expected}"))
         })?;

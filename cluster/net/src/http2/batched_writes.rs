@@ -106,9 +106,10 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
             let of_batch = written.min(self.batch.len());
             self.batch.advance(of_batch);
             if written == 0 {
-                return Poll::Ready(match self.batch.is_empty() {
-                    true => Ok(0),
-                    false => Err(io::ErrorKind::WriteZero.into()),
+                return Poll::Ready(if self.batch.is_empty() {
+                    Ok(0)
+                } else {
+                    Err(io::ErrorKind::WriteZero.into())
                 });
             }
             if self.batch.is_empty() {
@@ -383,9 +384,10 @@ mod tests {
                 let mut rng = StdRng::seed_from_u64(seed);
                 let mut sent = Vec::new();
                 for _ in 0..100 {
-                    let length = match rng.random_bool(0.2) {
-                        true => rng.random_range(0..40_000),
-                        false => rng.random_range(0..600),
+                    let length = if rng.random_bool(0.2) {
+                        rng.random_range(0..40_000)
+                    } else {
+                        rng.random_range(0..600)
                     };
                     let piece: Vec<u8> = (0..length).map(|_| rng.random()).collect();
                     connection.write_all(&piece).await.unwrap();

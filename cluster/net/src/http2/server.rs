@@ -118,16 +118,15 @@ async fn send_response(
         head.headers.entry(CONTENT_LENGTH).or_insert(length.into());
     }
     let stream = reply.send_response(Response::from_parts(head, ()), is_empty)?;
-    match is_empty {
-        true => Ok(()),
-        false => {
-            outgoing::send(
-                body,
-                stream,
-                link.buffer_bytes(RESPONSE_FRAME_BYTES),
-                Some(&link),
-            )
-            .await
-        }
+    if is_empty {
+        Ok(())
+    } else {
+        outgoing::send(
+            body,
+            stream,
+            link.buffer_bytes(RESPONSE_FRAME_BYTES),
+            Some(&link),
+        )
+        .await
     }
 }

@@ -116,9 +116,10 @@ impl Tuner {
         if demand >= self.wanted.0 || now >= self.wanted.1 + DEMAND_HALF_LIFE {
             self.wanted = (demand.max(self.wanted.0 / 2), now);
         }
-        let wanted = match self.may_widen {
-            true => self.wanted.0,
-            false => self.wanted.0.min(window),
+        let wanted = if self.may_widen {
+            self.wanted.0
+        } else {
+            self.wanted.0.min(window)
         };
         let streams = receiving.bodies.lock().len();
         let granted = self.reservation.grant(wanted, streams);

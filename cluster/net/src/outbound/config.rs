@@ -102,10 +102,12 @@ impl ProxyUrl {
     pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         const EXPECTED: &str = "expected http://HOST:PORT, or \"environment\"";
         let text = text.trim();
-        let url = match text.contains("://") {
-            true => Url::parse(text),
-            false if text.contains(':') => Url::parse(&format!("http://{text}")),
-            false => return Err(EXPECTED),
+        let url = if text.contains("://") {
+            Url::parse(text)
+        } else if text.contains(':') {
+            Url::parse(&format!("http://{text}"))
+        } else {
+            return Err(EXPECTED);
         };
         let url = url.map_err(|_| EXPECTED)?;
         if url.scheme() != "http" {

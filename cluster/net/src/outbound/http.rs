@@ -143,9 +143,10 @@ impl Connector {
         let to = Destination {
             host: uri.host().unwrap_or_default(),
             port: uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
-            tls: match is_tls {
-                true => Some(self.tls.get_or_try_init(load).await?),
-                false => None,
+            tls: if is_tls {
+                Some(self.tls.get_or_try_init(load).await?)
+            } else {
+                None
             },
         };
         let socket = match &self.addresses {

@@ -73,15 +73,14 @@ async fn compare(this: &RaftConsensus) -> Option<Audit> {
     let own = this.machine.checkpoint_near(u64::MAX)?;
     let (request, voters) = (ProgressRequest::Applied(own.index), this.raft.voter_ids());
     let queries = voters.map(NodeId).map(async |voter| {
-        let theirs = match voter == this.me {
-            true => own,
-            false => {
-                this.network
-                    .progress(voter, &request)
-                    .await
-                    .ok()?
-                    .checkpoint?
-            }
+        let theirs = if voter == this.me {
+            own
+        } else {
+            this.network
+                .progress(voter, &request)
+                .await
+                .ok()?
+                .checkpoint?
         };
         theirs.rows.filter(|_| theirs.has_log_of(&own))
     });

@@ -227,9 +227,10 @@ impl RaftConsensus {
             }
             _ => {}
         }
-        Ok(match self.is_admitted(&approvals) {
-            true => Stage::Open,
-            false => stage,
+        Ok(if self.is_admitted(&approvals) {
+            Stage::Open
+        } else {
+            stage
         })
     }
 

@@ -229,9 +229,10 @@ impl Database {
 
     /// Reads all rows, and fails unless they have the recorded sum. Nothing may be written meanwhile.
     pub(super) fn check_rows(&self) -> io::Result<()> {
-        match self.sum_rows()? == self.sum() {
-            true => Ok(()),
-            false => Err(mismatch("the refs")),
+        if self.sum_rows()? == self.sum() {
+            Ok(())
+        } else {
+            Err(mismatch("the refs"))
         }
     }
 

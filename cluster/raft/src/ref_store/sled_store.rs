@@ -85,11 +85,12 @@ impl SledRefStore {
     /// Locks the writer for a step of a compaction, or fails if the store has stopped.
     fn open_writer(&self) -> io::Result<MutexGuard<'_, Writer>> {
         let writer = self.writer.lock();
-        match writer.has_stopped {
-            true => Err(io::Error::other(
+        if writer.has_stopped {
+            Err(io::Error::other(
                 "the database has been closed or has failed",
-            )),
-            false => Ok(writer),
+            ))
+        } else {
+            Ok(writer)
         }
     }
 }

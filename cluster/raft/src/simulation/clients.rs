@@ -145,9 +145,10 @@ fn check_error(recorder: &Recorder, number: usize, what: &str, error: &Error) {
 
 /// Uploads a blob, and sets a ref to it.
 async fn push(cluster: &Cluster, process: &Process) -> Result<String, Error> {
-    let len = match entropy::rng().random_ratio(1, 40) {
-        true => LARGE_BYTES,
-        false => entropy::rng().random_range(1..2_000),
+    let len = if entropy::rng().random_ratio(1, 40) {
+        LARGE_BYTES
+    } else {
+        entropy::rng().random_range(1..2_000)
     };
     let begun = process.gateway.view();
     let digest = put_bytes(&*process.blobs, sample(entropy::random(), len)).await?;

@@ -202,9 +202,10 @@ impl Cluster {
         let Some(process) = node.process.take() else {
             return;
         };
-        match power_cut {
-            true => self.network.darken(number),
-            false => self.network.close(number),
+        if power_cut {
+            self.network.darken(number)
+        } else {
+            self.network.close(number)
         }
         node.volume = Some(process.end(power_cut));
         let how = if power_cut {

@@ -115,15 +115,17 @@ impl Volume {
 
     /// Returns the volume's current contents, or what would remain of them after a power cut.
     fn left(&self, rows: &MemoryRefStore, power_cut: bool) -> Self {
-        let keep = match power_cut {
-            true => Keep::Sampled(entropy::random()),
-            false => Keep::Everything,
+        let keep = if power_cut {
+            Keep::Sampled(entropy::random())
+        } else {
+            Keep::Everything
         };
         Self {
             disk: self.disk.after_power_cut(self.disk.operations(), keep),
-            rows: match power_cut {
-                true => Applied::default(),
-                false => rows.applied(),
+            rows: if power_cut {
+                Applied::default()
+            } else {
+                rows.applied()
             },
             boots: self.boots.clone(),
             standing: self.standing,

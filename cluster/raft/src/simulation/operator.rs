@@ -114,12 +114,11 @@ async fn leave(cluster: &Cluster, stop: &CancellationToken) {
         stop.is_cancelled() || (is_known && !owns && store.digests().is_empty())
     };
     let done = within(DRAIN_TIMEOUT, drained).await && !stop.is_cancelled();
-    let command = match done {
-        true => {
-            cluster.expect_removal(number);
-            Command::Remove { id, force: false }
-        }
-        false => Command::Drain { id, on: false },
+    let command = if done {
+        cluster.expect_removal(number);
+        Command::Remove { id, force: false }
+    } else {
+        Command::Drain { id, on: false }
     };
     let response = cluster.try_agree(command).await;
     cluster
@@ -153,9 +152,10 @@ async fn replace(cluster: &Cluster) {
         .recorder()
         .trace(format_args!("node {number} replaces {lost}: {response:?}"));
     // The command is also rejected if an earlier attempt succeeded without a response.
-    match cluster.state().members.contains_key(&id) {
-        true => cluster.start(number).await,
-        false => cluster.retire(number),
+    if cluster.state().members.contains_key(&id) {
+        cluster.start(number).await
+    } else {
+        cluster.retire(number)
     }
 }
 

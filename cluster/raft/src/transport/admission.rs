@@ -76,11 +76,12 @@ impl Service {
                 "the node is catching up with a newer leader",
             ));
         }
-        match is_foreign(&self.raft.metrics().borrow_watched(), vote, named) {
-            true => Err(Status::aborted(
+        if is_foreign(&self.raft.metrics().borrow_watched(), vote, named) {
+            Err(Status::aborted(
                 "the node's committed entries differ from this leader's",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -148,9 +148,10 @@ mod tests {
             async move {
                 sleep(Duration::from_millis(round_trip_ms)).await;
                 let log_id = request.prev_log_id.unwrap();
-                Ok(match log_id.index == conflict {
-                    true => Err(AppendError::Conflict { log_id, hint: None }),
-                    false => Ok(Some(log_id)),
+                Ok(if log_id.index == conflict {
+                    Err(AppendError::Conflict { log_id, hint: None })
+                } else {
+                    Ok(Some(log_id))
                 })
             }
         };

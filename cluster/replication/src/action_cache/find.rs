@@ -25,9 +25,10 @@ impl ActionCache {
     pub async fn find(&self, filter: &ResultFilter, after: Option<ActionKey>) -> ClusterPage {
         let parts = &self.parts;
         let calls = self.members().into_iter().map(async |node| {
-            let page = match node == parts.me {
-                true => action_records::find(&*parts.local, filter, after).await,
-                false => parts.peers.find_results(node, filter, after).await,
+            let page = if node == parts.me {
+                action_records::find(&*parts.local, filter, after).await
+            } else {
+                parts.peers.find_results(node, filter, after).await
             };
             (node, page)
         });

@@ -67,9 +67,10 @@ impl ActionCache {
         let (mut found, mut responders, mut causes) =
             (NewestRecord::default(), Vec::new(), Vec::new());
         while !quorum.is_met_by(&responders) {
-            let response = match spares.is_empty() {
-                true => Ok(calls.next().await),
-                false => timeout_at(spares_due, calls.next()).await,
+            let response = if spares.is_empty() {
+                Ok(calls.next().await)
+            } else {
+                timeout_at(spares_due, calls.next()).await
             };
             match response {
                 Ok(Some((node, Ok(record)))) => {

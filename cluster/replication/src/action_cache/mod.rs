@@ -289,15 +289,16 @@ impl ActionCache {
             let floor = self.parts.local.cluster_uptime() / 60;
             record(space, action, version.saturating_add(1).max(floor), bytes)
         };
-        let proposal = match proposes {
-            true => Some(after(
+        let proposal = if proposes {
+            Some(after(
                 self.parts
                     .local
                     .newest_result(space, action)
                     .await
                     .unwrap_or(None),
-            )),
-            false => None,
+            ))
+        } else {
+            None
         };
         let scope = QueryScope::All(proposal.as_ref());
         let found = self
@@ -346,12 +347,11 @@ impl ActionCache {
         for node in owners.filter(|node| !holders.contains(node)) {
             let (parts, record) = (Arc::clone(&self.parts), record.clone());
             writing.push(async move {
-                let stored = match node == parts.me {
-                    true => {
-                        let own = EpochFenced::new(node, &parts.local, &parts.view, epoch);
-                        own.put_batch(vec![record]).await
-                    }
-                    false => parts.peers.store(node, epoch).put_batch(vec![record]).await,
+                let stored = if node == parts.me {
+                    let own = EpochFenced::new(node, &parts.local, &parts.view, epoch);
+                    own.put_batch(vec![record]).await
+                } else {
+                    parts.peers.store(node, epoch).put_batch(vec![record]).await
                 };
                 let none = || Err(Error::Internal("a record got no response".into()));
                 (node, stored.into_iter().next().unwrap_or_else(none))

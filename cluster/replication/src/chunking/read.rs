@@ -135,12 +135,13 @@ impl Reader {
     async fn next_batch(&mut self) -> Result<Option<Vec<Frame>>, Error> {
         while !self.chunks.is_empty() && self.fetching.len() <= BATCHES_AHEAD {
             let spare = Arc::clone(&self.layer.shared.spare_mib);
-            match self.fetching.is_empty() {
-                true => self.request(None),
-                false => match spare.try_acquire_owned() {
+            if self.fetching.is_empty() {
+                self.request(None)
+            } else {
+                match spare.try_acquire_owned() {
                     Ok(memory) => self.request(Some(memory)),
                     Err(_) => break,
-                },
+                }
             }
         }
         match self.fetching.pop_front() {

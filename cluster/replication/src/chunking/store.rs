@@ -47,9 +47,10 @@ impl Chunked {
         whole: Attempt<'a, T>,
         chunked: Attempt<'a, T>,
     ) -> Result<T, Error> {
-        let opened = match self.should_chunk(blob) || self.shared.lists.get(blob).is_some() {
-            true => either(chunked, whole).await,
-            false => either(whole, chunked).await,
+        let opened = if self.should_chunk(blob) || self.shared.lists.get(blob).is_some() {
+            either(chunked, whole).await
+        } else {
+            either(whole, chunked).await
         };
         opened.map_err(|error| for_blob(blob, error))
     }
@@ -100,9 +101,10 @@ impl BlobStore for Chunked {
 
     async fn find_copies(&self, digests: &[Digest], lease: Lease) -> Result<Copies, Error> {
         let copies = self.inner.find_copies(digests, lease).await?;
-        match copies.unseen.is_empty() {
-            true => Ok(copies),
-            false => Box::pin(self.add_chunked_copies(digests, copies, lease)).await,
+        if copies.unseen.is_empty() {
+            Ok(copies)
+        } else {
+            Box::pin(self.add_chunked_copies(digests, copies, lease)).await
         }
     }
 
@@ -135,25 +137,28 @@ impl BlobStore for Chunked {
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
         let reads = self.inner.get_batch(digests).await;
-        match reads.iter().all(Result::is_ok) {
-            true => reads,
-            false => Box::pin(self.complete_batch(digests, reads, |bytes| bytes)).await,
+        if reads.iter().all(Result::is_ok) {
+            reads
+        } else {
+            Box::pin(self.complete_batch(digests, reads, |bytes| bytes)).await
         }
     }
 
     async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
         let reads = self.inner.get_frames_batch(digests).await;
         let convert = |bytes| vec![Frame::Plain(bytes)];
-        match reads.iter().all(Result::is_ok) {
-            true => reads,
-            false => Box::pin(self.complete_batch(digests, reads, convert)).await,
+        if reads.iter().all(Result::is_ok) {
+            reads
+        } else {
+            Box::pin(self.complete_batch(digests, reads, convert)).await
         }
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
-        match self.should_chunk(digest) {
-            true => Box::pin(self.put_large(digest)).await,
-            false => self.inner.put(digest).await,
+        if self.should_chunk(digest) {
+            Box::pin(self.put_large(digest)).await
+        } else {
+            self.inner.put(digest).await
         }
     }
 

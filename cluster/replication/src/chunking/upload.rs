@@ -177,14 +177,14 @@ impl Chunked {
         for table in parts.extract_if(.., is_large).collect::<Vec<_>>() {
             put_blob(&*self.inner, table).await?;
         }
-        match parts.is_empty() {
-            true => Ok(()),
-            false => self
-                .inner
+        if parts.is_empty() {
+            Ok(())
+        } else {
+            self.inner
                 .put_leased(parts, lease)
                 .await
                 .into_iter()
-                .collect(),
+                .collect()
         }
     }
 }

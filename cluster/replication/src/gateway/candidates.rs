@@ -30,9 +30,10 @@ pub fn next_writer(
     zones.sort_unstable();
     zones.dedup();
     let further = |node: &&NodeId| !zones.contains(&view.zone_number(**node));
-    let wanted = match zones.len() < view.quorum_size(digest).zones() {
-        true => living.iter().find(further),
-        false => None,
+    let wanted = if zones.len() < view.quorum_size(digest).zones() {
+        living.iter().find(further)
+    } else {
+        None
     };
     wanted.or(living.first()).or(dead.first()).copied()
 }

@@ -35,9 +35,10 @@ pub(super) fn permits() -> Arc<Semaphore> {
 pub(super) fn is_on(gateway: &GatewayState, view: &View) -> bool {
     let state = view.state();
     let is_useful = || gateway.local.compresses() && gateway.compressors.available_permits() > 0;
-    match view.is_alone() {
-        true => gateway.local.writes_slowly() && is_useful(),
-        false => state.settings.compress_between_zones || is_useful(),
+    if view.is_alone() {
+        gateway.local.writes_slowly() && is_useful()
+    } else {
+        state.settings.compress_between_zones || is_useful()
     }
 }
 

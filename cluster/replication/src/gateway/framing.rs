@@ -61,9 +61,10 @@ impl Framing {
                 }
                 bytes = mem::take(&mut self.frame).into();
             }
-            parts.push(match may_shrink(&bytes) {
-                true => Part::Frame(bytes),
-                false => Part::Plain(bytes),
+            parts.push(if may_shrink(&bytes) {
+                Part::Frame(bytes)
+            } else {
+                Part::Plain(bytes)
             });
         }
         parts

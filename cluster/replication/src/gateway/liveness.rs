@@ -107,9 +107,10 @@ impl GatewayState {
         node: NodeId,
         call: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        let probe_after = match self.liveness.is_dead(node) {
-            true => PROBE_DEAD_AFTER,
-            false => PROBE_AFTER,
+        let probe_after = if self.liveness.is_dead(node) {
+            PROBE_DEAD_AFTER
+        } else {
+            PROBE_AFTER
         };
         self.call_with_probes(node, probe_after, call).await
     }

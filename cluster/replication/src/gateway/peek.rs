@@ -52,13 +52,14 @@ pub(super) async fn peek_frames_batch(
     let mut read = HashMap::new();
     for (node, blobs) in by_node(blobs, source) {
         for batch in batches_by_size(&blobs, SMALL_BLOB_BYTES) {
-            let results = match node == gateway.me {
-                true => gateway.local.read_frames_batch(batch).await,
-                false => gateway
+            let results = if node == gateway.me {
+                gateway.local.read_frames_batch(batch).await
+            } else {
+                gateway
                     .peers
                     .read_frames_batch(node, batch)
                     .await
-                    .unwrap_or_default(),
+                    .unwrap_or_default()
             };
             let results = batch.iter().zip(results);
             read.extend(results.filter_map(|(blob, frames)| Some((*blob, frames.ok()?))));
@@ -98,9 +99,10 @@ where
 }
 
 async fn open_on(gateway: &GatewayState, node: NodeId, blob: Digest) -> Result<BlobStream, Error> {
-    match node == gateway.me {
-        true => gateway.local.read(blob).await,
-        false => gateway.peers.read(node, blob).await,
+    if node == gateway.me {
+        gateway.local.read(blob).await
+    } else {
+        gateway.peers.read(node, blob).await
     }
 }
 
@@ -118,12 +120,11 @@ async fn read_batch_on(
     let (small, large): (Vec<Digest>, Vec<Digest>) =
         blobs.iter().partition(|blob| blob.size <= SMALL_BLOB_BYTES);
     for batch in batches_by_size(&small, SMALL_BLOB_BYTES) {
-        let results = match node == gateway.me {
-            true => gateway.local.read_batch(batch).await,
-            false => {
-                let response = gateway.peers.read_batch(node, batch).await;
-                response.unwrap_or_default()
-            }
+        let results = if node == gateway.me {
+            gateway.local.read_batch(batch).await
+        } else {
+            let response = gateway.peers.read_batch(node, batch).await;
+            response.unwrap_or_default()
         };
         let results = batch.iter().zip(results);
         read.extend(results.filter_map(|(blob, bytes)| Some((*blob, bytes.ok()?))));

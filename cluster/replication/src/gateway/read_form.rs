@@ -69,9 +69,10 @@ impl Piece for Frame {
         digest: Digest,
         range: ByteRange,
     ) -> BoxFuture<'_, Result<Pieces<Self>, Error>> {
-        match range.offset == 0 && range.length >= digest.size {
-            true => store.get_frames(digest),
-            false => store.get(digest, range).map_ok(plain_frames).boxed(),
+        if range.offset == 0 && range.length >= digest.size {
+            store.get_frames(digest)
+        } else {
+            store.get(digest, range).map_ok(plain_frames).boxed()
         }
     }
 }

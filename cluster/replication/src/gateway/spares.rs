@@ -137,10 +137,12 @@ impl Spares {
         let queue = renewals.entry(key).or_default();
         let has_sender = !queue.is_empty();
         queue.extend(digests);
-        let full = match queue.len() >= RENEWAL_DIGESTS {
-            true => renewals.remove(&key),
-            false if has_sender => return,
-            false => None,
+        let full = if queue.len() >= RENEWAL_DIGESTS {
+            renewals.remove(&key)
+        } else if has_sender {
+            return;
+        } else {
+            None
         };
         drop(renewals);
         let this = Arc::clone(self);

@@ -47,9 +47,10 @@ pub(super) enum Traffic {
 impl Traffic {
     /// Returns the kind of traffic for a call that carries `bytes` of blobs in either direction.
     pub(super) fn of_blobs(bytes: u64) -> Self {
-        match bytes < GROUP_BYTES {
-            true => Self::Small,
-            false => Self::Bulk,
+        if bytes < GROUP_BYTES {
+            Self::Small
+        } else {
+            Self::Bulk
         }
     }
 }
@@ -230,9 +231,10 @@ impl GrpcPeers {
         blob_of: fn(Item) -> T,
     ) -> Result<Vec<Result<T, Error>>, Error> {
         let sizes = digests.iter().map(|digest| digest.size);
-        let traffic = match request.repair {
-            true => Traffic::Bulk,
-            false => Traffic::of_blobs(sizes.fold(0, u64::saturating_add)),
+        let traffic = if request.repair {
+            Traffic::Bulk
+        } else {
+            Traffic::of_blobs(sizes.fold(0, u64::saturating_add))
         };
         let message = GetBatchRequest {
             digests: pack(digests).into(),

@@ -210,9 +210,10 @@ mod tests {
     /// Makes a call whose response to each item is the item itself and the size of its group.
     async fn echo(calls: &Echo, key: char, items: &[u8], bytes: u64) -> Responses<(u8, usize)> {
         let send = |items: Vec<u8>| async move {
-            match items.contains(&0) {
-                true => Err(Error::Internal("zero".into())),
-                false => Ok(items.iter().map(|item| (*item, items.len())).collect()),
+            if items.contains(&0) {
+                Err(Error::Internal("zero".into()))
+            } else {
+                Ok(items.iter().map(|item| (*item, items.len())).collect())
             }
         };
         calls.call(key, items.to_vec(), bytes, send).await

@@ -244,9 +244,12 @@ impl RemoteStore {
         };
         let mut frames = blobs.iter().flat_map(|(_, frames)| frames);
         if frames.any(Frame::is_compressed) {
-            let encode = |(blob, frames): (Verified, Vec<_>)| match frames.is_empty() {
-                true => frames_message(vec![Frame::Plain(blob.into_bytes())]),
-                false => frames_message(frames),
+            let encode = |(blob, frames): (Verified, Vec<_>)| {
+                if frames.is_empty() {
+                    frames_message(vec![Frame::Plain(blob.into_bytes())])
+                } else {
+                    frames_message(frames)
+                }
             };
             message.frames = blobs.into_iter().map(encode).collect();
         } else {
@@ -317,9 +320,10 @@ impl Upload for RemoteUpload {
 
     async fn write_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
         let plain = frame.plain().clone();
-        match frame.is_compressed() {
-            true => self.write_compressed(plain, &[frame.into_frame()]).await,
-            false => self.write(plain).await,
+        if frame.is_compressed() {
+            self.write_compressed(plain, &[frame.into_frame()]).await
+        } else {
+            self.write(plain).await
         }
     }
 

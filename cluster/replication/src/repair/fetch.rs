@@ -73,9 +73,10 @@ impl Queue {
             wanted.sources.retain(|node| !self.failed.contains(node));
         }
         for transfer in transfers(wanted) {
-            match transfer.is_stream() {
-                true => self.streams.push_back(transfer),
-                false => self.batches.push_back(transfer),
+            if transfer.is_stream() {
+                self.streams.push_back(transfer)
+            } else {
+                self.batches.push_back(transfer)
             }
         }
     }
@@ -130,9 +131,10 @@ impl<'a> Fetcher<'a> {
         }
         loop {
             let mut queue = self.queue();
-            let transfer = match streams {
-                true => queue.streams.pop_front(),
-                false => queue.batches.pop_front(),
+            let transfer = if streams {
+                queue.streams.pop_front()
+            } else {
+                queue.batches.pop_front()
             }?;
             if !queue.failed.contains(&transfer.from) {
                 return Some(transfer);

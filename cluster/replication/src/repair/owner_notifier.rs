@@ -65,11 +65,12 @@ impl OwnerNotifier {
                     count += 1;
                     missing.entry(owner).or_default().insert(digest);
                 }
-                next = match Instant::now() < until {
-                    true => timeout_at(until, self.reports.recv()).await.ok().flatten(),
+                next = if Instant::now() < until {
+                    timeout_at(until, self.reports.recv()).await.ok().flatten()
+                } else {
                     // Reports may arrive faster than they are read, so the timeout alone might
                     // never end the loop.
-                    false => None,
+                    None
                 };
             }
             let notifications: Vec<_> = missing

@@ -72,9 +72,10 @@ impl Pair {
     /// current summaries.
     fn declined_blobs(&self, theirs: Summary, ours: Summary) -> u32 {
         let excess = |theirs: Summary, ours: Summary| theirs.blobs.saturating_sub(ours.blobs);
-        match self.declined {
-            true => excess(theirs, ours).min(excess(self.theirs, self.ours)),
-            false => 0,
+        if self.declined {
+            excess(theirs, ours).min(excess(self.theirs, self.ours))
+        } else {
+            0
         }
     }
 }

@@ -214,9 +214,10 @@ impl RetentionAdmin {
         if self.state.borrow().blob_purges.contains(&blob.hash) {
             return Err(Error::NotFound(blob));
         }
-        match blob.is_empty_blob() {
-            true => Ok(Box::pin(futures::stream::empty())),
-            false => self.blobs.peek(blob).await,
+        if blob.is_empty_blob() {
+            Ok(Box::pin(futures::stream::empty()))
+        } else {
+            self.blobs.peek(blob).await
         }
     }
 

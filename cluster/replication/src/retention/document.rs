@@ -82,9 +82,10 @@ pub(super) fn parse(text: &str) -> Result<Rules, DocumentError> {
         entry.remark(&mut remarks);
         let name = entry.name.clone();
         let known = rules.iter().any(|rule| rule.name == name);
-        let read = match known {
-            true => Err("two rules have this name".into()),
-            false => entry.read(),
+        let read = if known {
+            Err("two rules have this name".into())
+        } else {
+            entry.read()
         };
         rules.push(read.map_err(|fault| DocumentError::Rule { name, fault })?);
     }

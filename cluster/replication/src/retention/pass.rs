@@ -204,9 +204,10 @@ impl Pass {
         let mut needed = Vec::new();
         for ((key, found, kept), is_counted) in refs {
             let is_retained = !kept.by.is_empty();
-            let trimmed = match is_retained {
-                true => found.parts() - kept.parts,
-                false => ArtifactParts::empty(),
+            let trimmed = if is_retained {
+                found.parts() - kept.parts
+            } else {
+                ArtifactParts::empty()
             };
             let parts = found.parts() - trimmed;
             let closure = match closure(found, &read, parts) {

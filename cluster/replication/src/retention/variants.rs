@@ -77,10 +77,10 @@ impl Variants {
         let cached = |(key, found): &&(RefKey, Ref)| {
             let target = found.value.digest;
             let is_artifact = key.kind == RefKind::Blob && key.uri.starts_with(PREFIX);
-            match is_artifact && !found.value.index_only && (1..=BATCH_BYTES).contains(&target.size)
-            {
-                true => self.cache.lock().get(&cache_key(&target)).copied(),
-                false => Some(UNLABELLED),
+            if is_artifact && !found.value.index_only && (1..=BATCH_BYTES).contains(&target.size) {
+                self.cache.lock().get(&cache_key(&target)).copied()
+            } else {
+                Some(UNLABELLED)
             }
         };
         let known: Vec<_> = refs.iter().map(cached).collect();

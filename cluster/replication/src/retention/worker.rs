@@ -320,10 +320,11 @@ impl Worker {
     /// Handles refs that have lost a blob: reports the pinned ones as damaged, and removes the
     /// others.
     async fn settle_lost(&self, refs: Vec<(RefKey, Ref, Digest)>) -> Result<(), Error> {
-        let now = match refs.iter().any(|(_, found, _)| found.has_pins()) {
-            true => self.clock.now(&self.consensus.roles().voters).await?,
+        let now = if refs.iter().any(|(_, found, _)| found.has_pins()) {
+            self.clock.now(&self.consensus.roles().voters).await?
+        } else {
             // With time 0, any ref that is pinned in the meantime is exempt from removal.
-            false => 0,
+            0
         };
         let mut evaluator = self.evaluator();
         let (mut damaged, mut lost, mut evicted) = (Vec::new(), Vec::new(), Vec::new());

@@ -227,9 +227,10 @@ impl<'a> Plan<'a> {
         };
         let change = self.sources.archive_change(&self.before, request).await;
         let change = change.map_err(|status| {
-            let advice = match status.message().contains("add --") {
-                true => " (an option of `weir archive set`)",
-                false => "",
+            let advice = if status.message().contains("add --") {
+                " (an option of `weir archive set`)"
+            } else {
+                ""
             };
             let message = format!("{name}: {}{advice}", status.message());
             Status::new(status.code(), message)
@@ -292,9 +293,10 @@ impl<'a> Plan<'a> {
                     .map(drop),
             };
             if let Err(status) = result {
-                let progress = match done.is_empty() {
-                    true => "No other part was changed".into(),
-                    false => format!("Already applied: {}. Repeat the command", done.join(", ")),
+                let progress = if done.is_empty() {
+                    "No other part was changed".into()
+                } else {
+                    format!("Already applied: {}. Repeat the command", done.join(", "))
                 };
                 let message = format!("{name}: {}. {progress}", status.message());
                 return Err(Status::new(status.code(), message));

@@ -70,9 +70,10 @@ async fn search_page(
     Query(search): Query<Search>,
     head: Parts,
 ) -> Response {
-    let found = match search.pinned || !search.text.trim().is_empty() {
-        true => Some(admin.search.search(&search, &operator).await),
-        false => None,
+    let found = if search.pinned || !search.text.trim().is_empty() {
+        Some(admin.search.search(&search, &operator).await)
+    } else {
+        None
     };
     let pages = if page_name(&head).is_some() {
         ""

@@ -83,9 +83,10 @@ impl Scan {
                 old: format!("the reverted values of {}", self.writer.canonical()),
                 new: "lifted".into(),
             };
-            match mem::replace(&mut self.is_recorded, true) {
-                true => self.cluster.propose(lift).await?,
-                false => self.cluster.record(lift, description).await?,
+            if mem::replace(&mut self.is_recorded, true) {
+                self.cluster.propose(lift).await?
+            } else {
+                self.cluster.record(lift, description).await?
             }
         }
         Ok(Some(rows))

@@ -49,9 +49,10 @@ impl HistoryService {
         viewer: Connection,
     ) -> Result<ListHistoryResponse, Status> {
         let is_first = request.cursor.is_empty();
-        let cursor = match is_first {
-            true => Ok(Cursor::default()),
-            false => Cursor::try_from(request.cursor),
+        let cursor = if is_first {
+            Ok(Cursor::default())
+        } else {
+            Cursor::try_from(request.cursor)
         };
         let cursor = cursor.map_err(|_| Status::invalid_argument("the cursor is malformed"))?;
         let filter = Filter {

@@ -127,12 +127,13 @@ impl Joining for BootstrapService {
         self.missing
             .send_if_modified(|missing| missing.remove(&request.peer_address));
         let left: Vec<_> = self.missing.borrow().iter().cloned().collect();
-        Err(Status::unavailable(match left.is_empty() {
-            true => "the cluster is being initialized".to_owned(),
-            false => format!(
+        Err(Status::unavailable(if left.is_empty() {
+            "the cluster is being initialized".to_owned()
+        } else {
+            format!(
                 "the cluster is initialized once {} have started too",
                 left.join(", ")
-            ),
+            )
         }))
     }
 }

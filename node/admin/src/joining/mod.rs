@@ -61,12 +61,13 @@ impl JoinSecret {
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic()) && !text.contains('@');
-        match text.len() >= SECRET_CHARACTERS && is_plain {
-            true => Ok(Self(text.to_owned())),
-            false => Err(format!(
+        if text.len() >= SECRET_CHARACTERS && is_plain {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(format!(
                 "expected a secret of at least {SECRET_CHARACTERS} letters and digits, as \
                  `openssl rand -hex 32` prints"
-            )),
+            ))
         }
     }
 

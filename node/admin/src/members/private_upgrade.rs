@@ -4,11 +4,8 @@
 //! without rules admitted everybody. Once the rules themselves deny anonymous clients, a node that
 //! joins, a rollback and a recovery all keep the cluster closed.
 
-use std::{sync::Weak, time::Duration};
-
 use tonic::Status;
 use weir_auth::access::{Access, StoredRules, edit};
-use weir_core::background::Task;
 use weir_metadata::{ClusterState, Command};
 use weir_monitor::member_reports::MemberReports;
 use weir_net::address::{host_and_port, is_loopback};

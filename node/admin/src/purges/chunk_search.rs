@@ -184,10 +184,11 @@ impl ChunkSearch {
             .map(|erasure| erasure.list);
         let list = self.store_list(&survey.erased, unfinished).await?;
 
-        let chunks = match survey.all.len() <= MAX_HASHES {
-            true => self.store_list(&survey.all, None).await?,
+        let chunks = if survey.all.len() <= MAX_HASHES {
+            self.store_list(&survey.all, None).await?
+        } else {
             // The newest purge matters most.
-            false => list,
+            list
         };
         let proof = Some(ChunkProof { pinned, chunks });
         let blobs = blobs.to_vec();

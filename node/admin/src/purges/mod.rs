@@ -49,9 +49,10 @@ impl Purges {
         let nodes = state.members.iter().map(|(id, member)| {
             let (name, erased) = (member.name.clone(), state.blob_purges.erased_by(*id));
             async move {
-                let obstacle = match erased < newest {
-                    true => self.obstacle(*id).await,
-                    false => String::new(),
+                let obstacle = if erased < newest {
+                    self.obstacle(*id).await
+                } else {
+                    String::new()
                 };
                 Node {
                     name,

@@ -9,7 +9,7 @@ use weir_auth::access::Access;
 use weir_cache::refs::visibility::{Hidden, Viewpoint, matches_checksum};
 use weir_core::{Digest, background::Task, throttle::DutyCycle};
 use weir_metadata::{
-    ClusterState, Command, Ref, RefKey,
+    Command, Ref, RefKey,
     archive::ArchiveStep,
     damage::Damage,
     leader_loop::{LeaderLoop, Turn},

@@ -327,8 +327,9 @@ fn needs_space(state: &ClusterState, found: &Ref, now: u64) -> bool {
 
 fn priority(rules: &Rules, key: &RefKey, found: &Ref) -> Priority {
     let is_release = rules.may_archive(key) || rules.protection(key) == Some(Protection::Immutable);
-    match is_release && !found.is_failure() {
-        true => Priority::Release,
-        false => Priority::Other,
+    if is_release && !found.is_failure() {
+        Priority::Release
+    } else {
+        Priority::Other
     }
 }

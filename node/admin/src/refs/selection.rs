@@ -69,9 +69,12 @@ impl Selection {
 
     /// Returns the ref if it meets all conditions except those that require reading a blob.
     pub(super) fn select(&self, key: &RefKey, found: &Ref) -> Result<Option<Selected>, Error> {
-        let is_pinned = || match self.actor.is_client() {
-            true => self.pins.active.has_any(key, found),
-            false => Ok(found.is_pinned_at(self.filter.now)),
+        let is_pinned = || {
+            if self.actor.is_client() {
+                self.pins.active.has_any(key, found)
+            } else {
+                Ok(found.is_pinned_at(self.filter.now))
+            }
         };
         let matches = self.filter.matches(key, found)
             && self.actor.sees(key)

@@ -36,9 +36,10 @@ pub(crate) async fn run(weak: Weak<Refs>, task: Task) {
             continue;
         }
         let sweep = async {
-            let marked = match state.may_have_pins() {
-                true => job.sweep_pinned(&mut fully_listed).await,
-                false => Ok(()),
+            let marked = if state.may_have_pins() {
+                job.sweep_pinned(&mut fully_listed).await
+            } else {
+                Ok(())
             };
             job.upgrade_all().await?;
             marked.map_err(to_status)

@@ -139,13 +139,14 @@ impl Sources {
             counts,
             ..
         } = client;
-        let error = match check {
-            true => match weir_upstream::check(name, config, self.cluster.id).await {
+        let error = if check {
+            match weir_upstream::check(name, config, self.cluster.id).await {
                 // The upstream may have recovered since the last request.
                 Ok(_) => client.rejection().or_else(|| client.rejected_lookups()),
                 Err(error) => Some(error.to_string()),
-            },
-            false => client.outage(),
+            }
+        } else {
+            client.outage()
         };
         UpstreamRow {
             upstream: Some(to_message(name.clone(), config.clone())),

@@ -38,9 +38,10 @@ async fn set(cluster: &Cluster, key: RefKey, by: &str, at: u64) {
 }
 
 async fn uris(cluster: &Cluster, filter: RefFilter, remove: bool) -> Vec<String> {
-    let rows = match remove {
-        true => cluster.remove_refs(filter).await,
-        false => cluster.rows(filter).await,
+    let rows = if remove {
+        cluster.remove_refs(filter).await
+    } else {
+        cluster.rows(filter).await
     };
     rows.unwrap().into_iter().map(|row| row.uri).collect()
 }

@@ -79,11 +79,12 @@ const NEEDED: &[(&str, &str)] = &[
 
 /// Builds a gRPC request with an empty message, or an HTTP request for a page.
 fn request(what: &str, connection: Connection) -> Request<Body> {
-    let request = match what.starts_with('/') {
-        true => Request::get(what).body(Body::empty()),
-        false => Request::post(format!("/{SERVICE}/{what}"))
+    let request = if what.starts_with('/') {
+        Request::get(what).body(Body::empty())
+    } else {
+        Request::post(format!("/{SERVICE}/{what}"))
             .header(CONTENT_TYPE, "application/grpc")
-            .body(Body::new(Full::new(Bytes::from_static(&[0; 5])))),
+            .body(Body::new(Full::new(Bytes::from_static(&[0; 5]))))
     };
     let mut request = request.unwrap();
     request.extensions_mut().insert(connection);

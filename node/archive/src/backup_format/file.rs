@@ -163,9 +163,10 @@ pub(super) fn lines<'a>(
     source.by_ref().take(magic_len).read_to_end(&mut start)?;
     let is_compressed = start == ZSTD_MAGIC;
     let source = io::Cursor::new(start).chain(source);
-    let text: Box<dyn Read + 'a> = match is_compressed {
-        true => Box::new(zstd::Decoder::new(source)?),
-        false => Box::new(source),
+    let text: Box<dyn Read + 'a> = if is_compressed {
+        Box::new(zstd::Decoder::new(source)?)
+    } else {
+        Box::new(source)
     };
     let mut reader = BufReader::new(text);
     let mut next = move || {

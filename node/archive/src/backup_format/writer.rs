@@ -135,13 +135,14 @@ impl<W: Write> Writer<W> {
 
     fn record(&mut self, record: &SavedRecord) -> anyhow::Result<()> {
         let text = serde_json::to_vec(record)?;
-        match self
+        if self
             .selector
             .as_mut()
             .is_none_or(|it| it.selects(LineId::of_text(&text), &text))
         {
-            true => self.line(record),
-            false => Ok(()),
+            self.line(record)
+        } else {
+            Ok(())
         }
     }
 

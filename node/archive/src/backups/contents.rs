@@ -40,9 +40,10 @@ impl Contents {
         }
         // A weak key moves with every build, and its old value remains under its strong key.
         let is_moving = found.flags.contains(RefFlags::WEAK) && !found.has_pins();
-        let of_ref = match is_moving {
-            true => hash(key),
-            false => hash((key, found.value.digest, found.value.manifest)),
+        let of_ref = if is_moving {
+            hash(key)
+        } else {
+            hash((key, found.value.digest, found.value.manifest))
         };
         let pins = found.pins();
         let pins = pins.map(|(id, pin)| hash((of_ref, &id.name, &id.owner, pin.until)));

@@ -77,9 +77,10 @@ impl Location {
 
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.prefix.is_root() {
-            true => write!(f, "{SCHEME}{}", self.bucket),
-            false => write!(f, "{SCHEME}{}/{}", self.bucket, self.prefix),
+        if self.prefix.is_root() {
+            write!(f, "{SCHEME}{}", self.bucket)
+        } else {
+            write!(f, "{SCHEME}{}/{}", self.bucket, self.prefix)
         }
     }
 }

@@ -74,9 +74,10 @@ impl Bucket {
     ) -> Result<Option<BucketError>, BucketError> {
         let plain = &self.without_checksums;
         let prefers_plain = plain.is_preferred.load(Relaxed);
-        let (preferred, other) = match prefers_plain {
-            true => (&plain.store, &self.store),
-            false => (&self.store, &plain.store),
+        let (preferred, other) = if prefers_plain {
+            (&plain.store, &self.store)
+        } else {
+            (&self.store, &plain.store)
         };
         let rejection = match self.upload_to(preferred, name, parts(), ending).await {
             Err(error) if error.is_unsupported() => error,

@@ -133,15 +133,19 @@ impl Transport {
                 }
             }
         };
-        response.map_err(|error| match error.is_connect {
-            true => problem(
-                match start.elapsed() < CONNECT_RETRY_THRESHOLD {
-                    true => HttpErrorKind::Connect,
-                    false => HttpErrorKind::Unknown,
-                },
-                format!("no connection to {}: {error}", host.unwrap_or_default()),
-            ),
-            false => interrupted(self.server(), &error),
+        response.map_err(|error| {
+            if error.is_connect {
+                problem(
+                    if start.elapsed() < CONNECT_RETRY_THRESHOLD {
+                        HttpErrorKind::Connect
+                    } else {
+                        HttpErrorKind::Unknown
+                    },
+                    format!("no connection to {}: {error}", host.unwrap_or_default()),
+                )
+            } else {
+                interrupted(self.server(), &error)
+            }
         })
     }
 
@@ -200,14 +204,16 @@ impl HttpService for Transport {
             let rejection = Rejection {
                 status,
                 is_transient: rejection::is_transient(status, &body),
-                text: match self.is_bucket {
-                    true => rejection::explain(status, &head.headers, &body),
-                    false => rejection::with_code("it has rejected the request", status, &body),
+                text: if self.is_bucket {
+                    rejection::explain(status, &head.headers, &body)
+                } else {
+                    rejection::with_code("it has rejected the request", status, &body)
                 },
             };
-            let kind = match rejection.is_transient && !rejection::is_throttling(status, &body) {
-                true => HttpErrorKind::Request,
-                false => HttpErrorKind::Unknown,
+            let kind = if rejection.is_transient && !rejection::is_throttling(status, &body) {
+                HttpErrorKind::Request
+            } else {
+                HttpErrorKind::Unknown
             };
             return Err(HttpError::new(kind, rejection));
         }

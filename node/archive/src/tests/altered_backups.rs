@@ -108,9 +108,10 @@ async fn an_altered_or_deleted_newest_backup_is_superseded() {
     node.sync().await;
     for deletes in [true, false] {
         let newest = node.backups().await.remove(0);
-        match deletes {
-            true => node.bucket.delete(&newest.name).await.unwrap(),
-            false => node.overwrite(&newest, "other").await,
+        if deletes {
+            node.bucket.delete(&newest.name).await.unwrap()
+        } else {
+            node.overwrite(&newest, "other").await
         }
         node.altered().await;
         node.archive.save_changes().await.unwrap();

@@ -77,9 +77,10 @@ async fn later_history_stops_all_changes_until_it_is_merged_or_discarded() {
         }
         assert_eq!(snapshot.bucket.list("").await.unwrap(), before);
 
-        match merges {
-            true => snapshot.release("later", &release).await,
-            false => snapshot.step(ArchiveStep::Settle { sequence: 1 }).await,
+        if merges {
+            snapshot.release("later", &release).await
+        } else {
+            snapshot.step(ArchiveStep::Settle { sequence: 1 }).await
         }
         for _ in 0..3 {
             snapshot.sync().await;

@@ -87,15 +87,14 @@ async fn a_lost_or_altered_base_causes_a_full_backup() {
         let [_, full] = &node.checked_chain().await[..] else {
             panic!("expected one increment")
         };
-        match deletes {
-            true => node.bucket.delete(&full.name).await.unwrap(),
-            false => {
-                _ = node
-                    .bucket
-                    .put(&full.name, vec!["other".into()])
-                    .await
-                    .unwrap()
-            }
+        if deletes {
+            node.bucket.delete(&full.name).await.unwrap()
+        } else {
+            _ = node
+                .bucket
+                .put(&full.name, vec!["other".into()])
+                .await
+                .unwrap()
         }
         assert_ne!(node.findings().await, []);
         node.archive.save_changes().await.unwrap();

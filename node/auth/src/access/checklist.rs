@@ -85,11 +85,10 @@ impl Checked {
         }
         // A pattern that fits the text of another one matches everything that the other matches.
         for (index, checked) in (start..).zip(patterns) {
-            let is_implied = match self.bit(index) {
-                true => pattern.fits(checked),
-                false => {
-                    checked.contains('*') && Glob::new(checked.clone()).fits(pattern.pattern())
-                }
+            let is_implied = if self.bit(index) {
+                pattern.fits(checked)
+            } else {
+                checked.contains('*') && Glob::new(checked.clone()).fits(pattern.pattern())
             };
             if is_implied {
                 return Some(self.bit(index));

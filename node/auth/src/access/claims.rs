@@ -64,13 +64,14 @@ impl Conditions {
         if let Some((name, _)) = table.iter().find(|(_, it)| has_empty_table(it)) {
             return Err(format!("claims.{name} is an empty table"));
         }
-        let read = |(name, values): (String, Vec<String>)| match values.is_empty()
-            || values.iter().any(|it| it.matches('*').count() > 1)
-        {
-            true => Err(format!(
-                "claims.{name}: expected a value or a list of values, each with one * at most"
-            )),
-            false => Ok((name, values.into_iter().map(Glob::new).collect())),
+        let read = |(name, values): (String, Vec<String>)| {
+            if values.is_empty() || values.iter().any(|it| it.matches('*').count() > 1) {
+                Err(format!(
+                    "claims.{name}: expected a value or a list of values, each with one * at most"
+                ))
+            } else {
+                Ok((name, values.into_iter().map(Glob::new).collect()))
+            }
         };
         flatten(table)
             .into_iter()
@@ -190,9 +191,12 @@ pub(super) fn check_template(template: &str, is_for_people: bool) -> Result<(), 
 /// Inserts a caller's claims into an instance name. Returns `None` if one is missing. The name ends
 /// before a claim that the caller's token has omitted, and so includes all that it could have been.
 pub(super) fn expand(template: &str, caller: &Principal) -> Option<String> {
-    let escape = |byte: u8| match byte.is_ascii_alphanumeric() || byte == b'-' {
-        true => char::from(byte).to_string(),
-        false => format!("_{byte:02x}"),
+    let escape = |byte: u8| {
+        if byte.is_ascii_alphanumeric() || byte == b'-' {
+            char::from(byte).to_string()
+        } else {
+            format!("_{byte:02x}")
+        }
     };
     let segments = template
         .split('/')

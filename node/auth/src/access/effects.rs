@@ -162,13 +162,15 @@ impl fmt::Display for Effect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [before, after] =
             [self.before, self.after].map(|it| it.map_or("nothing", Permission::name));
-        let (change, rest) = match self.after > self.before {
-            true => (format!("gains {after}"), format!("had {before}")),
-            false => (format!("loses {before}"), format!("keeps {after}")),
+        let (change, rest) = if self.after > self.before {
+            (format!("gains {after}"), format!("had {before}"))
+        } else {
+            (format!("loses {before}"), format!("keeps {after}"))
         };
-        match self.until_sign_in {
-            true => write!(f, "until they sign in again, some people lose {before}")?,
-            false => write!(f, "{} {change}", self.who)?,
+        if self.until_sign_in {
+            write!(f, "until they sign in again, some people lose {before}")?
+        } else {
+            write!(f, "{} {change}", self.who)?
         }
         if !self.instance.is_empty() {
             write!(f, " in instance {:?}", self.instance)?;

@@ -52,9 +52,10 @@ impl Access {
             .map(|(_, earlier)| self.rules[*earlier].number)
             .min()?;
         let names: Vec<_> = hidden.iter().map(|(who, _)| who.to_string()).collect();
-        let mut whom = match hidden.len() == rule.who.len() {
-            true => String::new(),
-            false => format!(" to {}", names.join(", ")),
+        let mut whom = if hidden.len() == rule.who.len() {
+            String::new()
+        } else {
+            format!(" to {}", names.join(", "))
         };
         if self
             .rules
@@ -103,9 +104,10 @@ impl Access {
 fn unlikely_instance(rule: &Rule) -> Option<String> {
     let name = rule.instance.as_deref();
     let name = name.filter(|it| instance_name::impossible_instance(it).is_none())?;
-    let advice = match name.contains('{') && rule.claims.is_none() {
-        true => "Braces stand for claims only in a rule that has the key claims",
-        false => instance_name::unlikely_instance(name)?,
+    let advice = if name.contains('{') && rule.claims.is_none() {
+        "Braces stand for claims only in a rule that has the key claims"
+    } else {
+        instance_name::unlikely_instance(name)?
     };
     Some(format!(
         "applies only to an instance named exactly {name:?}, and those below it. {advice}"

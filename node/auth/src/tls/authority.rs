@@ -164,9 +164,10 @@ impl Authority {
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.issuer)?.pem();
         let issued = self.dir.join(ISSUED);
-        let before = match issued.exists() {
-            true => read(&issued)?,
-            false => String::new(),
+        let before = if issued.exists() {
+            read(&issued)?
+        } else {
+            String::new()
         };
         write(&issued, &(before + &certificate), PUBLIC)?;
         Ok(Issued {
@@ -192,9 +193,10 @@ impl Authority {
     /// Returns the certificates that were issued for a name.
     pub fn issued_for(&self, name: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         let issued = self.dir.join(ISSUED);
-        let all = match issued.exists() {
-            true => read_certificates(&issued)?,
-            false => Vec::new(),
+        let all = if issued.exists() {
+            read_certificates(&issued)?
+        } else {
+            Vec::new()
         };
         let is_it = |certificate: &CertificateDer<'_>| {
             let known = CertificateNames::of(certificate);

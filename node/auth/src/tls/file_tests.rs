@@ -171,9 +171,12 @@ mod slow {
             (false, &version_1, "version 1"),
         ] {
             chain.run(&format!("{create} > other"));
-            let read = |name: &str| match is_key {
-                true => read_identity(&chain.path("leaf.pem"), &chain.path(name)),
-                false => read_identity(&chain.path(name), &chain.path("key.pem")),
+            let read = |name: &str| {
+                if is_key {
+                    read_identity(&chain.path("leaf.pem"), &chain.path(name))
+                } else {
+                    read_identity(&chain.path(name), &chain.path("key.pem"))
+                }
             };
             let error = match read("other") {
                 // OpenSSL 3.2 and later create no version 1 certificates.

@@ -150,9 +150,10 @@ impl Tls {
     fn issued_names(&self, names: &[String]) -> IssuedNames {
         let others = names.iter().filter(|it| !self.acme.covers(it));
         if self.config.certificate.is_none() {
-            return match self.acme.is_enabled() {
-                true => IssuedNames::Only(others.cloned().collect()),
-                false => IssuedNames::All,
+            return if self.acme.is_enabled() {
+                IssuedNames::Only(others.cloned().collect())
+            } else {
+                IssuedNames::All
             };
         }
         let certificates = &self.current.load().certificates;

@@ -78,9 +78,10 @@ impl Inline {
 
     /// Returns the memory to reserve for the inlined contents.
     fn reserved_bytes(&self) -> u64 {
-        match self.is_empty() {
-            true => 0,
-            false => MAX_RESPONSE_BYTES as u64,
+        if self.is_empty() {
+            0
+        } else {
+            MAX_RESPONSE_BYTES as u64
         }
     }
 }

@@ -45,12 +45,11 @@ impl ActionResults {
         let permit = permit.inspect_err(|_| self.note_rejection(caller, action))?;
         // Reserve the record's memory in the same step, because no call may wait for memory while
         // it holds some.
-        let memory = match response.len() > MAX_RESPONSE_BYTES {
-            true => {
-                let bytes = RECORD_BYTES + response.len() as u64;
-                Some(self.reads.reserve(caller, bytes).await?)
-            }
-            false => None,
+        let memory = if response.len() > MAX_RESPONSE_BYTES {
+            let bytes = RECORD_BYTES + response.len() as u64;
+            Some(self.reads.reserve(caller, bytes).await?)
+        } else {
+            None
         };
         let note = |outcome| caller.note(Cache::Actions, outcome, || action.to_string());
         if permit == Permit::Skip {
@@ -65,16 +64,17 @@ impl ActionResults {
         let outputs = outputs(&result, space)?;
         let directories = outputs.iter().filter(|output| output.is_directory);
         let directories: Vec<_> = directories.map(|output| output.digest).collect();
-        let manifest = match directories.is_empty() {
-            true => None,
-            false => match self.closures.list(space, directories).await {
+        let manifest = if directories.is_empty() {
+            None
+        } else {
+            match self.closures.list(space, directories).await {
                 Err(ClosureError::Purged(_)) => {
                     note(Outcome::Dropped);
                     return Ok((response, memory));
                 }
                 Err(ClosureError::TargetAbsent(blob)) => return Err(Error::OutputAbsent(blob)),
                 listed => Some(listed.map_err(|error| to_service_error(error, caller))?),
-            },
+            }
         };
         self.store_inline(caller, outputs).await?;
         let mut record = self.finder.new_record(caller, action, tool);
@@ -96,9 +96,10 @@ impl ActionResults {
 
     /// Rejects a result that is too large.
     pub(crate) fn check_size(&self, bytes: u64) -> Result<(), Error> {
-        match bytes > self.max_bytes {
-            true => Err(Error::ResultTooLarge(self.max_bytes)),
-            false => Ok(()),
+        if bytes > self.max_bytes {
+            Err(Error::ResultTooLarge(self.max_bytes))
+        } else {
+            Ok(())
         }
     }
 

@@ -77,9 +77,10 @@ impl Job {
             return Err(Failures::of(first, Failure::Purged));
         }
         let downloaded = parts.downloader.download(&self.download, settings).await?;
-        match is_purged(&downloaded.digest.hash) {
-            true => Err(Failures::of(downloaded.location, Failure::Purged)),
-            false => Ok(downloaded),
+        if is_purged(&downloaded.digest.hash) {
+            Err(Failures::of(downloaded.location, Failure::Purged))
+        } else {
+            Ok(downloaded)
         }
     }
 }

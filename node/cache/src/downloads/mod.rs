@@ -179,9 +179,10 @@ impl Downloads {
     ) -> Result<RefLookup, Error> {
         let (finder, oldest) = (&self.parts.finder, request.oldest);
         let depends_on_headers = request.depends_on_headers();
-        let mut found = match request.has_credentials() || depends_on_headers {
-            true => finder.find_local(caller, &request.names, oldest).await?,
-            false => finder.find(caller, &request.names, oldest).await?,
+        let mut found = if request.has_credentials() || depends_on_headers {
+            finder.find_local(caller, &request.names, oldest).await?
+        } else {
+            finder.find(caller, &request.names, oldest).await?
         };
         if depends_on_headers
             && matches!(&found, RefLookup::Hit(hit) if self.may_be_download(request, hit))

@@ -81,9 +81,10 @@ impl Client {
         let host = url.host_str().ok_or(Failure::NotAllowed)?;
         let port = url.port_or_known_default().unwrap_or_default();
         Ok(
-            match Outbound::current().proxy_resolves_download(host, port, is_tls(url)) {
-                true => self.connector.clone(),
-                false => self.connector.only_to(resolve(hop, guard).await?),
+            if Outbound::current().proxy_resolves_download(host, port, is_tls(url)) {
+                self.connector.clone()
+            } else {
+                self.connector.only_to(resolve(hop, guard).await?)
             },
         )
     }
@@ -104,9 +105,10 @@ async fn resolve(hop: &Hop, guard: &Guard) -> Result<Vec<SocketAddr>, Failure> {
     let found = found.map_err(|_| unreachable(url, "the DNS lookup timed out"))?;
     let mut allowed = found.map_err(|error| unreachable(url, error))?;
     allowed.retain(|address| guard.allows_resolved(address.ip()));
-    match allowed.is_empty() {
-        true => Err(Failure::NotPublic(origin_text(url))),
-        false => Ok(allowed),
+    if allowed.is_empty() {
+        Err(Failure::NotPublic(origin_text(url)))
+    } else {
+        Ok(allowed)
     }
 }
 
@@ -117,9 +119,10 @@ fn request(hop: &Hop, location: &Location) -> http::Result<Request<()>> {
         .header(ACCEPT_ENCODING, gzip::accepted_for([&location.url, url]))
         .body(())?;
     let headers = request.headers_mut();
-    let given: Vec<_> = match hop.carries_credentials() {
-        true => location.headers.iter().collect(),
-        false => location.headers_elsewhere().collect(),
+    let given: Vec<_> = if hop.carries_credentials() {
+        location.headers.iter().collect()
+    } else {
+        location.headers_elsewhere().collect()
     };
     for (name, value) in given {
         headers.append(name, value.clone());

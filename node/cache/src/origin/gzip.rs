@@ -19,9 +19,10 @@ const COMPRESSED_EXTENSIONS: [&str; 7] = ["gz", "tgz", "bz2", "jar", "war", "xz"
 
 /// Returns the value of `Accept-Encoding`, given the first and the current URL of a download.
 pub(super) fn accepted_for(urls: [&Url; 2]) -> &'static str {
-    match has_extension(urls, &COMPRESSED_EXTENSIONS) {
-        true => "identity",
-        false => "gzip",
+    if has_extension(urls, &COMPRESSED_EXTENSIONS) {
+        "identity"
+    } else {
+        "gzip"
     }
 }
 

@@ -172,9 +172,10 @@ async fn receive(mut body: Incoming, file: &mut NewFile) -> Result<(), Failure> 
 }
 
 fn check_length(response: &Response<Incoming>, max_bytes: u64) -> Result<(), Failure> {
-    match response.body().size_hint().lower() > max_bytes {
-        true => Err(Failure::TooLarge(max_bytes)),
-        false => Ok(()),
+    if response.body().size_hint().lower() > max_bytes {
+        Err(Failure::TooLarge(max_bytes))
+    } else {
+        Ok(())
     }
 }
 

@@ -237,9 +237,10 @@ impl Publisher {
         if self.exceeds_ref_limit(&push.names) {
             return no_space(REFS_ARE_FULL);
         }
-        let prepared = match is_release {
-            true => self.prepare_release(push, target, &roots).await,
-            false => self.prepare(&self.closures, push, target, &roots).await,
+        let prepared = if is_release {
+            self.prepare_release(push, target, &roots).await
+        } else {
+            self.prepare(&self.closures, push, target, &roots).await
         };
         let prepared = match prepared {
             Ok(prepared) => prepared,
@@ -359,9 +360,10 @@ impl Publisher {
         target: Target,
         roots: &'a Roots,
     ) -> Result<Prepared<'a>, ClosureError> {
-        let inspected = match push.value.index_only {
-            true => Ok(None),
-            false => self.guard.inspect(&mut push.names, target.digest()).await,
+        let inspected = if push.value.index_only {
+            Ok(None)
+        } else {
+            self.guard.inspect(&mut push.names, target.digest()).await
         };
         let is_at_limit = || self.limits().is_some_and(|it| it.is_retention_full());
         if !push.value.index_only

@@ -86,9 +86,10 @@ impl Transfers {
             .copied()
             .filter(|it| !absent.contains(it))
             .collect();
-        let mut read = match present.is_empty() {
-            true => Vec::new().into_iter(),
-            false => self.store.get_batch(&present).await.into_iter(),
+        let mut read = if present.is_empty() {
+            Vec::new().into_iter()
+        } else {
+            self.store.get_batch(&present).await.into_iter()
         };
         let mut local = |chunk| (!absent.contains(chunk)).then(|| read.next()?.ok())?;
         let local: Vec<_> = chunks.iter().map(&mut local).collect();
@@ -97,9 +98,10 @@ impl Transfers {
             .zip(&local)
             .filter(|(_, bytes)| bytes.is_none());
         let missing: Vec<_> = missing.map(|(chunk, _)| *chunk).collect();
-        let mut fetched = match missing.is_empty() {
-            true => Vec::new().into_iter(),
-            false => source.blobs.read_batch(&missing).await.into_iter(),
+        let mut fetched = if missing.is_empty() {
+            Vec::new().into_iter()
+        } else {
+            source.blobs.read_batch(&missing).await.into_iter()
         };
         let mut next = || fetched.next().ok_or_else(aborted)?;
         local

@@ -114,9 +114,10 @@ impl Transfers {
         }
         let permit = Arc::clone(&self.downloads).acquire_owned().await;
         let permit = permit.map_err(SourceError::failed)?;
-        let file = match self.large.len() < MAX_SPOOL_FILES {
-            true => self.spool.create_reserved(blob.size).await.ok(),
-            false => None,
+        let file = if self.large.len() < MAX_SPOOL_FILES {
+            self.spool.create_reserved(blob.size).await.ok()
+        } else {
+            None
         };
         let Some(file) = file.map(Arc::new) else {
             return Ok(self.large.join(&key));

@@ -264,9 +264,10 @@ impl Transfers {
     /// Checks that a source delivers a blob: all of a small one, the beginning of a large one.
     pub(super) async fn probe(&self, source: &Source, blob: Digest) -> Result<(), SourceError> {
         self.admit_read(source, blob)?;
-        let read = match is_small(&blob) {
-            true => self.read_small(source, &[blob]).await.pop(),
-            false => source.blobs.read(blob).await?.next().await,
+        let read = if is_small(&blob) {
+            self.read_small(source, &[blob]).await.pop()
+        } else {
+            source.blobs.read(blob).await?.next().await
         };
         read.ok_or(SourceError::NotFound(blob))?.map(drop)
     }
@@ -300,9 +301,10 @@ impl Transfers {
     fn check_not_purged(&self, blob: Digest) -> Result<(), SourceError> {
         let settings = &self.settings;
         let is_purged = settings.with_blob_purges(|purges| purges.contains(&blob.hash));
-        match is_purged {
-            true => Err(SourceError::NotFound(blob)),
-            false => Ok(()),
+        if is_purged {
+            Err(SourceError::NotFound(blob))
+        } else {
+            Ok(())
         }
     }
 

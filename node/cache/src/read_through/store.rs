@@ -198,9 +198,10 @@ impl ReadThrough {
                     }
                     Err(error) => error,
                 };
-                let rest = match matches!(error, Error::NotFound(_)) || is_indeterminate(&error) {
-                    true => this.fetch(blob, offset..end).await,
-                    false => None,
+                let rest = if matches!(error, Error::NotFound(_)) || is_indeterminate(&error) {
+                    this.fetch(blob, offset..end).await
+                } else {
+                    None
                 };
                 let rest = match rest {
                     Some(rest) => rest.map_ok(wrap).boxed(),

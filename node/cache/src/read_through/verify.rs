@@ -101,9 +101,10 @@ async fn hash<T: Send + 'static>(
     bytes: u64,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, SourceError> {
-    match bytes <= INLINE_HASH_BYTES {
-        true => Ok(work()),
-        false => spawn_blocking(work).await.map_err(SourceError::failed),
+    if bytes <= INLINE_HASH_BYTES {
+        Ok(work())
+    } else {
+        spawn_blocking(work).await.map_err(SourceError::failed)
     }
 }
 

@@ -108,17 +108,19 @@ impl Splitter {
         let share = self.blobs.limits.splices.share_of(caller);
         let _memory = share.acquire(memory).await?;
         self.check_present(caller, &chunks).await?;
-        let put = match blob.size > MAX_CHUNK_BYTES {
-            true => layer.put_chunked(blob).await?,
-            false => self.blobs.store.put(blob).await?,
+        let put = if blob.size > MAX_CHUNK_BYTES {
+            layer.put_chunked(blob).await?
+        } else {
+            self.blobs.store.put(blob).await?
         };
         if let Put::Upload(mut upload) = put {
             concatenate::write(&*self.blobs.store, &chunks, &mut *upload).await?;
             upload.commit().await?;
         }
-        match layer.is_cut_into(blob, &chunks).await {
-            true => Ok(()),
-            false => self.record_parts(caller, blob, &chunks).await,
+        if layer.is_cut_into(blob, &chunks).await {
+            Ok(())
+        } else {
+            self.record_parts(caller, blob, &chunks).await
         }
     }
 

@@ -239,9 +239,10 @@ impl Values {
 
     /// Rejects a value that is too large, before it is sent.
     pub fn check_size(&self, bytes: u64) -> Result<(), Error> {
-        match bytes > self.max_bytes {
-            true => Err(Error::TooLarge(self.max_bytes)),
-            false => Ok(()),
+        if bytes > self.max_bytes {
+            Err(Error::TooLarge(self.max_bytes))
+        } else {
+            Ok(())
         }
     }
 

@@ -135,8 +135,9 @@ impl ClientPort {
 /// Handles requests that match none of the gRPC services. HTTP cache paths can start with any
 /// instance name, so the content type determines the protocol.
 async fn by_protocol(http: Arc<HttpCache>, request: Request) -> Response<Body> {
-    match is_grpc(request.headers()) {
-        true => grpc::unknown_service(request.uri().path()),
-        false => http.handle(request).await,
+    if is_grpc(request.headers()) {
+        grpc::unknown_service(request.uri().path())
+    } else {
+        http.handle(request).await
     }
 }

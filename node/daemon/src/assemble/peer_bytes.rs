@@ -64,9 +64,10 @@ impl PeerMeter {
         let state = self.state.borrow();
         let zone = |node| state.members.get(&node).map(|member| &member.zone);
         let theirs = node.and_then(zone);
-        match theirs.is_some() && theirs == zone(self.me) {
-            true => &self.bytes.same_zone,
-            false => &self.bytes.other_zone,
+        if theirs.is_some() && theirs == zone(self.me) {
+            &self.bytes.same_zone
+        } else {
+            &self.bytes.other_zone
         }
     }
 }

@@ -55,9 +55,10 @@ pub(super) fn with_notice_of_recovery(own: &crate::data_dir::Identity, services:
         let named = request.headers().get(CLUSTER_KEY);
         let is_former = named.is_some_and(|named| former.iter().any(|id| named == id));
         async move {
-            match is_former {
-                true => identity::recovered_as(cluster).into_http(),
-                false => next.run(request).await,
+            if is_former {
+                identity::recovered_as(cluster).into_http()
+            } else {
+                next.run(request).await
             }
         }
     };

@@ -99,9 +99,10 @@ mod tests {
         ] {
             states.send_replace(Arc::clone(state));
             sleep(Duration::from_millis(1)).await;
-            let expected = match is_enforced {
-                true => Arc::clone(state),
-                false => Arc::default(),
+            let expected = if is_enforced {
+                Arc::clone(state)
+            } else {
+                Arc::default()
             };
             assert_eq!(*enforced.borrow(), expected);
         }

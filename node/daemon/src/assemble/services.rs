@@ -170,12 +170,11 @@ impl Services {
         let operators = Limits::for_operators(&config.api, spool);
         let for_operators = browsing::add_for_operators(admin.routes(), &pages, &operators);
         let routes = NodeRoutes {
-            client: match config.api.browsing {
-                true => {
-                    let routes = admin.add_for_clients(for_clients, &client.limits);
-                    browsing::add_for_clients(routes, &pages, &client.limits)
-                }
-                false => for_clients,
+            client: if config.api.browsing {
+                let routes = admin.add_for_clients(for_clients, &client.limits);
+                browsing::add_for_clients(routes, &pages, &client.limits)
+            } else {
+                for_clients
             },
             peer: peer_routes(data.identity(), cluster, &admin),
             admin: grpc::admit_operators(for_operators, &operators).prepare(),

@@ -93,9 +93,10 @@ impl<'a> PinCheck<'a> {
             if is_done.map_err(|_| Error::Fenced("the node is stopping".into()))? {
                 return Ok(());
             }
-            match Instant::now() < self.next_request {
-                true => sleep_until(self.next_request).await,
-                false => self.request().await?,
+            if Instant::now() < self.next_request {
+                sleep_until(self.next_request).await
+            } else {
+                self.request().await?
             }
         }
     }

@@ -48,6 +48,7 @@ async fn request(me: NodeId, consensus: &dyn Consensus) -> Result<(), Error> {
 #[cfg(test)]
 pub(super) mod tests {
     use weir_core::Digest;
+    use weir_metadata::testing::commands::{pin_refs, set_refs};
     use weir_metadata::{
         Pin, RefKey, RefKind, RefValue, Response, Settings,
         testing::{MemoryConsensus, member},

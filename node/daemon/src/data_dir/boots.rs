@@ -158,9 +158,10 @@ impl Boots {
 
     /// Records or clears the reason why the node must catch up before it votes. This call blocks.
     pub fn set_catch_up(&mut self, catch_up: Option<CatchUp>) -> Result<(), DataDirError> {
-        match std::mem::replace(&mut self.stored.catch_up, catch_up) == catch_up {
-            true => Ok(()),
-            false => self.write(),
+        if std::mem::replace(&mut self.stored.catch_up, catch_up) == catch_up {
+            Ok(())
+        } else {
+            self.write()
         }
     }
 

@@ -90,9 +90,10 @@ fn link_tree(from: &Path, to: &Path) -> io::Result<()> {
     for entry in entries {
         let entry = entry?;
         let target = to.join(entry.file_name());
-        match entry.file_type()?.is_dir() {
-            true => link_tree(&entry.path(), &target)?,
-            false => fs::hard_link(entry.path(), target)?,
+        if entry.file_type()?.is_dir() {
+            link_tree(&entry.path(), &target)?
+        } else {
+            fs::hard_link(entry.path(), target)?
         }
     }
     Ok(())

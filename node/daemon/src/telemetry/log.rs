@@ -132,9 +132,12 @@ fn without_raft_shutdown_errors(ended: &'static AtomicBool) -> impl Filter<Regis
     };
     dynamic_filter_fn(move |event, _| !(is_its_error(event) && ended.load(Ordering::Relaxed)))
         // All other call sites are evaluated once rather than for each event.
-        .with_callsite_filter(move |event| match is_its_error(event) {
-            true => Interest::sometimes(),
-            false => Interest::always(),
+        .with_callsite_filter(move |event| {
+            if is_its_error(event) {
+                Interest::sometimes()
+            } else {
+                Interest::always()
+            }
         })
         // Without a level hint here, the other filter's hint would be lost, and with it the fast
         // path for disabled events.

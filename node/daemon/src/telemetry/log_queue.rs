@@ -90,9 +90,12 @@ impl LogQueue {
     /// Waits for queued lines, or for dropped lines to report. Drops are not reported while the
     /// output is failing, because each report would itself be dropped and reported, endlessly.
     fn take(&self, output_works: bool) -> (Vec<Vec<u8>>, u64) {
-        let missing = |state: &State| match output_works {
-            true => state.dropped - state.reported,
-            false => 0,
+        let missing = |state: &State| {
+            if output_works {
+                state.dropped - state.reported
+            } else {
+                0
+            }
         };
         let mut state = self.state.lock();
         while state.lines.is_empty() && missing(&state) == 0 {

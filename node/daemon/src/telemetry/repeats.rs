@@ -39,9 +39,10 @@ impl Repeats {
         let repeats = std::mem::take(&mut *self.0.lock());
         for repeat in repeats.into_values().filter(|it| it.lines > BURST) {
             let (count, message) = (repeat.lines - BURST, repeat.message);
-            match repeat.is_error {
-                true => tracing::error!(count, "repeated {count} more times: {message}"),
-                false => tracing::warn!(count, "repeated {count} more times: {message}"),
+            if repeat.is_error {
+                tracing::error!(count, "repeated {count} more times: {message}")
+            } else {
+                tracing::warn!(count, "repeated {count} more times: {message}")
             }
         }
     }
@@ -79,9 +80,10 @@ where
         writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        match self.0.count(event) {
-            true => self.1.format_event(context, writer, event),
-            false => Ok(()),
+        if self.0.count(event) {
+            self.1.format_event(context, writer, event)
+        } else {
+            Ok(())
         }
     }
 }

@@ -191,9 +191,10 @@ async fn batches_have_compressed_blobs_among_others() {
             // The smallest blob does not shrink.
             let is_compressed = acceptable.contains(&ZSTD) && blob.len() > 20;
             assert_eq!(response.compressor, i32::from(is_compressed) * ZSTD);
-            let data = match is_compressed {
-                true => zstd::decode_all(&*response.data).unwrap().into(),
-                false => response.data,
+            let data = if is_compressed {
+                zstd::decode_all(&*response.data).unwrap().into()
+            } else {
+                response.data
             };
             assert!(data == *blob);
         }

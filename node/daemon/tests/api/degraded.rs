@@ -168,9 +168,10 @@ async fn the_push_probe_fails_while_pushes_would() {
         let mut references = ReferenceStorageClient::new(channel());
         let status = references.status(StatusRequest::default()).await.unwrap();
         let passes = status.into_inner().allow_updates;
-        let expected = match passes {
-            true => Code::InvalidArgument,
-            false => Code::FailedPrecondition,
+        let expected = if passes {
+            Code::InvalidArgument
+        } else {
+            Code::FailedPrecondition
         };
         assert_eq!([blob, directory], [expected; 2]);
         passes

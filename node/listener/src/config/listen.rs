@@ -92,9 +92,10 @@ impl ListenConfig {
             .filter_map(|(index, (key, address))| {
                 let mut before = all[..index].iter();
                 let (taken, other) = before.find(|(_, other)| overlap(*address, *other))?;
-                let hint = match address.is_ipv4() == other.is_ipv4() {
-                    true => "",
-                    false => "; [::] alone listens on IPv4 and IPv6",
+                let hint = if address.is_ipv4() == other.is_ipv4() {
+                    ""
+                } else {
+                    "; [::] alone listens on IPv4 and IPv6"
                 };
                 let message = format!(
                     "{address}: expected another port, because {taken} already uses this one{hint}"

@@ -276,13 +276,12 @@ impl Handshake {
             // Not all clients send an alert with the reason.
             None => format!("the client closed the connection; it may not {TRUST}"),
             Some(RustlsError::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-                match is_between_nodes {
-                    true => {
-                        "it has no certificate from this cluster's CA; clients use listen.client, \
+                if is_between_nodes {
+                    "it has no certificate from this cluster's CA; clients use listen.client, \
                          and a node with a ca.pem from before a rotation needs the current one"
-                            .into()
-                    }
-                    false => "the client's certificate is not from a CA in tls.client_ca".into(),
+                        .into()
+                } else {
+                    "the client's certificate is not from a CA in tls.client_ca".into()
                 }
             }
             // The `Display` of rustls shows only the `Debug` form of this reason.

@@ -96,9 +96,12 @@ async fn serve_while_busy(
     let service = service_fn(|request: Request<Incoming>| {
         requests.fetch_add(1, Relaxed);
         let responding = Unfinished::new(&unfinished);
-        let request = request.map(|body| match body.is_end_stream() {
-            true => Body::empty(),
-            false => Tracked::body(Body::new(body), Unfinished::new(&unfinished), true),
+        let request = request.map(|body| {
+            if body.is_end_stream() {
+                Body::empty()
+            } else {
+                Tracked::body(Body::new(body), Unfinished::new(&unfinished), true)
+            }
         });
         respond(request).map(|mut response| {
             // hyper closes a connection with an unread body, but does not say so. The client would

@@ -92,11 +92,12 @@ fn identify<B>(
     // Otherwise any web page could act with its browser's address and credentials (cross-site
     // request forgery). Browsers send `Origin` in every request that may change something.
     let is_from_web_page = !request.method().is_safe() && headers.contains_key(ORIGIN);
-    let identity = match is_from_web_page {
-        true => Identity::Rejected(
+    let identity = if is_from_web_page {
+        Identity::Rejected(
             "the request has an Origin header, and web pages may only send GET requests",
-        ),
-        false => access.rules.identify(known, headers, uri),
+        )
+    } else {
+        access.rules.identify(known, headers, uri)
     };
     if may_wait
         && matches!(identity, Identity::Rejected(_))

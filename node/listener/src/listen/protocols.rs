@@ -96,9 +96,10 @@ impl Protocols {
         let is_used = AtomicBool::new(false);
         let respond = |request: Request<Body>| {
             is_used.store(true, Relaxed);
-            match is_grpc(request.headers()) {
-                true => respond(request),
-                false => respond(request).map(with_date).boxed(),
+            if is_grpc(request.headers()) {
+                respond(request)
+            } else {
+                respond(request).map(with_date).boxed()
             }
         };
         let displaced = async {

@@ -171,9 +171,10 @@ async fn run(
     let accepting = async {
         let mut accepted = pin!(accept(socket, handshake, close.clone()));
         while let Some(stream) = accepted.next().await {
-            let (open, end) = match stop.is_cancelled() {
-                false => (earlier.subscribe(), &stop),
-                true => (later.subscribe(), &close),
+            let (open, end) = if stop.is_cancelled() {
+                (later.subscribe(), &close)
+            } else {
+                (earlier.subscribe(), &stop)
             };
             // Use a child token, because otherwise all connections would contend for one mutex.
             spawn(

@@ -24,9 +24,10 @@ pub(super) async fn respond(mut stream: TcpStream) {
     let mut first = [0; HTTP2_PREFACE.len()];
     let responding = async {
         let length = stream.peek(&mut first).await?;
-        let response = match first[..length] == HTTP2_PREFACE[..length] {
-            true => go_away(),
-            false => bad_request(),
+        let response = if first[..length] == HTTP2_PREFACE[..length] {
+            go_away()
+        } else {
+            bad_request()
         };
         stream.write_all(&response).await?;
         stream.shutdown().await?;

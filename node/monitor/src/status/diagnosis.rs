@@ -127,9 +127,10 @@ impl ClusterStatus {
     pub(super) fn unreadable_slots(&self) -> u64 {
         let is_fenced = |node: &NodeStatus| node.volume == VolumeState::Fenced;
         let serves = |node: &NodeStatus| node.is_up() && node.volume != VolumeState::Stalled;
-        match self.nodes.iter().any(is_fenced) && self.nodes.iter().all(serves) {
-            true => 0,
-            false => self.copies.none,
+        if self.nodes.iter().any(is_fenced) && self.nodes.iter().all(serves) {
+            0
+        } else {
+            self.copies.none
         }
     }
 

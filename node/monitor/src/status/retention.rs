@@ -104,9 +104,10 @@ pub fn kept_text(retention: &Retention) -> String {
     let rows: Vec<_> = rows
         .map(|row| format!("{} {}", printable(&row.name), bytes_text(row.bytes)))
         .collect();
-    match rows.is_empty() {
-        true => String::new(),
-        false => rows.join(", ") + " logical",
+    if rows.is_empty() {
+        String::new()
+    } else {
+        rows.join(", ") + " logical"
     }
 }
 

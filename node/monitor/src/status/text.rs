@@ -25,9 +25,10 @@ impl ClusterStatus {
                 node.blobs.to_string(),
                 bytes_text(node.bytes),
                 bytes_text(node.capacity_bytes),
-                match node.is_up() {
-                    true => node.volume.name().into(),
-                    false => "-".into(),
+                if node.is_up() {
+                    node.volume.name().into()
+                } else {
+                    "-".into()
                 },
                 filling_text(&node.usage),
                 repair_text(node),
@@ -178,9 +179,10 @@ fn share_of(slots: u64, things: &str) -> String {
 /// "over a year".
 #[must_use]
 pub fn forecast_text(seconds: u64) -> String {
-    match seconds > 365 * 86_400 {
-        true => "over a year".into(),
-        false => duration_text(seconds),
+    if seconds > 365 * 86_400 {
+        "over a year".into()
+    } else {
+        duration_text(seconds)
     }
 }
 

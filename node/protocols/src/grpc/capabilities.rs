@@ -41,9 +41,10 @@ impl Capabilities {
             settings,
             splitter,
             max_blob_bytes: i64::try_from(config.max_blob_bytes).unwrap_or(i64::MAX),
-            compressors: match config.compression {
-                true => vec![compressor::Value::Zstd as i32],
-                false => Vec::new(),
+            compressors: if config.compression {
+                vec![compressor::Value::Zstd as i32]
+            } else {
+                Vec::new()
             },
         }
     }

@@ -39,9 +39,10 @@ impl withdrawals_server::Withdrawals for WithdrawalsService {
 }
 
 fn parse_ref(copy: Ref) -> Result<(RefKey, weir_core::Digest), Status> {
-    let kind = match copy.is_directory {
-        true => RefKind::Directory,
-        false => RefKind::Blob,
+    let kind = if copy.is_directory {
+        RefKind::Directory
+    } else {
+        RefKind::Blob
     };
     let target = digest::unpack(&copy.target)
         .ok()

@@ -167,9 +167,10 @@ fn absent(blob: BlobHash) -> Rejection {
 fn describe(headers: &mut HeaderMap, caller: &Caller, blob: BlobHash) -> Result<(), Rejection> {
     headers.typed_insert(tag(blob, "")?);
     headers.typed_insert(AcceptRanges::bytes());
-    let keep = match caller.is_public() {
-        true => "public, max-age=31536000, immutable",
-        false => "private, max-age=31536000, immutable",
+    let keep = if caller.is_public() {
+        "public, max-age=31536000, immutable"
+    } else {
+        "private, max-age=31536000, immutable"
     };
     headers.insert(CACHE_CONTROL, HeaderValue::from_static(keep));
     let kind = HeaderValue::from_static("application/octet-stream");

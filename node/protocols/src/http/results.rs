@@ -44,9 +44,10 @@ impl HttpCache {
             let text = format!("no result of action {action}");
             Rejection::new(StatusCode::NOT_FOUND, text)
         })?;
-        let (kind, result) = match names_json(headers, &ACCEPT) {
-            true => (JSON, self.json.write(result)?.into()),
-            false => ("application/x-protobuf", result),
+        let (kind, result) = if names_json(headers, &ACCEPT) {
+            (JSON, self.json.write(result)?.into())
+        } else {
+            ("application/x-protobuf", result)
         };
         let mut response = whole(StatusCode::OK, kind, result);
         response
@@ -71,22 +72,19 @@ impl HttpCache {
         checked.map_err(|denied| Rejection::from(denied).with_advice(READ_ONLY))?;
         self.check_expectation(caller, headers, body.length().unwrap_or(0))
             .await?;
-        let result = match names_json(headers, &CONTENT_TYPE) {
-            true => {
-                let too_large = || Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, no_json());
-                self.json.read(
-                    &body
-                        .read(MAX_JSON_BYTES, LIST_WEIGHT)
-                        .await?
-                        .ok_or_else(too_large)?,
-                )?
-            }
-            false => {
-                let limit = self.results.max_bytes();
-                body.read(limit, LIST_WEIGHT)
+        let result = if names_json(headers, &CONTENT_TYPE) {
+            let too_large = || Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, no_json());
+            self.json.read(
+                &body
+                    .read(MAX_JSON_BYTES, LIST_WEIGHT)
                     .await?
-                    .ok_or(Error::ResultTooLarge(limit))?
-            }
+                    .ok_or_else(too_large)?,
+            )?
+        } else {
+            let limit = self.results.max_bytes();
+            body.read(limit, LIST_WEIGHT)
+                .await?
+                .ok_or(Error::ResultTooLarge(limit))?
         };
         check_entries(&result)?;
         ActionResult::decode(result.clone()).map_err(no_result)?;

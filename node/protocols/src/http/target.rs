@@ -83,12 +83,11 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
     let hash = BlobHash::parse(hash).map_err(|error| {
         Rejection::new(StatusCode::BAD_REQUEST, format!("invalid path: {error}"))
     })?;
-    let instance = match instance.contains("//") {
-        false => decode(instance)?,
-        true => {
-            let segments: Vec<_> = instance.split('/').filter(|it| !it.is_empty()).collect();
-            decode(&segments.join("/"))?.into_owned().into()
-        }
+    let instance = if instance.contains("//") {
+        let segments: Vec<_> = instance.split('/').filter(|it| !it.is_empty()).collect();
+        decode(&segments.join("/"))?.into_owned().into()
+    } else {
+        decode(instance)?
     };
     Ok(Target::Cache(kind, instance, hash))
 }

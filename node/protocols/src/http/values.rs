@@ -59,17 +59,21 @@ impl Entry {
     pub(super) fn at(path: &KeyPath<'_>) -> Self {
         let name = path.key();
         let is_directory = name.is_empty() || name.ends_with(b"/");
-        let key = (!is_directory).then(|| match name == &*path.whole {
-            true => ValueKey::new(name),
-            // Earlier releases stored the key with its repeated slashes.
-            false => ValueKey::new(name).or(ValueKey::new(&path.whole)),
+        let key = (!is_directory).then(|| {
+            if name == &*path.whole {
+                ValueKey::new(name)
+            } else {
+                // Earlier releases stored the key with its repeated slashes.
+                ValueKey::new(name).or(ValueKey::new(&path.whole))
+            }
         });
         Self {
             key,
             headers: Vec::new(),
-            not_stored: match name.starts_with(NX_KEYS) {
-                true => StatusCode::OK,
-                false => StatusCode::ACCEPTED,
+            not_stored: if name.starts_with(NX_KEYS) {
+                StatusCode::OK
+            } else {
+                StatusCode::ACCEPTED
             },
         }
     }
@@ -185,9 +189,10 @@ impl HttpCache {
         key: ValueKey,
     ) -> Result<Response<Body>, Rejection> {
         check_push(caller)?;
-        match self.values.remove(caller, key).await? {
-            true => Ok(whole(StatusCode::OK, "text/plain", "")),
-            false => Err(no_value()),
+        if self.values.remove(caller, key).await? {
+            Ok(whole(StatusCode::OK, "text/plain", ""))
+        } else {
+            Err(no_value())
         }
     }
 
@@ -231,9 +236,10 @@ fn content_coding(headers: &HeaderMap) -> Result<Option<StoredHeader>, Rejection
 
 /// Turns a failure of the cluster into a miss.
 pub(super) fn miss(rejection: Rejection) -> Rejection {
-    match rejection.is_cluster_fault() {
-        true => rejection.with_status(StatusCode::NOT_FOUND),
-        false => rejection,
+    if rejection.is_cluster_fault() {
+        rejection.with_status(StatusCode::NOT_FOUND)
+    } else {
+        rejection
     }
 }
 

@@ -168,9 +168,10 @@ impl Reader {
         sink: &mut Sink,
         file: &mut Option<Box<dyn Upload>>,
     ) -> Result<(), Status> {
-        let compressor = match is_compressed {
-            true => Compressor::Zstd,
-            false => Compressor::Identity,
+        let compressor = if is_compressed {
+            Compressor::Zstd
+        } else {
+            Compressor::Identity
         };
         let messages = self
             .instance

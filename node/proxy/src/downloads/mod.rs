@@ -89,11 +89,12 @@ impl Proxy {
         let memory = self.reserve_transfer(bytes).await;
         let read = reader.read_all(&blobs).await?;
         let accepts_zstd = (request.acceptable_compressors).contains(&Compressor::Zstd.into());
-        let encoded = match accepts_zstd {
-            true => compute(|| Vec::from_iter(read.into_iter().map(smallest_form)))
+        let encoded = if accepts_zstd {
+            compute(|| Vec::from_iter(read.into_iter().map(smallest_form)))
                 .await
-                .ok()?,
-            false => Vec::from_iter(read.into_iter().map(|it| (it, Compressor::Identity))),
+                .ok()?
+        } else {
+            Vec::from_iter(read.into_iter().map(|it| (it, Compressor::Identity)))
         };
         let entry = |(digest, (data, compressor))| batch_read_blobs_response::Response {
             digest: Some(digest),
@@ -128,9 +129,10 @@ impl Proxy {
         };
         let message = move |part: &[u8], whole: &Bytes| {
             // Compressing for the loopback interface would only cost time.
-            let data = match name.is_compressed {
-                true => raw_frame(part),
-                false => whole.slice_ref(part),
+            let data = if name.is_compressed {
+                raw_frame(part)
+            } else {
+                whole.slice_ref(part)
             };
             Ok(encode(&ReadResponse { data }))
         };
@@ -197,9 +199,12 @@ impl Reader {
         let large = join_all(large.into_iter().map(whole));
         let (small, large) = tokio::join!(self.read_small(&small), large);
         let (mut small, mut large) = (small.into_iter(), large.into_iter());
-        let next = |blob| match self.is_small(blob) {
-            true => small.next()?,
-            false => Some(large.next()?.ok()?.concat().into()),
+        let next = |blob| {
+            if self.is_small(blob) {
+                small.next()?
+            } else {
+                Some(large.next()?.ok()?.concat().into())
+            }
         };
         blobs.iter().map(next).collect()
     }

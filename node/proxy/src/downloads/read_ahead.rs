@@ -310,9 +310,12 @@ impl Reader {
     /// Returns the credit that loading these blobs costs. A confirmation downloads nothing, and the
     /// load of a large blob only its list of chunks.
     fn price(&self, blobs: &[Digest], stored: &HashSet<Digest>) -> u64 {
-        let price = |blob: &Digest| match self.is_small(blob) {
-            true => batch_cost(blob),
-            false => blob.size / AVERAGE_CHUNK_BYTES * LISTED_CHUNK_BYTES,
+        let price = |blob: &Digest| {
+            if self.is_small(blob) {
+                batch_cost(blob)
+            } else {
+                blob.size / AVERAGE_CHUNK_BYTES * LISTED_CHUNK_BYTES
+            }
         };
         let missing = blobs.iter().filter(|blob| !stored.contains(blob));
         missing.map(price).sum()

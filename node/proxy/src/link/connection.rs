@@ -102,9 +102,10 @@ impl Connection {
             .without_retries()
             .capabilities()
             .await;
-        match is_interrupted(&outcome) {
-            true => outcome.map(drop),
-            false => Ok(()),
+        if is_interrupted(&outcome) {
+            outcome.map(drop)
+        } else {
+            Ok(())
         }
     }
 

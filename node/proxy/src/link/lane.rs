@@ -14,9 +14,10 @@ impl Lane {
         let (_, method) = request.uri.path().rsplit_once('/').unwrap_or_default();
         let carries_blobs =
             ["Read", "Write", "BatchReadBlobs", "BatchUpdateBlobs"].contains(&method);
-        match carries_blobs || !is_grpc(&request.headers) {
-            true => Self::Transfers,
-            false => Self::Lookups,
+        if carries_blobs || !is_grpc(&request.headers) {
+            Self::Transfers
+        } else {
+            Self::Lookups
         }
     }
 

@@ -106,9 +106,10 @@ impl Link {
         head: &Parts,
         mut payload: Payload,
     ) -> Result<Response<Body>, Status> {
-        let mut retries = match payload.buffer().await? {
-            true => Retries::STANDARD,
-            false => Retries::NONE,
+        let mut retries = if payload.buffer().await? {
+            Retries::STANDARD
+        } else {
+            Retries::NONE
         };
         // A request that finds the server down fails at once, as it would without the proxy.
         let mut session = self.dialer.session().await?;

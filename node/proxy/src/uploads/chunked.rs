@@ -133,9 +133,10 @@ async fn upload_missing(
     for batch in batches(&missing, features.batch_bytes) {
         let plain = Vec::from_iter(batch.into_iter().map(|it| (it, chunks[&it].clone())));
         let encode = move |(digest, plain)| {
-            let (data, compressor) = match features.has_zstd_batch_updates {
-                true => smallest_form(plain),
-                false => (plain, Compressor::Identity),
+            let (data, compressor) = if features.has_zstd_batch_updates {
+                smallest_form(plain)
+            } else {
+                (plain, Compressor::Identity)
             };
             (digest, data, compressor)
         };

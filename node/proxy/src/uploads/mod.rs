@@ -99,9 +99,10 @@ impl Proxy {
             blob,
             name.is_compressed,
         );
-        let written = match is_chunked {
-            true => chunked::upload(&client, &instance, blob, buffers).await,
-            false => upload_compressed(&client, blob, buffers).await,
+        let written = if is_chunked {
+            chunked::upload(&client, &instance, blob, buffers).await
+        } else {
+            upload_compressed(&client, blob, buffers).await
         };
         match written {
             // The client's next attempt will find out what the server offers now.
@@ -111,9 +112,10 @@ impl Proxy {
             }
             written => written?,
         }
-        let committed_size = match name.is_compressed {
-            true => received.load(Relaxed),
-            false => blob.size as i64,
+        let committed_size = if name.is_compressed {
+            received.load(Relaxed)
+        } else {
+            blob.size as i64
         };
         Ok(Some(unary_response(&WriteResponse { committed_size })))
     }

@@ -299,10 +299,11 @@ fn for_each<T>(
     entries: impl Iterator<Item = (Option<reapi::Digest>, T)>,
 ) -> Result<HashMap<Digest, T>, Status> {
     let entries = by_request(blobs, entries)?;
-    match blobs.iter().all(|blob| entries.contains_key(blob)) {
-        true => Ok(entries),
-        false => Err(Status::data_loss(
+    if blobs.iter().all(|blob| entries.contains_key(blob)) {
+        Ok(entries)
+    } else {
+        Err(Status::data_loss(
             "malformed response: it has no entry for a requested blob",
-        )),
+        ))
     }
 }

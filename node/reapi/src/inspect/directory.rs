@@ -49,9 +49,10 @@ pub(super) async fn compute<T: Send + 'static>(
     bytes: u64,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    match bytes <= MAX_INLINE_BYTES {
-        true => work(),
-        false => (spawn_blocking(work).await).map_err(|it| Error::Unavailable(it.to_string()))?,
+    if bytes <= MAX_INLINE_BYTES {
+        work()
+    } else {
+        (spawn_blocking(work).await).map_err(|it| Error::Unavailable(it.to_string()))?
     }
 }
 
@@ -71,11 +72,12 @@ pub async fn resolve(source: &dyn Source, root: Digest, path: &str) -> Result<No
 }
 
 pub(super) fn check_path(path: &str) -> Result<(), Error> {
-    match path.len() <= MAX_PATH_BYTES {
-        true => Ok(()),
-        false => Err(Error::Unreadable(format!(
+    if path.len() <= MAX_PATH_BYTES {
+        Ok(())
+    } else {
+        Err(Error::Unreadable(format!(
             "a path is over the limit of {MAX_PATH_BYTES} bytes"
-        ))),
+        )))
     }
 }
 

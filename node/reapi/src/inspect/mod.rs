@@ -93,10 +93,11 @@ async fn read_one(
 }
 
 fn check_size(blob: Digest, what: &str, limit: u64) -> Result<(), Error> {
-    match blob.size <= limit {
-        true => Ok(()),
-        false => Err(Error::Unreadable(format!(
+    if blob.size <= limit {
+        Ok(())
+    } else {
+        Err(Error::Unreadable(format!(
             "{what} {blob} is over the limit of {limit} bytes"
-        ))),
+        )))
     }
 }

@@ -54,9 +54,12 @@ impl Outputs {
             (result.stdout_raw, result.stdout_digest),
             (result.stderr_raw, result.stderr_digest),
         ];
-        this.streams = streams.map(|(raw, named)| match raw.is_empty() {
-            true => digest::within(named.as_ref(), space).filter(|blob| blob.size > 0),
-            false => Some(this.store_inline(raw)),
+        this.streams = streams.map(|(raw, named)| {
+            if raw.is_empty() {
+                digest::within(named.as_ref(), space).filter(|blob| blob.size > 0)
+            } else {
+                Some(this.store_inline(raw))
+            }
         });
         for file in result.output_files {
             let node = Node::File {
@@ -126,11 +129,12 @@ impl Outputs {
     }
 
     fn check_count(&self) -> Result<(), Error> {
-        match self.inline.len() <= MAX_DIRECTORIES {
-            true => Ok(()),
-            false => Err(Error::Unreadable(format!(
+        if self.inline.len() <= MAX_DIRECTORIES {
+            Ok(())
+        } else {
+            Err(Error::Unreadable(format!(
                 "the result has more than {MAX_DIRECTORIES} directories"
-            ))),
+            )))
         }
     }
 

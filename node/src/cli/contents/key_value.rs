@@ -74,9 +74,10 @@ struct SpaceUsage {
 }
 
 fn space(text: &str) -> Result<String, &'static str> {
-    match text.is_empty() || text.contains('/') {
-        true => Err("expected the name alone, as in http://NODE/kv/NAME"),
-        false => Ok(text.to_owned()),
+    if text.is_empty() || text.contains('/') {
+        Err("expected the name alone, as in http://NODE/kv/NAME")
+    } else {
+        Ok(text.to_owned())
     }
 }
 

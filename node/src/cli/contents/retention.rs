@@ -144,15 +144,14 @@ impl Show {
     async fn run(self) -> anyhow::Result<()> {
         let rules = get(&self.node).await?;
         let warnings = warn(&rules.text);
-        match self.output.json {
-            true => say_json(
-                &json!({"revision": rules.revision, "text": rules.text, "warnings": warnings}),
-            ),
-            false => rules_file::print(
+        if self.output.json {
+            say_json(&json!({"revision": rules.revision, "text": rules.text, "warnings": warnings}))
+        } else {
+            rules_file::print(
                 &rules,
                 "the least recently used data is evicted first",
                 SAMPLE,
-            ),
+            )
         }
         Ok(())
     }

@@ -12,7 +12,6 @@ use clap::Args;
 use serde::Serialize;
 use weir_core::{Digest, disk::RealDisk};
 use weir_daemon::data_dir::{DataDir, STATE};
-use weir_raft;
 use weir_store::fsck::{self, FsckReport, Holdings, Place};
 
 use crate::cli::{
@@ -77,11 +76,11 @@ impl Fsck {
         };
         let has_run = data.has_applied_state();
         let mut raft_damages =
-            raft::check_files(Arc::new(RealDisk::new(self.dir.join("raft"))), has_run)
+            weir_raft::check_files(Arc::new(RealDisk::new(self.dir.join("raft"))), has_run)
                 .with_context(|| format!("cannot read the Raft files in {}", self.dir.display()))?;
         if has_run {
             let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
-            let checked = raft::check_applied_state(&self.dir.join(STATE), scratch.path());
+            let checked = weir_raft::check_applied_state(&self.dir.join(STATE), scratch.path());
             raft_damages.extend(checked.context("cannot copy the refs to TMPDIR to check them")?);
         }
         let is_ok = (self.repair || report.is_clean()) && raft_damages.is_empty();

@@ -178,9 +178,10 @@ impl Restorable {
             set.map_err(|error| anyhow!("the setting {name:?} of the backup: {error}"))?;
         }
         let nodes = u32::try_from(head.nodes.len())?;
-        let waits = match keeps_blobs {
-            true => nodes > settings.replicas,
-            false => !self.is_from_bucket,
+        let waits = if keeps_blobs {
+            nodes > settings.replicas
+        } else {
+            !self.is_from_bucket
         };
         if waits {
             settings.initial_nodes = nodes.clamp(1, MAX_INITIAL_NODES);

@@ -13,9 +13,10 @@ pub(super) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
 /// Renders inline code that is safe in a table cell.
 pub(super) fn code(text: &str) -> String {
     // The two renderers disagree about an escaped bar between backticks.
-    match text.contains('|') {
-        true => format!("<code>{}</code>", escape(text)),
-        false => format!("`{text}`"),
+    if text.contains('|') {
+        format!("<code>{}</code>", escape(text))
+    } else {
+        format!("`{text}`")
     }
 }
 

@@ -94,9 +94,10 @@ impl Join {
             }),
             (None, None) => None,
         };
-        let id = match self.keep_blobs {
-            true => id_for(&config, true)?,
-            false => DataDir::joining_id(&config.node.data)?,
+        let id = if self.keep_blobs {
+            id_for(&config, true)?
+        } else {
+            DataDir::joining_id(&config.node.data)?
         };
         // The data directory is checked first, so that no token is created in vain.
         DataDir::prepare(&config.node.data)?;

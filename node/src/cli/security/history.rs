@@ -96,9 +96,10 @@ impl History {
             }
             for entry in &page.entries {
                 has_reported = true;
-                let printed = match self.output.json {
-                    true => try_say(document(entry)),
-                    false => try_say(text(entry)),
+                let printed = if self.output.json {
+                    try_say(document(entry))
+                } else {
+                    try_say(text(entry))
                 };
                 // A closed pipe (`weir history | head`) ends the command.
                 if printed.is_err() {

@@ -173,9 +173,10 @@ impl Revert {
             complete_since,
             ref silent_nodes,
         } = *summary;
-        let [restored, removed, skipped, blocked] = match self.yes {
-            true => ["restored", "removed", "skipped", "blocked"],
-            false => ["to restore", "to remove", "to skip", "to block"],
+        let [restored, removed, skipped, blocked] = if self.yes {
+            ["restored", "removed", "skipped", "blocked"]
+        } else {
+            ["to restore", "to remove", "to skip", "to block"]
         };
         let text = format!(
             "refs:    {restored_refs} {restored}, {removed_refs} {removed}, {skipped_refs} {skipped}\n\

@@ -59,17 +59,16 @@ impl Current {
             text,
             revision: self.rules.revision,
         };
-        let response = match edit.is_empty() {
-            true => admin.set_access(consent.request(rules)).await?,
-            false => {
-                let edit = serde_json::json!(edit).to_string();
-                admin
-                    .edit_tokens(consent.request(EditTokensRequest {
-                        rules: Some(rules),
-                        edit,
-                    }))
-                    .await?
-            }
+        let response = if edit.is_empty() {
+            admin.set_access(consent.request(rules)).await?
+        } else {
+            let edit = serde_json::json!(edit).to_string();
+            admin
+                .edit_tokens(consent.request(EditTokensRequest {
+                    rules: Some(rules),
+                    edit,
+                }))
+                .await?
         };
         Ok(response.into_inner().message)
     }

@@ -10,9 +10,10 @@ const WITHOUT_KIND: [&str; 4] = ["anyone", "anonymous", "operator", "cluster"];
 /// Validates an identity pattern. Rejects a second wildcard, and an empty pattern, which a node
 /// would treat as matching everyone.
 pub(crate) fn parse(text: &str) -> Result<String, &'static str> {
-    match text.is_empty() || text.matches('*').count() > 1 {
-        true => Err("expected an identity such as token:ci or certificate:ci, with at most one *"),
-        false => Ok(text.to_owned()),
+    if text.is_empty() || text.matches('*').count() > 1 {
+        Err("expected an identity such as token:ci or certificate:ci, with at most one *")
+    } else {
+        Ok(text.to_owned())
     }
 }
 

@@ -27,9 +27,10 @@ pub(crate) fn warnings(assignments: &[String]) -> Vec<String> {
         let _ = settings.set(name, value);
     }
     let unlikely = settings.index_only.iter().filter_map(|name| {
-        let advice = match name.contains([';', '|']) {
-            true => "Separate names with commas",
-            false => unlikely_instance(name)?,
+        let advice = if name.contains([';', '|']) {
+            "Separate names with commas"
+        } else {
+            unlikely_instance(name)?
         };
         Some(format!(
             "refs.index_only: no client sends the instance {name:?}. {advice}"

@@ -175,9 +175,10 @@ pub(crate) fn note(text: &str) {
     let text = printable_lines(text);
     // The test runner captures only `eprintln!`, which would panic on a closed pipe.
     #[expect(clippy::print_stderr, reason = "the line is shown if a test fails")]
-    match cfg!(test) {
-        true => eprintln!("{text}"),
-        false => drop(writeln!(std::io::stderr(), "{text}")),
+    if cfg!(test) {
+        eprintln!("{text}")
+    } else {
+        drop(writeln!(std::io::stderr(), "{text}"))
     }
 }
 

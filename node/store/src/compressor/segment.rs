@@ -189,9 +189,10 @@ impl Compressor {
             .map(|(_, (it, bytes))| (bytes.clone(), it.digest));
         let verified = record::verify_all(records);
         for ((blob, encoded), is_verified) in group.into_iter().zip(verified) {
-            let encoded = match is_verified {
-                true => Some(encoded),
-                false => self.copy_unchanged(segment, blob)?,
+            let encoded = if is_verified {
+                Some(encoded)
+            } else {
+                self.copy_unchanged(segment, blob)?
             };
             let Some((mut record, bytes)) = encoded else {
                 continue;
@@ -257,8 +258,9 @@ fn compress(body: Body) -> Body {
     };
     let parts = bytes.chunks(FRAME_BYTES).map(|it| bytes.slice_ref(it));
     let frames: Vec<_> = parts.map(|part| Frame::compress(part, LEVEL)).collect();
-    match frames.iter().all(|frame| matches!(frame, Frame::Plain(_))) {
-        true => body,
-        false => Body::Frames(frames),
+    if frames.iter().all(|frame| matches!(frame, Frame::Plain(_))) {
+        body
+    } else {
+        Body::Frames(frames)
     }
 }

@@ -67,14 +67,13 @@ impl Candidate {
     pub(crate) fn count(&mut self, bytes: u64, lease_state: LeaseState, moment: Moment) {
         self.dead = self.dead.saturating_sub(bytes);
         self.oldest_use = self.oldest_use.min(lease_state.last_use());
-        match lease_state.is_protected(moment) {
-            true => {
-                let until = moment.without_expired_mark(lease_state).protected_until();
-                self.protected.push((until, bytes));
-                let lease = (until != RETAINED).then_some((lease_state.last_use(), until));
-                self.oldest_lease = self.oldest_lease.into_iter().chain(lease).min();
-            }
-            false => self.idle.push((lease_state.last_use(), bytes)),
+        if lease_state.is_protected(moment) {
+            let until = moment.without_expired_mark(lease_state).protected_until();
+            self.protected.push((until, bytes));
+            let lease = (until != RETAINED).then_some((lease_state.last_use(), until));
+            self.oldest_lease = self.oldest_lease.into_iter().chain(lease).min();
+        } else {
+            self.idle.push((lease_state.last_use(), bytes))
         }
     }
 

@@ -122,9 +122,10 @@ impl<'a> Compaction<'a> {
             record.set_examined();
         }
         self.marks.extend(record.mark());
-        let output = match moment.is_valid_mark(lease_state.pass) {
-            true => &mut self.retained,
-            false => &mut self.others,
+        let output = if moment.is_valid_mark(lease_state.pass) {
+            &mut self.retained
+        } else {
+            &mut self.others
         };
         let output = match output {
             Some(output) => output,

@@ -125,9 +125,10 @@ impl Eviction {
         self.volume.check_writable()?;
         self.permit.check()?;
         let now = self.clock.now();
-        match now < self.index.lease_floor(now) {
-            true => Ok(false),
-            false => self.shares.evict(&self.remover, want),
+        if now < self.index.lease_floor(now) {
+            Ok(false)
+        } else {
+            self.shares.evict(&self.remover, want)
         }
     }
 

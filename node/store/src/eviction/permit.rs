@@ -64,11 +64,12 @@ impl EvictionPermit {
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
-        match self.holds() {
-            true => Ok(()),
-            false => Err(Error::Exhausted(
+        if self.holds() {
+            Ok(())
+        } else {
+            Err(Error::Exhausted(
                 "the node has not caught up with the retention marks".into(),
-            )),
+            ))
         }
     }
 

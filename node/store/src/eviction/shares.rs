@@ -130,12 +130,13 @@ impl Shares {
     pub(crate) fn check_reserved(&self, namespace: u32, bytes: u64) -> Result<(), Error> {
         let protected = self.protected.read().estimate(&self.index);
         let of = |namespace| protected.get(&namespace).copied().unwrap_or(0);
-        match self.crowds_others(namespace, bytes, protected.values().sum(), of) {
-            true => Err(self.reject(
+        if self.crowds_others(namespace, bytes, protected.values().sum(), of) {
+            Err(self.reject(
                 bytes,
                 "the rest is reserved for the shares of other instances",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -269,9 +269,10 @@ fn check_checkpoint(
         return Ok(held(intact.iter()));
     };
     let stopped = clean_stop::read(disk).map_err(OpenError::io("cannot read the stop marker"))?;
-    match stopped == Some(reader.head.number) {
-        true => absent.descriptions().for_each(|it| report.damage(it)),
-        false => report.evicted_or_missing = absent.count(),
+    if stopped == Some(reader.head.number) {
+        absent.descriptions().for_each(|it| report.damage(it))
+    } else {
+        report.evicted_or_missing = absent.count()
     }
     report.checkpoint = true;
     let uncovered = intact.range(reader.head.position..);

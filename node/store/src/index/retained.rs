@@ -62,16 +62,14 @@ impl Index {
         if pass == 0 || self.retained.reserve_percent.load(Relaxed) == 0 {
             return;
         }
-        let found = match digest.size <= SMALL_BLOB_BYTES {
-            true => self
-                .find_small(shard, digest)
-                .map(|it| (it.extent.stored_len(), &it.lease_state)),
-            false => {
-                let entry = shard
-                    .large
-                    .find(self.key(&digest.hash), |it| it.digest == *digest);
-                entry.map(|it| (it.extent.stored_len(), &it.lease_state))
-            }
+        let found = if digest.size <= SMALL_BLOB_BYTES {
+            self.find_small(shard, digest)
+                .map(|it| (it.extent.stored_len(), &it.lease_state))
+        } else {
+            let entry = shard
+                .large
+                .find(self.key(&digest.hash), |it| it.digest == *digest);
+            entry.map(|it| (it.extent.stored_len(), &it.lease_state))
         };
         if let Some((len, _)) = found.filter(|it| !self.moment(0).is_valid_mark(it.1.load().pass)) {
             self.retained.marked.fetch_add(len, Relaxed);

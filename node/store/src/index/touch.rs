@@ -93,9 +93,10 @@ impl Index {
     /// advances with `now`.
     pub(crate) fn lease_floor(&self, now: u32) -> u32 {
         let floor = self.lease_floor.load(Relaxed);
-        match self.has_lost_marks() {
-            true => floor.max(self.grant(now).min_end),
-            false => floor,
+        if self.has_lost_marks() {
+            floor.max(self.grant(now).min_end)
+        } else {
+            floor
         }
     }
 

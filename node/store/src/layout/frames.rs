@@ -103,9 +103,10 @@ pub(super) fn is_valid(table: &[u8], size: u64) -> bool {
 /// Builds frame `number` of a blob of `size` bytes from its stored bytes.
 pub(super) fn frame(bytes: Bytes, size: u64, number: usize) -> Frame {
     let len = plain_len(size, number) as u32;
-    match bytes.len() < len as usize {
-        true => Frame::Zstd { bytes, len },
-        false => Frame::Plain(bytes),
+    if bytes.len() < len as usize {
+        Frame::Zstd { bytes, len }
+    } else {
+        Frame::Plain(bytes)
     }
 }
 

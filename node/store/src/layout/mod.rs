@@ -36,9 +36,10 @@ const ALIGN: u64 = 8;
 /// Returns the disk space that a new blob of `size` bytes needs, or `u64::MAX` if no file can hold
 /// it.
 pub(crate) fn upload_len(size: u64) -> u64 {
-    match size <= SMALL_BLOB_BYTES {
-        true => record::record_len(size as u32),
-        false => trailer::file_len(size).unwrap_or(u64::MAX),
+    if size <= SMALL_BLOB_BYTES {
+        record::record_len(size as u32)
+    } else {
+        trailer::file_len(size).unwrap_or(u64::MAX)
     }
 }
 

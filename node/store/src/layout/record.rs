@@ -262,18 +262,20 @@ impl Header {
     /// Returns the extent of the record, given that this header is at `location`.
     pub(super) fn extent(&self, location: Location) -> Extent {
         let len = (self.body().end as u64).next_multiple_of(ALIGN);
-        match self.is_compressed {
-            true => Extent::new(location, len, Encoding::Compressed),
-            false => Extent::new(location, len, Encoding::Plain),
+        if self.is_compressed {
+            Extent::new(location, len, Encoding::Compressed)
+        } else {
+            Extent::new(location, len, Encoding::Plain)
         }
     }
 
     /// Returns the byte range of the body within the record.
     pub(super) fn body(&self) -> Range<usize> {
         let start = header_len(self.digest.size as u32);
-        let len = match self.is_compressed {
-            true => frames::entries(&self.table).map(|(len, _)| len).sum(),
-            false => self.digest.size as usize,
+        let len = if self.is_compressed {
+            frames::entries(&self.table).map(|(len, _)| len).sum()
+        } else {
+            self.digest.size as usize
         };
         start..start + len
     }
@@ -297,9 +299,10 @@ impl Header {
     /// Returns `true` if the blob in `body` hashes to the digest. The body must already have passed
     /// [`matches`](Self::matches).
     pub(super) fn is_proven_by(&self, body: &[u8]) -> bool {
-        match self.is_compressed {
-            true => self.split(Bytes::copy_from_slice(body)).is_of(&self.digest),
-            false => self.digest.is_of(body),
+        if self.is_compressed {
+            self.split(Bytes::copy_from_slice(body)).is_of(&self.digest)
+        } else {
+            self.digest.is_of(body)
         }
     }
 

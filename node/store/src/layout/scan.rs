@@ -110,10 +110,7 @@ pub(crate) fn scan(
     while at < window.len {
         let header = match window.get(at, HEADER_MAX) {
             Ok(bytes) if bytes.len() >= 4 && u32_at(bytes, 0) == MAGIC => Header::parse(bytes)
-                .or_else(|unknown| match is_in_sync {
-                    true => Err(unknown),
-                    false => Ok(None),
-                })?,
+                .or_else(|unknown| if is_in_sync { Err(unknown) } else { Ok(None) })?,
             Ok(_) => None,
             Err(_) => {
                 unreadable = true;

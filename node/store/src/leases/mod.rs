@@ -188,9 +188,12 @@ impl JournalState {
             Some(source) => io::Error::new(source.kind(), describe(&error)),
             None => io::Error::other(describe(&error)),
         });
-        let marked = begun.and_then(|()| match complete {
-            true => marker::write(disk, loaded),
-            false => Ok(()),
+        let marked = begun.and_then(|()| {
+            if complete {
+                marker::write(disk, loaded)
+            } else {
+                Ok(())
+            }
         });
         match marked {
             Ok(()) => *self.marked() = complete,

@@ -149,9 +149,12 @@ impl Leases {
         let Some(journal) = journal.filter(|_| is_time_due || !renewals.is_empty()) else {
             return true;
         };
-        let records = || match renewals.is_empty() {
-            true => vec![self.record(&[], 0)],
-            false => self.records(&renewals),
+        let records = || {
+            if renewals.is_empty() {
+                vec![self.record(&[], 0)]
+            } else {
+                self.records(&renewals)
+            }
         };
         let is_taken = journal.try_append(HEAD + renewals.len() * ENTRY, records);
         if !is_taken {

@@ -43,9 +43,10 @@ impl BlobStore for LocalStore {
     }
 
     async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
-        Ok(match blob.is_of_empty_blob() {
-            true => Some(0),
-            false => self.index.size_of(&blob),
+        Ok(if blob.is_of_empty_blob() {
+            Some(0)
+        } else {
+            self.index.size_of(&blob)
         })
     }
 
@@ -84,9 +85,10 @@ impl BlobStore for LocalStore {
         let (small, large): (Vec<_>, Vec<_>) = blobs
             .into_iter()
             .partition(|blob| blob.digest().size <= SMALL_BLOB_BYTES);
-        let appended = match small.is_empty() {
-            true => Ok(()),
-            false => self.small_writer.append(small, source).await,
+        let appended = if small.is_empty() {
+            Ok(())
+        } else {
+            self.small_writer.append(small, source).await
         };
         let mut large = large.into_iter();
         let (mut results, mut renewed) = (Vec::with_capacity(digests.len()), Vec::new());
@@ -127,9 +129,10 @@ impl LocalStore {
 
     /// Renews the lease of a blob that is uploaded again, if it is stored.
     fn renew(&self, digest: &Digest, source: Source) -> Touch {
-        match digest.is_empty_blob() {
-            true => Touch::Present,
-            false => self.index.renew(digest, source, self.clock.now()),
+        if digest.is_empty_blob() {
+            Touch::Present
+        } else {
+            self.index.renew(digest, source, self.clock.now())
         }
     }
 
@@ -145,9 +148,10 @@ impl LocalStore {
                 .await?;
         }
         self.admission.admit_blobs(1, source).await?;
-        let upload = match digest.size <= SMALL_BLOB_BYTES {
-            true => self.small_writer.begin(digest, source).await?,
-            false => self.large_writer.begin(digest, source).await?,
+        let upload = if digest.size <= SMALL_BLOB_BYTES {
+            self.small_writer.begin(digest, source).await?
+        } else {
+            self.large_writer.begin(digest, source).await?
         };
         Ok(Put::Upload(upload))
     }

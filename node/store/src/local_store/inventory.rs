@@ -69,9 +69,10 @@ impl Inventory for LocalStore {
         let (blobs, _) = self.index.counts().totals();
         let visited = blobs / SHARDS as u64 * u64::from(wanted.shards.count_ones());
         let (index, now) = (self.index.clone(), self.clock.now());
-        let mut blobs = match visited <= MAX_INLINE_LISTING {
-            true => list(&index, now, &wanted),
-            false => blocking(move || list(&index, now, &wanted)).await?,
+        let mut blobs = if visited <= MAX_INLINE_LISTING {
+            list(&index, now, &wanted)
+        } else {
+            blocking(move || list(&index, now, &wanted)).await?
         };
         self.uptime.hide_ended_leases(&mut blobs, now);
         Ok(blobs)
@@ -83,9 +84,10 @@ impl Inventory for LocalStore {
 
     async fn follow_cluster_uptime(&self, seconds: u32) -> Result<(), Error> {
         let uptime = self.uptime.clone();
-        match uptime.is_behind(seconds) {
-            true => blocking(move || uptime.catch_up(seconds)).await,
-            false => Ok(()),
+        if uptime.is_behind(seconds) {
+            blocking(move || uptime.catch_up(seconds)).await
+        } else {
+            Ok(())
         }
     }
 
@@ -100,17 +102,19 @@ impl Inventory for LocalStore {
 
     async fn idle(&self, digests: &[Digest]) -> Result<Vec<Option<u32>>, Error> {
         let now = self.clock.now();
-        let idle = |digest: &Digest| match digest.is_empty_blob() {
-            true => Some(0),
-            false => {
+        let idle = |digest: &Digest| {
+            if digest.is_empty_blob() {
+                Some(0)
+            } else {
                 let lease_state = self.index.lease_state(digest);
                 lease_state.map(|held| now.saturating_sub(held.last_use()))
             }
         };
         let idle = digests.iter().map(idle).collect();
-        match self.volume.is_closed() {
-            true => Err(closed()),
-            false => Ok(idle),
+        if self.volume.is_closed() {
+            Err(closed())
+        } else {
+            Ok(idle)
         }
     }
 
@@ -312,12 +316,13 @@ impl ReplicaRemover {
                     unchanged = lease_state.is_unchanged_since(blob, now);
                     unchanged
                 });
-            match is_removed {
-                true => return Some(location.segment),
-                false if !unchanged => return None,
-                // The blob was moved to another segment, so look it up again.
-                false => {}
+            if is_removed {
+                return Some(location.segment);
             }
+            if !unchanged {
+                return None;
+            }
+            // The blob was moved to another segment, so look it up again.
         }
         None
     }

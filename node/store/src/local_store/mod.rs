@@ -180,11 +180,11 @@ impl LocalStore {
         let position = Location::at(self.segments.next(), 0);
         // No file that the checkpoint lists may be removed after it.
         self.names.wait_for_changes();
-        let written = match self.uptime.needs_checkpoint() {
-            true => self
-                .uptime
-                .with_checkpoint(|| self.checkpointer.write(position)),
-            false => self.checkpointer.write_at_shutdown(position),
+        let written = if self.uptime.needs_checkpoint() {
+            self.uptime
+                .with_checkpoint(|| self.checkpointer.write(position))
+        } else {
+            self.checkpointer.write_at_shutdown(position)
         };
         match written {
             Ok(number) => {

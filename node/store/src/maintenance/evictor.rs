@@ -68,9 +68,10 @@ impl Evictor {
         }
         let want = used.saturating_sub(max_used.min(volume.high_water()));
         // If blobs were used at the last moment and therefore survived, the writer tries again.
-        match self.evict(need, want)? >= need || self.volume.used() <= max_used {
-            true => Ok(()),
-            false => Err(self.admission.no_space(bytes)),
+        if self.evict(need, want)? >= need || self.volume.used() <= max_used {
+            Ok(())
+        } else {
+            Err(self.admission.no_space(bytes))
         }
     }
 
@@ -121,9 +122,10 @@ impl Evictor {
         let volume = &self.volume;
         let max_used = volume.high_water().saturating_sub(bytes);
         let want = volume.used().saturating_sub(max_used);
-        match self.eviction.evict_over_shares(want)? || volume.used() <= max_used {
-            true => Ok(()),
-            false => Err(match self.admission.explain_unknown_leases() {
+        if self.eviction.evict_over_shares(want)? || volume.used() <= max_used {
+            Ok(())
+        } else {
+            Err(match self.admission.explain_unknown_leases() {
                 Some(reason) => self.eviction.shares.reject_because(
                     bytes,
                     &format!(
@@ -131,7 +133,7 @@ impl Evictor {
                     ),
                 ),
                 None => self.eviction.shares.reject(bytes, "this node is full"),
-            }),
+            })
         }
     }
 
@@ -200,9 +202,10 @@ impl Evictor {
             evicted => evicted?,
         };
         let until = self.clock.now().saturating_add(REJECTION_SECONDS);
-        (self.evictable, self.until) = match evicted.evictable < need {
-            true => (evicted.evictable, until),
-            false => (u64::MAX, 0),
+        (self.evictable, self.until) = if evicted.evictable < need {
+            (evicted.evictable, until)
+        } else {
+            (u64::MAX, 0)
         };
         if evicted.freed > 0 {
             tracing::debug!(bytes = evicted.freed, "evicted blobs");

@@ -146,9 +146,10 @@ impl Maintenance {
             .leases
             .checkpoint_due(self.clock.now(), LEASE_BYTES.max(len / 4))
             || self.checkpointer.is_due_for_damage();
-        let segments = match is_urgent {
-            true => 0,
-            false => CHECKPOINT_SEGMENTS.max(len * CHECKPOINT_SHARE / self.segment_bytes),
+        let segments = if is_urgent {
+            0
+        } else {
+            CHECKPOINT_SEGMENTS.max(len * CHECKPOINT_SHARE / self.segment_bytes)
         };
         self.requests.take_segments_begun(segments)
     }

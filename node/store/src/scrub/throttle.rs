@@ -29,9 +29,10 @@ pub(super) struct Step {
 /// Returns how long to pause after a step. `interval` is the time that the pass is spread over, or
 /// `None` for a pass on demand.
 pub(super) fn pause(step: Step, interval: Option<Duration>) -> Duration {
-    let min_pause = match step.is_alone {
-        true => Duration::ZERO,
-        false => CYCLE.pause(step.took),
+    let min_pause = if step.is_alone {
+        Duration::ZERO
+    } else {
+        CYCLE.pause(step.took)
     };
     let Some(interval) = interval else {
         return min_pause;

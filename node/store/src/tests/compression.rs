@@ -334,9 +334,10 @@ mod slow {
             store.enable_compression();
             let all = fill(plain).await;
             assert_eq!(store.report().blobs, all);
-            match compression {
-                true => assert!(all > 2 * plain, "{all} after {plain}"),
-                false => assert_eq!(all, plain),
+            if compression {
+                assert!(all > 2 * plain, "{all} after {plain}")
+            } else {
+                assert_eq!(all, plain)
             }
         }
     }

@@ -398,9 +398,10 @@ mod long {
                 nth += 1;
                 let disk = SimDisk::new();
                 let store = open(&disk).unwrap();
-                match of_sync {
-                    true => disk.fail_sync(nth),
-                    false => disk.fail_write(nth),
+                if of_sync {
+                    disk.fail_sync(nth)
+                } else {
+                    disk.fail_write(nth)
                 }
                 let (stored, error) = put_some(&store).await;
                 let Some(error) = error else { break };

@@ -21,9 +21,10 @@ async fn one_flipped_bit_gives_no_bytes_of_its_part() {
         let bytes = sample(7, len);
         let digest: Digest = put_bytes(&*store, bytes.clone()).await.unwrap();
         let is_small = digest.size <= SMALL_BLOB_BYTES;
-        let (path, offset) = match is_small {
-            true => (segments::path(1), 1_000),
-            false => (files::path(&digest), 1_000),
+        let (path, offset) = if is_small {
+            (segments::path(1), 1_000)
+        } else {
+            (files::path(&digest), 1_000)
         };
         disk.flip_bits(&path, offset, 1).unwrap();
         let length = 5_000;

@@ -37,17 +37,18 @@ async fn a_directory_that_vanished_is_never_created_again() {
         fs::rename(&root, &moved).unwrap();
         // Recreate the directory, like the mount point of an unmounted volume.
         fs::create_dir(&root).unwrap();
-        let error = match large {
-            true => put_bytes(&*store, sample(3, 2 << 20)).await.unwrap_err(),
+        let error = if large {
+            put_bytes(&*store, sample(3, 2 << 20)).await.unwrap_err()
+        } else {
             // The active segment is open and still on the right volume, but the next one would not
             // be.
-            false => loop {
+            loop {
                 let seed = 100 + store.report().blobs;
                 match put_bytes(&*store, sample(seed, 9_000)).await {
                     Ok(_) => assert!(store.report().blobs < 20),
                     Err(error) => break error,
                 }
-            },
+            }
         };
         check_fenced(error, "was its volume unmounted?");
         assert!(store.report().volume.why.contains("unmounted"));

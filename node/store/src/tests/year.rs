@@ -210,9 +210,10 @@ impl Year {
 
     /// Returns the digests under which the stores hold a blob.
     fn parts(&self, blob: Digest) -> Vec<Digest> {
-        match blob.size > MAX_CHUNK_BYTES {
-            true => self.images[&blob].parts().collect(),
-            false => vec![blob],
+        if blob.size > MAX_CHUNK_BYTES {
+            self.images[&blob].parts().collect()
+        } else {
+            vec![blob]
         }
     }
 

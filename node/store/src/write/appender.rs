@@ -134,9 +134,12 @@ impl Appender {
                     response,
                 } => {
                     let sealed = self.seal().and_then(|()| self.volume.check_writable());
-                    let _ = response.send(sealed.and_then(|()| match takes_number {
-                        true => self.take_number(),
-                        false => Ok(self.segments.next()),
+                    let _ = response.send(sealed.and_then(|()| {
+                        if takes_number {
+                            self.take_number()
+                        } else {
+                            Ok(self.segments.next())
+                        }
                     }));
                 }
                 Job::Put { .. } => {}

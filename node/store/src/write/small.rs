@@ -119,9 +119,10 @@ impl SmallWriter {
         for (blob, source) in blobs {
             let blob: VerifiedPieces = blob.into();
             let digest = blob.digest();
-            let here = match digest.is_empty_blob() {
-                true => Touch::Present,
-                false => self.index.renew(&digest, source, now),
+            let here = if digest.is_empty_blob() {
+                Touch::Present
+            } else {
+                self.index.renew(&digest, source, now)
             };
             if here.is_present() {
                 renewed.extend(here.renewal());

@@ -71,12 +71,11 @@ impl Browser {
             {
                 let name = &*key.instance;
                 let entry = entry(name).filter(|_| viewer.may_see(name));
-                next = match entry.as_deref() == Some(name) {
-                    true => Some(format!("{name}\0")),
-                    false => {
-                        let later = (Bound::Excluded(name), Bound::Unbounded);
-                        boundaries.range::<str, _>(later).next().cloned()
-                    }
+                next = if entry.as_deref() == Some(name) {
+                    Some(format!("{name}\0"))
+                } else {
+                    let later = (Bound::Excluded(name), Bound::Unbounded);
+                    boundaries.range::<str, _>(later).next().cloned()
                 };
                 entries.extend(entry);
             }

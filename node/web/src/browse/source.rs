@@ -17,9 +17,10 @@ impl Instance {
     /// blob is reported as missing.
     fn resolve(&self, blob: Digest) -> Result<Digest, Error> {
         // A node that lags behind may still have a purged blob.
-        match self.browser.state().blob_purges.contains(&blob.hash) {
-            true => Err(Error::Missing(blob)),
-            false => Ok(blob.within(self.space.hashed_by(blob.space.function))),
+        if self.browser.state().blob_purges.contains(&blob.hash) {
+            Err(Error::Missing(blob))
+        } else {
+            Ok(blob.within(self.space.hashed_by(blob.space.function)))
         }
     }
 

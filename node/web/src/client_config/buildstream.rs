@@ -90,13 +90,14 @@ pub(super) fn config(client: &Client) -> String {
     // Where anyone may push too, only the network protects the cache, so it has no public.
     let is_public = matches!(client.anonymous, Some(Permission::Pull | Permission::Store));
     let pushes_sources = client.executor.is_some() && !is_public;
-    let (artifacts, sources) = match client.pushes() {
+    let (artifacts, sources) = if client.pushes() {
         // BuildStream probes only the server that stores the refs.
-        true => (
+        (
             entries(PUSH) + PULL_ONLY + &entry(&servers[0], ""),
             entries(if pushes_sources { PUSH } else { PUSH_SOURCES }),
-        ),
-        false => (entries(""), entries("")),
+        )
+    } else {
+        (entries(""), entries(""))
     };
     let mut out = String::new();
     if let [index, storage] = &servers[..] {
@@ -252,8 +253,9 @@ fn auth(client: &Client) -> String {
         // BuildStream otherwise reads the file once, and CI tokens expire within minutes.
         keys += "      access-token-reload-interval: 1  # minute\n";
     }
-    match keys.is_empty() {
-        true => keys,
-        false => format!("    auth:\n{keys}"),
+    if keys.is_empty() {
+        keys
+    } else {
+        format!("    auth:\n{keys}")
     }
 }

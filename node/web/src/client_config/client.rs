@@ -149,8 +149,9 @@ pub(crate) fn quoted(text: &str) -> String {
 /// Returns a path as a YAML string, quoted only if it contains special characters.
 pub(crate) fn yaml_path(path: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./~".contains(c);
-    match path.chars().all(is_plain) {
-        true => path.to_owned(),
-        false => quoted(path),
+    if path.chars().all(is_plain) {
+        path.to_owned()
+    } else {
+        quoted(path)
     }
 }

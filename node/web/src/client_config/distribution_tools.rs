@@ -154,9 +154,10 @@ fn upload_sstate(client: &Client, space: &str) -> String {
         // rclone runs the command if the variable is empty, and whenever a token is rejected. It
         // splits the command at spaces, and only recent versions know quotes.
         let file = client.shell_file(TOKEN);
-        let cat = match client.dir.contains(' ') {
-            true => format!("'cat \"'{file}'\"'"),
-            false => format!("'cat '{file}"),
+        let cat = if client.dir.contains(' ') {
+            format!("'cat \"'{file}'\"'")
+        } else {
+            format!("'cat '{file}")
         };
         command = format!(
             "RCLONE_WEBDAV_BEARER_TOKEN=\"${{WEIR_TOKEN:-}}\" {command} --webdav-bearer-token-command {cat}"

@@ -128,9 +128,10 @@ pub(super) fn recc(client: &Client) -> String {
         shell_word(&client.url),
         shell_word(&client.instance)
     );
-    out += match client.pushes() {
-        true => "export RECC_CACHE_UPLOAD_LOCAL_BUILD=1\n",
-        false => "unset RECC_CACHE_UPLOAD_LOCAL_BUILD\n",
+    out += if client.pushes() {
+        "export RECC_CACHE_UPLOAD_LOCAL_BUILD=1\n"
+    } else {
+        "unset RECC_CACHE_UPLOAD_LOCAL_BUILD\n"
     };
     if client.private_ca {
         // Older versions of recc have only gRPC's variable, which other programs read too.

@@ -62,9 +62,10 @@ pub(super) fn ccache(client: &Client, space: &str) -> String {
 }
 
 pub(super) fn sccache(client: &Client, space: &str) -> String {
-    let mode = match client.pushes() {
-        true => "READ_WRITE",
-        false => "READ_ONLY",
+    let mode = if client.pushes() {
+        "READ_WRITE"
+    } else {
+        "READ_ONLY"
     };
     let mut out = format!(
         "export SCCACHE_WEBDAV_ENDPOINT={}\n\

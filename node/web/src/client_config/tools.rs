@@ -159,9 +159,10 @@ impl Tool {
             Role::Push => Permission::Push,
         };
         let sends_token = client.has_tls() || !self.reads_token_file();
-        match client.anonymous < Some(needed) && sends_token {
-            true => Auth::Token,
-            false => Auth::None,
+        if client.anonymous < Some(needed) && sends_token {
+            Auth::Token
+        } else {
+            Auth::None
         }
     }
 

@@ -37,9 +37,10 @@ struct Download {
 }
 
 pub(super) async fn start(visit: &Visit<'_>, instance: Instance) -> Result<Response, Failure> {
-    let download = match visit.query.log.is_empty() {
-        true => of_tree(visit, &instance).await?,
-        false => of_log(visit, &instance).await?,
+    let download = if visit.query.log.is_empty() {
+        of_tree(visit, &instance).await?
+    } else {
+        of_log(visit, &instance).await?
     };
     let permit = Arc::new(visit.memory().reserve_or_fail(download.memory_bytes)?);
     let content = download.content;
@@ -98,12 +99,13 @@ async fn of_blob(source: &dyn Source, blob: Digest, name: String) -> Result<Down
 /// abbreviated.
 fn stem(visit: &Visit<'_>) -> String {
     let query = &visit.query;
-    let (name, key) = match query.action.is_empty() {
-        true => (
+    let (name, key) = if query.action.is_empty() {
+        (
             query.name.split('/').nth(1).unwrap_or_default(),
             key_of(&query.name),
-        ),
-        false => ("action", &*query.action),
+        )
+    } else {
+        ("action", &*query.action)
     };
     format!("{name}-{}", key.get(..8).unwrap_or(key))
 }

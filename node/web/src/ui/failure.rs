@@ -47,9 +47,10 @@ impl Failure {
 
     pub(super) fn render(self, visit: &Visit<'_>) -> Response {
         let is_denied = self.status == StatusCode::FORBIDDEN;
-        let title = match is_denied {
-            true => "Log in",
-            false => self.status.canonical_reason().unwrap_or("Error"),
+        let title = if is_denied {
+            "Log in"
+        } else {
+            self.status.canonical_reason().unwrap_or("Error")
         };
         let content = html! {
             h1 { (title) }

@@ -76,9 +76,10 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     };
     let entries = directories_first(read_directory(&*tree.source, directory).await?);
     let (shown, pager) = widgets::paged(visit, &entries);
-    let (owner, key, root) = match query.action.is_empty() {
-        true => ("artifact", widgets::key_of(&query.name), query.part.name()),
-        false => ("action", &*query.action, "outputs"),
+    let (owner, key, root) = if query.action.is_empty() {
+        ("artifact", widgets::key_of(&query.name), query.part.name())
+    } else {
+        ("action", &*query.action, "outputs")
     };
     let ends = path.match_indices('/').map(|(end, _)| end);
     let content = html! {

@@ -107,9 +107,10 @@ impl Frame<'_> {
         let is_operator = self.viewer.is_operator();
         let is_admin_port = self.viewer.port == Port::Admin;
         // On a client port the dashboard is beside the other pages, where the login cookie applies.
-        let (overview, search) = match is_admin_port {
-            true => (dashboard, format!("{dashboard}search")),
-            false => ("dashboard", "search".into()),
+        let (overview, search) = if is_admin_port {
+            (dashboard, format!("{dashboard}search"))
+        } else {
+            ("dashboard", "search".into())
         };
         let current = |page| (self.page == Some(page)).then_some("page");
         html! {

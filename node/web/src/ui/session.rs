@@ -188,8 +188,9 @@ fn check_origin(head: &Parts) -> Result<(), Failure> {
             })
         }
     };
-    match is_own {
-        true => Ok(()),
-        false => Err(Failure::invalid("this form was sent from another site")),
+    if is_own {
+        Ok(())
+    } else {
+        Err(Failure::invalid("this form was sent from another site"))
     }
 }

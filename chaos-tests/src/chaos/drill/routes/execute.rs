@@ -122,9 +122,10 @@ fn run_events(trial: &Trial, plan: &Plan, mut record: impl FnMut(Outcome)) -> Re
         drill.prepare(event, &mut builder)?;
         trial.step(format!("{} {} {event}", plan.route, plan.client));
         let probe = Probe::start(drill.cluster)?;
-        let (builds, fault) = match event.is_planned() {
-            true => (drill.build_during_work(event, &mut builder)?, None),
-            false => drill.build_during_fault(event, &mut builder)?,
+        let (builds, fault) = if event.is_planned() {
+            (drill.build_during_work(event, &mut builder)?, None)
+        } else {
+            drill.build_during_fault(event, &mut builder)?
         };
         let requests = probe.stop()?;
         let delays = builds.iter().filter_map(|build| baseline.delay(build));
@@ -235,9 +236,10 @@ impl Drill<'_> {
             let builds = scope.spawn(move || {
                 let mut builds = Vec::new();
                 while !is_done.load(Ordering::Relaxed) || builds.len() < 2 {
-                    let direction = match builds.len() % 2 == 1 && builder.transfers.is_pushed() {
-                        true => Direction::Pull,
-                        false => Direction::Push,
+                    let direction = if builds.len() % 2 == 1 && builder.transfers.is_pushed() {
+                        Direction::Pull
+                    } else {
+                        Direction::Push
                     };
                     builds.push(builder.build(direction, |_| _ = began.send(())));
                 }

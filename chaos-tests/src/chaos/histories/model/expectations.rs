@@ -193,9 +193,10 @@ impl Model {
 
     fn unchanged(&self, release: Release, key: Key) -> Allowed {
         let held = self.cluster.held(release, key);
-        match key == Key::Strong && self.must_stay(release) {
-            true => vec![held],
-            false => vec![held, None],
+        if key == Key::Strong && self.must_stay(release) {
+            vec![held]
+        } else {
+            vec![held, None]
         }
     }
 

@@ -91,9 +91,10 @@ impl Operator {
         }
         self.ensure_in_no_pack(file).map_err(|error| {
             let status = self.fleet.status(self.gateway()).unwrap_or_default();
-            match status["archive"]["purge_pending"] == true {
-                true => error.context(Kind::FalseSuccess),
-                false => error.context(Kind::SecretInBucket),
+            if status["archive"]["purge_pending"] == true {
+                error.context(Kind::FalseSuccess)
+            } else {
+                error.context(Kind::SecretInBucket)
             }
         })
     }

@@ -116,9 +116,10 @@ impl Operator {
             ..Options::default()
         };
         let fleet = Fleet::on_loopback(trial, options)?;
-        let (proxy, bucket) = match history.steps.iter().any(|it| matches!(it, Step::Hold(_))) {
-            true => bucket.behind_proxy().map(|(proxy, it)| (Some(proxy), it))?,
-            false => (None, bucket),
+        let (proxy, bucket) = if history.steps.iter().any(|it| matches!(it, Step::Hold(_))) {
+            bucket.behind_proxy().map(|(proxy, it)| (Some(proxy), it))?
+        } else {
+            (None, bucket)
         };
         Ok(Operator {
             members: fleet.members(),
@@ -244,9 +245,10 @@ impl Operator {
         let args = [args, &["--node", &self.fleet.node(gateway).admin]].concat();
         let response = self.run_on(gateway, &args)?;
         // Only the operator writes to the bucket. Earlier releases do not have this option.
-        match response.text.contains("or add --unverified") {
-            true => self.run_on(gateway, &[&args[..], &["--unverified"]].concat()),
-            false => Ok(response),
+        if response.text.contains("or add --unverified") {
+            self.run_on(gateway, &[&args[..], &["--unverified"]].concat())
+        } else {
+            Ok(response)
         }
     }
 

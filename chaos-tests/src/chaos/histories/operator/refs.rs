@@ -63,9 +63,10 @@ impl Operator {
     fn try_pin(&self, release: Release, must_succeed: bool) -> Result<Outcome> {
         let (uris, name) = (release.uri() + "*", release.to_string());
         let args = ["ref", "pin", &uris, "--name", &name];
-        match must_succeed {
-            true => self.run_until_success(&args).map(|()| Outcome::default()),
-            false => Ok(Outcome::failed_if(!self.run(&args)?.is_success())),
+        if must_succeed {
+            self.run_until_success(&args).map(|()| Outcome::default())
+        } else {
+            Ok(Outcome::failed_if(!self.run(&args)?.is_success()))
         }
     }
 

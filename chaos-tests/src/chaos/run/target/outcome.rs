@@ -183,9 +183,12 @@ impl Period {
     }
 
     pub(super) fn cells(&self) -> [String; 6] {
-        let outage = |ms| match self.outage_unfinished {
-            true => format!(">= {}", seconds(ms)),
-            false => seconds(ms),
+        let outage = |ms| {
+            if self.outage_unfinished {
+                format!(">= {}", seconds(ms))
+            } else {
+                seconds(ms)
+            }
         };
         let recovery = self.healed_ms.zip(self.healthy_ms);
         [

@@ -111,9 +111,10 @@ impl Rules {
             Access::Sync => &self.slow.sync_ms,
             Access::Read | Access::Write => &self.slow.access_ms,
         };
-        let drawn = match range.is_empty() {
-            true => 0,
-            false => self.rng.random_range(range.clone()),
+        let drawn = if range.is_empty() {
+            0
+        } else {
+            self.rng.random_range(range.clone())
         };
         Duration::from_millis(drawn)
     }

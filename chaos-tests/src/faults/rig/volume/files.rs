@@ -64,9 +64,10 @@ impl Volume {
         self.ensure_mounted()?;
         for name in [".ballast", ".inodes"] {
             let path = self.outside().join(name);
-            let removed = match path.is_dir() {
-                true => fs::remove_dir_all(&path),
-                false => fs::remove_file(&path),
+            let removed = if path.is_dir() {
+                fs::remove_dir_all(&path)
+            } else {
+                fs::remove_file(&path)
             };
             match removed {
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),

@@ -53,10 +53,13 @@ impl Verified {
         let messages = blobs.iter().flatten();
         let messages = messages.map(|(digest, bytes)| (&bytes[..], digest.space));
         let mut actual = Digest::of_all(&Vec::from_iter(messages)).into_iter();
-        let mut check = |(digest, bytes)| match actual.next() == Some(digest) {
-            true => Ok(Self::proven(digest, bytes)),
-            // Check the blob again to get a detailed mismatch error.
-            false => Self::check(digest, bytes),
+        let mut check = |(digest, bytes)| {
+            if actual.next() == Some(digest) {
+                Ok(Self::proven(digest, bytes))
+            } else {
+                // Check the blob again to get a detailed mismatch error.
+                Self::check(digest, bytes)
+            }
         };
         blobs.into_iter().map(|blob| check(blob?)).collect()
     }

@@ -258,9 +258,10 @@ impl State {
     }
 
     fn need_writable(&self) -> io::Result<()> {
-        match self.read_only {
-            true => Err(Errno::ROFS.into()),
-            false => Ok(()),
+        if self.read_only {
+            Err(Errno::ROFS.into())
+        } else {
+            Ok(())
         }
     }
 
@@ -270,9 +271,10 @@ impl State {
     }
 
     fn need_dir(&self, dir: &Path) -> io::Result<()> {
-        match self.now.has_dir(dir) {
-            true => Ok(()),
-            false => Err(io::ErrorKind::NotFound.into()),
+        if self.now.has_dir(dir) {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::NotFound.into())
         }
     }
 
@@ -287,9 +289,10 @@ impl State {
 
     fn need_space(&self, file: Inode, len: u64) -> io::Result<()> {
         let more = len.saturating_sub(self.file_len(file));
-        match more <= self.free() {
-            true => Ok(()),
-            false => Err(io::ErrorKind::StorageFull.into()),
+        if more <= self.free() {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::StorageFull.into())
         }
     }
 
@@ -310,9 +313,10 @@ impl State {
     fn write(&mut self, file: Inode, offset: u64, mut data: Vec<u8>) -> io::Result<()> {
         self.need_writable()?;
         self.need_space(file, offset + data.len() as u64)?;
-        let fault = match self.full {
-            true => Err(io::ErrorKind::StorageFull.into()),
-            false => count_down(&mut self.write_fails_in),
+        let fault = if self.full {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            count_down(&mut self.write_fails_in)
         };
         if fault.is_err() {
             data.truncate(data.len() / 2);

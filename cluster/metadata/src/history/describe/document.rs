@@ -64,9 +64,12 @@ pub(super) fn difference(old: &[Line], new: &[Line]) -> [String; 2] {
 
     let removed = Vec::from_iter(removed.iter().map(|it| &*it.shown));
     let before: HashSet<_> = removed.iter().copied().collect();
-    let added = added.iter().map(|it| match before.contains(&*it.shown) {
-        true => format!("{}{HIDDEN_CHANGE}", it.shown),
-        false => it.shown.clone(),
+    let added = added.iter().map(|it| {
+        if before.contains(&*it.shown) {
+            format!("{}{HIDDEN_CHANGE}", it.shown)
+        } else {
+            it.shown.clone()
+        }
     });
     [removed.join("\n"), Vec::from_iter(added).join("\n")]
 }

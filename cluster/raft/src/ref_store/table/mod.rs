@@ -64,9 +64,10 @@ impl Table {
             head: Handle::decode(&footer[HANDLE_BYTES..])?,
             levels: footer[2 * HANDLE_BYTES],
         };
-        match table.footer() == footer {
-            true => Ok(table),
-            false => Err(damaged("its footer is not valid")),
+        if table.footer() == footer {
+            Ok(table)
+        } else {
+            Err(damaged("its footer is not valid"))
         }
     }
 
@@ -91,9 +92,10 @@ impl Table {
 
     fn read(&self, Handle { offset, len, crc }: Handle) -> io::Result<Vec<u8>> {
         let bytes = read_exact_at(&*self.file, len as usize, offset)?;
-        match crc32c::crc32c(&bytes) == crc {
-            true => Ok(bytes),
-            false => Err(damaged(&format!("wrong checksum at offset {offset}"))),
+        if crc32c::crc32c(&bytes) == crc {
+            Ok(bytes)
+        } else {
+            Err(damaged(&format!("wrong checksum at offset {offset}")))
         }
     }
 

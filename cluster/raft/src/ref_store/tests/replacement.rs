@@ -89,9 +89,10 @@ fn write(rows: &dyn RowStore, history: &mut Vec<Content>, random: &mut SmallRng)
 fn copy_files(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        match entry.file_type().unwrap().is_dir() {
-            true => copy_files(&entry.path(), &to.join(entry.file_name())),
-            false => drop(fs::copy(entry.path(), to.join(entry.file_name())).unwrap()),
+        if entry.file_type().unwrap().is_dir() {
+            copy_files(&entry.path(), &to.join(entry.file_name()))
+        } else {
+            fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
         }
     }
 }
@@ -313,9 +314,10 @@ fn an_earlier_release_finds_no_position_that_it_can_decode() {
 
 /// Returns the number of bytes in all files below `dir`, without the zeros at their ends.
 fn used_bytes(dir: &Path) -> usize {
-    let used = |entry: fs::DirEntry| match entry.file_type().unwrap().is_dir() {
-        true => used_bytes(&entry.path()),
-        false => {
+    let used = |entry: fs::DirEntry| {
+        if entry.file_type().unwrap().is_dir() {
+            used_bytes(&entry.path())
+        } else {
             let bytes = fs::read(entry.path()).unwrap();
             bytes.iter().rposition(|it| *it != 0).map_or(0, |at| at + 1)
         }

@@ -61,9 +61,10 @@ impl Search<'_> {
         let store = gateway.store(node, self.view.epoch());
         let call = async move {
             let call = gateway.call_node(node, store.find_missing(&digests, lease));
-            match node == gateway.me {
-                true => (number, call.await),
-                false => (number, gateway.spares.timed(node, call).await),
+            if node == gateway.me {
+                (number, call.await)
+            } else {
+                (number, gateway.spares.timed(node, call).await)
             }
         };
         self.calls.push(call.in_current_span());

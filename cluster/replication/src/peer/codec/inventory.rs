@@ -28,12 +28,13 @@ pub fn pack_held(blobs: &[Held]) -> Option<proto::Held> {
         out.extend_from_slice(&blob.idle_seconds.to_be_bytes());
         out.extend_from_slice(&blob.lease_seconds.to_be_bytes());
     }
-    let passes = match blobs.iter().any(|blob| blob.pass > 0) {
-        true => blobs
+    let passes = if blobs.iter().any(|blob| blob.pass > 0) {
+        blobs
             .iter()
             .flat_map(|blob| blob.pass.to_be_bytes())
-            .collect(),
-        false => Bytes::new(),
+            .collect()
+    } else {
+        Bytes::new()
     };
     Some(proto::Held {
         blobs: out.into(),

@@ -71,9 +71,10 @@ impl Fence {
     /// Rejects the request if its epoch is older than the node's.
     fn check_epoch(&self) -> Result<(), Error> {
         let (theirs, ours) = (self.epoch, self.view.borrow().epoch());
-        match theirs < ours {
-            true => Err(Error::StaleEpoch { theirs, ours }),
-            false => Ok(()),
+        if theirs < ours {
+            Err(Error::StaleEpoch { theirs, ours })
+        } else {
+            Ok(())
         }
     }
 
@@ -302,10 +303,14 @@ impl<S: Inventory + ?Sized> EpochFenced<S> {
         self.fence.reach().await?;
         self.fence.check_epoch()?;
         let here = self.store.hold(offered).await;
-        let verdict = |(blob, here)| match here {
-            true => OfferVerdict::Holds,
-            false if self.store.declines(blob) => OfferVerdict::Declines,
-            false => OfferVerdict::Wants,
+        let verdict = |(blob, here)| {
+            if here {
+                OfferVerdict::Holds
+            } else if self.store.declines(blob) {
+                OfferVerdict::Declines
+            } else {
+                OfferVerdict::Wants
+            }
         };
         Ok(offered.iter().zip(here).map(verdict).collect())
     }

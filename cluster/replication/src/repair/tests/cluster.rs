@@ -197,9 +197,10 @@ impl Cluster {
     /// Withholds state changes from a node, or delivers them again.
     pub(super) fn set_deaf(&self, number: u64, deaf: bool) {
         let mut all = self.screen.deaf.lock().unwrap();
-        match deaf {
-            true => all.insert(id(number)),
-            false => all.remove(&id(number)),
+        if deaf {
+            all.insert(id(number))
+        } else {
+            all.remove(&id(number))
         };
         drop(all);
         self.screen.show(&self.state());

@@ -130,10 +130,14 @@ impl Model {
             .iter()
             .filter(|d| slots.contains(&d.slot()));
         let mut copies = SurplusCopies::new(view, blobs.copied().map(held).collect());
-        let verdict = |owner: NodeId, digest: Digest| match self.content[&owner].contains(&digest) {
-            true => OfferVerdict::Holds,
-            false if self.declined.contains(&(owner, digest)) => OfferVerdict::Declines,
-            false => OfferVerdict::Wants,
+        let verdict = |owner: NodeId, digest: Digest| {
+            if self.content[&owner].contains(&digest) {
+                OfferVerdict::Holds
+            } else if self.declined.contains(&(owner, digest)) {
+                OfferVerdict::Declines
+            } else {
+                OfferVerdict::Wants
+            }
         };
         for (owner, places) in copies.offers(view) {
             let digests = places.iter().map(|place| copies.blobs()[*place].digest);
@@ -232,12 +236,13 @@ fn run(seed: u64, state: &Arc<ClusterState>, view: &View) {
         for (node, blobs) in &model.content {
             let owns = view.owns(*node, *digest);
             let may_lack = model.declined.contains(&(*node, *digest));
-            match blobs.contains(digest) {
-                true => assert!(owns, "seed {seed}: {digest} left on {node:?}"),
-                false => assert!(
+            if blobs.contains(digest) {
+                assert!(owns, "seed {seed}: {digest} left on {node:?}")
+            } else {
+                assert!(
                     !owns || may_lack,
                     "seed {seed}: {digest} lacking on {node:?}"
-                ),
+                )
             }
         }
     }

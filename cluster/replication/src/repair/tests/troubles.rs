@@ -179,9 +179,10 @@ mod slow {
                 report.trouble.contains("node n4 does not list"),
                 "{report:?}"
             );
-            match removed {
-                true => cluster.remove(4, true).await,
-                false => cluster.revive(4),
+            if removed {
+                cluster.remove(4, true).await
+            } else {
+                cluster.revive(4)
             }
             cluster.settle().await;
         }

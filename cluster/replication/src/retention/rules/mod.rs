@@ -212,9 +212,12 @@ impl Rules {
             .rules
             .iter()
             .filter(|rule| rule.accepts(RefFlags::empty()) && rule.fits(key, name, u64::MAX));
-        let protections = rules.map(|rule| match rule.immutable {
-            true => Protection::Immutable,
-            false => Protection::Retained,
+        let protections = rules.map(|rule| {
+            if rule.immutable {
+                Protection::Immutable
+            } else {
+                Protection::Retained
+            }
         });
         protections
             .max()

@@ -188,9 +188,10 @@ impl Survey {
             *self.rule_refs.entry(rule).or_default() += 1;
         }
         let has_space = self.instances.len() + 1 < MAX_USAGE_ROWS;
-        let name = match has_space || self.instances.contains_key(instance) {
-            true => instance,
-            false => OTHERS,
+        let name = if has_space || self.instances.contains_key(instance) {
+            instance
+        } else {
+            OTHERS
         };
         let entry = self.instances.entry(name.to_owned());
         let instances = 1 << entry.index();
@@ -205,10 +206,10 @@ impl Survey {
                 since: if is_retained { pushed_at } else { u64::MAX },
                 until: if is_retained { kept.until } else { 0 },
             };
-            match digest.size <= SMALL_BLOB_BYTES {
-                _ if !is_remembered => {}
-                true => self.archived.small.add(digest, counted),
-                false => self.archived.large.add(digest, counted),
+            if is_remembered && digest.size <= SMALL_BLOB_BYTES {
+                self.archived.small.add(digest, counted);
+            } else if is_remembered {
+                self.archived.large.add(digest, counted);
             }
             if digest.size <= SMALL_BLOB_BYTES {
                 self.small.add(digest, counted);
@@ -341,9 +342,12 @@ impl Survey {
         let rows = by_rule.into_iter().map(|(rule, refs)| {
             // The "no rule" row only counts blobs that nothing retains, which are the evictable
             // ones.
-            let is_in = |blob: &Counted| match blob.rules == RuleSet::NONE {
-                true => rule == RuleSet::NONE_INDEX,
-                false => rule != RuleSet::NONE_INDEX && blob.rules.has(rule),
+            let is_in = |blob: &Counted| {
+                if blob.rules == RuleSet::NONE {
+                    rule == RuleSet::NONE_INDEX
+                } else {
+                    rule != RuleSet::NONE_INDEX && blob.rules.has(rule)
+                }
             };
             UsageRow {
                 name: rules.name(rule).into(),

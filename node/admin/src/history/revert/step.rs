@@ -149,9 +149,10 @@ impl Step {
                 None => Action::Pins,
             };
         }
-        self.reason = match self.restored_pins.is_empty() {
-            true => reason,
-            false => format!("{reason}; cannot restore {}", self.restored_pins_text()),
+        self.reason = if self.restored_pins.is_empty() {
+            reason
+        } else {
+            format!("{reason}; cannot restore {}", self.restored_pins_text())
         };
         self.restored_pins.clear();
     }
@@ -239,9 +240,10 @@ pub(super) fn commands(steps: &[Step], now: u64) -> Vec<Command> {
             }
         }
         if matches!(step.action, Action::Restore | Action::Remove) {
-            let why = match step.restored_pins.is_empty() {
-                true => REVERTED.to_owned(),
-                false => format!("{REVERTED}, restoring {}", step.restored_pins_text()),
+            let why = if step.restored_pins.is_empty() {
+                REVERTED.to_owned()
+            } else {
+                format!("{REVERTED}, restoring {}", step.restored_pins_text())
             };
             let key = key.clone();
             replacements.entry(why).or_default().push(Replacement {

@@ -56,13 +56,14 @@ impl Members {
                 Err(error) => failures.push(format!("{} ({error:#})", state.members[&id].name)),
             }
         }
-        match failures.is_empty() {
-            true => Ok(usages),
-            false => Err(Status::unavailable(format!(
+        if failures.is_empty() {
+            Ok(usages)
+        } else {
+            Err(Status::unavailable(format!(
                 "every member must participate, and these did not: {}. Start a member that is \
                  down, or remove it with `weir node remove --dead NAME`",
                 names_text(failures)
-            ))),
+            )))
         }
     }
 

@@ -209,9 +209,10 @@ impl Run {
         let state = self.job.cluster.fresh_state().await?;
         let rotation = state.authority.rotation;
         let Some(Rotation { phase, .. }) = rotation.filter(|rotation| rotation.ca == ca) else {
-            return Ok(match state.authority.rotated_to == Some(ca) {
-                true => Attempt::Finished,
-                false => Attempt::Replaced,
+            return Ok(if state.authority.rotated_to == Some(ca) {
+                Attempt::Finished
+            } else {
+                Attempt::Replaced
             });
         };
         let new = new.filter(|_| phase == Phase::Trust);

@@ -113,9 +113,10 @@ impl Refs {
     /// Waits for one of the [`MAX_CONCURRENT_CLIENT_CALLS`] permits unless the actor is an operator. The
     /// permit must not be held while waiting for the client.
     pub(crate) async fn client_permit(&self, actor: &Actor) -> Option<SemaphorePermit<'_>> {
-        match actor.is_operator() {
-            true => None,
-            false => self.client_permits.acquire().await.ok(),
+        if actor.is_operator() {
+            None
+        } else {
+            self.client_permits.acquire().await.ok()
         }
     }
 }

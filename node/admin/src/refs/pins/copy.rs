@@ -120,12 +120,11 @@ impl Copying {
                 break;
             }
         }
-        let warning = match self.missing.iter().all(|it| it.contains('/')) {
-            true => "",
-            false => {
-                "an upstream finds an artifact only by its name: list it as PROJECT/ELEMENT/KEY, \
+        let warning = if self.missing.iter().all(|it| it.contains('/')) {
+            ""
+        } else {
+            "an upstream finds an artifact only by its name: list it as PROJECT/ELEMENT/KEY, \
                  or use bst show --format '%{name} %{full-key}' with --project"
-            }
         };
         Ok(message(&self.progress, warning))
     }

@@ -253,13 +253,14 @@ fn check(new: &NewPin, now: u64) -> Result<(), String> {
              at either end"
         ));
     }
-    match new.pin.holds_at(now) {
-        true => Ok(()),
-        false => Err(format!(
+    if new.pin.holds_at(now) {
+        Ok(())
+    } else {
+        Err(format!(
             "the pin's end {} is in the past: the cluster's time is {}",
             time_text(new.pin.end()),
             time_text(now)
-        )),
+        ))
     }
 }
 

@@ -167,9 +167,10 @@ impl Refs {
         actor: &Actor,
     ) -> (Ref, Option<Vec<Digest>>) {
         let _permit = self.client_permit(actor).await;
-        let closure = match found.value.index_only {
-            true => Some(Vec::new()),
-            false => self.retention.closure(&found).await.ok(),
+        let closure = if found.value.index_only {
+            Some(Vec::new())
+        } else {
+            self.retention.closure(&found).await.ok()
         };
         (found, closure)
     }

@@ -59,9 +59,10 @@ impl Refs {
         let (mut sum, mut has_pins, mut archived) =
             (RestoreRefsResponse::default(), false, Vec::new());
         while let Some(outcome) = outcomes.try_next().await? {
-            match outcome.is_restored {
-                true => sum.restored += 1,
-                false => sum.kept += 1,
+            if outcome.is_restored {
+                sum.restored += 1
+            } else {
+                sum.kept += 1
             }
             sum.lost_pins.extend(outcome.lost_pin);
             archived.extend(outcome.archived_pin);

@@ -161,18 +161,20 @@ impl Sources {
         let claimed = Marker::claim(&bucket, found.as_ref(), config.id, state);
         warnings.extend(claimed.await.map_err(failure)?);
         self.cluster.propose(command).await?;
-        let mut message = match awaits_merge {
-            true => format!(
+        let mut message = if awaits_merge {
+            format!(
                 "the archive at {url} may have later history, and is read-only until that is \
                  merged or ruled out"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "pinned refs, and refs kept by a rule with archive = true, are archived in {url}"
-            ),
+            )
         };
-        let inherit = match foreign.is_some() && !request.discard_later_history {
-            true => Inherit::LaterHistory,
-            false => Inherit::Nothing,
+        let inherit = if foreign.is_some() && !request.discard_later_history {
+            Inherit::LaterHistory
+        } else {
+            Inherit::Nothing
         };
         let key = self
             .archive

@@ -175,9 +175,10 @@ impl CredentialProvider for Provider {
         let keys = keys.map_err(|error| failed(&innermost(&error)))?;
         // The library panics on a value that is not valid in a header.
         let is_valid = |value: &String| value.bytes().all(|byte| byte.is_ascii_graphic());
-        match is_valid(&keys.key_id) && keys.token.iter().all(is_valid) {
-            true => Ok(keys),
-            false => Err(failed(&"its keys have invalid characters")),
+        if is_valid(&keys.key_id) && keys.token.iter().all(is_valid) {
+            Ok(keys)
+        } else {
+            Err(failed(&"its keys have invalid characters"))
         }
     }
 }

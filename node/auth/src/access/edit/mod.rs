@@ -244,9 +244,10 @@ pub fn with_tokens_of(current: &str, rules: &str) -> anyhow::Result<String> {
     tokens.set_trailing("");
     let text = tokens.to_string();
     // An inline array must precede all table headers.
-    let parts = match tokens.get("token").is_some_and(Item::is_array) {
-        true => [text.trim(), rules.trim()],
-        false => [rules.trim(), text.trim()],
+    let parts = if tokens.get("token").is_some_and(Item::is_array) {
+        [text.trim(), rules.trim()]
+    } else {
+        [rules.trim(), text.trim()]
     };
     Ok(format!("{}\n", parts.join("\n\n").trim()))
 }

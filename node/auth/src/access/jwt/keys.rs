@@ -26,14 +26,18 @@ impl ExpectedClaims {
     /// predicate such as "has no public key", to which the caller prepends a subject.
     pub(super) fn keys(&self, json: &str) -> Result<Vec<Key>, String> {
         let set: JwkSet = serde_json::from_str(json.trim_start().trim_start_matches('\u{feff}'))
-            .map_err(|error| match json.contains("\"jwks_uri\"") {
-                true => "is an OpenID configuration; use the URL in its jwks_uri".to_owned(),
-                false => format!("is not a JSON Web Key Set: {error}"),
+            .map_err(|error| {
+                if json.contains("\"jwks_uri\"") {
+                    "is an OpenID configuration; use the URL in its jwks_uri".to_owned()
+                } else {
+                    format!("is not a JSON Web Key Set: {error}")
+                }
             })?;
         let keys: Vec<Key> = set.keys.iter().filter_map(|jwk| self.key(jwk)).collect();
-        match keys.is_empty() {
-            true => Err("has no public key for signatures".into()),
-            false => Ok(keys),
+        if keys.is_empty() {
+            Err("has no public key for signatures".into())
+        } else {
+            Ok(keys)
         }
     }
 

@@ -121,9 +121,10 @@ impl Certificate {
     /// is due for renewal. The period is long if the certificate was already due on arrival, for
     /// example because of a wrong clock, since its replacement would be due immediately too.
     pub(super) fn cooldown(&self) -> Range<u64> {
-        let seconds = match self.obtained_at >= self.default_renewal() {
-            true => ISSUANCE_INTERVAL.min(self.lifetime() / 3),
-            false => HOUR.min(self.lifetime() / 30),
+        let seconds = if self.obtained_at >= self.default_renewal() {
+            ISSUANCE_INTERVAL.min(self.lifetime() / 3)
+        } else {
+            HOUR.min(self.lifetime() / 30)
         };
         self.obtained_at..self.obtained_at.saturating_add(seconds)
     }

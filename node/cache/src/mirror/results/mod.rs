@@ -228,9 +228,10 @@ impl ResultCopy {
         for blob in inline {
             put_blob(&*self.finder.store, blob).await?;
         }
-        let manifest = match roots.directories.is_empty() {
-            true => None,
-            false => Some(self.closures.list(action.space, roots.directories).await?),
+        let manifest = if roots.directories.is_empty() {
+            None
+        } else {
+            Some(self.closures.list(action.space, roots.directories).await?)
         };
         put_unless_changed(
             &self.finder,

@@ -64,10 +64,12 @@ impl RaftFiles {
     /// the log.
     pub fn open(data: &Path) -> io::Result<Self> {
         let dir = data.join(RAFT);
-        let log = match list(&dir.join("log"))?.is_empty() {
-            false => Log::open(&dir)?,
-            true if list(&data.join(STATE))?.is_empty() => Log::default(),
-            true => return Err(damaged("the journal is missing")),
+        let log = if !list(&dir.join("log"))?.is_empty() {
+            Log::open(&dir)?
+        } else if list(&data.join(STATE))?.is_empty() {
+            Log::default()
+        } else {
+            return Err(damaged("the journal is missing"));
         };
         let mut snapshots = list(&dir.join("snapshots"))?;
         snapshots.retain(|path| path.extension().is_some_and(|end| end == "snapshot"));
@@ -204,9 +206,10 @@ fn frame(file: &mut impl Read) -> io::Result<Vec<u8>> {
     }
     let mut content = vec![0; u32_at(&prefix, 0) as usize];
     file.read_exact(&mut content)?;
-    match crc32c::crc32c(&content) == u32_at(&prefix, 4) {
-        true => Ok(content),
-        false => Err(damaged("a checksum of the snapshot does not match")),
+    if crc32c::crc32c(&content) == u32_at(&prefix, 4) {
+        Ok(content)
+    } else {
+        Err(damaged("a checksum of the snapshot does not match"))
     }
 }
 

@@ -245,9 +245,10 @@ async fn a_client_cannot_make_an_error_look_like_a_rejected_name() {
     let echoing = Scripted::with_statuses(move |_, request| {
         let request = FetchBlobRequest::decode(request).unwrap();
         seen.lock().push(request.instance_name);
-        let status = match request.uris[0].contains(' ') {
-            true => Status::invalid_argument(&request.uris[0]),
-            false => Status::not_found(""),
+        let status = if request.uris[0].contains(' ') {
+            Status::invalid_argument(&request.uris[0])
+        } else {
+            Status::not_found("")
         };
         Some((Vec::new(), status))
     });
@@ -293,9 +294,10 @@ async fn a_named_instance_reads_the_default_instance_of_weir_only_on_request() {
 async fn the_check_rejects_an_upstream_that_can_give_no_hits() {
     for lookup in ["FetchBlob", "GetActionResult", "GetReference"] {
         let server = Scripted::with_statuses(move |method, _| {
-            let status = match method == "Read" || method == lookup {
-                true => Status::not_found(""),
-                false => Status::unimplemented(""),
+            let status = if method == "Read" || method == lookup {
+                Status::not_found("")
+            } else {
+                Status::unimplemented("")
             };
             Some((Vec::new(), status))
         });

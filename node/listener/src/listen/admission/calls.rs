@@ -365,9 +365,10 @@ impl Call {
         bytes: u64,
     ) -> Option<futures::future::BoxFuture<'static, ()>> {
         let is_heavy = self.account.is_heavy.load(Relaxed);
-        let yields = match is_heavy && limits.callers.is_shared.load(Relaxed) {
-            true => bytes / BYTES_PER_YIELD,
-            false => 0,
+        let yields = if is_heavy && limits.callers.is_shared.load(Relaxed) {
+            bytes / BYTES_PER_YIELD
+        } else {
+            0
         };
         let delay = self.delay(step);
         let call = (yields > 0 || !delay.is_zero()).then(|| Arc::clone(self))?;

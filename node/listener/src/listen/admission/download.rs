@@ -91,12 +91,13 @@ impl Share {
             return Ok(Admitted::Stream(permit));
         }
         let permit = self.acquire(size.min(BURST_BYTES)).await?;
-        Ok(match size <= SMALL_BYTES {
-            true => Admitted::Stream(permit),
-            false => Admitted::Bursts(Bursts {
+        Ok(if size <= SMALL_BYTES {
+            Admitted::Stream(permit)
+        } else {
+            Admitted::Bursts(Bursts {
                 share: self.clone(),
                 permit,
-            }),
+            })
         })
     }
 }
@@ -172,9 +173,10 @@ impl Reader {
 
     async fn begin_burst(&mut self, mut permit: MemoryPermit) -> Result<(), Error> {
         let (offset, is_reserved) = (self.offset, permit.try_reserve());
-        let wanted = match is_reserved {
-            true => u64::MAX,
-            false => MIN_READ_BYTES.max(2 * (offset - self.burst_start)),
+        let wanted = if is_reserved {
+            u64::MAX
+        } else {
+            MIN_READ_BYTES.max(2 * (offset - self.burst_start))
         };
         let length = wanted.min(self.end - offset);
         let mut source = (self.open)(ByteRange { offset, length }).await?;

@@ -79,9 +79,10 @@ impl RequestLayer {
     fn begin(&self, request: &mut Request<impl Sized>) -> Call {
         let headers = request.headers();
         let (is_grpc, path) = (is_grpc(headers), request.uri().path());
-        let name = match is_grpc {
-            true => request_names::of_path(path),
-            false => request_names::of_http(request.method(), path),
+        let name = if is_grpc {
+            request_names::of_path(path)
+        } else {
+            request_names::of_http(request.method(), path)
         };
         let span = self.span(name, headers);
         let is_check = name.service == "Health" || [READY_PATH, QUORUM_PATH].contains(&path);

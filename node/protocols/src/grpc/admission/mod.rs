@@ -109,9 +109,10 @@ where
         let request = Request::from_parts(head, Body::empty());
         let is_update = method_name(&request) == "UpdateActionResult";
         let result_bytes = self.limits.max_result_bytes;
-        let limit = match is_update {
-            true => max_update_bytes(result_bytes),
-            false => self.message_bytes,
+        let limit = if is_update {
+            max_update_bytes(result_bytes)
+        } else {
+            self.message_bytes
         };
         let to_status = move |error| match error {
             RequestError::TooLong(TooLong {
@@ -176,10 +177,11 @@ pub fn admit_operators(routes: Routes, limits: &Arc<Limits>) -> Routes {
     let serve = move |request: Request<axum::body::Body>| {
         let (request, routes, admitted) =
             (request.map(Body::new), routes.clone(), admitted.clone());
-        match is_grpc(request.headers()) {
-            true => Either::Left(admitted.oneshot(request)),
+        if is_grpc(request.headers()) {
+            Either::Left(admitted.oneshot(request))
+        } else {
             // The web pages enforce their own limits on request bodies.
-            false => Either::Right(routes.oneshot(request)),
+            Either::Right(routes.oneshot(request))
         }
     };
     Routes::from(axum::Router::new().fallback_service(tower::service_fn(serve)))

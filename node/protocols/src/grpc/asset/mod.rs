@@ -135,9 +135,10 @@ fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, S
     let mut checked: Vec<(String, String)> = Vec::with_capacity(qualifiers.len());
     for Qualifier { name, value } in qualifiers {
         // Bazel's id lists every mirror of a file.
-        let value = match name == CANONICAL_ID && value.len() > MAX_QUALIFIER_BYTES {
-            true => &format!("sha256:{}", Digest::of(value.as_bytes()).hash_hex()),
-            false => value,
+        let value = if name == CANONICAL_ID && value.len() > MAX_QUALIFIER_BYTES {
+            &format!("sha256:{}", Digest::of(value.as_bytes()).hash_hex())
+        } else {
+            value
         };
         // Backups and exports write `name=value`, and split it at the first '='.
         let is_plain = !name.chars().any(is_unprintable) && !name.contains('=');

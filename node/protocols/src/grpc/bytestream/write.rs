@@ -100,12 +100,11 @@ impl ByteStream {
             self.blobs.store_small(&caller, digest, data).await?;
             return Ok(Some(digest.size));
         }
-        let upload = match is_compressed {
-            true => self.blobs.upload_compressed(&caller, digest, start).await?,
-            false => {
-                let name = &first.resource_name;
-                self.blobs.upload(&caller, digest, name, start).await?
-            }
+        let upload = if is_compressed {
+            self.blobs.upload_compressed(&caller, digest, start).await?
+        } else {
+            let name = &first.resource_name;
+            self.blobs.upload(&caller, digest, name, start).await?
         };
         let Some(mut upload) = upload else {
             return Ok((!is_compressed).then_some(digest.size));

@@ -387,9 +387,10 @@ impl ClientConfig {
         };
         // On a node or in a container, this user's home means nothing to the client machines.
         let here = env::home_dir().unwrap_or_default().join(below_home);
-        Ok(match given.is_some() || here.is_dir() {
-            true => here.display().to_string(),
-            false => WORKSPACE_DIR.to_owned(),
+        Ok(if given.is_some() || here.is_dir() {
+            here.display().to_string()
+        } else {
+            WORKSPACE_DIR.to_owned()
         })
     }
 }

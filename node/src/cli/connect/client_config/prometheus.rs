@@ -57,19 +57,20 @@ impl Job {
         let Some(sample) = members.get(&status.seen_by).or(members.found.first()) else {
             bail!("{} is not a member of its cluster yet", node.node);
         };
-        let server_name = match members.is_public {
-            true => shared(
+        let server_name = if members.is_public {
+            shared(
                 members
                     .found
                     .iter()
                     .map(|it| it.target.endpoint.host.clone()),
-            ),
-            false => shared(
+            )
+        } else {
+            shared(
                 status
                     .nodes
                     .iter()
                     .filter_map(|it| Some(host_and_port(&it.client).ok()?.0)),
-            ),
+            )
         };
         let host = server_name.as_ref().unwrap_or(&sample.target.endpoint.host);
         let is_issued = ca.is_some_and(|(_, names)| names.cover(host));
@@ -155,9 +156,10 @@ impl Job {
             keys += &format!("    cert_file: {}\n", self.file("weir.crt"));
             keys += &format!("    key_file: {}\n", self.file("weir.key"));
         }
-        match keys.is_empty() {
-            true => keys,
-            false => format!("  tls_config:\n{keys}"),
+        if keys.is_empty() {
+            keys
+        } else {
+            format!("  tls_config:\n{keys}")
         }
     }
 

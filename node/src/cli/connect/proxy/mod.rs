@@ -140,9 +140,10 @@ impl Proxy {
     async fn print_config(&self, proxy: &weir_proxy::Proxy, url: String) {
         let instance = &self.client.instance;
         let may_push = timeout(GREETING_TIMEOUT, proxy.may_push(instance)).await;
-        let role = match may_push.unwrap_or(false) {
-            true => Role::Push,
-            false => Role::ReadOnly,
+        let role = if may_push.unwrap_or(false) {
+            Role::Push
+        } else {
+            Role::ReadOnly
         };
         let client = Client::of_proxy(url, role, instance.clone());
         say(Tool::BuildStream.output(&client).config.trim_end());

@@ -74,9 +74,10 @@ impl Import {
         let client = Client::new(self.client.connect(&self.url).await?, &self.client.instance);
         let uploader = Uploader::new(client, self.url.clone()).await;
         let mut imported = Imported::default();
-        let refs = match dir.join(blob_directory::REFS).exists() {
-            true => self.upload_export(&uploader, &mut imported).await?,
-            false => self.upload_cache(&uploader, &mut imported).await?,
+        let refs = if dir.join(blob_directory::REFS).exists() {
+            self.upload_export(&uploader, &mut imported).await?
+        } else {
+            self.upload_cache(&uploader, &mut imported).await?
         };
         imported.refs = (refs.len() + imported.failed_refs.len()) as u64;
         imported.blobs_only = self.blobs_only || imported.refs == 0;

@@ -59,12 +59,13 @@ impl FailedRef {
 impl Imported {
     pub(super) fn text(&self) -> String {
         let mut lines = vec![self.sum.text()];
-        lines.push(match self.blobs_only {
-            true => "Only blobs were imported, no refs or action results: clients get misses until \
+        lines.push(if self.blobs_only {
+"Only blobs were imported, no refs or action results: clients get misses until \
                      builds push those again. Do not remove the source while you need its artifacts."
-                .into(),
-            false => format!("{} of {} refs are set", self.refs_set, self.refs),
-        });
+                .into()
+} else {
+format!("{} of {} refs are set", self.refs_set, self.refs)
+});
         let remarks = [
             (self.expired_refs, "have expired, and are skipped"),
             (

@@ -94,9 +94,12 @@ impl Uploader {
         let announced = client.clone().without_retries().capabilities().await.ok();
         let announced = announced.and_then(|it| it.into_inner().cache_capabilities);
         let features = Features::of(&announced.unwrap_or_default());
-        let choose = |has_zstd| match has_zstd {
-            true => Compressor::Zstd,
-            false => Compressor::Identity,
+        let choose = |has_zstd| {
+            if has_zstd {
+                Compressor::Zstd
+            } else {
+                Compressor::Identity
+            }
         };
         Self {
             client,
@@ -226,9 +229,10 @@ impl BlobFile {
     /// Opens the file for reading the uncompressed content of the blob.
     fn open(&self) -> io::Result<Box<dyn Read>> {
         let file = File::open(&self.path)?;
-        Ok(match self.is_compressed {
-            true => Box::new(UntilDamage(zstd::Decoder::new(file)?)),
-            false => Box::new(file),
+        Ok(if self.is_compressed {
+            Box::new(UntilDamage(zstd::Decoder::new(file)?))
+        } else {
+            Box::new(file)
         })
     }
 }

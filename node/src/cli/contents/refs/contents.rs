@@ -153,9 +153,10 @@ impl Files {
                 json!({ "path": path, "type": "symlink", "target": target }),
             ),
         };
-        match self.output.json {
-            true => document.to_string(),
-            false => printable(&text).into_owned(),
+        if self.output.json {
+            document.to_string()
+        } else {
+            printable(&text).into_owned()
         }
     }
 }
@@ -165,9 +166,10 @@ impl Log {
         let remote = self.remote.connect().await?;
         let artifact = remote.select(&self.artifact).await?.read(&remote).await?;
         let content = remote.open(artifact.log()?).await?;
-        ignore_closed_pipe(match self.raw {
-            true => copy(content, &mut io::stdout()).await,
-            false => print_as_text(content).await,
+        ignore_closed_pipe(if self.raw {
+            copy(content, &mut io::stdout()).await
+        } else {
+            print_as_text(content).await
         })
     }
 }

@@ -27,12 +27,11 @@ pub(crate) struct KeyList {
 
 /// Reads the entries of a file, or of standard input for `-`.
 pub(super) fn read(file: &Path) -> anyhow::Result<KeyList> {
-    let (name, text) = match file == Path::new("-") {
-        true => {
-            let text = text_file::read_from(std::io::stdin(), text_file::MAX_BYTES);
-            ("standard input".to_owned(), text)
-        }
-        false => (file.display().to_string(), text_file::read(file)),
+    let (name, text) = if file == Path::new("-") {
+        let text = text_file::read_from(std::io::stdin(), text_file::MAX_BYTES);
+        ("standard input".to_owned(), text)
+    } else {
+        (file.display().to_string(), text_file::read(file))
     };
     let text = text.with_context(|| format!("cannot read {name}"))?;
     let list = parse(&text).with_context(|| name.clone())?;
@@ -76,9 +75,12 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<KeyList> {
 
 /// Normalizes a word to the form that nodes expect: `KEY` or `PROJECT/ELEMENT/KEY`.
 fn entry(word: &str) -> String {
-    let normal = |key: &str| match is_hex(key) {
-        true => key.to_ascii_lowercase(),
-        false => key.to_owned(),
+    let normal = |key: &str| {
+        if is_hex(key) {
+            key.to_ascii_lowercase()
+        } else {
+            key.to_owned()
+        }
     };
     match ArtifactName::parse(word) {
         Some(name) => format!("{}/{}/{}", name.project, name.element, normal(name.key)),
@@ -98,12 +100,13 @@ fn is_key(entry: &str) -> bool {
 /// Returns the message for an entry that matched no artifact.
 pub(super) fn not_found(entry: &str) -> String {
     let shown = printable(entry);
-    match is_key(entry) {
-        true => format!("no artifact has the key {shown}"),
-        false => format!(
+    if is_key(entry) {
+        format!("no artifact has the key {shown}")
+    } else {
+        format!(
             "no artifact has the key {shown}: a key has {SHORT_KEY_DIGITS} to {KEY_DIGITS} hex \
              digits, as bst show --format '%{{full-key}}' prints it"
-        ),
+        )
     }
 }
 

@@ -202,30 +202,33 @@ impl Remove {
         let filter = tally.filter.clone();
         let mut lines = Lines::new(selection, false);
         let remove = async |consent: Consent| {
-            let rows = match self.confirmation.dry_run {
-                true => admin.list_refs(filter.clone()).await?,
-                false => admin.remove_refs(consent.request(filter.clone())).await?,
+            let rows = if self.confirmation.dry_run {
+                admin.list_refs(filter.clone()).await?
+            } else {
+                admin.remove_refs(consent.request(filter.clone())).await?
             };
             let mut rows = rows.into_inner();
             while let Some(row) = tally.next(&mut rows).await? {
                 // A removal returns only active pins, but the listing of a dry run includes expired
                 // ones.
                 let holds = |until| !self.confirmation.dry_run || until == 0 || until > unix_now();
-                match pins_of_row(&row).iter().any(|pin| holds(pin.until)) {
-                    true => tally.fail(&row.uri, "is pinned, so it is not removed"),
-                    false => lines.print(&row),
+                if pins_of_row(&row).iter().any(|pin| holds(pin.until)) {
+                    tally.fail(&row.uri, "is pinned, so it is not removed")
+                } else {
+                    lines.print(&row)
                 }
             }
             Ok(())
         };
         self.confirmation.confirming(remove).await?;
         let count = tally.succeeded();
-        note(&match self.confirmation.dry_run {
-            true => format!(
+        note(&if self.confirmation.dry_run {
+            format!(
                 "{} would be removed; nothing was changed",
                 count_text(count, "ref")
-            ),
-            false => format!("{} removed", count_phrase(count, "ref was", "refs were")),
+            )
+        } else {
+            format!("{} removed", count_phrase(count, "ref was", "refs were"))
         });
         tally.finish(OnEmpty::of_removal(self.allow_empty))
     }

@@ -86,9 +86,10 @@ impl Remote {
         let blob = blob.context("the node's response has no digest")?;
         Ok(Some(FoundArtifact {
             name: previous.artifact,
-            target: match previous.directory {
-                true => Target::Directory(blob),
-                false => Target::Message(blob),
+            target: if previous.directory {
+                Target::Directory(blob)
+            } else {
+                Target::Message(blob)
             },
         }))
     }
@@ -165,9 +166,10 @@ impl Remote {
         let artifacts = response.map_err(browse_error)?.into_inner().artifacts;
         let found = artifacts.into_iter().filter_map(|it| {
             let blob = digest::unpack(&it.digest).ok()?.pop()?;
-            let target = match it.buildstream1 {
-                true => Target::Directory(blob),
-                false => Target::Message(blob),
+            let target = if it.buildstream1 {
+                Target::Directory(blob)
+            } else {
+                Target::Message(blob)
             };
             Some(FoundArtifact {
                 name: it.name,
@@ -207,11 +209,12 @@ impl Source for Remote {
                 contents.push(Bytes::from(std::mem::take(&mut content)));
             }
         }
-        match contents.len() == blobs.len() {
-            true => Ok(contents),
-            false => Err(Error::Unavailable(
+        if contents.len() == blobs.len() {
+            Ok(contents)
+        } else {
+            Err(Error::Unavailable(
                 "the node's response is incomplete".into(),
-            )),
+            ))
         }
     }
 

@@ -148,9 +148,10 @@ impl Support {
 
     fn log(&self) -> anyhow::Result<Files> {
         let path = self.log.as_ref().context("name one with --log")?;
-        let log: Box<dyn Read> = match path.as_os_str() == "-" {
-            true => Box::new(io::stdin()),
-            false => Box::new(File::open(path)?),
+        let log: Box<dyn Read> = if path.as_os_str() == "-" {
+            Box::new(io::stdin())
+        } else {
+            Box::new(File::open(path)?)
         };
         let mut last = VecDeque::new();
         for line in BufReader::new(log).split(b'\n') {

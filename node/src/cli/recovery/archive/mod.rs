@@ -122,9 +122,10 @@ impl Archive {
                 let archive = self.node.status().await?.archive;
                 let archive =
                     archive.ok_or_else(|| anyhow::anyhow!("the cluster has no archive"))?;
-                let consequence = match force {
-                    true => "those with evicted blobs would be lost",
-                    false => "their evicted blobs would be copied back first",
+                let consequence = if force {
+                    "those with evicted blobs would be lost"
+                } else {
+                    "their evicted blobs would be copied back first"
                 };
                 output.confirm(&format!(
                     "the archive {} would be removed. It has {}, and {consequence}; nothing was changed",

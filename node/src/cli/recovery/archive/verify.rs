@@ -80,17 +80,19 @@ fn text(sum: &VerifyArchiveResponse, is_quick: bool, is_repaired: bool) -> Strin
     let (packs, refs) = (count_text(sum.packs, "pack"), count_text(sum.refs, "ref"));
     let bytes = bytes_text(sum.bytes);
     // A quick check counts only the bytes of the tables, which is not the size of the packs.
-    let size = match is_quick {
-        true => "tables only",
-        false => bytes.as_str(),
+    let size = if is_quick {
+        "tables only"
+    } else {
+        bytes.as_str()
     };
     text += &format!("{packs} ({size}) and {refs} were verified: ");
     if is_intact(sum) {
         return text + "the archive is intact";
     }
-    let next_step = match is_repaired {
-        true => "Run `weir archive sync`, then verify again",
-        false => "To repair what can be repaired: weir archive verify --repair",
+    let next_step = if is_repaired {
+        "Run `weir archive sync`, then verify again"
+    } else {
+        "To repair what can be repaired: weir archive verify --repair"
     };
     let damaged = count_text(sum.damaged.len(), "damaged object");
     let incomplete = count_text(sum.incomplete.len(), "incomplete ref");

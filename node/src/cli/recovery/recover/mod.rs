@@ -75,9 +75,10 @@ pub(crate) struct Recover {
 impl Recover {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let config = self.config.load()?;
-        let data = match self.yes {
-            true => DataDir::open(&config.node.data)?,
-            false => DataDir::open_read_only(&config.node.data)?,
+        let data = if self.yes {
+            DataDir::open(&config.node.data)?
+        } else {
+            DataDir::open_read_only(&config.node.data)?
         };
         let boots = data.boot_record();
         if !data.identity().former.is_empty() && !boots.has_started {
@@ -107,9 +108,10 @@ impl Recover {
             text += &format!("\n\nWarning: {objection}");
         }
         // With `--json`, the text report goes to standard error for the operator.
-        match self.output.json {
-            true => note(&text),
-            false => say(text),
+        if self.output.json {
+            note(&text)
+        } else {
+            say(text)
         }
         let document = json!({
             "recovered": self.yes,

@@ -175,10 +175,12 @@ impl Create {
         if !DataDir::holds_node(data)? {
             Waiting::during(config, async |waiting| {
                 is_new = !self.wait_for_volume(data, waiting).await? && may_create;
-                match is_new {
-                    true if self.join_only => self.join_or_wait(config, waiting).await,
-                    true => self.create(config, waiting).await,
-                    false => Ok(()),
+                if !is_new {
+                    Ok(())
+                } else if self.join_only {
+                    self.join_or_wait(config, waiting).await
+                } else {
+                    self.create(config, waiting).await
                 }
             })?;
         }

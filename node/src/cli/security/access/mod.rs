@@ -168,13 +168,14 @@ async fn show(node: &NodeArgs, output: Output) -> anyhow::Result<()> {
             rules.text = "# There are no rules.".into();
         }
     }
-    match output.json {
-        true => say_json(&json!({"revision": rules.revision, "text": rules.text})),
-        false => rules_file::print(
+    if output.json {
+        say_json(&json!({"revision": rules.revision, "text": rules.text}))
+    } else {
+        rules_file::print(
             &rules,
             "only the operator on a node's own machine gets in",
             SAMPLE,
-        ),
+        )
     }
     Ok(())
 }

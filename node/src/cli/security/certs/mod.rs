@@ -111,9 +111,10 @@ struct Validity {
 /// years of 365.25 days are slightly longer than the cap.
 fn lifetime(text: &str) -> Result<Duration, String> {
     let lifetime = duration(text).map_err(|error| error.to_string())?;
-    match (Duration::from_secs(1)..=(CA_DAYS + 3) * DAY).contains(&lifetime) {
-        true => Ok(lifetime.min(CA_DAYS * DAY)),
-        false => Err("expected a time from 1 second to 10 years".into()),
+    if (Duration::from_secs(1)..=(CA_DAYS + 3) * DAY).contains(&lifetime) {
+        Ok(lifetime.min(CA_DAYS * DAY))
+    } else {
+        Err("expected a time from 1 second to 10 years".into())
     }
 }
 
@@ -123,9 +124,10 @@ fn name(text: &str) -> Result<String, String> {
     if authority::is_reserved(text) {
         return Err("the CA has files of this name; choose another".into());
     }
-    match !text.starts_with('.') && text.bytes().all(is_plain) && !text.is_empty() {
-        true => Ok(text.to_owned()),
-        false => Err("expected letters, digits, and - _ . : @ *".into()),
+    if !text.starts_with('.') && text.bytes().all(is_plain) && !text.is_empty() {
+        Ok(text.to_owned())
+    } else {
+        Err("expected letters, digits, and - _ . : @ *".into())
     }
 }
 
@@ -234,9 +236,10 @@ impl Certs {
         );
         let authority = Authority::open(&self.dir)?;
         let file = Path::new(name);
-        let certificates = match file.is_file() {
-            true => read_certificates(file)?,
-            false => authority.issued_for(name)?,
+        let certificates = if file.is_file() {
+            read_certificates(file)?
+        } else {
+            authority.issued_for(name)?
         };
         ensure!(
             !certificates.is_empty(),
@@ -247,17 +250,19 @@ impl Certs {
             authority.revoke(&certificates)?;
         }
         let list = authority.revoked();
-        match self.output.json {
-            true => say_json(&json!({"name": name, "revoked": !dry_run, "crl": absolute(&list)?})),
-            false if dry_run => say(format_args!(
+        if self.output.json {
+            say_json(&json!({"name": name, "revoked": !dry_run, "crl": absolute(&list)?}));
+        } else if dry_run {
+            say(format_args!(
                 "{name} would be revoked in {}.",
                 list.display()
-            )),
-            false => say(format_args!(
+            ));
+        } else {
+            say(format_args!(
                 "{name} is revoked in {}. Copy that file to tls.client_crl of every node; they \
                  read it within seconds.",
                 list.display()
-            )),
+            ));
         }
         Ok(())
     }

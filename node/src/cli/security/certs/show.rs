@@ -75,9 +75,10 @@ impl CertificateRow {
         );
         Some(Self {
             file: file.file_name()?.to_string_lossy().into_owned(),
-            names: match names.alternative.is_empty() {
-                true => Vec::from_iter(names.common),
-                false => names.alternative,
+            names: if names.alternative.is_empty() {
+                Vec::from_iter(names.common)
+            } else {
+                names.alternative
             },
             expires_at: certificate_expiry(&certificate).ok()?,
             is_revoked: revoked.contains(&id),

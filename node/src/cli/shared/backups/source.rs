@@ -118,9 +118,10 @@ impl<'a> Source<'a> {
     async fn read(&self, visit: Option<Visitor<'_>>) -> anyhow::Result<Opened> {
         match &self.place {
             Place::File(path) => {
-                let name = match *path == Path::new(STDIO_NAME) {
-                    true => "standard input".to_owned(),
-                    false => path.display().to_string(),
+                let name = if *path == Path::new(STDIO_NAME) {
+                    "standard input".to_owned()
+                } else {
+                    path.display().to_string()
                 };
                 seekable(path)
                     .and_then(|file| open_file(file, &self.authenticator, visit))

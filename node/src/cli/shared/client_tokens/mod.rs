@@ -271,9 +271,10 @@ fn select<'a>(access: &'a Access, name: &str) -> anyhow::Result<Vec<&'a Credenti
     if people.is_empty() {
         let has_no_address =
             |it: &Credential| matches!(&it.identity, Identity::Person(it) if it.email().is_none());
-        let doubt = match name.contains('@') && access.credentials().any(has_no_address) {
-            true => ", but this person may have one of the tokens that record no email address",
-            false => "",
+        let doubt = if name.contains('@') && access.credentials().any(has_no_address) {
+            ", but this person may have one of the tokens that record no email address"
+        } else {
+            ""
         };
         bail!("there is no token {name:?}{doubt}; see `weir client-token list`");
     }
@@ -302,9 +303,10 @@ fn permissions_text(access: &Access, token: &Credential) -> String {
             .map(|name| format!(" in instance {name:?}"));
         let port = rule.port.map(|port| format!(" on port {port}"));
         let place: String = instance.into_iter().chain(port).collect();
-        let end = match rule.until_sign_in {
-            true => " until the next sign-in",
-            false => "",
+        let end = if rule.until_sign_in {
+            " until the next sign-in"
+        } else {
+            ""
         };
         format!("{}{place}{end} (rule {})", rule.may, rule.rule)
     };

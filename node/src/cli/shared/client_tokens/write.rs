@@ -44,9 +44,10 @@ pub(crate) async fn run(
     // WEIR_TOKEN_FILE may name this very file, for other commands of the job.
     let is_own = env::var_os("WEIR_TOKEN_FILE").is_some_and(|named| file == named);
     let has_variable = env::var("WEIR_TOKEN").is_ok_and(|token| !token.trim().is_empty());
-    let token = match is_own && !has_variable && github.audience().is_some() {
-        true => None,
-        false => credentials.token()?,
+    let token = if is_own && !has_variable && github.audience().is_some() {
+        None
+    } else {
+        credentials.token()?
     };
     if let Some(source) = credentials
         .inherited_token_file()

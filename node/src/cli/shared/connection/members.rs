@@ -39,9 +39,10 @@ impl Members {
         }
         let resolved = Self::resolved(node, status).await?;
         // A name with too few addresses belongs to a load balancer or to a single node.
-        match resolved.found.len() + resolved.unidentified.len() < advertised.found.len() {
-            true => Ok(advertised),
-            false => Ok(resolved),
+        if resolved.found.len() + resolved.unidentified.len() < advertised.found.len() {
+            Ok(advertised)
+        } else {
+            Ok(resolved)
         }
     }
 
@@ -51,15 +52,16 @@ impl Members {
 
     /// Returns the likely reason why no address was found for a member.
     pub(crate) fn obstacle(&self, member: &NodeStatus) -> String {
-        match self.is_public {
-            true => "it responds at no address of the name; check the node and its DNS record, or \
+        if self.is_public {
+            "it responds at no address of the name; check the node and its DNS record, or \
                      behind a load balancer use an admin port"
-                .into(),
-            false => format!(
+                .into()
+        } else {
+            format!(
                 "{} is reachable only on its own machine; set listen.admin, or set \
                  listen.public_admin and use the cluster's https:// address",
                 member.admin
-            ),
+            )
         }
     }
 
@@ -69,9 +71,12 @@ impl Members {
         status: &ClusterStatus,
         is_public: bool,
     ) -> anyhow::Result<Self> {
-        let address_of = |member: &NodeStatus| match is_public {
-            true => member.client.clone(),
-            false => member.admin.clone(),
+        let address_of = |member: &NodeStatus| {
+            if is_public {
+                member.client.clone()
+            } else {
+                member.admin.clone()
+            }
         };
         let credentials = node.target()?.credentials;
         let mut found = Vec::new();

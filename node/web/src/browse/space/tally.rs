@@ -89,9 +89,10 @@ impl Tally {
             instance: instance.to_owned(),
             name: name.to_owned(),
         };
-        let index = match self.groups.len() < MAX_GROUPS {
-            true => Some(self.groups.insert_full(group).0),
-            false => self.groups.get_index_of(&group),
+        let index = if self.groups.len() < MAX_GROUPS {
+            Some(self.groups.insert_full(group).0)
+        } else {
+            self.groups.get_index_of(&group)
         };
         GroupId(index.map_or(dimension as usize, |index| DIMENSIONS.len() + index) as u32)
     }

@@ -134,10 +134,12 @@ impl ScriptedCa {
 
     fn order(&self, index: usize) -> Value {
         let url = |resource| format!("{}/{resource}/{index}", self.url);
-        let status = match self.issued.contains_key(&index) {
-            true => "valid",
-            false if names(&self.orders[index]).contains(&self.unreachable) => "invalid",
-            false => "ready",
+        let status = if self.issued.contains_key(&index) {
+            "valid"
+        } else if names(&self.orders[index]).contains(&self.unreachable) {
+            "invalid"
+        } else {
+            "ready"
         };
         json!({
             "status": status,

@@ -93,9 +93,10 @@ impl Messages {
         // If a field occurs twice, its last occurrence counts.
         if fields_end == len {
             // A slice would keep the whole message in memory after its permit is returned.
-            self.decoded = match len - message.data.len() > HEAD_BYTES {
-                true => Bytes::copy_from_slice(&message.data),
-                false => message.data,
+            self.decoded = if len - message.data.len() > HEAD_BYTES {
+                Bytes::copy_from_slice(&message.data)
+            } else {
+                message.data
             };
         }
         Ok(Some(Head {

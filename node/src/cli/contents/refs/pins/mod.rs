@@ -115,9 +115,10 @@ struct End {
 
 impl End {
     fn parse(text: &str) -> Result<Self, String> {
-        let at = match is_forever(text) || text == "never" {
-            true => None,
-            false => Some(times::end(text)?),
+        let at = if is_forever(text) || text == "never" {
+            None
+        } else {
+            Some(times::end(text)?)
         };
         let typed = text.to_owned();
         Ok(Self { at, typed })
@@ -290,9 +291,10 @@ impl Unpin {
         };
         let mut client = PinsClient::new(selection.node.connect().await?)
             .max_decoding_message_size(admin_client::MAX_MESSAGE_BYTES);
-        let response = match self.confirmation.dry_run {
-            true => client.preview_remove_pins(request).await,
-            false => client.remove_pins(request).await,
+        let response = if self.confirmation.dry_run {
+            client.preview_remove_pins(request).await
+        } else {
+            client.remove_pins(request).await
         };
         let mut outcomes = response?.into_inner();
         let mut lines = Lines::new(selection, false);
@@ -319,17 +321,18 @@ impl Unpin {
                 lines.print(&row);
             }
         }
-        let [before, still, after] = match self.confirmation.dry_run {
-            true => [
+        let [before, still, after] = if self.confirmation.dry_run {
+            [
                 ["ref is", "refs are"],
                 ["ref would still be", "refs would still be"],
                 ["ref would not be", "refs would not be"],
-            ],
-            false => [
+            ]
+        } else {
+            [
                 ["ref was", "refs were"],
                 ["ref is still", "refs are still"],
                 ["ref is not", "refs are not"],
-            ],
+            ]
         };
         removed.print(before);
         left.print(still);
