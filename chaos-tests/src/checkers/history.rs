@@ -84,7 +84,7 @@ impl Operation {
 
     /// Returns `true` if this operation may have changed its key.
     #[must_use]
-    pub fn may_change(&self) -> bool {
+    pub(crate) fn may_change(&self) -> bool {
         matches!(self.kind, Kind::Write | Kind::Delete) && self.outcome != Outcome::Failed
     }
 }

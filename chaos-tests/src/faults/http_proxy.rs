@@ -118,7 +118,7 @@ impl HttpProxy {
     }
 
     /// Begins or ends an outage.
-    pub fn set_outage(&self, outage: Option<Outage>) {
+    pub(crate) fn set_outage(&self, outage: Option<Outage>) {
         self.shared.lock().outage.send_replace(outage);
     }
 
@@ -137,7 +137,7 @@ impl HttpProxy {
 impl Trap {
     /// Returns `true` once the trap holds a request.
     #[must_use]
-    pub fn has_caught(&self) -> bool {
+    pub(crate) fn has_caught(&self) -> bool {
         self.shared.lock().armed.is_none()
     }
 }

@@ -51,7 +51,7 @@ pub fn refs(life: &str) -> impl Iterator<Item = (String, Bytes)> {
 pub const CHUNK_ABOVE_BYTES: usize = 2 << 20;
 
 /// Returns the URI and blob of the chunked ref of one run, from cluster version 7 on.
-pub fn chunked_ref(life: &str) -> (String, Bytes) {
+pub(crate) fn chunked_ref(life: &str) -> (String, Bytes) {
     let uri = format!("urn:formats:{life}:chunked");
     let blob = content(&uri, 5 << 19);
     (uri, blob)

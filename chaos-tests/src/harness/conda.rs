@@ -45,7 +45,7 @@ pub fn environment(
 
 impl Environment<'_> {
     /// Adds one package and none of its dependencies.
-    pub fn add_without_dependencies(&self, package: &str) -> Result<()> {
+    pub(crate) fn add_without_dependencies(&self, package: &str) -> Result<()> {
         // `--no-deps` still fails if a dependency does not exist. A URL skips the solver.
         let mut search = micromamba()?;
         search.args(["search", "--json", package]).args(CHANNEL);
@@ -59,7 +59,7 @@ impl Environment<'_> {
     }
 
     /// Adds packages from PyPI to an environment with pip.
-    pub fn add_from_pypi(&self, packages: &[&str]) -> Result<()> {
+    pub(crate) fn add_from_pypi(&self, packages: &[&str]) -> Result<()> {
         let mut pip = Command::new(self.prefix.join("bin/pip"));
         pip.args(["install", "--quiet"]).args(packages);
         let installed = run(self.trial, "pip install", pip, &self.log, DOWNLOAD_TIMEOUT);
@@ -84,7 +84,7 @@ impl Environment<'_> {
 }
 
 /// Returns the path of micromamba.
-pub fn installer() -> Result<PathBuf, Missing> {
+pub(crate) fn installer() -> Result<PathBuf, Missing> {
     let advice = "micromamba is missing: install it from https://mamba.readthedocs.io";
     find("micromamba").ok_or_else(|| Missing(advice.into()))
 }

@@ -104,7 +104,7 @@ pub fn from_maven(
 
 /// Unpacks Debian packages, with the dependencies that this machine is missing, and returns their
 /// root directory. Installing them would start their services.
-pub fn from_debian(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf> {
+pub(crate) fn from_debian(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf> {
     const UNPACK: &str = r#"
         missing=$(apt-get install --simulate --no-install-recommends "$@" | awk '/^Inst/ { print $2 }')
         apt-get download "$@" $missing
@@ -124,7 +124,7 @@ pub fn from_debian(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathB
 
 /// Unpacks a program of Debian unstable, and returns a directory from which it runs on this
 /// machine.
-pub fn from_debian_sid(trial: &Trial, package: &str, program: &str) -> Result<PathBuf> {
+pub(crate) fn from_debian_sid(trial: &Trial, package: &str, program: &str) -> Result<PathBuf> {
     let dir = directory(trial, &format!("sid-{program}"), &[package], |dir| {
         fs::create_dir(dir)?;
         let mut unpack = Command::new("bash");

@@ -35,7 +35,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The text that every panic prints.
-pub const PANIC: &str = "panicked at";
+pub(crate) const PANIC: &str = "panicked at";
 
 /// Number of log lines that an error about a process includes.
 const TAIL_LINES: usize = 40;
@@ -108,7 +108,7 @@ impl Process {
 
     /// Sends a signal once the process has installed a handler for it. Before that, the signal
     /// would kill the process, or be ignored if its parent ignores it.
-    pub fn signal_handled(&mut self, signal: Signal, limit: Duration) -> Result<()> {
+    pub(crate) fn signal_handled(&mut self, signal: Signal, limit: Duration) -> Result<()> {
         let what = format!("{} to handle {signal:?}", self.name);
         until(what, limit, || {
             if self.status()?.is_some() {
@@ -273,7 +273,7 @@ pub fn running_with(path: &Path) -> Vec<u32> {
 ///
 /// Fails without killing anything unless each is a running process whose command line contains
 /// `path`.
-pub fn kill9(pids: &[u32], path: &Path) -> Result<()> {
+pub(crate) fn kill9(pids: &[u32], path: &Path) -> Result<()> {
     let ours = running_with(path);
     let mut targets = Vec::new();
     for pid in pids {
@@ -300,7 +300,7 @@ pub fn kill9(pids: &[u32], path: &Path) -> Result<()> {
 
 /// Kills every process whose command line contains `path`, until none is left or a timeout expires.
 /// This is for the end of a test, when processes may be exiting by themselves.
-pub fn sweep(path: &Path) {
+pub(crate) fn sweep(path: &Path) {
     // The caller can do nothing about a process that does not die in time.
     let _ = until("processes to be gone", KILL_TIMEOUT, || {
         let left = running_with(path);

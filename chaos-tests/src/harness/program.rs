@@ -42,7 +42,7 @@ pub fn select(program: &Path) -> Result<()> {
 }
 
 /// Like [`weir`], but for use before any trial, to pass the path to child programs.
-pub fn weir_before_trials() -> Result<PathBuf> {
+pub(crate) fn weir_before_trials() -> Result<PathBuf> {
     let (sender, receiver) = mpsc::channel();
     let limit = BUILD_TIMEOUT + Duration::from_secs(60);
     let built = Trial::attempt("weir", limit, move |trial| Ok(sender.send(weir(trial)?)?));
@@ -59,7 +59,7 @@ pub fn workspace() -> &'static Path {
 
 /// Returns the `RUSTFLAGS` that this program was compiled with.
 #[must_use]
-pub fn rustflags() -> Option<&'static str> {
+pub(crate) fn rustflags() -> Option<&'static str> {
     option_env!("RUSTFLAGS")
 }
 
@@ -105,7 +105,7 @@ pub fn target_dir() -> Result<PathBuf> {
 }
 
 /// Returns the directory with the programs of this [`profile`].
-pub fn profile_dir() -> Result<PathBuf> {
+pub(crate) fn profile_dir() -> Result<PathBuf> {
     let me = env::current_exe()?;
     let dir = me.parent().context("this program is in no directory")?;
     Ok(profile_dir_of_harness(dir).unwrap_or(dir).to_owned())

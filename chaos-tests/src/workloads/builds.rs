@@ -66,7 +66,7 @@ struct Shared {
 
 /// The trial and the BuildStream installation that builds use.
 #[derive(Clone)]
-pub struct Builders {
+pub(crate) struct Builders {
     pub trial: Trial,
     pub bst: BuildStream,
 }
@@ -83,7 +83,7 @@ pub struct BuildResults {
 impl BuildResults {
     /// Pulls each build on a machine with an empty cache, and compares it byte for byte. The nodes
     /// are used round-robin.
-    pub fn pull_in_turn(
+    pub(crate) fn pull_in_turn(
         &self,
         builders: &Builders,
         project: &Project,

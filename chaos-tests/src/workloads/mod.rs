@@ -24,7 +24,7 @@ pub mod buildstream;
 pub mod busy_cluster;
 pub mod client;
 pub mod load;
-pub mod node_gate;
+pub(crate) mod node_gate;
 pub mod operating_system;
 pub mod pinned_release;
 pub mod printed_config;

@@ -19,7 +19,7 @@ use crate::{
 pub const HOSTILE_FILE: &str = "<img src=x onerror=alert(1)>.html";
 
 /// The name of the pin on the first build.
-pub const RELEASE: &str = "2026.12";
+pub(crate) const RELEASE: &str = "2026.12";
 
 const ZLIB: &str = r#"
   - echo "compiling zlib with %{cflags}"

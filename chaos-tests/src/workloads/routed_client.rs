@@ -43,7 +43,7 @@ impl RoutedClient {
 
     /// Like [`new`](Self::new), with pings that detect an unresponsive node. Unlike the pings of
     /// build tools, they can also time out during a slow download.
-    pub fn with_keepalive(cluster: &RoutedCluster) -> Result<RoutedClient> {
+    pub(crate) fn with_keepalive(cluster: &RoutedCluster) -> Result<RoutedClient> {
         RoutedClient::open(cluster, |endpoint| {
             let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE);
             endpoint.keep_alive_timeout(KEEPALIVE)

@@ -142,7 +142,7 @@ impl SyntheticArtifact {
     }
 
     /// Pushes the ref of a closure that is already uploaded.
-    pub fn push_ref(&self, client: &BlockingClient, token: Option<&str>) -> Result<()> {
+    pub(crate) fn push_ref(&self, client: &BlockingClient, token: Option<&str>) -> Result<()> {
         let uris = Vec::from_iter([&self.uri].into_iter().chain(&self.weak_uri));
         let trees = [Digest::of(&self.root)];
         let request = requests::push_with_references(&uris, self.digest(), &[], &trees);

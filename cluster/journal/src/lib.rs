@@ -65,7 +65,7 @@ use weir_core::disk::{Disk, DiskFile, read_exact_at};
 
 /// Maximum payload size of a record. The largest Raft log entry (one client message) is far
 /// smaller.
-pub const MAX_PAYLOAD_BYTES: usize = 32 << 20;
+pub(crate) const MAX_PAYLOAD_BYTES: usize = 32 << 20;
 
 /// Upper bound of [`JournalConfig::segment_bytes`]. Offsets in a segment are 32 bits wide, and each
 /// segment is read into memory in full when the journal is opened.

@@ -13,7 +13,7 @@ use weir_core::types::units::display::time_text;
 
 /// Maximum [size](ClientToken::bytes) of the operators' tokens. It holds at least 13,000 plain
 /// tokens. Those of people are counted separately, so that they cannot prevent the creation of one.
-pub const MAX_TOKEN_BYTES: usize = 3 << 20;
+pub(crate) const MAX_TOKEN_BYTES: usize = 3 << 20;
 
 /// Maximum size of people's tokens with their checklists. It holds all tokens of over 3,000
 /// people, and leaves the whole state far below the 64 MiB of a message between nodes.

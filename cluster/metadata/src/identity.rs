@@ -22,7 +22,7 @@ use crate::RefValue;
 
 /// Maximum length of a token name that is displayed in full. It fits an issuer's name and a subject
 /// of 255 bytes.
-pub const MAX_DISPLAYED_BYTES: usize = 320;
+pub(crate) const MAX_DISPLAYED_BYTES: usize = 320;
 
 /// Maximum size of a stored identity including its aliases. It fits the longest possible token
 /// subject.

@@ -244,4 +244,4 @@ mod outside_tests;
 #[cfg(test)]
 mod release_tests;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -13,7 +13,7 @@ use weir_core::types::digest::hex;
 use super::{identity::IdentityPattern, refs::is_within};
 
 /// Maximum number of active purges of action results.
-pub const MAX_PURGES: usize = 1_000;
+pub(crate) const MAX_PURGES: usize = 1_000;
 
 /// The age from which purges are merged when the list is full.
 const MERGE_AFTER_SECONDS: u64 = 90 * 86_400;

@@ -160,7 +160,7 @@ impl PushedName {
     /// pushed flags decide whether the key is weak only if the current ref has not been inspected,
     /// since a pusher could lie about it.
     #[must_use]
-    pub fn holds_strong_success(&self, held: &Ref) -> bool {
+    pub(crate) fn holds_strong_success(&self, held: &Ref) -> bool {
         let is_inspected = held.flags.contains(RefFlags::INSPECTED);
         let flags = if is_inspected { held.flags } else { self.flags };
         !flags.contains(RefFlags::WEAK) && !held.is_failure()

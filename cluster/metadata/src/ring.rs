@@ -21,7 +21,7 @@ use weir_core::NodeId;
 
 /// Number of vnodes per unit of weight. With 256, the largest share among five equal nodes is
 /// within 7% of the mean, and 100 nodes need only 25,600 points.
-pub const VNODES_PER_WEIGHT: u32 = 256;
+pub(crate) const VNODES_PER_WEIGHT: u32 = 256;
 
 /// Maximum effective weight, which limits a node to 16,384 vnodes. Weights are relative, so a
 /// cluster with larger values can scale all of them down.
@@ -79,7 +79,7 @@ impl Ring {
     }
 
     /// Returns the last position whose walk is identical to the walk from `position`.
-    pub fn alike_until(&self, position: u64) -> u64 {
+    pub(crate) fn alike_until(&self, position: u64) -> u64 {
         match self.points.get(&Position(position)) {
             Some(vnode) if vnode.position >= position => vnode.position,
             // The walk wraps.

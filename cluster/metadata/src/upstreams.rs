@@ -14,7 +14,7 @@ pub const MAX_NAME_BYTES: usize = 32;
 
 /// Maximum total size of the strings in the configuration of one upstream or bucket. Nearly all of
 /// it is for CA certificates.
-pub const MAX_CONFIG_BYTES: usize = 32 << 10;
+pub(crate) const MAX_CONFIG_BYTES: usize = 32 << 10;
 
 /// Prefix of the identity under which mirrored refs and results are stored. No client identity has
 /// this prefix.

@@ -32,7 +32,7 @@ mod results;
 mod service;
 pub mod sources;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::sync::Arc;
 

@@ -49,7 +49,7 @@ use self::{
 pub mod action_results;
 mod admitted_upload;
 mod archived_refs;
-pub(crate) mod batches;
+mod batches;
 pub mod blobs;
 mod build_reader;
 mod checked_assets;
@@ -87,7 +87,7 @@ mod single_flight;
 pub mod sources;
 pub mod split;
 pub mod tree;
-pub(crate) mod uploads;
+mod uploads;
 pub mod values;
 pub mod withdrawals;
 

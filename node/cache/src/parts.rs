@@ -93,7 +93,7 @@ impl PartLists {
 
 /// Returns the hashes of the concatenation of `parts` under every digest function, or `None` if a
 /// part is absent.
-pub async fn hashes_of(
+pub(crate) async fn hashes_of(
     store: &Arc<dyn BlobStore>,
     parts: &[Digest],
 ) -> Result<Option<[ContentHash; 2]>, Error> {

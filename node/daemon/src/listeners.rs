@@ -11,14 +11,14 @@ use weir_net::http2::WindowBudget;
 
 use crate::{config::Config, data_dir::DataDir};
 
-pub struct Listeners {
+pub(crate) struct Listeners {
     pub clients: Vec<Listener>,
     pub peer: Listener,
     pub admin: Listener,
 }
 
 impl Listeners {
-    pub async fn bind(config: &Config, tls: Option<&Arc<Tls>>) -> anyhow::Result<Self> {
+    pub(crate) async fn bind(config: &Config, tls: Option<&Arc<Tls>>) -> anyhow::Result<Self> {
         let listen = &config.listen;
         if listen.public_admin && tls.is_none() && listen.trusted_proxies.is_empty() {
             warn!(
@@ -56,7 +56,7 @@ impl Listeners {
 }
 
 /// Loads the certificates of the client and admin ports. Returns `None` if they have no TLS.
-pub fn client_tls(config: &Config, data: &DataDir) -> anyhow::Result<Option<Arc<Tls>>> {
+pub(crate) fn client_tls(config: &Config, data: &DataDir) -> anyhow::Result<Option<Arc<Tls>>> {
     let issue = |names| data.ca()?.issue_for_clients(names);
     Ok(Tls::load(
         &config.tls,

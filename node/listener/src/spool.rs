@@ -26,7 +26,7 @@ use weir_core::{
 };
 
 /// Maximum total size of a node's temporary files.
-pub const SPOOL_BYTES: u64 = 8 << 30;
+pub(crate) const SPOOL_BYTES: u64 = 8 << 30;
 
 /// The free space that temporary files must leave on the volume. On a small volume, they leave a
 /// twentieth of it instead.

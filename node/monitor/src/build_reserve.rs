@@ -7,7 +7,7 @@ use super::{Monitor, member_reports::MemberReports};
 use crate::status::{bytes_text, count_phrase};
 
 /// The percentage of the limit from which the status warns.
-pub const NEAR_LIMIT_PERCENT: u64 = 75;
+pub(crate) const NEAR_LIMIT_PERCENT: u64 = 75;
 
 /// The refs that rules would retain if they had not been pushed beyond the limit.
 #[derive(Clone, Copy, Default)]

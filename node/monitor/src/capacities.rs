@@ -17,7 +17,7 @@ use weir_metadata::placement::{Placement, degraded::Degraded, failure_impact::la
 use crate::member_reports::MemberReports;
 
 /// Compares the capacities of the owners.
-pub struct OwnerCapacities<'a> {
+pub(crate) struct OwnerCapacities<'a> {
     reports: &'a MemberReports,
     /// Capacity in bytes per owned slot, for each owner that responds. Empty if blobs have only one
     /// copy.
@@ -25,7 +25,7 @@ pub struct OwnerCapacities<'a> {
 }
 
 impl<'a> OwnerCapacities<'a> {
-    pub fn of(reports: &'a MemberReports) -> Self {
+    pub(crate) fn of(reports: &'a MemberReports) -> Self {
         let current = reports.view.current().filter(|current| current.width() > 1);
         let owners = current.into_iter().flat_map(Placement::slots_by_node);
         let per_slot = owners.filter_map(|(id, slots)| {
@@ -42,7 +42,7 @@ impl<'a> OwnerCapacities<'a> {
     ///
     /// The capacity of a node that is down is unknown, and a volume may have grown. So the result
     /// is also `true` if `node` has declined more blobs than it holds, and `other` has not.
-    pub fn keeps_less(&self, node: NodeId, other: NodeId) -> bool {
+    pub(crate) fn keeps_less(&self, node: NodeId, other: NodeId) -> bool {
         let (Some(report), Some(capacity)) = (self.reports.report(node), self.per_slot.get(&node))
         else {
             return false;
@@ -54,7 +54,7 @@ impl<'a> OwnerCapacities<'a> {
     }
 
     /// Returns `true` if a node evicts blobs that some other owner retains.
-    pub fn is_short(&self, node: NodeId) -> bool {
+    pub(crate) fn is_short(&self, node: NodeId) -> bool {
         let mut owners = self
             .reports
             .view
@@ -66,7 +66,7 @@ impl<'a> OwnerCapacities<'a> {
 
     /// Returns `true` if a node is the only owner with enough capacity for the older blobs of some
     /// slot.
-    pub fn has_sole_copies(&self, node: NodeId) -> bool {
+    pub(crate) fn has_sole_copies(&self, node: NodeId) -> bool {
         let owners = self.per_slot.keys().copied();
         let smaller: BTreeSet<_> = owners.filter(|id| self.keeps_less(*id, node)).collect();
         !smaller.is_empty() && last_copies(self.reports.view.placements(), node, &smaller) > 0
@@ -77,7 +77,7 @@ impl<'a> OwnerCapacities<'a> {
     ///
     /// A node that is short of space only because it owns more slots, as the single node of a zone
     /// does, is not reported: that is normal for a full cache with equal volumes and uneven zones.
-    pub fn unequal_volumes(&self) -> Option<Degraded> {
+    pub(crate) fn unequal_volumes(&self) -> Option<Degraded> {
         let owners = self.per_slot.keys();
         let sizes =
             owners.filter_map(|id| Some((self.reports.report(*id)?.volume.high_water_bytes, *id)));

@@ -11,7 +11,7 @@ use crate::member_reports::MemberReports;
 const TOLERANCE_SECONDS: u64 = 60;
 
 /// Returns the median of the members' clocks at the time of their reports, in Unix seconds.
-pub fn median_reported_time(reports: &MemberReports) -> u64 {
+pub(crate) fn median_reported_time(reports: &MemberReports) -> u64 {
     let clocks = reports.responding().filter_map(|(_, report)| clock(report));
     let mut clocks: Vec<_> = clocks.collect();
     clocks.sort_unstable();
@@ -23,14 +23,14 @@ pub fn median_reported_time(reports: &MemberReports) -> u64 {
 
 /// Returns the seconds by which a node's clock is ahead of `now`. The result is negative if it is
 /// behind.
-pub fn offset_seconds(report: &Report, now: u64) -> Option<i64> {
+pub(crate) fn offset_seconds(report: &Report, now: u64) -> Option<i64> {
     let offset = i128::from(clock(report)?) - i128::from(now);
     Some(offset.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
 }
 
 /// Returns one degradation for each node whose clock differs from the majority's. If no majority
 /// agrees, returns a single degradation that blames no particular node.
-pub fn wrong_clocks(reports: &MemberReports) -> Vec<Degraded> {
+pub(crate) fn wrong_clocks(reports: &MemberReports) -> Vec<Degraded> {
     let now = median_reported_time(reports);
     let mut offsets: Vec<_> = (reports.responding())
         .filter_map(|(id, report)| Some((offset_seconds(report, now)?, id)))

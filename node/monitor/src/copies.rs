@@ -22,7 +22,7 @@ enum Copies {
 /// Until all owners of a slot have finished their handoff, the slot is counted by the epoch whose
 /// owners have the fewest copies, since a blob may be on those owners alone. Other blobs that an
 /// owner still has to fetch are not tracked per slot.
-pub fn by_slot(reports: &MemberReports) -> SlotCopies {
+pub(crate) fn by_slot(reports: &MemberReports) -> SlotCopies {
     let (view, mut slots) = (&reports.view, BTreeMap::<Copies, u64>::new());
     let (Some(current), Some(plan)) = (view.current(), view.state().epochs.last()) else {
         return SlotCopies::default();
@@ -83,12 +83,12 @@ pub fn under_replicated(reports: &MemberReports, copies: &SlotCopies) -> u64 {
 
 /// Returns `true` if a node has compared its blobs with the other nodes since it started. Until
 /// then it does not know which blobs it is missing.
-pub fn has_compared(report: &Report) -> bool {
+pub(crate) fn has_compared(report: &Report) -> bool {
     report.repair.look_age_ms > 0 || report.repair.settled_epoch > 0
 }
 
 /// Returns `true` if every member responds and none has a blob, so that no copy can be missing.
-pub fn holds_nothing(reports: &MemberReports) -> bool {
+pub(crate) fn holds_nothing(reports: &MemberReports) -> bool {
     let mut all = reports.by_node.values();
     all.all(|report| report.as_ref().is_ok_and(|report| report.blobs == 0))
 }

@@ -4,7 +4,7 @@
 
 pub mod build_logs;
 pub mod build_reserve;
-pub mod capacities;
+mod capacities;
 pub mod clocks;
 pub mod copies;
 pub mod data_sizes;
@@ -15,7 +15,7 @@ pub mod history;
 pub mod links;
 pub mod member_reports;
 pub mod metrics;
-pub mod ref_limit;
+mod ref_limit;
 mod remedies;
 pub mod rule_faults;
 pub mod safe_to_stop;

@@ -46,7 +46,7 @@ impl Links {
     }
 
     /// Returns the members that accept no new connections, each with the error.
-    pub fn unconnectable(&self) -> BTreeMap<NodeId, String> {
+    pub(crate) fn unconnectable(&self) -> BTreeMap<NodeId, String> {
         let failed = self.failed_probes.lock().clone().into_iter();
         let lasting = failed.filter(|(_, (count, _))| *count >= MAX_FAILED_PROBES);
         lasting.map(|(id, (_, cause))| (id, cause)).collect()
@@ -102,7 +102,7 @@ impl Links {
 }
 
 /// Probes one member after the other, so that the cost does not grow with the cluster.
-pub async fn probe_in_background(weak: Weak<Monitor>) {
+pub(crate) async fn probe_in_background(weak: Weak<Monitor>) {
     let (mut turn, mut probed) = (0, Instant::now());
     loop {
         sleep(PROBE_RETRY).await;
@@ -121,7 +121,7 @@ pub async fn probe_in_background(weak: Weak<Monitor>) {
 
 /// Reports a member that responds to this node, but that other nodes cannot reach. Nodes that have
 /// just started are ignored, because their peers need a moment to reconnect.
-pub fn broken_links_to(reports: &MemberReports, target: NodeId) -> Option<Degraded> {
+pub(crate) fn broken_links_to(reports: &MemberReports, target: NodeId) -> Option<Degraded> {
     if !reports.is_up(target) || reports.is_starting(target) {
         return None;
     }

@@ -52,7 +52,7 @@ pub struct MemberReports {
 
 /// Bytes that owners still have to fetch, and their transfer rate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct PendingTransfer {
+pub(crate) struct PendingTransfer {
     pub bytes: u64,
     pub bytes_per_second: u64,
 }
@@ -60,7 +60,7 @@ pub struct PendingTransfer {
 impl PendingTransfer {
     /// Returns the estimated seconds until the transfer ends, or `None` while nothing is being
     /// fetched.
-    pub fn seconds(self) -> Option<u64> {
+    pub(crate) fn seconds(self) -> Option<u64> {
         (self.bytes > 0 && self.bytes_per_second > 0)
             .then(|| self.bytes.div_ceil(self.bytes_per_second))
     }
@@ -139,7 +139,7 @@ impl MemberReports {
     }
 
     /// Returns `true` if a node responds and has only just started.
-    pub fn is_starting(&self, id: NodeId) -> bool {
+    pub(crate) fn is_starting(&self, id: NodeId) -> bool {
         self.report(id).is_some_and(is_starting)
     }
 
@@ -150,7 +150,7 @@ impl MemberReports {
     }
 
     /// `true` if a node accepts new blobs now.
-    pub fn takes_blobs(&self, id: NodeId) -> bool {
+    pub(crate) fn takes_blobs(&self, id: NodeId) -> bool {
         self.report(id)
             .is_some_and(|report| report.volume.state() == VolumeState::Ok)
     }
@@ -161,7 +161,7 @@ impl MemberReports {
         reports.map(|report| report.volume.high_water_bytes).sum()
     }
 
-    pub fn pending_transfer(&self) -> PendingTransfer {
+    pub(crate) fn pending_transfer(&self) -> PendingTransfer {
         self.responding()
             .fold(PendingTransfer::default(), |left, (_, report)| {
                 PendingTransfer {
@@ -192,7 +192,7 @@ impl MemberReports {
 
     /// Returns the names of the owners in the current epoch that have not finished their handoff,
     /// and so may be missing blobs that they own.
-    pub fn owners_not_done(&self) -> Vec<String> {
+    pub(crate) fn owners_not_done(&self) -> Vec<String> {
         let Some(current) = self.view.state().epochs.last() else {
             return Vec::new();
         };
@@ -207,7 +207,7 @@ impl MemberReports {
 }
 
 /// `true` if a node has only just started.
-pub fn is_starting(report: &Report) -> bool {
+pub(crate) fn is_starting(report: &Report) -> bool {
     report.up_seconds < STARTING_SECONDS
 }
 

@@ -17,7 +17,7 @@ const PERCENT: u64 = 5;
 const MAX_LACKING_BYTES: u64 = 24 << 20;
 
 /// Returns the size that refs may have, which is 0 while most voters are running out of space.
-pub fn limit_bytes(reports: &MemberReports) -> u64 {
+pub(crate) fn limit_bytes(reports: &MemberReports) -> u64 {
     let voters = &reports.roles.voters;
     let of_voters = voters.iter().filter_map(|id| reports.report(*id));
     let full = of_voters.filter(|it| it.volume.raft_lacking_bytes >= MAX_LACKING_BYTES);
@@ -29,7 +29,7 @@ pub fn limit_bytes(reports: &MemberReports) -> u64 {
     smallest.map_or(u64::MAX, |bytes| bytes / 100 * PERCENT)
 }
 
-pub fn used_bytes(reports: &MemberReports) -> u64 {
+pub(crate) fn used_bytes(reports: &MemberReports) -> u64 {
     reports
         .report(reports.view.me())
         .map_or(0, |it| it.ref_bytes)

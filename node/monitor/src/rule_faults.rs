@@ -15,7 +15,7 @@ pub const CAUSE: &str =
 
 /// Caches the description of the faults, which takes a search to find.
 #[derive(Default)]
-pub struct RuleFaults {
+pub(crate) struct RuleFaults {
     // A blocking mutex: held while the rules are searched, once after each change.
     last: Mutex<([Document; 2], Option<String>)>,
 }

@@ -176,7 +176,7 @@ pub fn losses(
     (zones.collect(), singles.collect())
 }
 
-pub fn settings_of(state: &ClusterState) -> Vec<Setting> {
+pub(crate) fn settings_of(state: &ClusterState) -> Vec<Setting> {
     let list = state.settings.list().into_iter();
     list.map(|(name, value)| Setting {
         name: name.into(),

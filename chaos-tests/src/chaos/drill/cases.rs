@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use clap::ValueEnum;
 
 /// Cluster sizes in the matrix.
-pub const SIZES: [usize; 3] = [2, 3, 5];
+pub(crate) const SIZES: [usize; 3] = [2, 3, 5];
 
 /// Sizes of the volumes of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

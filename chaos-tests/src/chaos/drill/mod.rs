@@ -22,8 +22,9 @@ mod safe_to_stop;
 pub mod service;
 mod setup;
 
+pub(crate) use self::cases::SIZES;
 pub use self::{
-    cases::{Case, DRILLS, Drill, SIZES, Volumes},
+    cases::{Case, DRILLS, Drill, Volumes},
     execute::run,
     outcome::{Check, Outcome, Table},
 };

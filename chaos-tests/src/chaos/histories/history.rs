@@ -16,21 +16,21 @@ pub struct History {
     pub nodes: usize,
     /// `true` if the archive's grace period ends during `collect`; otherwise it ends only during
     /// `wait`.
-    pub has_short_grace: bool,
+    pub(crate) has_short_grace: bool,
     pub steps: Vec<Step>,
 }
 
 impl History {
-    pub fn step_count(&self) -> usize {
+    pub(crate) fn step_count(&self) -> usize {
         self.steps.len()
     }
 
     /// Returns `true` if the history has a `wait` step. Such a history cannot also set the clocks.
-    pub fn skips_time(&self) -> bool {
+    pub(crate) fn skips_time(&self) -> bool {
         self.steps.iter().any(|it| matches!(it, Step::Wait(_)))
     }
 
-    pub fn with_steps(&self, steps: impl IntoIterator<Item = Step>) -> History {
+    pub(crate) fn with_steps(&self, steps: impl IntoIterator<Item = Step>) -> History {
         History {
             steps: steps.into_iter().collect(),
             ..*self

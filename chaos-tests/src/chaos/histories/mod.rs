@@ -33,10 +33,10 @@ mod shrink;
 pub mod step;
 
 pub(super) use self::operator::buildstream::Builder;
+pub(crate) use self::shrink::shrink;
 pub use self::{
     failure::{Failure, Kind},
     generator::generate,
     history::History,
     run::{Played, play},
-    shrink::shrink,
 };

@@ -87,7 +87,7 @@ struct Content {
 
 impl Release {
     /// The release that real BuildStream builds and pulls, as the element `h.img.bst`.
-    pub const BUILT: Release = Release(7);
+    pub(crate) const BUILT: Release = Release(7);
 
     pub fn all() -> impl Iterator<Item = Release> + Clone {
         (0..RELEASES.len()).map(Release)
@@ -97,7 +97,7 @@ impl Release {
         RELEASES[self.0].1.iter().copied()
     }
 
-    pub fn own_file(self) -> File {
+    pub(crate) fn own_file(self) -> File {
         self.files().last().expect("a release has files")
     }
 
@@ -107,7 +107,7 @@ impl Release {
         self.is_element().then(|| Element::named(&self.to_string()))
     }
 
-    pub fn is_element(self) -> bool {
+    pub(crate) fn is_element(self) -> bool {
         ELEMENTS.contains(&RELEASES[self.0].0)
     }
 
@@ -146,7 +146,7 @@ impl Release {
 
 impl File {
     /// The files that histories purge. The second is stored as chunks.
-    pub const SECRETS: [File; 2] = [File("key"), File("disk")];
+    pub(crate) const SECRETS: [File; 2] = [File("key"), File("disk")];
 
     pub fn all() -> impl Iterator<Item = File> {
         CONTENTS.iter().map(|(file, _)| *file)
@@ -158,7 +158,7 @@ impl File {
     }
 
     /// Returns `true` if this file has exactly the bytes of one chunk of `other`.
-    pub fn is_chunk_of(self, other: File) -> bool {
+    pub(crate) fn is_chunk_of(self, other: File) -> bool {
         (self, other) == (File("zeros"), File("disk"))
     }
 
@@ -166,11 +166,11 @@ impl File {
         self.content().bytes.clone()
     }
 
-    pub fn is_small(self) -> bool {
+    pub(crate) fn is_small(self) -> bool {
         self.content().bytes.len() == SMALL_BYTES
     }
 
-    pub fn markers(self) -> &'static [String] {
+    pub(crate) fn markers(self) -> &'static [String] {
         &self.content().markers
     }
 

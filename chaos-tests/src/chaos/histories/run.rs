@@ -29,7 +29,7 @@ pub struct Played {
     /// Steps that were impossible, or had no effect, because of the result of an earlier step.
     pub skipped: Vec<String>,
     /// `true` if real BuildStream pulled a release at the end.
-    pub has_pulled_with_buildstream: bool,
+    pub(crate) has_pulled_with_buildstream: bool,
     pub failure: Option<Failure>,
 }
 

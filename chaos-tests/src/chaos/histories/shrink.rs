@@ -12,7 +12,7 @@ use super::{
 /// Returns the smallest history found that still fails. The original failed within `steps` steps.
 /// `fails` runs a candidate and, if it fails in the same way, returns the number of steps that it
 /// took.
-pub fn shrink(
+pub(crate) fn shrink(
     history: &History,
     steps: usize,
     mut fails: impl FnMut(&History) -> Option<usize>,

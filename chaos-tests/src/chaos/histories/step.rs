@@ -5,7 +5,7 @@ use std::fmt;
 use super::releases::{Build, File, Release, Releases};
 
 /// One more than the number of replicas, so that blobs move between nodes.
-pub const MAX_MEMBERS: usize = 4;
+pub(crate) const MAX_MEMBERS: usize = 4;
 
 /// The offset of a skewed clock. S3 accepts requests with a skew of up to 15 minutes.
 const CLOCK_SECONDS: i64 = 600;
@@ -240,7 +240,7 @@ impl Step {
 
     /// Returns `true` if a request to the bucket stays held during this step, which does not wait
     /// for the archive.
-    pub fn keeps_hold(self) -> bool {
+    pub(crate) fn keeps_hold(self) -> bool {
         use Step::*;
         matches!(self, Push(_) | Pin(_) | Release(_) | Unpin(_))
     }
@@ -273,7 +273,7 @@ impl Step {
     }
 
     /// Returns the build that a merge request pushes in this step.
-    pub fn merge_request(self) -> Option<(Release, Build)> {
+    pub(crate) fn merge_request(self) -> Option<(Release, Build)> {
         match self {
             Step::MergeRequest(it) => Some((it, Build::Rebuilt)),
             Step::MergeRequestFailure(it) => Some((it, Build::Failed)),

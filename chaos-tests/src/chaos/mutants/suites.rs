@@ -21,7 +21,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 const SEEDS_VARIABLE: &str = "WEIR_SEEDS";
 
 /// The test programs that cargo built from the copy.
-pub struct Suites {
+pub(crate) struct Suites {
     /// The programs, by package name and suite name.
     programs: BTreeMap<(String, String), TestProgram>,
     /// The `weir` binary, if its package was built.
@@ -64,7 +64,7 @@ struct Profile {
 impl Suites {
     /// Builds the binaries and tests of these packages from the sources in `copy`. Cargo prints its
     /// own progress.
-    pub fn build(copy: &Path, target: &Path, packages: &BTreeSet<String>) -> Result<Self> {
+    pub(crate) fn build(copy: &Path, target: &Path, packages: &BTreeSet<String>) -> Result<Self> {
         let mut cargo = program::cargo();
         cargo
             .current_dir(copy)
@@ -130,13 +130,13 @@ impl Suites {
     }
 
     /// Runs a test with or without a mutant.
-    pub fn run(&self, test: &Test, mutant: Option<&str>) -> Result<Outcome> {
+    pub(crate) fn run(&self, test: &Test, mutant: Option<&str>) -> Result<Outcome> {
         self.program_of(test)?
             .run(&test.name, &variables(test, mutant))
     }
 
     /// Returns the command line that repeats a test with a mutant.
-    pub fn reproduce(&self, test: &Test, mutant: &str) -> Result<String> {
+    pub(crate) fn reproduce(&self, test: &Test, mutant: &str) -> Result<String> {
         let program = self.program_of(test)?.program.display();
         let variables = variables(test, Some(mutant)).into_iter();
         let variables: String = variables

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use crate::harness::sources::edit::Edit;
 
 /// Directory of the table, relative to the repository root.
-pub const TABLE_DIR: &str = "chaos-tests/mutants";
+pub(crate) const TABLE_DIR: &str = "chaos-tests/mutants";
 
 /// Package, suite and name of the seeded simulation test, which catches some mutants.
 const SIMULATION: (&str, &str, &str) = (
@@ -44,7 +44,7 @@ pub struct Mutant {
     simulation_seeds: Option<u64>,
     pub scenario: Option<JudgedScenario>,
     #[serde(rename = "edit")]
-    pub edits: Vec<Edit>,
+    pub(crate) edits: Vec<Edit>,
 }
 
 /// A scenario of `chaos` that catches a mutant.

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// A cluster that a run sends requests to and injects faults into.
-pub trait ClusterUnderTest {
+pub(crate) trait ClusterUnderTest {
     /// Returns the nodes that clients call. The returned list tracks changes of the cluster.
     fn clients(&self) -> Nodes;
 

@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 
 /// Maximum factor by which time limits are widened. Wider limits would let any outage pass, so a
 /// run under more contention is inconclusive.
-pub const MAX_SLOWDOWN: f64 = 4.0;
+pub(crate) const MAX_SLOWDOWN: f64 = 4.0;
 
 /// Maximum number of times that an inconclusive run is repeated.
-pub const MAX_REPEATS: usize = 2;
+pub(crate) const MAX_REPEATS: usize = 2;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -37,7 +37,7 @@ pub fn busy() -> f64 {
 }
 
 /// The contention during a period that begins when this is created.
-pub struct Contention {
+pub(crate) struct Contention {
     /// Number of samples that were taken before the period.
     start: usize,
 }
@@ -45,7 +45,7 @@ pub struct Contention {
 impl Contention {
     /// Begins a period. The first call starts the sampling thread, which would keep the network
     /// namespace of its caller alive.
-    pub fn watch() -> Self {
+    pub(crate) fn watch() -> Self {
         static SAMPLER: Once = Once::new();
         SAMPLER.call_once(|| {
             let processors = thread::available_parallelism().map_or(1, usize::from);
@@ -62,18 +62,18 @@ impl Contention {
     }
 
     /// Returns the factor by which to widen the time limits of the period so far.
-    pub fn limit_factor(&self) -> f64 {
+    pub(crate) fn limit_factor(&self) -> f64 {
         peak_slowdown(&SAMPLES.lock(), self.start).min(MAX_SLOWDOWN)
     }
 
     /// Returns the peak slowdown of the period so far, if it exceeds [`MAX_SLOWDOWN`].
-    pub fn overload(&self) -> Option<f64> {
+    pub(crate) fn overload(&self) -> Option<f64> {
         Some(peak_slowdown(&SAMPLES.lock(), self.start)).filter(|peak| *peak > MAX_SLOWDOWN)
     }
 }
 
 /// Describes the slowdown that has made a run inconclusive.
-pub fn describe_overload(slowdown: f64) -> String {
+pub(crate) fn describe_overload(slowdown: f64) -> String {
     format!(
         "other programs slowed this machine down {slowdown:.1} times, and time limits allow for \
          {MAX_SLOWDOWN}"

@@ -17,8 +17,8 @@
 //!
 //! [`Summary`] has the totals of several runs.
 
-pub mod cluster_under_test;
-pub mod contention;
+pub(crate) mod cluster_under_test;
+pub(crate) mod contention;
 mod execute;
 mod fault_visibility;
 pub mod judge;
@@ -37,7 +37,7 @@ pub use self::{
     contention::busy,
     on_fleet::{RunOptions, run},
     record::replay,
-    report::{COURSE, Report, Verdict},
-    summary::Summary,
+    report::{Report, Verdict},
     target::{Target, TargetOptions},
 };
+pub(crate) use self::{report::COURSE, summary::Summary};

@@ -84,7 +84,7 @@ pub struct RunOptions {
     pub scenario: &'static Scenario,
     pub seed: u64,
     /// See [`Work::fetches_times`](crate::chaos::scenario::Work::fetches_times).
-    pub fetches_times: u32,
+    pub(crate) fetches_times: u32,
     /// Minutes for which the faults are repeated, each time with another seed.
     pub minutes: u32,
     /// `true` to run plain processes on loopback, even if this machine supports more.

@@ -70,7 +70,7 @@ pub struct Figures {
 
 /// Prefix of the [`Report::problems`] that do not come from a checker: the run did not start, or it
 /// ended early.
-pub const COURSE: &str = "the run";
+pub(crate) const COURSE: &str = "the run";
 
 /// Checkers whose limits are widened by contention, and which an overloaded machine alone can fail.
 const TIMING_CHECKERS: [&str; 4] = ["availability", "convergence", "elections", "pace"];
@@ -126,7 +126,7 @@ impl Report {
 
     /// Returns the command line that repeats this run.
     #[must_use]
-    pub fn reproduce(&self) -> String {
+    pub(crate) fn reproduce(&self) -> String {
         let Report { scenario, seed, .. } = self;
         let times = match self.fetches_times {
             0 | 1 => String::new(),
@@ -153,7 +153,7 @@ impl Report {
 
     /// Formats the first `max_count` problems, each truncated to a few lines.
     #[must_use]
-    pub fn first_problems(&self, max_count: usize) -> String {
+    pub(crate) fn first_problems(&self, max_count: usize) -> String {
         let mut text = String::new();
         for problem in self.problems.iter().take(max_count) {
             for (number, line) in problem.lines().take(MAX_PROBLEM_LINES).enumerate() {

@@ -10,7 +10,7 @@ use super::{Report, Verdict, report::Figures};
 
 /// Totals over several runs.
 #[derive(Clone, Debug, Default)]
-pub struct Summary {
+pub(crate) struct Summary {
     pub runs: u64,
     pub failed_runs: u64,
     pub inconclusive_runs: u64,
@@ -30,7 +30,7 @@ pub struct Summary {
 
 impl Summary {
     /// Adds a run.
-    pub fn add(&mut self, report: &Report) {
+    pub(crate) fn add(&mut self, report: &Report) {
         self.runs += 1;
         self.failed_runs += u64::from(report.verdict() == Verdict::Failed);
         self.inconclusive_runs += u64::from(report.verdict() == Verdict::Inconclusive);

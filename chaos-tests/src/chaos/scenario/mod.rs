@@ -102,7 +102,7 @@ pub struct Work {
 impl Work {
     /// Returns this work with the rate of ref fetches multiplied by `times`, for optimised builds.
     #[must_use]
-    pub fn fetches_times(self, times: u32) -> Work {
+    pub(crate) fn fetches_times(self, times: u32) -> Work {
         let fetches = self.fetches * f64::from(times);
         let all = fetches + (1.0 - self.fetches);
         Work {
@@ -162,7 +162,7 @@ impl Limits {
 
     /// Returns these limits with a maximum push latency.
     #[must_use]
-    pub const fn slowest_push(self, longest: Duration) -> Limits {
+    pub(crate) const fn slowest_push(self, longest: Duration) -> Limits {
         Limits {
             slowest_push: Some(longest),
             ..self
@@ -183,7 +183,7 @@ pub struct Scenario {
     pub plan: Plan,
     pub limits: Limits,
     /// Log messages that must appear, as evidence that the scenario had its intended effect.
-    pub shown_by: &'static [&'static str],
+    pub(crate) shown_by: &'static [&'static str],
 }
 
 /// Returns the scenario with this name.
@@ -195,7 +195,7 @@ pub fn find(name: &str) -> Result<&'static Scenario> {
 impl Scenario {
     /// Returns this scenario with the log messages that must appear during a run.
     #[must_use]
-    pub const fn shown_by(self, texts: &'static [&'static str]) -> Scenario {
+    pub(crate) const fn shown_by(self, texts: &'static [&'static str]) -> Scenario {
         Scenario {
             shown_by: texts,
             ..self
@@ -226,7 +226,7 @@ impl Scenario {
 
     /// Returns `true` if the scenario injects no faults.
     #[must_use]
-    pub fn is_calm(&self) -> bool {
+    pub(crate) fn is_calm(&self) -> bool {
         self.plan.faults().is_empty()
     }
 
@@ -281,7 +281,7 @@ impl Scenario {
 
     /// Returns substrings of the logged errors that the scenario's faults are expected to cause.
     #[must_use]
-    pub fn expected_errors(&self) -> Vec<&'static str> {
+    pub(crate) fn expected_errors(&self) -> Vec<&'static str> {
         self.plan
             .faults()
             .into_iter()

@@ -14,7 +14,7 @@ const FALLBACK_FAULTS: [&str; 2] = ["kill", "pause"];
 #[derive(Clone, Copy, Debug)]
 pub struct Turn {
     pub faults: &'static [&'static str],
-    pub hold_ms: u64,
+    pub(crate) hold_ms: u64,
 }
 
 /// Faults of a scenario.

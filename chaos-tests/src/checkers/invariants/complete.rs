@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The process number of reads by this checker, as opposed to reads by a load's clients.
-pub const CHECKER_PROCESS: u32 = u32::MAX;
+pub(crate) const CHECKER_PROCESS: u32 = u32::MAX;
 
 /// The number of refs that are read concurrently through one node.
 const MAX_CONCURRENT_READS: usize = 8;
@@ -40,7 +40,7 @@ pub fn check(
 }
 
 /// Like [`check`], but uses the credentials and the instance of a scope.
-pub fn check_within(
+pub(crate) fn check_within(
     scope: &Scope,
     urls: &[String],
     entries: &[Entry],
@@ -109,10 +109,10 @@ async fn read(
         Ok((start, end, blob)) => {
             let walk = with_retries(retry_timeout, || closure::walk(node, blob)).await;
             let walked = walk.map_err(|error| error.to_string())?;
-            if walked.content.key != key {
-                return Err(format!("it points to a blob of key {}", walked.content.key));
+            if walked.key != key {
+                return Err(format!("it points to a blob of key {}", walked.key));
             }
-            (start, end, walked.content.value)
+            (start, end, walked.value)
         }
         Err(error) if error.is_absence() => (before, node.clock.now(), ABSENT),
         Err(error) => return Err(error.to_string()),

@@ -105,7 +105,7 @@ pub fn wait(admins: &[String], limit: Duration) -> Result<()> {
 
 /// Waits until the status of every node describes a healthy cluster, based on repair comparisons
 /// that started after this call. Older comparisons may have missed the clients' last writes.
-pub fn wait_after_new_comparison(admins: &[String], limit: Duration) -> Result<()> {
+pub(crate) fn wait_after_new_comparison(admins: &[String], limit: Duration) -> Result<()> {
     let started = request_comparison(admins, limit)?;
     let what = "to settle after a new repair comparison";
     wait_for_status(admins, what, limit, |status, requested_at| {
@@ -114,7 +114,7 @@ pub fn wait_after_new_comparison(admins: &[String], limit: Duration) -> Result<(
 }
 
 /// Waits until every node has finished another scrub.
-pub fn wait_verified(admins: &[String], limit: Duration) -> Result<()> {
+pub(crate) fn wait_verified(admins: &[String], limit: Duration) -> Result<()> {
     let admin = admins.first().context("there is no admin port to query")?;
     let before = scrub_passes(&status(admin)?);
     request_comparison(admins, limit)?;

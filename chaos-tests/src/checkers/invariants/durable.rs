@@ -52,7 +52,7 @@ pub fn check(urls: &[String], blobs: &[Digest], depth: Depth) -> Result<usize> {
 }
 
 /// Like [`check`], but uses the credentials and the instance of a scope.
-pub fn check_within(
+pub(crate) fn check_within(
     scope: &Scope,
     urls: &[String],
     blobs: &[Digest],

@@ -80,7 +80,7 @@ pub fn ensure_logged(dir: &Path, texts: &[&str]) -> Result<()> {
 /// Returns `true` if any `*.log` file below a directory contains the text. Unreadable files are
 /// skipped.
 #[must_use]
-pub fn any_log_contains(dir: &Path, text: &str) -> bool {
+pub(crate) fn any_log_contains(dir: &Path, text: &str) -> bool {
     find_logs(dir, MAX_DEPTH).iter().any(|log| {
         let bytes = fs::read(log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).contains(text)

@@ -23,7 +23,7 @@ use std::{
 use sha2::{Digest as _, Sha256};
 
 /// The number of slots into which the hash space is divided.
-pub const SLOTS: usize = 16_384;
+pub(crate) const SLOTS: usize = 16_384;
 
 /// The location and weight of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]

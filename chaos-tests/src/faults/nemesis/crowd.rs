@@ -32,7 +32,7 @@ const CONNECTIONS: usize = 60;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The event that is logged when some of the uploads fail.
-pub const CROWD_FAILED: &str = "turned clients away";
+pub(crate) const CROWD_FAILED: &str = "turned clients away";
 
 /// Uploads to all members concurrently. Every upload must succeed within the client timeout, and
 /// its blob must be found afterwards. Healing waits for the uploads to finish.

@@ -77,17 +77,18 @@ use self::{
     target::Target,
     zone_loss::ZoneLoss,
 };
+pub(crate) use self::{crowd::CROWD_FAILED, script::Hit};
 pub use self::{
-    crowd::{CROWD_FAILED, upload_at_once},
-    script::{Hit, Order, Script, Step},
+    crowd::upload_at_once,
+    script::{Order, Script, Step},
 };
 use crate::{faults::rig::faultdisk::Access, harness::fleet::Fleet};
 
 /// The event that is logged when a node did not recover by itself and had to be restarted.
-pub const NEEDED_RESTART: &str = "did not come back by itself";
+pub(crate) const NEEDED_RESTART: &str = "did not come back by itself";
 
 /// The event that is logged when the cluster accepts a node that is not, or is no longer, a member.
-pub const STALE_NODE_ACCEPTED: &str = "was believed";
+pub(crate) const STALE_NODE_ACCEPTED: &str = "was believed";
 
 /// A fault that can be injected into a fleet and healed.
 pub trait Fault: Send {
@@ -137,7 +138,7 @@ pub struct Kind {
     pub name: &'static str,
     pub needs: Needs,
     /// Whether the fault loses replicas. If so, the next fault may have to wait for repair.
-    pub loses_copies: bool,
+    pub(crate) loses_copies: bool,
     /// Creates the fault with a seed for its random choices.
     pub make: fn(seed: u64) -> Box<dyn Fault>,
 }

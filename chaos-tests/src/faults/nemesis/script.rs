@@ -32,7 +32,7 @@ pub struct Step {
     /// healed in reverse order.
     pub orders: Vec<Order>,
     /// Duration of the step, in milliseconds.
-    pub hold_ms: u64,
+    pub(crate) hold_ms: u64,
 }
 
 /// A sequence of steps. It is printed as JSON, from which it can be replayed.
@@ -47,7 +47,7 @@ impl Script {
     /// Generates `steps` random steps. Each has up to `at_once` of the named faults, and lasts
     /// between half of `hold` and `hold`. No step has two faults that lose replicas, because
     /// together they could lose every replica of a blob.
-    pub fn draw(
+    pub(crate) fn draw(
         seed: u64,
         steps: usize,
         at_once: usize,
@@ -109,7 +109,7 @@ impl Script {
 
     /// Like [`run`](Self::run), but also calls `watch` in each step, just before its faults are
     /// healed.
-    pub fn run_watched(
+    pub(crate) fn run_watched(
         &self,
         fleet: &mut Fleet,
         mut watch: impl FnMut(&mut Fleet, &[Hit<'_>]) -> Result<()>,
@@ -189,7 +189,7 @@ impl Step {
 
 /// An active fault and its victims.
 #[derive(Clone, Copy, Debug)]
-pub struct Hit<'a> {
+pub(crate) struct Hit<'a> {
     /// See [`Kind::name`].
     pub fault: &'static str,
     pub victims: &'a [usize],

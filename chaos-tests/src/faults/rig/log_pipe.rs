@@ -22,7 +22,7 @@ const POLL: Duration = Duration::from_millis(10);
 const FILLER: u8 = 0;
 
 /// A named pipe that is copied to a log file until it is dropped.
-pub struct LogPipe {
+pub(crate) struct LogPipe {
     path: PathBuf,
     reader: Arc<Mutex<Reader>>,
 }
@@ -37,7 +37,7 @@ struct Reader {
 
 impl LogPipe {
     /// Creates a pipe beside `log`, to which its contents are appended.
-    pub fn new(log: &Path) -> Result<LogPipe> {
+    pub(crate) fn new(log: &Path) -> Result<LogPipe> {
         let path = log.with_extension("pipe");
         mkfifoat(CWD, &path, Mode::RUSR | Mode::WUSR)?;
         let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -54,7 +54,7 @@ impl LogPipe {
 
     /// Returns a command that runs `program` with the pipe as its standard error.
     #[must_use]
-    pub fn command(&self, program: &Path) -> Command {
+    pub(crate) fn command(&self, program: &Path) -> Command {
         let mut shell = Command::new("sh");
         shell.args(["-c", "exec \"$@\" 2>\"$0\""]);
         shell.arg(&self.path).arg(program);
@@ -62,7 +62,7 @@ impl LogPipe {
     }
 
     /// Stops reading and fills the pipe, so that the next write to it blocks.
-    pub fn block(&self) -> Result<()> {
+    pub(crate) fn block(&self) -> Result<()> {
         let mut reader = self.reader.lock();
         reader.is_blocked = true;
         loop {
@@ -75,7 +75,7 @@ impl LogPipe {
     }
 
     /// Resumes reading the pipe.
-    pub fn unblock(&self) {
+    pub(crate) fn unblock(&self) {
         self.reader.lock().is_blocked = false;
     }
 }

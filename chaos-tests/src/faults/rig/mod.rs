@@ -22,10 +22,10 @@
 //!
 //! Without a [`faultdisk`], a power cut loses all unsynced writes, never just some of them.
 
-pub mod event_log;
+pub(crate) mod event_log;
 pub mod faultdisk;
 mod ioctl;
-pub mod log_pipe;
+pub(crate) mod log_pipe;
 pub mod name_server;
 pub mod namespace;
 mod reaper;

@@ -38,7 +38,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// Returns the host name of the namespace with this number.
 #[must_use]
-pub fn host_name(namespace: usize) -> String {
+pub(crate) fn host_name(namespace: usize) -> String {
     format!("host-{namespace}.weir.test")
 }
 
@@ -82,7 +82,7 @@ impl NameServer {
     }
 
     /// Delays the responses to all queries from now on.
-    pub fn set_delay(&self, delay: Duration) {
+    pub(crate) fn set_delay(&self, delay: Duration) {
         let delay_ms = delay.as_millis() as u64;
         self.0.delay_ms.store(delay_ms, Ordering::Relaxed);
     }

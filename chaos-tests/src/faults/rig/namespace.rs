@@ -55,7 +55,7 @@ impl Namespace {
 
     /// Starts a thread that shares these mounts, in a new network that has only a loopback
     /// interface.
-    pub fn with_network(self: &Arc<Namespace>) -> Result<Arc<Namespace>> {
+    pub(crate) fn with_network(self: &Arc<Namespace>) -> Result<Arc<Namespace>> {
         // Threads inherit the namespaces of the thread that starts them.
         let namespace = self.run(|| open(|| Ok(unshare(CloneFlags::CLONE_NEWNET)?)))??;
         namespace.command("ip", &["link", "set", "lo", "up"])?;
@@ -119,7 +119,7 @@ impl Namespace {
 
     /// Like [`enter`](Self::enter), but also enters the mounts, which select the name server. The
     /// thread's working directory becomes the root.
-    pub fn enter_with_mounts(&self) -> Result<MachineGuard> {
+    pub(crate) fn enter_with_mounts(&self) -> Result<MachineGuard> {
         let guard = MachineGuard {
             mounts_before: File::open("/proc/thread-self/ns/mnt")?,
             _network: self.enter()?,

@@ -132,7 +132,7 @@ impl Testbed {
     }
 
     /// Starts a name server for the processes of this testbed, and for no others.
-    pub fn start_name_server(&mut self) -> Result<()> {
+    pub(crate) fn start_name_server(&mut self) -> Result<()> {
         let server = NameServer::start(self.namespace(CLIENTS), self.address(CLIENTS), &self.dir)?;
         self.name_server = Some(server);
         Ok(())
@@ -195,7 +195,7 @@ impl Testbed {
     }
 
     /// Removes a CPU limit. The process may have exited already.
-    pub fn unlimit(&self, group: &Path) -> Result<()> {
+    pub(crate) fn unlimit(&self, group: &Path) -> Result<()> {
         fs::write(group.join("cpu.cfs_quota_us"), "-1")?;
         for pid in fs::read_to_string(group.join("cgroup.procs"))?.lines() {
             // This fails only if the process has just exited.

@@ -100,7 +100,7 @@ impl Fleet {
     }
 
     /// Makes calls to the admin port of a node, from its own namespace.
-    pub fn with_admin<T>(
+    pub(crate) fn with_admin<T>(
         &self,
         number: usize,
         timeout: Duration,

@@ -10,7 +10,7 @@ use super::Fleet;
 impl Fleet {
     /// Copies the volume of a running node to a file, for
     /// [`restore_volume`](Self::restore_volume).
-    pub fn snapshot_volume(&self, number: usize, file: &Path) -> Result<()> {
+    pub(crate) fn snapshot_volume(&self, number: usize, file: &Path) -> Result<()> {
         let node = self.node(number);
         self.events.enter("snapshot", json!({"node": node.name}));
         node.volume()?.snapshot_to(file)
@@ -18,7 +18,7 @@ impl Fleet {
 
     /// Creates a node with the name of a running node, a snapshot of its volume and a different
     /// address. Returns the clone's number. The clone counts as a member, but is not started.
-    pub fn clone_node(&mut self, original: usize) -> Result<usize> {
+    pub(crate) fn clone_node(&mut self, original: usize) -> Result<usize> {
         let zone = self.node(original).zone.clone();
         let clone = self.make_in(&zone)?;
         self.nodes[clone].name = self.node(original).name.clone();

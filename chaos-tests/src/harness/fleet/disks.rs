@@ -9,7 +9,7 @@ use crate::faults::rig::faultdisk::{Failure, Slow};
 impl Fleet {
     /// Makes accesses to the disk of a running node fail, until
     /// [`clear_disk_faults`](Self::clear_disk_faults).
-    pub fn fail_disk(&mut self, number: usize, failures: &[Failure]) -> Result<()> {
+    pub(crate) fn fail_disk(&mut self, number: usize, failures: &[Failure]) -> Result<()> {
         let node = &self.nodes[number];
         let detail = json!({"node": node.name, "failures": failures});
         self.events.enter("disk fails", detail);
@@ -17,7 +17,7 @@ impl Fleet {
     }
 
     /// Slows the disk of a running node down, until [`clear_disk_faults`](Self::clear_disk_faults).
-    pub fn slow_disk(&mut self, number: usize, slow: Slow) -> Result<()> {
+    pub(crate) fn slow_disk(&mut self, number: usize, slow: Slow) -> Result<()> {
         let node = &self.nodes[number];
         let detail = json!({"node": node.name, "slow": slow});
         self.events.enter("disk is slow", detail);
@@ -26,7 +26,7 @@ impl Fleet {
 
     /// Ends all disk faults of a node. If a write has failed, the volume must still be
     /// [recovered](Self::recover_volume).
-    pub fn clear_disk_faults(&mut self, number: usize) -> Result<()> {
+    pub(crate) fn clear_disk_faults(&mut self, number: usize) -> Result<()> {
         let node = &self.nodes[number];
         let volume = node.volume()?;
         let status = volume.disk_status()?;

@@ -23,7 +23,7 @@ impl Exit {
     /// Returns `true` if the node exited with an error code, and its last log lines contain this
     /// text.
     #[must_use]
-    pub fn is_failure_with(&self, text: &str) -> bool {
+    pub(crate) fn is_failure_with(&self, text: &str) -> bool {
         self.status.code().is_some_and(|code| code != 0) && self.last_lines.contains(text)
     }
 }
@@ -56,7 +56,7 @@ impl Fleet {
     }
 
     /// Waits for a [terminated](Self::terminate) node to exit, and starts it again.
-    pub fn start_after_exit(&mut self, number: usize) -> Result<()> {
+    pub(crate) fn start_after_exit(&mut self, number: usize) -> Result<()> {
         if let Some(process) = &mut self.nodes[number].process {
             process.wait(STOP_TIMEOUT)?;
         }

@@ -77,7 +77,7 @@ impl Fleet {
     }
 
     /// Makes a stopped node obtain its certificate from this CA.
-    pub fn use_acme(&mut self, number: usize, ca: &AcmeCa) {
+    pub(crate) fn use_acme(&mut self, number: usize, ca: &AcmeCa) {
         self.nodes[number].acme_settings = ca.settings().into();
     }
 
@@ -149,7 +149,7 @@ impl Fleet {
     }
 
     /// Like [`stop`](Self::stop), with the SIGTERM of a service manager.
-    pub fn shut_down(&mut self, number: usize) -> Result<()> {
+    pub(crate) fn shut_down(&mut self, number: usize) -> Result<()> {
         self.stop_by(Signal::TERM, &[number])
     }
 
@@ -271,7 +271,7 @@ impl Fleet {
 
     /// Kills a node and repairs its volume, so that it is mounted, is consistent and has free
     /// space. Use it after any disk fault.
-    pub fn recover_volume(&mut self, number: usize) -> Result<()> {
+    pub(crate) fn recover_volume(&mut self, number: usize) -> Result<()> {
         self.kill(number);
         let volume = self.nodes[number].volume_mut()?;
         volume.unmount()?;
@@ -281,12 +281,12 @@ impl Fleet {
     }
 
     /// Stops a node gracefully and copies its volume to a file.
-    pub fn copy_volume(&mut self, number: usize, file: &Path) -> Result<()> {
+    pub(crate) fn copy_volume(&mut self, number: usize, file: &Path) -> Result<()> {
         self.with_volume_unmounted(number, |volume| volume.copy_to(file))
     }
 
     /// Kills a node and replaces its volume with a copy.
-    pub fn restore_volume(&mut self, number: usize, file: &Path) -> Result<()> {
+    pub(crate) fn restore_volume(&mut self, number: usize, file: &Path) -> Result<()> {
         self.kill(number);
         let name = &self.nodes[number].name;
         self.events.enter("volume restored", json!({"node": name}));

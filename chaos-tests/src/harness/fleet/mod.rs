@@ -50,13 +50,14 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use serde_json::json;
 
+pub(crate) use self::secure::node_host_name;
 pub use self::{
     commands::RunningCommand,
     exit::Exit,
     node::Node,
     options::Options,
     prepared_refs::{PREPARED_BLOB, prepared_uri},
-    secure::{CLUSTER_NAME, node_host_name},
+    secure::CLUSTER_NAME,
     status::row,
 };
 use crate::{
@@ -203,7 +204,7 @@ impl Fleet {
     }
 
     /// Like [`make`](Self::make), in the given zone.
-    pub fn make_in(&mut self, zone: &str) -> Result<usize> {
+    pub(crate) fn make_in(&mut self, zone: &str) -> Result<usize> {
         let number = self.nodes.len();
         let name = format!("n{}", number + 1);
         let dir = self.dir().join("nodes").join(&name);
@@ -314,7 +315,7 @@ impl Fleet {
     }
 
     /// Returns `true` if the test has deliberately corrupted the blobs of a member.
-    pub fn is_rotten(&self) -> bool {
+    pub(crate) fn is_rotten(&self) -> bool {
         self.nodes
             .iter()
             .any(|node| node.is_member && node.is_rotten)
@@ -367,17 +368,17 @@ impl Fleet {
     }
 
     /// Like [`testbed`](Self::testbed), for adding machines.
-    pub fn testbed_mut(&mut self) -> Result<&mut Testbed> {
+    pub(crate) fn testbed_mut(&mut self) -> Result<&mut Testbed> {
         self.testbed.as_mut().context("this fleet has no testbed")
     }
 
     /// Returns `true` if the fleet runs in a testbed.
-    pub fn has_testbed(&self) -> bool {
+    pub(crate) fn has_testbed(&self) -> bool {
         self.testbed.is_some()
     }
 
     /// Returns `true` if the volumes are on disks that support fault injection.
-    pub fn has_disks(&self) -> bool {
+    pub(crate) fn has_disks(&self) -> bool {
         self.has_testbed() && self.options.volume.backing == Backing::FaultDisk
     }
 

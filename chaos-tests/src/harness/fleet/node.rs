@@ -149,7 +149,7 @@ impl Node {
     }
 
     /// Returns the pipe of the node's standard error; see [`Options::piped_logs`](super::Options).
-    pub fn log_pipe(&self) -> Result<&LogPipe> {
+    pub(crate) fn log_pipe(&self) -> Result<&LogPipe> {
         let pipe = self.log_pipe.as_ref();
         pipe.with_context(|| format!("{} logs to a file", self.name))
     }
@@ -187,7 +187,7 @@ impl Node {
 
     /// Returns how many of the node's starts the cluster has accepted and recorded. A node serves
     /// clients before that happens.
-    pub fn accepted_starts(&self) -> Result<usize> {
+    pub(crate) fn accepted_starts(&self) -> Result<usize> {
         let log = fs::read(self.log())?;
         let log = String::from_utf8_lossy(&log);
         Ok(log.matches("the cluster knows of this start").count())
@@ -213,7 +213,7 @@ impl Node {
     }
 
     /// Returns `true` if the node belongs to the cluster, as far as this fleet knows.
-    pub fn is_member(&self) -> bool {
+    pub(crate) fn is_member(&self) -> bool {
         self.is_member
     }
 

@@ -15,13 +15,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the host name of the node with this number.
 #[must_use]
-pub fn node_host_name(number: usize) -> String {
+pub(crate) fn node_host_name(number: usize) -> String {
     format!("cache-{}.example", number + 1)
 }
 
 impl Fleet {
     /// Returns the cluster's CA certificate in PEM format.
-    pub fn cluster_ca(&self) -> Result<String> {
+    pub(crate) fn cluster_ca(&self) -> Result<String> {
         self.weir(0, &["client-config", "--print-ca"], TIMEOUT)
     }
 

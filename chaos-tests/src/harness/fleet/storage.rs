@@ -36,7 +36,7 @@ impl Fleet {
     }
 
     /// Returns the number of bytes that compression saves on a node.
-    pub fn saved_bytes(&self, number: usize) -> Result<u64> {
+    pub(crate) fn saved_bytes(&self, number: usize) -> Result<u64> {
         let [raw, stored] = self.own_fields(number, ["uncompressed_bytes", "bytes"])?;
         Ok(raw.saturating_sub(stored))
     }

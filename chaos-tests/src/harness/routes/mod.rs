@@ -67,17 +67,17 @@ impl Route {
     }
 
     #[must_use]
-    pub fn terminates_tls(self) -> bool {
+    pub(crate) fn terminates_tls(self) -> bool {
         self.has_balancer() && self != Route::Tcp
     }
 
     #[must_use]
-    pub fn has_balancer(self) -> bool {
+    pub(crate) fn has_balancer(self) -> bool {
         !matches!(self, Route::Dns | Route::WeirProxy)
     }
 
     #[must_use]
-    pub fn has_health_checks(self) -> bool {
+    pub(crate) fn has_health_checks(self) -> bool {
         !matches!(self, Route::Dns | Route::Nginx)
     }
 }
@@ -197,13 +197,13 @@ impl RoutedCluster {
 
     /// Returns the URL for which each client machine runs `weir proxy`, if the route has that.
     #[must_use]
-    pub fn proxied_url(&self) -> Option<&str> {
+    pub(crate) fn proxied_url(&self) -> Option<&str> {
         (self.route == Route::WeirProxy).then_some(&self.url)
     }
 
     /// Returns the option with which `weir client-config` prints a configuration for the route.
     #[must_use]
-    pub fn config_option(&self) -> String {
+    pub(crate) fn config_option(&self) -> String {
         match self.proxied_url() {
             Some(_) => "--proxy".into(),
             None => format!("--url={}", self.url),
@@ -216,12 +216,12 @@ impl RoutedCluster {
     }
 
     /// Updates the DNS records to match the current members. A proxy's list of nodes is unchanged.
-    pub fn publish_names(&self) -> Result<()> {
+    pub(crate) fn publish_names(&self) -> Result<()> {
         publish_names(&self.fleet, self.proxy())
     }
 
     /// Makes the cluster's name resolve to this node's address first.
-    pub fn prefer(&self, node: usize) -> Result<()> {
+    pub(crate) fn prefer(&self, node: usize) -> Result<()> {
         let (testbed, mut members) = (self.fleet.testbed()?, self.fleet.members());
         members.rotate_left(node);
         let addresses = members

@@ -55,7 +55,10 @@ pub fn apply<'a>(
 }
 
 /// Applies edits to the files that they name.
-pub fn apply_all<'a>(files: &mut Files, edits: impl Iterator<Item = &'a Edit>) -> Result<()> {
+pub(crate) fn apply_all<'a>(
+    files: &mut Files,
+    edits: impl Iterator<Item = &'a Edit>,
+) -> Result<()> {
     let mut by_file = BTreeMap::<&str, Vec<_>>::new();
     for edit in edits {
         by_file.entry(&edit.file).or_default().push(edit);

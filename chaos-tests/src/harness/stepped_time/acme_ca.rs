@@ -34,7 +34,7 @@ const DOWNLOAD_TIME: Duration = Duration::from_secs(1);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A running CA. It stops when it is dropped.
-pub struct AcmeCa {
+pub(crate) struct AcmeCa {
     state: Arc<Mutex<State>>,
     root: PathBuf,
     server: Server,
@@ -50,7 +50,7 @@ struct State {
 }
 
 impl AcmeCa {
-    pub fn start(time: &SteppedTime) -> Result<Self> {
+    pub(crate) fn start(time: &SteppedTime) -> Result<Self> {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params
@@ -84,7 +84,7 @@ impl AcmeCa {
 
     /// Returns the configuration with which nodes use this CA, as `section.key=value`.
     #[must_use]
-    pub fn settings(&self) -> [String; 4] {
+    pub(crate) fn settings(&self) -> [String; 4] {
         [
             "acme.domains=[\"cache.example.com\"]".into(),
             "acme.accept_terms=true".into(),
@@ -95,7 +95,7 @@ impl AcmeCa {
 
     /// Gives the nodes time to renew a certificate that is due, since the next step in time would
     /// make their order time out.
-    pub fn allow_renewal(&self) {
+    pub(crate) fn allow_renewal(&self) {
         let renewed = || {
             let state = self.state.lock();
             let age = state.time.now().duration_since(state.downloaded_at)?;
@@ -107,7 +107,7 @@ impl AcmeCa {
 
     /// Returns the number of certificates that the CA has issued.
     #[must_use]
-    pub fn issued(&self) -> usize {
+    pub(crate) fn issued(&self) -> usize {
         self.state.lock().orders.iter().flatten().count()
     }
 }

@@ -70,7 +70,7 @@ impl MemoryBucket {
     }
 
     /// Returns the traffic since the previous call.
-    pub fn take_traffic(&self) -> Traffic {
+    pub(crate) fn take_traffic(&self) -> Traffic {
         mem::take(&mut self.state.lock().traffic)
     }
 }

@@ -25,10 +25,8 @@ use std::{
 
 use anyhow::Result;
 
-pub use self::{
-    acme_ca::AcmeCa,
-    bucket::{MemoryBucket, Traffic},
-};
+pub(crate) use self::acme_ca::AcmeCa;
+pub use self::bucket::{MemoryBucket, Traffic};
 use crate::{
     Trial,
     harness::{process::run, tools::require},

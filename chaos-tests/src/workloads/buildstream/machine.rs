@@ -110,7 +110,7 @@ impl Machine {
     }
 
     /// Makes a new machine use this directory as its local cache, which outlives the machine.
-    pub fn with_cache(self, dir: &Path) -> Result<Machine> {
+    pub(crate) fn with_cache(self, dir: &Path) -> Result<Machine> {
         fs::create_dir_all(dir)?;
         symlink(dir, self.home.join("cache"))?;
         Ok(self)
@@ -278,7 +278,7 @@ impl Machine {
 
     /// Returns `true` if the last command could not push because a node without a quorum rejected
     /// BuildStream's push probe.
-    pub fn was_rejected_without_quorum(&self) -> Result<bool> {
+    pub(crate) fn was_rejected_without_quorum(&self) -> Result<bool> {
         Ok(self
             .last_output()?
             .contains("this cache cannot accept pushes now"))

@@ -88,7 +88,7 @@ impl Remotes {
 
     /// Returns one server for artifacts, listed twice as in docs/buildstream.md. BuildStream drops
     /// the first entry if the server cannot accept pushes, and the second keeps pulls working.
-    pub fn artifacts_listed_twice(url: &str) -> Remotes {
+    pub(crate) fn artifacts_listed_twice(url: &str) -> Remotes {
         let mut remotes = Remotes::artifacts(url);
         remotes.artifacts.push(Remote {
             part: Part::PullOnly,

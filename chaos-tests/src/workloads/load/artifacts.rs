@@ -221,13 +221,13 @@ impl ArtifactsClient {
                     seed,
                     key: found_key,
                     ..
-                } = walked.content;
+                } = walked;
                 if (seed, found_key) != (self.context.seed, key) {
                     self.context
                         .breach(format!("{uri} points to a blob of another key: {blob}"));
                     return;
                 }
-                operation.value = walked.content.value;
+                operation.value = walked.value;
                 operation.uri = u8::from(uri.contains("/weak-"));
                 self.context.record_at(operation, end);
             }

@@ -26,7 +26,7 @@ pub struct CallError {
     pub code: Code,
     pub message: String,
     /// `true` if the connection closed while the request was still in the client's own queue.
-    pub is_unsent: bool,
+    pub(crate) is_unsent: bool,
 }
 
 impl CallError {
@@ -44,7 +44,7 @@ impl CallError {
 
     /// Returns the error for one blob of a batch.
     #[must_use]
-    pub fn of_blob(code: i32, message: &str) -> CallError {
+    pub(crate) fn of_blob(code: i32, message: &str) -> CallError {
         CallError::from(&Status::new(Code::from_i32(code), message))
     }
 }
@@ -52,7 +52,7 @@ impl CallError {
 /// Returns `true` if the status came from a node and not from the client library. The library
 /// reports a broken connection with the underlying error as the status's source.
 #[must_use]
-pub fn is_from_server(status: &Status) -> bool {
+pub(crate) fn is_from_server(status: &Status) -> bool {
     status.source().is_none()
 }
 

@@ -101,24 +101,15 @@ impl Artifact {
     }
 }
 
-/// Result of a walk over a closure.
-#[derive(Debug)]
-pub struct Closure {
-    /// Header of the ref's own blob.
-    pub content: Content,
-    /// The digests of all blobs that were read, starting with the ref's own blob.
-    pub blobs: Vec<Digest>,
-}
-
-/// Reads a ref's whole closure through one node. Fails at the first blob that cannot be read, with
-/// its digest in the error.
-pub async fn walk(node: &Connection, blob: Digest) -> CallResult<Closure> {
+/// Reads a ref's whole closure through one node, and returns the header of the ref's own blob.
+/// Fails at the first blob that cannot be read, with its digest in the error.
+pub(crate) async fn walk(node: &Connection, blob: Digest) -> CallResult<Content> {
     let bytes = read(node, blob).await?;
     let content = Content::read_header(&bytes)
         .ok_or_else(|| CallError::from(&Status::data_loss(format!("{blob} has no header"))))?;
-    let mut blobs = vec![blob];
+
     let Some((root, log)) = dependencies(&bytes) else {
-        return Ok(Closure { content, blobs });
+        return Ok(content);
     };
     let mut level = vec![root];
     let mut files = vec![log];
@@ -136,12 +127,12 @@ pub async fn walk(node: &Connection, blob: Digest) -> CallResult<Closure> {
             let here = directory.files.iter().map(|node| &node.digest);
             files.extend(unseen_digests(here, &mut seen));
         }
-        blobs.append(&mut level);
+
         level = next;
     }
     read_all(node, &files).await?;
-    blobs.append(&mut files);
-    Ok(Closure { content, blobs })
+
+    Ok(content)
 }
 
 fn unseen_digests<'a>(

@@ -95,7 +95,7 @@ pub fn channel(url: &str, limit: Duration) -> Result<Channel, tonic::transport::
 }
 
 /// Sets the timeout of calls, the timeout for connecting, and keepalives.
-pub fn with_timeouts(endpoint: Endpoint, limit: Duration) -> Endpoint {
+pub(crate) fn with_timeouts(endpoint: Endpoint, limit: Duration) -> Endpoint {
     endpoint
         .timeout(limit)
         .connect_timeout(CONNECT_TIMEOUT)
@@ -294,7 +294,7 @@ impl Connection {
     }
 
     /// Starts an upload, and aborts it after the first `bytes` bytes.
-    pub async fn write_and_abort(&self, upload: &str, data: Bytes, bytes: usize) {
+    pub(crate) async fn write_and_abort(&self, upload: &str, data: Bytes, bytes: usize) {
         if self.scope.admit_data(&data).is_err() {
             return;
         }

@@ -22,7 +22,7 @@ use weir_proto::reapi;
 use crate::harness::random;
 
 /// Size of a header.
-pub const HEADER_BYTES: usize = 64;
+pub(crate) const HEADER_BYTES: usize = 64;
 
 const MAGIC: &str = "weir-load/1";
 const PAGE_BYTES: usize = 4_096;
@@ -77,7 +77,7 @@ impl Digest {
     /// Returns the key of the record that a node holds in place of this blob, if the blob is stored
     /// as chunks.
     #[must_use]
-    pub fn chunk_list(&self) -> Digest {
+    pub(crate) fn chunk_list(&self) -> Digest {
         Digest {
             size: CHUNK_LIST_BYTES,
             ..*self
@@ -136,7 +136,7 @@ impl Content {
 
     /// Parses the header of a blob. Returns `None` if it has none.
     #[must_use]
-    pub fn read_header(bytes: &[u8]) -> Option<Content> {
+    pub(crate) fn read_header(bytes: &[u8]) -> Option<Content> {
         let text = std::str::from_utf8(bytes.get(..HEADER_BYTES)?).ok()?;
         let mut words = text.split_whitespace();
         if words.next() != Some(MAGIC) {

@@ -122,7 +122,7 @@ impl LoadContext {
 
     /// Returns a connection to a random node, or `None` if there are no nodes. Must be called on
     /// the load's thread.
-    pub fn any_node(&self, rng: &mut SmallRng) -> Option<Connection> {
+    pub(crate) fn any_node(&self, rng: &mut SmallRng) -> Option<Connection> {
         let present = self.nodes.present();
         if present.is_empty() {
             return None;
@@ -132,7 +132,7 @@ impl LoadContext {
     }
 
     /// Returns a connection to a random node other than `except`, unless that is the only node.
-    pub fn other_node(&self, except: Option<u16>, rng: &mut SmallRng) -> Option<Connection> {
+    pub(crate) fn other_node(&self, except: Option<u16>, rng: &mut SmallRng) -> Option<Connection> {
         let mut present = self.nodes.present();
         if present.len() > 1 {
             present.retain(|(number, _)| Some(*number) != except);
@@ -164,7 +164,7 @@ impl LoadContext {
     }
 
     /// Records a breach: a single response that violates a guarantee.
-    pub fn breach(&self, what: String) {
+    pub(crate) fn breach(&self, what: String) {
         let mut breaches = self.breaches.lock();
         if breaches.len() < MAX_BREACHES {
             breaches.push(what);
@@ -173,7 +173,7 @@ impl LoadContext {
 
     /// Returns the breaches recorded so far.
     #[must_use]
-    pub fn breaches(&self) -> Vec<String> {
+    pub(crate) fn breaches(&self) -> Vec<String> {
         self.breaches.lock().clone()
     }
 
@@ -210,7 +210,7 @@ impl LoadContext {
     }
 
     /// Records an acknowledged push in the ledger.
-    pub fn acknowledge(&self, node: u16, what: Acknowledged) {
+    pub(crate) fn acknowledge(&self, node: u16, what: Acknowledged) {
         let at = self.clock.now();
         self.ledger.push(Entry { at, node, what });
     }

@@ -51,7 +51,7 @@ pub struct Ledger(Arc<Mutex<Inner>>);
 impl Ledger {
     /// Returns a ledger that also appends each entry as a line to a file, which remains if the test
     /// is killed.
-    pub fn in_file(path: &Path) -> Result<Ledger> {
+    pub(crate) fn in_file(path: &Path) -> Result<Ledger> {
         let file = File::options()
             .create(true)
             .append(true)
@@ -110,7 +110,7 @@ impl Ledger {
 
     /// Returns the blob that an arbitrary `number` selects, or `None` if there is no blob yet.
     #[must_use]
-    pub fn pick_blob(&self, number: u64) -> Option<Digest> {
+    pub(crate) fn pick_blob(&self, number: u64) -> Option<Digest> {
         let inner = self.0.lock();
         let count = inner.entries.len();
         let from = number.checked_rem(count as u64)? as usize;

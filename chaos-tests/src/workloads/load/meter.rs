@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tonic::Code;
 
 /// The node number of the rows that cover all nodes.
-pub const ANY_NODE: u16 = u16::MAX;
+pub(crate) const ANY_NODE: u16 = u16::MAX;
 
 /// Number of latency buckets per doubling. A percentile is at most 25% too high.
 const BUCKETS_PER_DOUBLING: u64 = 4;
@@ -39,7 +39,7 @@ pub struct Row {
     /// Number of successful calls, including NOT_FOUND and rejections of invalid input.
     pub succeeded: u64,
     /// Number of calls that were rejected with RESOURCE_EXHAUSTED.
-    pub shed: u64,
+    pub(crate) shed: u64,
     /// Number of failed calls, by status code.
     pub failed: BTreeMap<i32, u64>,
     /// The longest outage, in microseconds. An outage begins at the start of a failed call, or at
@@ -168,7 +168,7 @@ impl Meter {
 impl Report {
     /// Returns the statistics of an RPC over all nodes.
     #[must_use]
-    pub fn over_all(&self, rpc: Rpc) -> Option<&Row> {
+    pub(crate) fn over_all(&self, rpc: Rpc) -> Option<&Row> {
         self.0.get(&(rpc, ANY_NODE))
     }
 

@@ -42,9 +42,16 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
+pub(crate) use self::retrying_reads::RetryingReads;
 pub use self::{
-    artifacts::Artifacts, blobs::Blobs, context::LoadContext, context::Nodes, ledger::Ledger,
-    meter::Meter, presence::Presence, refs::Refs, results::Results, retrying_reads::RetryingReads,
+    artifacts::Artifacts,
+    blobs::Blobs,
+    context::{LoadContext, Nodes},
+    ledger::Ledger,
+    meter::Meter,
+    presence::Presence,
+    refs::Refs,
+    results::Results,
     scope::Scope,
 };
 use crate::{
@@ -122,7 +129,7 @@ pub struct LoadResult {
     pub clock: Clock,
     pub history: Vec<Operation>,
     pub ledger: Ledger,
-    pub breaches: Vec<String>,
+    pub(crate) breaches: Vec<String>,
     /// Counts of the rarer steps, by name.
     pub counts: BTreeMap<&'static str, u64>,
 }

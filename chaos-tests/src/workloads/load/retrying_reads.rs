@@ -29,7 +29,7 @@ const MAX_CANDIDATES: usize = 8;
 
 /// Workload of reads with retries.
 #[derive(Clone)]
-pub struct RetryingReads {
+pub(crate) struct RetryingReads {
     /// Ledger of the blobs that are read.
     pub acknowledged_blobs: Ledger,
 }
@@ -49,7 +49,7 @@ impl Workload for RetryingReads {
 }
 
 /// Client of the workload of reads with retries.
-pub struct RetryingReadsClient {
+pub(crate) struct RetryingReadsClient {
     acknowledged_blobs: Ledger,
     context: Arc<LoadContext>,
     process: u32,

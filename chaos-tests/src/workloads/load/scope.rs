@@ -51,7 +51,7 @@ struct Written {
 
 impl Scope {
     #[must_use]
-    pub fn confined(terms: Terms) -> Scope {
+    pub(crate) fn confined(terms: Terms) -> Scope {
         let written = Mutex::default();
         Scope(Some(Arc::new(Confined { terms, written })))
     }
@@ -69,14 +69,14 @@ impl Scope {
 
     /// Returns the URIs of the refs that were sent.
     #[must_use]
-    pub fn pushed_uris(&self) -> BTreeSet<String> {
+    pub(crate) fn pushed_uris(&self) -> BTreeSet<String> {
         let uris = self.0.as_ref().map(|it| it.written.lock().uris.clone());
         uris.unwrap_or_default()
     }
 
     /// Returns `true` once an upload has been rejected because of the size limit.
     #[must_use]
-    pub fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         let confined = self.0.as_ref();
         confined.is_some_and(|it| it.written.lock().is_exhausted)
     }
@@ -107,7 +107,7 @@ impl Scope {
 
     /// Counts a blob against the limit before it is sent, or rejects it. Each blob counts only
     /// once.
-    pub fn admit_blob(&self, blob: Digest) -> CallResult<()> {
+    pub(crate) fn admit_blob(&self, blob: Digest) -> CallResult<()> {
         let Some(confined) = &self.0 else {
             return Ok(());
         };

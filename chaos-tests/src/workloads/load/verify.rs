@@ -12,11 +12,11 @@ use super::{
 };
 
 /// Blobs up to this size are read with BatchReadBlobs, and larger ones with ByteStream.
-pub const SMALL_BYTES: u64 = 64 << 10;
+pub(crate) const SMALL_BYTES: u64 = 64 << 10;
 
 /// Returns `true` if the error reports wrong bytes, as the checks in this module do.
 #[must_use]
-pub fn is_wrong_bytes(rejection: &CallError) -> bool {
+pub(crate) fn is_wrong_bytes(rejection: &CallError) -> bool {
     rejection.code == Code::DataLoss
 }
 
@@ -40,7 +40,7 @@ pub async fn streamed(node: &Connection, digest: Digest) -> CallResult<()> {
 }
 
 /// Fetches a ref, and fails with DATA_LOSS if it points at another blob than `expected`.
-pub async fn ref_target(node: &Connection, uri: &str, expected: Digest) -> CallResult<()> {
+pub(crate) async fn ref_target(node: &Connection, uri: &str, expected: Digest) -> CallResult<()> {
     let (_, found) = node.fetch_blob(&[uri.to_owned()]).await?;
     if found == expected {
         return Ok(());

@@ -64,7 +64,7 @@ impl<'a> Transfers<'a> {
 
     /// Returns `true` if there is a file to [pull](Self::pull).
     #[must_use]
-    pub fn is_pushed(&self) -> bool {
+    pub(crate) fn is_pushed(&self) -> bool {
         self.is_pushed
     }
 
@@ -130,7 +130,7 @@ impl<'a> Transfers<'a> {
     }
 
     /// Builds the latest file with the tool's caches empty, and checks the output.
-    pub fn check_output(&self) -> Result<()> {
+    pub(crate) fn check_output(&self) -> Result<()> {
         let (forget, copy) = if self.is_bazel {
             ("bazel clean", "cat bazel-bin/out > ~/output")
         } else {

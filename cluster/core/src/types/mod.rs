@@ -12,5 +12,5 @@ pub mod ids;
 pub mod instance_name;
 pub mod key;
 pub mod printable;
-pub mod slot_set;
+pub(crate) mod slot_set;
 pub mod units;

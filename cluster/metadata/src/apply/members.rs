@@ -95,7 +95,7 @@ pub(super) fn announce(
 /// Returns `true` if `boot` may follow the last announced boot of a node: either its data directory
 /// knows the announced boot, or the same boot is being announced again.
 #[must_use]
-pub fn is_next_boot(announced: u64, boot: u64, known_boots: &[u64]) -> bool {
+pub(crate) fn is_next_boot(announced: u64, boot: u64, known_boots: &[u64]) -> bool {
     announced == 0 || announced == boot || known_boots.contains(&announced)
 }
 

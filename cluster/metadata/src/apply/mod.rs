@@ -15,10 +15,8 @@ mod recovery;
 pub(crate) mod refs;
 mod retention;
 
-pub use members::is_next_boot;
-pub use retention::MAX_RETENTION_BYTES;
-
-pub use super::pins::MAX_NOTE_BYTES;
+pub(crate) use members::is_next_boot;
+pub(crate) use retention::MAX_RETENTION_BYTES;
 
 use std::collections::BTreeSet;
 
@@ -37,7 +35,7 @@ pub const MAX_MEMBERS: usize = 1_024;
 pub const MAX_LABEL_BYTES: usize = 255;
 
 /// Maximum weight of a member. The ring caps weights at [`crate::ring::WEIGHT_LIMIT`].
-pub const MAX_WEIGHT: u32 = 1_000;
+pub(crate) const MAX_WEIGHT: u32 = 1_000;
 
 /// Maximum number of refs that one command may write or remove. A command is applied in a single
 /// step, which every node has to wait for.
@@ -45,14 +43,14 @@ pub const MAX_REFS_PER_COMMAND: usize = 4_096;
 
 /// Maximum combined length of a ref key's instance, URI and qualifiers, in bytes. Keys are stored
 /// in pages of the row store. BuildStream's keys take a few hundred bytes.
-pub const MAX_REF_KEY_BYTES: usize = 16 * 1024;
+pub(crate) const MAX_REF_KEY_BYTES: usize = 16 * 1024;
 
 /// Maximum size of the access rules document, in bytes. It is part of the cluster state, which is
 /// always transferred whole.
 pub const MAX_ACCESS_BYTES: usize = 256 * 1024;
 
 /// Maximum number of unexpired join tokens.
-pub const MAX_JOIN_TOKENS: usize = 100;
+pub(crate) const MAX_JOIN_TOKENS: usize = 100;
 
 /// Applies one command. `revision` is its log index.
 ///

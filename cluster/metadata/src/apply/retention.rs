@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Maximum size of the retention rules document, in bytes.
-pub const MAX_RETENTION_BYTES: usize = 64 * 1024;
+pub(crate) const MAX_RETENTION_BYTES: usize = 64 * 1024;
 
 /// Ends a retention pass whose marks have fully reached `nodes`. The command is rejected if another
 /// pass has ended or the rules have changed since this one began, because it may then have missed

@@ -10,7 +10,7 @@ use crate::{ClusterState, history::Description};
 
 /// Maximum number of former signing keys. Each takeover of the archive adds one, which is dropped
 /// together with its last backup.
-pub const MAX_FORMER_KEYS: usize = 64;
+pub(crate) const MAX_FORMER_KEYS: usize = 64;
 
 /// The maximum number of entries in [`Trust::unsigned`] and in [`Signing::rejected`]. Each of them
 /// then takes 200 KB of state.

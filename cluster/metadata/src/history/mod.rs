@@ -17,7 +17,7 @@ pub use self::describe::describe;
 use crate::{ClusterState, Command, Pin, PinId, Ref, RefKey, push::DropReason};
 
 /// Maximum length of each text in a [`Description`], in bytes. Longer texts are truncated.
-pub const MAX_DESCRIPTION_BYTES: usize = 32 << 10;
+pub(crate) const MAX_DESCRIPTION_BYTES: usize = 32 << 10;
 
 /// Time for which the old value of a retained ref can still be pulled after a push has replaced it.
 pub const REPLACED_VALUE_SECONDS: u64 = 7 * 24 * 3_600;

@@ -35,7 +35,7 @@ impl Start {
 
     /// Returns `true` if the data directory may have had boots that it no longer lists.
     #[must_use]
-    pub fn may_have_forgotten(&self) -> bool {
+    pub(crate) fn may_have_forgotten(&self) -> bool {
         self.known_boots.len() >= Self::MAX_KNOWN_BOOTS
     }
 

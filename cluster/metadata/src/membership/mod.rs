@@ -36,7 +36,7 @@ use crate::{ClusterState, MemberStatus, apply::is_next_boot};
 
 /// Maximum number of voters. Five tolerate the loss of any two, and more would only slow down every
 /// write.
-pub const MOST_VOTERS: usize = 5;
+pub(crate) const MOST_VOTERS: usize = 5;
 
 /// Minimum number of voters that tolerates the loss of one.
 const MIN_VOTERS: usize = 3;

@@ -14,7 +14,7 @@ use super::{Ref, releases::Memberships};
 pub const MAX_NAME_BYTES: usize = 128;
 
 /// The maximum length of a pin's note, in bytes.
-pub const MAX_NOTE_BYTES: usize = 256;
+pub(crate) const MAX_NOTE_BYTES: usize = 256;
 
 /// The expiry time and note of a pin.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]

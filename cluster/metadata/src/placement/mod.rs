@@ -56,7 +56,7 @@ pub const NODE_LIMIT: usize = 4_096;
 /// Maximum number of nodes, including the owners, that may hold a blob under one placement. Writers
 /// look no further for fallback replicas, so readers need not either. If more nodes than this are
 /// down, writes may find no quorum.
-pub const REACH: usize = 32;
+pub(crate) const REACH: usize = 32;
 
 /// Maximum number of slots per node, as a percentage of its fair share.
 const CAP_PERCENT: u64 = 103;

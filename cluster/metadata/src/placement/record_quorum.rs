@@ -72,7 +72,7 @@ impl ClusterState {
     /// Returns `true` if lookups need more owners than overlap a majority, because an earlier release
     /// may have written records to fewer owners than a majority.
     #[must_use]
-    pub fn has_minority_records(&self) -> bool {
+    pub(crate) fn has_minority_records(&self) -> bool {
         self.epochs.iter().any(|plan| {
             let owners = (plan.replicas as usize).min(REPLICA_LIMIT);
             let owners = owners.min(plan.nodes.len());

@@ -75,7 +75,7 @@ pub fn decode(bytes: &[u8], wanted: ArtifactParts) -> Result<Vec<Digest>, Error>
 }
 
 /// Like [`decode`], but also returns the parts that each digest belongs to.
-pub fn decode_parts(
+pub(crate) fn decode_parts(
     bytes: &[u8],
     wanted: ArtifactParts,
 ) -> Result<Vec<(Digest, ArtifactParts)>, Error> {

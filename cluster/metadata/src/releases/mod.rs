@@ -29,7 +29,7 @@ use crate::{Pin, PinId};
 pub const MAX_RELEASES: u64 = 50_000;
 
 /// The share of `MAX_RELEASES` that clients may use, so that operators can always add pins.
-pub const MAX_CLIENT_RELEASES: u64 = 40_000;
+pub(crate) const MAX_CLIENT_RELEASES: u64 = 40_000;
 
 /// A pin that any number of refs share.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub struct Release {
 #[serde(deny_unknown_fields)]
 pub struct ReleaseTotals {
     pub count: u64,
-    pub last_number: u64,
+    pub(crate) last_number: u64,
 }
 
 /// The releases that one ref belongs to. It also stores their earliest and latest expiry, so that a

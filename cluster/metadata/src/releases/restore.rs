@@ -44,7 +44,7 @@ impl PinBatch {
     }
 
     /// Returns the pins as `weir ref pin` would add them without `--force`.
-    pub fn new_pins(&self) -> impl Iterator<Item = NewPin> {
+    pub(crate) fn new_pins(&self) -> impl Iterator<Item = NewPin> {
         let (pins, force) = (self.pins.iter().cloned(), false);
         pins.map(move |(id, pin)| NewPin { id, pin, force })
     }

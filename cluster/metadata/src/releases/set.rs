@@ -46,7 +46,7 @@ impl ReleaseSet {
 
     /// Inserts many numbers. Consecutive numbers in the same bitmap word cost no more than a single
     /// number.
-    pub fn insert_all(&mut self, numbers: &[u64]) {
+    pub(crate) fn insert_all(&mut self, numbers: &[u64]) {
         for numbers in numbers.chunk_by(|one, next| one / WORD_BITS == next / WORD_BITS) {
             let mut word = Self::single(numbers[0]);
             if let Some((_, bits)) = word.0.last_mut() {

@@ -8,7 +8,7 @@ use super::{SettingError, allow_list::AllowEntry};
 
 /// Maximum number of entries in [`Downloads::allow`]. Every download and redirect checks all of
 /// them.
-pub const MAX_ALLOW_ENTRIES: usize = 128;
+pub(crate) const MAX_ALLOW_ENTRIES: usize = 128;
 
 /// Valid range of [`Downloads::max_bytes`]. A downloaded file must fit into a node's temporary
 /// space.

@@ -24,18 +24,18 @@ pub const MAX_INITIAL_NODES: u32 = 50;
 
 /// Maximum configurable time that a ref call waits for a leader, in milliseconds. Clients give up
 /// before then.
-pub const MAX_REF_PATIENCE_MS: u32 = 60_000;
+pub(crate) const MAX_REF_PATIENCE_MS: u32 = 60_000;
 
 /// Minimum configurable time before a member that is down is removed. A removal moves all of its
 /// blobs, which a reboot must not trigger.
-pub const MIN_AUTO_REMOVE_SECONDS: u32 = 600;
+pub(crate) const MIN_AUTO_REMOVE_SECONDS: u32 = 600;
 /// Minimum configurable repair rate limit, in bytes per second. At a lower rate, repair would never
 /// finish.
-pub const MIN_REPAIR_RATE: u64 = 1 << 20;
+pub(crate) const MIN_REPAIR_RATE: u64 = 1 << 20;
 /// Minimum configurable scrub interval. With a shorter one, the disk would do little else.
-pub const MIN_SCRUB_SECONDS: u32 = 3_600;
+pub(crate) const MIN_SCRUB_SECONDS: u32 = 3_600;
 /// Maximum number of prefixes in [`Settings::index_only`]. Every push and fetch checks all of them.
-pub const MAX_INDEX_PREFIXES: usize = 32;
+pub(crate) const MAX_INDEX_PREFIXES: usize = 32;
 /// Maximum value of [`Settings::build_reserve_percent`].
 const MAX_BUILD_RESERVE: u64 = 90;
 

@@ -15,7 +15,7 @@ use super::{epoch_retry::newer_epoch, quorum_error::quorum_error};
 /// tempting alternative, plain ring order, would put all fallback replicas in one zone although
 /// other zones are available.
 #[must_use]
-pub fn next_writer(
+pub(crate) fn next_writer(
     view: &View,
     digest: Digest,
     tried: &[NodeId],
@@ -41,7 +41,11 @@ pub fn next_writer(
 /// Chooses the first nodes to write a blob to: its owners, with each dead owner replaced by a live
 /// node where possible.
 #[must_use]
-pub fn first_writers(view: &View, digest: Digest, is_dead: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+pub(crate) fn first_writers(
+    view: &View,
+    digest: Digest,
+    is_dead: impl Fn(NodeId) -> bool,
+) -> Vec<NodeId> {
     let (mut writers, dead): (Vec<_>, Vec<_>) =
         view.owners(digest).partition(|owner| !is_dead(*owner));
     for owner in dead {

@@ -59,7 +59,7 @@ mod put_batch;
 pub mod quorum;
 mod quorum_error;
 mod read_form;
-pub mod read_order;
+pub(crate) mod read_order;
 mod replica_writer;
 mod size_of;
 mod small_cluster;

@@ -93,7 +93,7 @@ impl Quorum {
 
     /// Returns `true` if there are enough acknowledgements from enough zones.
     #[must_use]
-    pub fn is_spread(&self) -> bool {
+    pub(crate) fn is_spread(&self) -> bool {
         self.acks >= self.min_acks() && self.zones.len() >= self.size.zones()
     }
 

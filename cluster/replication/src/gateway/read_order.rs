@@ -9,7 +9,7 @@ use weir_metadata::placement::view::Holders;
 
 /// A node's distance from the reading node. Nodes with a smaller distance are queried first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Distance {
+pub(crate) struct Distance {
     /// `false` for the reading node itself.
     pub remote: bool,
     /// `true` if the node failed recently, which sorts it after otherwise comparable nodes.
@@ -27,7 +27,7 @@ pub struct Distance {
 /// write during which all owners were down. This node comes first if it is among `holders`, because
 /// querying it needs no message. `get` initially passes only the owners.
 #[must_use]
-pub fn read_order(
+pub(crate) fn read_order(
     me: NodeId,
     holders: &Holders,
     distance: impl Fn(NodeId) -> Distance,

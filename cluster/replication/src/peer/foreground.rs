@@ -12,7 +12,7 @@ pub struct Foreground(Arc<AtomicU64>);
 
 impl Foreground {
     /// Counts one client request.
-    pub fn bump(&self) {
+    pub(crate) fn bump(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 

@@ -19,11 +19,11 @@ use super::trace_context;
 /// Metadata key for the cluster id, as 32 hexadecimal digits.
 pub const CLUSTER_KEY: &str = "weir-cluster";
 /// Metadata key for the recipient's node id, in decimal.
-pub const NODE_KEY: &str = "weir-node";
+pub(crate) const NODE_KEY: &str = "weir-node";
 /// Metadata key for the sender's node id, in decimal.
 pub const FROM_KEY: &str = "weir-from";
 /// Metadata key that marks a rejection because the sender was removed from the cluster.
-pub const REMOVED_KEY: &str = "weir-removed";
+pub(crate) const REMOVED_KEY: &str = "weir-removed";
 /// Metadata key that marks a rejection because the sender's cluster was recovered. Its value is the
 /// new cluster id.
 const SUCCESSOR_KEY: &str = "weir-recovered-as";

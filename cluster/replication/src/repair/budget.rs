@@ -14,7 +14,7 @@ use weir_core::throttle::{ByteRate, DutyCycle};
 
 /// Length of the pause after a piece of work while clients are being served, as a multiple of the
 /// work's duration.
-pub const TRANQUILITY: u32 = 2;
+pub(crate) const TRANQUILITY: u32 = 2;
 const WHILE_BUSY: DutyCycle = DutyCycle::new(TRANQUILITY as f64, Duration::from_secs(5));
 /// Time after a client request during which the node counts as busy.
 pub const BUSY_FOR: Duration = Duration::from_secs(1);

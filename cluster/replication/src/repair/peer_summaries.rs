@@ -149,7 +149,7 @@ impl ComparisonCache {
     }
 
     /// Forgets members that have left and slots that this node no longer owns.
-    pub fn retain_for(&mut self, view: &View) {
+    pub(crate) fn retain_for(&mut self, view: &View) {
         let Some(current) = view.current() else {
             *self = Self::default();
             return;
@@ -171,7 +171,7 @@ impl ComparisonCache {
 
     /// Forgets the comparisons of these slots in which blobs were declined, so that those blobs are
     /// considered again.
-    pub fn forget_declined_of(&mut self, slots: &BTreeSet<Slot>) {
+    pub(crate) fn forget_declined_of(&mut self, slots: &BTreeSet<Slot>) {
         if slots.is_empty() {
             return;
         }
@@ -181,7 +181,7 @@ impl ComparisonCache {
 
     /// Forgets all comparisons in which blobs were declined. A blob may have been leased since,
     /// which summaries do not reflect.
-    pub fn forget_declined(&mut self) {
+    pub(crate) fn forget_declined(&mut self) {
         self.pairs.retain(|_, pair| !pair.declined);
     }
 }

@@ -47,7 +47,7 @@ pub struct Comparison {
 /// Returns the slots to query other members about: those that this node owns, and those in which it
 /// holds surplus blobs. In a large cluster these are a small share of all slots.
 #[must_use]
-pub fn slots_to_ask(view: &View, own: &SparseSummaries) -> SlotSet {
+pub(crate) fn slots_to_ask(view: &View, own: &SparseSummaries) -> SlotSet {
     let current = view.current();
     let owns = |slot: &Slot| {
         current.is_some_and(|current| current.owners(*slot).any(|owner| owner == view.me()))
@@ -117,7 +117,7 @@ pub fn comparisons(
 /// would transfer them twice. So a slot is repaired only if it still differs in the next round.
 /// Slots that are `urgent` are never deferred, and neither is any slot in a round that may set this
 /// node's handoff mark. While epochs change, only slots that were compared before are deferred.
-pub fn defer(
+pub(crate) fn defer(
     view: &View,
     others: &PeerSummaries,
     compared: &ComparisonCache,
@@ -198,7 +198,7 @@ impl Wanted {
 
 /// Result of comparing lists.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct MissingBlobs {
+pub(crate) struct MissingBlobs {
     /// Blobs to fetch, those with the fewest known copies first.
     pub wanted: Vec<Wanted>,
     /// Slots in which something was declined.
@@ -208,7 +208,7 @@ pub struct MissingBlobs {
 /// Finds the blobs in other members' lists that are missing on this node. Entries outside the
 /// requested slots are ignored.
 #[must_use]
-pub fn compare_lists(
+pub(crate) fn compare_lists(
     view: &View,
     batch: &[Comparison],
     own: &[Held],
@@ -263,7 +263,7 @@ pub struct Transfer {
 impl Transfer {
     /// Returns `true` if the transfer is a single blob that is too large for a message.
     #[must_use]
-    pub fn is_stream(&self) -> bool {
+    pub(crate) fn is_stream(&self) -> bool {
         matches!(&*self.blobs, [only] if only.blob.digest.size > SMALL_BLOB_BYTES)
     }
 }
@@ -304,7 +304,7 @@ pub fn transfers(wanted: Vec<Wanted>) -> Vec<Transfer> {
 }
 
 /// Returns the other members that may hold blobs. Repair needs the summaries of each of them.
-pub fn members_to_ask(view: &View) -> impl Iterator<Item = NodeId> + '_ {
+pub(crate) fn members_to_ask(view: &View) -> impl Iterator<Item = NodeId> + '_ {
     let members = view.state().members.keys().copied();
     members.filter(|member| *member != view.me() && view.may_hold(*member))
 }
@@ -312,7 +312,7 @@ pub fn members_to_ask(view: &View) -> impl Iterator<Item = NodeId> + '_ {
 /// Returns `true` if every member that may hold blobs has sent its summaries, so that no member can
 /// hold a blob that this node does not know of.
 #[must_use]
-pub fn all_answered(view: &View, others: &PeerSummaries) -> bool {
+pub(crate) fn all_answered(view: &View, others: &PeerSummaries) -> bool {
     members_to_ask(view).all(|member| others.contains_key(&member))
 }
 
@@ -323,7 +323,7 @@ pub fn all_answered(view: &View, others: &PeerSummaries) -> bool {
 /// Querying only the owners of live epochs would overlook fallback replicas. So every member must
 /// respond, and the operator removes those that are permanently lost.
 #[must_use]
-pub fn may_mark_handoff(view: &View, others: &PeerSummaries, unsettled: usize) -> bool {
+pub(crate) fn may_mark_handoff(view: &View, others: &PeerSummaries, unsettled: usize) -> bool {
     let owns = view
         .current()
         .is_some_and(|current| current.contains(view.me()));
@@ -332,7 +332,7 @@ pub fn may_mark_handoff(view: &View, others: &PeerSummaries, unsettled: usize) -
 
 /// Returns `true` if this node has not set its handoff mark for the current epoch.
 #[must_use]
-pub fn lacks_handoff_mark(view: &View) -> bool {
+pub(crate) fn lacks_handoff_mark(view: &View) -> bool {
     let plan = view.state().epochs.last();
     plan.is_some_and(|plan| !plan.handed_off.contains(&view.me()))
 }

@@ -19,7 +19,7 @@ type Owners = u8;
 const _: () = assert!(REPLICA_LIMIT <= Owners::BITS as usize);
 
 /// Blobs that this node holds for others, and the verdicts of their owners.
-pub struct SurplusCopies {
+pub(crate) struct SurplusCopies {
     blobs: Vec<Held>,
     /// For each blob, the owners that do not need this copy.
     released: Vec<Owners>,
@@ -28,7 +28,7 @@ pub struct SurplusCopies {
 impl SurplusCopies {
     /// Collects the blobs that this node does not own, and ignores the others.
     #[must_use]
-    pub fn new(view: &View, mut blobs: Vec<Held>) -> Self {
+    pub(crate) fn new(view: &View, mut blobs: Vec<Held>) -> Self {
         blobs.retain(|blob| !view.owns(view.me(), blob.digest));
         Self {
             released: vec![0; blobs.len()],
@@ -37,13 +37,13 @@ impl SurplusCopies {
     }
 
     #[must_use]
-    pub fn blobs(&self) -> &[Held] {
+    pub(crate) fn blobs(&self) -> &[Held] {
         &self.blobs
     }
 
     /// Returns the blobs to offer to each owner, as indices into [`Self::blobs`].
     #[must_use]
-    pub fn offers(&self, view: &View) -> BTreeMap<NodeId, Vec<usize>> {
+    pub(crate) fn offers(&self, view: &View) -> BTreeMap<NodeId, Vec<usize>> {
         let mut offers: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (index, blob) in self.blobs.iter().enumerate() {
             for owner in view.owners(blob.digest) {
@@ -54,7 +54,7 @@ impl SurplusCopies {
     }
 
     /// Records an owner's verdicts on the blobs at these indices.
-    pub fn record(
+    pub(crate) fn record(
         &mut self,
         view: &View,
         owner: NodeId,
@@ -72,7 +72,7 @@ impl SurplusCopies {
 
     /// Returns the copies that no owner needs.
     #[must_use]
-    pub fn droppable(&self, view: &View) -> Vec<Held> {
+    pub(crate) fn droppable(&self, view: &View) -> Vec<Held> {
         let is_released = |(blob, released): &(&Held, &Owners)| {
             let owners = view.owners(blob.digest).len() as u32;
             owners > 0 && released.count_ones() == owners
@@ -133,7 +133,7 @@ pub fn offers(
 }
 
 /// Returns the slots that this node holds blobs of and does not own.
-pub fn surplus_slots<'a>(
+pub(crate) fn surplus_slots<'a>(
     view: &'a View,
     own: &'a SparseSummaries,
 ) -> impl Iterator<Item = (Slot, Summary)> + 'a {

@@ -87,7 +87,7 @@ use crate::peer::Peers;
 pub const INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Seconds between retention passes while the rules do not change.
-pub const PASS_SECONDS: u64 = 86_400;
+pub(crate) const PASS_SECONDS: u64 = 86_400;
 
 /// Number of refs checked in one page. With the longest keys they take 32 MiB, and a node that owns
 /// all their blobs receives a message of 160 KB.

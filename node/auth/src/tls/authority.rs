@@ -181,15 +181,6 @@ impl Authority {
         self.issue_for(purpose, names, days * DAY)
     }
 
-    /// Revokes every certificate that was issued for a name; returns their number.
-    pub fn revoke_name(&self, name: &str) -> anyhow::Result<usize> {
-        let found = self.issued_for(name)?;
-        if !found.is_empty() {
-            self.revoke(&found)?;
-        }
-        Ok(found.len())
-    }
-
     /// Returns the certificates that were issued for a name.
     pub fn issued_for(&self, name: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         let issued = self.dir.join(ISSUED);

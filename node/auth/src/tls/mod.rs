@@ -60,7 +60,8 @@ pub use identity::read_identity;
 pub use names::CertificateNames;
 pub use node_ca::NodeCa;
 pub use server_names::IssuedNames;
-pub use weir_net::pem::{TlsError, read_certificates};
+pub(crate) use weir_net::pem::TlsError;
+pub use weir_net::pem::read_certificates;
 
 pub use self::config::{PeerTlsMode, TlsConfig};
 

@@ -66,6 +66,10 @@ impl Files {
     }
 }
 
+fn revoke_name(ca: &Authority, name: &str) {
+    ca.revoke(&ca.issued_for(name).unwrap()).unwrap();
+}
+
 #[test]
 fn a_refusal_names_the_file_and_what_it_should_hold() {
     let mut files = Files::new();
@@ -144,8 +148,9 @@ fn a_name_is_revoked_with_all_its_certificates() {
         .ca
         .revoke(&[CertificateDer::from_pem_slice(first.certificate.as_bytes()).unwrap()])
         .unwrap();
-    assert_eq!(files.ca.revoke_name("ci").unwrap(), 2);
-    assert_eq!(files.ca.revoke_name("nobody").unwrap(), 0);
+    assert_eq!(files.ca.issued_for("ci").unwrap().len(), 2);
+    revoke_name(&files.ca, "ci");
+    assert!(files.ca.issued_for("nobody").unwrap().is_empty());
     let list = std::fs::read(files.ca.revoked()).unwrap();
     let (_, pem) = x509_parser::pem::parse_x509_pem(&list).unwrap();
     let (_, list) = x509_parser::parse_x509_crl(&pem.contents).unwrap();
@@ -157,7 +162,7 @@ fn a_revocation_keeps_the_earlier_ones() {
     let files = Files::new();
     for name in ["ci", "guest"] {
         files.ca.issue(Purpose::Client, &[name.into()], 90).unwrap();
-        files.ca.revoke_name(name).unwrap();
+        revoke_name(&files.ca, name);
     }
     let list = fs::read(files.ca.revoked()).unwrap();
     let (_, pem) = x509_parser::pem::parse_x509_pem(&list).unwrap();
@@ -239,7 +244,7 @@ fn two_cas_work_side_by_side_with_revocation_lists() {
             let issued = ca.issue(Purpose::Client, &[name.into()], 9).unwrap();
             clients.push((issued.certificate, is_revoked));
         }
-        ca.revoke_name("bad").unwrap();
+        revoke_name(ca, "bad");
     }
     let tls = with_client_cas(&mut files, &cas);
     assert_eq!(tls.warning(), None);

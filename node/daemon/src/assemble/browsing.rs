@@ -9,7 +9,7 @@ use weir_listener::listen::admission::Limits;
 use weir_protocols::grpc;
 use weir_web::ui::{self, UiParts};
 
-pub fn add_for_clients(routes: Routes, parts: &UiParts, limits: &Arc<Limits>) -> Routes {
+pub(crate) fn add_for_clients(routes: Routes, parts: &UiParts, limits: &Arc<Limits>) -> Routes {
     let routes = grpc::add_admitted(
         routes,
         BrowseService::server(&parts.browser, limits),
@@ -20,7 +20,7 @@ pub fn add_for_clients(routes: Routes, parts: &UiParts, limits: &Arc<Limits>) ->
     Routes::from(routes.into_axum_router().merge(pages)).prepare()
 }
 
-pub fn add_for_operators(routes: Routes, parts: &UiParts, limits: &Arc<Limits>) -> Routes {
+pub(crate) fn add_for_operators(routes: Routes, parts: &UiParts, limits: &Arc<Limits>) -> Routes {
     let routes = routes.add_service(BrowseService::server(&parts.browser, limits));
     let pages = ui::routes(parts.clone(), limits);
     Routes::from(routes.into_axum_router().merge(pages))

@@ -54,7 +54,7 @@ pub struct ClientPortParts {
 #[derive(Default)]
 pub struct OutsideParts {
     pub archive: Option<Arc<dyn BlobSource>>,
-    pub spool: Spool,
+    pub(crate) spool: Spool,
 }
 
 /// The client port, ready to be served.
@@ -63,10 +63,10 @@ pub struct ClientPort {
     /// Sets the responses of `grpc.health.v1`. All services start as not serving.
     pub health: Health,
     /// Number of pushes and values that were acknowledged but not stored since the node started.
-    pub unkept: Arc<AtomicU64>,
+    pub(crate) unkept: Arc<AtomicU64>,
     /// Counts the lookups of refs.
     pub lookups: Lookups,
-    pub dropped_pushes: DroppedPushes,
+    pub(crate) dropped_pushes: DroppedPushes,
     pub results: ResultFinder,
     pub upstreams: Arc<UpstreamClients>,
     pub transfers: Transfers,

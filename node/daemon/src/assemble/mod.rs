@@ -23,7 +23,7 @@ mod cluster;
 mod full_stores;
 mod notices;
 mod peer_bytes;
-pub mod peer_port;
+pub(crate) mod peer_port;
 mod raft_files;
 mod raft_lifecycle;
 mod replay;
@@ -33,10 +33,9 @@ mod storage;
 
 use std::sync::Arc;
 
-use tokio::task::JoinHandle;
 use tonic_health::ServingStatus;
 use weir_admin::public::PublicAdmin;
-use weir_core::task::{spawn, spawn_blocking};
+use weir_core::task::spawn_blocking;
 use weir_net::http2::WindowBudget;
 
 pub use self::{
@@ -74,10 +73,6 @@ impl Node {
         Ok((Self { cluster, services }, routes, raft))
     }
 
-    pub fn take_part(&self, raft: RaftLifecycle) -> JoinHandle<anyhow::Error> {
-        spawn(raft.run())
-    }
-
     /// Returns the request and connection metrics, which the listeners update.
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
@@ -90,13 +85,13 @@ impl Node {
     }
 
     /// Returns the TLS state of the peer port.
-    pub fn peer_tls(&self) -> Arc<NodeTls> {
+    pub(crate) fn peer_tls(&self) -> Arc<NodeTls> {
         Arc::clone(&self.cluster.peer_tls)
     }
 
     /// Returns the memory budget for enlarged flow control windows, which the listeners share.
     #[must_use]
-    pub fn window_budget(&self) -> &WindowBudget {
+    pub(crate) fn window_budget(&self) -> &WindowBudget {
         &self.cluster.window_budget
     }
 
@@ -116,7 +111,7 @@ impl Node {
     }
 
     /// Shuts Raft down.
-    pub async fn stop_raft(&self) {
+    pub(crate) async fn stop_raft(&self) {
         if let Some(raft) = self.cluster.consensus.raft() {
             raft.shutdown().await;
         }

@@ -25,7 +25,7 @@ const JOINING: &str = "/weir.cluster.v1.Joining/";
 const ACME: &str = "/weir.cluster.v1.Acme/";
 
 /// Creates the TLS state for the connections between nodes.
-pub fn tls(
+pub(crate) fn tls(
     config: &Config,
     data: &DataDir,
     state: watch::Receiver<Arc<ClusterState>>,
@@ -37,7 +37,7 @@ pub fn tls(
 
 /// Restricts `services` to cluster nodes, and checks that each caller's stated ID matches its
 /// certificate.
-pub fn for_nodes(services: Routes) -> Routes {
+pub(crate) fn for_nodes(services: Routes) -> Routes {
     let router = services.into_axum_router();
     let joins = Joins::default();
     Routes::from(router.layer(middleware::from_fn_with_state(joins, check_node))).prepare()

@@ -40,9 +40,9 @@ const ANNOUNCE_RETRY: Duration = Duration::from_secs(1);
 pub struct RaftParts {
     pub storage: RaftStorage,
     /// Receives each Raft instance once it has started.
-    pub deferred: Arc<DeferredConsensus>,
+    pub(crate) deferred: Arc<DeferredConsensus>,
     pub dial: Dial,
-    pub removal_notice: RemovalNotice,
+    pub(crate) removal_notice: RemovalNotice,
     pub removed_refs: RemovedRefsSink,
 }
 

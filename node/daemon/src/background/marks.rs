@@ -50,11 +50,11 @@ const RETRY: Duration = Duration::from_secs(1);
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 
 /// The dependencies of the task that catches up with retention marks.
-pub struct MarksParts {
+pub(crate) struct MarksParts {
     pub me: NodeId,
     pub store: Arc<LocalStore>,
     pub consensus: Arc<dyn Consensus>,
-    pub catch_up: MarkCatchUp,
+    pub(crate) catch_up: MarkCatchUp,
     pub repair: Arc<Repair>,
     pub directory: Arc<dyn Disk>,
 }
@@ -101,7 +101,7 @@ struct Follower {
 
 /// Starts the task. The returned watch holds the reason why the node cannot catch up, or an empty
 /// string.
-pub fn start(parts: MarksParts) -> watch::Receiver<String> {
+pub(crate) fn start(parts: MarksParts) -> watch::Receiver<String> {
     let (status, receiver) = watch::channel(String::new());
     let position = load(&*parts.directory).unwrap_or_default();
     let follower = Follower {

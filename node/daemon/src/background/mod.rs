@@ -2,7 +2,7 @@
 //! blobs, catching up with retention marks, and requests for retention passes.
 
 mod losses;
-pub mod marks;
+pub(crate) mod marks;
 mod pin_check;
 mod purges;
 
@@ -51,7 +51,7 @@ const COUNT_DUTY_CYCLE: DutyCycle =
     DutyCycle::new(99.0, Duration::from_secs(300)).at_least(Duration::from_secs(1));
 
 /// The dependencies of the background tasks.
-pub struct BackgroundParts {
+pub(crate) struct BackgroundParts {
     pub me: NodeId,
     pub store: Arc<LocalStore>,
     pub chunked: Chunked,
@@ -59,12 +59,12 @@ pub struct BackgroundParts {
     pub consensus: Arc<dyn Consensus>,
     pub view: watch::Receiver<Arc<View>>,
     /// Directory in which the lists of purged chunks are stored across restarts.
-    pub purges_directory: Arc<dyn Disk>,
+    pub(crate) purges_directory: Arc<dyn Disk>,
 }
 
 /// Starts the background tasks, which run until the runtime shuts down. Returns the repair handle,
 /// and the channel for blobs that other nodes offer to this one.
-pub fn start(
+pub(crate) fn start(
     parts: BackgroundParts,
     replicated: &Replicated,
 ) -> (Arc<Repair>, mpsc::Sender<Digest>) {

@@ -64,7 +64,7 @@ pub(super) mod tests {
     }
 
     /// Creates a cluster of three nodes with a pinned ref.
-    pub async fn cluster_with_pin() -> Arc<MemoryConsensus> {
+    pub(crate) async fn cluster_with_pin() -> Arc<MemoryConsensus> {
         let members = (1..=3).map(|id| (NodeId(id), member(id))).collect();
         let consensus = Arc::new(MemoryConsensus::founded(Settings::default(), members).unwrap());
         let key = RefKey::new(RefKind::Blob, "main", "release", vec![]);
@@ -102,7 +102,7 @@ pub(super) mod tests {
     }
 
     /// Ends a pass that has reached these nodes, if one is pending. Returns `true` if it was.
-    pub async fn end_pass(consensus: &MemoryConsensus, nodes: &[u64]) -> bool {
+    pub(crate) async fn end_pass(consensus: &MemoryConsensus, nodes: &[u64]) -> bool {
         let retention = consensus.state().borrow().retention.clone();
         if retention.is_pass_pending() {
             let end = Command::EndPass {

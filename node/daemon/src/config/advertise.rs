@@ -44,7 +44,7 @@ impl Config {
     /// Returns the names and addresses for which the node issues itself a certificate, or `None` if
     /// `tls.names` is empty.
     #[must_use]
-    pub fn certificate_names(&self) -> Option<Vec<String>> {
+    pub(crate) fn certificate_names(&self) -> Option<Vec<String>> {
         (!self.tls.names.is_empty()).then(|| self.own_names())
     }
 

@@ -8,7 +8,7 @@ impl Config {
     /// Returns the API configuration with `max_blob_bytes` lowered to what this node can store. A
     /// client that did not know this limit would retry forever.
     #[must_use]
-    pub fn api_on_this_volume(&self) -> ApiConfig {
+    pub(crate) fn api_on_this_volume(&self) -> ApiConfig {
         let volume = volume_bytes(&self.node.data).unwrap_or(u64::MAX);
         let largest = self.store.largest_blob_bytes(volume);
         ApiConfig {

@@ -5,7 +5,7 @@ use tracing_subscriber::EnvFilter;
 
 /// Parses a log filter. Rejects a misspelt level such as `warning`, which the library would take for
 /// the name of a module, and would then log nothing else.
-pub fn parse_log_filter(text: &str) -> Result<EnvFilter, String> {
+pub(crate) fn parse_log_filter(text: &str) -> Result<EnvFilter, String> {
     if !text.contains('=') && !shows_weir(text) {
         return Err(format!(
             "{text:?}: expected error, warn, info, debug or trace"

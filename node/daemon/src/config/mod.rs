@@ -30,14 +30,15 @@ use weir_raft::RaftConfig;
 use weir_store::StoreConfig;
 
 pub use advertise::{Addresses, AdvertiseConfig};
-pub use log_filter::parse_log_filter;
+pub(crate) use log_filter::parse_log_filter;
 use read::Override;
 pub use read::{ConfigError, Fault};
 pub use start::PRIVATE_RULES;
 pub use start::StartOptions;
 pub use trace::TraceConfig;
-pub use weir_auth::tls::{PeerTlsMode, TlsConfig, acme::AcmeConfig};
-pub use weir_listener::config::{ApiConfig, ListenConfig, ShutdownConfig, TrustedProxy};
+pub(crate) use weir_auth::tls::{TlsConfig, acme::AcmeConfig};
+pub use weir_listener::config::ApiConfig;
+pub(crate) use weir_listener::config::{ListenConfig, ShutdownConfig};
 pub use weir_net::outbound::OutboundConfig;
 
 /// Maximum number of addresses in `node.seeds`. A node without a leader calls all of them once a

@@ -23,7 +23,7 @@ pub struct StartOptions {
     pub settings: Vec<String>,
     pub access: Option<PathBuf>,
     /// Those of `LABEL_KEYS` that the operator has set.
-    pub given_labels: Vec<&'static str>,
+    pub(crate) given_labels: Vec<&'static str>,
 }
 
 impl StartOptions {

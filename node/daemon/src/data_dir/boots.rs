@@ -17,13 +17,13 @@ use weir_raft::CatchUp;
 
 use super::{DataDir, DataDirError, FORMAT, failed_in};
 
-pub const BOOTS_FILE: &str = "boot.json";
+pub(crate) const BOOTS_FILE: &str = "boot.json";
 
 /// The boot log, which identifies each start of a node by a unique number. Each number is written
 /// to disk before it is announced to other nodes, so a copy of the directory made before that start
 /// can be recognized as outdated.
 #[derive(Debug)]
-pub struct Boots {
+pub(crate) struct Boots {
     path: PathBuf,
     stored: BootFile,
     start: Start,
@@ -75,7 +75,7 @@ impl DataDir {
     }
 
     /// Records a new boot of the node. Its ID is on disk when this returns.
-    pub fn begin_boot(&self) -> Result<Boots, DataDirError> {
+    pub(crate) fn begin_boot(&self) -> Result<Boots, DataDirError> {
         let file = self.path.join(BOOTS_FILE);
         let mut stored = match fs::read(&file) {
             Ok(text) => read_boots(&file, &text)?,
@@ -111,19 +111,19 @@ impl DataDir {
 impl Boots {
     /// Returns the current boot, as it is announced to the cluster.
     #[must_use]
-    pub fn start(&self) -> &Start {
+    pub(crate) fn start(&self) -> &Start {
         &self.start
     }
 
     /// Returns the Unix time since which the node has run no other release than this one.
-    pub fn upgraded_at(&self) -> u64 {
+    pub(crate) fn upgraded_at(&self) -> u64 {
         self.stored
             .release
             .map_or_else(unix_now, |(_, since)| since)
     }
 
     /// Records that the cluster has acknowledged the current boot. This call blocks.
-    pub fn announced(&mut self) -> Result<(), DataDirError> {
+    pub(crate) fn announced(&mut self) -> Result<(), DataDirError> {
         self.stored.announced = self.start.boot;
         self.write()
     }
@@ -131,19 +131,19 @@ impl Boots {
     /// Returns `true` if the cluster has acknowledged any boot, which means that the node has had a
     /// Raft log.
     #[must_use]
-    pub fn has_taken_part(&self) -> bool {
+    pub(crate) fn has_taken_part(&self) -> bool {
         self.stored.announced != 0
     }
 
     /// Records that the applied state was missing at this boot. This call blocks.
-    pub fn record_lost_state(&mut self) -> Result<(), DataDirError> {
+    pub(crate) fn record_lost_state(&mut self) -> Result<(), DataDirError> {
         self.stored.state_lost_at = Some(self.start.boot);
         self.write()
     }
 
     /// Returns the boots from the last loss of the applied state onwards, or `None` if no loss is
     /// recorded.
-    pub fn since_lost_state(&self) -> Option<&[u64]> {
+    pub(crate) fn since_lost_state(&self) -> Option<&[u64]> {
         let (boots, lost_at) = (&self.stored.boots, self.stored.state_lost_at?);
         // If that boot is no longer listed, all those that are came after it.
         let first = boots.iter().position(|boot| *boot == lost_at);
@@ -152,12 +152,12 @@ impl Boots {
 
     /// Returns the reason why the node must catch up before it votes, if any.
     #[must_use]
-    pub fn catch_up(&self) -> Option<CatchUp> {
+    pub(crate) fn catch_up(&self) -> Option<CatchUp> {
         self.stored.catch_up
     }
 
     /// Records or clears the reason why the node must catch up before it votes. This call blocks.
-    pub fn set_catch_up(&mut self, catch_up: Option<CatchUp>) -> Result<(), DataDirError> {
+    pub(crate) fn set_catch_up(&mut self, catch_up: Option<CatchUp>) -> Result<(), DataDirError> {
         if std::mem::replace(&mut self.stored.catch_up, catch_up) == catch_up {
             Ok(())
         } else {
@@ -167,7 +167,7 @@ impl Boots {
 
     /// Records that the cluster was recovered without this node, and returns the corresponding
     /// error. This call blocks.
-    pub fn recovered_as(&mut self, successor: ClusterId) -> DataDirError {
+    pub(crate) fn recovered_as(&mut self, successor: ClusterId) -> DataDirError {
         self.stored.recovered_as = Some(successor);
         if let Err(error) = self.write() {
             tracing::error!(%error, "cannot record the recovery; do not start this node again");

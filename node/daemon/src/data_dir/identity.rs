@@ -108,15 +108,15 @@ pub fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirError> {
 }
 
 /// Serializes node IDs in hexadecimal, as they are displayed everywhere else.
-pub mod hex_id {
+pub(crate) mod hex_id {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
     use weir_core::NodeId;
 
-    pub fn serialize<S: Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(id)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<NodeId, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<NodeId, D::Error> {
         String::deserialize(from)?.parse().map_err(D::Error::custom)
     }
 }

@@ -41,12 +41,13 @@ use weir_core::{
     entropy,
 };
 
-pub use boots::BOOTS_FILE;
-pub use boots::Boots;
+pub(crate) use boots::BOOTS_FILE;
+pub(crate) use boots::Boots;
 pub use diverged::set_aside;
 pub use error::DataDirError;
+pub(crate) use identity::hex_id;
+pub use identity::read_identity;
 pub use identity::{Founding, Identity, Origin};
-pub use identity::{hex_id, read_identity};
 pub use stopped::Salvaged;
 
 use weir_auth::tls::ClusterCa;
@@ -56,7 +57,7 @@ use self::error::{ca_error, failed, failed_in};
 /// Version of the directory layout and of all formats in it. It is raised whenever an older release
 /// could not otherwise detect that it does not understand a file. Version 2 added the keyspace to
 /// blob keys.
-pub const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 2;
 
 /// Maximum time to wait for a lock that another process holds. A killed process holds the lock
 /// until its last thread has ended, which is shortly after it appears to be gone.
@@ -66,17 +67,17 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 /// Directory of the blob store.
 pub const BLOBS: &str = "blobs";
 /// Directories of Raft's journal and snapshots, and of the applied state.
-pub const RAFT: &str = "raft";
+pub(crate) const RAFT: &str = "raft";
 pub const STATE: &str = "state";
 /// Directory of the log of removed refs.
 pub const REMOVED: &str = "removed";
 /// Directory of the traffic history and the build log.
 pub const HISTORY: &str = "history";
 /// Directory of the latest list of purged chunks.
-pub const PURGES: &str = "purges";
+pub(crate) const PURGES: &str = "purges";
 /// Directory of the keys that were fetched from token issuers.
-pub const ISSUER_KEYS: &str = "jwks";
-pub const ACME_FILE: &str = "acme.json";
+pub(crate) const ISSUER_KEYS: &str = "jwks";
+pub(crate) const ACME_FILE: &str = "acme.json";
 /// The first push token, which releases before 2.0 wrote.
 const INITIAL_TOKEN_FILE: &str = "push.token";
 /// Directory that preserves the state of clusters that the node has left.
@@ -85,8 +86,8 @@ const LEFT: &str = "left";
 /// The id with which the node tries to join. The cluster may have spent a token on it.
 const JOINING_FILE: &str = "joining";
 
-pub const IDENTITY_FILE: &str = "node.json";
-pub const CA_FILE: &str = "ca.pem";
+pub(crate) const IDENTITY_FILE: &str = "node.json";
+pub(crate) const CA_FILE: &str = "ca.pem";
 
 /// A data directory in use by this process.
 #[derive(Debug)]
@@ -291,7 +292,7 @@ fn is_part_of_empty_volume(name: &str) -> bool {
     NAMES.contains(&name) || name.starts_with(".Trash")
 }
 
-pub fn create_subdirectory(parent: &Path, name: &str) -> Result<PathBuf, DataDirError> {
+pub(crate) fn create_subdirectory(parent: &Path, name: &str) -> Result<PathBuf, DataDirError> {
     let path = parent.join(name);
     let created = match fs::create_dir(&path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -303,7 +304,7 @@ pub fn create_subdirectory(parent: &Path, name: &str) -> Result<PathBuf, DataDir
 }
 
 /// Removes a directory with all that it contains, if it exists.
-pub fn remove_tree(dir: &Path) -> io::Result<()> {
+pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,

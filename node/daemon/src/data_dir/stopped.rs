@@ -70,7 +70,7 @@ impl DataDir {
 
     /// Preserves the applied state for [`Self::salvage`] using hard links. Raft discards that state
     /// when the log is gone, although it may be the last copy of the refs.
-    pub fn keep_state_without_log(&self) -> io::Result<()> {
+    pub(crate) fn keep_state_without_log(&self) -> io::Result<()> {
         let preserved_dir = self.state_without_log();
         remove_tree(&preserved_dir)?;
         link_tree(&self.path.join(STATE), &preserved_dir)

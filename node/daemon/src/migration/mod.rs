@@ -18,7 +18,7 @@ use weir_core::task::spawn_blocking;
 use crate::config::Config;
 
 /// Migrates the node's data directory if it needs that. Dropping the future stops the migration.
-pub async fn run(config: &Config) -> anyhow::Result<()> {
+pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
     let config = config.clone();
     let (_waiting, abandoned) = oneshot::channel::<()>();
     // With its own runtime, the migration leaves no task, port or open file behind.

@@ -47,7 +47,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the number of log lines dropped since startup because standard error was blocked or
 /// failed.
 #[must_use]
-pub fn dropped_log_lines() -> u64 {
+pub(crate) fn dropped_log_lines() -> u64 {
     QUEUE.dropped()
 }
 
@@ -121,7 +121,7 @@ pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
 
 /// Suppresses openraft's errors while Raft is being stopped. Its tasks do not wait for each other,
 /// and the last ones would log errors because the others are gone.
-pub fn set_raft_stopping(is_stopping: bool) {
+pub(crate) fn set_raft_stopping(is_stopping: bool) {
     RAFT_IS_STOPPING.store(is_stopping, Ordering::Relaxed);
 }
 

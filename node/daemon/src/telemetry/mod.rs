@@ -10,7 +10,7 @@ mod traces;
 
 use tracing_subscriber::{Layer, Registry, layer::SubscriberExt, util::SubscriberInitExt};
 
-pub use self::log::{dropped_log_lines, set_raft_stopping};
+pub(crate) use self::log::{dropped_log_lines, set_raft_stopping};
 use self::traces::Traces;
 use crate::config::Config;
 

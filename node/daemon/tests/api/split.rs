@@ -14,7 +14,7 @@ use weir_core::{
 };
 use weir_daemon::config::ApiConfig;
 use weir_metadata::{
-    ClusterState, Command, ContentHash, Settings, consensus::Consensus, testing::MemoryConsensus,
+    Command, ContentHash, Settings, consensus::Consensus, testing::MemoryConsensus,
 };
 use weir_proto::reapi::{
     self, BatchUpdateBlobsRequest, FastCdc2020Params, GetCapabilitiesRequest, SpliceBlobRequest,

@@ -40,7 +40,7 @@ pub struct ArchiveStatus {
     pub retired_packs: u64,
     pub backup_at: u64,
     /// Time from `backup_at` until now.
-    pub backup_age_seconds: Option<u64>,
+    pub(crate) backup_age_seconds: Option<u64>,
     /// Time of the last garbage collection.
     pub collected_at: u64,
     /// Number of the last purge whose blobs are gone from the bucket.

@@ -15,7 +15,7 @@ const FILE: &str = "file";
 const CLIENT_CA: &str = "client_ca";
 
 /// Returns each use for which a node has certificates, with the earliest expiry among them.
-pub fn expiries(report: CertificateReport) -> impl Iterator<Item = (&'static str, u64)> {
+pub(crate) fn expiries(report: CertificateReport) -> impl Iterator<Item = (&'static str, u64)> {
     let all = [
         (SERVED, Some(report.expires_at)),
         (FILE, report.file_expires_at),
@@ -26,7 +26,7 @@ pub fn expiries(report: CertificateReport) -> impl Iterator<Item = (&'static str
 }
 
 /// Returns the status line for a certificate that expires in this many seconds.
-pub fn expiry_text(node: &str, usage: &str, seconds: u64) -> String {
+pub(crate) fn expiry_text(node: &str, usage: &str, seconds: u64) -> String {
     let (subject, consequence) = match usage {
         CLIENT_CA => ("a CA in tls.client_ca", "replace or remove it"),
         FILE => ("tls.certificate", "replace or remove it"),

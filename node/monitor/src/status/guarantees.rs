@@ -1,7 +1,7 @@
 //! Names of the guarantees P1 to P14, as in `docs/guarantees.md`.
 
 /// Number and name of each guarantee.
-pub const GUARANTEES: [(&str, &str); 14] = [
+pub(crate) const GUARANTEES: [(&str, &str); 14] = [
     ("P1", "durable blobs"),
     ("P2", "fault tolerance"),
     ("P3", "durable refs"),
@@ -20,7 +20,7 @@ pub const GUARANTEES: [(&str, &str); 14] = [
 
 /// Returns the name of a guarantee by its number, such as `durable blobs` for `P1`.
 #[must_use]
-pub fn guarantee_name(number: &str) -> Option<&'static str> {
+pub(crate) fn guarantee_name(number: &str) -> Option<&'static str> {
     let promise = GUARANTEES.iter().find(|(known, _)| *known == number);
     promise.map(|(_, name)| *name)
 }
@@ -28,7 +28,7 @@ pub fn guarantee_name(number: &str) -> Option<&'static str> {
 /// Adds the names to a list of guarantee numbers: `P1, P2` becomes `P1 durable blobs, P2 fault
 /// tolerance`. A number that this version does not know is left without a name.
 #[must_use]
-pub fn guarantees_text(numbers: &str) -> String {
+pub(crate) fn guarantees_text(numbers: &str) -> String {
     let named = numbers
         .split(", ")
         .map(|number| match guarantee_name(number) {

@@ -24,17 +24,15 @@ use weir_metadata::{placement::failure_impact::FailureImpact, retention::Usage a
 
 pub use archive::ArchiveStatus;
 pub use data_sizes::DataSizes;
-pub use guarantees::{GUARANTEES, guarantee_name, guarantees_text};
+pub(crate) use guarantees::{GUARANTEES, guarantee_name, guarantees_text};
 pub use plan::{Plan, PlanNode};
 pub use plural::{count_phrase, count_text};
 pub use retention::{RetentionPlan, StoredEstimate, evicted_text, kept_text, usage_text};
 pub use summary::Health;
 pub use text::{bytes_text, duration_text, forecast_text, share_text, table, time_text, used_text};
 pub use tokens::ExpiringToken;
-pub use weir_core::{
-    background::TaskStatus,
-    report::{RepairReport as RepairStatus, ScrubReport as ScrubStatus},
-};
+pub use weir_core::report::RepairReport as RepairStatus;
+pub(crate) use weir_core::{background::TaskStatus, report::ScrubReport as ScrubStatus};
 
 /// The whole status document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -305,13 +303,6 @@ pub struct EpochStatus {
     /// current epoch, the older ones are retired.
     pub waiting: Vec<String>,
 }
-
-pub use self::{
-    DegradedGuarantee as DegradedPromise,
-    guarantees::{
-        GUARANTEES as PROMISES, guarantee_name as promise_name, guarantees_text as promises_text,
-    },
-};
 
 /// A guarantee that is degraded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

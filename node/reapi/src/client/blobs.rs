@@ -26,7 +26,7 @@ pub const MAX_CALL_DIGESTS: usize = 4_096;
 
 /// Number of directories that one call requests of a tree. Larger trees have wide levels, which
 /// batch reads transfer as quickly, compressed, and without the directories that are here already.
-pub const TOP_DIRECTORIES: i32 = 512;
+pub(crate) const TOP_DIRECTORIES: i32 = 512;
 
 /// Maximum size of a message that carries blobs. It exceeds gRPC's usual 4 MiB to allow for the
 /// framing of some servers and an error message for each blob of a batch.

@@ -26,7 +26,7 @@ use weir_proto::{
     rpc,
 };
 
-pub use self::blobs::{MAX_CALL_DIGESTS, ReadBlob, TOP_DIRECTORIES, TreePage};
+pub use self::blobs::{MAX_CALL_DIGESTS, ReadBlob, TreePage};
 use crate::digest::to_wire;
 
 /// Maximum size of an action result, equal to the largest that a node stores by default.

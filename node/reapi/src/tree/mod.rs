@@ -23,7 +23,7 @@ use crate::digest;
 pub const MAX_DIRECTORIES: usize = 200_000;
 
 /// Maximum size of a directory whose entry names are decoded. It fits about 300,000 files.
-pub const MAX_DECODED_BYTES: u64 = 32 << 20;
+pub(crate) const MAX_DECODED_BYTES: u64 = 32 << 20;
 
 /// The list that an entry of a Directory message belongs to. In a Tree message, `File` denotes the
 /// root and `Directory` the other directories.

@@ -13,9 +13,9 @@ const LISTED_MAX: usize = 1000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct FsckReport {
     /// The number of distinct intact blobs in segments.
-    pub small_blobs: u64,
+    pub(crate) small_blobs: u64,
     /// The number of intact blobs in their own files.
-    pub large_blobs: u64,
+    pub(crate) large_blobs: u64,
     /// The total size of the intact blobs in bytes.
     pub bytes: u64,
     /// The number of damaged records, damaged or missing files and segments, and checkpoint entries
@@ -27,7 +27,7 @@ pub struct FsckReport {
     pub checkpoint: bool,
     /// The number of segments and files in the checkpoint that are missing from a store that was
     /// not stopped cleanly. They do not count as damage, because they may have been evicted.
-    pub evicted_or_missing: u64,
+    pub(crate) evicted_or_missing: u64,
 }
 
 /// The location of an intact replica on disk.

@@ -53,7 +53,7 @@ pub struct CompressionStats {
     pub saved_bytes: u64,
     /// The total size of the blobs that the compressor has not examined yet. It is counted even
     /// while compression is disabled.
-    pub backlog_bytes: u64,
+    pub(crate) backlog_bytes: u64,
 }
 
 /// Blob store on one volume. See the [crate] documentation.
@@ -313,7 +313,7 @@ impl LocalStore {
 
     /// Returns the progress of scrubbing. The damage count includes damage found by other reads.
     #[must_use]
-    pub fn scrub_report(&self) -> ScrubReport {
+    pub(crate) fn scrub_report(&self) -> ScrubReport {
         self.scrub.report()
     }
 

@@ -55,7 +55,7 @@ impl Plan {
     /// Returns the plans that run these events. An upgrade gets a cluster of its own, because that
     /// must start on the last release, and all other events test this version.
     #[must_use]
-    pub fn for_events(route: Route, client: Client, events: &[Event]) -> Vec<Plan> {
+    pub(crate) fn for_events(route: Route, client: Client, events: &[Event]) -> Vec<Plan> {
         let (upgrade, others) = events.iter().partition(|event| **event == Event::Upgrade);
         let plans = [others, upgrade].map(|events| Plan {
             route,

@@ -28,7 +28,7 @@ pub struct Listing {
 
 /// The part of a cluster's state that decides what a push or a revert does.
 #[derive(Clone, Default, PartialEq)]
-pub struct ClusterBuilds {
+pub(crate) struct ClusterBuilds {
     pub listing: Listing,
     /// The keys whose current build comes from the leaked token, and the build that each had before.
     pub poisoned: BTreeMap<(Release, Key), Option<Build>>,
@@ -41,7 +41,7 @@ pub struct ClusterBuilds {
 
 /// What has happened to builds in any cluster of the history.
 #[derive(Clone, Default, PartialEq)]
-pub struct PastBuilds {
+pub(crate) struct PastBuilds {
     pub pushed: BTreeSet<(Release, Build)>,
     pub pinned: BTreeSet<(Release, Build)>,
     /// The build that each release had when it was last archived.
@@ -74,14 +74,14 @@ impl Cluster {
     }
 
     /// Returns the pinned releases that have the bad build. A revert must not change them.
-    pub fn pinned_bad_builds(&self) -> Releases {
+    pub(crate) fn pinned_bad_builds(&self) -> Releases {
         Release::all()
             .filter(|it| self.is_pinned(*it) && self.build(*it) == Build::Bad)
             .collect()
     }
 
     /// Returns `true` if the leaked token has certainly set the strong key of a release.
-    pub fn is_poisoned(&self, release: Release) -> bool {
+    pub(crate) fn is_poisoned(&self, release: Release) -> bool {
         self.builds.poisoned.contains_key(&(release, Key::Strong))
     }
 
@@ -89,13 +89,13 @@ impl Cluster {
         self.builds.listing.get(release, key)
     }
 
-    pub fn is_pinned(&self, release: Release) -> bool {
+    pub(crate) fn is_pinned(&self, release: Release) -> bool {
         self.pins.contains(&release) || self.builds.listing.pinned.contains(&release)
     }
 }
 
 impl ClusterBuilds {
-    pub fn from_bucket(past: &PastBuilds) -> ClusterBuilds {
+    pub(crate) fn from_bucket(past: &PastBuilds) -> ClusterBuilds {
         let mut builds = ClusterBuilds::default();
         for (release, build) in &past.archived {
             builds
@@ -108,7 +108,7 @@ impl ClusterBuilds {
     }
 
     /// Records a restore, which may bring back any earlier rule or block.
-    pub fn merge(&mut self, past: &PastBuilds) {
+    pub(crate) fn merge(&mut self, past: &PastBuilds) {
         (self.is_immutable, self.may_be_immutable) = (false, past.had_immutable_rule);
         self.may_have_blocks = past.had_blocks;
     }
@@ -116,13 +116,13 @@ impl ClusterBuilds {
 
 impl Model {
     /// Returns the build of an archived release that the bucket must contain.
-    pub fn archived_build(&self, release: Release) -> Build {
+    pub(crate) fn archived_build(&self, release: Release) -> Build {
         self.past.archived[&release]
     }
 
     /// Ends the guarantees for the builds that a step has replaced, and adds them for the new
     /// builds.
-    pub fn follow_builds(&mut self, step: Step, outcome: &Outcome, listing: &Listing) {
+    pub(crate) fn follow_builds(&mut self, step: Step, outcome: &Outcome, listing: &Listing) {
         for (release, key) in Key::all() {
             let new = listing.get(release, key);
             if new != self.cluster.held(release, key) {
@@ -160,12 +160,12 @@ impl Model {
 
     /// Returns `true` if a member that is down may have the last copy of a previous build, because
     /// the others may have evicted it. A revert then cannot finish.
-    pub fn may_defer_revert(&self) -> bool {
+    pub(crate) fn may_defer_revert(&self) -> bool {
         self.down.is_some() && self.past.had_evictions
     }
 
     /// Adopts a listing as the state of the current cluster, which the step may have replaced.
-    pub fn adopt(&mut self, listing: Listing) {
+    pub(crate) fn adopt(&mut self, listing: Listing) {
         let builds = &mut self.cluster.builds;
         builds
             .poisoned
@@ -179,7 +179,7 @@ impl Model {
 
     /// Ends the bucket's guarantees for bad builds that a revert may have blocked, because a
     /// restore does not bring those back. A build that the cluster has pinned keeps its guarantees.
-    pub fn forget_blocked_builds(&mut self) {
+    pub(crate) fn forget_blocked_builds(&mut self) {
         if !self.cluster.builds.may_have_blocks {
             return;
         }

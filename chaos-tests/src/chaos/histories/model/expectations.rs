@@ -18,7 +18,12 @@ type Allowed = Vec<Option<Build>>;
 
 impl Model {
     /// Checks the listing that follows a step. Call it before the step is applied.
-    pub fn check_builds(&self, step: Step, outcome: &Outcome, listing: &Listing) -> Result<()> {
+    pub(crate) fn check_builds(
+        &self,
+        step: Step,
+        outcome: &Outcome,
+        listing: &Listing,
+    ) -> Result<()> {
         for (release, key) in Key::all() {
             let (old, new) = (self.cluster.held(release, key), listing.get(release, key));
             let allowed = self.allowed(step, outcome, release, key);
@@ -39,19 +44,19 @@ impl Model {
     }
 
     /// Returns `true` if the strong key must point to a build after that build is pushed.
-    pub fn must_store(&self, release: Release, build: Build) -> bool {
+    pub(crate) fn must_store(&self, release: Release, build: Build) -> bool {
         !self.tainted.contains(&release) && !self.may_block_push(release, build)
     }
 
     /// Returns `true` if a pin or a rule may prevent a push from setting the strong key.
-    pub fn may_block_push(&self, release: Release, build: Build) -> bool {
+    pub(crate) fn may_block_push(&self, release: Release, build: Build) -> bool {
         self.may_drop(release, build)
             || (self.cluster.is_pinned(release) && self.cluster.build(release) != build)
     }
 
     /// Returns the builds that a merge request may get under a key. `own` is the build that its
     /// instance lists under that key.
-    pub fn served_to_merge_requests(
+    pub(crate) fn served_to_merge_requests(
         &self,
         release: Release,
         key: Key,
@@ -72,7 +77,7 @@ impl Model {
         }
     }
 
-    pub fn likely_listing(&self, step: Step, outcome: &Outcome) -> Listing {
+    pub(crate) fn likely_listing(&self, step: Step, outcome: &Outcome) -> Listing {
         let likeliest = |(release, key)| {
             Some((
                 (release, key),

@@ -33,25 +33,25 @@ pub struct Model {
     /// The number of members of former clusters that still have their blobs.
     outsiders: usize,
     clock: i64,
-    pub waited_hours: u32,
+    pub(crate) waited_hours: u32,
     snapshot: Option<Cluster>,
     backup: Option<Cluster>,
     standby: Option<Cluster>,
-    pub exports: BTreeMap<Release, Build>,
+    pub(crate) exports: BTreeMap<Release, Build>,
     past: PastBuilds,
 
-    pub has_short_grace: bool,
+    pub(crate) has_short_grace: bool,
     bucket_is_used: bool,
     bucket_has_backup: bool,
-    pub bucket_is_damaged: bool,
+    pub(crate) bucket_is_damaged: bool,
     /// `true` if the cluster owns the archive and knows its entire history.
-    pub writes_bucket: bool,
+    pub(crate) writes_bucket: bool,
     /// `true` if a request to the bucket is held, or the next one of its stage will be.
     is_holding: bool,
     /// Releases that a cluster which starts from the bucket must serve.
     pub archived: Releases,
     /// Releases that were archived within the grace period.
-    pub recoverable: Releases,
+    pub(crate) recoverable: Releases,
 
     /// Releases that have ever been pushed.
     pushed: Releases,
@@ -62,10 +62,10 @@ pub struct Model {
     was_filled: bool,
     /// Releases that contain a purged file, or may depend on damaged data in the bucket. Nothing is
     /// guaranteed for them.
-    pub tainted: Releases,
+    pub(crate) tainted: Releases,
     /// `true` if a recovery may have lost chunk lists. A purge cannot find chunks that are in no
     /// list.
-    pub has_unlisted_chunks: bool,
+    pub(crate) has_unlisted_chunks: bool,
 }
 
 /// The guarantees that are part of a cluster's state, and are therefore copied with it.
@@ -106,7 +106,7 @@ impl Model {
     }
 
     /// Returns `true` if pinning the release must succeed.
-    pub fn can_pin(&self, release: Release) -> bool {
+    pub(crate) fn can_pin(&self, release: Release) -> bool {
         self.cached.contains(&release) || self.cluster.pullable.contains(&release)
     }
 

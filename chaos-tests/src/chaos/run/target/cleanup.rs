@@ -39,7 +39,7 @@ pub struct Cleanup {
     /// Number of refs that are no longer served, and that the cluster's next sweep deletes.
     pub expired_refs: u64,
     /// Number of refs that are still served until their lifetime ends.
-    pub remaining_refs: u64,
+    pub(crate) remaining_refs: u64,
     /// The reason why some refs remain.
     pub error: Option<String>,
 }

@@ -60,7 +60,7 @@ pub struct TargetOptions<'a> {
     /// A scenario whose workload runs alongside the probe and is checked for consistency.
     pub scenario: Option<&'a Scenario>,
     pub seed: u64,
-    pub fetches_times: u32,
+    pub(crate) fetches_times: u32,
     pub credentials: &'a CredentialArgs,
     /// Directory for the results.
     pub dir: &'a Path,

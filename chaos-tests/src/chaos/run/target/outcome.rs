@@ -21,11 +21,11 @@ use crate::{
 pub struct Rehearsal {
     pub instance: String,
     pub route: Option<String>,
-    pub write_limit_bytes: u64,
+    pub(crate) write_limit_bytes: u64,
     pub written_bytes: u64,
     pub acknowledged_writes: u64,
     /// Number of reads that returned different bytes than were written.
-    pub corrupt_reads: u64,
+    pub(crate) corrupt_reads: u64,
     pub interrupted: bool,
     /// The time before the first fault.
     pub baseline: Period,
@@ -37,23 +37,23 @@ pub struct Rehearsal {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Period {
     pub name: String,
-    pub start_ms: u64,
+    pub(crate) start_ms: u64,
     /// Time at which the heal command succeeded.
-    pub healed_ms: Option<u64>,
+    pub(crate) healed_ms: Option<u64>,
     /// Time at which the cluster was healthy again.
-    pub healthy_ms: Option<u64>,
-    pub end_ms: u64,
+    pub(crate) healthy_ms: Option<u64>,
+    pub(crate) end_ms: u64,
     pub requests: u64,
     pub failed_requests: u64,
     /// Failed requests by gRPC status code.
     pub failures: BTreeMap<String, u64>,
-    pub first_failure: Option<String>,
+    pub(crate) first_failure: Option<String>,
     /// The longest time that one client needed for one write or read, including retries.
-    pub longest_outage_ms: u64,
+    pub(crate) longest_outage_ms: u64,
     pub longest_write_outage_ms: u64,
     pub longest_read_outage_ms: u64,
     /// `true` if a client was still failing when the run ended, so the outage was longer.
-    pub outage_unfinished: bool,
+    pub(crate) outage_unfinished: bool,
     /// Number of acknowledged writes first found missing after this fault; `None` if unknown.
     pub lost_writes: Option<u64>,
 }

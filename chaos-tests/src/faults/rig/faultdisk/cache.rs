@@ -5,7 +5,7 @@ use rand::{RngExt, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 
 /// The unit in which writes are torn. File systems assume that a block is written atomically.
-pub const BLOCK_BYTES: usize = 4096;
+pub(crate) const BLOCK_BYTES: usize = 4096;
 
 /// A write: bytes at an offset.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -46,7 +46,7 @@ pub struct DiskStatus {
     /// Numbers of accesses so far.
     pub reads: u64,
     pub writes: u64,
-    pub syncs: u64,
+    pub(crate) syncs: u64,
     /// Number of accesses that a [`Failure`] failed. Accesses after a power cut are not counted.
     pub refused: u64,
     /// Number of bytes that a power cut could lose now.
@@ -137,7 +137,7 @@ impl Disk {
     }
 
     /// Executes a command, and returns the status after it.
-    pub fn execute(&self, order: &Order) -> io::Result<DiskStatus> {
+    pub(crate) fn execute(&self, order: &Order) -> io::Result<DiskStatus> {
         let mut state = self.state.lock();
         match order {
             Order::Cut { keep, seed } => {

@@ -35,8 +35,9 @@ use parking_lot::Mutex;
 use super::{Backing, Namespace, Volume, VolumeSpec};
 use crate::harness::program;
 
+pub(crate) use self::cache::BLOCK_BYTES;
 pub use self::{
-    cache::{BLOCK_BYTES, Keep},
+    cache::Keep,
     disk::{Disk, DiskStatus, Order},
     fuse::serve,
     model::{Device, DeviceUsage},

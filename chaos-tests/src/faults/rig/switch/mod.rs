@@ -141,7 +141,7 @@ pub struct Traffic(Arc<Shared>);
 impl Traffic {
     /// Returns the bytes that a port has exchanged with each other port, in both directions.
     #[must_use]
-    pub fn bytes_with(&self, port: usize) -> BTreeMap<usize, u64> {
+    pub(crate) fn bytes_with(&self, port: usize) -> BTreeMap<usize, u64> {
         let mut bytes = BTreeMap::new();
         for (&(from, to), wire) in &self.0.state.lock().wires {
             if from == port || to == port {

@@ -130,7 +130,7 @@ pub struct Counts {
     /// Delivered packets that arrived twice.
     pub doubled: u64,
     /// Delivered packets that were overtaken.
-    pub overtaken: u64,
+    pub(crate) overtaken: u64,
 }
 
 impl Wire {

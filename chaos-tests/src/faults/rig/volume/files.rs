@@ -94,7 +94,7 @@ impl Volume {
     }
 
     /// Writes `bytes` to a file at `offset`, which may be past its end.
-    pub fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) -> Result<()> {
+    pub(crate) fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) -> Result<()> {
         self.ensure_mounted()?;
         let path = self.outside().join(path);
         let file = File::options().write(true).open(path)?;
@@ -114,7 +114,7 @@ impl Volume {
 
     /// Returns `true` if a file that [`files`](Self::files) listed is now missing or shorter, as it
     /// is after the node has compressed it.
-    pub fn has_shrunk(&self, path: &Path, length: u64) -> bool {
+    pub(crate) fn has_shrunk(&self, path: &Path, length: u64) -> bool {
         !fs::metadata(self.outside().join(path)).is_ok_and(|now| now.len() >= length)
     }
 

@@ -48,7 +48,7 @@ impl Volume {
     }
 
     /// Copies the image while the volume is in use, as a storage platform takes a snapshot.
-    pub fn snapshot_to(&self, file: &Path) -> Result<()> {
+    pub(crate) fn snapshot_to(&self, file: &Path) -> Result<()> {
         let _frozen = self.freeze()?;
         copy(&self.namespace, &self.image, file)
     }

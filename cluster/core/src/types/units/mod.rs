@@ -122,14 +122,6 @@ fn too_long(text: &str) -> ValueError {
     }
 }
 
-/// Returns `true` if `text` has the only form that nodes before cluster version 6 can parse: a
-/// whole number directly followed by `ms`, `s`, `m`, `h` or `d`.
-#[must_use]
-pub fn is_basic_duration(text: &str) -> bool {
-    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
-    unit.len() < text.len() && ["ms", "s", "m", "h", "d"].contains(&unit)
-}
-
 /// Formats seconds in the largest unit that divides them.
 #[must_use]
 pub fn duration_text(seconds: u32) -> String {

@@ -56,29 +56,28 @@ fn a_wrong_size_is_rejected_with_its_cause_and_a_correct_form() {
 
 #[test]
 fn durations_are_read_as_people_write_them() {
-    for (text, seconds, is_basic) in [
-        ("0", 0, false),
-        ("5s", 5, true),
-        ("2000ms", 2, true),
-        ("6m", 360, true),
-        ("6 min", 360, false),
-        ("3h", 10_800, true),
-        ("3H", 10_800, false),
-        ("1.5h", 5_400, false),
-        ("1h30m", 5_400, false),
-        ("2h 5m", 7_500, false),
-        ("365d", 365 * DAY, true),
-        (" 30d", 30 * DAY, false),
-        ("30 days", 30 * DAY, false),
-        ("30\u{a0}Days", 30 * DAY, false),
-        ("2w", 14 * DAY, false),
-        ("6mo", 15_780_096, false),
-        ("6 months", 15_780_096, false),
-        ("1y", 365 * DAY + DAY / 4, false),
+    for (text, seconds) in [
+        ("0", 0),
+        ("5s", 5),
+        ("2000ms", 2),
+        ("6m", 360),
+        ("6 min", 360),
+        ("3h", 10_800),
+        ("3H", 10_800),
+        ("1.5h", 5_400),
+        ("1h30m", 5_400),
+        ("2h 5m", 7_500),
+        ("365d", 365 * DAY),
+        (" 30d", 30 * DAY),
+        ("30 days", 30 * DAY),
+        ("30\u{a0}Days", 30 * DAY),
+        ("2w", 14 * DAY),
+        ("6mo", 15_780_096),
+        ("6 months", 15_780_096),
+        ("1y", 365 * DAY + DAY / 4),
     ] {
         let expected = Duration::from_secs(seconds);
         assert_eq!(parse_duration(text), Ok(expected), "{text:?}");
-        assert_eq!(is_basic_duration(text), is_basic, "{text:?}");
     }
 }
 

@@ -20,7 +20,7 @@ use super::document::{DocumentError, Remarks};
 
 /// Maximum number of rules. A rule set is a 64-bit mask, in which two bits are reserved for pins
 /// and for "no rule".
-pub const MAX_RULES: usize = 62;
+pub(crate) const MAX_RULES: usize = 62;
 
 /// Name of the row in usage reports for the refs that no rule or pin retains.
 pub const NO_RULE: &str = "no rule";
@@ -257,7 +257,7 @@ impl Rules {
 
     /// Returns the largest `keep_last` of any rule, or 0 if there is none.
     #[must_use]
-    pub fn most_last(&self) -> u32 {
+    pub(crate) fn most_last(&self) -> u32 {
         let last = self.rules.iter().map(|rule| rule.keep_last);
         last.max().unwrap_or(0)
     }

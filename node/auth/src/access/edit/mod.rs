@@ -15,9 +15,7 @@ use toml_edit::{DocumentMut, Item, Value};
 use weir_metadata::{client_tokens::Claims, refs::is_within};
 
 use self::splice::Text;
-use super::{
-    Access, Identity, Permission, Principal, identity::Who, is_label, rule::Rule, token_hash,
-};
+use super::{Access, Identity, Permission, Principal, identity::Who, is_label, rule::Rule};
 
 pub use self::closing::{close_to_anonymous, complete};
 
@@ -38,30 +36,6 @@ pub struct TokenRule {
     /// `true` if the rule applies only because a person's token cannot tell whether it matches.
     #[serde(skip)]
     pub until_sign_in: bool,
-}
-
-/// Adds a token to the rules. If `grant` is given, also adds a rule for the token.
-pub fn add_token(
-    rules: &str,
-    name: &str,
-    token: &str,
-    grant: Option<&Grant>,
-) -> anyhow::Result<String> {
-    let access = Access::read(rules)?;
-    check_new_name(&access, name)?;
-    let mut text = Text::new(rules);
-    if let Some(grant) = grant {
-        add_rule(
-            &mut text,
-            &access,
-            &Identity::Token(name.into()),
-            &format!("token:{name}"),
-            grant,
-        )?;
-    }
-    let entry = [("name", name.into()), ("sha256", token_hash(token).into())];
-    text.insert("token", None, &entry)?;
-    finish(text)
 }
 
 pub fn check_new_name(access: &Access, name: &str) -> anyhow::Result<()> {
@@ -188,14 +162,6 @@ fn rule(who: &Who, instance: Option<&str>, may: Option<Permission>) -> Vec<(&'st
     fields.extend(instance.map(|instance| ("instance", instance.into())));
     fields.push(("may", may.map_or("nothing", Permission::name).into()));
     fields
-}
-
-/// Gives an existing token a new secret.
-pub fn replace_token(rules: &str, name: &str, token: &str) -> anyhow::Result<String> {
-    let mut text = Text::new(rules);
-    let index = token_index(&text, name)?;
-    text.set("token", index, "sha256", &token_hash(token).into())?;
-    finish(text)
 }
 
 /// Removes a token, removes its name from all rules, and deletes the rules that applied only to it.

@@ -2,6 +2,7 @@
 //! change the permissions of other callers.
 
 use super::*;
+use crate::access::token_hash;
 
 const DOCUMENT: &str = r#"# Our rules.
 
@@ -26,6 +27,11 @@ fn push(instance: Option<&str>) -> Grant {
     }
 }
 
+/// Returns the rules after the token `ci` has received a rule of its own that allows pushes.
+fn with_push_rule(rules: &str, instance: Option<&str>) -> String {
+    grant(rules, "ci", &push(instance), |_| true).unwrap().0
+}
+
 fn may(rules: &str, token: Option<&str>, instance: &str) -> Option<Permission> {
     let identity = token.map_or(Identity::Anonymous, |name| Identity::Token(name.into()));
     Access::parse(rules)
@@ -36,19 +42,15 @@ fn may(rules: &str, token: Option<&str>, instance: &str) -> Option<Permission> {
 
 #[test]
 fn a_rule_goes_above_the_one_that_would_hide_it() {
-    let added = add_token(DOCUMENT, "ci", "t", Some(&push(None))).unwrap();
+    let added = with_push_rule(DOCUMENT, None);
     let rule = "[[rule]]\nwho = \"token:ci\"\nmay = \"push\"\n\n# Everybody pulls.";
-    let entry = format!(
-        "\n[[token]]\nname = \"ci\"\nsha256 = \"{}\"\n",
-        token_hash("t")
-    );
-    assert_eq!(added, DOCUMENT.replace("# Everybody pulls.", rule) + &entry);
+    assert_eq!(added, DOCUMENT.replace("# Everybody pulls.", rule));
     let rules = Access::parse(&added)
         .unwrap()
         .rules_for_token(&Identity::Token("ci".into()));
     let rules = Vec::from_iter(rules.iter().map(|rule| (rule.rule, rule.may)));
     assert_eq!(rules, [(1, "nothing"), (2, "push")]);
-    assert_eq!(remove_token(&added, "ci").unwrap(), DOCUMENT);
+    assert_eq!(remove_from_rules(&added, "ci").unwrap(), DOCUMENT);
 }
 
 #[test]
@@ -64,13 +66,13 @@ fn in_any_layout_a_token_gets_its_right_and_others_keep_theirs() {
     ];
     for document in documents {
         for instance in [None, Some("secret"), Some("secret/a"), Some("main")] {
-            let added = add_token(document, "ci", "t", Some(&push(instance))).unwrap();
+            let added = with_push_rule(document, instance);
             assert_eq!(
                 may(&added, Some("ci"), instance.unwrap_or_default()),
                 Some(Permission::Push)
             );
             let access = Access::parse(&added).unwrap();
-            assert_eq!(access.token_name("t").unwrap(), "ci");
+
             let before = Access::parse(document).unwrap().warnings();
             assert_eq!(access.warnings().len(), before.len(), "{added}");
             for (other, place) in [(None, ""), (None, "secret"), (Some("other"), "main")] {
@@ -80,7 +82,7 @@ fn in_any_layout_a_token_gets_its_right_and_others_keep_theirs() {
                     "{added}"
                 );
             }
-            let removed = remove_token(&added, "ci").unwrap();
+            let removed = remove_from_rules(&added, "ci").unwrap();
             let rules = |text| Access::parse(text).unwrap().rules;
             assert_eq!(rules(&removed), rules(document), "{removed}");
             assert_eq!(removed.matches('#').count(), document.matches('#').count());
@@ -91,7 +93,7 @@ fn in_any_layout_a_token_gets_its_right_and_others_keep_theirs() {
 #[test]
 fn the_first_rule_admits_only_its_token() {
     for empty in ["", "# no rules", "rule = []"] {
-        let added = add_token(empty, "ci", "t", Some(&push(None))).unwrap();
+        let added = with_push_rule(empty, None);
         assert_eq!(may(&added, Some("ci"), ""), Some(Permission::Push));
         assert_eq!(may(&added, None, ""), None);
     }
@@ -125,20 +127,7 @@ fn revoking_takes_the_name_out_of_lists_and_never_opens_the_cluster() {
 }
 
 #[test]
-fn a_new_secret_or_new_keys_change_nothing_else() {
-    let added = add_token(DOCUMENT, "ci", "old", None).unwrap();
-    assert!(
-        add_token(&added, "ci", "new", None)
-            .unwrap_err()
-            .to_string()
-            .contains("--replace")
-    );
-    let rotated = replace_token(&added, "ci", "new").unwrap();
-    assert_eq!(
-        rotated,
-        added.replace(&token_hash("old"), &token_hash("new"))
-    );
-
+fn new_keys_change_nothing_else() {
     let keys = |n| format!(r#"{{"keys":[{{"kty":"RSA","e":"AQAB","n":"{n}"}}]}}"#);
     let entry = |name, keys| {
         format!("[[jwt]] # ours\n{keys}\nname = '{name}'\nissuer = 'i'\naudience = 'a'\n")

@@ -33,7 +33,7 @@ pub(super) struct ErasedChunks {
 /// Access to the lists of purged chunks, which are stored both as blobs in the cluster and as files
 /// on this node.
 #[derive(Clone)]
-pub struct ChunkLists {
+pub(crate) struct ChunkLists {
     pub blobs: Replicated,
     pub directory: Arc<dyn Disk>,
     /// Digest of the list that is saved in [`ALL`]. The blocking mutex is never held across an

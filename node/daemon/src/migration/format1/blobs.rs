@@ -41,7 +41,7 @@ const CHECKPOINT_PREFIX: &[u8; 8] = b"WrIx\x02\0\0\0";
 const TIME_MASK: u32 = u32::MAX >> 1;
 
 /// The contents of a format 1 `blobs/` directory.
-pub struct Store {
+pub(crate) struct Store {
     /// Paths of the segment files, oldest first.
     pub segments: Vec<PathBuf>,
     /// The large blobs and their files. Each file starts with the blob's bytes.
@@ -53,7 +53,7 @@ pub struct Store {
 }
 
 impl Store {
-    pub fn open(data: &Path) -> io::Result<Self> {
+    pub(crate) fn open(data: &Path) -> io::Result<Self> {
         let dir = data.join(BLOBS);
         let segments = list(&dir.join("segments"))?;
         let mut files = Vec::new();
@@ -83,12 +83,12 @@ impl Store {
     }
 
     /// Returns the number of blobs in the checkpoint.
-    pub fn indexed_blobs(&self) -> u64 {
+    pub(crate) fn indexed_blobs(&self) -> u64 {
         self.idle.len() as u64
     }
 
     /// Returns the seconds since a blob was last used, or 0 if it is newer than the checkpoint.
-    pub fn idle_seconds(&self, digest: &Digest) -> u32 {
+    pub(crate) fn idle_seconds(&self, digest: &Digest) -> u32 {
         let key = digest.hash.first_chunk::<8>();
         key.and_then(|key| self.idle.get(key))
             .map_or(0, |idle| *idle)
@@ -135,7 +135,7 @@ fn read_checkpoint(path: &Path, idle: &mut HashMap<[u8; 8], u32>) -> io::Result<
 }
 
 /// A reader for the records of one segment. Damage loses only the affected records.
-pub struct Segment {
+pub(crate) struct Segment {
     file: File,
     /// Offset of the next read, or `None` at the end of the file.
     offset: Option<u64>,
@@ -143,7 +143,7 @@ pub struct Segment {
 
 /// The records read from one window of a segment.
 #[derive(Default)]
-pub struct Records {
+pub(crate) struct Records {
     pub intact: Vec<Verified>,
     /// Number of records whose bytes do not match their hash.
     pub damaged: u64,
@@ -152,7 +152,7 @@ pub struct Records {
 }
 
 impl Segment {
-    pub fn open(path: &Path) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
         Ok(Self {
             file: File::open(path)?,
             offset: Some(SEGMENT_HEADER),
@@ -160,7 +160,7 @@ impl Segment {
     }
 
     /// Reads the next window of records. Returns `None` at the end of the file.
-    pub fn read(&mut self) -> io::Result<Option<Records>> {
+    pub(crate) fn read(&mut self) -> io::Result<Option<Records>> {
         let Some(offset) = self.offset else {
             return Ok(None);
         };

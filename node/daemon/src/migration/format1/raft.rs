@@ -32,14 +32,14 @@ const SNAPSHOT_PREFIX: &[u8; 12] = b"WEIRSNAP\x01\0\0\0";
 const MAX_FRAME_BYTES: u32 = 64 << 20;
 
 /// The contents of a format 1 `raft/` directory.
-pub struct RaftFiles {
+pub(crate) struct RaftFiles {
     pub log: Log,
     pub snapshot: Option<Snapshot>,
 }
 
 /// The Raft log after replaying all journal records.
 #[derive(Default)]
-pub struct Log {
+pub(crate) struct Log {
     pub marks: Marks,
     entries: VecDeque<Slot>,
     /// The journal, or `None` if the node has never started.
@@ -54,7 +54,7 @@ struct Slot {
 }
 
 /// The newest Raft snapshot of a format 1 directory.
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     pub header: Header,
     path: PathBuf,
 }
@@ -62,7 +62,7 @@ pub struct Snapshot {
 impl RaftFiles {
     /// Reads the journal and the snapshot header. Fails if there is a gap between the snapshot and
     /// the log.
-    pub fn open(data: &Path) -> io::Result<Self> {
+    pub(crate) fn open(data: &Path) -> io::Result<Self> {
         let dir = data.join(RAFT);
         let log = if !list(&dir.join("log"))?.is_empty() {
             Log::open(&dir)?
@@ -84,7 +84,7 @@ impl RaftFiles {
     }
 
     /// Returns the nodes of the latest membership, or an empty list if the node has not seen one.
-    pub fn nodes(&self) -> Vec<NodeId> {
+    pub(crate) fn nodes(&self) -> Vec<NodeId> {
         let of_snapshot = self.snapshot.iter().map(|Snapshot { header, .. }| {
             let index = header.membership_entry.map_or(0, |entry| entry.index);
             (index, header.membership.nodes.keys().copied().collect())
@@ -139,12 +139,12 @@ impl Log {
         Ok(())
     }
 
-    pub fn entry_count(&self) -> u64 {
+    pub(crate) fn entry_count(&self) -> u64 {
         self.entries.len() as u64
     }
 
     /// Returns all log entries in order, including uncommitted ones.
-    pub fn entries(&self) -> impl Iterator<Item = io::Result<(LogId, Payload)>> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = io::Result<(LogId, Payload)>> {
         self.journal.iter().flat_map(|journal| {
             let slots = self.entries.iter();
             slots.map(move |slot| entry(&journal.read(slot.position)?))
@@ -178,7 +178,7 @@ impl Snapshot {
     }
 
     /// Returns each ref once, in ascending key order.
-    pub fn refs(&self) -> io::Result<impl Iterator<Item = io::Result<Row>>> {
+    pub(crate) fn refs(&self) -> io::Result<impl Iterator<Item = io::Result<Row>>> {
         sorted(self.rows()?, self.rows()?)
     }
 

@@ -128,7 +128,7 @@ impl Limits {
     }
 
     /// Returns the number of bytes buffered in temporary files for slow clients.
-    pub fn spooled_bytes(&self) -> u64 {
+    pub(crate) fn spooled_bytes(&self) -> u64 {
         self.spooled.used_bytes()
     }
 
