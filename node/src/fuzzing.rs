@@ -161,7 +161,7 @@ fn cluster_document(input: &[u8]) {
             ("retention", document.retention),
         ] {
             assert_eq!(
-                rules.map(|it| toml::Value::Table(parse(&it))),
+                rules.map(|rule| toml::Value::Table(parse(&rule))),
                 whole.remove(name)
             );
         }

@@ -55,7 +55,8 @@ fn add_types(
             };
             (field.number().unsigned_abs(), nesting)
         });
-        let nestings = nestings.filter(|(_, it)| it.is_repeated || !it.type_name.is_empty());
+        let nestings =
+            nestings.filter(|(_, nesting)| nesting.is_repeated || !nesting.type_name.is_empty());
         types.insert(name, nestings.collect());
     }
 }
@@ -81,7 +82,7 @@ pub fn check<M: Name>(message: &[u8]) -> Result<(), String> {
 fn count(message: &[u8], type_name: &str, depth: u32) -> usize {
     let Some(nestings) = TYPES
         .get(type_name)
-        .filter(|it| !it.is_empty() && depth > 0)
+        .filter(|fields| !fields.is_empty() && depth > 0)
     else {
         return 0;
     };
@@ -91,7 +92,7 @@ fn count(message: &[u8], type_name: &str, depth: u32) -> usize {
             .find(|(number, _)| *number == field.number)?;
         let below = field
             .content
-            .map_or(0, |it| count(it, &nesting.type_name, depth - 1));
+            .map_or(0, |content| count(content, &nesting.type_name, depth - 1));
         Some(usize::from(nesting.is_repeated) + below)
     });
     entries.sum()

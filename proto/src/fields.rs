@@ -25,7 +25,7 @@ pub fn fields(mut message: &[u8]) -> impl Iterator<Item = Result<Field<'_>, Deco
         let field = (!message.is_empty()).then(|| first(message))?;
         message = field
             .as_ref()
-            .map_or(&[], |it| &message[it.encoded.len()..]);
+            .map_or(&[], |field| &message[field.encoded.len()..]);
         Some(field)
     })
 }
@@ -59,8 +59,11 @@ mod tests {
         // A varint, a group, a two-byte field, and a five-byte field that is truncated after one
         // byte.
         let message = [0x08, 7, 0x7b, 0x7c, 0x12, 2, 8, 9, 0x1a, 5, 0];
-        let split =
-            fields(&message).map(|it| it.ok().map(|it| (it.number, it.encoded.len(), it.content)));
+        let split = fields(&message).map(|result| {
+            result
+                .ok()
+                .map(|field| (field.number, field.encoded.len(), field.content))
+        });
         let expected = [
             Some((1, 2, None)),
             Some((15, 2, None)),

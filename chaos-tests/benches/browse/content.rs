@@ -45,9 +45,10 @@ fn directory(
 /// Adds a tree with two levels of directories above these files.
 fn nested(builder: &mut ArtifactBuilder, files: &[Digest]) -> Digest {
     let leaves = files.chunks(FAN_OUT[0]);
-    let leaves = Vec::from_iter(leaves.map(|it| directory(builder, Entry::File, it)));
+    let leaves = Vec::from_iter(leaves.map(|digests| directory(builder, Entry::File, digests)));
     let middle = leaves.chunks(FAN_OUT[1]);
-    let middle = Vec::from_iter(middle.map(|it| directory(builder, Entry::Directory, it)));
+    let middle =
+        Vec::from_iter(middle.map(|digests| directory(builder, Entry::Directory, digests)));
     directory(builder, Entry::Directory, &middle)
 }
 
@@ -78,8 +79,10 @@ fn dependencies(artifact: usize) -> Vec<Dependency> {
 
 /// Uploads the blobs that were added since the last call.
 async fn upload(builder: &mut ArtifactBuilder, node: &Connection) -> Result<()> {
-    let (small, large): (Vec<_>, Vec<_>) =
-        builder.blobs.drain(..).partition(|it| it.1.len() < 10_000);
+    let (small, large): (Vec<_>, Vec<_>) = builder
+        .blobs
+        .drain(..)
+        .partition(|pair| pair.1.len() < 10_000);
     for batch in small.chunks(BLOBS_PER_BATCH) {
         (node.batch_update(batch).await?.into_iter()).collect::<Result<(), _>>()?;
     }

@@ -115,11 +115,11 @@ fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
                             .map(drop)
                     }
                 };
-                outcome.or_else(|it| {
-                    if it.code() == Code::NotFound {
+                outcome.or_else(|status| {
+                    if status.code() == Code::NotFound {
                         Ok(())
                     } else {
-                        Err(it)
+                        Err(status)
                     }
                 })
             }

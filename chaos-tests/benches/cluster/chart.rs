@@ -83,7 +83,7 @@ pub(super) fn svg(table: &Table) -> Result<String> {
 
 /// Returns a cell as text and as a number.
 fn cell<'a>(table: &'a Table, row: &str, column: &str) -> Option<(&'a str, f64)> {
-    let column = table.columns.iter().position(|it| *it == column)?;
+    let column = table.columns.iter().position(|text| *text == column)?;
     let (_, cells) = table.rows.iter().find(|(name, _)| name.starts_with(row))?;
     Some((&cells[column], cells[column].parse().ok()?))
 }

@@ -78,7 +78,7 @@ impl Comparison {
         let mut comparison = Self::default();
         for (step, deployment) in bench.rotation(deployments).filter(|_| !lines.is_empty()) {
             let started = deployment.start(bench);
-            let Some(server) = started.and_then(|it| bench.report(&step, it)) else {
+            let Some(server) = started.and_then(|result| bench.report(&step, result)) else {
                 continue;
             };
             for &line in lines {

@@ -105,7 +105,7 @@ fn under_load<T>(
         let clients = [true, false].map(|is_reader| scope.spawn(move || run(is_reader)));
         let result = action();
         has_ended.store(true, Relaxed);
-        let [reads, writes] = clients.map(|it| it.join().expect("a client does not panic"));
+        let [reads, writes] = clients.map(|handle| handle.join().expect("a client does not panic"));
         Ok((result?, [reads?, writes?]))
     })
 }

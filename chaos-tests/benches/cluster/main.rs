@@ -155,7 +155,7 @@ impl Bench<'_> {
         let (tables, chosen) = (&self.arguments.tables, &self.arguments.deployment);
         let wants = |topic| tables.is_empty() || tables.contains(&topic);
         let mut deployments = Deployment::value_variants().to_vec();
-        deployments.retain(|it| chosen.is_empty() || chosen.contains(it));
+        deployments.retain(|deployment| chosen.is_empty() || chosen.contains(deployment));
         let mut rows = 0;
         if tables.contains(&Topic::System)
             || (tables.is_empty() && self.arguments.system.system.is_some())
@@ -165,7 +165,7 @@ impl Bench<'_> {
             rows += self.publish("Commands", &costs.commands());
         }
         if wants(Topic::Peers) {
-            deployments.retain(|it| *it != Deployment::Proxy);
+            deployments.retain(|deployment| *deployment != Deployment::Proxy);
             let is_selected = |line: &Line| self.selects(&line.to_string());
             let lines = Vec::from_iter(LINES.into_iter().filter(is_selected));
             let table = Comparison::measure(self, &deployments, &lines).table(&lines);
@@ -206,8 +206,12 @@ impl Bench<'_> {
     fn rotation(&self, deployments: &[Deployment]) -> impl Iterator<Item = (String, Deployment)> {
         (0..self.arguments.rounds.get()).flat_map(move |round| {
             let rotated = deployments.iter().cycle().skip(round);
-            let named =
-                move |it: &Deployment| (format!("round {}, {}", round + 1, it.heading()), *it);
+            let named = move |deployment: &Deployment| {
+                (
+                    format!("round {}, {}", round + 1, deployment.heading()),
+                    *deployment,
+                )
+            };
             rotated.take(deployments.len()).map(named)
         })
     }

@@ -149,7 +149,7 @@ impl Weir<'_> {
         };
         options
             .settings
-            .extend(self.settings.iter().map(|it| (*it).into()));
+            .extend(self.settings.iter().map(|setting| (*setting).into()));
         if !self.tls {
             options.settings.push("tls.peer=off".into());
         }

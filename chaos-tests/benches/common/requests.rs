@@ -180,14 +180,18 @@ impl Expected {
             }
             Self::Updated { blobs } => {
                 let responses = BatchUpdateBlobsResponse::decode(message)?.responses;
-                responses.iter().try_for_each(|it| succeeded(&it.status))?;
+                responses
+                    .iter()
+                    .try_for_each(|response| succeeded(&response.status))?;
                 same("blobs", responses.len(), blobs)
             }
             Self::Batch { blobs, bytes } => {
                 let responses = BatchReadBlobsResponse::decode(message)?.responses;
-                responses.iter().try_for_each(|it| succeeded(&it.status))?;
+                responses
+                    .iter()
+                    .try_for_each(|response| succeeded(&response.status))?;
                 same("blobs", responses.len(), blobs)?;
-                let received = responses.iter().map(|it| it.data.len()).sum();
+                let received = responses.iter().map(|response| response.data.len()).sum();
                 same("bytes", received, bytes)
             }
             Self::Missing { digests } => {

@@ -68,7 +68,9 @@ fn archive(
     let seconds = start.elapsed().as_secs_f64();
 
     let requests = proxy.take_requests();
-    let for_packs = requests.iter().filter(|it| it.target.contains("/packs/"));
+    let for_packs = requests
+        .iter()
+        .filter(|request| request.target.contains("/packs/"));
     let for_packs = for_packs.count() as f64;
     let packs = storage.list("packs/")?;
     ensure!(!packs.is_empty(), "nothing was archived");

@@ -57,7 +57,8 @@ pub(super) fn run(trial: &Trial, args: &ReleasesArgs) -> Result<()> {
     println!("| releases | pin, ms | peak memory, MiB |\n|--:|--:|--:|");
     let mut times = Vec::new();
     for number in 1..=releases {
-        let own = (0..args.own_artifacts).map(|it| push(&client, format!("image-{number}-{it}")));
+        let own = (0..args.own_artifacts)
+            .map(|artifact| push(&client, format!("image-{number}-{artifact}")));
         let keys = own.collect::<Result<String>>()? + &shared_keys;
         times.push(pin(&fleet, number, &keys)?);
         if number % releases.div_ceil(LINES) == 0 {

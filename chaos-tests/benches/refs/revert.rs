@@ -54,7 +54,7 @@ pub(super) fn run(trial: &Trial, refs: usize, args: &RevertArgs) -> Result<()> {
         &["access", "set", &write_rules_with_token(trial, TOKEN)?],
     )?;
     let client = BlockingClient::of(fleet.node(0))?;
-    let uris = Vec::from_iter((0..bad_refs).map(|it| prepared_uri(it * refs / bad_refs)));
+    let uris = Vec::from_iter((0..bad_refs).map(|index| prepared_uri(index * refs / bad_refs)));
     // With one previous value for all refs, a single check of its blobs would be enough.
     let good = replace(&fleet, &uris, None)?;
     replace(&fleet, &uris, Some(TOKEN))?;
@@ -76,7 +76,7 @@ pub(super) fn run(trial: &Trial, refs: usize, args: &RevertArgs) -> Result<()> {
     for (uri, digest) in uris.iter().zip(good) {
         let found = client.fetch(uri);
         ensure!(
-            found.as_ref().is_ok_and(|it| *it == digest),
+            found.as_ref().is_ok_and(|found| *found == digest),
             "{uri} was not restored: {found:?}"
         );
     }

@@ -16,7 +16,11 @@ impl Cgroup {
     /// Fails unless this process may create groups with a memory controller.
     pub(super) fn create(limit: usize) -> io::Result<Self> {
         let groups = fs::read_to_string("/proc/self/cgroup")?;
-        let path_after = |mark| groups.lines().find_map(|it| Some(it.split_once(mark)?.1));
+        let path_after = |mark| {
+            groups
+                .lines()
+                .find_map(|line| Some(line.split_once(mark)?.1))
+        };
         let (parent, file) = match (path_after(":memory:"), path_after("0::")) {
             (Some(path), _) => (
                 format!("/sys/fs/cgroup/memory{path}"),

@@ -85,8 +85,8 @@ impl Crowd {
         self.tasks.shutdown().await;
         let count = self.failures.len();
         let first = self.failures.into_iter().next();
-        first.map_or(Ok(()), |it| {
-            Err(it.context(format!("{count} clients failed")))
+        first.map_or(Ok(()), |error| {
+            Err(error.context(format!("{count} clients failed")))
         })
     }
 }

@@ -48,7 +48,7 @@ impl Http {
         ensure!(head.starts_with("HTTP/1.1 2"), "the request failed: {head}");
         let length = head
             .lines()
-            .find_map(|it| it.strip_prefix("content-length: "));
+            .find_map(|line| line.strip_prefix("content-length: "));
         Ok(length.map_or(Ok(0), str::parse)?)
     }
 

@@ -89,7 +89,11 @@ pub(super) fn corpus(sides: &Sides, dir: &Path, report: &mut Report) -> Result<(
     }
     uploads.push(Request::batch_update(&batch));
     let digests: Vec<Digest> = seen.into_iter().collect();
-    let checks = Vec::from_iter(digests.chunks(1_000).map(|it| Request::find_missing(it, 0)));
+    let checks = Vec::from_iter(
+        digests
+            .chunks(1_000)
+            .map(|digests| Request::find_missing(digests, 0)),
+    );
     let total = mib(digests.iter().map(|digest| digest.size).sum::<u64>() as f64);
     let name = format!("{} blobs of {total:.0} MiB: stored, MiB", digests.len());
 

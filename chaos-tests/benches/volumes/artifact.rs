@@ -73,7 +73,10 @@ impl Artifact {
         for blobs in self.blobs.chunks(10_000) {
             let mut missing: HashSet<_> =
                 client.find_missing(&digests(blobs))?.into_iter().collect();
-            upload(client, blobs.iter().filter(|it| missing.remove(&it.digest)))?;
+            upload(
+                client,
+                blobs.iter().filter(|blob| missing.remove(&blob.digest)),
+            )?;
         }
         let root = self.blobs[0].digest;
         Ok(client.push_with_trees(&self.uri(), root, &[root])?)
@@ -101,8 +104,8 @@ pub(super) fn upload<'a>(
 ) -> Result<()> {
     let (batches, streams) = split(blobs);
     for batch in batches {
-        let batch = Vec::from_iter(batch.into_iter().map(|it| (it.digest, it.data)));
-        let statuses = client.call(async |it| it.batch_update(&batch).await)?;
+        let batch = Vec::from_iter(batch.into_iter().map(|blob| (blob.digest, blob.data)));
+        let statuses = client.call(async |connection| connection.batch_update(&batch).await)?;
         statuses.into_iter().collect::<Result<(), _>>()?;
     }
     for blob in streams {
@@ -114,11 +117,11 @@ pub(super) fn upload<'a>(
 fn download<'a>(client: &BlockingClient, blobs: impl Iterator<Item = &'a Blob>) -> Result<()> {
     let (batches, streams) = split(blobs);
     for batch in batches {
-        let read = client.call(async |it| it.batch_read(&digests(&batch)).await)?;
+        let read = client.call(async |connection| connection.batch_read(&digests(&batch)).await)?;
         read.into_iter().try_for_each(|blob| blob.map(drop))?;
     }
     for blob in streams {
-        client.call(async |it| it.read(blob.digest, 0, 0).await)?;
+        client.call(async |connection| connection.read(blob.digest, 0, 0).await)?;
     }
     Ok(())
 }
@@ -127,7 +130,7 @@ fn download<'a>(client: &BlockingClient, blobs: impl Iterator<Item = &'a Blob>) 
 fn split<'a>(blobs: impl Iterator<Item = &'a Blob>) -> (Vec<Vec<Blob>>, Vec<Blob>) {
     let (mut batches, mut streams) = (Vec::<Vec<Blob>>::new(), Vec::new());
     let (mut seen, mut free) = (HashSet::new(), 0);
-    for blob in blobs.filter(|it| seen.insert(it.digest)).cloned() {
+    for blob in blobs.filter(|blob| seen.insert(blob.digest)).cloned() {
         let bytes = blob.data.len() + ENTRY_BYTES;
         if bytes > BATCH_BYTES {
             streams.push(blob);

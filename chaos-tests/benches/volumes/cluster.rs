@@ -117,13 +117,13 @@ impl Cluster {
             .step(format!("{name}: {elapsed:.1?}, {usages:.2?}"));
         let usage = usages
             .into_iter()
-            .max_by_key(|it| it.busy)
+            .max_by_key(|usage| usage.busy)
             .unwrap_or_default();
         let cells = vec![
             usage.requests.to_string(),
             number(usage.bytes as f64 / MIB as f64),
             number(usage.busy.as_secs_f64()),
-            number(sequential.map(|it| usage.busy.div_duration_f64(it))),
+            number(sequential.map(|duration| usage.busy.div_duration_f64(duration))),
             number(elapsed.as_secs_f64()),
         ];
         self.table.rows.push((name.into(), cells));

@@ -71,15 +71,15 @@ fn run(trial: &Trial, Arguments { tree, blobs, .. }: &Arguments) -> Result<()> {
     let mut paths = Vec::from_iter(
         entries
             .flatten()
-            .map(|it| it.path())
-            .filter(|it| it.is_dir()),
+            .map(|entry| entry.path())
+            .filter(|path| path.is_dir()),
     );
     ensure!(!paths.is_empty(), "{} has no subdirectory", tree.display());
     paths.sort();
     let mut bench = Bench {
         artifacts: paths
             .iter()
-            .map(|it| Artifact::read(it))
+            .map(|path| Artifact::read(path))
             .collect::<Result<_>>()?,
         cluster: Cluster::start(trial)?,
         stored_bytes: 0,
@@ -107,8 +107,8 @@ fn run(trial: &Trial, Arguments { tree, blobs, .. }: &Arguments) -> Result<()> {
 
 impl Bench {
     fn push(&mut self) -> Result<()> {
-        let blobs = self.artifacts.iter().flat_map(|it| &it.blobs);
-        let bytes = blobs.map(|it| it.digest.size).sum();
+        let blobs = self.artifacts.iter().flat_map(|artifact| &artifact.blobs);
+        let bytes = blobs.map(|blob| blob.digest.size).sum();
         self.cluster.measure("Push", Device::CLOUD, |fleet| {
             in_parallel(
                 &fleet.node(0).client,
@@ -130,7 +130,7 @@ impl Bench {
         self.cluster.fleet.start_all(&[node])?;
         self.cluster.fleet.wait_settled()?;
         self.cluster.measure(name, Device::CLOUD, |fleet| {
-            let pull = |it: &Artifact, client: &_| it.pull(client, step);
+            let pull = |artifact: &Artifact, client: &_| artifact.pull(client, step);
             in_parallel(
                 &fleet.node(node).client,
                 FETCHERS,
@@ -143,8 +143,8 @@ impl Bench {
 
     /// Adds the blobs with these numbers to the first node, and measures its stop and start.
     fn restart_with(&mut self, numbers: Range<usize>) -> Result<()> {
-        let blobs = self.artifacts.iter().flat_map(|it| &it.blobs);
-        let pieces = Vec::from_iter(blobs.flat_map(|it| it.data.chunks(4 * KIB)));
+        let blobs = self.artifacts.iter().flat_map(|artifact| &artifact.blobs);
+        let pieces = Vec::from_iter(blobs.flat_map(|blob| blob.data.chunks(4 * KIB)));
         let blob = |number: usize| {
             Blob::new(
                 [&number.to_le_bytes(), pieces[number % pieces.len()]]
@@ -185,9 +185,9 @@ impl Bench {
     /// Refills the third node. The light load is up to ten lookups and cold reads per second.
     fn refill(&mut self, name: &str, device: Device, has_load: bool) -> Result<()> {
         let bytes = self.cluster.stored_bytes(0)?;
-        let blobs = self.artifacts.iter().flat_map(|it| &it.blobs);
+        let blobs = self.artifacts.iter().flat_map(|artifact| &artifact.blobs);
         let mut small = blobs
-            .filter(|it| it.data.len() < 64 * KIB)
+            .filter(|blob| blob.data.len() < 64 * KIB)
             .cycle()
             .step_by(97);
         self.cluster.fleet.wait_compressed()?;

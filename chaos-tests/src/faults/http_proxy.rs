@@ -225,8 +225,10 @@ async fn forward(
                     return to_server.shutdown().await;
                 }
             }
-            let waited = outage.wait_for(|it| *it != Some(Outage::Silence)).await;
-            if waited.is_ok_and(|it| *it == Some(Outage::Reset)) {
+            let waited = outage
+                .wait_for(|outage| *outage != Some(Outage::Silence))
+                .await;
+            if waited.is_ok_and(|value| *value == Some(Outage::Reset)) {
                 return Err(io::ErrorKind::ConnectionReset.into());
             }
             to_server.write_all(&buffer[..count]).await?;

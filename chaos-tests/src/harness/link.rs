@@ -101,7 +101,9 @@ impl Link {
     /// Returns the bytes that have crossed the link to the servers, and back.
     #[must_use]
     pub fn bytes(&self) -> [u64; 2] {
-        self.directions.each_ref().map(|it| it.bytes.load(Relaxed))
+        self.directions
+            .each_ref()
+            .map(|direction| direction.bytes.load(Relaxed))
     }
 }
 

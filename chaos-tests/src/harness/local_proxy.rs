@@ -86,7 +86,11 @@ impl Launch {
             .suffix(".log")
             .tempfile_in(self.trial.dir());
         let (_, log) = logs?.keep()?;
-        let inside = self.network.as_ref().map(|it| it.enter()).transpose()?;
+        let inside = self
+            .network
+            .as_ref()
+            .map(|namespace| namespace.enter())
+            .transpose()?;
         let mut process = Process::spawn(&self.trial, "weir proxy", self.command(), &log)?;
         drop(inside);
         until("the proxy to serve", TIMEOUT, || {

@@ -115,7 +115,7 @@ fn serve(listener: &TcpListener, state: &Weak<Mutex<State>>) {
         let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
         let length = head
             .iter()
-            .find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+            .find_map(|text| text.strip_prefix("content-length: ")?.parse().ok());
         drop(reader.read_exact(&mut vec![0; length.unwrap_or(0)]));
         let Some(state) = state.upgrade().filter(|state| state.lock().dir.is_dir()) else {
             return;

@@ -47,7 +47,7 @@ pub struct Pebble {
 impl Pebble {
     /// Starts a CA whose certificates are valid for `validity`.
     pub fn start(trial: &Trial, validity: Duration) -> Result<Self> {
-        let namespace = Namespace::with_mounts().and_then(|it| it.with_network());
+        let namespace = Namespace::with_mounts().and_then(|namespace| namespace.with_network());
         let namespace = namespace.map_err(|error| Missing(format!("no namespaces: {error}")))?;
         Self::start_in(trial, namespace, validity)
     }

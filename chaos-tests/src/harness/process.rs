@@ -115,7 +115,7 @@ impl Process {
                 return Ok(Some(()));
             }
             let status = fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
-            let mask = status.lines().find_map(|it| it.strip_prefix("SigCgt:"));
+            let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
             let mask = u64::from_str_radix(mask.context("no signal mask")?.trim(), 16)?;
             Ok((mask >> (signal.as_raw() - 1) & 1 == 1).then_some(()))
         })?;

@@ -12,7 +12,7 @@ use crate::Trial;
 
 /// Returns the seed in `WEIR_SEED`, or else a new one that is short enough to type, and prints it.
 pub fn seed(trial: &Trial) -> u64 {
-    let given = env::var("WEIR_SEED").ok().and_then(|it| it.parse().ok());
+    let given = env::var("WEIR_SEED").ok().and_then(|var| var.parse().ok());
     let seed = given.unwrap_or_else(|| rand::random::<u32>().into());
     trial.step(format!("WEIR_SEED={seed}"));
     seed

@@ -133,7 +133,7 @@ pub fn http_status(
 ) -> Result<u16> {
     let mut stream = TcpStream::connect(url.trim_start_matches("http://"))?;
     stream.set_read_timeout(Some(COMMAND_TIMEOUT))?;
-    let credentials = token.map(|it| format!("authorization: Bearer {it}\r\n"));
+    let credentials = token.map(|token| format!("authorization: Bearer {token}\r\n"));
     let request = format!(
         "{request} HTTP/1.1\r\nhost: {host}\r\n{}content-length: {}\r\n\r\n{body}",
         credentials.unwrap_or_default(),

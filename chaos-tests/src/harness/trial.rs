@@ -241,7 +241,7 @@ impl Trial {
 fn machine_pressure() -> String {
     let [cpu, io] = ["cpu", "io"].map(|resource| {
         let text = fs::read_to_string(format!("/proc/pressure/{resource}"));
-        text.map_or("unknown".into(), |it| it.trim().replace('\n', ", "))
+        text.map_or("unknown".into(), |text| text.trim().replace('\n', ", "))
     });
     format!("CPU pressure: {cpu}; I/O pressure: {io}")
 }

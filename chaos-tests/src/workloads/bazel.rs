@@ -113,7 +113,7 @@ fn relocate(program: &Path, libraries: &Path) -> Result<()> {
     let modified = fs::metadata(program)?.modified()?;
     let new = libraries.as_os_str().as_encoded_bytes();
     let mut bytes = fs::read(program)?;
-    let contains = |text: &[u8], part: &[u8]| text.windows(part.len()).any(|it| it == part);
+    let contains = |text: &[u8], part: &[u8]| text.windows(part.len()).any(|pair| pair == part);
     for old in bytes.split_mut(|byte| *byte == 0) {
         if old.starts_with(BUILD_MACHINE_PATH)
             && contains(old, b"placehold")
@@ -149,7 +149,9 @@ fn stub_modules(offline: &Path) -> Result<Vec<String>> {
     let mut options = Vec::new();
     let tools = fs::read_to_string(offline.join("install/embedded_tools/MODULE.bazel"))?;
     // It is an error to override a module that only has its minimum version stated.
-    let required = tools.lines().filter(|it| !it.contains("repo_name = None"));
+    let required = tools
+        .lines()
+        .filter(|line| !line.contains("repo_name = None"));
     for rest in required.filter_map(|line| line.strip_prefix("bazel_dep(name = \"")) {
         let (name, _) = rest
             .split_once('"')

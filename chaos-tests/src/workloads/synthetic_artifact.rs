@@ -128,7 +128,7 @@ impl SyntheticArtifact {
     pub fn offer(&self, client: &BlockingClient, token: Option<&str>) -> Result<()> {
         self.push_as(client, token).or_else(|error| {
             let text = error.to_string();
-            let has_reason = DROP_REASONS.iter().any(|it| text.contains(it));
+            let has_reason = DROP_REASONS.iter().any(|reason| text.contains(reason));
             ensure!(text.contains("not kept") && has_reason, error);
             Ok(())
         })

@@ -125,7 +125,7 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
             for node in fleet.nodes() {
                 let log = fs::read_to_string(node.log())?;
                 let successes =
-                    Vec::from_iter(log.lines().filter(|it| !it.contains("cannot"))).concat();
+                    Vec::from_iter(log.lines().filter(|line| !line.contains("cannot"))).concat();
                 ensure_contains(&successes, "the former ACME account is deactivated")?;
                 ensure_contains(&successes, "the former certificate is revoked")?;
             }
@@ -272,7 +272,7 @@ fn check_no_leak(fleet: &Fleet, keys: &[String]) -> Result<()> {
     let (backup, support) = (path("backup.json"), path("support.tar.gz"));
     run_weir(fleet, 0, &["backup", &backup])?;
     let [config, log] =
-        [fleet.node(0).config(), fleet.node(0).log()].map(|it| it.display().to_string());
+        [fleet.node(0).config(), fleet.node(0).log()].map(|path| path.display().to_string());
     run_weir(
         fleet,
         0,

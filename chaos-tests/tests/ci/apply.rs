@@ -180,8 +180,8 @@ fn nothing_is_applied_if_the_bucket_fails_or_a_change_is_concurrent() {
             "archive: would change",
         )?;
         ensure!(bucket.list("")?.is_empty(), "a dry run wrote to the bucket");
-        proxy.intercept(|it| {
-            (it.method == "PUT").then(|| Response {
+        proxy.intercept(|request| {
+            (request.method == "PUT").then(|| Response {
                 status: 403,
                 body: Vec::new(),
             })

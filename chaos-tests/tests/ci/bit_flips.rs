@@ -67,7 +67,7 @@ fn outcome(fleet: &mut Fleet) -> Result<&'static str> {
     })?;
     let log_has = |words: [&str; 2]| {
         let log = fs::read_to_string(fleet.node(0).log())?;
-        anyhow::Ok(words.iter().any(|it| log[logged..].contains(it)))
+        anyhow::Ok(words.iter().any(|word| log[logged..].contains(word)))
     };
     let refs = match listed {
         Ok(refs) => refs,
@@ -83,13 +83,15 @@ fn outcome(fleet: &mut Fleet) -> Result<&'static str> {
         // A ref whose blob is damaged stays too, because it is pinned.
         let row = refs
             .iter()
-            .find(|it| it.uri == uri)
+            .find(|row| row.uri == uri)
             .with_context(|| format!("{uri} is lost"))?;
         ensure!(
             row.digest.contains(&digest.hex()) && row.pin.is_some(),
             "{row:?}"
         );
-        is_whole &= client.download(digest).is_ok_and(|it| it == blob(number));
+        is_whole &= client
+            .download(digest)
+            .is_ok_and(|download| download == blob(number));
     }
     if is_whole {
         return Ok("whole");
@@ -101,7 +103,7 @@ fn outcome(fleet: &mut Fleet) -> Result<&'static str> {
 
 #[test]
 fn a_flipped_bit_in_any_file_is_harmless_or_reported() {
-    let seed = std::env::var("WEIR_SEED").map_or(1, |it| it.parse().expect("a number"));
+    let seed = std::env::var("WEIR_SEED").map_or(1, |var| var.parse().expect("a number"));
     Trial::run("bit-flips", TIMEOUT, move |trial| {
         trial.step(format!("WEIR_SEED={seed}"));
         let mut options = one_node(false);

@@ -42,10 +42,10 @@ mod long {
             fleet.set_retention("[[rule]]\nname = 'all'\nkeep = '30d'\n")?;
             let client = BlockingClient::of(fleet.node(0))?;
             // All versions share a weak key.
-            let version = |it| {
+            let version = |number| {
                 Element::named("os")
-                    .in_version(it)
-                    .success([sample(it, 800_000)])
+                    .in_version(number)
+                    .success([sample(number, 800_000)])
             };
             let mut statuses = String::new();
             for number in 0..14 {
@@ -57,13 +57,13 @@ mod long {
                 statuses += &run_weir(&fleet, 0, &["status"])?;
             }
             let [warned, degraded] =
-                ["% of the", "cached but not retained"].map(|it| statuses.find(it));
+                ["% of the", "cached but not retained"].map(|text| statuses.find(text));
             ensure!(warned.is_some() && warned < degraded, "{statuses}");
             let mut rows = documents(&fleet, &["ref", "list"])?;
-            rows.retain(|it| it["over_limit"] == false);
+            rows.retain(|row| row["over_limit"] == false);
             let retained = rows.len() as u64;
             ensure!(
-                (7..12).contains(&retained) && rows.iter().all(|it| it["weak"] == false),
+                (7..12).contains(&retained) && rows.iter().all(|row| row["weak"] == false),
                 "{rows:?}"
             );
 
@@ -91,13 +91,13 @@ mod long {
                 let log = std::fs::read_to_string(fleet.node(0).log())?;
                 let warnings: String = log
                     .lines()
-                    .filter(|it| it.contains("not retained"))
+                    .filter(|line| line.contains("not retained"))
                     .collect();
                 ensure!(warnings.contains(&last.uri), "{warnings}");
                 Ok(warnings)
             })?;
             ensure!(
-                (0..2).all(|it| !warnings.contains(&version(it).uri)),
+                (0..2).all(|number| !warnings.contains(&version(number).uri)),
                 "{warnings}"
             );
 
@@ -111,7 +111,7 @@ mod long {
             displace(&fleet.node(0).client, 1, 20)?;
             (0..retained)
                 .chain([13])
-                .try_for_each(|it| version(it).pull(&client))?;
+                .try_for_each(|retained| version(retained).pull(&client))?;
 
             trial.step("a push at the limit is retained once there is space");
             fleet.set("build_reserve=60%")?;
@@ -128,7 +128,10 @@ mod long {
                 release.uri
             );
             fleet.set_retention(&rules)?;
-            let failure = release.push(&client).err().map(|it| format!("{it:#}"));
+            let failure = release
+                .push(&client)
+                .err()
+                .map(|error| format!("{error:#}"));
             ensure_contains(&failure.unwrap_or_default(), "build_reserve")?;
             let late = Element::named("late").success([sample(21, 100_000)]);
             late.push(&client)?;

@@ -96,7 +96,9 @@ fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
         let [one, two] = [0, 1].map(|node| BlockingClient::of(fleet.node(node)));
         let clients = [one?, two?];
         let skipped = Digest::of(b"never uploaded");
-        let code = clients[0].push("urn:a", skipped).map_err(|it| it.code);
+        let code = clients[0]
+            .push("urn:a", skipped)
+            .map_err(|error| error.code);
         ensure!(code == Err(Code::NotFound), "with free space: {code:?}");
         // Each node has space for one whole blob, and both together for the chunks of three.
         let code = single_threaded()?.block_on(async {
@@ -113,11 +115,11 @@ fn push_after_a_rejected_upload(name: &'static str, chunking: bool) {
         ensure!(code == Some(Code::ResourceExhausted), "{code:?}");
         for client in &clients {
             // This client reports an OK response with `weir-not-kept` as a rejection.
-            let response = client.push("urn:a", skipped).map_err(|it| it.message);
+            let response = client.push("urn:a", skipped).map_err(|error| error.message);
             ensure!(
                 response
                     .as_ref()
-                    .is_err_and(|it| it.starts_with("not kept")),
+                    .is_err_and(|error| error.starts_with("not kept")),
                 "{response:?}"
             );
         }

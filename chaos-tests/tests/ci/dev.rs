@@ -31,7 +31,7 @@ mod long {
             let config = until("the banner", STEP_TIMEOUT, || {
                 let banner = dev.output();
                 let mut paragraphs = banner.split("\n\n").map(str::to_owned);
-                Ok(paragraphs.find(|it| it.starts_with("artifacts:")))
+                Ok(paragraphs.find(|paragraph| paragraph.starts_with("artifacts:")))
             })?;
             for (name, queue) in [("pusher", "Push"), ("puller", "Pull")] {
                 let machine = Machine::new(trial, &bst, name, &Remotes::none())?;

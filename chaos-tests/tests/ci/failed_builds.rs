@@ -162,7 +162,7 @@ fn only_build_trees_publish_sources_and_the_printed_configuration_has_none() {
             ensure!(
                 listed
                     .first()
-                    .map_or(&Value::Null, |it| &it["source_parts"])
+                    .map_or(&Value::Null, |row| &row["source_parts"])
                     == &parts,
                 "{listed:?}"
             );

@@ -83,8 +83,8 @@ fn refs_take_a_share_of_the_volume_and_can_be_removed_at_that_limit() {
             Ok(is_dropped(client.push_as(requests::push(&uris, blob), None))?.then_some(()))
         })?;
         ensure_only_releases_fail(&client, blob, "the refs take all the space")?;
-        fleet.wait_status(0, "the limit", |it| {
-            it["weaker"]
+        fleet.wait_status(0, "the limit", |status| {
+            status["weaker"]
                 .to_string()
                 .contains("5% of the smallest volume")
         })?;

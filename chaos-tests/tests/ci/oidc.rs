@@ -55,7 +55,7 @@ fn follow_recipe(trial: &Trial, fleet: &Fleet, recipe: &Recipe, subject: &str) -
     let rules = rules.context("the manual has no such recipe")?;
     // Rules for people are omitted, because setting them would contact the real provider.
     let parts = rules.split("\n\n");
-    let for_jobs = parts.filter(|it| !it.contains("[login]") && !it.contains("person:"));
+    let for_jobs = parts.filter(|part| !part.contains("[login]") && !part.contains("person:"));
     let rules = Vec::from_iter(for_jobs).join("\n\n");
     let entry = "\n[[instance]]\nname = 'kv/test'\ncas = 'isolated'\n";
     let rules = rules.replace(recipe.space, "kv/test") + entry;

@@ -49,7 +49,7 @@ fn two_nights_of_a_small_system_have_the_expected_counts() {
         let system = &System::open_or_build(trial, &dir, || generate(trial, PACKAGES))?;
         let counts = [system.keys[0].len(), system.rebuilt_elements()];
         ensure!(
-            counts.map(|it| it as u64) == [ELEMENTS, REBUILT],
+            counts.map(|count| count as u64) == [ELEMENTS, REBUILT],
             "{counts:?}"
         );
 

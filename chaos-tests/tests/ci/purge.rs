@@ -44,7 +44,7 @@ fn splice(client: &BlockingClient, url: &str, file: &Bytes) -> Result<Vec<Digest
     let chunks: Vec<_> = file.chunks(300_000).map(upload).collect::<Result<_, _>>()?;
     let request = SpliceBlobRequest {
         blob_digest: Some(Digest::of(file).to_wire()),
-        chunk_digests: chunks.iter().map(|it| it.to_wire()).collect(),
+        chunk_digests: chunks.iter().map(|chunk| chunk.to_wire()).collect(),
         ..SpliceBlobRequest::default()
     };
     single_threaded()?.block_on(async {
@@ -78,7 +78,7 @@ fn a_purge_erases_pieces_of_values_copies_in_results_and_chunks_of_clients() {
             ensure!(is_on_disk(&fleet.node(0).data(), secret)?);
         }
 
-        let [a, b, c] = [&value, &key, &file].map(|it| Digest::of(it).hex());
+        let [a, b, c] = [&value, &key, &file].map(|bytes| Digest::of(bytes).hex());
         run_weir(&fleet, 0, &["blob", "purge", &a, &b, &c, "--yes"])?;
         for (number, secret) in secrets.iter().enumerate() {
             ensure!(
@@ -142,7 +142,7 @@ fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
         ensure!(
             client
                 .download(kept)
-                .is_err_and(|it| it.is_unconfirmed_miss())
+                .is_err_and(|error| error.is_unconfirmed_miss())
         );
         ensure!(client.find_missing(&[kept])? == [kept] && client.fetch("urn:kept").is_err());
         wait_for_warning(&fleet, "gives clients only misses")?;

@@ -178,7 +178,9 @@ fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
             let failed = fleet.make()?;
             fleet.join(failed)?;
             fleet.wait_status(0, "the new member", |status| {
-                status["nodes"].as_array().is_some_and(|it| it.len() == 4)
+                status["nodes"]
+                    .as_array()
+                    .is_some_and(|nodes| nodes.len() == 4)
             })?;
             if is_recovered {
                 fleet.stop_all(&[0, 1, 2])?;

@@ -63,7 +63,9 @@ fn push(fleet: &Fleet, node: usize, numbers: std::ops::Range<u64>) -> Result<()>
     numbers.into_iter().try_for_each(|number| {
         until("a push", STEP_TIMEOUT, || {
             let digest = client.upload(sample(number, 500));
-            Ok(digest.and_then(|it| client.push(&uri(number), it)).ok())
+            Ok(digest
+                .and_then(|digest| client.push(&uri(number), digest))
+                .ok())
         })
     })
 }
@@ -175,7 +177,7 @@ fn a_single_node_recovers_from_damaged_and_from_deleted_raft_files() {
             let tenth = uri(10);
             let at = bytes
                 .windows(tenth.len())
-                .position(|it| it == tenth.as_bytes());
+                .position(|pair| pair == tenth.as_bytes());
             bytes[at.context("the push is missing from the journal")?] ^= 1;
             Ok(fs::write(segment, bytes)?)
         };

@@ -136,7 +136,7 @@ fn quick_rejections_keep_their_status(cluster: &RoutedCluster) -> Result<()> {
     ];
     let paths = format!("/kv/rejected/[1-{UPLOADS}]");
     let statuses = cluster.curl(&paths, options.as_flattened())?;
-    let (rejected, others): (Vec<_>, Vec<_>) = statuses.lines().partition(|it| *it == "403");
+    let (rejected, others): (Vec<_>, Vec<_>) = statuses.lines().partition(|line| *line == "403");
     ensure!(rejected.len() == UPLOADS, "instead of 403: {others:?}");
     Ok(())
 }

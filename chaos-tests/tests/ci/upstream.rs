@@ -254,7 +254,7 @@ fn a_frozen_upstream_is_a_miss_and_the_build_succeeds() {
         let fetched = client.fetch(&artifact.uri);
         let is_miss = fetched
             .as_ref()
-            .is_err_and(|it| it.is_absence() || it.is_unconfirmed_miss());
+            .is_err_and(|error| error.is_absence() || error.is_unconfirmed_miss());
         ensure!(is_miss, "{fetched:?}");
         ensure!(
             total(&mirror, "failures")? > 0,

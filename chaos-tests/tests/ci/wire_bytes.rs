@@ -146,7 +146,7 @@ fn export_and_import_transfer_compressed_bytes() {
         )?;
         let (url, imported) = relay(&to.node(0).client)?;
         to.weir(0, &["import", &dir, &url], TIMEOUT)?;
-        for bytes in [exported, imported].map(|it| it.load(Ordering::SeqCst)) {
+        for bytes in [exported, imported].map(|counter| counter.load(Ordering::SeqCst)) {
             ensure!((1..100_000).contains(&bytes), "{bytes} bytes");
         }
         BlockingClient::of(to.node(0))?.read_all(&blobs)

@@ -51,7 +51,7 @@ fn every_command_asks_before_a_risky_change() {
         let state = || -> Result<_> {
             let commands = [&["apply", "--print"][..], &["ref", "show", "*"]];
             commands
-                .map(|it| run_weir(&fleet, 0, it))
+                .map(|command| run_weir(&fleet, 0, command))
                 .into_iter()
                 .collect::<Result<Vec<_>>>()
         };

@@ -87,7 +87,11 @@ fn a_node_that_was_interrupted_after_its_admission_joins_with_the_same_token() {
         let obstacle = fleet.node(second).data().join("node.json.tmp");
         fs::create_dir_all(&obstacle)?;
         ensure!(fleet.join_with(second, &[token.trim()]).is_err());
-        let has_both = |status: &Value| status["nodes"].as_array().is_some_and(|it| it.len() == 2);
+        let has_both = |status: &Value| {
+            status["nodes"]
+                .as_array()
+                .is_some_and(|values| values.len() == 2)
+        };
         fleet.wait_status(0, "the admission", has_both)?;
 
         fs::remove_dir(obstacle)?;
@@ -119,7 +123,7 @@ mod slow {
             fleet.kill_all(&[0, second])?;
             let held = fleet.blobs(&[second])?.concat();
             ensure!(
-                blobs.iter().all(|it| held.contains(it)),
+                blobs.iter().all(|digest| held.contains(digest)),
                 "{} blobs",
                 held.len()
             );

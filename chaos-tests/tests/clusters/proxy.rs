@@ -114,7 +114,8 @@ fn only_missing_chunks_cross_the_link_and_they_are_compressed() {
         }
         let client = client_of(&laptop)?;
         let offset = (4 << 20) + 17;
-        let rest = client.call(async |it| it.read(Digest::of(&image(1)), offset, 0).await)?;
+        let rest = client
+            .call(async |connection| connection.read(Digest::of(&image(1)), offset, 0).await)?;
         ensure!(rest == image(1)[offset as usize..]);
         let whole = distant
             .direct()?
@@ -157,14 +158,24 @@ fn a_client_gets_the_errors_of_the_node() {
         let present = direct.upload(sample(1, 1_000))?;
         for size in [1_000, 3 << 20] {
             let absent = Digest::of(&sample(2, size));
-            ensure!(client.download(absent).is_err_and(|it| it.is_absence()));
-            let read = client.call(async |it| it.batch_read(&[present, absent]).await)?;
-            ensure!(read[0].is_ok() && read[1].as_ref().is_err_and(|it| it.is_absence()));
+            ensure!(
+                client
+                    .download(absent)
+                    .is_err_and(|error| error.is_absence())
+            );
+            let read =
+                client.call(async |connection| connection.batch_read(&[present, absent]).await)?;
+            ensure!(read[0].is_ok() && read[1].as_ref().is_err_and(|error| error.is_absence()));
             let name = format!("uploads/u/blobs/{}/{size}", absent.hex());
-            let wrong = client.call(async |it| it.write(&name, sample(3, size), 0).await);
+            let wrong =
+                client.call(async |connection| connection.write(&name, sample(3, size), 0).await);
             ensure!(wrong.is_err() && direct.find_missing(&[absent])? == [absent]);
         }
-        ensure!(client.fetch("urn:absent").is_err_and(|it| it.is_absence()));
+        ensure!(
+            client
+                .fetch("urn:absent")
+                .is_err_and(|error| error.is_absence())
+        );
         let mut doctor = Command::new(distant.launch()?.program);
         let checked = doctor
             .env_clear()
@@ -229,12 +240,12 @@ fn no_state_of_the_directory_fails_a_read() {
         let mut random = SmallRng::seed_from_u64(random::seed(trial));
         let distant = Distant::start(trial)?;
         let blobs =
-            [image(0), sample(1, 200_000)].map(|it| anyhow::Ok(distant.direct()?.write(it)?));
+            [image(0), sample(1, 200_000)].map(|bytes| anyhow::Ok(distant.direct()?.write(bytes)?));
         let blobs = blobs.into_iter().collect::<Result<Vec<_>>>()?;
         let read_all = |proxy: &LocalProxy| {
             blobs
                 .iter()
-                .try_for_each(|it| Ok(client_of(proxy)?.download(*it).map(drop)?))
+                .try_for_each(|digest| Ok(client_of(proxy)?.download(*digest).map(drop)?))
         };
         let wait_until_on_disk = |proxy: &mut LocalProxy| {
             until("the blobs to survive kill -9", STEP_TIMEOUT, || {
@@ -293,7 +304,7 @@ fn an_artifact_is_read_ahead_only_as_far_as_the_client_shows_that_it_needs_it() 
             distant.direct()?,
             "urn:fdc:buildstream.build:2020:artifact:os/app/1",
         );
-        direct.call(async |it| it.batch_update(&builder.blobs).await)?;
+        direct.call(async |connection| connection.batch_update(&builder.blobs).await)?;
         direct.push_with_trees(uri, artifact, &[root])?;
 
         let proxy = distant.launch()?.start()?;

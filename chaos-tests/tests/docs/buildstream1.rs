@@ -49,12 +49,12 @@ mod long {
         let guide = read_page(GUIDE)?.blocks;
         let one_machine = guide
             .iter()
-            .take_while(|it| it.section != "Keep what matters");
+            .take_while(|block| block.section != "Keep what matters");
         let page = read_page(PAGE)?.blocks;
         for block in one_machine.chain(&page) {
             follow(runner, block)?;
         }
-        let config = page.iter().find(|it| it.language == "yaml");
+        let config = page.iter().find(|block| block.language == "yaml");
         let config = &config.context("the page has no configuration")?.text;
         let config = config.replace("/home/ci", &home.to_string_lossy());
         fs::write(home.join("bst1.conf"), config)?;

@@ -62,8 +62,14 @@ const ITINERARY: [&str; 13] = [
 fn a_pull_takes_eight_commands_a_further_machine_three_and_a_lost_volume_two() -> Result<()> {
     let commands = |page, sections: &[&str], blocks| -> Result<usize> {
         let all = read_page(page)?.blocks.into_iter();
-        let chosen = all.filter(|it| it.is_shell && sections.contains(&&*it.section));
-        let count = |block: Block| block.text.lines().filter(|it| !it.ends_with('\\')).count();
+        let chosen = all.filter(|block| block.is_shell && sections.contains(&&*block.section));
+        let count = |block: Block| {
+            block
+                .text
+                .lines()
+                .filter(|line| !line.ends_with('\\'))
+                .count()
+        };
         Ok(chosen.take(blocks).map(count).sum())
     };
     let until_pull = ["Prepare a machine", "Create the cluster", "Push and pull"];
@@ -82,8 +88,8 @@ fn the_recovery_page_shows_the_files_of_the_guide() -> Result<()> {
     let files = |page| -> Result<Vec<String>> {
         let blocks = read_page(page)?.blocks.into_iter();
         Ok(blocks
-            .filter(|it| it.language == "ini")
-            .map(|it| it.text)
+            .filter(|block| block.language == "ini")
+            .map(|block| block.text)
             .collect())
     };
     assert_eq!(
@@ -151,7 +157,7 @@ fn year(trial: &Trial, engine: Option<&Docker>) -> Result<()> {
         ensure!(
             blocks
                 .iter()
-                .any(|it| itinerary_position(it) == Some(index)),
+                .any(|block| itinerary_position(block) == Some(index)),
             "{name} has no block"
         );
     }
@@ -160,7 +166,7 @@ fn year(trial: &Trial, engine: Option<&Docker>) -> Result<()> {
         trial.step("deploying the last release");
         runner.run(WORKSTATION, "deploy-last-release")?;
         let last_entry =
-            blocks.partition_point(|it| itinerary_position(it) < Some(ITINERARY.len() - 1));
+            blocks.partition_point(|block| itinerary_position(block) < Some(ITINERARY.len() - 1));
         let (earlier, later) = blocks.split_at(last_entry);
         follow_and_check(runner, earlier)?;
         if let Some(bazel) = &bazel {
@@ -195,7 +201,7 @@ fn itinerary_position(block: &Block) -> Option<usize> {
     let names = [&format!("{page}#{}", block.section), page, "*"];
     names
         .iter()
-        .find_map(|name| ITINERARY.iter().position(|it| it == name))
+        .find_map(|name| ITINERARY.iter().position(|step| step == name))
 }
 
 /// Runs a block. The variables that it exports stay set, as they do in the reader's shell.
@@ -205,7 +211,7 @@ pub(crate) fn follow(runner: &Runner<Deployment>, block: &Block) -> Result<()> {
     }
     runner.run_block(WORKSTATION, block)?;
     let commands = block.text.lines().filter(|_| block.is_shell);
-    for line in commands.filter(|it| it.starts_with("export ")) {
+    for line in commands.filter(|command| command.starts_with("export ")) {
         runner.run(WORKSTATION, &format!("echo '{line}' >> ~/.profile"))?;
     }
     Ok(())
@@ -263,14 +269,14 @@ fn check_secrets(runner: &Runner<Deployment>) -> Result<()> {
         WORKSTATION,
         "developer",
     ];
-    let mut files = Vec::from(places.map(|it| dir.join(it)));
+    let mut files = Vec::from(places.map(|place| dir.join(place)));
     while let Some(file) = files.pop() {
         // The running nodes replace some of their files.
         let Ok(metadata) = fs::symlink_metadata(&file) else {
             continue;
         };
         if metadata.is_dir() {
-            files.extend(fs::read_dir(&file)?.flatten().map(|it| it.path()));
+            files.extend(fs::read_dir(&file)?.flatten().map(|entry| entry.path()));
         } else if metadata.is_file() && metadata.permissions().mode() & 0o044 != 0 {
             let content = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
             let leaks = secrets.iter().any(|secret| content.contains(secret));

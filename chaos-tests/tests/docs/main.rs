@@ -172,16 +172,18 @@ fn commands_that_weir_prints_have_valid_arguments() {
     Trial::run("docs-advice", TIMEOUT, |trial| {
         let programs = Programs::new(program::weir(trial)?, &root())?;
         let mut commands = BTreeSet::new();
-        let mut paths = ["node", "cluster"].map(|it| root().join(it)).to_vec();
+        let mut paths = ["node", "cluster"].map(|dir| root().join(dir)).to_vec();
         while let Some(path) = paths.pop() {
             if path.is_dir() {
-                paths.extend(fs::read_dir(path)?.flatten().map(|it| it.path()));
-            } else if path.extension().is_some_and(|it| it == "rs") {
+                paths.extend(fs::read_dir(path)?.flatten().map(|entry| entry.path()));
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
                 commands.extend(spelling::advice(&fs::read_to_string(path)?));
             }
         }
         ensure!(commands.len() > 100, "only {} were found", commands.len());
-        let errors = commands.iter().filter_map(|it| programs.check(it).err());
+        let errors = commands
+            .iter()
+            .filter_map(|command| programs.check(command).err());
         let errors = Vec::from_iter(errors.map(|error| format!("{error:#}")));
         ensure!(errors.is_empty(), "{}", errors.join("\n"));
         Ok(())

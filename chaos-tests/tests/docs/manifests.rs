@@ -19,7 +19,8 @@ const TO_JSON: &str =
 fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
     Trial::run("docs-manifests", TIMEOUT, |trial| {
         let objects = read_yaml(trial, &root().join("deploy/kubernetes/three-zones.yaml"))?;
-        let of_kind = |kind: &'static str| objects.iter().filter(move |it| it["kind"] == kind);
+        let of_kind =
+            |kind: &'static str| objects.iter().filter(move |object| object["kind"] == kind);
 
         let settings = of_kind("ConfigMap").next().context("no ConfigMap")?;
         let port = admin_port(&settings["data"])?;
@@ -46,7 +47,7 @@ fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
         // A rule without ports allows all ports.
         let admits = |rule: &&Value| {
             let ports = list(&rule["ports"]);
-            ports.is_empty() || ports.iter().any(|it| it["port"] == port)
+            ports.is_empty() || ports.iter().any(|entry| entry["port"] == port)
         };
         let admitted: Vec<_> = rules.filter(admits).map(|rule| &rule["from"]).collect();
         let labels = json!({ "kubernetes.io/metadata.name": "monitoring" });

@@ -104,7 +104,7 @@ fn a_node_returns_after_a_reboot_in_each_order_in_docker() {
 fn orders() -> Vec<Vec<Part>> {
     fn extend(late: Vec<Part>, orders: &mut Vec<Vec<Part>>) {
         let early = [Part::OtherNodes, Part::Dns, Part::Address, Part::Volume];
-        let early = Vec::from_iter(early.into_iter().filter(|it| !late.contains(it)));
+        let early = Vec::from_iter(early.into_iter().filter(|name| !late.contains(name)));
         orders.push([&early[..], &[Part::Docker], &late].concat());
         for next in early {
             extend([&late[..], &[next]].concat(), orders);
@@ -142,9 +142,11 @@ impl Machine<'_> {
     /// Runs the commands of the changelog, without the check that a single node never passes.
     fn move_to_current_file(&mut self) -> Result<()> {
         let blocks = read_page(crate::CHANGELOG)?.blocks;
-        let block = blocks.iter().find(|it| it.is_shell && it.section == MOVE);
+        let block = blocks
+            .iter()
+            .find(|block| block.is_shell && block.section == MOVE);
         let lines = block.context("the section has no commands")?.text.lines();
-        let commands = Vec::from_iter(lines.filter(|it| !it.contains("--safe-to-stop")));
+        let commands = Vec::from_iter(lines.filter(|line| !line.contains("--safe-to-stop")));
         let commands = commands.join("\n").replace("/dev/sdb", "device");
         self.appear(Part::Dns)?;
         self.run(&format!(

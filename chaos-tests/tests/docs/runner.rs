@@ -200,7 +200,7 @@ fn write(file: &Path, text: &str, mode: u32) -> Result<()> {
 /// units.
 fn resembles(line: &str, sample: &str) -> bool {
     let varies = |word: &str| {
-        word.contains(|it: char| it.is_ascii_digit() || it == '…')
+        word.contains(|word: char| word.is_ascii_digit() || word == '…')
             || UNITS.contains(&word.trim_end_matches([',', ';', '.', ')']))
     };
     let mut words = line.split_whitespace();
@@ -228,8 +228,8 @@ fn singular(word: &str) -> &str {
 pub(crate) fn number(machine: &str) -> Result<u8> {
     let number = machine
         .strip_prefix("cache-")
-        .and_then(|it| it.parse().ok());
-    let number = number.filter(|it| (1..=MAX_MACHINES).contains(it));
+        .and_then(|rest| rest.parse().ok());
+    let number = number.filter(|number| (1..=MAX_MACHINES).contains(number));
     number.with_context(|| format!("no machine is called {machine:?}"))
 }
 

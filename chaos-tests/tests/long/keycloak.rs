@@ -37,9 +37,9 @@ fn the_example_of_the_manual_works_with_keycloak() {
         let manual = fs::read_to_string(program::workspace().join("docs/operations/access.md"))?;
         let mut blocks = manual
             .split("```")
-            .filter_map(|it| it.strip_prefix("toml\n"));
+            .filter_map(|part| part.strip_prefix("toml\n"));
         let example = blocks
-            .find(|it| it.contains("[login]"))
+            .find(|block| block.contains("[login]"))
             .context("no example")?;
         let rules = example
             .replace("https://id.example.com", &keycloak.url)
@@ -123,7 +123,7 @@ impl<'a> Keycloak<'a> {
 
     fn create_realm(&self, weir: &str) -> Result<()> {
         let mut groups = vec!["os".to_owned()];
-        groups.extend((1..400).map(|it| format!("department-{it:03}-product-line-team")));
+        groups.extend((1..400).map(|number| format!("department-{number:03}-product-line-team")));
         let user = |name: &str, groups: &[String]| {
             json!({
                 "username": name, "email": format!("{name}@example.com"), "firstName": "A", "lastName": "B",
@@ -133,7 +133,7 @@ impl<'a> Keycloak<'a> {
         let realm = json!({
             "realm": "acme",
             "enabled": true,
-            "groups": Vec::from_iter(groups.iter().map(|it| json!({"name": it}))),
+            "groups": Vec::from_iter(groups.iter().map(|group| json!({"name": group}))),
             "users": [user("developer", &groups[..1]), user("architect", &groups), user("stranger", &groups[1..])],
             "clients": [{
                 "id": "weir", "clientId": "weir", "secret": PASSWORD, "redirectUris": [format!("{weir}/ui/callback")],
@@ -148,7 +148,7 @@ impl<'a> Keycloak<'a> {
         let kinds = server["protocolMapperTypes"]["openid-connect"].as_array();
         let mut kinds = kinds.into_iter().flatten();
         let kind = kinds
-            .find(|it| it["name"] == "Group Membership")
+            .find(|kind| kind["name"] == "Group Membership")
             .context("no such mapper")?;
         let mut config = json!({"claim.name": "groups"});
         for property in kind["properties"].as_array().into_iter().flatten() {
@@ -236,7 +236,7 @@ fn sign_in(trial: &Trial, weir: &str, account: &str) -> Result<Result<String, St
     let mut page = open(&[&format!("{weir}/ui/signin")])?;
     if let Some(action) = page
         .split('"')
-        .find(|it| it.contains("/login-actions/authenticate"))
+        .find(|part| part.contains("/login-actions/authenticate"))
     {
         let form = format!("username={account}&password={PASSWORD}");
         page = open(&["--data", &form, &action.replace("&amp;", "&")])?;
@@ -244,7 +244,7 @@ fn sign_in(trial: &Trial, weir: &str, account: &str) -> Result<Result<String, St
     let cookies = fs::read_to_string(&jar)?;
     let token = cookies
         .lines()
-        .find_map(|it| it.split_once("\tweir_token\t"));
+        .find_map(|line| line.split_once("\tweir_token\t"));
     Ok(token.map(|(_, token)| token.into()).ok_or(page))
 }
 

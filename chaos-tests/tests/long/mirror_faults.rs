@@ -76,7 +76,7 @@ fn a_mirror_publishes_only_complete_refs_under_faults() {
             let injected = scenario.inject_faults();
             clients.should_stop.store(true, SeqCst);
             let mut threads = threads.into_iter();
-            threads.try_for_each(|it| it.join().expect("a client does not panic"))?;
+            threads.try_for_each(|thread| thread.join().expect("a client does not panic"))?;
             injected
         })?;
         let (pulls, misses) = (clients.pulls.load(SeqCst), clients.misses.load(SeqCst));
@@ -138,7 +138,7 @@ impl<'a> Scenario<'a> {
             let copying = started.difference(&self.listed()?).count();
             self.trial
                 .step(format!("{victim:?}: {name} during {copying} copies"));
-            without_hit.retain(|it| copying == 0 || *it != (victim, name));
+            without_hit.retain(|pair| copying == 0 || *pair != (victim, name));
             // Some faults end before an election or a timeout, and some after.
             thread::sleep(Duration::from_millis(self.rng.random_range(500..5_000)));
             let fleet = self.fleet_of(victim);
@@ -185,7 +185,7 @@ impl<'a> Scenario<'a> {
     fn check_published(&mut self) -> Result<()> {
         let listed = self.listed()?;
         for number in listed.difference(&self.published) {
-            let blobs = Vec::from_iter(self.artifact(*number).blobs().map(|it| Digest::of(it)));
+            let blobs = Vec::from_iter(self.artifact(*number).blobs().map(|blob| Digest::of(blob)));
             let missing = connect(&self.mirror.node(0).client)?.find_missing(&blobs)?;
             ensure!(
                 missing.is_empty(),

@@ -68,8 +68,8 @@ impl Shortages {
     }
 
     fn lasting(&self, now: Instant) -> Vec<Resource> {
-        let lasts = |it: &Resource| {
-            self.began(*it, now)
+        let lasts = |resource: &Resource| {
+            self.began(*resource, now)
                 .is_some_and(|at| now >= at + MIN_REPORTED_DURATION)
         };
         Resource::ALL.into_iter().filter(lasts).collect()

@@ -58,7 +58,7 @@ impl Backend {
 
     /// Returns the fastest backend that uses none of the implementations in `list`.
     pub fn without(list: &str) -> Result<Self, UnknownPath> {
-        let words = list.split(|it: char| it == ',' || it.is_whitespace());
+        let words = list.split(|list: char| list == ',' || list.is_whitespace());
         let paths = words.filter(|word| !word.is_empty()).map(|word| {
             let name = word.replace('_', "-");
             let is_named = |path: &&str| path.eq_ignore_ascii_case(&name);

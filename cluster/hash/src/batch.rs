@@ -83,7 +83,7 @@ fn run<const N: usize, L: Lanes<N>>(lanes: L, backend: Backend, mut jobs: &mut [
     let mut total: usize = jobs.iter().map(|job| job.blocks_left()).sum();
     while jobs
         .first()
-        .is_some_and(|it| it.blocks_left() * L::SLOWDOWN >= total)
+        .is_some_and(|job| job.blocks_left() * L::SLOWDOWN >= total)
         && let Some(longest) = jobs.split_off_first_mut()
     {
         total -= longest.blocks_left();
@@ -98,7 +98,7 @@ fn run<const N: usize, L: Lanes<N>>(lanes: L, backend: Backend, mut jobs: &mut [
         // Idle lanes repeat the work of others.
         let jobs: [&Job<'_>; N] = array::from_fn(|lane| &**active[lane % active.len()]);
         let (mut states, blocks) = (jobs.map(|job| job.state), jobs.map(Job::next_blocks));
-        let count = blocks.iter().map(|it| it.len()).min().unwrap_or(0);
+        let count = blocks.iter().map(|block| block.len()).min().unwrap_or(0);
         lanes.compress(&mut states, blocks, count);
         for (job, state) in active.iter_mut().zip(states) {
             (job.state, job.done) = (state, job.done + count);

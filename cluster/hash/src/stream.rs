@@ -64,7 +64,7 @@ impl Sha256 {
     pub fn update_beside(&mut self, bytes: &[u8], batch: &mut Batch<'_>) {
         match &mut self.0 {
             Stream::Blocks(blocks) => {
-                blocks.update(bytes, |state, it| batch.hash_alongside(state, it))
+                blocks.update(bytes, |state, block| batch.hash_alongside(state, block))
             }
             Stream::AwsLc(context) => context.update(bytes),
         }

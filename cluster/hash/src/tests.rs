@@ -34,7 +34,7 @@ fn all_short_lengths_hash_correctly_at_all_alignments() {
     on_each_backend(|backend, _, bytes| {
         for len in 0..=3 * 64 + 1 {
             let messages: Vec<_> = (0..64).map(|start| &bytes[start..start + len]).collect();
-            let hashes: Vec<_> = messages.iter().map(|it| expected(it)).collect();
+            let hashes: Vec<_> = messages.iter().map(|message| expected(message)).collect();
             assert_eq!(Batch::with(backend, &messages).finish(), hashes, "{len}");
             for (message, hash) in messages.iter().zip(hashes) {
                 assert_eq!(Sha256::digest(backend, message), hash, "{len}");
@@ -48,7 +48,7 @@ fn messages_of_different_lengths_keep_their_order() {
     on_each_backend(|backend, random, bytes| {
         for count in (0..40).cycle().take(400) {
             let messages: Vec<_> = (0..count).map(|_| message(random, bytes)).collect();
-            let hashes: Vec<_> = messages.iter().map(|it| expected(it)).collect();
+            let hashes: Vec<_> = messages.iter().map(|message| expected(message)).collect();
             assert_eq!(Batch::with(backend, &messages).finish(), hashes);
         }
     });
@@ -59,7 +59,7 @@ fn a_stream_and_a_batch_that_run_together_do_not_affect_each_other() {
     on_each_backend(|backend, random, bytes| {
         for count in (0..10).cycle().take(400) {
             let messages: Vec<_> = (0..count).map(|_| message(random, bytes)).collect();
-            let hashes: Vec<_> = messages.iter().map(|it| expected(it)).collect();
+            let hashes: Vec<_> = messages.iter().map(|message| expected(message)).collect();
             let (mut stream, mut whole) = (Sha256::with(backend), Vec::new());
             let mut batch = Batch::with(backend, &messages);
             for _ in 0..random.random_range(0..8) {
@@ -79,7 +79,7 @@ fn a_stream_and_a_batch_that_run_together_do_not_affect_each_other() {
 
 #[test]
 fn the_list_of_disabled_paths_is_read_as_people_type_it() {
-    let name = |list| Backend::without(list).map(|it| it.to_string());
+    let name = |list| Backend::without(list).map(|backend| backend.to_string());
     assert_eq!(Backend::without(" ").unwrap(), Backend::all()[0]);
     assert_eq!(name("SHA_NI, avx2 aws-lc,\r\n").unwrap(), "sha2");
     for path in ["sha-ni", "avx2", "aws-lc"] {

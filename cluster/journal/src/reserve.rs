@@ -152,7 +152,7 @@ fn reserve_inodes(disk: &dyn Disk) -> io::Result<()> {
     disk.create_dir(directory)?;
     let present = disk.list(directory)?;
     let names = (0..SPARE_INODES).map(|number| number.to_string());
-    let mut missing = names.filter(|name| present.iter().all(|it| it.name != *name));
+    let mut missing = names.filter(|name| present.iter().all(|entry| entry.name != *name));
     missing.try_for_each(|name| disk.create(&directory.join(name)).map(drop))
 }
 
@@ -160,7 +160,7 @@ fn reserve_inodes(disk: &dyn Disk) -> io::Result<()> {
 fn release_inode(disk: &dyn Disk) -> bool {
     let directory = Path::new(SPARE_DIR);
     let spare = disk.list(directory).unwrap_or_default().pop();
-    spare.is_some_and(|it| disk.remove(&directory.join(it.name)).is_ok())
+    spare.is_some_and(|entry| disk.remove(&directory.join(entry.name)).is_ok())
 }
 
 impl Reserve {

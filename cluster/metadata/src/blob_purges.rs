@@ -137,7 +137,7 @@ impl BlobPurges {
             return Err("a purge needs one hash of the blob, or one per digest function".into());
         }
         let is_of_nothing =
-            |it: &DigestFunction| hashes.contains(&ContentHash(it.hash_of_nothing()));
+            |function: &DigestFunction| hashes.contains(&ContentHash(function.hash_of_nothing()));
         if functions.iter().any(is_of_nothing) {
             return Err("the empty blob is never stored and cannot be purged".into());
         }

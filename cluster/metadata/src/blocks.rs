@@ -88,7 +88,8 @@ pub(crate) fn is_blocked_in(
     key: &RefKey,
     target: Digest,
 ) -> Result<bool, Error> {
-    let exists = |(key, target)| record(&RecordKey::Block(key, target)).map(|it| it.is_some());
+    let exists =
+        |(key, target)| record(&RecordKey::Block(key, target)).map(|record| record.is_some());
     Ok(state.blocks > 0
         && (exists((key.clone(), target))? || exists(in_all_instances(key, target))?))
 }

@@ -129,7 +129,9 @@ impl BlobPurges {
         next.end_search(search)?;
         blobs.iter().try_for_each(|hashes| next.add(hashes, at))?;
         if let Some(list) = list {
-            let first = self.erasure.map_or(self.latest() + 1, |it| it.first);
+            let first = self
+                .erasure
+                .map_or(self.latest() + 1, |erasure| erasure.first);
             let last = next.latest();
             next.erasure = Some(ChunkErasure { first, last, list });
         }

@@ -94,14 +94,16 @@ impl ClientToken {
     /// Returns the size that counts towards the limits of tokens.
     #[must_use]
     pub fn bytes(&self, name: &str) -> usize {
-        let person = self.person.iter().flat_map(|it| {
-            let claims = it.claims.keys().chain(it.claims.values().flatten());
+        let person = self.person.iter().flat_map(|person| {
+            let claims = person.claims.keys().chain(person.claims.values().flatten());
             claims
-                .chain([&it.issuer, &it.subject])
-                .chain(&it.unverified_email)
+                .chain([&person.issuer, &person.subject])
+                .chain(&person.unverified_email)
         });
         let texts = person.chain(&self.role).map(|text| text.len() + 4);
-        let matches = self.matches().map_or(0, |it| 32 + 9 * it.bits.len());
+        let matches = self
+            .matches()
+            .map_or(0, |matches| 32 + 9 * matches.bits.len());
         160 + name.len() + texts.sum::<usize>() + matches
     }
 
@@ -110,7 +112,9 @@ impl ClientToken {
     }
 
     fn owner(&self) -> Option<(&str, &str)> {
-        self.person.as_ref().map(|it| (&*it.issuer, &*it.subject))
+        self.person
+            .as_ref()
+            .map(|person| (&*person.issuer, &*person.subject))
     }
 
     /// Describes the token for the history, without its hash.
@@ -171,15 +175,15 @@ impl ClientTokens {
             }
             Arc::make_mut(&mut new.by_name).insert(name.clone(), Arc::clone(token));
         }
-        if new.bytes_where(|it| it.person.is_none()) > MAX_TOKEN_BYTES {
+        if new.bytes_where(|token| token.person.is_none()) > MAX_TOKEN_BYTES {
             return Err(format!(
                 "the client tokens would exceed {} MiB; revoke those that `weir client-token list` \
                  shows as unused",
                 MAX_TOKEN_BYTES >> 20
             ));
         }
-        let matches = new.by_name.values().filter_map(|it| it.matches());
-        let in_use: BTreeSet<_> = matches.map(|it| it.checklist).collect();
+        let matches = new.by_name.values().filter_map(|token| token.matches());
+        let in_use: BTreeSet<_> = matches.map(|matches| matches.checklist).collect();
         new.checklists.retain(|id, _| in_use.contains(id));
         Ok(new)
     }
@@ -214,11 +218,14 @@ impl ClientTokens {
     ) -> Result<(), String> {
         let now = token.created_at;
         let without_expired_by = |time: u64, limit: usize| {
-            let people = self.by_name.iter().filter(|(_, it)| it.person.is_some());
+            let people = self
+                .by_name
+                .iter()
+                .filter(|(_, token)| token.person.is_some());
             let (expired, mut own): (Vec<_>, _) =
-                people.partition(|(_, it)| it.expires_at <= Some(time));
-            own.retain(|(_, it)| it.owner() == token.owner());
-            own.sort_by_key(|(name, it)| rank(name, it));
+                people.partition(|(_, token)| token.expires_at <= Some(time));
+            own.retain(|(_, client_token)| client_token.owner() == token.owner());
+            own.sort_by_key(|(name, token)| rank(name, token));
             let surplus = own.into_iter().rev().skip(MAX_TOKENS_PER_PERSON - 1);
             let mut new = self.edited(&TokenEdit {
                 remove: surplus
@@ -227,7 +234,7 @@ impl ClientTokens {
                     .collect(),
                 add: [(name.to_owned(), Arc::clone(token))].into(),
             })?;
-            let id = token.matches().map(|it| it.checklist);
+            let id = token.matches().map(|matches| matches.checklist);
             new.checklists.extend(id.zip(checklist.clone()));
             if new.bytes_of_people() <= limit {
                 Ok(new)
@@ -253,13 +260,13 @@ impl ClientTokens {
     }
 
     fn bytes_where(&self, condition: impl Fn(&ClientToken) -> bool) -> usize {
-        let tokens = self.by_name.iter().filter(|(_, it)| condition(it));
-        tokens.map(|(name, it)| it.bytes(name)).sum()
+        let tokens = self.by_name.iter().filter(|(_, token)| condition(token));
+        tokens.map(|(name, token)| token.bytes(name)).sum()
     }
 
     fn bytes_of_people(&self) -> usize {
-        let checklists = self.checklists.values().map(|it| checklist_bytes(it));
-        self.bytes_where(|it| it.person.is_some()) + checklists.sum::<usize>()
+        let checklists = self.checklists.values().map(|value| checklist_bytes(value));
+        self.bytes_where(|token| token.person.is_some()) + checklists.sum::<usize>()
     }
 
     fn remove(&mut self, name: &str) -> bool {
@@ -336,7 +343,7 @@ mod tests {
         assert!(
             ["other/0", "busy/21"]
                 .iter()
-                .all(|it| tokens.by_name.contains_key(*it))
+                .all(|text| tokens.by_name.contains_key(*text))
         );
 
         let half = MAX_TOKEN_BYTES / 2;
@@ -347,7 +354,7 @@ mod tests {
                 .contains("lifetime")
         );
         let add = (0..13_000)
-            .map(|it| (format!("{it:064}"), Arc::default()))
+            .map(|number| (format!("{number:064}"), Arc::default()))
             .collect();
         tokens = tokens
             .edited(&TokenEdit {

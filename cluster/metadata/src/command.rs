@@ -417,14 +417,17 @@ impl Command {
                 command,
                 ..
             } => command.text_bytes() + description.as_ref().map_or(0, Description::text_bytes),
-            Self::Publish(push) => push.names.iter().map(|it| it.key.text_bytes()).sum(),
+            Self::Publish(push) => push.names.iter().map(|name| name.key.text_bytes()).sum(),
             Self::ReplaceRefs { refs, .. } => {
                 let pins = refs
                     .iter()
-                    .flat_map(|it| &it.with)
+                    .flat_map(|replacement| &replacement.with)
                     .flat_map(|row| row.pins());
                 let pins = pins.map(|(id, pin)| id.name.len() + id.owner.len() + pin.note.len());
-                refs.iter().map(|it| it.key.text_bytes()).chain(pins).sum()
+                refs.iter()
+                    .map(|replacement| replacement.key.text_bytes())
+                    .chain(pins)
+                    .sum()
             }
             Self::RestorePins { batch, .. } => batch.text_bytes(),
             Self::EditTokens { edit, rules, .. } => {

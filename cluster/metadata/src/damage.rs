@@ -65,7 +65,7 @@ impl ClusterState {
         let is_archive_damaged = self
             .archive
             .as_ref()
-            .is_some_and(|it| it.progress.damaged_refs > 0);
+            .is_some_and(|archive| archive.progress.damaged_refs > 0);
         let may_be_unlisted = is_archive_damaged && (damaged.has_more || damaged.is_unchecked);
         self.relies_on_archive(key, found) && !may_be_unlisted
     }

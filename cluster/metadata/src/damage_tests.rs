@@ -110,7 +110,7 @@ fn pins_count_as_unchecked_from_a_lost_volume_until_a_pass_after_the_handoff() {
 fn damaged_refs_beyond_the_limit_are_searched_again_when_the_others_have_healed() {
     let mut machine = Machine::founded();
     let keys: Vec<_> = (0..=MAX_DAMAGED_REFS)
-        .map(|it| key(&it.to_string()))
+        .map(|number| key(&number.to_string()))
         .collect();
     let damage = Damage {
         revision: 1,

@@ -78,7 +78,11 @@ impl Machine {
 
     fn assert_serves(&self, [strong, weak]: [&str; 2], case: &str) {
         let served = ["strong", "weak"].map(|uri| self.rows[&key(uri)].value.digest);
-        assert_eq!(served, [strong, weak].map(|it| value(it).digest), "{case}");
+        assert_eq!(
+            served,
+            [strong, weak].map(|text| value(text).digest),
+            "{case}"
+        );
     }
 }
 
@@ -191,7 +195,7 @@ fn a_push_replaces_only_what_it_may() {
                 "lost" => push
                     .names
                     .iter_mut()
-                    .for_each(|it| it.lost = Some(refs[0].1)),
+                    .for_each(|name| name.lost = Some(refs[0].1)),
                 "copied" => push.value.pushed_by = upstreams::identity("hq"),
                 "pinned" => drop(machine.done(Command::AddPin {
                     refs,
@@ -337,7 +341,7 @@ proptest! {
                 new.state.version = ClusterVersion::PREVIOUS;
             }
             let refs = old.revisions(&URIS[first..first + 2]);
-            let pin = new_pin(["", "4.2"][pin % 2], ["", "token:ci"][pin / 2], lasts.map(|it| now + it));
+            let pin = new_pin(["", "4.2"][pin % 2], ["", "token:ci"][pin / 2], lasts.map(|duration| now + duration));
             let command = match action {
                 0 => Command::RemovePin { refs, id: pin.id },
                 1 => Command::removal(refs, "", Some(now)),
@@ -352,7 +356,7 @@ proptest! {
             for (key, row) in &new.rows {
                 prop_assert_eq!(&new.expanded(&key.uri), &old.rows[key]);
                 prop_assert_eq!(row.pinned_until(), old.rows[key].pinned_until());
-                row.releases.numbers().iter().for_each(|it| *counted.entry(it).or_insert(0) += 1);
+                row.releases.numbers().iter().for_each(|number| *counted.entry(number).or_insert(0) += 1);
             }
             let recorded = new.records.iter().filter_map(|row| match row {
                 (RecordKey::Release(number), Record::Release(release)) => Some((*number, release.refs)),
@@ -382,7 +386,7 @@ fn the_history_keeps_pushes_for_a_year_and_decisions_for_longer() {
     let count = |wanted| {
         records
             .iter()
-            .filter(|it| matches!(it.0, RecordKey::Entry(lane, _) if lane == wanted))
+            .filter(|record| matches!(record.0, RecordKey::Entry(lane, _) if lane == wanted))
             .count()
     };
     assert!((366..=366 + 16).contains(&count(Lane::Pushes)));

@@ -65,5 +65,5 @@ pub fn authority(host: &str, port: u16) -> String {
 pub fn is_loopback(host: &str) -> bool {
     let address = host.parse::<IpAddr>();
     host.eq_ignore_ascii_case("localhost")
-        || address.is_ok_and(|it| it.to_canonical().is_loopback())
+        || address.is_ok_and(|address| address.to_canonical().is_loopback())
 }

@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn families_alternate() {
-        let parse = |text: &str| text.split(' ').map(|it| it.parse().unwrap()).collect();
+        let parse = |text: &str| text.split(' ').map(|part| part.parse().unwrap()).collect();
         let expected: Vec<SocketAddr> = parse("[::1]:1 192.0.2.1:1 [::2]:1 [::3]:1");
         let found = parse("[::1]:1 [::2]:1 [::3]:1 192.0.2.1:1");
         assert_eq!(alternate_families(found), expected);

@@ -12,7 +12,13 @@ use crate::http2::{BETWEEN_NODES, prepare, serve};
 pub async fn serve_routes(listener: TcpListener, routes: Routes) {
     while let Ok((stream, _)) = listener.accept().await {
         let routes = routes.clone();
-        let respond = move |request| routes.clone().call(request).map(|Ok(it)| it).boxed();
+        let respond = move |request| {
+            routes
+                .clone()
+                .call(request)
+                .map(|Ok(response)| response)
+                .boxed()
+        };
         let stream = prepare(stream).unwrap();
         tokio::spawn(async move { serve(stream, &BETWEEN_NODES, respond, pending()).await });
     }

@@ -52,7 +52,7 @@ impl Grants {
     pub(crate) fn record(&self, raft: &Raft, node: Option<NodeId>) {
         let (state, term) = role_of(raft);
         let mut grants = self.0.lock();
-        grants.take_if(|it| it.term < term);
+        grants.take_if(|grants| grants.term < term);
         if state == ServerState::Leader {
             grants.get_or_insert_with(|| TermGrants {
                 term,
@@ -61,7 +61,9 @@ impl Grants {
             });
         }
         if let Some(grants) = &mut *grants {
-            grants.by_node.extend(node.map(|it| (it, Instant::now())));
+            grants
+                .by_node
+                .extend(node.map(|node| (node, Instant::now())));
         }
     }
 
@@ -113,7 +115,7 @@ impl RaftConsensus {
         let may_serve = |node: &NodeId| {
             let age = ages
                 .as_ref()
-                .map(|it| *it.by_node.get(node).unwrap_or(&it.others));
+                .map(|ages| *ages.by_node.get(node).unwrap_or(&ages.others));
             let age = age.map(|age| age + asked.elapsed()).unwrap_or_default();
             age.max(confirmed.elapsed()) < LIFETIME + DRIFT_MARGIN
         };
@@ -144,7 +146,9 @@ impl RaftConsensus {
         let request = ProgressRequest::Applied(index);
         let queries = nodes.into_iter().map(async |node| {
             let has_it = match self.network.progress(node, &request).await {
-                Ok(progress) => progress.checkpoint.is_some_and(|it| it.index >= index),
+                Ok(progress) => progress
+                    .checkpoint
+                    .is_some_and(|checkpoint| checkpoint.index >= index),
                 Err(error) => matches!(error, Error::Unsupported(_)),
             };
             (!has_it).then_some(node)
@@ -166,6 +170,6 @@ impl RaftConsensus {
                 progress.ok()?.grants
             }
         };
-        ages.filter(|it| it.term >= term)
+        ages.filter(|ages| ages.term >= term)
     }
 }

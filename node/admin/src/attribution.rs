@@ -42,7 +42,7 @@ pub(crate) async fn propose(
     mut command: Command,
 ) -> Result<weir_metadata::Response, Error> {
     if command.withdraws() {
-        let _ = REQUESTER.try_with(|it| it.has_withdrawn.store(true, Relaxed));
+        let _ = REQUESTER.try_with(|requester| requester.has_withdrawn.store(true, Relaxed));
     }
     if let Some(author) = author() {
         let state = consensus.state().borrow().clone();
@@ -106,7 +106,9 @@ fn scoped(mut body: Body, requester: Arc<Requester>) -> Body {
 
 fn requester(connection: &Connection) -> Requester {
     let is_admin = connection.check_operator(Permission::Admin).is_ok();
-    let address = connection.address.map(|it| it.ip().to_canonical());
+    let address = connection
+        .address
+        .map(|address| address.ip().to_canonical());
     Requester {
         identity: match &connection.identity {
             _ if connection.port == Port::Peer => JOINING_NODE.into(),
@@ -115,7 +117,9 @@ fn requester(connection: &Connection) -> Requester {
             }
             identity => identity.with_aliases(),
         },
-        address: address.map(|it| it.to_string()).unwrap_or_default(),
+        address: address
+            .map(|address| address.to_string())
+            .unwrap_or_default(),
         ..Requester::default()
     }
 }

@@ -81,12 +81,12 @@ impl Browse for BrowseService {
             return Err(Status::resource_exhausted(text));
         }
         let found = found.listed.into_iter().take(MAX_ARTIFACTS);
-        let artifacts = found.map(|mut it| {
-            let (Target::Message(blob) | Target::Directory(blob)) = it.target;
+        let artifacts = found.map(|mut artifact| {
+            let (Target::Message(blob) | Target::Directory(blob)) = artifact.target;
             FoundArtifact {
-                name: it.names.swap_remove(0),
+                name: artifact.names.swap_remove(0),
                 digest: digest::pack(&[blob]).into(),
-                buildstream1: matches!(it.target, Target::Directory(_)),
+                buildstream1: matches!(artifact.target, Target::Directory(_)),
             }
         });
         let artifacts = artifacts.collect();
@@ -110,7 +110,7 @@ impl Browse for BrowseService {
         };
         Ok(Response::new(PreviousValue {
             artifact: ArtifactName::of(&key)
-                .map(|it| it.to_string())
+                .map(|name| name.to_string())
                 .unwrap_or_default(),
             digest: digest::pack(&[old.value.digest]).into(),
             directory: key.kind != RefKind::Blob,
@@ -128,7 +128,9 @@ impl Browse for BrowseService {
         let instance = self.browser.instance(&viewer, &request.instance)?;
         let blobs = digest::unpack(&request.digests);
         let blobs = blobs.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let bytes = blobs.iter().fold(0, |sum, it| it.size.saturating_add(sum));
+        let bytes = blobs
+            .iter()
+            .fold(0, |sum, digest| digest.size.saturating_add(sum));
         if blobs.len() > 1 && (blobs.len() > BATCH_BLOBS || bytes > BATCH_BYTES) {
             return Err(Status::invalid_argument(format!(
                 "request one blob, or at most {BATCH_BLOBS} with {BATCH_BYTES} bytes in total"

@@ -361,7 +361,7 @@ impl Admin {
     #[must_use]
     pub fn push_failure(&self) -> weir_web::ui::PushFailureSource {
         let monitor = Arc::clone(&self.monitor);
-        Arc::new(move || monitor.push_failure().map(|it| it.text()))
+        Arc::new(move || monitor.push_failure().map(|failure| failure.text()))
     }
 
     /// Returns the source of this node's report for its peers: [`AdminParts::report`], plus which

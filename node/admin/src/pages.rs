@@ -58,7 +58,7 @@ async fn metrics_page(
 ) -> ([(&'static str, &'static str); 1], String) {
     let text = admin
         .monitor
-        .metrics_text(|it| viewer.may_monitor(it))
+        .metrics_text(|instance| viewer.may_monitor(instance))
         .await;
     ([("content-type", metrics::CONTENT_TYPE)], text)
 }

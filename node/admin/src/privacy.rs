@@ -27,7 +27,7 @@ impl Admin {
         for promise in status
             .promises
             .iter_mut()
-            .filter(|it| it.what == rule_faults::CAUSE)
+            .filter(|guarantee| guarantee.what == rule_faults::CAUSE)
         {
             promise.remedy =
                 "run `weir status` as an admin, which prints the change to make".into();
@@ -35,11 +35,11 @@ impl Admin {
         for setting in status
             .settings
             .iter_mut()
-            .filter(|it| it.name == "refs.index_only")
+            .filter(|setting| setting.name == "refs.index_only")
         {
-            let names = setting.value.split(',').map(|it| {
-                if viewer.may_see(it.trim()) {
-                    it
+            let names = setting.value.split(',').map(|part| {
+                if viewer.may_see(part.trim()) {
+                    part
                 } else {
                     PRIVATE
                 }
@@ -49,14 +49,14 @@ impl Admin {
         if let Some((anonymous, access)) = status.anonymous.as_mut().zip(viewer.access.as_ref())
             && anonymous.may != "nothing"
         {
-            let text = AnonymousAccess::for_viewer(&access.rules, |it| viewer.may_see(it)).text;
+            let text = AnonymousAccess::for_viewer(&access.rules, |text| viewer.may_see(text)).text;
             anonymous.text = format!("anonymous clients may {text}");
         }
         // Tokens are often named after their teams, and only admins may list them.
         status
             .expiring_tokens
             .iter_mut()
-            .for_each(|it| it.name = PRIVATE.into());
+            .for_each(|token| token.name = PRIVATE.into());
         status
     }
 }
@@ -65,13 +65,16 @@ fn hide_refs(status: &mut ClusterStatus, viewer: &Connection) {
     for damaged in status
         .damaged_refs
         .iter_mut()
-        .filter(|it| !viewer.may_see(&it.instance))
+        .filter(|damaged| !viewer.may_see(&damaged.instance))
     {
         let uri = printable(&damaged.uri).into_owned();
-        let texts = status
-            .promises
-            .iter_mut()
-            .flat_map(|it| [&mut it.what, &mut it.until, &mut it.remedy]);
+        let texts = status.promises.iter_mut().flat_map(|guarantee| {
+            [
+                &mut guarantee.what,
+                &mut guarantee.until,
+                &mut guarantee.remedy,
+            ]
+        });
         for text in texts.chain(&mut status.weaker) {
             *text = text
                 .replace(&uri.replace('\'', r"'\''"), PRIVATE)
@@ -94,7 +97,7 @@ pub(crate) fn retention_rules(text: &str, viewer: &Connection) -> String {
     let is_visible = |rule: &Value| {
         rule.get("instance")
             .and_then(Value::as_str)
-            .is_none_or(|it| viewer.may_see(it))
+            .is_none_or(|text| viewer.may_see(text))
     };
     match document.get_mut("rule").and_then(Value::as_array_mut) {
         Some(rules) if !rules.iter().all(is_visible) => {

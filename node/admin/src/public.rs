@@ -65,15 +65,18 @@ impl PublicAdmin {
     /// other, gets the identity of its login cookie.
     pub fn claim(&self, head: &mut Parts) -> bool {
         let connection = head.extensions.get::<Connection>();
-        let may = |permission| connection.is_some_and(|it| it.check_operator(permission).is_ok());
+        let may = |permission| {
+            connection.is_some_and(|connection| connection.check_operator(permission).is_ok())
+        };
         let path = head.uri.path();
         if is_grpc(&head.headers) {
             let method = path.strip_prefix("/weir.cluster.v1.");
-            return match method.and_then(|it| it.split_once('/')) {
+            return match method.and_then(|method| method.split_once('/')) {
                 // Clients that are no operators explain their misses within their own limits.
                 Some(("Admin", "ListRefs" | "ListRemoved" | "ExplainResult"))
                 | Some(("History", "ListHistory")) => {
-                    let is_reader = connection.is_some_and(|it| it.check_reader().is_ok());
+                    let is_reader =
+                        connection.is_some_and(|connection| connection.check_reader().is_ok());
                     may(Permission::Pull) || !(self.has_pages && is_reader)
                 }
                 Some(("Admin" | "Backups" | "History", _)) => true,
@@ -100,7 +103,10 @@ impl PublicAdmin {
                 head.extensions.insert(viewer);
                 true
             }
-            viewer => !(self.has_pages && viewer.is_some_and(|it| it.route.has_public_admin)),
+            viewer => {
+                !(self.has_pages
+                    && viewer.is_some_and(|connection| connection.route.has_public_admin))
+            }
         }
     }
 }

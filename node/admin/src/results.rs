@@ -154,7 +154,11 @@ impl Results {
             events.extend(results.cache.events(ActionKey::of(instance, action)).await);
         }
         events.sort_by_key(|event| event.at);
-        let find = |instance| results.find(instance, action).map_ok(|it| (it, ()));
+        let find = |instance| {
+            results
+                .find(instance, action)
+                .map_ok(|finding| (finding, ()))
+        };
         let found = find_with_fallback(instance, fallback, find).await;
         (events, found.map(|(finding, ())| finding))
     }

@@ -203,7 +203,7 @@ impl AdminApi for AdminService {
         let config = state
             .archive
             .as_ref()
-            .map(|it| archive::to_message(it.config.clone()));
+            .map(|archive| archive::to_message(archive.config.clone()));
         Ok(Response::new(GetArchiveResponse { config }))
     }
 

@@ -75,7 +75,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     // it saw.
     let (mut applied, mut ended, mut pause, mut seen) = (0, Instant::now(), Duration::ZERO, 0);
     while let Some(Turn { state, roles, .. }) = turns.next().await {
-        let Some(requested) = state.archive.as_ref().map(|it| it.requested) else {
+        let Some(requested) = state.archive.as_ref().map(|archive| archive.requested) else {
             continue;
         };
         let idle = ended.elapsed();
@@ -233,7 +233,7 @@ async fn report(archive: &Archive, round: u64, progress: &ArchiveProgress) -> an
     if state
         .archive
         .as_ref()
-        .is_some_and(|it| it.progress != *progress)
+        .is_some_and(|archive| archive.progress != *progress)
     {
         let progress = Box::new(progress.clone());
         let step = ArchiveStep::Report { round, progress };

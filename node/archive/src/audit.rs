@@ -54,13 +54,16 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let (mut seen, mut idle_since, mut due) = (None, Instant::now(), Instant::now());
     let mut turns = LeaderLoop::new(Arc::downgrade(&archive), INTERVAL);
     while let Some(Turn { state, roles, .. }) = turns.next().await {
-        let agreed = state.archive.as_ref().filter(|it| it.signing.is_some());
-        let activity = agreed.map(|it| {
+        let agreed = state
+            .archive
+            .as_ref()
+            .filter(|archive| archive.signing.is_some());
+        let activity = agreed.map(|archive| {
             (
                 roles.term,
-                it.requested,
-                it.progress.archived_refs,
-                it.progress.pinned,
+                archive.requested,
+                archive.progress.archived_refs,
+                archive.progress.pinned,
             )
         });
         if mem::replace(&mut seen, activity) != activity {
@@ -102,7 +105,7 @@ impl Archive {
         if signing.unacknowledged().next().is_none() {
             return Ok(());
         }
-        signing.rejected.values_mut().for_each(|it| *it = true);
+        signing.rejected.values_mut().for_each(|flag| *flag = true);
         self.change_signing(signing).await
     }
 
@@ -134,7 +137,7 @@ impl Archive {
             }
         };
         // A restore must find an authentic backup first, and it must not be an outdated one.
-        let newest = listed.first().map(|it| &it.name);
+        let newest = listed.first().map(|backup| &backup.name);
         if let Some(name) = newest
             && let Some(base) = broken_base(&listed, &problems)
         {
@@ -148,7 +151,7 @@ impl Archive {
         {
             self.backup_cache.lock().is_newest_lost = true;
         }
-        let rejected = self.public_signing().map(|it| it.rejected);
+        let rejected = self.public_signing().map(|signing| signing.rejected);
         let rejected = rejected.unwrap_or_default();
         problems.retain(|name, _| rejected.get(name) != Some(&true) || Some(name) == newest);
         if listed.is_empty() {
@@ -179,7 +182,7 @@ impl Archive {
             }
             let seal = match backups::summary(bucket, &backup.name).await {
                 Ok(Ok(read)) => {
-                    vouching = vouching.or(read.head.trust.map(|it| (backup.clone(), it)));
+                    vouching = vouching.or(read.head.trust.map(|trust| (backup.clone(), trust)));
                     Ok(read.seal)
                 }
                 Ok(Err(damage)) => Err(short_text(damage)),
@@ -267,11 +270,11 @@ fn broken_base(newest_first: &[Backup], problems: &BTreeMap<String, String>) -> 
     let is_intact = |base: u64| {
         chain
             .iter()
-            .any(|it| it.id.sequence == base && !problems.contains_key(&it.name))
+            .any(|backup| backup.id.sequence == base && !problems.contains_key(&backup.name))
     };
     chain
         .iter()
-        .filter_map(|it| it.base)
+        .filter_map(|backup| backup.base)
         .find(|base| !is_intact(*base))
 }
 
@@ -282,7 +285,7 @@ fn update_trust(trust: &mut Trust, newest_first: &[Backup], readings: &Readings)
         return;
     };
     trust.former.retain(|_, last| *last >= oldest.id.sequence);
-    (trust.unsigned).retain(|name, _| newest_first.iter().any(|it| it.name == *name));
+    (trust.unsigned).retain(|name, _| newest_first.iter().any(|backup| backup.name == *name));
     let unrecorded = trust.unrecorded.take();
     for backup in newest_first {
         let sequence = Some(backup.id.sequence);

@@ -57,7 +57,10 @@ impl Authenticator {
     pub fn of_cluster(archive: &Archive, is_owner: bool) -> Self {
         let is_writer = is_owner && archive.signing_key().is_some();
         Self {
-            trust: archive.signing.as_ref().map(|it| it.trust.clone()),
+            trust: archive
+                .signing
+                .as_ref()
+                .map(|signing| signing.trust.clone()),
             known_up_to: (!is_writer).then(|| archive.history.last()),
         }
     }
@@ -76,9 +79,9 @@ impl Authenticator {
         let Some(trust) = &self.trust else {
             return Ok(Accepted::Unchecked);
         };
-        let sequence = object.map(|it| it.id.sequence);
+        let sequence = object.map(|backup| backup.id.sequence);
         let is_up_to = |last: Option<u64>| sequence.is_some() && sequence <= last;
-        let recorded = object.and_then(|it| trust.unsigned.get(&it.name));
+        let recorded = object.and_then(|backup| trust.unsigned.get(&backup.name));
         match (seal, recorded) {
             (Seal::Unsigned { checksum }, Some(recorded)) if checksum == recorded => {
                 Ok(Accepted::Authentic)

@@ -122,7 +122,7 @@ impl Catalog {
         let objects = self.bucket.list(pack::DIRECTORY).await?;
         let packs = objects
             .iter()
-            .filter_map(|it| Some((PackFile::of(it)?, it.tag)));
+            .filter_map(|object| Some((PackFile::of(object)?, object.tag)));
         self.checks
             .list(&packs.clone().map(|(file, tag)| (file.id, tag)).collect());
         let listed: HashSet<_> = packs.map(|(file, _)| file).collect();
@@ -230,7 +230,11 @@ impl Catalog {
     ) -> Result<(), BucketError> {
         let mut by_pack: BTreeMap<PackId, (PackFile, Vec<Digest>)> = BTreeMap::new();
         for blob in blobs {
-            for file in self.index.packs_of(*blob).filter(|it| usable(it.id, *blob)) {
+            for file in self
+                .index
+                .packs_of(*blob)
+                .filter(|file| usable(file.id, *blob))
+            {
                 let (_, wanted) = by_pack.entry(file.id).or_insert((*file, Vec::new()));
                 wanted.push(*blob);
             }
@@ -309,7 +313,9 @@ impl Catalog {
             }
         }
         let mut missing = blobs.to_vec();
-        missing.retain(|it| !it.is_empty_blob() && !places.contains_key(it) && !whole.contains(it));
+        missing.retain(|digest| {
+            !digest.is_empty_blob() && !places.contains_key(digest) && !whole.contains(digest)
+        });
         Ok((missing, places.into_values().collect()))
     }
 

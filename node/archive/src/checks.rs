@@ -90,8 +90,8 @@ impl Checks {
 
     pub(super) fn is_verified(&self, pack: PackId, entry: &Entry) -> bool {
         let packs = self.packs.lock();
-        let check = packs.get(&pack).filter(|it| it.is_recent());
-        let word = check.and_then(|it| it.verified.get(entry.number as usize / 64));
+        let check = packs.get(&pack).filter(|check| check.is_recent());
+        let word = check.and_then(|check| check.verified.get(entry.number as usize / 64));
         word.is_some_and(|word| word & (1 << (entry.number % 64)) != 0)
     }
 

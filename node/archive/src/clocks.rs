@@ -27,8 +27,8 @@ impl Archive {
         let bucket = state
             .archive
             .as_ref()
-            .and_then(|it| self.reader.loaded_bucket(&it.config.bucket));
-        match bucket.and_then(|it| it.time()) {
+            .and_then(|archive| self.reader.loaded_bucket(&archive.config.bucket));
+        match bucket.and_then(|bucket| bucket.time()) {
             Some(time) => time.max(self.now().min(unix_now())),
             None => self.now(),
         }

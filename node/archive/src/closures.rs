@@ -25,7 +25,11 @@ impl Archive {
     /// Returns the blobs that an archived ref needs, or `None` if its manifest is lost.
     pub async fn closure(&self, found: &Ref) -> anyhow::Result<Option<Vec<Digest>>> {
         let mut catalog = self.reader.current().await?;
-        if found.value.manifest.is_some_and(|it| !catalog.may_have(it)) {
+        if found
+            .value
+            .manifest
+            .is_some_and(|digest| !catalog.may_have(digest))
+        {
             catalog = self.reader.refresh().await?;
         }
         match closure_of(&*self.parts.blobs, &catalog, found).await {
@@ -97,7 +101,10 @@ pub(super) async fn in_tree_order(
         let mut frontier = Frontier::new(take(vec![root]));
         while let Some(batch) = frontier.next_batch(BatchLimits::STORE) {
             let read = blobs.peek_batch(&batch).await;
-            for named in batch.iter().filter_map(|it| tree::parse(read.get(it)?)) {
+            for named in batch
+                .iter()
+                .filter_map(|digest| tree::parse(read.get(digest)?))
+            {
                 frontier.add(take(named.directories));
                 files.extend(take(named.blobs));
             }

@@ -234,7 +234,7 @@ impl Round<'_> {
         for list in table
             .lists
             .iter()
-            .filter(|it| liveness.need(it.blob) >= min_need)
+            .filter(|list| liveness.need(list.blob) >= min_need)
         {
             self.writer.add_list(list).await?;
         }
@@ -276,10 +276,13 @@ impl Round<'_> {
         if !sweep.purged.is_empty() || !sweep.due.is_empty() {
             self.writer.catalog = self.writer.catalog.refreshed().await?;
         }
-        let listed: HashSet<PackId> = self.writer.catalog.files().map(|it| it.id).collect();
+        let listed: HashSet<PackId> = self.writer.catalog.files().map(|file| file.id).collect();
         let state = self.archive.state();
         self.check_current()?;
-        let retired = state.archive.iter().flat_map(|it| it.retired.keys());
+        let retired = state
+            .archive
+            .iter()
+            .flat_map(|archive| archive.retired.keys());
         let packs: Vec<_> = retired.filter(|id| !listed.contains(id)).copied().collect();
         if !packs.is_empty() {
             tracing::info!(packs = packs.len(), "packs of the archive were deleted");

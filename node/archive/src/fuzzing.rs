@@ -48,7 +48,7 @@ fn backup(input: &[u8]) {
     let is_full = (1..=VERSION).contains(&head.weir_backup);
     if is_full && head.base.is_some() {
         assert!(scanned.is_err(), "only an increment may name a base");
-    } else if is_full && head.trust.is_none_or(|it| it.check().is_ok()) {
+    } else if is_full && head.trust.is_none_or(|trust| trust.check().is_ok()) {
         assert_eq!(
             scanned.expect("it was just written").count,
             rows.len() as u64

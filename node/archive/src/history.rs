@@ -101,8 +101,9 @@ impl Archive {
             cache.written.clone().filter(|_| !cache.is_from_disk)
         };
         let written = written.map(|(backup, _)| backup);
-        let is_foreign =
-            |it: &&Backup| Some(*it) != written.as_ref() && !is_own(&state, config.id, it);
+        let is_foreign = |backup: &&Backup| {
+            Some(*backup) != written.as_ref() && !is_own(&state, config.id, backup)
+        };
         let foreign: Vec<_> = listed.iter().filter(is_foreign).collect();
         let Some(sequence) = foreign.first().map(|newest| newest.id.sequence) else {
             return Ok((listed, None));
@@ -129,7 +130,7 @@ impl Archive {
             if state
                 .archive
                 .as_ref()
-                .is_some_and(|it| it.config.id == config.id)
+                .is_some_and(|archive| archive.config.id == config.id)
                 && let Err(problem) = self.authenticator().await?.check(Some(backup), seal)
             {
                 bail!(
@@ -164,10 +165,12 @@ impl Archive {
             let chain = backups::with_bases(&listed, &[backup].into());
             let objects = objects
                 .iter()
-                .filter(|it| chain.iter().any(|link| link.name == it.name));
+                .filter(|object| chain.iter().any(|link| link.name == object.name));
             let objects: Vec<_> = objects.cloned().collect();
             let known = self.backup_cache.lock().unmerged.clone();
-            if let Some(known) = known.filter(|it| it.backup == *backup && it.objects == objects) {
+            if let Some(known) =
+                known.filter(|unmerged| unmerged.backup == *backup && unmerged.objects == objects)
+            {
                 return Ok(Some(known));
             }
             let (mut parts, mut overlay, mut next) =
@@ -176,8 +179,9 @@ impl Archive {
                 if next.as_ref() == Some(&link.name)
                     && let Some((mut summary, mut refs)) = self.unmerged_in(bucket, link).await?
                 {
-                    refs.retain(|it| {
-                        !LineId::of_ref(&it.key).is_ok_and(|id| overlay.hides(parts.len(), id))
+                    refs.retain(|archived| {
+                        !LineId::of_ref(&archived.key)
+                            .is_ok_and(|id| overlay.hides(parts.len(), id))
                     });
                     overlay.add(parts.len(), mem::take(&mut summary.overrides));
                     next.clone_from(&summary.head.base);
@@ -186,7 +190,8 @@ impl Archive {
             }
             if !parts.is_empty() {
                 let is_known = |name: &String| {
-                    Backup::parse(name).is_some_and(|it| is_own(&self.state(), config.id, &it))
+                    Backup::parse(name)
+                        .is_some_and(|backup| is_own(&self.state(), config.id, &backup))
                 };
                 let (backup, gap) = (backup.clone(), next.filter(|name| !is_known(name)));
                 let unmerged = Some(Arc::new(Unmerged {
@@ -274,7 +279,11 @@ impl Archive {
 }
 
 fn is_own(state: &ClusterState, id: ArchiveId, backup: &Backup) -> bool {
-    let Some(archive) = state.archive.as_ref().filter(|it| it.config.id == id) else {
+    let Some(archive) = state
+        .archive
+        .as_ref()
+        .filter(|archive| archive.config.id == id)
+    else {
         return false;
     };
     if archive.history.is_empty() {

@@ -62,7 +62,9 @@ impl Index {
             packs.len() as u64 - 1
         };
         let numbers = self.packs.iter();
-        let numbers: Vec<_> = numbers.map(|it| stays(it).then(|| renumber(it))).collect();
+        let numbers: Vec<_> = numbers
+            .map(|file| stays(file).then(|| renumber(file)))
+            .collect();
         let mut keys = Vec::with_capacity(self.keys.len());
         keys.extend(self.keys.iter().filter_map(|key| {
             let number = numbers[(key & PACK_MASK) as usize]?;

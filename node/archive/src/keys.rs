@@ -61,7 +61,7 @@ impl Archive {
         self.parts.consensus.barrier().await?;
         let state = self.state();
         let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
-        let last = listed.first().map_or(0, |it| it.id.sequence);
+        let last = listed.first().map_or(0, |backup| backup.id.sequence);
         let (key, fingerprint) = generate_key()?;
         let first = || Signing::without_key(Trust::only(fingerprint.clone()));
         let mut signing = agreed.signing.clone().unwrap_or_else(first);
@@ -73,12 +73,12 @@ impl Archive {
         match inherit {
             _ if agreed.signing.is_none() => {}
             Inherit::Nothing => listed.clear(),
-            Inherit::LaterHistory => listed.retain(|it| !agreed.history.contains(it.id)),
+            Inherit::LaterHistory => listed.retain(|backup| !agreed.history.contains(backup.id)),
             Inherit::Everything => {}
         }
         trust_newest(bucket, &listed, &mut signing.trust).await?;
         let fingerprint = signing.trust.signer.clone();
-        if agreed.signing.as_ref().map(|it| &it.trust) != Some(&signing.trust) {
+        if agreed.signing.as_ref().map(|signing| &signing.trust) != Some(&signing.trust) {
             self.change_signing(signing).await?;
             tracing::info!(%fingerprint, "backups of the archive are signed");
         }

@@ -81,7 +81,7 @@ impl Liveness {
             } else if !list
                 .pieces
                 .iter()
-                .all(|it| self.is_held(*it) && !self.is_purged(*it))
+                .all(|digest| self.is_held(*digest) && !self.is_purged(*digest))
             {
                 self.broken.insert(list.blob);
             }
@@ -110,7 +110,7 @@ impl Liveness {
     pub(super) fn mark_all(&mut self, table: &Table) {
         let blobs: Vec<_> = table
             .blobs()
-            .filter(|it| !self.purged_pieces.contains(it))
+            .filter(|digest| !self.purged_pieces.contains(digest))
             .collect();
         self.mark(&blobs, Need::Live);
     }
@@ -130,8 +130,11 @@ impl Liveness {
     }
 
     pub(super) fn usage(&self, table: &Table) -> Usage {
-        let entries = table.entries.iter().map(|it| (it.blob, it.weight()));
-        let lists = table.lists.iter().map(|it| (it.blob, it.weight()));
+        let entries = table
+            .entries
+            .iter()
+            .map(|entry| (entry.blob, entry.weight()));
+        let lists = table.lists.iter().map(|list| (list.blob, list.weight()));
         let cut_off = table.cut_off.iter().map(|blob| (*blob, 0));
         let mut usage = Usage::default();
         for (blob, weight) in entries.chain(lists).chain(cut_off) {

@@ -55,7 +55,9 @@ impl Round<'_> {
         while let Some(page) = pages.next().await? {
             for refs in selector.leaving(&page).await?.chunks(REF_BATCH_SIZE) {
                 released += refs.len() as u64;
-                let refs = refs.iter().map(|(key, it)| (key.clone(), it.revision));
+                let refs = refs
+                    .iter()
+                    .map(|(key, value)| (key.clone(), value.revision));
                 let (refs, round) = (refs.collect(), self.number);
                 propose(self.archive, Command::UnarchiveRefs { refs, round, now }).await?;
             }
@@ -80,7 +82,10 @@ impl Round<'_> {
         while let Some(page) = pages.next().await? {
             self.check_current()?;
             let mut needed = selector.entering(&page).await?;
-            needed.extend(page.iter().filter(|(_, it)| self.state.is_archived(it)));
+            needed.extend(
+                page.iter()
+                    .filter(|(_, value)| self.state.is_archived(value)),
+            );
             for (key, found) in needed {
                 if complete.contains(&closure_id(found)) {
                     continue;
@@ -166,8 +171,9 @@ impl Round<'_> {
         let consensus = Arc::clone(&self.archive.parts.consensus);
         let has_left = move |saved: &ArchivedRef, _: &_| {
             let (key, saved) = (&saved.key, &saved.found);
-            let is_same =
-                |it: Ref| it.archive == saved.archive && closure_id(&it) == closure_id(saved);
+            let is_same = |value: Ref| {
+                value.archive == saved.archive && closure_id(&value) == closure_id(saved)
+            };
             !consensus
                 .applied_ref(key)
                 .ok()

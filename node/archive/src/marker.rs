@@ -93,7 +93,9 @@ impl Marker {
             cluster: cluster.to_string(),
             e_tag: None,
         };
-        let replaces = found.map_or(Replaces::Nothing, |it| Replaces::Object(it.e_tag.clone()));
+        let replaces = found.map_or(Replaces::Nothing, |marker| {
+            Replaces::Object(marker.e_tag.clone())
+        });
         let json = serde_json::to_vec(&marker)?;
         bucket.put_if(NAME, json.into(), replaces).await?;
         let now = Self::read(bucket).await?;

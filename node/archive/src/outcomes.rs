@@ -66,7 +66,7 @@ impl Source for PeekSource<'_> {
         for blob in blobs {
             let pieces: Vec<_> = self.open(*blob).await?.try_collect().await?;
             // The bucket's bytes are not verified yet.
-            let bytes = Some(Bytes::from(pieces.concat())).filter(|it| blob.is_of(it));
+            let bytes = Some(Bytes::from(pieces.concat())).filter(|bytes| blob.is_of(bytes));
             contents.push(bytes.ok_or(Error::Missing(*blob))?);
         }
         Ok(contents)
@@ -81,7 +81,11 @@ impl Source for PeekSource<'_> {
             Err(_) if self.is_archived => {
                 // A restore may have just added the archive, or may refer to packs that the
                 // reader has not listed yet.
-                if !reader.current().await.is_ok_and(|it| it.may_have(blob)) {
+                if !reader
+                    .current()
+                    .await
+                    .is_ok_and(|catalog| catalog.may_have(blob))
+                {
                     reader
                         .refresh()
                         .await

@@ -57,8 +57,10 @@ pub(super) async fn try_all_requests(bucket: &Bucket) -> anyhow::Result<Vec<Stri
     let abort_error = abort_error.or(backups.context(failed("writing backups"))?);
     let delete_error = deletions.into_iter().find_map(Result::err);
     let warnings = [
-        abort_error.map(|it| format!("the parts of failed uploads will stay in the bucket: {it}")),
-        delete_error.map(|it| format!("garbage and purged blobs may stay in the bucket: {it}")),
+        abort_error
+            .map(|error| format!("the parts of failed uploads will stay in the bucket: {error}")),
+        delete_error
+            .map(|error| format!("garbage and purged blobs may stay in the bucket: {error}")),
     ];
     Ok(warnings.into_iter().flatten().collect())
 }
@@ -115,7 +117,8 @@ async fn try_writing_in(
 /// Checks that this node may write backups: at its start, when the archive's configuration changes,
 /// and daily. Runs until the node stops.
 pub(super) async fn check_writes(archive: Arc<Archive>, task: Task) {
-    let config_of = |state: &ClusterState| state.archive.as_ref().map(|it| it.config.clone());
+    let config_of =
+        |state: &ClusterState| state.archive.as_ref().map(|archive| archive.config.clone());
     let mut state = archive.parts.consensus.state();
     let mut backoff = Backoff::up_to(MAX_RETRY_PAUSE);
     loop {

@@ -94,7 +94,7 @@ impl Snapshot<'_> {
                 let lists = table
                     .lists
                     .iter()
-                    .filter(|it| it.pieces.iter().any(is_named));
+                    .filter(|list| list.pieces.iter().any(is_named));
                 blobs.extend(lists.map(|list| list.blob));
             }
             tokio::task::yield_now().await;

@@ -145,7 +145,9 @@ impl ArchiveReader {
             } else {
                 self.current().await
             };
-            let is_whole = catalog.as_ref().is_ok_and(|it| it.unreachable.is_empty());
+            let is_whole = catalog
+                .as_ref()
+                .is_ok_and(|catalog| catalog.unreachable.is_empty());
             // Tables may come from the cluster, so a listing does not show that objects can be
             // read.
             let probed = async { marker::probe(&catalog?.bucket).await }.await;
@@ -210,7 +212,7 @@ impl ArchiveReader {
         let _guard = self.refreshing.lock().await;
         self.loaded.send_modify(|loaded| {
             if let Some(catalog) = &mut loaded.catalog {
-                catalog.index = Arc::new(catalog.index.retaining(|it| *it != pack).finish());
+                catalog.index = Arc::new(catalog.index.retaining(|file| *file != pack).finish());
             }
         });
     }
@@ -241,7 +243,7 @@ impl ArchiveReader {
     /// Returns the current catalog. Waits for it only if the node has just started.
     async fn catalog(&self) -> Option<Catalog> {
         let mut loaded = self.loaded.subscribe();
-        let first = loaded.wait_for(|it| it.catalog.is_some() || it.attempt.is_some());
+        let first = loaded.wait_for(|loaded| loaded.catalog.is_some() || loaded.attempt.is_some());
         let loaded = timeout(FIRST_CATALOG_TIMEOUT, first).await.ok()?.ok()?;
         loaded.catalog.clone()
     }
@@ -251,8 +253,9 @@ impl ArchiveReader {
         self.check_up()?;
         let (requested_at, mut loaded) = (Instant::now(), self.loaded.subscribe());
         self.wanted.notify_one();
-        let newer = loaded.wait_for(|it| {
-            it.attempt
+        let newer = loaded.wait_for(|loaded| {
+            loaded
+                .attempt
                 .as_ref()
                 .is_some_and(|(at, _)| *at >= requested_at)
         });
@@ -315,7 +318,7 @@ impl ArchiveReader {
         let mut read = catalog
             .read(blobs)
             .await
-            .map_err(|it| self.read_failed(it))?;
+            .map_err(|error| self.read_failed(error))?;
         let mut lost = blobs.to_vec();
         lost.retain(|blob| !read.blobs.contains_key(blob) && catalog.may_have(*blob));
         if !lost.is_empty() {
@@ -365,7 +368,7 @@ impl BlobSource for ArchiveReader {
 
     fn is_throttled(&self) -> bool {
         let loaded = self.loaded.borrow();
-        (loaded.catalog.as_ref()).is_some_and(|it| it.bucket.is_throttled())
+        (loaded.catalog.as_ref()).is_some_and(|catalog| catalog.bucket.is_throttled())
     }
 
     fn report_gap(&self, blob: Digest) {

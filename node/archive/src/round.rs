@@ -110,7 +110,7 @@ impl<'a> Round<'a> {
         let is_current = state
             .archive
             .as_ref()
-            .is_some_and(|it| it.config == *config);
+            .is_some_and(|archive| archive.config == *config);
         ensure!(is_current, RECONFIGURED);
         Ok(Self {
             archive,
@@ -123,7 +123,12 @@ impl<'a> Round<'a> {
 
     /// Fails if another round has begun, so that a former leader stops writing.
     pub(super) fn check_current(&self) -> anyhow::Result<()> {
-        let round = self.archive.state().archive.as_ref().map(|it| it.round);
+        let round = self
+            .archive
+            .state()
+            .archive
+            .as_ref()
+            .map(|archive| archive.round);
         ensure!(
             round == Some(self.number),
             "another round of archiving has begun"
@@ -157,7 +162,10 @@ impl<'a> Round<'a> {
                 None => {
                     let gaps = self.write_ref(&key, &found).await?;
                     if !gaps.is_empty() {
-                        let (lost, cause) = (gaps.lost.map(|it| it.to_string()), &gaps.unavailable);
+                        let (lost, cause) = (
+                            gaps.lost.map(|digest| digest.to_string()),
+                            &gaps.unavailable,
+                        );
                         tracing::info!(uri = ?key.uri, lost, cause, "a ref cannot be archived yet");
                     }
                     gaps.is_empty()

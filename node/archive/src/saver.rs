@@ -84,7 +84,7 @@ impl Archive {
         let (state, now) = (self.state(), self.now());
         let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
         ensure!(agreed.config == *config, RECONFIGURED);
-        let round = of_round.as_ref().map(|it| it.round);
+        let round = of_round.as_ref().map(|backup| backup.round);
         ensure!(
             round.is_none_or(|round| round == agreed.round),
             "another round of archiving has begun"
@@ -93,7 +93,7 @@ impl Archive {
             self.establish_key(&bucket, Inherit::Everything, false)
                 .await?;
         }
-        let last = listed.first().map_or(0, |it| it.id.sequence);
+        let last = listed.first().map_or(0, |backup| backup.id.sequence);
         let sequence = last.max(agreed.history.last()).checked_add(1);
         let id = BackupId {
             sequence: sequence.context("a backup in the bucket has the last sequence number")?,
@@ -117,10 +117,10 @@ impl Archive {
         composer.archived = Some(
             of_round
                 .as_ref()
-                .map(|it| it.refs.clone())
+                .map(|backup| backup.refs.clone())
                 .unwrap_or_default(),
         );
-        let base = chain.links.last().map(|it| it.id.sequence);
+        let base = chain.links.last().map(|backup| backup.id.sequence);
         let name = |contents: &backups::Contents| match &newest {
             Some(newest) => Ok(Backup::new(id, taken_at, contents.drops(newest))?.on(base)),
             None => Backup::new(id, taken_at, !listed.is_empty()),
@@ -132,7 +132,8 @@ impl Archive {
                 contents, lines, ..
             },
         ) = backups::compose(composer, &self.parts.spool, name).await?;
-        if of_round.as_ref().is_some_and(|it| it.is_forced) || newest.as_deref() != Some(&contents)
+        if of_round.as_ref().is_some_and(|backup| backup.is_forced)
+            || newest.as_deref() != Some(&contents)
         {
             self.reserve(config, round, id).await?;
             ensure!(signer_of(&self.state()) == signer, RECONFIGURED);
@@ -155,7 +156,7 @@ impl Archive {
             self.notes_changed.notify_one();
         }
         self.backup_cache.lock().has_unsaved_changes = false;
-        let refs = of_round.map(|it| Vec::from_iter(it.refs.clone()));
+        let refs = of_round.map(|backup| Vec::from_iter(backup.refs.clone()));
         for refs in refs.unwrap_or_default().chunks(REF_BATCH_SIZE) {
             let (refs, archive) = (refs.to_vec(), config.id);
             propose(

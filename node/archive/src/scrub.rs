@@ -101,7 +101,7 @@ impl Archive {
                 && table
                     .entries
                     .iter()
-                    .all(|it| checks.is_verified(file.id, it))
+                    .all(|entry| checks.is_verified(file.id, entry))
             {
                 continue;
             }
@@ -132,7 +132,12 @@ impl Archive {
     /// Retires damaged packs, and requests a collection if any was still in use.
     async fn retire_damaged(&self, packs: impl IntoIterator<Item = PackId>) -> anyhow::Result<()> {
         let state = self.state();
-        let is_used = |id: &PackId| state.archive.iter().any(|it| !it.retired.contains_key(id));
+        let is_used = |id: &PackId| {
+            state
+                .archive
+                .iter()
+                .any(|archive| !archive.retired.contains_key(id))
+        };
         let packs: Vec<_> = packs.into_iter().filter(is_used).collect();
         if packs.is_empty() {
             return Ok(());

@@ -61,7 +61,9 @@ impl<'a> Selector<'a> {
     ) -> Result<Backlog, Error> {
         let (mut backlog, mut pages) = (Backlog::default(), self.archive.pages());
         while let Some(page) = pages.next().await? {
-            let archived = page.iter().filter(|(_, it)| self.state.is_archived(it));
+            let archived = page
+                .iter()
+                .filter(|(_, value)| self.state.is_archived(value));
             backlog.archived += archived.count() as u64;
             for (key, found) in self.entering(&page).await? {
                 backlog.waiting += 1;

@@ -74,7 +74,7 @@ impl Tables {
     /// Counts as a use of the tables in the cluster. Otherwise they would be evicted and read from
     /// the bucket again each time that the cache turns over.
     pub(super) async fn touch(&self, packs: &[PackFile]) {
-        let tables: Vec<_> = packs.iter().map(|it| it.table).collect();
+        let tables: Vec<_> = packs.iter().map(|file| file.table).collect();
         if let Err(error) = self.blobs.find_missing(&tables, Lease::of(0)).await {
             tracing::debug!(%error, "cannot renew the tables of the packs in the cluster");
         }

@@ -100,7 +100,7 @@ impl Archive {
             let is_retired = state
                 .archive
                 .iter()
-                .any(|it| it.retired.contains_key(&file.id));
+                .any(|archive| archive.retired.contains_key(&file.id));
             if problem.is_some() {
                 catalog.checks.distrust(file.id);
             }

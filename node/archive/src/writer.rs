@@ -78,7 +78,10 @@ pub(super) fn combine_errors(on_nodes: Error, in_bucket: SourceError) -> SourceE
 
 impl PackWriter {
     pub(super) fn new(archive: &Archive, state: Arc<ClusterState>, catalog: Catalog) -> Self {
-        let retired = state.archive.iter().flat_map(|it| it.retired.keys());
+        let retired = state
+            .archive
+            .iter()
+            .flat_map(|archive| archive.retired.keys());
         Self {
             catalog,
             excluded: retired.copied().collect(),
@@ -186,7 +189,7 @@ impl PackWriter {
         let rest: Vec<_> = blobs
             .iter()
             .copied()
-            .filter(|it| !read.contains_key(it))
+            .filter(|digest| !read.contains_key(digest))
             .collect();
         if !rest.is_empty() {
             read.extend(self.search(&rest, gaps).await?.into_iter().map(by_digest));
@@ -207,7 +210,7 @@ impl PackWriter {
                     .blobs
                     .peek_whole(*blob)
                     .await
-                    .map_err(|it| combine_errors(it, absent)),
+                    .map_err(|error| combine_errors(error, absent)),
                 bytes => bytes,
             };
             match bytes {

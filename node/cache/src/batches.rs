@@ -36,7 +36,7 @@ impl Blobs {
         if !caller.is_served()? {
             return Ok(digests
                 .iter()
-                .map(|it| Err(BlobError::NotFound(*it)))
+                .map(|digest| Err(BlobError::NotFound(*digest)))
                 .collect());
         }
         let digests = &*within(caller, digests);
@@ -93,7 +93,7 @@ impl Blobs {
         }
         let new = match self.demotions.of(caller) {
             Some(it) => {
-                it.new_among(&Vec::from_iter(blobs.iter().map(|it| it.0)))
+                it.new_among(&Vec::from_iter(blobs.iter().map(|blob| blob.0)))
                     .await
             }
             None => Vec::new(),

@@ -204,9 +204,9 @@ fn raw_blocks(slices: BlobStream) -> BlobStream {
         Bytes::from(block)
     };
     let header = Bytes::from([&MAGIC.to_le_bytes()[..], &DESCRIPTORS].concat());
-    let [header, end] = [header, block(&[], true)].map(|it| stream::once(ready(Ok(it))));
+    let [header, end] = [header, block(&[], true)].map(|bytes| stream::once(ready(Ok(bytes))));
     header
-        .chain(slices.map_ok(move |it| block(&it, false)))
+        .chain(slices.map_ok(move |slices| block(&slices, false)))
         .chain(end)
         .boxed()
 }

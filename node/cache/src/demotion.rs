@@ -56,7 +56,7 @@ impl Demotions {
             .store
             .find_copies(blobs, Lease::of(0).with(Recency::Keep))
             .await;
-        let unseen = copies.map(|it| it.unseen).unwrap_or_default();
+        let unseen = copies.map(|copies| copies.unseen).unwrap_or_default();
         unseen
             .into_iter()
             .filter_map(|index| blobs.get(index as usize).copied())

@@ -83,7 +83,7 @@ impl PartLists {
         if self
             .finder
             .settings
-            .with_blob_purges(|it| it.contains(&whole))
+            .with_blob_purges(|purges| purges.contains(&whole))
         {
             let (whole, parts) = (ContentHash(whole), parts.to_vec());
             let _ = self.returned.try_send(Returned { whole, parts });
@@ -104,11 +104,11 @@ pub(crate) async fn hashes_of(
             opened => opened?,
         };
         while let Some(buffer) = buffers.try_next().await? {
-            hashers.iter_mut().for_each(|it| it.update(&buffer));
+            hashers.iter_mut().for_each(|hasher| hasher.update(&buffer));
             tokio::task::yield_now().await;
         }
     }
-    Ok(Some(hashers.map(|it| ContentHash(it.finish()))))
+    Ok(Some(hashers.map(|hasher| ContentHash(hasher.finish()))))
 }
 
 impl ResultFinder {
@@ -121,19 +121,26 @@ impl ResultFinder {
     ) -> Result<Forms, Error> {
         let is_named = |hash: &[u8]| {
             hash.try_into()
-                .is_ok_and(|it| hashes.contains(&ContentHash(it)))
+                .is_ok_and(|bytes| hashes.contains(&ContentHash(bytes)))
         };
         let may_hold = |record: &ActionRecord| match &record.value {
             None => !record.result_blob.is_empty(),
             Some(value) if value.removed => is_named(&value.whole),
             Some(Value { size, .. }) => {
-                *size > PIECE_BYTES as u64 && sizes.iter().any(|it| it.is_none_or(|it| it == *size))
+                *size > PIECE_BYTES as u64
+                    && sizes
+                        .iter()
+                        .any(|value| value.is_none_or(|number| number == *size))
             }
         };
         let (mut forms, mut after) = (Forms::default(), None);
         loop {
             let page = self.cache.find(&ResultFilter::default(), after).await.page;
-            for found in page.found.values().filter(|it| may_hold(&it.record)) {
+            for found in page
+                .found
+                .values()
+                .filter(|result| may_hold(&result.record))
+            {
                 self.add_forms(&mut forms, &found.record, &is_named).await?;
             }
             after = page.next;
@@ -154,7 +161,7 @@ impl ResultFinder {
         let Some(action) = listed
             .action
             .first_chunk()
-            .and_then(|it| BlobHash::unpack(it).ok())
+            .and_then(|bytes| BlobHash::unpack(bytes).ok())
         else {
             return Ok(());
         };
@@ -164,14 +171,14 @@ impl ResultFinder {
         if let Some(value) = &record.value {
             let pieces = unpack(&value.pieces);
             if value.removed {
-                forms.parts.extend(pieces.iter().map(|it| it.hash));
+                forms.parts.extend(pieces.iter().map(|digest| digest.hash));
                 return Ok(());
             }
             let hashes = hashes_of(&self.store, &pieces).await?;
-            if !hashes.iter().flatten().any(|it| is_named(&it.0)) {
+            if !hashes.iter().flatten().any(|hash| is_named(&hash.0)) {
                 return Ok(());
             }
-            forms.parts.extend(pieces.iter().map(|it| it.hash));
+            forms.parts.extend(pieces.iter().map(|digest| digest.hash));
         } else {
             let Some(blob) = unpack(&record.result_blob).pop() else {
                 return Ok(());
@@ -184,7 +191,9 @@ impl ResultFinder {
             }
             forms.containers.insert(ContentHash(blob.hash));
         }
-        forms.actions.extend(written(&record).map(|it| it.action));
+        forms
+            .actions
+            .extend(written(&record).map(|result| result.action));
         Ok(())
     }
 }

@@ -37,7 +37,7 @@ impl PurgeFilter {
             }
             let purged = (0..)
                 .zip(digests)
-                .filter(|(_, it)| purges.contains(&it.hash));
+                .filter(|(_, digest)| purges.contains(&digest.hash));
             purged.map(|(index, _)| index).collect()
         })
     }

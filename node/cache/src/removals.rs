@@ -137,7 +137,7 @@ impl RemovalLog {
             let line = std::str::from_utf8(line).unwrap_or_default();
             let uri = line
                 .split_once(r#","u":"#)
-                .and_then(|it| it.1.rsplit_once(r#","q":"#));
+                .and_then(|pair| pair.1.rsplit_once(r#","q":"#));
             uri.is_some_and(|(uri, _)| quoted.contains(uri))
         };
         let fits = move |key: &RefKey| instances.contains(&key.instance) && uris.contains(&key.uri);
@@ -171,7 +171,7 @@ impl RemovalLog {
         }
         let log = self.clone();
         let scanned = spawn_blocking(move || log.scan(may_fit, fits, found)).await;
-        let scanned = scanned.map_err(io::Error::other).and_then(|it| it);
+        let scanned = scanned.map_err(io::Error::other).and_then(|result| result);
         scanned.map_err(|error| Error::io("cannot read the log of removed refs", error))
     }
 
@@ -194,18 +194,18 @@ impl RemovalLog {
                     index,
                     key,
                     why,
-                })) = line.map(|it| serde_json::from_slice(&it))
+                })) = line.map(|line| serde_json::from_slice(&line))
                     && fits(&key)
                 {
                     let known = found.entry(key).or_default();
-                    if known.iter().all(|it| it.index != index) {
+                    if known.iter().all(|removal| removal.index != index) {
                         known.push(Removal { at, index, why });
                     }
                 }
             }
         }
         for removals in found.values_mut() {
-            removals.sort_by_key(|it| (it.at, it.index));
+            removals.sort_by_key(|removal| (removal.at, removal.index));
         }
         Ok(found)
     }
@@ -240,7 +240,7 @@ mod tests {
     /// Returns each removal as `URI REASON`.
     fn texts(removals: Removals) -> Vec<String> {
         let texts = removals.into_iter().flat_map(|(key, removals)| {
-            (removals.into_iter()).map(move |it| format!("{} {}", key.uri, it.why))
+            (removals.into_iter()).map(move |removal| format!("{} {}", key.uri, removal.why))
         });
         texts.collect()
     }
@@ -279,8 +279,8 @@ mod tests {
         append(&log, 30, &["d"], "evicted");
         assert!(logged(&log, "a").is_empty());
         assert_eq!(logged(&log, "d"), ["d evicted"]);
-        let bytes =
-            [NEW, OLD].map(|name| fs::metadata(dir.path().join(name)).map_or(0, |it| it.len()));
+        let bytes = [NEW, OLD]
+            .map(|name| fs::metadata(dir.path().join(name)).map_or(0, |metadata| metadata.len()));
         assert!(bytes.iter().sum::<u64>() < 1_500, "{bytes:?}");
     }
 

@@ -67,7 +67,7 @@ impl Finding {
         let Self::Complete { result, .. } = self else {
             return false;
         };
-        ExitCode::decode(&result[..]).is_ok_and(|it| it.exit_code == 0)
+        ExitCode::decode(&result[..]).is_ok_and(|code| code.exit_code == 0)
     }
 
     /// Returns the encoded result, if it is complete.
@@ -150,7 +150,7 @@ impl ResultFinder {
         mut record: ActionRecord,
         manifest: Option<Digest>,
     ) -> Result<(), Error> {
-        record.manifest = manifest.map_or_else(Bytes::new, |it| digest::pack(&[it]).into());
+        record.manifest = manifest.map_or_else(Bytes::new, |digest| digest::pack(&[digest]).into());
         if record.result.len() + RECORD_OVERHEAD_BYTES > MAX_RECORD_BYTES
             && !self.settings.inlines_purged(&record)
         {
@@ -241,7 +241,7 @@ impl ResultFinder {
             },
         };
         let manifest = packed(&record.manifest)?;
-        let check = checked.and_then(|it| it.begin(&result, action.space, manifest));
+        let check = checked.and_then(|results| results.begin(&result, action.space, manifest));
         if check.as_ref().is_some_and(Check::is_redundant) {
             return Ok(Finding::Complete { record, result });
         }

@@ -57,14 +57,14 @@ impl ClusterSettings {
         let (rules, mut lease) = (self.rules.rules(), self.lease());
         if names
             .iter()
-            .any(|it| rules.keep_new_with(&it.key, it.flags))
+            .any(|name| rules.keep_new_with(&name.key, name.flags))
         {
             lease.pass = self.state.borrow().retention.next_pass();
         }
         // The push must not undo the demotion of its uploads.
         if names
             .iter()
-            .all(|it| it.flags.contains(RefFlags::UNRETAINED))
+            .all(|name| name.flags.contains(RefFlags::UNRETAINED))
         {
             lease.recency = Recency::Keep;
         }
@@ -76,7 +76,7 @@ impl ClusterSettings {
     pub(crate) fn is_release(&self, names: &[PushedName]) -> bool {
         let rules = self.rules.rules();
         let mut names = names.iter();
-        names.any(|it| rules.is_release(&it.key, it.flags - RefFlags::OVER_LIMIT))
+        names.any(|name| rules.is_release(&name.key, name.flags - RefFlags::OVER_LIMIT))
     }
 
     /// Returns the keys of a push, each with the protection that the retention rules give it.
@@ -150,7 +150,10 @@ impl ClusterSettings {
     /// `true` if any upstream covers this instance.
     pub(super) fn has_upstream_for(&self, instance: &str) -> bool {
         let state = self.state.borrow();
-        state.upstreams.values().any(|it| it.covers(instance))
+        state
+            .upstreams
+            .values()
+            .any(|upstream| upstream.covers(instance))
     }
 
     /// Returns the read mode of refs (`refs.reads`).

@@ -128,8 +128,10 @@ impl TreeWalk {
                 return Ok(false);
             };
             // Two such directories do not fit into one batch.
-            let large = batch.iter().find(|it| it.size > self.page.bytes as u64);
-            let mut permit = large.map(|it| self.reserve(*it)).transpose()?;
+            let large = batch
+                .iter()
+                .find(|digest| digest.size > self.page.bytes as u64);
+            let mut permit = large.map(|digest| self.reserve(*digest)).transpose()?;
             let large = large.copied();
             let found = directories::read_batch(&*self.store, &batch).await;
             for (digest, bytes) in batch.into_iter().zip(found) {

@@ -179,7 +179,7 @@ impl Blobs {
         if self
             .chunked
             .as_ref()
-            .is_some_and(|it| it.should_chunk(digest))
+            .is_some_and(|chunked| chunked.should_chunk(digest))
         {
             digest.size
         } else {
@@ -222,7 +222,8 @@ impl Blobs {
         }
         self.resumable.forget(name);
         let chunked = self.chunked.as_ref();
-        let chunked = chunked.filter(|it| !name.is_empty() && it.records_progress(digest));
+        let chunked =
+            chunked.filter(|chunked| !name.is_empty() && chunked.records_progress(digest));
         let begun = AdmittedUpload::begin(target, self.settings.lease(), caller, &self.limits);
         let Some(mut upload) = begun.await? else {
             return Ok(None);
@@ -253,7 +254,7 @@ impl Blobs {
                 upload,
                 name,
                 0,
-                chunked.map(|it| Prefix::new(it, digest, start)),
+                chunked.map(|chunked| Prefix::new(chunked, digest, start)),
             )
         };
         if let Some(mut received) = received {
@@ -309,7 +310,8 @@ impl Blobs {
         let last = digest.size.saturating_sub(1);
         // An HTTP proxy may send the next request to any node.
         let is_reachable = !caller.connection().route.is_forwarded;
-        let here = Some(self.resumable.offset(name)).filter(|it| is_reachable && *it <= last);
+        let here =
+            Some(self.resumable.offset(name)).filter(|offset| is_reachable && *offset <= last);
         Ok(UploadStatus {
             committed_bytes: in_cluster.min(last).max(here.unwrap_or(0)),
             is_complete,

@@ -61,7 +61,7 @@ impl Withdrawals {
         let mut blobs = copy.blobs.iter();
         if finder
             .settings
-            .with_blob_purges(|purges| blobs.any(|it| purges.contains(it)))
+            .with_blob_purges(|purges| blobs.any(|blob| purges.contains(blob)))
         {
             return Ok(true);
         }

@@ -80,8 +80,10 @@ impl Readiness {
     fn why_not_filled(&self) -> Option<&'static str> {
         let view = self.view.borrow().clone();
         let (me, epochs) = (view.me(), &view.state().epochs);
-        let is_filled = epochs.first().is_some_and(|it| it.nodes.contains_key(&me))
-            || epochs.iter().any(|it| it.handed_off.contains(&me));
+        let is_filled = epochs
+            .first()
+            .is_some_and(|plan| plan.nodes.contains_key(&me))
+            || epochs.iter().any(|plan| plan.handed_off.contains(&me));
         let reason = "this node is still fetching its blobs from the others";
         self.why_no_quorum().or((!is_filled).then_some(reason))
     }

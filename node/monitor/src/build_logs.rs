@@ -39,7 +39,11 @@ pub async fn announce_starts(monitor: Weak<Monitor>, log: Arc<BuildLog>, task: T
         };
         let run = task.begin();
         let state = monitor.poller.consensus.state().borrow().clone();
-        for (&id, member) in state.members.iter().filter(|it| *it.0 != monitor.poller.me) {
+        for (&id, member) in state
+            .members
+            .iter()
+            .filter(|member| *member.0 != monitor.poller.me)
+        {
             let (monitor, address) = (Arc::clone(&monitor), member.peer_address.clone());
             let request = monitor.request_to(
                 id,

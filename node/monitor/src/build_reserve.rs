@@ -35,9 +35,9 @@ impl Monitor {
             };
         }
         let reports = self.poll_members().await;
-        let nodes = reports.responding().map(|(_, it)| Headroom {
-            free_bytes: it.volume.retainable_bytes().unwrap_or(0),
-            limit_bytes: it.volume.retained_limit_bytes.unwrap_or(0),
+        let nodes = reports.responding().map(|(_, report)| Headroom {
+            free_bytes: report.volume.retainable_bytes().unwrap_or(0),
+            limit_bytes: report.volume.retained_limit_bytes.unwrap_or(0),
         });
         nodes.min().unwrap_or_default()
     }
@@ -47,8 +47,11 @@ impl Monitor {
     pub fn is_near_retention_limit(&self) -> bool {
         let last = self.last.lock().clone();
         let mut nodes = last.iter().flat_map(|reports| reports.responding());
-        nodes.any(|(_, it)| {
-            let usage = it.volume.retained_bytes.zip(it.volume.retained_limit_bytes);
+        nodes.any(|(_, report)| {
+            let usage = report
+                .volume
+                .retained_bytes
+                .zip(report.volume.retained_limit_bytes);
             usage.is_some_and(|(bytes, limit)| bytes >= limit / 100 * NEAR_LIMIT_PERCENT)
         })
     }
@@ -75,7 +78,7 @@ impl Monitor {
             let gained = own.retained_bytes?.saturating_sub(before);
             let left = reports
                 .responding()
-                .filter_map(|(_, it)| it.volume.retainable_bytes());
+                .filter_map(|(_, report)| report.volume.retainable_bytes());
             Some(left.min()? <= gained)
         };
         own.retainable_bytes() == Some(0) || last.as_deref().and_then(others_are_full) == Some(true)
@@ -86,7 +89,7 @@ impl Monitor {
 pub(super) fn degraded(reports: &MemberReports) -> Option<Degraded> {
     let (id, report) = reports
         .responding()
-        .find(|(_, it)| it.volume.retainable_bytes() == Some(0))?;
+        .find(|(_, report)| report.volume.retainable_bytes() == Some(0))?;
     let what = format!(
         "new pins and releases are rejected, and other pushes are cached but not retained: {} retains {}, and \
          build_reserve allows {}",
@@ -100,7 +103,7 @@ pub(super) fn degraded(reports: &MemberReports) -> Option<Degraded> {
 
 /// Reports the refs that were pushed beyond the limit, and are still not retained.
 pub(super) fn waiting_refs(reports: &MemberReports) -> Option<Degraded> {
-    let Waiting { refs, releases } = Some(reports.waiting).filter(|it| it.refs > 0)?;
+    let Waiting { refs, releases } = Some(reports.waiting).filter(|waiting| waiting.refs > 0)?;
     let mut what = format!(
         "{} pushed beyond the limit of build_reserve, and can be evicted although a rule matches",
         count_phrase(refs, "ref was", "refs were")

@@ -12,10 +12,10 @@ pub fn of(reports: &MemberReports) -> DataSizes {
     let census = latest_census(reports);
     let stored = reports.sum(|report| report.bytes);
     let compression = reports.sum(Report::compression_saved_bytes);
-    let deduplication = all_copies(reports, census.map_or(0, |it| it.saved_bytes()));
+    let deduplication = all_copies(reports, census.map_or(0, |census| census.saved_bytes()));
     let retained = census.map_or_else(
         || retained_by_rules(reports),
-        |it| it.kept_deduplicated_bytes,
+        |census| census.kept_deduplicated_bytes,
     );
     DataSizes {
         logical_bytes: stored
@@ -25,7 +25,7 @@ pub fn of(reports: &MemberReports) -> DataSizes {
         compression_saved_bytes: compression,
         compression_backlog_bytes: reports.sum(|report| report.uncompressed_backlog_bytes),
         deduplication_saved_bytes: deduplication,
-        deduplication_counted_at: census.map(|it| it.at),
+        deduplication_counted_at: census.map(|census| census.at),
         retained_stored_bytes: reports.compression().shrink(all_copies(reports, retained)),
         chunked_upload_bytes: reports.sum(|report| report.chunked_upload_bytes),
         chunked_upload_new_bytes: reports.sum(|report| report.chunked_upload_new_bytes),

@@ -74,7 +74,7 @@ impl Monitor {
 }
 
 fn knows_of_chunks(report: &Report) -> bool {
-    report.chunked_upload_bytes > 0 || report.census.is_some_and(|it| it.saved_bytes() > 0)
+    report.chunked_upload_bytes > 0 || report.census.is_some_and(|census| census.saved_bytes() > 0)
 }
 
 /// Returns the pause after a census that took this long.

@@ -217,10 +217,10 @@ fn certificate_expired(reports: &MemberReports, id: NodeId) -> Option<Degraded> 
 fn untrusted_nodes(reports: &MemberReports) -> Option<Degraded> {
     let domain = reports
         .responding()
-        .find_map(|(_, it)| it.untrusted_domains.first())?;
+        .find_map(|(_, report)| report.untrusted_domains.first())?;
     let nodes = reports
         .responding()
-        .filter(|(_, it)| it.untrusted_domains.contains(domain));
+        .filter(|(_, report)| report.untrusted_domains.contains(domain));
     let nodes = names_text(nodes.map(|(id, _)| reports.name(id)).collect());
     let what = format!("clients of {domain} cannot verify {nodes}");
     Some(Degraded::new(
@@ -236,7 +236,7 @@ fn untrusted_nodes(reports: &MemberReports) -> Option<Degraded> {
 fn acme_trouble(reports: &MemberReports) -> Option<Degraded> {
     let reports = reports.by_node.values().flatten();
     let mut troubles = reports.filter_map(|report| report.acme_trouble.as_ref());
-    let what = troubles.find(|it| !it.is_empty())?;
+    let what = troubles.find(|trouble| !trouble.is_empty())?;
     Some(Degraded::new(
         "acme",
         "P13",

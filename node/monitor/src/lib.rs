@@ -208,7 +208,7 @@ impl Monitor {
         let reports = self.last.lock().clone()?;
         let current = reports.view.current()?;
         let owners = current.nodes().filter_map(|id| reports.report(id));
-        let volumes = Vec::from_iter(owners.map(|it| it.volume.state()));
+        let volumes = Vec::from_iter(owners.map(|report| report.volume.state()));
         let leader = self.poller.consensus.roles().leader;
         let has_leader = leader.is_some_and(|id| reports.is_up(id));
         let quorum = reports.view.write_quorum().min(current.width());

@@ -20,11 +20,11 @@ const MAX_LACKING_BYTES: u64 = 24 << 20;
 pub(crate) fn limit_bytes(reports: &MemberReports) -> u64 {
     let voters = &reports.roles.voters;
     let of_voters = voters.iter().filter_map(|id| reports.report(*id));
-    let full = of_voters.filter(|it| it.volume.raft_lacking_bytes >= MAX_LACKING_BYTES);
+    let full = of_voters.filter(|report| report.volume.raft_lacking_bytes >= MAX_LACKING_BYTES);
     if 2 * full.count() > voters.len() {
         return 0;
     }
-    let volumes = reports.responding().map(|(_, it)| it.volume_bytes);
+    let volumes = reports.responding().map(|(_, report)| report.volume_bytes);
     let smallest = volumes.filter(|bytes| *bytes > 0).min();
     smallest.map_or(u64::MAX, |bytes| bytes / 100 * PERCENT)
 }
@@ -32,7 +32,7 @@ pub(crate) fn limit_bytes(reports: &MemberReports) -> u64 {
 pub(crate) fn used_bytes(reports: &MemberReports) -> u64 {
     reports
         .report(reports.view.me())
-        .map_or(0, |it| it.ref_bytes)
+        .map_or(0, |report| report.ref_bytes)
 }
 
 pub(super) fn degraded(reports: &MemberReports) -> Option<Degraded> {

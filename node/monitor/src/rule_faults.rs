@@ -28,8 +28,8 @@ impl RuleFaults {
         if searched.each_ref() != documents {
             let mut faults = Access::of_state(state).unwrap_or_default().faults();
             let retention = Rules::parse(&state.retention.rules.text).unwrap_or_default();
-            faults.extend(retention.faults().iter().map(|it| Fault {
-                problem: format!("retention {it}"),
+            faults.extend(retention.faults().iter().map(|fault| Fault {
+                problem: format!("retention {fault}"),
                 fix: "correct that name in the retention rules".into(),
             }));
             (*searched, *text) = (documents.map(Document::clone), Fault::describe(&faults));

@@ -35,7 +35,8 @@ impl SafeToStop {
         let capacities = OwnerCapacities::of(reports);
         for id in not_needed_for_trust(reports) {
             let (remaining, name) = (Remaining::without(reports, id), reports.name(id));
-            let is_needed = |it: &NodeLoss| it.node == name && it.loss.slots_without_updates > 0;
+            let is_needed =
+                |loss: &NodeLoss| loss.node == name && loss.loss.slots_without_updates > 0;
             if !remaining.serve_blobs_and_refs(&capacities) {
                 continue;
             }
@@ -58,9 +59,11 @@ fn not_needed_for_trust(reports: &MemberReports) -> impl Iterator<Item = NodeId>
     let now = clocks::median_reported_time(reports);
     let has_untrusted = reports
         .responding()
-        .any(|(_, it)| is_trusted(it, now) == Some(false));
+        .any(|(_, report)| is_trusted(report, now) == Some(false));
     let is_needed = move |report: &Report| has_untrusted && is_trusted(report, now) == Some(true);
-    let spare = reports.responding().filter(move |(_, it)| !is_needed(it));
+    let spare = reports
+        .responding()
+        .filter(move |(_, report)| !is_needed(report));
     spare.map(|(id, _)| id)
 }
 

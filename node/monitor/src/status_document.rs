@@ -72,7 +72,11 @@ pub fn document(
         uri: key.uri.clone(),
         blob: damage.blob.to_string(),
     });
-    let hidden = reports.hidden_pins.named.iter().map(|(it, _)| it.clone());
+    let hidden = reports
+        .hidden_pins
+        .named
+        .iter()
+        .map(|(damaged, _)| damaged.clone());
     let holders = reports
         .responding()
         .filter(|(_, report)| report.holds_upgrade);
@@ -107,7 +111,9 @@ pub fn document(
         copies,
         safe_to_stop: safe.entirely,
         safe_except_results: safe.except_results,
-        ca_rotation: authority.rotation.map(|it| it.phase.name().to_owned()),
+        ca_rotation: authority
+            .rotation
+            .map(|rotation| rotation.phase.name().to_owned()),
         former_client_ca: authority.has_former_client_ca,
         archive: ArchiveStatus::of(view.state(), now),
         upstreams: upstreams.collect(),
@@ -140,7 +146,7 @@ fn purge_pending_on(state: &ClusterState) -> Vec<String> {
         .list()
         .into_keys()
         .next_back()
-        .map_or(0, |it| it.number);
+        .map_or(0, |purge| purge.number);
     let pending = state
         .members
         .iter()

@@ -57,7 +57,7 @@ fn names_loopback(request: &Parts) -> bool {
     let parse = |host: &HeaderValue| Authority::try_from(host.as_bytes()).ok();
     let in_header = || request.headers.get(header::HOST).and_then(parse);
     let authority = request.uri.authority().cloned().or_else(in_header);
-    authority.is_some_and(|it| is_loopback(it.host().trim_matches(['[', ']'])))
+    authority.is_some_and(|authority| is_loopback(authority.host().trim_matches(['[', ']'])))
 }
 
 fn is_build_method(path: &str) -> bool {

@@ -58,7 +58,9 @@ impl Disk {
             let read = blobs.iter().zip(store.get_batch(blobs).await);
             let read = Vec::from_iter(read.map(|(blob, bytes)| Ok((*blob, bytes?))));
             let checked = blocking::compute(|| Verified::check_all(read)).await.ok()?;
-            let intact = checked.into_iter().map(|it| Some(it.ok()?.into_bytes()));
+            let intact = checked
+                .into_iter()
+                .map(|result| Some(result.ok()?.into_bytes()));
             Some(intact.collect())
         };
         (in_time(read).await).unwrap_or_else(|| vec![None; blobs.len()])

@@ -79,8 +79,9 @@ impl Instances {
         let mut known = self.known.lock();
         let is_current = |slot: &Slot| {
             let instance = slot.get();
-            instance
-                .is_none_or(|it| !it.is_outdated.load(Relaxed) && it.queried_at.elapsed() < MAX_AGE)
+            instance.is_none_or(|instance| {
+                !instance.is_outdated.load(Relaxed) && instance.queried_at.elapsed() < MAX_AGE
+            })
         };
         known
             .get(&key)

@@ -145,9 +145,10 @@ impl Proxy {
             .capabilities()
             .await
             .ok()
-            .and_then(|it| it.into_inner().cache_capabilities);
-        let updates = announced.and_then(|it| it.action_cache_update_capabilities);
-        updates.is_some_and(|it| it.update_enabled)
+            .and_then(|response| response.into_inner().cache_capabilities);
+        let updates =
+            announced.and_then(|capabilities| capabilities.action_cache_update_capabilities);
+        updates.is_some_and(|capabilities| capabilities.update_enabled)
     }
 
     /// Waits for the memory that the transfer of this many bytes takes.

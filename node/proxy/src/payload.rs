@@ -56,7 +56,7 @@ impl Payload {
         } else {
             self.rest
                 .as_ref()
-                .map_or(Some(0), |it| it.size_hint().upper())
+                .map_or(Some(0), |body| body.size_hint().upper())
         };
         let limit = MAX_BUFFERED_BYTES as u64;
         let bytes = declared.unwrap_or(limit).min(limit);
@@ -69,7 +69,7 @@ impl Payload {
             return Ok(None);
         };
         let message = self.beginning(PREFIX_BYTES + length).await?;
-        Ok(message.map(|it| it.slice(PREFIX_BYTES..)))
+        Ok(message.map(|message| message.slice(PREFIX_BYTES..)))
     }
 
     /// Buffers as much as the limit allows. Returns `true` if that is the whole body.
@@ -80,7 +80,8 @@ impl Payload {
 
     /// Returns the body from its beginning. Only a completely buffered one can be taken again.
     pub(crate) fn take_body(&mut self) -> Body {
-        let frames = |buffers: Vec<Bytes>| stream::iter(buffers).map(|it| Ok(Frame::data(it)));
+        let frames =
+            |buffers: Vec<Bytes>| stream::iter(buffers).map(|bytes| Ok(Frame::data(bytes)));
         match self.rest.take() {
             None if self.buffered_bytes == 0 => Body::empty(),
             None => Body::new(StreamBody::new(frames(self.buffers.clone()))),
@@ -93,7 +94,7 @@ impl Payload {
 
     async fn prefix(&mut self) -> Result<Option<(u8, usize)>, Status> {
         let prefix = self.beginning(PREFIX_BYTES).await?;
-        Ok(prefix.map(|mut it| (it.get_u8(), it.get_u32() as usize)))
+        Ok(prefix.map(|mut prefix| (prefix.get_u8(), prefix.get_u32() as usize)))
     }
 
     /// Returns the first `length` bytes, or `None` if the body is shorter.
@@ -131,7 +132,7 @@ mod tests {
 
     fn payload(bytes: &[u8], piece_bytes: usize) -> Payload {
         let pieces = Vec::from_iter(bytes.chunks(piece_bytes).map(Bytes::copy_from_slice));
-        let frames = stream::iter(pieces).map(|it| Ok::<_, Status>(Frame::data(it)));
+        let frames = stream::iter(pieces).map(|bytes| Ok::<_, Status>(Frame::data(bytes)));
         Body::new(StreamBody::new(frames)).into()
     }
 

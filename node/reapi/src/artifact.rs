@@ -61,7 +61,7 @@ impl Format {
     pub fn references(self, bytes: &[u8], space: Keyspace) -> References {
         let mut references = References::default();
         let add = |list: &mut Vec<_>, part, field: Option<&reapi::Digest>| {
-            let named = digest::within(field, space).filter(|it| !it.is_empty_blob());
+            let named = digest::within(field, space).filter(|digest| !digest.is_empty_blob());
             list.extend(named.map(|digest| (digest, part)));
         };
         let References { blobs, trees } = &mut references;

@@ -58,7 +58,10 @@ pub fn batch_cost(blob: &Digest) -> u64 {
 pub fn batches(blobs: &[Digest], limit: u64) -> Vec<Vec<Digest>> {
     let (mut parts, mut seen) = (Vec::<Vec<Digest>>::new(), HashSet::new());
     let mut bytes = 0_u64;
-    for blob in blobs.iter().filter(|it| it.size > 0 && seen.insert(**it)) {
+    for blob in blobs
+        .iter()
+        .filter(|digest| digest.size > 0 && seen.insert(**digest))
+    {
         bytes = bytes.saturating_add(batch_cost(blob));
         let fits = |part: &[Digest]| {
             bytes <= limit && part.len() < MAX_CALL_DIGESTS && part[0].space == blob.space
@@ -136,7 +139,7 @@ mod tests {
             let (data, compressor) = (data.into(), Compressor::Zstd.into());
             ReadBlob { data, compressor }.into_frames(blob)
         };
-        let encoded = Vec::from_iter(own.iter().flat_map(|it| it.encoded().to_vec()));
+        let encoded = Vec::from_iter(own.iter().flat_map(|frame| frame.encoded().to_vec()));
         assert_eq!(read(encoded.clone()), Some(own));
         assert_eq!(read(encoded[..encoded.len() - 1].to_vec()), None);
         let foreign = zstd::encode_all(&plain[..], 1).unwrap();

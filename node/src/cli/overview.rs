@@ -118,11 +118,11 @@ mod tests {
             let help = command.render_help().to_string();
             if command
                 .get_arguments()
-                .any(|it| it.get_id() == "ca" && it.is_global_set())
+                .any(|arg| arg.get_id() == "ca" && arg.is_global_set())
             {
-                let mut headings = help.lines().filter(|it| !it.starts_with(' '));
+                let mut headings = help.lines().filter(|line| !line.starts_with(' '));
                 assert_eq!(
-                    headings.rfind(|it| it.ends_with(':')),
+                    headings.rfind(|heading| heading.ends_with(':')),
                     Some("Connection:"),
                     "{help}"
                 );

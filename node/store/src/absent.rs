@@ -24,7 +24,7 @@ impl Absent {
             *blobs = base
                 .segments
                 .get(number)
-                .map_or(*blobs, |it| *it.max(blobs));
+                .map_or(*blobs, |number| *number.max(blobs));
         }
         self
     }

@@ -112,7 +112,12 @@ impl Checkpointer {
         self.replace(PATH, |file| {
             let head = self.head(leases.number, position);
             let may_continue = || self.volume.check_writable();
-            self.write_sections(file, &head, &mut |it| it < position, &may_continue)?;
+            self.write_sections(
+                file,
+                &head,
+                &mut |written| written < position,
+                &may_continue,
+            )?;
             // The checkpoint omits blobs that have moved meanwhile. This call syncs their new
             // records, which a store with `os` durability has not done yet.
             queue.durable_position().map(drop)
@@ -161,7 +166,7 @@ impl Checkpointer {
         self.leases.write_queued();
         let head = self.head(base.number.wrapping_add(1), end);
         let segments = self.index.counts().segments();
-        let mut unlisted: HashSet<u32> = segments.iter().map(|it| it.number).collect();
+        let mut unlisted: HashSet<u32> = segments.iter().map(|usage| usage.number).collect();
         let mut is_listed = |location: Location| {
             let is_first = !unlisted.is_empty() && unlisted.remove(&location.segment);
             is_first || location >= base.position

@@ -155,7 +155,7 @@ impl CompressorControl {
     /// Sleeps for `time` between two rounds, or until a write needs space. Returns `false` if the
     /// compressor was stopped.
     pub(crate) fn idle(&self, time: Duration) -> bool {
-        let is_idle = |it: &mut Requests| !it.stopped && it.waiting.is_empty();
+        let is_idle = |requests: &mut Requests| !requests.stopped && requests.waiting.is_empty();
         let mut requests = self.requests.lock();
         self.changed.wait_while_for(&mut requests, is_idle, time);
         !requests.stopped
@@ -164,8 +164,8 @@ impl CompressorControl {
     /// Sleeps for `time` between two slices of work, unless a write needs space. Returns `false` if
     /// the work must be abandoned.
     pub(crate) fn sleep(&self, time: Duration) -> bool {
-        let may_work = |it: &Requests| !it.stopped && it.pauses == 0;
-        let may_sleep = |it: &mut Requests| may_work(it) && it.waiting.is_empty();
+        let may_work = |requests: &Requests| !requests.stopped && requests.pauses == 0;
+        let may_sleep = |requests: &mut Requests| may_work(requests) && requests.waiting.is_empty();
         let mut requests = self.requests.lock();
         self.changed.wait_while_for(&mut requests, may_sleep, time);
         may_work(&requests)

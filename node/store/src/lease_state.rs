@@ -159,7 +159,7 @@ impl LeaseState {
     pub(crate) fn real_idle_seconds(self, now: u32) -> Option<u32> {
         let seconds = now.saturating_sub(self.last_use());
         let lease = self.lease_end.checked_sub(self.last_use());
-        let is_ordinary = lease.is_some_and(|it| it < DEMOTION_SECONDS - DAY_SECONDS);
+        let is_ordinary = lease.is_some_and(|lease| lease < DEMOTION_SECONDS - DAY_SECONDS);
         (seconds < DEMOTION_SECONDS || is_ordinary).then_some(seconds)
     }
 
@@ -503,7 +503,9 @@ mod tests {
 
     #[test]
     fn the_idle_time_of_a_demoted_blob_is_unknown() {
-        let (used, lease, days) = (400 * DAY_SECONDS, 3 * 3_600, |it: u32| it * DAY_SECONDS);
+        let (used, lease, days) = (400 * DAY_SECONDS, 3 * 3_600, |number: u32| {
+            number * DAY_SECONDS
+        });
         let ordinary = LeaseState::used(used, used + lease);
         assert_eq!(
             ordinary.real_idle_seconds(used + days(200)),

@@ -130,7 +130,7 @@ impl Quarantine {
 
     /// Returns the number of the latest possible loss, unless it has been checked.
     pub(crate) fn unchecked_loss(&self) -> Option<u64> {
-        Some(self.losses.load(SeqCst)).filter(|it| *it > self.checked_losses.load(SeqCst))
+        Some(self.losses.load(SeqCst)).filter(|losses| *losses > self.checked_losses.load(SeqCst))
     }
 
     /// Records that the losses up to this number have been checked.

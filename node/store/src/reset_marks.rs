@@ -33,7 +33,7 @@ pub fn reset_retention_marks(config: &StoreConfig, directory: &Path) -> Result<(
         ..
     } = recover(config, &volume, OpenFiles::of_process().segments)?;
     let mut newest: u32 = 0;
-    index.each_lease_state(|it| newest = newest.max(it.load().pass));
+    index.each_lease_state(|state| newest = newest.max(state.load().pass));
     if newest == 0 {
         return Ok(());
     }

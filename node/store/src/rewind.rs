@@ -35,7 +35,7 @@ pub(crate) fn rewind(volume: Arc<Volume>, recovered: Recovered) -> Result<(), Er
         removed.map_err(|error| Error::io("cannot remove a file", error))?;
     }
     clock.rewind(SECONDS);
-    index.each_lease_state(|it| it.rewind(SECONDS));
+    index.each_lease_state(|state| state.rewind(SECONDS));
     index.restore_lease_floor(0, 0);
     let checkpointer = Checkpointer::new(volume, clock, index, leases);
     checkpointer.write_without_journal(Location::at(segments.next(), 0))

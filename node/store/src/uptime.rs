@@ -77,15 +77,17 @@ impl Uptime {
     pub(crate) fn begin(&self, cluster: ClusterId) {
         let (now, cluster) = (self.clock.now(), cluster.0 as u64 & CLUSTER_MASK);
         let saved = marker::read_at(&*self.volume.disk, PATH).ok().flatten();
-        let saved = saved.map(|it| Offset {
-            cluster: it & CLUSTER_MASK,
-            seconds: it as i64 >> CLUSTER_BITS,
+        let saved = saved.map(|saved| Offset {
+            cluster: saved & CLUSTER_MASK,
+            seconds: saved as i64 >> CLUSTER_BITS,
         });
         let first = Offset {
             cluster,
             seconds: -i64::from(now),
         };
-        let offset = saved.filter(|it| it.cluster == cluster).unwrap_or(first);
+        let offset = saved
+            .filter(|offset| offset.cluster == cluster)
+            .unwrap_or(first);
         *self.state.lock() = UptimeState {
             offset: Some(offset),
             saved,
@@ -103,7 +105,7 @@ impl Uptime {
     /// Returns the cluster uptime in seconds, or 0 if the store does not count it.
     pub(crate) fn seconds(&self) -> u32 {
         let offset = self.state.lock().offset;
-        let seconds = offset.map_or(0, |it| i64::from(self.clock.now()) + it.seconds);
+        let seconds = offset.map_or(0, |offset| i64::from(self.clock.now()) + offset.seconds);
         seconds.clamp(0, u32::MAX.into()) as u32
     }
 
@@ -135,7 +137,7 @@ impl Uptime {
             seconds = missed,
             "the cluster ran without this node; its blobs count as that much older"
         );
-        self.index.each_lease_state(|it| it.age(left, missed));
+        self.index.each_lease_state(|state| state.age(left, missed));
         self.index.counts().age(left, missed);
         self.candidates.rank_all();
         state.absence = (
@@ -153,12 +155,13 @@ impl Uptime {
         let (missed, last_end) = self.state.lock().absence;
         // Until lost marks are restored, the reported leases stand in for them.
         if now < last_end && !self.index.has_lost_marks() {
-            let has_ended =
-                |it: &&mut Held| it.idle_seconds >= missed && it.lease_seconds <= last_end - now;
+            let has_ended = |held: &&mut Held| {
+                held.idle_seconds >= missed && held.lease_seconds <= last_end - now
+            };
             blobs
                 .iter_mut()
                 .filter(has_ended)
-                .for_each(|it| it.lease_seconds = 0);
+                .for_each(|held| held.lease_seconds = 0);
         }
     }
 

@@ -57,7 +57,7 @@ pub(super) async fn open(
     let mut started = Call::start(&remote, blob, 0, memory.is_some()).await;
     if started
         .as_ref()
-        .is_err_and(|it| matches!(it.kind, Kind::Unsupported | Kind::Invalid))
+        .is_err_and(|error| matches!(error.kind, Kind::Unsupported | Kind::Invalid))
         && memory.take().is_some()
     {
         remote.forget_features();

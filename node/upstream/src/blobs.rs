@@ -77,7 +77,10 @@ impl BlobSource for RemoteInstance {
             client.top_of_tree(root).await
         });
         let directories = tree.await.unwrap_or_default();
-        let bytes = directories.iter().map(|it| it.len() as u64).sum();
+        let bytes = directories
+            .iter()
+            .map(|directory| directory.len() as u64)
+            .sum();
         counts.blob_requests.inc();
         counts.bytes.inc_by(bytes);
         self.admit(bytes).await;
@@ -185,10 +188,10 @@ impl RemoteInstance {
             let part = self.read_part(part, features).await;
             if part
                 .values()
-                .all(|it| matches!(it, Err(SourceError::Failed(_))))
+                .all(|result| matches!(result, Err(SourceError::Failed(_))))
             {
                 // The size was not the cause.
-                failure = part.values().find_map(|it| it.clone().err());
+                failure = part.values().find_map(|result| result.clone().err());
             }
             read.extend(part);
         }
@@ -232,8 +235,8 @@ impl RemoteInstance {
         });
         let entries = entries.await.inspect_err(|_| client.rate.refund(size))?;
         let received = entries.values().flatten();
-        let bytes = received.clone().map(|it| it.data.len() as u64).sum();
-        let is_compressed = { received }.any(|it| it.compressor != 0);
+        let bytes = received.clone().map(|blob| blob.data.len() as u64).sum();
+        let is_compressed = { received }.any(|blob| blob.compressor != 0);
         client.counts.bytes.inc_by(bytes);
         client.rate.refund(size.saturating_sub(bytes));
         let this = self.clone();

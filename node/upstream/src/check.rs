@@ -90,24 +90,28 @@ pub async fn check(
         probe(storage, read),
     );
     let others = other_results.iter().chain([&other_assets]);
-    let mut kinds: Vec<_> = others.map(|it| Some(it.failure.as_ref()?.kind)).collect();
+    let mut kinds: Vec<_> = others
+        .map(|found| Some(found.failure.as_ref()?.kind))
+        .collect();
     kinds.retain(|kind| *kind != Some(Kind::Unsupported));
     let rejects_unknown_instances = !kinds.is_empty()
         && kinds
             .iter()
             .all(|kind| *kind == Some(Kind::UnknownInstance));
     let at_index = [&assets, &results[0]];
-    let is_usable = at_index.iter().any(|it| it.failure.is_none());
-    let is_fatal = |it: &&Found| {
-        let failure = it.failure.as_ref();
-        let is_absent = |it: &Failure| it.is_miss() || it.kind == Kind::Invalid;
-        failure.is_some_and(|it| it.is_no_response() || !(is_usable || is_absent(it)))
+    let is_usable = at_index.iter().any(|found| found.failure.is_none());
+    let is_fatal = |found: &&Found| {
+        let failure = found.failure.as_ref();
+        let is_absent = |failure: &Failure| failure.is_miss() || failure.kind == Kind::Invalid;
+        failure
+            .is_some_and(|failure| failure.is_no_response() || !(is_usable || is_absent(failure)))
     };
     let fatal = at_index.into_iter().find(is_fatal).unwrap_or(&blobs);
     if let Some(failure) = &fatal.failure {
         return Err(failed(remote, &fatal.url, failure));
     }
-    let has_lookups = assets.failure.is_none() || results.iter().any(|it| it.failure.is_none());
+    let has_lookups =
+        assets.failure.is_none() || results.iter().any(|found| found.failure.is_none());
     if !has_lookups {
         return Err(CheckError::Failed {
             url: assets.url,
@@ -169,7 +173,7 @@ fn failed(remote: &RemoteInstance, url: &str, failure: &Failure) -> CheckError {
         ),
         _ if ["UnknownIssuer", "CaUsedAsEndEntity"]
             .iter()
-            .any(|it| failure.cause.contains(it)) =>
+            .any(|text| failure.cause.contains(text)) =>
         {
             " (name its CA, or its self-signed certificate, with --upstream-ca)".into()
         }
@@ -193,9 +197,9 @@ impl fmt::Display for Services {
             ("blobs", std::slice::from_ref(&self.blobs)),
         ];
         let lines = services.map(|(service, servers)| {
-            let found = servers.iter().filter(|it| it.failure.is_none());
-            let found: Vec<_> = found.map(|it| &*it.url).collect();
-            let mut failures = servers.iter().filter_map(|it| it.failure.as_ref());
+            let found = servers.iter().filter(|found| found.failure.is_none());
+            let found: Vec<_> = found.map(|found| &*found.url).collect();
+            let mut failures = servers.iter().filter_map(|found| found.failure.as_ref());
             match failures.find(|failure| !failure.is_miss()) {
                 _ if !found.is_empty() => format!("  {service}: {}", found.join(", ")),
                 Some(failure) => format!("  {service}: not usable ({failure})"),

@@ -67,8 +67,8 @@ impl Credentials {
     /// Removes the token from an upstream's error message, which may quote it.
     pub(super) fn redact(&self, message: &str) -> String {
         let secrets = self.token.iter().flat_map(|token| &token.secrets);
-        secrets.fold(message.into(), |text: String, it| {
-            text.replace(it, "[token]")
+        secrets.fold(message.into(), |text: String, value| {
+            text.replace(value, "[token]")
         })
     }
 
@@ -118,7 +118,7 @@ fn parse_token(text: &str) -> anyhow::Result<Token> {
     };
     let is_reserved = RESERVED_HEADERS
         .iter()
-        .any(|it| name.as_str().starts_with(it));
+        .any(|header| name.as_str().starts_with(header));
     ensure!(
         !is_reserved && name != "te",
         "this header cannot carry a token"
@@ -137,7 +137,10 @@ fn parse_token(text: &str) -> anyhow::Result<Token> {
     };
     let mut value = HeaderValue::from_str(value.trim()).ok().context(EXPECTED)?;
     value.set_sensitive(true);
-    let secrets = secrets.into_iter().filter(|it| !it.is_empty()).collect();
+    let secrets = secrets
+        .into_iter()
+        .filter(|secret| !secret.is_empty())
+        .collect();
     Ok(Token {
         name,
         value,

@@ -28,7 +28,7 @@ pub(super) struct Announced {
 impl RemoteInstance {
     pub(super) async fn features(&self) -> Result<Features, Failure> {
         let known = *self.client.features.lock();
-        if let Some(known) = known.filter(|it| it.queried_at.elapsed() < MAX_AGE) {
+        if let Some(known) = known.filter(|announced| announced.queried_at.elapsed() < MAX_AGE) {
             return Ok(known.features);
         }
         let announced = self.use_storage(|| async {
@@ -40,9 +40,9 @@ impl RemoteInstance {
         let response = announced.await?;
         let cluster = response
             .as_ref()
-            .and_then(|it| it.metadata().get(CLUSTER_KEY));
+            .and_then(|response| response.metadata().get(CLUSTER_KEY));
         let cluster = cluster.and_then(|id| id.to_str().ok()?.parse().ok());
-        let announced = response.and_then(|it| it.into_inner().cache_capabilities);
+        let announced = response.and_then(|response| response.into_inner().cache_capabilities);
         let features = Features::of(&announced.unwrap_or_default());
         *self.client.features.lock() = Some(Announced {
             features,

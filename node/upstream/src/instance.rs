@@ -40,7 +40,7 @@ impl RemoteInstance {
         let instance = remote_name(&client.config, local);
         let default = client.config.upstream_instance.clone().unwrap_or_default();
         Self {
-            default_instance: Some(default).filter(|it| *it != instance),
+            default_instance: Some(default).filter(|name| *name != instance),
             instance,
             client,
             space,

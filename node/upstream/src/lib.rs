@@ -86,7 +86,10 @@ impl Upstreams for UpstreamClients {
         clients.retain(|client| {
             // Skip an upstream that the request came through. It would miss again, and the
             // transfers of the two clusters would block each other.
-            let cluster = client.features.lock().and_then(|it| it.cluster);
+            let cluster = client
+                .features
+                .lock()
+                .and_then(|announced| announced.cluster);
             let is_on_route = cluster.is_some_and(|cluster| caller.via().contains(cluster));
             let is_shared = caller.shares_upstreams(&client.config.instance);
             client.config.covers(caller.instance()) && is_shared && !is_on_route

@@ -273,7 +273,7 @@ impl Link {
     }
 
     fn set_credential_fault(&self, failure: Option<&Failure>) {
-        let cause = failure.map(|it| it.cause.clone());
+        let cause = failure.map(|failure| failure.cause.clone());
         let previous = std::mem::replace(&mut *self.credential_fault.lock(), cause);
         if let (None, Some(Failure { cause, .. })) = (previous, failure) {
             let (upstream, url) = (&self.upstream, &self.url);
@@ -357,7 +357,7 @@ impl Link {
 /// Probes a server until it responds, or its upstream is removed or changed.
 async fn probe_while_open(link: Weak<Link>, first_pause: Duration) {
     tokio::time::sleep(first_pause).await;
-    while let Some(link) = link.upgrade().filter(|it| it.rejection().is_some()) {
+    while let Some(link) = link.upgrade().filter(|link| link.rejection().is_some()) {
         link.probe().await;
         if link.rejection().is_none() {
             return;

@@ -241,7 +241,10 @@ impl RemoteInstance {
             }
         }
         // bazel-remote returns no URI if it finds the blob by its checksum, which all URIs share.
-        let has_checksum = request.qualifiers.iter().any(|it| it.name == CHECKSUM);
+        let has_checksum = request
+            .qualifiers
+            .iter()
+            .any(|qualifier| qualifier.name == CHECKSUM);
         let index = if fetched.uri.is_empty() && (has_checksum || request.uris.len() == 1) {
             Some(0)
         } else {

@@ -40,7 +40,7 @@ impl RemoteInstance {
             // Another server does not implement the call, and one that is down has no news.
             if let Ok(response) = self.check_copy(&CheckCopyRequest::default()).await {
                 let quiet = response.quiet_ms.map(Duration::from_millis);
-                last.quiet = quiet.map(|it| (it, Instant::now()));
+                last.quiet = quiet.map(|duration| (duration, Instant::now()));
             }
             last.queried_at = Some(Instant::now());
         }
@@ -59,7 +59,7 @@ impl RemoteInstance {
             r#ref: of_ref,
             action: copy
                 .action
-                .map(|it| it.hash.to_vec().into())
+                .map(|hash| hash.hash.to_vec().into())
                 .unwrap_or_default(),
             ..CheckCopyRequest::default()
         };

@@ -83,7 +83,9 @@ fn versions() -> Result<Versions> {
         let version = Version(fields.map(|(k, v)| (k.into(), v.into())).collect());
         let (name, number) = (version.field("Package"), version.field("Version"));
         let known = versions.entry(name.to_owned()).or_default();
-        let is_older = known.last().map(|it| it.field("Version") != number);
+        let is_older = known
+            .last()
+            .map(|version| version.field("Version") != number);
         if is_older.unwrap_or(chosen[name] == number) {
             known.push(version);
         }
@@ -97,13 +99,16 @@ fn graph(versions: &Versions) -> Vec<(&str, Vec<String>)> {
     let mut providers = BTreeMap::new();
     for (name, versions) in versions {
         let provided = names(versions[0].field("Provides"), ',');
-        providers.extend(provided.map(|it| (it, &**name)));
+        providers.extend(provided.map(|provided| (provided, &**name)));
     }
     providers.extend(versions.keys().map(|name| (&**name, &**name)));
     let dependencies_of = |name: &str| {
-        let relations = ["Pre-Depends", "Depends"].map(|it| versions[name][0].field(it));
-        let choices = relations.into_iter().flat_map(|it| it.split(','));
-        let chosen = choices.filter_map(|it| names(it, '|').find_map(|it| providers.get(it)));
+        let relations = ["Pre-Depends", "Depends"].map(|text| versions[name][0].field(text));
+        let choices = relations
+            .into_iter()
+            .flat_map(|relation| relation.split(','));
+        let chosen =
+            choices.filter_map(|choice| names(choice, '|').find_map(|name| providers.get(name)));
         BTreeSet::from_iter(chosen.copied())
     };
     let (mut graph, mut entered, mut finished) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
@@ -115,11 +120,16 @@ fn graph(versions: &Versions) -> Vec<(&str, Vec<String>)> {
         if is_entered {
             let dependencies = dependencies_of(name);
             let earlier = dependencies.intersection(&finished);
-            graph.push((name, earlier.map(|it| (*it).to_owned()).collect()));
+            graph.push((name, earlier.map(|earlier| (*earlier).to_owned()).collect()));
             finished.insert(name);
         } else if entered.insert(name) {
             stack.push((name, true));
-            stack.extend(dependencies_of(name).iter().rev().map(|it| (*it, false)));
+            stack.extend(
+                dependencies_of(name)
+                    .iter()
+                    .rev()
+                    .map(|text| (*text, false)),
+            );
         }
     }
     graph
@@ -136,8 +146,9 @@ fn fetch(versions: &[&Version], dir: &Path) -> Result<()> {
     fs::create_dir_all(dir)?;
     let absent = versions
         .iter()
-        .filter(|it| !dir.join(it.archive()).exists());
-    let absent = absent.map(|it| format!("{}={}", it.field("Package"), it.field("Version")));
+        .filter(|version| !dir.join(version.archive()).exists());
+    let absent =
+        absent.map(|version| format!("{}={}", version.field("Package"), version.field("Version")));
     let absent = BTreeSet::from_iter(absent);
     if absent.is_empty() {
         return Ok(());
@@ -152,7 +163,7 @@ fn fetch(versions: &[&Version], dir: &Path) -> Result<()> {
     for entry in Vec::from_iter(fs::read_dir(scratch.path())?) {
         let package = entry?.file_name().to_string_lossy().into_owned();
         let members = output(in_scratch("ar").args(["t", &package]))?;
-        let files = members.lines().find(|it| it.starts_with("data.tar"));
+        let files = members.lines().find(|line| line.starts_with("data.tar"));
         let files = files.with_context(|| format!("{package} has no files"))?;
         output(in_scratch("ar").args(["x", &package, files]))?;
         // apt names a download PACKAGE_VERSION_ARCHITECTURE.deb.

@@ -67,7 +67,7 @@ pub(super) fn measure(bench: &Bench<'_>, deployments: &[Deployment]) -> Result<C
             }
             _ => deployment.start(bench),
         };
-        let Some(mut server) = started.and_then(|it| bench.report(&step, it)) else {
+        let Some(mut server) = started.and_then(|result| bench.report(&step, result)) else {
             continue;
         };
         let mut record = |row: &str, measured: Measured| {
@@ -76,7 +76,8 @@ pub(super) fn measure(bench: &Bench<'_>, deployments: &[Deployment]) -> Result<C
         };
         let proxy = (deployment == Deployment::Proxy).then_some(bench.weir.program);
         let run = workload.run_phases(&mut server, proxy, &mut record);
-        if bench.report(&step, run.map_err(|it| server.explain(it))) == Some(()) && proxy.is_none()
+        if bench.report(&step, run.map_err(|error| server.explain(error))) == Some(())
+            && proxy.is_none()
         {
             workload.run_commands(&server, &step, &mut record);
         }

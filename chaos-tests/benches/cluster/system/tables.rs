@@ -35,7 +35,7 @@ impl Costs {
 
     /// Returns the table of BuildStream's phases.
     pub(crate) fn phases(&self) -> Table {
-        let mut table = self.rows(|it| !matches!(it, Measured::Command(_)));
+        let mut table = self.rows(|measured| !matches!(measured, Measured::Command(_)));
         for (weir, peers, heading) in GROUPS {
             for deployment in [&[weir], peers].concat() {
                 self.add_costs(&mut table, deployment);
@@ -58,7 +58,7 @@ impl Costs {
 
     /// Returns the table of the operator's commands.
     pub(crate) fn commands(&self) -> Table {
-        let mut table = self.rows(|it| matches!(it, Measured::Command(_)));
+        let mut table = self.rows(|measured| matches!(measured, Measured::Command(_)));
         for (weir, ..) in GROUPS {
             self.add_costs(&mut table, weir);
         }
@@ -84,7 +84,8 @@ impl Costs {
         peers: &[Deployment],
     ) {
         table.add_column(heading, |row| {
-            let seconds = |it: &Deployment| Some(self.median(*it, row)?.cost()?.seconds);
+            let seconds =
+                |deployment: &Deployment| Some(self.median(*deployment, row)?.cost()?.seconds);
             let best = peers.iter().filter_map(seconds).reduce(f64::min)?;
             Some(number(seconds(&weir)? / best))
         });
@@ -101,10 +102,10 @@ impl Costs {
         let rounds = self
             .0
             .iter()
-            .filter(|it| (it.0, &*it.1) == (deployment, row));
-        let rounds = Vec::from_iter(rounds.map(|it| it.2));
+            .filter(|entry| (entry.0, &*entry.1) == (deployment, row));
+        let rounds = Vec::from_iter(rounds.map(|round| round.2));
         let figures = Vec::from_iter(rounds.iter().map(Measured::figures));
-        let medians = std::array::from_fn(|at| median(figures.iter().map(|it| it[at])));
+        let medians = std::array::from_fn(|at| median(figures.iter().map(|figure| figure[at])));
         Some(
             rounds
                 .first()?

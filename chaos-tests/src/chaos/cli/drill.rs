@@ -80,7 +80,7 @@ pub(super) fn run(args: &DrillArgs) -> Result<bool> {
         print_line(format!("\n{}", Table(&outcomes)));
         outcomes.iter().map(Outcome::verdict).collect()
     };
-    let count = |verdict| verdicts.iter().filter(|it| **it == verdict).count() as u64;
+    let count = |verdict| verdicts.iter().filter(|found| **found == verdict).count() as u64;
     let passed = count(Verdict::Passed);
     let (all, seconds) = (verdicts.len(), start.elapsed().as_secs());
     print_line(format!("{passed} of {all} cases passed in {seconds} s"));

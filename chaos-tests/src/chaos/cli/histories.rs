@@ -67,7 +67,7 @@ pub(super) fn run(args: &HistoriesArgs) -> Result<bool> {
     let limit = args.minutes.map(minutes).transpose()?;
     let first_seed = args.seed.map_or_else(fresh_seed, Ok)?;
     if let Some(count) = args.list {
-        for seed in (0..count).map(|it| first_seed.wrapping_add(it.into())) {
+        for seed in (0..count).map(|count| first_seed.wrapping_add(count.into())) {
             print_line(format!(
                 "seed {seed}: {}",
                 generate(seed, args.steps.into())
@@ -83,7 +83,8 @@ pub(super) fn run(args: &HistoriesArgs) -> Result<bool> {
     let (start, totals) = (Instant::now(), Mutex::new(Totals::default()));
     let next = || {
         let mut totals = totals.lock();
-        let has_time = totals.started == 0 || limit.is_some_and(|it| start.elapsed() < it);
+        let has_time =
+            totals.started == 0 || limit.is_some_and(|duration| start.elapsed() < duration);
         let seed = first_seed.wrapping_add(totals.started);
         (has_time && (args.keep_going || totals.failures.is_empty())).then(|| {
             totals.started += 1;

@@ -154,7 +154,7 @@ fn check_test(
     let mut kept = outcome
         .output
         .lines()
-        .filter_map(|it| it.split_once("everything is kept in "));
+        .filter_map(|line| line.split_once("everything is kept in "));
     let message = reached(name);
     if !outcome.output.contains(&message)
         && !kept.any(|(_, dir)| logs::any_log_contains(dir.as_ref(), &message))

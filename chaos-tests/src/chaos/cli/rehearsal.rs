@@ -17,7 +17,7 @@ pub(super) fn run(
     seed: u64,
 ) -> Result<bool> {
     let target = Target::load(file)?;
-    let name = scenario.map_or("rehearsal", |it| it.name);
+    let name = scenario.map_or("rehearsal", |scenario| scenario.name);
     let default_dir = || format!("chaos-{name}-{seed}").into();
     let dir = args.keep.clone().unwrap_or_else(default_dir);
     let report = target.run(&TargetOptions {

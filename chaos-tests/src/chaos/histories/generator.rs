@@ -69,10 +69,10 @@ pub fn generate(seed: u64, steps: usize) -> History {
     if seed.is_multiple_of(3) {
         let waits = Step::all()
             .into_iter()
-            .filter(|it| matches!(it, Step::Wait(_)));
+            .filter(|step| matches!(step, Step::Wait(_)));
         choices.retain(|(_, steps)| !matches!(steps[..], [Step::Clock(_), ..]));
         choices.push((
-            1 + choices.iter().map(|it| it.0).sum::<u32>() / 12,
+            1 + choices.iter().map(|choice| choice.0).sum::<u32>() / 12,
             waits.collect(),
         ));
     }
@@ -80,30 +80,30 @@ pub fn generate(seed: u64, steps: usize) -> History {
     if seed % 4 == 3 {
         let steps = Step::all()
             .into_iter()
-            .filter(|it| it.merge_request().is_some());
+            .filter(|step| step.merge_request().is_some());
         choices.push((
-            1 + choices.iter().map(|it| it.0).sum::<u32>() / 4,
+            1 + choices.iter().map(|choice| choice.0).sum::<u32>() / 4,
             steps.collect(),
         ));
     }
     // In every fifth history, faults interrupt the rounds of the archive.
     if seed.is_multiple_of(5) {
-        let total: u32 = choices.iter().map(|it| it.0).sum();
+        let total: u32 = choices.iter().map(|choice| choice.0).sum();
         for (verb, share) in [
             ("archive", 4),
             ("hold", 4),
             ("release", 2),
             ("interrupt", 1),
         ] {
-            let steps = Step::all().into_iter().filter(|it| it.verb() == verb);
-            let steps = steps.filter(|it| !it.releases().contains(&Release::BUILT));
+            let steps = Step::all().into_iter().filter(|step| step.verb() == verb);
+            let steps = steps.filter(|step| !step.releases().contains(&Release::BUILT));
             choices.push((1 + total / share, steps.collect()));
         }
     }
     while history.steps.len() < steps {
         let is_possible = |step: &Step| model.allows(*step) && history.steps.last() != Some(step);
         let (_, steps) = choices
-            .choose_weighted(&mut rng, |it| it.0)
+            .choose_weighted(&mut rng, |choice| choice.0)
             .expect("weights are positive");
         let possible: Vec<Step> = steps.iter().copied().filter(is_possible).collect();
         if let Some(step) = possible.choose(&mut rng) {
@@ -116,27 +116,29 @@ pub fn generate(seed: u64, steps: usize) -> History {
     }
     history
         .steps
-        .extend(DELETIONS.into_iter().filter(|it| model.allows(*it)));
+        .extend(DELETIONS.into_iter().filter(|step| model.allows(*step)));
     history
 }
 
 /// Selects the verbs that a history uses. Returns the weight and the steps of each verb.
 fn select_choices(rng: &mut SmallRng, nodes: usize) -> Vec<(u32, Vec<Step>)> {
-    let synthetic: Vec<_> = Release::all().filter(|it| *it != Release::BUILT).collect();
+    let synthetic: Vec<_> = Release::all()
+        .filter(|release| *release != Release::BUILT)
+        .collect();
     let count = rng.random_range(4..=synthetic.len());
     let mut releases: Releases = synthetic.sample(rng, count).copied().collect();
     releases.extend(rng.random_bool(BUILDSTREAM_SHARE).then_some(Release::BUILT));
     let mut steps = Step::all();
-    steps.retain(|it| it.releases().is_empty() || !it.releases().is_disjoint(&releases));
+    steps.retain(|step| step.releases().is_empty() || !step.releases().is_disjoint(&releases));
     // Sparing one node makes it more likely that several steps affect the same node.
     let spared = rng.random_range(2..=3);
-    steps.retain(|it| it.position() != Some(spared));
+    steps.retain(|step| step.position() != Some(spared));
 
     let mut choices = Vec::new();
     for (chances, verbs) in FEATURES {
         if rng.random_bool(chances[usize::from(nodes > 1)]) {
             for (verb, weight) in *verbs {
-                let steps = steps.iter().copied().filter(|it| it.verb() == *verb);
+                let steps = steps.iter().copied().filter(|step| step.verb() == *verb);
                 choices.push((weight * rng.random_range(1..=3), steps.collect()));
             }
         }

@@ -27,7 +27,7 @@ impl History {
 
     /// Returns `true` if the history has a `wait` step. Such a history cannot also set the clocks.
     pub(crate) fn skips_time(&self) -> bool {
-        self.steps.iter().any(|it| matches!(it, Step::Wait(_)))
+        self.steps.iter().any(|step| matches!(step, Step::Wait(_)))
     }
 
     pub(crate) fn with_steps(&self, steps: impl IntoIterator<Item = Step>) -> History {
@@ -61,7 +61,10 @@ impl FromStr for History {
     fn from_str(text: &str) -> Result<History> {
         let expected = || anyhow!("expected \"nodes NUMBER, grace short|long: STEP, STEP\"");
         let (head, steps) = text.split_once(':').ok_or_else(expected)?;
-        let head: Vec<_> = head.split([' ', ',']).filter(|it| !it.is_empty()).collect();
+        let head: Vec<_> = head
+            .split([' ', ','])
+            .filter(|part| !part.is_empty())
+            .collect();
         let ["nodes", nodes, "grace", grace @ ("short" | "long")] = head[..] else {
             return Err(expected());
         };
@@ -71,7 +74,10 @@ impl FromStr for History {
             "expected 1 to {MAX_MEMBERS} nodes"
         );
         let all = Step::all();
-        let steps = steps.split(',').map(str::trim).filter(|it| !it.is_empty());
+        let steps = steps
+            .split(',')
+            .map(str::trim)
+            .filter(|text| !text.is_empty());
         let steps = steps.map(|text| {
             let step = all.iter().find(|step| step.to_string() == text);
             step.copied()

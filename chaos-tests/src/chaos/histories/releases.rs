@@ -49,7 +49,8 @@ const ELEMENTS: [char; 4] = ['a', 'b', 'c', 'e'];
 
 /// Every listing is compared with these artifacts, so their files are hashed only once.
 static ARTIFACTS: LazyLock<BTreeMap<(Release, Build), SyntheticArtifact>> = LazyLock::new(|| {
-    let all = Release::all().flat_map(|release| release.builds().map(move |it| (release, it)));
+    let all =
+        Release::all().flat_map(|release| release.builds().map(move |build| (release, build)));
     all.map(|(release, build)| ((release, build), release.assemble(build)))
         .collect()
 });
@@ -193,7 +194,7 @@ impl Content {
         let seed = Digest::of(name.as_bytes()).hash;
         let seed = seed[..8]
             .iter()
-            .fold(0, |all, it| all << 8 | u64::from(*it));
+            .fold(0, |all, byte| all << 8 | u64::from(*byte));
         let (mut own, mut markers) = (random::bytes(seed, own), Vec::new());
         for part in own.chunks_mut(MARKER_INTERVAL_BYTES) {
             let marker = Digest::of(part).hex()[..MARKER_BYTES].to_owned();

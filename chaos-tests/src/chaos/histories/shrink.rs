@@ -47,7 +47,7 @@ enum Cut {
 }
 
 fn cuts(history: &History) -> Vec<Cut> {
-    let verbs: BTreeSet<_> = history.steps.iter().map(|it| it.verb()).collect();
+    let verbs: BTreeSet<_> = history.steps.iter().map(|step| step.verb()).collect();
     let mut cuts = vec![Cut::OneNode];
     cuts.extend(Release::all().map(Cut::Release));
     cuts.extend(verbs.into_iter().map(Cut::Verb));

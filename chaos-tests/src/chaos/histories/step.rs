@@ -315,9 +315,9 @@ impl fmt::Display for Step {
             _ => None,
         };
         let argument = argument
-            .or(self.release().map(|it| it.to_string()))
-            .or(self.file().map(|it| it.to_string()))
-            .or(self.position().map(|it| it.to_string()));
+            .or(self.release().map(|release| release.to_string()))
+            .or(self.file().map(|file| file.to_string()))
+            .or(self.position().map(|index| index.to_string()));
         out.write_str(&self.verb())?;
         argument.map_or(Ok(()), |argument| write!(out, " {argument}"))
     }
@@ -326,7 +326,10 @@ impl fmt::Display for Step {
 /// Returns the name of an enum's variant in kebab case.
 fn kebab_case(variant: impl fmt::Debug) -> String {
     let mut name = String::new();
-    for letter in format!("{variant:?}").chars().take_while(|it| *it != '(') {
+    for letter in format!("{variant:?}")
+        .chars()
+        .take_while(|character| *character != '(')
+    {
         if letter.is_ascii_uppercase() && !name.is_empty() {
             name.push('-');
         }

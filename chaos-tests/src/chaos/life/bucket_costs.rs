@@ -93,7 +93,10 @@ pub fn check_push_costs(trial: &Trial, refs: usize) -> Result<()> {
     let many = ArchivingNode::start(trial, "many", refs)?.push_costs()?;
     let figures = format!("a push costs {few:?} at 2000 refs, and {many:?} at {refs}");
     trial.step(&figures);
-    ensure!(many.iter().all(|it| it.bytes <= 2 * few[0].bytes), figures);
+    ensure!(
+        many.iter().all(|traffic| traffic.bytes <= 2 * few[0].bytes),
+        figures
+    );
     Ok(())
 }
 

@@ -60,8 +60,10 @@ pub(super) fn push(client: &BlockingClient, night: u64) -> Result<u64> {
     let mut artifacts = vec![os(night)];
     artifacts.extend(night.is_multiple_of(MONTH).then(|| sdk(night)));
     let blobs = artifacts.iter().flat_map(SyntheticArtifact::blobs);
-    let mut blobs: Vec<_> = blobs.map(|it| (Digest::of(it), it.clone())).collect();
-    let missing = client.find_missing(&Vec::from_iter(blobs.iter().map(|it| it.0)))?;
+    let mut blobs: Vec<_> = blobs
+        .map(|blobs| (Digest::of(blobs), blobs.clone()))
+        .collect();
+    let missing = client.find_missing(&Vec::from_iter(blobs.iter().map(|blob| blob.0)))?;
     blobs.retain(|(digest, _)| missing.contains(digest));
     blobs.sort_unstable();
     let bytes = blobs.iter().map(|(_, blob)| stored_size(blob)).sum();
@@ -74,7 +76,7 @@ pub(super) fn push(client: &BlockingClient, night: u64) -> Result<u64> {
         .collect::<Result<(), _>>()?;
     artifacts
         .iter()
-        .try_for_each(|it| it.push_ref(client, None))?;
+        .try_for_each(|artifact| artifact.push_ref(client, None))?;
     Ok(bytes)
 }
 

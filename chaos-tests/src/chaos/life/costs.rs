@@ -87,7 +87,7 @@ impl Costs {
 pub(super) fn violations(years: &[Costs], heap: [u64; 4]) -> Vec<String> {
     let mut found = Vec::new();
     for (year, costs) in (1..).zip(years) {
-        let has_hits = |it: &Hits| it.nights * 10 >= it.exact_lru * 9;
+        let has_hits = |hits: &Hits| hits.nights * 10 >= hits.exact_lru * 9;
         for (holds, what) in [
             (costs.hits.iter().all(has_hits), "too few hits"),
             (
@@ -157,13 +157,16 @@ fn start_read_bytes(fleet: &mut Fleet) -> Result<u64> {
 fn metadata_bytes(path: &Path) -> u64 {
     if ["blobs/segments", "blobs/files", "blobs/tmp", "raft/reserve"]
         .iter()
-        .any(|it| path.ends_with(it))
+        .any(|text| path.ends_with(text))
     {
         return 0;
     }
     match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|it| metadata_bytes(&it.path())).sum(),
+        Ok(entries) => entries
+            .flatten()
+            .map(|entry| metadata_bytes(&entry.path()))
+            .sum(),
         // The node may have just removed the file.
-        Err(_) => fs::metadata(path).map_or(0, |it| it.blocks() * 512),
+        Err(_) => fs::metadata(path).map_or(0, |metadata| metadata.blocks() * 512),
     }
 }

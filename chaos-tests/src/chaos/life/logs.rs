@@ -98,11 +98,12 @@ impl Outages {
         let time = humantime::parse_rfc3339(time).with_context(|| format!("no time in {line}"))?;
         // The clocks step every night.
         let is_in_progress = |outage| {
-            let mut periods = self.0.iter().filter(|it| it.0 == outage);
-            outage == Outage::TimeStep || periods.any(|it| it.1.contains(&time))
+            let mut periods = self.0.iter().filter(|pair| pair.0 == outage);
+            outage == Outage::TimeStep || periods.any(|period| period.1.contains(&time))
         };
         Ok(EXPLAINED.iter().any(|(outage, message, reasons)| {
-            let has_reason = reasons.is_empty() || reasons.iter().any(|it| line.contains(it));
+            let has_reason =
+                reasons.is_empty() || reasons.iter().any(|reason| line.contains(reason));
             line.contains(message) && has_reason && is_in_progress(*outage)
         }))
     }

@@ -36,7 +36,7 @@ pub struct Level {
 /// 0.
 #[must_use]
 pub fn disk_bytes(path: &Path) -> u64 {
-    let own = fs::symlink_metadata(path).map_or(0, |it| it.blocks() * 512);
+    let own = fs::symlink_metadata(path).map_or(0, |metadata| metadata.blocks() * 512);
     let below = fs::read_dir(path).into_iter().flatten().flatten();
     own + below.map(|entry| disk_bytes(&entry.path())).sum::<u64>()
 }

@@ -29,7 +29,7 @@ impl Fleet {
         let mut words = Vec::from_iter(words.iter().map(AsRef::as_ref));
         loop {
             let (status, text) = self.spawn_weir(number, &words)?.end(timeout)?;
-            let is_asked = |it: &&(&str, &str)| text.contains(it.0) && !words.contains(&it.1);
+            let is_asked = |pair: &&(&str, &str)| text.contains(pair.0) && !words.contains(&pair.1);
             match CONSENTS.iter().find(is_asked) {
                 _ if status.success() => return Ok(text),
                 Some((_, option)) => words.push(option),

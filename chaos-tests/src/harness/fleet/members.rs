@@ -35,7 +35,7 @@ impl Fleet {
         let mut words = self.with_config("init", number);
         words.extend(arguments.iter().copied().map(String::from));
         let choices = ["--access", "--private", "--public", "--restore"];
-        if !arguments.iter().any(|it| choices.contains(it)) {
+        if !arguments.iter().any(|argument| choices.contains(argument)) {
             // On loopback, this process is the operator whom a cluster without rules admits.
             let is_open = self.has_testbed() || self.options.open;
             let file = self.node(number).dir.join("first-rules.toml");

@@ -226,7 +226,7 @@ impl RoutedCluster {
         members.rotate_left(node);
         let addresses = members
             .into_iter()
-            .map(|it| Ok(testbed.address(self.fleet.namespace_number(it)?)));
+            .map(|member| Ok(testbed.address(self.fleet.namespace_number(member)?)));
         testbed
             .name_server()?
             .set_addresses(CLUSTER_NAME, addresses.collect::<Result<_>>()?);

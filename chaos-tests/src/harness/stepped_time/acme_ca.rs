@@ -131,10 +131,10 @@ impl State {
         let url = |resource| format!("https://{host}/{resource}/{order}");
         let certificate = self.orders.get(order).cloned().flatten();
         let body = match resource {
-            "directory" => {
-                Value::from_iter(["newNonce", "newAccount", "newOrder"].map(|it| (it, url(it))))
-                    .to_string()
-            }
+            "directory" => Value::from_iter(
+                ["newNonce", "newAccount", "newOrder"].map(|text| (text, url(text))),
+            )
+            .to_string(),
             "certificate" => certificate.context("the order is not complete")?,
             _ => json!({
                 "status": if certificate.is_some() { "valid" } else { "ready" },

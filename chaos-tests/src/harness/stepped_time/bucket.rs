@@ -95,18 +95,23 @@ impl State {
         let query =
             url::form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
         let query: BTreeMap<_, _> = query.collect();
-        let header = |name| request.headers().get(name).and_then(|it| it.to_str().ok());
+        let header = |name| {
+            request
+                .headers()
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+        };
         let body = request.body().clone();
         Ok(
             match (request.method().as_str(), query.contains_key("uploadId")) {
                 ("GET", _) if key.is_empty() => {
-                    (head, self.list(query.get("prefix").map_or("", |it| it)))
+                    (head, self.list(query.get("prefix").map_or("", |text| text)))
                 }
                 ("GET" | "HEAD", _) => self.get(&key, header("range"), head)?,
                 ("PUT", false) => {
                     let tag = self.objects.get(&key).map(|(tag, _)| &**tag);
                     if header("if-none-match").and(tag).is_some()
-                        || header("if-match").is_some_and(|it| Some(it) != tag)
+                        || header("if-match").is_some_and(|header| Some(header) != tag)
                     {
                         return Ok(error(head, 412, "PreconditionFailed"));
                     }
@@ -151,7 +156,8 @@ impl State {
             return Ok(error(head, 404, "NoSuchKey"));
         };
         let (head, size) = (head.header("etag", tag), content.len());
-        let Some((first, last)) = range.and_then(|it| it.strip_prefix("bytes=")?.split_once('-'))
+        let Some((first, last)) =
+            range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-'))
         else {
             return Ok((head.header("content-length", size), content.clone()));
         };
@@ -168,7 +174,11 @@ impl State {
 
     fn list(&self, prefix: &str) -> Bytes {
         let mut xml = "<ListBucketResult><IsTruncated>false</IsTruncated>".to_owned();
-        for (key, (tag, content)) in self.objects.iter().filter(|it| it.0.starts_with(prefix)) {
+        for (key, (tag, content)) in self
+            .objects
+            .iter()
+            .filter(|object| object.0.starts_with(prefix))
+        {
             xml += &format!(
                 "<Contents><Key>{key}</Key><Size>{}</Size><ETag>{tag}</ETag>\
                  <LastModified>2000-01-01T00:00:00Z</LastModified></Contents>",

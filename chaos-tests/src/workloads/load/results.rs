@@ -106,7 +106,7 @@ impl ResultsClient {
             Some(key) => node.get_value(&key).await.ok()?,
             None => self.look_up_result(node, key).await?,
         };
-        let value = stored.get(..8).and_then(|it| it.try_into().ok());
+        let value = stored.get(..8).and_then(|bytes| bytes.try_into().ok());
         if value.is_none() {
             let text = format!("the response for key {key} is not what was stored");
             self.context.breach(text);

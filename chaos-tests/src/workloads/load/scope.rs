@@ -58,19 +58,26 @@ impl Scope {
 
     #[must_use]
     pub fn instance(&self) -> &str {
-        self.0.as_ref().map_or("", |it| &it.terms.instance)
+        self.0
+            .as_ref()
+            .map_or("", |confined| &confined.terms.instance)
     }
 
     /// Returns the total size of the distinct blobs that were sent.
     #[must_use]
     pub fn written_bytes(&self) -> u64 {
-        self.0.as_ref().map_or(0, |it| it.written.lock().bytes)
+        self.0
+            .as_ref()
+            .map_or(0, |confined| confined.written.lock().bytes)
     }
 
     /// Returns the URIs of the refs that were sent.
     #[must_use]
     pub(crate) fn pushed_uris(&self) -> BTreeSet<String> {
-        let uris = self.0.as_ref().map(|it| it.written.lock().uris.clone());
+        let uris = self
+            .0
+            .as_ref()
+            .map(|confined| confined.written.lock().uris.clone());
         uris.unwrap_or_default()
     }
 
@@ -78,7 +85,7 @@ impl Scope {
     #[must_use]
     pub(crate) fn is_exhausted(&self) -> bool {
         let confined = self.0.as_ref();
-        confined.is_some_and(|it| it.written.lock().is_exhausted)
+        confined.is_some_and(|confined| confined.written.lock().is_exhausted)
     }
 
     /// Returns a channel that connects on first use, and the credentials for its requests.
@@ -87,7 +94,7 @@ impl Scope {
         url: &str,
         timeout: Duration,
     ) -> Result<(Channel, Authorization), tonic::transport::Error> {
-        let mut dialers = self.0.iter().flat_map(|it| &it.terms.dialers);
+        let mut dialers = self.0.iter().flat_map(|confined| &confined.terms.dialers);
         Ok(match dialers.find(|dialer| dialer.to_string() == url) {
             Some(dialer) => (
                 dialer.channel(|endpoint| connection::with_timeouts(endpoint, timeout)),

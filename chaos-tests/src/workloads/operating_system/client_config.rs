@@ -103,7 +103,7 @@ impl ClientConfig {
                 text += line;
                 continue;
             }
-            let settings = std::iter::from_fn(|| lines.next_if(|it| it.starts_with("    ")));
+            let settings = std::iter::from_fn(|| lines.next_if(|line| line.starts_with("    ")));
             let settings = String::from_iter(settings);
             text += &if refs == blobs {
                 format!("{ENTRY}{refs}\n{settings}")

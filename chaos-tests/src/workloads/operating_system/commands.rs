@@ -32,8 +32,10 @@ impl<'a> Operator<'a> {
     pub const COMMANDS: [(&'static str, Command<'a>); 9] = [
         ("`weir ref diff`", Self::explain_rebuild),
         ("`weir ref pin`", Self::pin),
-        ("`weir ref verify`", |it| it.verify(&[])),
-        ("`weir ref verify --read`", |it| it.verify(&["--read"])),
+        ("`weir ref verify`", |operator| operator.verify(&[])),
+        ("`weir ref verify --read`", |operator| {
+            operator.verify(&["--read"])
+        }),
         ("`weir ref export`", Self::export),
         ("`weir import`", Self::import),
         ("`weir archive sync`", Self::archive),
@@ -45,7 +47,7 @@ impl<'a> Operator<'a> {
         let (printed, cost) = self.run(&["ref", "diff", "image.bst", "--json"])?;
         let document = last_document(&printed)?;
         let causes = document["causes"].as_array().context("no causes")?;
-        let mut named = Vec::from_iter(causes.iter().filter_map(|it| it["element"].as_str()));
+        let mut named = Vec::from_iter(causes.iter().filter_map(|value| value["element"].as_str()));
         named.sort_unstable();
         let updated = &self.system.updated;
         ensure!(named == *updated, "the causes are {named:?}: {updated:?}");
@@ -54,7 +56,7 @@ impl<'a> Operator<'a> {
 
     fn pin(self) -> Result<Cost> {
         let (file, keys) = (self.path("release.keys"), self.system.keys[0].values());
-        fs::write(&file, String::from_iter(keys.map(|it| format!("{it}\n"))))?;
+        fs::write(&file, String::from_iter(keys.map(|key| format!("{key}\n"))))?;
         let words = ["ref", "pin", "--keys", &file, "--name", RELEASE];
         self.run_for_all(&words, "refs are pinned")
     }

@@ -57,7 +57,7 @@ impl Meter<'_> {
     }
 
     fn read(self) -> Result<Cost> {
-        let bytes = |direction: usize| self.links.iter().map(|it| it.bytes()[direction]).sum();
+        let bytes = |direction: usize| self.links.iter().map(|link| link.bytes()[direction]).sum();
         Ok(Cost {
             seconds: 0.0,
             client_cpu_seconds: ended_children_seconds()?,

@@ -154,7 +154,7 @@ impl<'a> Clients<'a> {
         // A proxy runs for one phase, so its CPU time counts as the client's.
         let measured = meter.measure(|| {
             let proxy = self.start_proxy(servers, phase, scratch.path())?;
-            let local = proxy.as_ref().map(|it| Servers::plain(&it.url));
+            let local = proxy.as_ref().map(|proxy| Servers::plain(&proxy.url));
             machine.paste(
                 &self
                     .config

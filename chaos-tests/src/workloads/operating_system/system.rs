@@ -99,7 +99,8 @@ impl System {
             let show = ["show", "--format", format, "system.bst", "image.bst"];
             builder.bst(&project, &show)?;
             let shown = builder.last_output()?;
-            let keys = (shown.lines()).filter_map(|it| it.strip_prefix("key ")?.split_once(' '));
+            let keys =
+                (shown.lines()).filter_map(|line| line.strip_prefix("key ")?.split_once(' '));
             system.keys[night] = keys.map(|(name, key)| (name.into(), key.into())).collect();
         }
         builder.remove()?;
@@ -198,12 +199,12 @@ impl Recipe {
         Ok(json!({
             "kind": "import",
             "sources": [{"kind": "tar", "url": url, "base-dir": "", "ref": hash}],
-            "depends": Vec::from_iter(package.dependencies.iter().map(|it| self.element_of(it))),
+            "depends": Vec::from_iter(package.dependencies.iter().map(|dependency| self.element_of(dependency))),
         }))
     }
 
     fn image(&self) -> Value {
-        let mut staged = Vec::from_iter(self.tools.iter().map(|it| json!(self.element_of(it))));
+        let mut staged = Vec::from_iter(self.tools.iter().map(|tool| json!(self.element_of(tool))));
         staged.push(json!({"filename": "compose/full.bst", "config": {"location": "/sysroot"}}));
         let options = self.tar_options;
         let command = format!("tar -C /sysroot {options} -cf %{{install-root}}/system.tar .");

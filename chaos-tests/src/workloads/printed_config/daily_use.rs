@@ -160,7 +160,7 @@ fn build_at_once(runners: [Machine<'_>; 2], tool: &Tool, input: &str) -> Result<
         });
         let outputs = builds
             .into_iter()
-            .map(|it| it.join().expect("a build does not panic"));
+            .map(|handle| handle.join().expect("a build does not panic"));
         outputs.collect()
     })
 }

@@ -241,7 +241,7 @@ impl<'a> Machine<'a> {
         if home == self.home {
             shell.arg("-ec");
         } else {
-            let machines = [&self.home, &home].map(|it| it.with_file_name(""));
+            let machines = [&self.home, &home].map(|path| path.with_file_name(""));
             shell
                 .args(["--mount", "sh", "-ec", MOUNT_AND_RUN, "sh"])
                 .args(machines);
@@ -261,7 +261,11 @@ impl<'a> Machine<'a> {
             .envs(self.variables.iter().cloned());
         let log = self.next_log();
         self.runs.set(self.runs.get() + 1);
-        let _inside = self.network.as_ref().map(|it| it.enter()).transpose()?;
+        let _inside = self
+            .network
+            .as_ref()
+            .map(|namespace| namespace.enter())
+            .transpose()?;
         run(&self.trial, self.tool.name, shell, &log, BUILD_TIMEOUT)
     }
 

@@ -146,7 +146,7 @@ impl<'a> Run<'a> {
                 Fault::KillProxy => proxy.lock().restart(|_| Ok(()))?,
                 Fault::KillNode => {
                     let mut nodes = fleet.members().into_iter();
-                    let node = nodes.find(|it| fleet.namespace_number(*it).ok() == Some(busy));
+                    let node = nodes.find(|node| fleet.namespace_number(*node).ok() == Some(busy));
                     let node = node.context("the busy machine is not a node")?;
                     fleet.kill(node);
                     let result = running.join();
@@ -155,10 +155,11 @@ impl<'a> Run<'a> {
                 }
                 Fault::CutLink => {
                     let testbed = fleet.testbed()?;
-                    let pairs = (0..testbed.namespaces()).flat_map(|it| both(host.number, it));
+                    let pairs = (0..testbed.namespaces())
+                        .flat_map(|namespace| both(host.number, namespace));
                     let cut = testbed
                         .switch()
-                        .add_layer("cut", pairs.map(|it| (it, Link::CUT)));
+                        .add_layer("cut", pairs.map(|pair| (pair, Link::CUT)));
                     thread::sleep(CUT_TIME);
                     testbed.switch().lift(cut);
                 }

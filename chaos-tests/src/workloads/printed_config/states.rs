@@ -143,8 +143,8 @@ impl Run<'_> {
         let fleet = &self.team.cluster.fleet;
         let (testbed, first) = (fleet.testbed()?, fleet.namespace_number(0)?);
         let cuts = (0..testbed.namespaces())
-            .flat_map(|it| both(first, it))
-            .map(|it| (it, Link::CUT));
+            .flat_map(|namespace| both(first, namespace))
+            .map(|pair| (pair, Link::CUT));
         let silence = testbed.switch().add_layer("silent node", cuts);
         let silent = self.in_both_roles("silent")?;
         self.team.cluster.fleet.testbed()?.switch().lift(silence);

@@ -100,7 +100,7 @@ impl Tool {
         let advice = "Yocto is missing: put bitbake and openembedded-core into WEIR_TEST_PEERS";
         let dir = env::var_os("WEIR_TEST_PEERS").map(PathBuf::from);
         let dir = dir
-            .filter(|it| it.join("bitbake").is_dir())
+            .filter(|path| path.join("bitbake").is_dir())
             .ok_or_else(|| Missing(advice.into()))?;
         let rclone = conda::environment(trial, "rclone", &["rclone"], |_| Ok(()))?;
         let layers = format!(

@@ -193,6 +193,6 @@ impl<'a> Team<'a> {
 fn create_token(cluster: &RoutedCluster, name: &str, option: &str) -> Result<String> {
     let words = ["client-token", "create", name, option];
     let created = cluster.fleet.weir(0, &words, COMMAND_TIMEOUT)?;
-    let token = created.lines().find(|it| !it.contains(' '));
+    let token = created.lines().find(|line| !line.contains(' '));
     Ok(token.context("no token")?.to_owned())
 }

@@ -80,8 +80,8 @@ fn a_truncated_listing_is_not_treated_as_complete() {
 /// continuation token.
 fn list_in_version_1(bucket: &Bucket, request: &Request) -> Option<Response> {
     let (_, query) = request.target.split_once('?')?;
-    let parameter = |name| query.split('&').find(|it| it.starts_with(name));
-    let marker = parameter("marker=").map_or(String::new(), |it| format!("{it}&"));
+    let parameter = |name| query.split('&').find(|part| part.starts_with(name));
+    let marker = parameter("marker=").map_or(String::new(), |parameter| format!("{parameter}&"));
     let query = format!("?{marker}max-keys=2&{}", parameter("prefix=")?);
     Some(match bucket.request(&query.replace('/', "%2F"), &[]) {
         Ok(body) => Response { status: 200, body },

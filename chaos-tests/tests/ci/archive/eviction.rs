@@ -112,7 +112,7 @@ fn survive_an_outage(
     let fetched = client.fetch(&evicted.uri);
     let is_miss = fetched
         .as_ref()
-        .is_err_and(|it| it.is_absence() || it.is_unconfirmed_miss());
+        .is_err_and(|error| error.is_absence() || error.is_unconfirmed_miss());
     ensure!(is_miss, "an unreachable closure is not a miss: {fetched:?}");
     wait_status(fleet, "a waiting ref and the error", |status| {
         status["waiting_refs"] == 1 && status["waiting_since"] != 0 && status["error"].is_string()

@@ -26,21 +26,31 @@ fn archive_set_names_the_request_that_fails_and_leaves_nothing_behind() {
         let (proxy, proxied) = bucket.behind_proxy()?;
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let cases: [(&str, u16, Matcher); 8] = [
-            ("conditional", 403, |it| {
-                it.headers.contains_key("if-none-match")
+            ("conditional", 403, |request| {
+                request.headers.contains_key("if-none-match")
             }),
-            ("take-over", 403, |it| it.headers.contains_key("if-match")),
-            ("a range", 501, |it| it.headers.contains_key("range")),
-            ("listing", 403, |it| it.target.contains("probes%2F")),
-            ("multipart", 501, |it| it.target.contains("partNumber=")),
-            ("multipart", 403, |it| {
-                it.method == "POST" && it.target.contains("uploadId=")
+            ("take-over", 403, |request| {
+                request.headers.contains_key("if-match")
             }),
-            ("packs/", 403, |it| it.target.contains("/packs/")),
-            ("backups/", 403, |it| it.target.contains("/backups/")),
+            ("a range", 501, |request| {
+                request.headers.contains_key("range")
+            }),
+            ("listing", 403, |request| {
+                request.target.contains("probes%2F")
+            }),
+            ("multipart", 501, |request| {
+                request.target.contains("partNumber=")
+            }),
+            ("multipart", 403, |request| {
+                request.method == "POST" && request.target.contains("uploadId=")
+            }),
+            ("packs/", 403, |request| request.target.contains("/packs/")),
+            ("backups/", 403, |request| {
+                request.target.contains("/backups/")
+            }),
         ];
         for (cause, status, fails) in cases {
-            proxy.intercept(move |it| fails(it).then(|| s3_error(status, "Test")));
+            proxy.intercept(move |request| fails(request).then(|| s3_error(status, "Test")));
             let error = set_archive(&fleet, &proxied, &[]).err().context(cause)?;
             ensure_contains(&format!("{error:#}"), cause)?;
             let left = bucket.list("")?;
@@ -74,7 +84,8 @@ fn an_existing_archive_adapts_to_ceph_and_r2_and_can_be_taken_over() {
         sync(&lost)?;
         until("a part without a checksum", STEP_TIMEOUT, || {
             let mut requests = proxy.take_requests().into_iter();
-            Ok(requests.find(|it| is_part(it) && reject_like_ceph_and_r2(it).is_none()))
+            Ok(requests
+                .find(|request| is_part(request) && reject_like_ceph_and_r2(request).is_none()))
         })?;
         drop(lost);
 
@@ -87,7 +98,8 @@ fn an_existing_archive_adapts_to_ceph_and_r2_and_can_be_taken_over() {
         ensure!(write.is_none(), "{write:?}");
         set_archive(&fleet, &proxied, &["--take-over"])?;
         let mut requests = proxy.take_requests().into_iter();
-        let claim = requests.rfind(|it| is_write(it) && it.target.ends_with("archive.json"));
+        let claim =
+            requests.rfind(|request| is_write(request) && request.target.ends_with("archive.json"));
         let claim = claim.context("the marker was not written")?;
         ensure!(claim.headers.contains_key("if-match"), "{claim:?}");
         sync(&fleet)
@@ -105,8 +117,9 @@ fn status_names_a_follower_that_starts_without_the_permission_to_write_backups()
         let leader = fleet.wait_leader()?;
         let follower = (leader + 1) % 3;
         fleet.stop(follower)?;
-        proxy.intercept(|it| {
-            (is_write(it) && it.target.contains("/backups/")).then(|| s3_error(403, "AccessDenied"))
+        proxy.intercept(|request| {
+            (is_write(request) && request.target.contains("/backups/"))
+                .then(|| s3_error(403, "AccessDenied"))
         });
         fleet.start_all(&[follower])?;
         let words = [&fleet.node(follower).name, "cannot write backups", "denied"];

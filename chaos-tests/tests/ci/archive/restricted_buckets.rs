@@ -42,7 +42,9 @@ fn every_upload_has_the_checksum_that_object_lock_requires() {
 fn a_bucket_that_denies_deletions_is_not_flooded_with_backups() {
     SharedStorage::run_trial("denied-deletions", TIMEOUT, |trial, bucket| {
         let (proxy, proxied) = bucket.behind_proxy()?;
-        proxy.intercept(|it| (it.method == "DELETE").then(|| s3_error(403, "AccessDenied")));
+        proxy.intercept(|request| {
+            (request.method == "DELETE").then(|| s3_error(403, "AccessDenied"))
+        });
         let (old, new) = (release("urn:old", 1), release("urn:new", 2));
         let fleet = cluster_with(trial, &proxied, &[&old])?;
         set_archive(&fleet, &proxied, &["--grace", "1s"])?;
@@ -51,7 +53,8 @@ fn a_bucket_that_denies_deletions_is_not_flooded_with_backups() {
         until("a denied deletion of the pack", STEP_TIMEOUT, || {
             sync(&fleet)?;
             let mut requests = proxy.take_requests().into_iter();
-            Ok(requests.find(|it| it.method == "DELETE" && it.target.ends_with(&pack)))
+            Ok(requests
+                .find(|request| request.method == "DELETE" && request.target.ends_with(&pack)))
         })?;
 
         let before = bucket.list("backups/")?;
@@ -128,9 +131,10 @@ fn set_legal_hold(bucket: &Bucket, name: &str, state: &str) -> Result<()> {
 fn has_version(bucket: &Bucket, name: &str) -> Result<bool> {
     let listing = String::from_utf8(bucket.request("?versions=", &[])?)?;
     let mut versions = listing.split("<Version>").skip(1);
-    Ok(versions.any(|it| {
-        it.split("</Version>")
+    Ok(versions.any(|version| {
+        version
+            .split("</Version>")
             .next()
-            .is_some_and(|it| it.contains(name))
+            .is_some_and(|part| part.contains(name))
     }))
 }

@@ -46,7 +46,7 @@ fn releases_blocks_and_history_are_restored_from_a_file() {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(fleet.node(0))?;
         let [first, second, stopped] =
-            ["first", "second", "stopped"].map(|it| trial.dir().join(it).display().to_string());
+            ["first", "second", "stopped"].map(|name| trial.dir().join(name).display().to_string());
         let target = client.upload(sample(1, 100))?;
         for uri in ["urn:a", "urn:b", "urn:bad"] {
             client.push(uri, target)?;

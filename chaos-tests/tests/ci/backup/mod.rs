@@ -128,17 +128,19 @@ fn a_backup_without_a_quorum_restores_a_cluster_that_enforces_access_rules_from_
 
         fleet.start_node(2)?;
         let first = until("the first response", COMMAND_TIMEOUT, || {
-            let upload = BlockingClient::of(fleet.node(2)).map(|it| it.upload(sample(1, 100)));
-            let is_response = |it: &Result<_, CallError>| {
-                it.as_ref()
+            let upload =
+                BlockingClient::of(fleet.node(2)).map(|client| client.upload(sample(1, 100)));
+            let is_response = |result: &Result<_, CallError>| {
+                result
+                    .as_ref()
                     .err()
-                    .is_none_or(|it| it.code != Code::Unavailable)
+                    .is_none_or(|error| error.code != Code::Unavailable)
             };
             Ok(upload.ok().filter(is_response))
         })?;
         let denied = [Code::PermissionDenied, Code::Unauthenticated];
         ensure!(
-            first.is_err_and(|it| denied.contains(&it.code)),
+            first.is_err_and(|error| denied.contains(&error.code)),
             "the restored cluster accepted an anonymous upload"
         );
         fleet.wait_status(2, "an epoch", |status| status["epoch"] != 0)?;

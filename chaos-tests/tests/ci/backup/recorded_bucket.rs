@@ -47,7 +47,9 @@ fn buckets_of_earlier_releases_are_restored_and_continued() {
         }
         let files = files_below(&directory)?;
         ensure!(!files.is_empty(), "{} is empty", directory.display());
-        files.iter().try_for_each(|it| check(trial, &bucket, it))
+        files
+            .iter()
+            .try_for_each(|file| check(trial, &bucket, file))
     });
 }
 
@@ -78,7 +80,9 @@ fn record(trial: &Trial, bucket: &ObjectStorage, file: &Path) -> Result<()> {
     options.settings.push(threshold);
     let mut fleet = Fleet::on_loopback(trial, options)?;
     weir_with_bucket(&fleet, bucket, &["archive", "set"], &[])?;
-    releases().iter().try_for_each(|it| archive(&fleet, it))?;
+    releases()
+        .iter()
+        .try_for_each(|release| archive(&fleet, release))?;
     fleet.stop(0)?;
     let objects = trial.dir().join("objects");
     for (name, _) in bucket.list("")? {

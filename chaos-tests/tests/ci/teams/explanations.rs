@@ -37,7 +37,7 @@ fn developers_and_visitors_explain_the_misses_of_their_instances() {
             anyhow::Ok(Visitor::of(&fleet, 0)?.with_token(&token))
         };
         let [kept, removed, reverted] =
-            ["kept", "removed", "reverted"].map(|it| Element::named(it).strong_uri());
+            ["kept", "removed", "reverted"].map(|name| Element::named(name).strong_uri());
         for instance in ["os", "firmware"] {
             for (id, uri) in [
                 (1, &*kept),
@@ -103,10 +103,10 @@ fn developers_and_visitors_explain_the_misses_of_their_instances() {
                 let list = visitor.get("/ui/builds")?.into_body();
                 let links = list
                     .split("href=\"./")
-                    .filter_map(|it| it.split('"').next());
+                    .filter_map(|part| part.split('"').next());
                 let link = links
-                    .filter(|it| it.starts_with("build?"))
-                    .find(|it| it.contains("mr%2F22"));
+                    .filter(|link| link.starts_with("build?"))
+                    .find(|link| link.contains("mr%2F22"));
                 let page = visitor.get(&format!(
                     "/ui/{}",
                     link.unwrap_or_default().replace("&amp;", "&")

@@ -57,7 +57,7 @@ fn ensure_weak(client: &BlockingClient, expected: &SyntheticArtifact, case: &str
 /// Returns the instances of the refs that `weir ref list` selects.
 fn instances(fleet: &Fleet, selection: &[&str]) -> Result<Value> {
     let refs = documents(fleet, &[&["ref", "list"], selection].concat())?;
-    Ok(refs.iter().map(|it| it["instance"].clone()).collect())
+    Ok(refs.iter().map(|row| row["instance"].clone()).collect())
 }
 
 #[test]
@@ -120,10 +120,12 @@ fn releases_leave_out_merge_requests_and_usage_counts_them_as_one() {
                 .as_array()
                 .into_iter()
                 .flatten();
-            Value::from_iter(rows.map(|it| json!([it["name"], it["refs"]])))
+            Value::from_iter(rows.map(|row| json!([row["name"], row["refs"]])))
         };
         let expected = json!([["os", 2], ["os/mr", 72]]);
-        fleet.wait_status(0, "one row for merge requests", |it| rows(it) == expected)?;
+        fleet.wait_status(0, "one row for merge requests", |status| {
+            rows(status) == expected
+        })?;
         Ok(())
     });
 }
@@ -143,7 +145,7 @@ fn a_revert_removes_and_blocks_an_artifact_in_every_instance() {
         bad.push(&request)?;
         ensure_contains(&run_weir(&fleet, 0, &REVERT)?, "in os/mr/7")?;
         for client in [&main, &request, &release] {
-            let dropped = bad.push(client).err().map(|it| it.to_string());
+            let dropped = bad.push(client).err().map(|error| error.to_string());
             ensure_contains(&dropped.unwrap_or_default(), "blocked")?;
         }
         ensure!(instances(&fleet, &[&uri])? == json!([]));
@@ -151,7 +153,7 @@ fn a_revert_removes_and_blocks_an_artifact_in_every_instance() {
         build(2, 0).push(&release)?;
 
         let lifted = documents(&fleet, &["revert", "--by", "token:faulty", "--lift"])?;
-        let lifted = Value::from_iter(lifted.iter().map(|it| it["instance"].clone()));
+        let lifted = Value::from_iter(lifted.iter().map(|row| row["instance"].clone()));
         ensure!(
             lifted == json!(["os", "os", "os/mr/7", "os/mr/7"]),
             "{lifted}"

@@ -237,7 +237,7 @@ fn merge_requests_are_evicted_before_older_builds_of_main() {
         ensure!(request.get("/kv/os~mr~7/0")?.status() == 404);
         for path in old
             .iter()
-            .map(|it| blob_path("os", it))
+            .map(|blob| blob_path("os", blob))
             .chain(["/kv/os/key".into()])
         {
             ensure!(main.get(&path)?.status() == 200, "{path} was evicted");

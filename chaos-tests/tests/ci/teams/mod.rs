@@ -108,7 +108,7 @@ impl Visitor {
     fn call(&self, method: &str, message: &[u8]) -> Result<tonic::Code> {
         let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
         let status = tonic::Status::from_header_map(self.begin(method, framed.into())?.headers());
-        Ok(status.map_or(tonic::Code::Ok, |it| it.code()))
+        Ok(status.map_or(tonic::Code::Ok, |status| status.code()))
     }
 }
 
@@ -138,9 +138,10 @@ fn sign_in(
     provider: &Issuer,
     alter: impl Fn(&str) -> String,
 ) -> Result<Result<String, String>> {
-    let cookie = |it: &Response<String>| {
+    let cookie = |response: &Response<String>| {
         Some(
-            it.headers()
+            response
+                .headers()
                 .get("set-cookie")?
                 .to_str()
                 .ok()?
@@ -167,7 +168,7 @@ fn sign_in(
         .get(&path)?;
     let sessions = fleet.sessions()?;
     Ok(cookie(&ended)
-        .and_then(|it| sessions.open(it.strip_prefix("weir_token=")?))
+        .and_then(|cookie| sessions.open(cookie.strip_prefix("weir_token=")?))
         .ok_or(ended.into_body()))
 }
 

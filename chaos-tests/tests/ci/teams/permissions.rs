@@ -105,7 +105,7 @@ fn methods() -> Vec<(String, String, String)> {
         for service in file
             .service
             .iter()
-            .filter(|it| !UNSERVED.contains(&it.name()))
+            .filter(|service| !UNSERVED.contains(&service.name()))
         {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
@@ -122,13 +122,13 @@ fn rows() -> Vec<(Scope, Level, String)> {
         for word in words.split_whitespace() {
             if word.contains(':') {
                 rows.push((scope, level, word.replace(':', " ")));
-            } else if methods.iter().any(|it| it.1 == word) {
+            } else if methods.iter().any(|method| method.1 == word) {
                 service = word;
             }
             let named = methods
                 .iter()
-                .filter(|it| it.1 == service && (it.2 == word || scope == PeerPort));
-            rows.extend(named.map(|it| (scope, level, it.0.clone())));
+                .filter(|method| method.1 == service && (method.2 == word || scope == PeerPort));
+            rows.extend(named.map(|route| (scope, level, route.0.clone())));
         }
     }
     rows
@@ -137,8 +137,11 @@ fn rows() -> Vec<(Scope, Level, String)> {
 #[test]
 fn every_route_has_a_row() -> Result<()> {
     let rows = rows();
-    let known: BTreeSet<_> = rows.iter().flat_map(|it| it.2.split([' ', '?'])).collect();
-    let mut routes: Vec<_> = methods().into_iter().map(|it| it.0).collect();
+    let known: BTreeSet<_> = rows
+        .iter()
+        .flat_map(|row| row.2.split([' ', '?']))
+        .collect();
+    let mut routes: Vec<_> = methods().into_iter().map(|method| method.0).collect();
     // The HTTP routes are the string literals where requests are dispatched.
     for (file, prefix) in [
         ("api/src/ui/mod.rs", "/ui/"),
@@ -151,8 +154,9 @@ fn every_route_has_a_row() -> Result<()> {
         let text = fs::read_to_string(program::workspace().join("node").join(file))?;
         let before = routes.len();
         for line in text.lines() {
-            let is_method =
-                |it: &&str| !prefix.is_empty() || it.bytes().all(|it| it.is_ascii_uppercase());
+            let is_method = |word: &&str| {
+                !prefix.is_empty() || word.bytes().all(|byte| byte.is_ascii_uppercase())
+            };
             let patterns = line
                 .split_once("=>")
                 .unwrap_or_default()
@@ -160,11 +164,15 @@ fn every_route_has_a_row() -> Result<()> {
                 .split('"')
                 .skip(1)
                 .step_by(2);
-            routes.extend(patterns.filter(is_method).map(|it| format!("{prefix}{it}")));
+            routes.extend(
+                patterns
+                    .filter(is_method)
+                    .map(|pattern| format!("{prefix}{pattern}")),
+            );
             routes.extend(
                 line.split(".route(\"")
                     .skip(1)
-                    .filter_map(|it| it.split('"').next())
+                    .filter_map(|route| route.split('"').next())
                     .map(String::from),
             );
         }
@@ -174,7 +182,9 @@ fn every_route_has_a_row() -> Result<()> {
         );
     }
     // On the admin port, `/search` is another name of `/ui/search`.
-    routes.retain(|it| !known.contains(&**it) && !["/ui/{page}", "/search"].contains(&&**it));
+    routes.retain(|route| {
+        !known.contains(&**route) && !["/ui/{page}", "/search"].contains(&&**route)
+    });
     ensure!(routes.is_empty(), "these routes have no row: {routes:?}");
     Ok(())
 }
@@ -399,7 +409,7 @@ fn the_name_of_an_instance_is_hidden_from_callers_who_may_not_pull_from_it() {
         ensure_contains(admin.get("/metrics")?.body(), "skunk-branch")?;
         for (_, _, route) in rows()
             .into_iter()
-            .filter(|it| (it.1 <= Pull || it.0 == InstanceOrViewer) && !it.2.contains('@'))
+            .filter(|row| (row.1 <= Pull || row.0 == InstanceOrViewer) && !row.2.contains('@'))
         {
             let empty_message = if route.starts_with('/') {
                 &[0; 5][..]

@@ -47,7 +47,9 @@ fn a_person_signs_in_through_any_node_until_revoked() {
             ("&error=access_denied", "reports access_denied"),
         ] {
             ensure_contains(
-                &page(sign_in(&fleet, &provider, |it| format!("{it}{suffix}"))?),
+                &page(sign_in(&fleet, &provider, |text| {
+                    format!("{text}{suffix}")
+                })?),
                 reason,
             )?;
         }
@@ -109,7 +111,8 @@ fn a_token_omits_unused_groups_but_a_later_rule_on_groups_still_restricts_it() {
         };
         let run = |words: &[&str]| run_weir(&fleet, 0, words);
         let token_of = |subject: &str, last_group: &str| {
-            let groups = (1..400).map(|it| format!("acme/department-{it:03}/product-line/team"));
+            let groups =
+                (1..400).map(|number| format!("acme/department-{number:03}/product-line/team"));
             provider.state.lock().claims = json!({
                 "sub": subject, "email": format!("{subject}@example.com"), "email_verified": false,
                 "groups": Vec::from_iter(groups.chain([last_group.into()])), DEVELOPER: ["acme"],

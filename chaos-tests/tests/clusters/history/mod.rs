@@ -112,7 +112,7 @@ impl Site {
         };
         let before = now()?;
         until("the next second", STEP_TIMEOUT, || {
-            Ok(Some(now()?).filter(|it| *it > before))
+            Ok(Some(now()?).filter(|after| *after > before))
         })
     }
 }
@@ -136,13 +136,13 @@ fn changes_by_handlers_streams_and_spawned_tasks_record_their_caller_and_no_secr
         let events = Vec::from_iter(
             entries
                 .iter()
-                .filter_map(|it| it["subject"].as_str().or(it["event"].as_str())),
+                .filter_map(|value| value["subject"].as_str().or(value["event"].as_str())),
         );
         ensure!(
             events == ["pinned", "access rules", "removed", "purges of blobs"],
             "{events:?}"
         );
-        ensure!(entries.iter().all(|it| it["address"].is_string()));
+        ensure!(entries.iter().all(|value| value["address"].is_string()));
         ensure!(
             entries[1]["old"] == r#"token 2 = { name = "worse", sha256 = "(hidden)" }"#,
             "{}",

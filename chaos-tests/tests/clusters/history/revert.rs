@@ -29,7 +29,7 @@ fn only_the_current_changes_of_the_writer_are_undone_and_blocked_until_lifted() 
             ("urn:returned", "good:a bad:x bad:a", Some("a")),
         ];
         for (uri, pushes, _) in cases {
-            for (token, content) in pushes.split(' ').filter_map(|it| it.split_once(':')) {
+            for (token, content) in pushes.split(' ').filter_map(|part| part.split_once(':')) {
                 site.push(token, uri, content)?;
             }
         }
@@ -49,7 +49,7 @@ fn only_the_current_changes_of_the_writer_are_undone_and_blocked_until_lifted() 
             "blocked_pushes",
         ];
         ensure!(
-            counts.map(|it| plan[it].as_u64()) == [4, 1, 1, 6].map(Some),
+            counts.map(|count| plan[count].as_u64()) == [4, 1, 1, 6].map(Some),
             "{plan}"
         );
         plan["applied"] = true.into();

@@ -185,7 +185,7 @@ fn empty_fleet(trial: &Trial, options: Options) -> Result<Fleet> {
 /// Runs a command that takes a node's configuration.
 fn run_on(fleet: &Fleet, node: usize, command: &str, options: &[&str]) -> Result<String> {
     let mut words = fleet.with_config(command, node);
-    words.extend(options.iter().map(|it| (*it).to_owned()));
+    words.extend(options.iter().map(|option| (*option).to_owned()));
     fleet.weir(node, &words, STEP_TIMEOUT)
 }
 
@@ -206,7 +206,9 @@ fn restore(fleet: &mut Fleet, backup: &str) -> Result<usize> {
 
 /// Stores a blob under two names in the instance `private`, and a value in its key-value space.
 fn store(url: &str, token: Option<&str>) -> Result<()> {
-    let user = token.map(|it| format!("user:{it}@")).unwrap_or_default();
+    let user = token
+        .map(|token| format!("user:{token}@"))
+        .unwrap_or_default();
     let client =
         BlockingClient::of_instance_at(&url.replace("://", &format!("://{user}")), "private")?;
     eventually("the pushes", STEP_TIMEOUT, || {
@@ -238,15 +240,15 @@ fn found(
     for port in ports {
         for (request, response) in responses(port, origin, token, &knowledge())? {
             let secrets = [CONTENT, VALUE, SECRET_NAME].into_iter();
-            let secrets = secrets.filter(|it| contains(&response, it.as_bytes()));
-            found.extend(secrets.map(|it| (it, format!("{port}{request}"))));
+            let secrets = secrets.filter(|secret| contains(&response, secret.as_bytes()));
+            found.extend(secrets.map(|secret| (secret, format!("{port}{request}"))));
         }
     }
     Ok(found)
 }
 
 fn check_strangers(ports: [&str; 2], tokens: &[String], as_other_user: bool) -> Result<()> {
-    let tokens = tokens.iter().map(|it| Some(&**it)).chain([None]);
+    let tokens = tokens.iter().map(|token| Some(&**token)).chain([None]);
     let remote = tokens.map(|token| (Origin::OtherMachine, token));
     for (origin, token) in remote.chain(as_other_user.then_some((Origin::OtherUser, None))) {
         let found = found(ports, origin, token)?;
@@ -300,7 +302,7 @@ impl Cache {
         )?;
         let has_metrics = metrics
             .iter()
-            .any(|(_, it)| contains(it, b"weir_store_blobs"));
+            .any(|(_, bytes)| contains(bytes, b"weir_store_blobs"));
         ensure!(has_metrics, "the monitoring token gets no metrics");
         Ok(())
     }
@@ -319,7 +321,7 @@ impl Cache {
             let found = found(ports, Origin::OtherMachine, Some(&self.member))?;
             let has_all = expected
                 .iter()
-                .all(|it| found.iter().any(|(secret, _)| secret == it));
+                .all(|text| found.iter().any(|(secret, _)| secret == text));
             ensure!(has_all, "a member finds only {found:#?}");
             Ok(())
         })?;

@@ -142,7 +142,7 @@ fn values_reach_their_objects_and_the_node() {
         let objects = read_yaml(trial, tools.file(tools.output(&line)?)?.as_ref())?;
         let find = |kind: &str, wanted: &str| {
             let mut all = objects.iter();
-            let found = all.find(|it| it["kind"] == kind && name(it) == wanted);
+            let found = all.find(|object| object["kind"] == kind && name(object) == wanted);
             found.with_context(|| format!("no {kind} {wanted}"))
         };
 
@@ -151,7 +151,12 @@ fn values_reach_their_objects_and_the_node() {
         let monitor = find("PodMonitor", "cache")?;
         ensure!(monitor["metadata"]["labels"]["release"] == "prometheus");
         let relabelings = list(&monitor["spec"]["podMetricsEndpoints"][0]["relabelings"]).iter();
-        let labels = relabelings.map(|it| (text(&it["targetLabel"]), text(&it["replacement"])));
+        let labels = relabelings.map(|relabeling| {
+            (
+                text(&relabeling["targetLabel"]),
+                text(&relabeling["replacement"]),
+            )
+        });
         ensure!(labels.eq([("job", "weir"), ("cluster", "main")]));
 
         let certificate = &find("Certificate", "cache")?["spec"];
@@ -241,7 +246,8 @@ fn node_settings(shared: &Value, pod: &Value) -> Result<Value> {
     let shared = shared.as_object().context("the ConfigMap is empty")?.iter();
     let own = list(&pod["containers"][0]["env"]).iter();
     let variables = shared.map(|(name, value)| (name.as_str(), value));
-    let variables = variables.chain(own.map(|it| (text(&it["name"]), &it["value"])));
+    let variables =
+        variables.chain(own.map(|variable| (text(&variable["name"]), &variable["value"])));
     let overrides = variables.filter_map(|(name, value)| {
         let key = name.strip_prefix("WEIR_")?.to_lowercase();
         let (section, key) = key.split_once("__")?;

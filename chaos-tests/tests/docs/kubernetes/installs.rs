@@ -170,12 +170,15 @@ fn await_pods(tools: &Tools, namespace: &str, count: usize) -> Result<Vec<Value>
 /// Returns the UID and cluster IP of each object that a migration must preserve.
 fn identities(tools: &Tools, namespace: &str) -> Result<BTreeMap<String, (Value, Value)>> {
     let objects = tools.get(&format!("services,statefulsets,pods,pvc -n {namespace}"))?;
-    let identities = list(&objects["items"]).iter().map(|it| {
+    let identities = list(&objects["items"]).iter().map(|object| {
         let identity = (
-            it["metadata"]["uid"].clone(),
-            it["spec"]["clusterIP"].clone(),
+            object["metadata"]["uid"].clone(),
+            object["spec"]["clusterIP"].clone(),
         );
-        (format!("{}/{}", text(&it["kind"]), name(it)), identity)
+        (
+            format!("{}/{}", text(&object["kind"]), name(object)),
+            identity,
+        )
     });
     Ok(identities.collect())
 }

@@ -107,7 +107,7 @@ impl Tools {
         let printed = self.run(&format!("{UPGRADE} --timeout 600 {arguments}"))?;
         let pods = printed
             .lines()
-            .filter_map(|it| it.strip_prefix("replacing "));
+            .filter_map(|line| line.strip_prefix("replacing "));
         Ok(pods.map(str::to_owned).collect())
     }
 

@@ -87,13 +87,13 @@ pub(super) struct Checks<'a> {
 impl<'a> Checks<'a> {
     pub(super) fn new(runner: &'a Runner<Deployment>) -> Result<Self> {
         let page = fs::read_to_string(root().join(PAGE))?;
-        let lines = page.lines().skip_while(|it| !it.starts_with("| Who |"));
+        let lines = page.lines().skip_while(|line| !line.starts_with("| Who |"));
         let mut lines = lines
-            .take_while(|it| it.starts_with('|'))
+            .take_while(|line| line.starts_with('|'))
             .map(|line| Vec::from_iter(line.trim_matches('|').split('|').map(str::trim)));
         let head = lines.next().context("the guide has no table")?;
         let instances = head[1..].iter();
-        let instances = instances.map(|it| it.trim_matches('`').replace("USER", USER));
+        let instances = instances.map(|instance| instance.trim_matches('`').replace("USER", USER));
         let may = |cell: &&str| match *cell {
             "None" => Ok(May::None),
             "Pull" => Ok(May::Pull),
@@ -105,9 +105,12 @@ impl<'a> Checks<'a> {
             let cells_of_row = cells[1..].iter().map(may).collect::<Result<_>>()?;
             rows.insert(cells[0].to_owned(), cells_of_row);
         }
-        let tested = JOBS.iter().map(|it| it.row).chain(PEOPLE.map(|it| it.1));
+        let tested = JOBS
+            .iter()
+            .map(|job| job.row)
+            .chain(PEOPLE.map(|person| person.1));
         ensure!(
-            tested.collect::<HashSet<_>>() == rows.keys().map(|it| &**it).collect(),
+            tested.collect::<HashSet<_>>() == rows.keys().map(|key| &**key).collect(),
             "the table's rows differ from the test's: {rows:?}"
         );
         Ok(Self {
@@ -125,12 +128,12 @@ impl<'a> Checks<'a> {
     pub(super) fn permissions(&mut self, are_rules_new: bool) -> Result<()> {
         self.round += 1;
         let stride = if are_rules_new { 1 } else { STRIDE };
-        let columns = self.instances.iter().map(|it| &**it);
+        let columns = self.instances.iter().map(|instance| &**instance);
         let instances = Vec::from_iter(columns.chain(NESTED_INSTANCES));
         let jobs = JOBS
             .iter()
-            .map(|it| (it.name, TOKEN, it.row, it.project == FIRMWARE));
-        let people = PEOPLE.map(|it| (it.0, TOKEN, it.1, false));
+            .map(|job| (job.name, TOKEN, job.row, job.project == FIRMWARE));
+        let people = PEOPLE.map(|person| (person.0, TOKEN, person.1, false));
         let stored = STORED_TOKENS.map(|(file, row)| (WORKSTATION, file, row, false));
         let mut probes = Vec::new();
         let callers = jobs.chain(people).chain(stored);
@@ -141,7 +144,7 @@ impl<'a> Checks<'a> {
                 let requests = requests(instance, self.expected(row, instance), content);
                 probes.extend(requests.into_iter().map(|(path, body, statuses)| Probe {
                     caller: format!("{machine}/{file}"),
-                    token: token.as_deref().map(|it| it.trim().into()),
+                    token: token.as_deref().map(|token| token.trim().into()),
                     path,
                     body,
                     statuses,
@@ -149,7 +152,8 @@ impl<'a> Checks<'a> {
             }
         }
         // The writes are complete before the reads look for them.
-        let (writes, reads): (Vec<_>, _) = probes.into_iter().partition(|it| it.body.is_some());
+        let (writes, reads): (Vec<_>, _) =
+            probes.into_iter().partition(|probe| probe.body.is_some());
         let failures = [self.send(&writes)?, self.send(&reads)?].concat();
         ensure!(failures.is_empty(), "{}", failures.join("\n"));
         Ok(())
@@ -160,7 +164,7 @@ impl<'a> Checks<'a> {
     pub(super) fn refs(&mut self) -> Result<()> {
         let mut refs = self.list_refs()?;
         // If one step has put an artifact into both kinds of instance, the merge request built it.
-        refs.sort_by_key(|it| !is_merge_request_instance(&it.instance));
+        refs.sort_by_key(|row| !is_merge_request_instance(&row.instance));
         for it in refs {
             ensure!(
                 !it.uri.contains(":firmware/") || is_within(&it.instance, "firmware"),
@@ -204,7 +208,7 @@ impl<'a> Checks<'a> {
 
     pub(super) fn list_refs(&self) -> Result<Vec<Ref>> {
         let list = self.runner.run(WORKSTATION, "weir ref list --json")?;
-        let documents = list.lines().filter(|it| it.starts_with('{'));
+        let documents = list.lines().filter(|line| line.starts_with('{'));
         Ok(documents
             .map(serde_json::from_str)
             .collect::<Result<_, _>>()?)
@@ -238,7 +242,10 @@ impl<'a> Checks<'a> {
         fs::write(file, transfers.join("next\n"))?;
         let command = "curl --no-progress-meter --parallel --parallel-max 16 --config requests";
         let output = self.runner.run("prober", command)?;
-        let statuses: HashMap<_, _> = output.lines().filter_map(|it| it.split_once(' ')).collect();
+        let statuses: HashMap<_, _> = output
+            .lines()
+            .filter_map(|line| line.split_once(' '))
+            .collect();
         let failures = probes.iter().enumerate().filter_map(|(number, probe)| {
             let status = statuses.get(&*number.to_string()).unwrap_or(&"nothing");
             let method = probe.body.map_or("GET", |_| "PUT");
@@ -290,7 +297,7 @@ fn requests(
 fn hash(text: &str) -> String {
     let digits = Sha256::digest(text)
         .into_iter()
-        .map(|it| format!("{it:02x}"));
+        .map(|byte| format!("{byte:02x}"));
     Vec::from_iter(digits).concat()
 }
 

@@ -140,7 +140,11 @@ impl<'a> GitLab<'a> {
             fs::create_dir_all(home.join(".config/weir"))?;
             fs::write(home.join(TOKEN), token)?;
         }
-        for name in PEOPLE.map(|it| it.0).into_iter().chain(["colleague"]) {
+        for name in PEOPLE
+            .map(|person| person.0)
+            .into_iter()
+            .chain(["colleague"])
+        {
             fs::write(runner.home(name)?.join(".profile"), PERSON_PROFILE)?;
         }
         copy_from_checkout(EXAMPLE, &runner.home("colleague")?)?;
@@ -174,7 +178,7 @@ impl<'a> GitLab<'a> {
         let groups = ["acme", "acme/apps"].into_iter();
         let mut claims = json!({
             "sub": subject, "email": format!("{name}@example.com"), "email_verified": true,
-            "groups": Vec::from_iter(groups.filter(|it| it.starts_with(group))),
+            "groups": Vec::from_iter(groups.filter(|name| name.starts_with(group))),
             "groups_direct": [group],
         });
         if role != "guest" {

@@ -124,7 +124,7 @@ impl Team<'_> {
     fn add_recipe(&self, recipe: &Block) -> Result<()> {
         self.runner.trial.step(&recipe.place);
         let mut blocks = read_page(ACCESS)?.blocks.into_iter();
-        let commands = blocks.find(|it| it.is_shell && it.section == "Edit the rules");
+        let commands = blocks.find(|block| block.is_shell && block.section == "Edit the rules");
         let commands = commands.context("the page does not say how to edit the rules")?;
         // The team keeps its own [login] table, since a cluster has only one.
         let entries = &recipe.text[recipe.text.find("[[").context("there is no entry")?..];
@@ -132,7 +132,7 @@ impl Team<'_> {
         fs::write(file, entries)?;
         let output = self.runner.run(WORKSTATION, &commands.text)?;
         let harms = [" loses ", "never applies"];
-        ensure!(!harms.iter().any(|it| output.contains(it)), "{output}");
+        ensure!(!harms.iter().any(|harm| output.contains(harm)), "{output}");
         Ok(())
     }
 
@@ -202,9 +202,9 @@ impl Team<'_> {
         self.runner.run(WORKSTATION, "weir archive sync")?;
         let refs = self.checks.list_refs()?;
         for instance in ["release", "firmware/release"] {
-            let release = Vec::from_iter(refs.iter().filter(|it| it.instance == instance));
+            let release = Vec::from_iter(refs.iter().filter(|row| row.instance == instance));
             ensure!(
-                release.len() >= 2 && release.iter().all(|it| it.archived),
+                release.len() >= 2 && release.iter().all(|row| row.archived),
                 "{instance} is not archived: {release:?}"
             );
         }
@@ -260,7 +260,7 @@ impl Team<'_> {
 /// Removes the Bazel commands from a script. Bazel is slow to start, so only the jobs that depend
 /// on each other's results run it.
 fn without_bazel(script: &str) -> String {
-    Vec::from_iter(script.lines().filter(|it| !it.starts_with("bazel "))).join("\n")
+    Vec::from_iter(script.lines().filter(|line| !line.starts_with("bazel "))).join("\n")
 }
 
 mod long {
@@ -288,7 +288,7 @@ mod long {
                 let monitoring = read_page("docs/operations/monitoring.md")?.blocks;
                 let scraping = monitoring
                     .iter()
-                    .filter(|it| it.section == "Print the scrape job");
+                    .filter(|block| block.section == "Print the scrape job");
                 for block in read_page(GUIDE)?.blocks.iter().chain(scraping) {
                     follow(runner, block)?;
                 }

@@ -131,7 +131,7 @@ fn every_machine_gets_the_results_of_the_others_while_nodes_are_killed() {
             let machine = builder(name);
             let hits = machine.end(machine.begin(&balancer.url.replacen("http", "grpc", 1))?)?;
             ensure!(hits == expected, "{name} had {hits} hits");
-            counts.insert(0, [hits, all - hits, all - hits].map(|it| it as u64));
+            counts.insert(0, [hits, all - hits, all - hits].map(|count| count as u64));
         }
         let listed = listed_builds(&fleet)?;
         ensure!(listed == counts, "the Builds page has {listed:?}");

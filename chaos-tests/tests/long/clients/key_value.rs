@@ -141,7 +141,8 @@ impl<'a> Machine<'a> {
                 let stats = &printed["stats"];
                 let number = |value: &serde_json::Value| value.as_u64().unwrap_or(0) as usize;
                 let hits = number(&stats["cache_hits"]["counts"]["C/C++"]);
-                let written = ["cache_writes", "cache_write_errors"].map(|it| number(&stats[it]));
+                let written =
+                    ["cache_writes", "cache_write_errors"].map(|name| number(&stats[name]));
                 let is_over = hits + written[0] + written[1] >= FILES;
                 Ok(is_over.then_some(hits))
             }),

@@ -53,7 +53,9 @@ fn stage(trial: &Trial, program: &Path, root: &Path) -> Result<()> {
         &trial.dir().join("ldd.log"),
         STEP_TIMEOUT,
     )?;
-    let libraries = listed.split_whitespace().filter(|it| it.starts_with('/'));
+    let libraries = listed
+        .split_whitespace()
+        .filter(|word| word.starts_with('/'));
     // The loader needs its cache to find a library outside its default directories.
     for file in libraries.chain(["/etc/ld.so.cache"]) {
         let to = root.join(&file[1..]);

@@ -28,8 +28,8 @@ macro_rules! rows {
 rows! {
     buildstream: "BuildStream 2.8.2", Tool::buildstream;
     executor: "BuildStream with `--executor`", Tool::buildstream_with_executor;
-    bazel_9: "Bazel 9.0.0", |it| Tool::bazel(it, Version::Nine);
-    bazel_7: "Bazel 7.7.1", |it| Tool::bazel(it, Version::Seven);
+    bazel_9: "Bazel 9.0.0", |trial| Tool::bazel(trial, Version::Nine);
+    bazel_7: "Bazel 7.7.1", |trial| Tool::bazel(trial, Version::Seven);
     recc: "recc 1.4", Tool::recc;
     pants: "Pants 2.17.1", Tool::pants;
     moon: "moon 2.6.10", Tool::moon;

@@ -145,7 +145,11 @@ fn bazel_rows(name: &'static str, version: Version) {
         trial.step("downloads from the origins");
         let alone = bazel.download(&rig.origins.downloads("alone"), &[])?;
         let cases = rig.origins.downloads("weir");
-        for name in cases.as_object().into_iter().flat_map(|it| it.keys()) {
+        for name in cases
+            .as_object()
+            .into_iter()
+            .flat_map(|object| object.keys())
+        {
             let should_fail = FAILING.contains(&name.as_str());
             ensure!(
                 alone.contains_key(name) != should_fail,

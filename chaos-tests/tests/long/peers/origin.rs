@@ -56,7 +56,11 @@ impl Origins {
             TcpListener::bind("127.0.0.1:0")?,
             TcpListener::bind("127.0.0.1:0")?,
         ];
-        let url = |listener: &TcpListener| listener.local_addr().map(|it| format!("https://{it}"));
+        let url = |listener: &TcpListener| {
+            listener
+                .local_addr()
+                .map(|address| format!("https://{address}"))
+        };
         let urls = [url(&listeners[0])?, url(&listeners[1])?];
         let (other, requested) = (urls[1].clone(), Mutex::default());
         let (tls, state) = (Arc::new(tls), Arc::new(State { other, requested }));

@@ -69,7 +69,7 @@ fn a_remote_build_survives_killed_nodes() {
         for node in 0..3 {
             until("actions to run", COMMAND_TIMEOUT, || {
                 build.ensure_still_running()?;
-                let done = fs::metadata(&progress).map_or(0, |it| it.len() as usize);
+                let done = fs::metadata(&progress).map_or(0, |metadata| metadata.len() as usize);
                 Ok((done >= 5 + 15 * node).then_some(()))
             })?;
             if let Some(killed) = node.checked_sub(1) {

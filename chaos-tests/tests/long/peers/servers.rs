@@ -142,7 +142,7 @@ impl<'a> Peers<'a> {
         until(format!("{name} to listen"), START_TIMEOUT, || {
             process.ensure_still_running()?;
             Ok(socket
-                .is_none_or(|it| TcpStream::connect(it).is_ok())
+                .is_none_or(|socket| TcpStream::connect(socket).is_ok())
                 .then_some(()))
         })?;
         self.processes.push(process);

@@ -42,7 +42,7 @@ impl CheckedFrame {
             return plain.into();
         }
         let decoded = Self::decode(Frame::compress(plain.clone(), LEVEL));
-        let zstd = decoded.and_then(|it| it.zstd.filter(|_| it.plain == plain));
+        let zstd = decoded.and_then(|frame| frame.zstd.filter(|_| frame.plain == plain));
         Self { plain, zstd }
     }
 

@@ -165,7 +165,8 @@ mod tests {
     #[test]
     fn the_format_is_stable() {
         let (list, [table, record]) = example();
-        let [we, ir, whole] = [&b"we"[..], b"ir!", b"weir!"].map(|it| Digest::of(it).hash_hex());
+        let [we, ir, whole] =
+            [&b"we"[..], b"ir!", b"weir!"].map(|bytes| Digest::of(bytes).hash_hex());
         assert_eq!(hex(table.bytes()), format!("01{we}00000002{ir}00000003"));
         let table_hash = table.digest().hash_hex();
         let body = format!("{whole}01000000000000000000000000000005{table_hash}0000000000000049");

@@ -74,7 +74,7 @@ impl Frame {
     pub fn compress(plain: Bytes, level: i32) -> Self {
         debug_assert!(plain.len() <= FRAME_BYTES);
         let mut bytes = Vec::with_capacity(zstd::zstd_safe::compress_bound(plain.len()));
-        let outcome = ENCODERS.with(|it| it.compress(&mut bytes, &plain, level));
+        let outcome = ENCODERS.with(|context| context.compress(&mut bytes, &plain, level));
         if outcome.is_err() || bytes.len() * 10 > plain.len() * 9 {
             return Self::Plain(plain);
         }
@@ -141,7 +141,7 @@ impl Frame {
             Self::Zstd { bytes, len } => (bytes, len as usize),
         };
         let mut plain = Vec::with_capacity(len);
-        let written = DECODERS.with(|it| it.decompress(&mut plain, &bytes));
+        let written = DECODERS.with(|context| context.decompress(&mut plain, &bytes));
         (written == Ok(len)).then(|| plain.into())
     }
 

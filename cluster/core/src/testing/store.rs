@@ -240,7 +240,10 @@ impl BlobStore for MemoryStore {
             return Ok(Some(0));
         }
         let content = self.content.lock();
-        let found = content.blobs.keys().find(|it| BlobHash::from(**it) == blob);
+        let found = content
+            .blobs
+            .keys()
+            .find(|digest| BlobHash::from(**digest) == blob);
         Ok(found.map(|digest| digest.size))
     }
 
@@ -273,7 +276,8 @@ impl BlobStore for MemoryStore {
     async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
         let plain = plain_frames_batch(self.get_batch(digests).await);
         let blobs = plain.into_iter().zip(digests);
-        let blobs = blobs.map(|(blob, digest)| blob.map(|it| self.frames(*digest).unwrap_or(it)));
+        let blobs =
+            blobs.map(|(blob, digest)| blob.map(|frames| self.frames(*digest).unwrap_or(frames)));
         blobs.collect()
     }
 

@@ -65,7 +65,9 @@ pub(crate) fn hash_all(
     messages: &[(DigestFunction, &[u8])],
     first: impl FnOnce(&mut Batch<'_>),
 ) -> Vec<[u8; 32]> {
-    let batched = messages.iter().filter(|it| it.0 == DigestFunction::Sha256);
+    let batched = messages
+        .iter()
+        .filter(|message| message.0 == DigestFunction::Sha256);
     let mut batch = Batch::new(&Vec::from_iter(batched.map(|(_, bytes)| *bytes)));
     first(&mut batch);
     let mut batched = batch.finish().into_iter();

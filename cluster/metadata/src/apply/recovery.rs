@@ -34,7 +34,7 @@ impl ClusterState {
         let is_current = self
             .epochs
             .last()
-            .is_some_and(|it| it.nodes.keys().eq(owners));
+            .is_some_and(|plan| plan.nodes.keys().eq(owners));
         if !is_current {
             begin_epoch(&mut self);
         }

@@ -148,7 +148,7 @@ pub(super) fn replace(
     reason: &str,
     now: u64,
 ) -> Result<Change, Failure> {
-    check_keys(refs.iter().map(|it| &it.key))?;
+    check_keys(refs.iter().map(|replacement| &replacement.key))?;
     let mut adds_pin = false;
     for Replacement {
         key,

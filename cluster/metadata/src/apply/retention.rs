@@ -80,7 +80,10 @@ pub(super) fn archive(
     id: ArchiveId,
     round: Option<u64>,
 ) -> Result<Change, Failure> {
-    let archive = state.archive.as_ref().filter(|it| it.config.id == id);
+    let archive = state
+        .archive
+        .as_ref()
+        .filter(|archive| archive.config.id == id);
     match archive.map(|archive| archive.check_round(round)) {
         None => Err(Failure::Rejected(
             "the cluster does not use this archive".into(),
@@ -97,7 +100,11 @@ pub(super) fn unarchive(
     round: u64,
     now: u64,
 ) -> Result<Change, Failure> {
-    match state.archive.as_ref().map(|it| it.check_round(Some(round))) {
+    match state
+        .archive
+        .as_ref()
+        .map(|archive| archive.check_round(Some(round)))
+    {
         None => Err(Failure::Rejected(NO_ARCHIVE.into())),
         Some(Err(reason)) => Err(reason.into()),
         Some(Ok(())) => change(rows, refs, |row| {

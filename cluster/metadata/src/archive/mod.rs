@@ -408,7 +408,7 @@ pub(super) fn apply(
             if texts
                 .into_iter()
                 .flatten()
-                .any(|it| it.len() > MAX_ERROR_BYTES)
+                .any(|text| text.len() > MAX_ERROR_BYTES)
             {
                 return Err(format!("the error exceeds {MAX_ERROR_BYTES} bytes"));
             }

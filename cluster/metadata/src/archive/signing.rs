@@ -194,7 +194,7 @@ impl Archive {
 
     /// Applies [`ArchiveStep::ChangeSigning`](super::ArchiveStep::ChangeSigning).
     pub(super) fn change_signing(&mut self, mut new: Signing, revision: u64) -> Result<(), String> {
-        if new.revision != self.signing.as_ref().map_or(0, |it| it.revision) {
+        if new.revision != self.signing.as_ref().map_or(0, |signing| signing.revision) {
             return Err("the record of the archive's keys has changed meanwhile; try again".into());
         }
         new.trust.check()?;

@@ -68,7 +68,7 @@ impl<'a> HistoryReader<'a> {
             self.index
                 .lanes
                 .get(lane)
-                .is_some_and(|it| it.discarded > read)
+                .is_some_and(|bounds| bounds.discarded > read)
         })
     }
 

@@ -74,7 +74,10 @@ fn a_pin_is_shortened_only_by_force() {
             };
             one.pin(&new, 10);
             let found = one.get();
-            let pins: Vec<_> = found.pins().map(|(_, it)| (it.until, &*it.note)).collect();
+            let pins: Vec<_> = found
+                .pins()
+                .map(|(_, pin)| (pin.until, &*pin.note))
+                .collect();
             assert_eq!(pins, [expected], "{new:?} over {held:?} in {version}");
         }
     }

@@ -164,7 +164,8 @@ pub fn serves_records(
 /// Counts the slots that have no owner among `nodes` in at least one live epoch.
 #[must_use]
 pub fn slots_without(placements: &[Arc<Placement>], nodes: &BTreeSet<NodeId>) -> u64 {
-    let lost = |placement: &Placement, slot| !placement.owners(slot).any(|it| nodes.contains(&it));
+    let lost =
+        |placement: &Placement, slot| !placement.owners(slot).any(|node| nodes.contains(&node));
     let slots = Slot::all().filter(|slot| placements.iter().any(|p| lost(p, *slot)));
     slots.count() as u64
 }

@@ -86,7 +86,14 @@ impl RefValue {
     /// Returns `true` if two values are equal apart from who pushed them and when.
     #[must_use]
     pub fn means_the_same(&self, other: &Self) -> bool {
-        let meaning = |it: &Self| (it.digest, it.manifest, it.index_only, it.expire_at);
+        let meaning = |value: &Self| {
+            (
+                value.digest,
+                value.manifest,
+                value.index_only,
+                value.expire_at,
+            )
+        };
         meaning(self) == meaning(other)
     }
 }

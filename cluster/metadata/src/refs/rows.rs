@@ -138,7 +138,7 @@ pub fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
         pins: BTreeMap::new(),
         pinned: 0,
         without: without
-            .filter_map(|it| ArtifactParts::of_name(it))
+            .filter_map(|name| ArtifactParts::of_name(name))
             .collect(),
         archive: (row.archive > 0).then_some(ArchiveId(row.archive)),
         releases: Memberships::default(),

@@ -132,7 +132,7 @@ mod tests {
     proptest! {
         #[test]
         fn operations_agree_with_an_ordinary_set(a in numbers(), b in numbers()) {
-            let [left, right] = [&a, &b].map(|it| ReleaseSet::from_iter(it.iter().copied()));
+            let [left, right] = [&a, &b].map(|names| ReleaseSet::from_iter(names.iter().copied()));
             prop_assert!(left.iter().eq(a.iter().copied()));
             prop_assert_eq!(left.difference(&right), ReleaseSet::from_iter(&a - &b));
             prop_assert_eq!(left.intersection(&right), ReleaseSet::from_iter(&a & &b));

@@ -39,8 +39,10 @@ impl Transaction<'_> {
             .intersection(&row.releases.numbers)
             .iter()
         {
-            row.pins
-                .extend(self.release(number)?.map(|it| (it.id, it.pin)));
+            row.pins.extend(
+                self.release(number)?
+                    .map(|release| (release.id, release.pin)),
+            );
             row.releases.numbers.remove(number);
             if row.releases.is_empty() || row.releases.first_end != row.releases.last_end {
                 self.retain_releases(row, |_| true)?;
@@ -121,7 +123,10 @@ impl Transaction<'_> {
     pub(crate) fn find_or_create_release(&mut self, id: PinId, pin: Pin) -> Result<u64, Error> {
         let mut numbers = self.numbers_of(&id)?;
         for number in numbers.iter().rev().take(SEARCHED_RELEASES) {
-            if self.release(number)?.is_some_and(|it| it.pin == pin) {
+            if self
+                .release(number)?
+                .is_some_and(|release| release.pin == pin)
+            {
                 return Ok(number);
             }
         }
@@ -151,7 +156,9 @@ impl Transaction<'_> {
         if let Some(end) = self.release_ends.get(&number) {
             return Ok(*end);
         }
-        let end = self.release(number)?.map_or(u64::MAX, |it| it.pin.end());
+        let end = self
+            .release(number)?
+            .map_or(u64::MAX, |release| release.pin.end());
         self.release_ends.insert(number, end);
         Ok(end)
     }

@@ -57,9 +57,9 @@ impl Settings {
 
     /// Adds the entries in `value` to a setting that is a list.
     fn add(&mut self, name: &str, value: &str) -> Result<(), SettingError> {
-        let current = self.list().into_iter().find(|(it, _)| *it == name);
-        let current = current.map(|(_, list)| list).filter(|it| it != "off");
-        let mut entries: Vec<_> = current.iter().flat_map(|it| it.split(',')).collect();
+        let current = self.list().into_iter().find(|(text, _)| *text == name);
+        let current = current.map(|(_, list)| list).filter(|text| text != "off");
+        let mut entries: Vec<_> = current.iter().flat_map(|text| text.split(',')).collect();
         for entry in value.split(',').map(str::trim) {
             if !entries.contains(&entry) {
                 entries.push(entry);
@@ -89,7 +89,7 @@ impl Settings {
                 _ => return Err(invalid_value("a duration from 5s to 1y, e.g. 3h")),
             },
             "build_reserve" if value == "off" => self.build_reserve_percent = 0,
-            "build_reserve" => match value.strip_suffix('%').map(|it| it.trim().parse()) {
+            "build_reserve" => match value.strip_suffix('%').map(|rest| rest.trim().parse()) {
                 Some(Ok(percent @ 0..=super::MAX_BUILD_RESERVE)) => {
                     self.build_reserve_percent = percent
                 }

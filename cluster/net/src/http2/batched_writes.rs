@@ -163,7 +163,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedWrites<T> {
             receiving,
             ..
         } = &mut *self;
-        let read_allowance = receiving.as_ref().map(|it| &it.read_allowance);
+        let read_allowance = receiving
+            .as_ref()
+            .map(|receiving| &receiving.read_allowance);
         if read_allowance.is_some_and(|bytes| bytes.load(SeqCst) == 0) {
             // `Unread` wakes the task.
             return Poll::Pending;

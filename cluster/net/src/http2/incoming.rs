@@ -116,7 +116,7 @@ impl http_body::Body for Incoming {
                 self.consume(data.len());
                 Some(Frame::data(data))
             }),
-            None => ready!(self.stream.poll_trailers(context)).map(|it| it.map(Frame::trailers)),
+            None => ready!(self.stream.poll_trailers(context)).map(|map| map.map(Frame::trailers)),
         };
         // Any reset before the end is an error, even one with NO_ERROR: the rest is missing.
         Poll::Ready(frame.map_err(status_of).transpose())

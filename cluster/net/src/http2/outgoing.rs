@@ -134,7 +134,12 @@ async fn unless_stalled<T>(
     if let Poll::Ready(done) = futures::poll!(wait.as_mut()) {
         return Ok(done);
     }
-    let progress = || (queue.map(|it| it.bytes.load(SeqCst)), socket.resumptions());
+    let progress = || {
+        (
+            queue.map(|queue| queue.bytes.load(SeqCst)),
+            socket.resumptions(),
+        )
+    };
     let mut stalled_checks = 0;
     while stalled_checks < PROGRESS_CHECKS {
         let before = progress();

@@ -27,7 +27,7 @@ pub fn prefixes_apart(body: Body) -> Body {
     if body
         .size_hint()
         .upper()
-        .is_some_and(|it| it <= LONG_MESSAGE_BYTES)
+        .is_some_and(|length| length <= LONG_MESSAGE_BYTES)
     {
         return body;
     }
@@ -135,8 +135,9 @@ mod tests {
         }
         let sent = Bytes::from(sent);
         for frame_len in [3, 8, 16 << 10, sent.len()] {
-            let frames = sent.chunks(frame_len).map(|it| sent.slice_ref(it));
-            let frames: Vec<Result<_, Status>> = frames.map(|it| Ok(Frame::data(it))).collect();
+            let frames = sent.chunks(frame_len).map(|chunk| sent.slice_ref(chunk));
+            let frames: Vec<Result<_, Status>> =
+                frames.map(|frames| Ok(Frame::data(frames))).collect();
             let body = prefixes_apart(Body::new(StreamBody::new(stream::iter(frames))));
             let received: Vec<Bytes> = body.into_data_stream().try_collect().await.unwrap();
             assert!(received.concat() == sent, "frames of {frame_len}");

@@ -97,9 +97,15 @@ async fn respond(mut request: Request<Body>) -> Response<Body> {
 async fn connect(budget: Option<&WindowBudget>) -> Client {
     let ((client, server), settings) = (link(), settings(budget));
     let client = Client::start(client, &settings).await.unwrap();
-    tokio::spawn(
-        async move { serve(server, &settings, |it| respond(it).boxed(), pending()).await },
-    );
+    tokio::spawn(async move {
+        serve(
+            server,
+            &settings,
+            |request| respond(request).boxed(),
+            pending(),
+        )
+        .await
+    });
     client
 }
 
@@ -285,9 +291,15 @@ async fn pings_overtake_a_download_that_fills_the_socket() {
 async fn a_long_message_leaves_in_frames_that_a_ping_can_overtake() {
     let ((client, server), settings) = (link(), BETWEEN_NODES);
     let client = Client::start(client, &settings).await.unwrap();
-    tokio::spawn(
-        async move { serve(server, &settings, |it| respond(it).boxed(), pending()).await },
-    );
+    tokio::spawn(async move {
+        serve(
+            server,
+            &settings,
+            |request| respond(request).boxed(),
+            pending(),
+        )
+        .await
+    });
     let mut body = call(&client, "/download", 0).await.unwrap().into_body();
     let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
     assert_eq!(first.len(), server::RESPONSE_FRAME_BYTES);
@@ -301,7 +313,7 @@ async fn connect_as_client(link: ClientLink) -> Client {
         ..settings.clone()
     };
     let client = Client::start(client, &patient).await.unwrap();
-    let respond = |it| respond(it).boxed();
+    let respond = |request| respond(request).boxed();
     tokio::spawn(async move { serve_client(server, &settings, link, respond, pending()).await });
     client
 }
@@ -355,7 +367,13 @@ async fn a_server_knows_after_a_few_round_trips_whether_its_client_is_distant() 
         };
         let settings = settings(None);
         let _client = Client::start(client, &settings).await.unwrap();
-        let serving = serve_client(server, &settings, link, |it| respond(it).boxed(), pending());
+        let serving = serve_client(
+            server,
+            &settings,
+            link,
+            |request| respond(request).boxed(),
+            pending(),
+        );
         assert!(timeout(5 * ROUND_TRIP, serving).await.is_err());
         assert_eq!(speed.may_be_slow(), is_distant);
     }

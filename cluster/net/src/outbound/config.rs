@@ -172,7 +172,9 @@ impl ProxyException {
 
 impl Hosts {
     fn parse(text: &str) -> Option<Self> {
-        let address = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+        let address = text
+            .strip_prefix('[')
+            .and_then(|text| text.strip_suffix(']'));
         let address = address.unwrap_or(text).parse::<IpAddr>().map(IpNet::from);
         if let Ok(network) = address.or_else(|_| text.parse()) {
             return Some(Self::Network(network));

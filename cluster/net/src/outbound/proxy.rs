@@ -91,7 +91,10 @@ impl ProxyRules {
     pub(super) fn select(&self, host: &str, port: u16, is_tls: bool) -> Option<&Proxy> {
         let proxy = if is_tls { &self.tls } else { &self.plain }.as_ref()?;
         let host = host.trim_matches(['[', ']', '.']).to_ascii_lowercase();
-        let is_excepted = self.exceptions.iter().any(|it| it.covers(&host, port));
+        let is_excepted = self
+            .exceptions
+            .iter()
+            .any(|exception| exception.covers(&host, port));
         (!is_excepted && !is_local(&host)).then_some(proxy)
     }
 }

@@ -41,7 +41,9 @@ impl ServerCertVerifier for OrSelfSigned {
             .iter()
             .find(|configured| *configured == presented);
         let parsed = configured.and_then(|configured| parse_x509_certificate(configured).ok());
-        let Some((_, certificate)) = parsed.filter(|(_, it)| it.subject() == it.issuer()) else {
+        let Some((_, certificate)) =
+            parsed.filter(|(_, certificate)| certificate.subject() == certificate.issuer())
+        else {
             return self
                 .standard
                 .verify_server_cert(presented, issuers, name, ocsp, now);

@@ -664,7 +664,9 @@ fn client_tokens_stay_as_they_are() {
             uses: vec![("b".into(), Some(5)), ("a".into(), None)],
         },
     ];
-    commands.iter().for_each(|it| check("command", it));
+    commands
+        .iter()
+        .for_each(|command| check("command", command));
     check(
         "state",
         &ClusterState {

@@ -126,7 +126,7 @@ impl Addresses {
         let book = self.book.lock();
         let heard = book.heard.iter();
         let mut heard: Vec<_> = heard
-            .filter(|it| it.1.1.elapsed() < ANNOUNCEMENT_TTL)
+            .filter(|entry| entry.1.1.elapsed() < ANNOUNCEMENT_TTL)
             .collect();
         heard.sort_by_key(|(id, _)| !voters.contains(id));
         hints.extend(heard.into_iter().map(|(_, (address, _))| address.clone()));

@@ -29,7 +29,8 @@ pub(crate) enum Audit {
 impl Audit {
     /// Judges this node's checksum by those that are known of the `voters`, its own included.
     fn of(own: u64, known: &[u64], voters: usize) -> Self {
-        let has_majority = |sum: &&u64| 2 * known.iter().filter(|it| it == sum).count() > voters;
+        let has_majority =
+            |sum: &&u64| 2 * known.iter().filter(|number| number == sum).count() > voters;
         match known.iter().find(has_majority) {
             Some(sum) if *sum != own => Self::Damaged,
             None if known.iter().any(|sum| *sum != own) => Self::Undecided,

@@ -240,7 +240,8 @@ impl RaftConsensus {
         let node = self.me;
         let is_only_voter = self.metrics().membership_config.voter_ids().eq([node.0]);
         let former = self.addresses.of(&self.state().borrow(), node);
-        let Some(former) = former.filter(|it| is_only_voter && it != self.addresses.own()) else {
+        let Some(former) = former.filter(|former| is_only_voter && former != self.addresses.own())
+        else {
             return Ok(());
         };
         let call = self

@@ -24,7 +24,8 @@ pub(crate) async fn run(this: Arc<RaftConsensus>) {
         sleep(INTERVAL).await;
         let better = better_leader(&this).await;
         // After a node's start, its links come up one after another, so one finding is not enough.
-        if let Some(to) = std::mem::replace(&mut previous, better).filter(|it| Some(*it) == better)
+        if let Some(to) =
+            std::mem::replace(&mut previous, better).filter(|node| Some(*node) == better)
         {
             tracing::warn!(%to, "another voter reaches more members; handing leadership over");
             this.hand_over_to(&BTreeSet::from([to.0])).await;
@@ -55,7 +56,9 @@ async fn better_leader(this: &RaftConsensus) -> Option<NodeId> {
                 .network
                 .progress(voter, &ProgressRequest::Links(nodes))
                 .await;
-            progress.map(|it| it.reached).unwrap_or_default()
+            progress
+                .map(|progress| progress.reached)
+                .unwrap_or_default()
         };
         // Usually the members are down, and no voter reaches them.
         let gained = reached_by_voter(lost.clone()).await;

@@ -84,7 +84,7 @@ impl RaftConsensus {
                 tracing::info!(%node, address, "found a node at a new address");
             }
         }
-        let named = responses.into_iter().flat_map(|(_, it)| it.hints);
+        let named = responses.into_iter().flat_map(|(_, located)| located.hints);
         let named: BTreeSet<String> = named.collect();
         let named = named.into_iter();
         named.sample(&mut entropy::rng(), 2 * MAX_HINTS)
@@ -99,16 +99,25 @@ impl RaftConsensus {
         let mut candidates: BTreeSet<String> = hints.into_iter().collect();
         for id in voters.iter().chain(&others).filter(|id| **id != self.me) {
             candidates.extend(nodes.remove(id));
-            candidates.extend(state.members.get(id).map(|it| it.peer_address.clone()));
+            candidates.extend(
+                state
+                    .members
+                    .get(id)
+                    .map(|member| member.peer_address.clone()),
+            );
         }
         // Nodes may have swapped addresses, so another one may be at this one's old address.
         candidates.extend(
             state
                 .members
                 .get(&self.me)
-                .map(|it| it.peer_address.clone()),
+                .map(|member| member.peer_address.clone()),
         );
-        candidates.extend(self.contact.caller(self.liveness_limit).map(|it| it.1));
+        candidates.extend(
+            self.contact
+                .caller(self.liveness_limit)
+                .map(|caller| caller.1),
+        );
         candidates.extend(self.addresses.hints(&state, voters.into_iter()));
         candidates.extend(self.addresses.seeds().iter().cloned());
         candidates.retain(|address| !address.is_empty() && address != self.addresses.own());

@@ -59,7 +59,7 @@ impl Node {
             let chosen = key(rng.random_range(290..310));
             let seen = vec![(
                 chosen.clone(),
-                rows.refs.get(&chosen).map_or(0, |it| it.revision),
+                rows.refs.get(&chosen).map_or(0, |value| value.revision),
             )];
             let note = String::new();
             let command = match rng.random_range(0..4) {
@@ -121,7 +121,11 @@ impl Node {
 
     fn insist_as_of_its_end(&self, salvage: Salvage) {
         let expected = &self.history[(salvage.end.index - FIRST) as usize];
-        let pinned = expected.refs.values().filter(|it| it.has_pins()).count();
+        let pinned = expected
+            .refs
+            .values()
+            .filter(|value| value.has_pins())
+            .count();
         assert_eq!(salvage.counts.refs, expected.refs.len() as u64);
         assert_eq!(salvage.counts.pinned, pinned as u64);
         let MemoryRows { refs, records } = expected.clone();

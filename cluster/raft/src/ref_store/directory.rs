@@ -95,7 +95,7 @@ impl RefStoreDirectory {
     /// Reads the whole current database, and returns the damage that it has. One that a crash has
     /// left unusable is not damaged. This writes to the directory, so call it on a copy.
     pub(crate) fn find_damage(&self) -> io::Result<Option<io::Error>> {
-        let Some(state) = self.marker.read()?.filter(|it| it.distrust.is_none()) else {
+        let Some(state) = self.marker.read()?.filter(|state| state.distrust.is_none()) else {
             return Ok(None);
         };
         Ok(

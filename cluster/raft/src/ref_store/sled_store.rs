@@ -162,7 +162,7 @@ impl RowStore for SledRefStore {
         let written = self.database().write(batch, position);
         written.inspect_err(|_| writer.has_stopped = true)?;
         let mirrored = |new: Arc<Database>| new.write(batch, position).map(|()| new);
-        writer.mirror = writer.mirror.take().map(|it| it.and_then(mirrored));
+        writer.mirror = writer.mirror.take().map(|result| result.and_then(mirrored));
         Ok(())
     }
 

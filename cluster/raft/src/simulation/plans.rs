@@ -201,7 +201,10 @@ fn predicted(cluster: &Cluster, plan: &Preview, lost: &[usize]) -> FailureImpact
 
 fn ids(cluster: &Cluster, numbers: &[usize]) -> BTreeSet<NodeId> {
     let nodes = cluster.nodes();
-    numbers.iter().map(|it| nodes[it].identity.id).collect()
+    numbers
+        .iter()
+        .map(|number| nodes[number].identity.id)
+        .collect()
 }
 
 /// Makes one call for each item, and returns the error of each, if any.

@@ -54,7 +54,10 @@ pub(super) struct Record {
 impl Record {
     /// Returns the digests that the stores must hold for the acknowledged blobs.
     pub(super) fn stored(&self) -> BTreeSet<Digest> {
-        let whole = self.blobs.iter().filter(|it| !self.parts.contains_key(it));
+        let whole = self
+            .blobs
+            .iter()
+            .filter(|digest| !self.parts.contains_key(digest));
         whole
             .chain(self.parts.values().flatten())
             .copied()

@@ -88,7 +88,8 @@ fn a_lookup_is_stale_only_after_a_later_update_was_acknowledged() {
         now: 9,
         acknowledged: [(0, [(1, 3), (2, 4), (5, 7)].into())].into(),
     };
-    let stale = |begun| [None, Some(1), Some(2), Some(5)].map(|it| updates.is_stale(0, begun, it));
+    let stale =
+        |begun| [None, Some(1), Some(2), Some(5)].map(|number| updates.is_stale(0, begun, number));
     assert_eq!(stale(2), [false; 4]);
     assert_eq!(stale(6), [true, false, false, false]);
     assert_eq!(stale(8), [true, true, true, false]);

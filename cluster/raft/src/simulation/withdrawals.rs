@@ -63,7 +63,7 @@ pub(super) fn in_a_partition(seed: u64) -> Outcome {
             pause(0..30_000).await;
             withdraw(&cluster).await;
             // The leader knows when it last heard from the follower, and does not wait a whole minute.
-            if lone.is_some_and(|it| it != leader) {
+            if lone.is_some_and(|node| node != leader) {
                 assert!(began.elapsed() < LIFETIME + SLACK, "{:?}", began.elapsed());
             }
             watch(&cluster).await;
@@ -100,7 +100,7 @@ async fn withdraw(cluster: &Cluster) {
     let revision = loop {
         let found = cluster
             .any()
-            .and_then(|(_, it)| it.consensus.applied_ref(&key).ok()?);
+            .and_then(|(_, process)| process.consensus.applied_ref(&key).ok()?);
         match found {
             Some(found) => break found.revision,
             None => pause(10..100).await,
@@ -156,7 +156,7 @@ fn served(cluster: &Cluster) -> Vec<String> {
         let found = node.applied_ref(&set_ref(NAME, 1).0);
         for (what, is_there) in [
             ("token", state.client_tokens.by_name.contains_key(NAME)),
-            ("ref", found.is_ok_and(|it| it.is_some())),
+            ("ref", found.is_ok_and(|value| value.is_some())),
             (
                 "blob",
                 state.cluster.is_some() && !state.blob_purges.contains(&BLOB.0),

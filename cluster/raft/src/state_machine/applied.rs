@@ -215,12 +215,12 @@ impl Overlay<'_> {
         records: Vec<(RecordKey, Option<Record>)>,
     ) -> Result<(), Error> {
         for (key, new) in refs {
-            let versions = [self.get(&key)?, new.clone()].map(|it| it.map(Row::Ref));
+            let versions = [self.get(&key)?, new.clone()].map(|value| value.map(Row::Ref));
             self.count(&RowKey::Ref(key.clone()), versions);
             self.batch.refs.insert(key, new);
         }
         for (key, new) in records {
-            let versions = [self.record(&key)?, new.clone()].map(|it| it.map(Row::Record));
+            let versions = [self.record(&key)?, new.clone()].map(|record| record.map(Row::Record));
             self.count(&RowKey::Record(key.clone()), versions);
             self.batch.records.insert(key, new);
         }

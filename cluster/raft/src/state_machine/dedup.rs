@@ -96,16 +96,19 @@ impl AppliedRequests {
         let hash = self.hasher.hash_one(request);
         let number = self
             .numbers
-            .find(hash, |it| applied(it).request == request)?;
+            .find(hash, |number| applied(number).request == request)?;
         Some(applied(number).index)
     }
 
     /// Returns the last log index of each of the oldest batches that end before index `start`.
     pub(crate) fn outdated(&self, start: u64) -> Vec<u64> {
-        let outside = self.queue.iter().take_while(|it| it.index < start);
+        let outside = self
+            .queue
+            .iter()
+            .take_while(|applied| applied.index < start);
         outside
-            .filter(|it| it.ends_batch)
-            .map(|it| it.index)
+            .filter(|applied| applied.ends_batch)
+            .map(|applied| applied.index)
             .take(REMOVED_AT_ONCE)
             .collect()
     }
@@ -114,7 +117,7 @@ impl AppliedRequests {
     /// `forget`.
     pub(crate) fn advance(&mut self, requests: &[(u64, RequestId)], forget: &[u64]) {
         for _ in forget {
-            while self.pop().is_some_and(|it| !it.ends_batch) {}
+            while self.pop().is_some_and(|applied| !applied.ends_batch) {}
         }
         for (position, (index, request)) in requests.iter().enumerate() {
             self.push(Applied {
@@ -128,7 +131,10 @@ impl AppliedRequests {
     fn pop(&mut self) -> Option<Applied> {
         let oldest = self.queue.pop_front()?;
         let hash = self.hasher.hash_one(oldest.request);
-        if let Ok(entry) = self.numbers.find_entry(hash, |it| *it == self.first) {
+        if let Ok(entry) = self
+            .numbers
+            .find_entry(hash, |stored| *stored == self.first)
+        {
             entry.remove();
         }
         self.first = self.first.wrapping_add(1);
@@ -148,7 +154,7 @@ impl AppliedRequests {
         let hash = |number: &u32| self.hasher.hash_one(request(number));
         let entry = self
             .numbers
-            .entry(hash(&number), |it| request(it) == new, hash);
+            .entry(hash(&number), |stored| request(stored) == new, hash);
         entry.insert(number);
     }
 }

@@ -176,7 +176,7 @@ async fn the_history_of_large_pins_makes_no_page_that_sled_could_leak() {
     assert!(node.machine().records_after(None, 99).unwrap().len() > 20);
     let databases = std::fs::read_dir(node.dir.path().join("state")).unwrap();
     let large_pages =
-        databases.filter_map(|it| std::fs::read_dir(it.unwrap().path().join("blobs")).ok());
+        databases.filter_map(|result| std::fs::read_dir(result.unwrap().path().join("blobs")).ok());
     assert_eq!(Vec::from_iter(large_pages.map(Iterator::count)), [0]);
 }
 
@@ -249,7 +249,7 @@ async fn expired_requests_leave_the_disk_and_later_ones_are_still_recognized() {
     node.snapshot().await;
     node.machine().compact().unwrap();
     let stored = node.machine().shared.rows().unwrap().recent().unwrap();
-    assert_eq!(Vec::from_iter(stored.iter().map(|it| it.0)), [3, 4]);
+    assert_eq!(Vec::from_iter(stored.iter().map(|entry| entry.0)), [3, 4]);
     node.apply(5, 2, set(1, 5)).await;
     node.apply(6, 3, set(2, 6)).await;
     assert_eq!(node.rows(), revisions(&[(1, 5), (2, 3)]));

@@ -156,7 +156,10 @@ mod tests {
             }
         };
         let responses = responses(iter(requests), || true, send);
-        let acknowledged = responses.map(|it| it.unwrap().is_ok()).collect().await;
+        let acknowledged = responses
+            .map(|result| result.unwrap().is_ok())
+            .collect()
+            .await;
         (times.into_inner(), acknowledged)
     }
 

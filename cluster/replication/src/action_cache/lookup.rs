@@ -213,7 +213,7 @@ impl NewestRecord {
         self.responses += 1;
         let Some(record) = record else { return };
         let (digest, newest) = (record.digest(), self.newest.as_ref().map(Verified::digest));
-        self.is_accepted |= proposal.is_some_and(|it| it.digest() == digest);
+        self.is_accepted |= proposal.is_some_and(|verified| verified.digest() == digest);
         let order = Some(digest.hash).cmp(&newest.map(|newest| newest.hash));
         if order.is_gt() {
             self.newest = Some(record);

@@ -176,7 +176,7 @@ impl ActionCache {
         record: Bytes,
     ) -> Result<Option<Digest>, Error> {
         let stored = self.exchange(space.results(), action, Request::Write(&record));
-        Ok(stored.await?.map(|it| it.digest()))
+        Ok(stored.await?.map(|verified| verified.digest()))
     }
 
     /// Like [`Self::put`], but takes a single round unless it conflicts with another record.
@@ -201,7 +201,10 @@ impl ActionCache {
         action: ActionKey,
         request: Request<'_>,
     ) -> Result<Option<Verified>, Error> {
-        if let Some(record) = request.record().filter(|it| it.len() > MAX_RECORD_BYTES) {
+        if let Some(record) = request
+            .record()
+            .filter(|record| record.len() > MAX_RECORD_BYTES)
+        {
             return Err(Error::Invalid(format!(
                 "a record of {} bytes: expected at most {MAX_RECORD_BYTES}",
                 record.len()

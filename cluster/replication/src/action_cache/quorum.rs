@@ -110,9 +110,12 @@ mod tests {
             let nodes = (1..=5).filter(|id| set & (1 << (id - 1)) != 0);
             nodes.map(node).collect::<Vec<_>>()
         };
-        let quorums: Vec<_> = views.iter().map(|it| JointQuorum::of(it, slot)).collect();
+        let quorums: Vec<_> = views
+            .iter()
+            .map(|view| JointQuorum::of(view, slot))
+            .collect();
         let sets = |is_quorum: fn(&JointQuorum, &[NodeId]) -> bool| {
-            let is_any = |set: &u8| quorums.iter().any(|it| is_quorum(it, &nodes(*set)));
+            let is_any = |set: &u8| quorums.iter().any(|quorum| is_quorum(quorum, &nodes(*set)));
             (0..32).filter(is_any).collect::<Vec<_>>()
         };
         for wrote in sets(JointQuorum::is_written_by) {

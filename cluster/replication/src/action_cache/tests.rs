@@ -260,7 +260,10 @@ async fn run(seed: u64) {
         let mut seen = Vec::new();
         for (is_update, outcome) in join_all(calls.collect::<Vec<_>>()).await {
             match outcome {
-                Ok(record) => seen.push((is_update, record.map_or([0; 32], |it| it.digest().hash))),
+                Ok(record) => seen.push((
+                    is_update,
+                    record.map_or([0; 32], |verified| verified.digest().hash),
+                )),
                 Err(Error::NoQuorum(_) | Error::StaleEpoch { .. }) => {}
                 Err(error) => panic!("seed {seed} step {step}: {error}"),
             }

@@ -64,7 +64,9 @@ impl Chunked {
             let lists = self.confirmed(group, lease).await?;
             present.extend(lists.iter().map(|list| list.blob()));
         }
-        missing.retain(|at| (digests.get(*at as usize)).is_some_and(|it| !present.contains(it)));
+        missing.retain(|at| {
+            (digests.get(*at as usize)).is_some_and(|digest| !present.contains(digest))
+        });
         Ok(missing)
     }
 
@@ -128,7 +130,8 @@ impl Chunked {
         // Copies on fallback replicas and former owners can only be found by reading.
         let unseen = self.inner.find_copies(parts, lease).await?.unseen;
         let unseen = unseen.iter().map(|at| parts[*at as usize]);
-        let (small, large): (Vec<_>, Vec<_>) = unseen.partition(|it| it.size <= SMALL_BLOB_BYTES);
+        let (small, large): (Vec<_>, Vec<_>) =
+            unseen.partition(|digest| digest.size <= SMALL_BLOB_BYTES);
         for batch in batches_by_size(&small, SMALL_BLOB_BYTES) {
             for read in self.inner.get_batch(batch).await {
                 read?;

@@ -173,7 +173,10 @@ impl Chunked {
     /// Returns `true` if this gateway would chunk an upload of the blob.
     #[must_use]
     pub fn should_chunk(&self, blob: Digest) -> bool {
-        let is_large = self.config.above_bytes.is_some_and(|it| blob.size > it);
+        let is_large = self
+            .config
+            .above_bytes
+            .is_some_and(|number| blob.size > number);
         is_large && is_chunkable(blob)
     }
 

@@ -177,7 +177,7 @@ impl ProgressRecorder {
             let piece = MAX_CHUNK_BYTES as usize;
             let pieces = remainder
                 .chunks(piece)
-                .map(|it| remainder.slice_ref(it))
+                .map(|chunk| remainder.slice_ref(chunk))
                 .collect();
             let pieces = compute(move || Verified::of_all(pieces, blob.space)).await?;
             self.chunks.extend(layer.store_window(pieces).await?.all);
@@ -251,7 +251,9 @@ impl Chunked {
         );
 
         let numbers = 0..blob.size / section_bytes(blob);
-        let mut sections: Vec<_> = numbers.map(|it| section_hash(blob, name, it)).collect();
+        let mut sections: Vec<_> = numbers
+            .map(|number| section_hash(blob, name, number))
+            .collect();
         sections.truncate(self.count_stored(&sections).await?);
         let load = |section| self.partial_list(section);
         let mut lists = stream::iter(sections).map(load).buffered(CONCURRENT_LOADS);

@@ -55,7 +55,9 @@ impl Chunked {
         if unreached.len() < state.settings.write_quorum as usize {
             return Ok(());
         }
-        let causes = unreached.iter().map(|(node, it)| (*node, it.to_string()));
+        let causes = unreached
+            .iter()
+            .map(|(node, error)| (*node, error.to_string()));
         Err(Error::NoQuorum(QuorumError {
             doing: "find the chunks of a retained blob",
             needed: 1,
@@ -76,7 +78,7 @@ impl Chunked {
 }
 
 fn all_digests(parts: &[Parts]) -> Vec<Digest> {
-    distinct(parts.iter().flat_map(|it| &it.digests).copied())
+    distinct(parts.iter().flat_map(|parts| &parts.digests).copied())
 }
 
 #[async_trait]

@@ -55,7 +55,10 @@ impl Cluster {
 
     fn stored_bytes(&self) -> u64 {
         let stores = self.network.stores.values();
-        stores.flat_map(|it| it.digests()).map(|it| it.size).sum()
+        stores
+            .flat_map(|store| store.digests())
+            .map(|digest| digest.size)
+            .sum()
     }
 }
 

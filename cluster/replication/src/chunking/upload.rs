@@ -146,7 +146,12 @@ impl Chunked {
         };
         // The blob's lease starts now, and the leases of its first chunks may already have expired.
         // Purged chunks are skipped: the upload succeeds, but the blob is a miss.
-        let renewed = distinct(chunks.iter().copied().filter(|it| !self.is_purged(*it)));
+        let renewed = distinct(
+            chunks
+                .iter()
+                .copied()
+                .filter(|digest| !self.is_purged(*digest)),
+        );
         self.check_readable(&renewed, self.lease()).await?;
         let (list, parts) = compute(move || ChunkList::encode(blob.into(), chunks, false)).await?;
         self.store_parts(parts.into(), Lease::WHOLE).await?;

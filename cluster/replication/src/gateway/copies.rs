@@ -53,7 +53,11 @@ pub(super) async fn check(
             }
         }
     }
-    Vec::from_iter(blobs.iter().map(|it| copies.remove(it).unwrap_or_default()))
+    Vec::from_iter(
+        blobs
+            .iter()
+            .map(|digest| copies.remove(digest).unwrap_or_default()),
+    )
 }
 
 /// Returns for each blob whether a node lists it, and the outcome of the check.
@@ -91,7 +95,11 @@ async fn verify_on(
     let (small, large): (Vec<_>, Vec<_>) = blobs
         .into_iter()
         .partition(|blob| blob.size <= SMALL_BLOB_BYTES);
-    let files = Vec::from_iter(large.iter().map(|it| verify_file(gateway, node, *it)));
+    let files = Vec::from_iter(
+        large
+            .iter()
+            .map(|digest| verify_file(gateway, node, *digest)),
+    );
     let files = stream::iter(files).buffered(MAX_CONCURRENT_FILES);
     let (records, files) = join!(
         verify_small(gateway, node, &small),

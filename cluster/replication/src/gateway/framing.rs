@@ -93,7 +93,7 @@ mod tests {
     fn frames_of(blob: &Bytes, piece_bytes: usize, is_compressing: bool) -> Vec<usize> {
         let mut framing = Framing::new(blob.len() as u64, is_compressing);
         let (mut sent, mut frames) = (Vec::new(), Vec::new());
-        let pieces = blob.chunks(piece_bytes).map(|it| blob.slice_ref(it));
+        let pieces = blob.chunks(piece_bytes).map(|chunk| blob.slice_ref(chunk));
         for part in pieces.flat_map(|piece| framing.add(piece)) {
             if let Part::Frame(bytes) = &part {
                 assert_eq!(bytes.len(), FRAME_BYTES.min(blob.len() - sent.len()));

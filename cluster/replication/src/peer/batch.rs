@@ -25,7 +25,7 @@ pub(super) async fn verify(
     digests: Vec<Digest>,
     data: Vec<Bytes>,
 ) -> Result<Vec<Result<Verified, Error>>, Error> {
-    let bytes: u64 = data.iter().map(|it| it.len() as u64).sum();
+    let bytes: u64 = data.iter().map(|bytes| bytes.len() as u64).sum();
     let hash = move || Verified::check_all(digests.into_iter().zip(data).map(Ok).collect());
     run(bytes <= HASH_INLINE_BYTES, hash).await
 }

@@ -62,7 +62,9 @@ impl GrpcPeers {
         let (to, _, space) = target;
         let this = self.clone();
         let send = move |queries| async move { this.send_queries(target, queries).await };
-        let bytes = proposal.as_ref().map_or(0, |it| it.digest().size);
+        let bytes = proposal
+            .as_ref()
+            .map_or(0, |verified| verified.digest().size);
         let share = bytes.max(GROUP_BYTES / CALL_ACTIONS as u64);
         let (key, query) = ((target, proposal.is_some()), || {
             vec![(action, proposal.clone())]
@@ -149,7 +151,9 @@ pub(super) async fn respond(
             read => read?,
         };
         let proposal = proposals.next().transpose()?;
-        if let Some(proposal) = proposal.filter(|it| replaces(it, space, action, newest.as_ref())) {
+        if let Some(proposal) =
+            proposal.filter(|verified| replaces(verified, space, action, newest.as_ref()))
+        {
             newer.push((found.len(), proposal));
         }
         bytes += newest.as_ref().map_or(0, |record| record.bytes().len());

@@ -91,7 +91,7 @@ impl Worker {
         // A retention pass may mark the source's copy after it was listed, and end before it is
         // fetched. So a marked blob gets the mark of the next pass.
         let pass = self.consensus.state().borrow().retention.next_pass();
-        for wanted in missing.iter_mut().filter(|it| it.blob.pass > 0) {
+        for wanted in missing.iter_mut().filter(|wanted| wanted.blob.pass > 0) {
             // A source that has missed several passes renews the marks that still apply by itself.
             // Its other marks would push old builds over recent ones.
             let is_stale = wanted.blob.pass < view.state().retention.pass.saturating_sub(1);

@@ -92,14 +92,17 @@ impl Worker {
         round: &mut Round,
     ) -> Result<(), Error> {
         let slots: SlotSet = plan.iter().map(|comparison| comparison.slot).collect();
-        let members = BTreeSet::from_iter(plan.iter().flat_map(|it| it.members.iter().copied()));
+        let members = BTreeSet::from_iter(
+            plan.iter()
+                .flat_map(|comparison| comparison.members.iter().copied()),
+        );
         let (near, far): (VecDeque<_>, VecDeque<_>) = members
             .into_iter()
             .map(|member| (member, 0))
             .partition(|(member, _)| view.zone(*member) == view.zone(self.me));
         let mut estimates: HashMap<_, _> = plan
             .iter_mut()
-            .map(|it| (it.slot, &mut it.lacking))
+            .map(|comparison| (comparison.slot, &mut comparison.lacking))
             .collect();
         for mut sources in [near, far] {
             while !sources.is_empty() && !self.is_superseded(view) {
@@ -111,8 +114,9 @@ impl Worker {
                 // What was not fetched goes back into the estimate, and the comparison lists it.
                 let mut estimated = 0;
                 for blob in &outcome.adopted {
-                    if let Some(left @ 1..) =
-                        estimates.get_mut(&blob.digest.slot()).map(|it| &mut **it)
+                    if let Some(left @ 1..) = estimates
+                        .get_mut(&blob.digest.slot())
+                        .map(|number| &mut **number)
                     {
                         *left -= 1;
                         estimated += 1;

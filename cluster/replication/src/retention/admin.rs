@@ -47,7 +47,9 @@ pub async fn report_damage(
         let known = &state.retention.damaged;
         damaged.retain(|(key, damage)| {
             let recorded = known.refs.get(key);
-            recorded.map_or(!known.has_more, |it| it.revision != damage.revision)
+            recorded.map_or(!known.has_more, |recorded| {
+                recorded.revision != damage.revision
+            })
         });
         for (key, Damage { blob, .. }) in &damaged {
             tracing::error!(uri = ?key.uri, %blob, "a pinned or archived ref has lost a blob");
@@ -175,7 +177,10 @@ impl RetentionAdmin {
         &self,
         refs: &[(RefKey, Ref)],
     ) -> impl Iterator<Item = Option<Vec<(Digest, ArtifactParts)>>> {
-        let manifests: BTreeSet<_> = refs.iter().filter_map(|it| it.1.value.manifest).collect();
+        let manifests: BTreeSet<_> = refs
+            .iter()
+            .filter_map(|pair| pair.1.value.manifest)
+            .collect();
         let read = self.blobs.peek_batch(&Vec::from_iter(manifests)).await;
         (refs.iter()).map(move |(_, found)| closure(found, &read, found.parts()).ok())
     }

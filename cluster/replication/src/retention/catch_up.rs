@@ -73,7 +73,11 @@ impl MarkCatchUp {
                 return Ok(());
             };
             after = Some(last.clone());
-            let selected: Vec<_> = page.iter().filter(|it| is_missed(it)).cloned().collect();
+            let selected: Vec<_> = page
+                .iter()
+                .filter(|pair| is_missed(pair))
+                .cloned()
+                .collect();
             if selected.is_empty() {
                 continue;
             }
@@ -93,7 +97,7 @@ impl MarkCatchUp {
             while !remaining.is_empty() {
                 let batch;
                 (batch, remaining) =
-                    remaining.split_at(closure_batch_len(remaining.iter().map(|it| &it.1)));
+                    remaining.split_at(closure_batch_len(remaining.iter().map(|pair| &pair.1)));
                 self.mark(batch, &presence).await?;
             }
         }
@@ -130,8 +134,9 @@ impl MarkCatchUp {
         }
         let presence = self.blobs.presence(large.iter().copied().collect()).await;
         let is_strict = is_required || presence.may_hide_blobs;
-        let is_known = |it: &&Digest| presence.idle.contains_key(it) || presence.lost.contains(it);
-        if let Some(hidden) = large.iter().find(|it| is_strict && !is_known(it)) {
+        let is_known =
+            |digest: &&Digest| presence.idle.contains_key(digest) || presence.lost.contains(digest);
+        if let Some(hidden) = large.iter().find(|digest| is_strict && !is_known(digest)) {
             return Err(out_of_reach(*hidden));
         }
         let mut parts = Vec::new();

@@ -40,7 +40,7 @@ impl Rule {
             (Some(new), Some(old)) => new.fits(old.pattern()),
             (new, _) => new.is_none(),
         };
-        let [inner, outer] = [old, self].map(|it| it.instance.as_deref().unwrap_or_default());
+        let [inner, outer] = [old, self].map(|rule| rule.instance.as_deref().unwrap_or_default());
         is_within(inner, outer)
             && includes(&self.project, &old.project)
             && includes(&self.element, &old.element)

@@ -120,7 +120,7 @@ impl RuleEntry {
         let dead = self.impossible_names();
         remarks
             .faults
-            .extend(dead.map(|it| format!("{rule}: {it}")));
+            .extend(dead.map(|name| format!("{rule}: {name}")));
         let mut warn = |text: String| remarks.warnings.push(format!("{rule}: {text}"));
         if printable(&self.name) != self.name {
             warn("the name has control characters, which are shown escaped".into());
@@ -180,13 +180,17 @@ impl RuleEntry {
         let project = self
             .project
             .as_ref()
-            .filter(|it| it.contains(['/', ',', ' ']));
-        let project = project.map(|it| format!("project = {it:?} is not the name of one project"));
-        let element = self.element.as_ref().filter(|it| it.contains(','));
-        let element = element.map(|it| format!("element = {it:?} is not one element"));
-        let uri = self.uri.as_ref().filter(|it| !it.contains([':', '*']));
-        let uri = uri.filter(|it| it.ends_with(".bst") || !it.contains('/'));
-        let uri = uri.map(|it| format!("uri = {it:?} is not a whole URI and has no *"));
+            .filter(|project| project.contains(['/', ',', ' ']));
+        let project =
+            project.map(|project| format!("project = {project:?} is not the name of one project"));
+        let element = self
+            .element
+            .as_ref()
+            .filter(|element| element.contains(','));
+        let element = element.map(|element| format!("element = {element:?} is not one element"));
+        let uri = self.uri.as_ref().filter(|uri| !uri.contains([':', '*']));
+        let uri = uri.filter(|uri| uri.ends_with(".bst") || !uri.contains('/'));
+        let uri = uri.map(|uri| format!("uri = {uri:?} is not a whole URI and has no *"));
         let time = |text: &Option<String>| parse_duration(text.as_ref()?).ok();
         let ages = time(&self.older_than).zip(time(&self.keep));
         let has_ended = ages.is_some_and(|(older_than, keep)| older_than >= keep);

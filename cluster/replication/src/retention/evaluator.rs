@@ -161,8 +161,8 @@ impl RuleEvaluator {
         let last = refs
             .last()
             .filter(|_| own == refs.len())
-            .map(|it| it.0.clone());
-        let other_name = alias(first).map(|it| start_of(&it));
+            .map(|pair| pair.0.clone());
+        let other_name = alias(first).map(|key| start_of(&key));
         for (mut last, limit) in [(last, PAGE_REFS), (other_name, ALIAS_PAGE_REFS)] {
             while let Some(after) = last {
                 let mut later = consensus.applied_refs(Some(&after), limit).await?;

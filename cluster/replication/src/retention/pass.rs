@@ -144,7 +144,7 @@ impl Pass {
         while !remaining.is_empty() {
             let batch;
             (batch, remaining) =
-                remaining.split_at(closure_batch_len(remaining.iter().map(|it| it.1)));
+                remaining.split_at(closure_batch_len(remaining.iter().map(|entry| entry.1)));
             self.take_closures(blobs, batch, presence, &mut outcome)
                 .await?;
             self.count_chunks(blobs).await?;
@@ -215,7 +215,7 @@ impl Pass {
                 _ if is_counted => found
                     .value
                     .anchors()
-                    .map(|it| (it, ArtifactParts::empty()))
+                    .map(|digest| (digest, ArtifactParts::empty()))
                     .collect(),
                 Ok(closure) => closure,
                 Err(Error::NotFound(manifest)) if is_retained => {
@@ -359,6 +359,6 @@ pub(super) fn closure(
     read: &HashMap<Digest, Bytes>,
     parts: ArtifactParts,
 ) -> Result<Vec<(Digest, ArtifactParts)>, Error> {
-    let manifest = found.value.manifest.and_then(|it| read.get(&it));
+    let manifest = found.value.manifest.and_then(|digest| read.get(&digest));
     Ok(of_ref(found, manifest.map(|bytes| &bytes[..]), parts)?)
 }

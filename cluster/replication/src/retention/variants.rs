@@ -153,7 +153,7 @@ fn metadata_of(target: Digest, bytes: &[u8]) -> Option<Digest> {
 /// Returns the number for the operating system and architecture in an artifact's metadata.
 fn platform_of(bytes: &[u8]) -> u64 {
     let values = metadata::flatten(&String::from_utf8_lossy(bytes)).unwrap_or_default();
-    match ["sandbox-config.build-os", "sandbox-config.build-arch"].map(|it| values.get(it)) {
+    match ["sandbox-config.build-os", "sandbox-config.build-arch"].map(|text| values.get(text)) {
         [None, None] => UNLABELLED,
         platform => number_of(Digest::of(format!("{platform:?}").as_bytes())),
     }

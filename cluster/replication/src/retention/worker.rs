@@ -300,7 +300,7 @@ impl Worker {
             // Archived refs are skipped, because only the archive can tell whether the bucket has
             // the blob.
             if let Some(found) =
-                found.filter(|it| it.revision == revision && !state.is_archived(it))
+                found.filter(|value| value.revision == revision && !state.is_archived(value))
             {
                 refs.entry(key)
                     .or_insert((found, Vec::new()))

@@ -142,7 +142,7 @@ impl TestCluster {
         let holding = self
             .stores
             .iter()
-            .filter(|(_, it)| it.digests().contains(&blob));
+            .filter(|(_, store)| store.digests().contains(&blob));
         holding.map(|(id, _)| *id).collect()
     }
 }

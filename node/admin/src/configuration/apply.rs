@@ -52,19 +52,19 @@ pub(crate) async fn apply(
     let is_archive_pending = plan
         .steps
         .iter()
-        .any(|(_, it)| matches!(it, Step::Archive(_)));
+        .any(|(_, step)| matches!(step, Step::Archive(_)));
     let archive = state
         .archive
         .as_ref()
         .filter(|_| has_archive && !is_archive_pending);
-    let signing = archive.and_then(|it| it.signing.as_ref());
+    let signing = archive.and_then(|archive| archive.signing.as_ref());
     Ok(ApplyResponse {
         parts: plan.parts,
         effects,
         risks,
         warnings: plan.warnings,
         applied,
-        fingerprint: signing.map(|it| it.trust.signer.to_string()),
+        fingerprint: signing.map(|signing| signing.trust.signer.to_string()),
     })
 }
 
@@ -112,7 +112,7 @@ impl<'a> Plan<'a> {
             let change = retention_change(&state, Rules { text, revision });
             plan.add(
                 "retention rules",
-                change.map(|it| ignoring_layout(&state, it)),
+                change.map(|change| ignoring_layout(&state, change)),
             )?;
         }
         if !request.settings.is_empty() {
@@ -133,17 +133,23 @@ impl<'a> Plan<'a> {
         let text = text.map_err(|error| Status::invalid_argument(format!("{ACCESS}: {error}")))?;
         let revision = state.access.revision;
         let change = access_change(&state, &state.client_tokens, Rules { text, revision }).await;
-        self.add(ACCESS, change.map(|it| ignoring_layout(&state, it)))?;
+        self.add(ACCESS, change.map(|change| ignoring_layout(&state, change)))?;
 
-        let [old, new] = [&*state, &self.after].map(|it| Access::of_state(it).unwrap_or_default());
-        self.warnings
-            .extend(new.warnings().iter().map(|it| format!("{ACCESS}: {it}")));
+        let [old, new] =
+            [&*state, &self.after].map(|state| Access::of_state(state).unwrap_or_default());
+        self.warnings.extend(
+            new.warnings()
+                .iter()
+                .map(|warning| format!("{ACCESS}: {warning}")),
+        );
         // `weir client-token create --may` adds a rule that the applied document does not contain.
         let demoted = old
             .credentials()
-            .filter(|it| matches!(it.identity, Identity::Token(_)))
-            .filter(|it| old.names_token(&it.identity) && !new.names_token(&it.identity));
-        let mut demoted: Vec<_> = demoted.map(|it| &*it.name).collect();
+            .filter(|credential| matches!(credential.identity, Identity::Token(_)))
+            .filter(|credential| {
+                old.names_token(&credential.identity) && !new.names_token(&credential.identity)
+            });
+        let mut demoted: Vec<_> = demoted.map(|credential| &*credential.name).collect();
         demoted.sort_unstable();
         if !demoted.is_empty() {
             self.warnings.push(format!(
@@ -163,7 +169,9 @@ impl<'a> Plan<'a> {
             ..Settings::default()
         };
         for ((name, value), (_, default)) in settings.list().into_iter().zip(defaults.list()) {
-            let is_named = pairs.iter().any(|it| it.split('=').next() == Some(name));
+            let is_named = pairs
+                .iter()
+                .any(|pair| pair.split('=').next() == Some(name));
             if value != default && !is_named {
                 self.warnings.push(format!(
                     "the document omits the setting {name}, which stays {value}; its default is {default}"
@@ -202,7 +210,7 @@ impl<'a> Plan<'a> {
         }
         let changes = join_all(checks).await;
         // Removals come first, because the number of upstreams is limited.
-        for name in state.upstreams.keys().filter(|it| !names.contains(it)) {
+        for name in state.upstreams.keys().filter(|key| !names.contains(key)) {
             let command = Command::SetUpstream {
                 name: name.clone(),
                 upstream: None,
@@ -218,7 +226,9 @@ impl<'a> Plan<'a> {
     async fn add_archive(&mut self, config: proto::ArchiveConfig) -> Result<(), Status> {
         let name = "archive";
         let current = self.before.archive.as_ref();
-        if current.is_some_and(|it| has_same_options(&it.config, &from_message(config.clone()))) {
+        if current
+            .is_some_and(|archive| has_same_options(&archive.config, &from_message(config.clone())))
+        {
             return self.add(name, Ok(Change::default()));
         }
         let request = SetArchiveRequest {
@@ -243,8 +253,8 @@ impl<'a> Plan<'a> {
     }
 
     fn add(&mut self, name: &str, change: Result<Change, Status>) -> Result<(), Status> {
-        let change =
-            change.map_err(|it| Status::new(it.code(), format!("{name}: {}", it.message())))?;
+        let change = change
+            .map_err(|error| Status::new(error.code(), format!("{name}: {}", error.message())))?;
         self.warnings.extend(change.warnings);
         match change.command {
             Some(command) => {
@@ -263,7 +273,7 @@ impl<'a> Plan<'a> {
     /// Applies a command to the copy of the state, and records its diff.
     fn simulate(&mut self, name: &str, command: Command) -> Result<(), Status> {
         let diff = guard::simulate(&mut self.after, command)
-            .map_err(|it| Status::new(it.code(), format!("{name}: {}", it.message())))?;
+            .map_err(|error| Status::new(error.code(), format!("{name}: {}", error.message())))?;
         self.parts.push(Part {
             name: name.into(),
             changed: true,
@@ -331,13 +341,13 @@ fn has_same_options(current: &ArchiveConfig, new: &ArchiveConfig) -> bool {
 }
 
 fn has_same_configuration(one: &ClusterState, other: &ClusterState) -> bool {
-    let [one, other] = [one, other].map(|it| {
-        let archive = it.archive.as_ref().map(|archive| &archive.config);
+    let [one, other] = [one, other].map(|state| {
+        let archive = state.archive.as_ref().map(|archive| &archive.config);
         (
-            &it.access,
-            &it.retention.rules,
-            &it.settings,
-            &it.upstreams,
+            &state.access,
+            &state.retention.rules,
+            &state.settings,
+            &state.upstreams,
             archive,
         )
     });

@@ -73,7 +73,7 @@ pub(super) async fn of(cluster: &ClusterHandle, state: &ClusterState, text: &str
     lines.extend((!is_complete).then(|| {
         "this list is incomplete; see `weir access explain` and `weir ref verify --pinned`".into()
     }));
-    lines.iter().map(|it| printable(it).into()).collect()
+    lines.iter().map(|line| printable(line).into()).collect()
 }
 
 impl Comparison<'_> {
@@ -88,7 +88,7 @@ impl Comparison<'_> {
     ) -> Result<Vec<String>, Error> {
         let losers: Vec<_> = effects
             .iter()
-            .filter(|it| it.after < Some(Permission::Pull) && !it.until_sign_in)
+            .filter(|effect| effect.after < Some(Permission::Pull) && !effect.until_sign_in)
             .collect();
         if !self.state.may_have_pins()
             || (losers.is_empty() && self.old.has_instances_of(&self.new))
@@ -104,7 +104,7 @@ impl Comparison<'_> {
                 .consensus
                 .applied_refs(after.as_ref(), PAGE_REFS)
                 .await?;
-            for (key, found) in page.iter().filter(|(_, it)| it.is_pinned_at(now)) {
+            for (key, found) in page.iter().filter(|(_, value)| value.is_pinned_at(now)) {
                 let is_served = |rules| {
                     Viewpoint::of_client(self.state, rules, key, found, now)
                         .check(key, found)
@@ -144,7 +144,7 @@ impl Comparison<'_> {
             after = Some(last);
         }
         let lines = hidden.into_iter().map(|((instance, whom), Hidden { refs, names, .. })| {
-            let names = abridged(names.iter().map(|it| if it.is_empty() { "(unnamed)" } else { it }));
+            let names = abridged(names.iter().map(|name| if name.is_empty() { "(unnamed)" } else { name }));
             format!("{refs} pinned refs in instance {instance:?} become hidden from {whom}; their releases: {names}")
         });
         Ok(lines.collect())
@@ -152,16 +152,19 @@ impl Comparison<'_> {
 
     /// Names the callers who can no longer pull in an instance.
     fn excluded_from(&self, instance: &str, losers: &[&Effect]) -> String {
-        let may_pull = |it: &Effect| {
-            [&self.old, &self.new].map(|rules| rules.may_pull(&it.example, it.port, instance))
+        let may_pull = |effect: &Effect| {
+            [&self.old, &self.new]
+                .map(|rules| rules.may_pull(&effect.example, effect.port, instance))
         };
-        let excluded = losers.iter().filter(|it| may_pull(it) == [true, false]);
+        let excluded = losers
+            .iter()
+            .filter(|effect| may_pull(effect) == [true, false]);
         abridged(
-            BTreeSet::from_iter(excluded.map(|it| {
-                if it.who == "anyone" {
+            BTreeSet::from_iter(excluded.map(|effect| {
+                if effect.who == "anyone" {
                     "the public"
                 } else {
-                    &it.who
+                    &effect.who
                 }
             }))
             .into_iter(),

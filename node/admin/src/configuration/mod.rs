@@ -119,7 +119,7 @@ async fn access_change(
     let stored = StoredRules::parse(&state.access.text);
     rules.text = stored.replaced_by(&rules.text);
     let access =
-        Access::read(&rules.text).and_then(|it| it.with_tokens(tokens).check_token_names());
+        Access::read(&rules.text).and_then(|access| access.with_tokens(tokens).check_token_names());
     let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
     // A node of the previous version could not parse these rules, and would deny everything.
     let is_finalized = state.version.is_finalized();

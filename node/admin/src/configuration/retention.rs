@@ -30,8 +30,11 @@ pub(super) fn check_rule_syntax(text: &str) -> Result<(), Status> {
 /// Fails if the rules add a name that no client can send.
 pub(super) fn check_names(state: &ClusterState, text: &str) -> Result<(), Status> {
     let [old, new] =
-        [&state.retention.rules.text, text].map(|it| Rules::parse(it).unwrap_or_default());
-    let added = new.faults().iter().find(|it| !old.faults().contains(it));
+        [&state.retention.rules.text, text].map(|text| Rules::parse(text).unwrap_or_default());
+    let added = new
+        .faults()
+        .iter()
+        .find(|fault| !old.faults().contains(fault));
     added.map_or(Ok(()), |fault| Err(Status::invalid_argument(fault)))
 }
 

@@ -36,10 +36,10 @@ impl Configuration {
             let selected = tokens
                 .by_name
                 .iter()
-                .filter(|(it, token)| *it == name || roles.insert(&token.role));
+                .filter(|(text, token)| *text == name || roles.insert(&token.role));
             let by_name = Arc::new(
                 selected
-                    .map(|(name, it)| (name.clone(), Arc::clone(it)))
+                    .map(|(name, token)| (name.clone(), Arc::clone(token)))
                     .collect(),
             );
             tokens = ClientTokens {
@@ -114,13 +114,17 @@ fn check_renewal(
 
 /// Records the uses of tokens that this node has seen. Ends when the admin listener is dropped.
 pub(crate) async fn record_uses(weak: Weak<Configuration>, source: AccessSource, task: Task) {
-    while let Some(cluster) = weak.upgrade().map(|it| it.cluster.clone()) {
+    while let Some(cluster) = weak
+        .upgrade()
+        .map(|configuration| configuration.cluster.clone())
+    {
         let state = cluster.consensus.state().borrow().clone();
         let access = source
             .now()
             .filter(|_| cluster.consensus.roles().leader.is_some());
-        let uses = access.map(|it| unrecorded_uses(&it.rules, &state.client_tokens, cluster.now()));
-        if let Some(uses) = uses.filter(|it| !it.is_empty())
+        let uses = access
+            .map(|access| unrecorded_uses(&access.rules, &state.client_tokens, cluster.now()));
+        if let Some(uses) = uses.filter(|uses| !uses.is_empty())
             && let Err(status) = task
                 .run(cluster.propose(Command::TokensUsed { uses }))
                 .await
@@ -136,13 +140,13 @@ fn unrecorded_uses(access: &Access, tokens: &ClientTokens, now: u64) -> Vec<(Str
     let used = access.credentials().filter_map(|token| {
         let (at, recorded) = (token.used_at()?.min(now), tokens.last_used.get(&token.name));
         recorded
-            .is_none_or(|it| at >= it + USE_PRECISION_SECONDS)
+            .is_none_or(|recorded| at >= recorded + USE_PRECISION_SECONDS)
             .then(|| (token.name.clone(), Some(at)))
     });
     let in_rules: HashSet<_> = access.token_names().collect();
     let gone = tokens
         .last_used
         .keys()
-        .filter(|it| !tokens.by_name.contains_key(*it) && !in_rules.contains(it.as_str()));
+        .filter(|key| !tokens.by_name.contains_key(*key) && !in_rules.contains(key.as_str()));
     used.chain(gone.map(|name| (name.clone(), None))).collect()
 }

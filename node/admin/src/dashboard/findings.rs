@@ -109,7 +109,7 @@ fn present_ref(row: &RefRow, pages: &str) -> Html {
 
 fn blob(digest: Digest, holdings: &[(String, CopyStatus)], chunks: Option<ChunkStatus>) -> Html {
     html! {
-        article.unavailable[chunks.is_some_and(|it| it.missing > 0)] {
+        article.unavailable[chunks.is_some_and(|status| status.missing > 0)] {
             h3 { "Blob of " (bytes_text(digest.size)) }
             code { (digest.hash_hex()) }
             @if let Some(chunks) = chunks {

@@ -124,7 +124,10 @@ fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Html {
 
 /// Renders the expiry of the certificate that a node presents to clients.
 fn certificate(node: &NodeStatus, now: u64) -> Html {
-    let renewal_fails = node.acme_trouble.as_ref().is_some_and(|it| !it.is_empty());
+    let renewal_fails = node
+        .acme_trouble
+        .as_ref()
+        .is_some_and(|text| !text.is_empty());
     html! {
         @if let Some(seconds @ 1..) = node.certificate_seconds {
             @let end = time_text(now.saturating_add(seconds));

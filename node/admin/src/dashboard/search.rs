@@ -103,7 +103,11 @@ impl Searcher {
             outcomes.push(blob.map(|blob| found.blob = blob).map_err(to_status));
             if let Some((blob, _)) = found.blob {
                 let chunks = self.retention.chunk_status(blob).await;
-                outcomes.push(chunks.map(|it| found.chunks = it).map_err(to_status));
+                outcomes.push(
+                    chunks
+                        .map(|status| found.chunks = status)
+                        .map_err(to_status),
+                );
             }
             let (instance, action) = (search.instance.clone(), hash.to_string());
             let fallback = operator.visible_fallback(&instance);
@@ -114,8 +118,9 @@ impl Searcher {
                     fallback.as_deref(),
                 )
                 .await;
-            let is_known =
-                |it: &ExplainResultResponse| it.result.is_some() || !it.events.is_empty();
+            let is_known = |response: &ExplainResultResponse| {
+                response.result.is_some() || !response.events.is_empty()
+            };
             outcomes.push(explained.map(|action| found.action = Some(action).filter(is_known)));
         }
         found.failures = outcomes.into_iter().filter_map(Result::err).collect();
@@ -200,7 +205,7 @@ impl Searcher {
                 let blob = hash.with_size(size);
                 let holdings = self.retention.locate(blob).await.into_iter();
                 let mut named: Vec<_> = holdings
-                    .map(|it| (self.results.name_of(it.node), it))
+                    .map(|status| (self.results.name_of(status.node), status))
                     .collect();
                 named.sort_by(|(one, _), (other, _)| one.cmp(other));
                 return Ok(Some((blob, named)));

@@ -60,7 +60,7 @@ impl Consent {
         }
         let listed = risks.iter().take(MAX_LISTED_RISKS);
         let mut listed: Vec<_> = listed
-            .map(|it| format!("{it:.MAX_RISK_CHARACTERS$}"))
+            .map(|risk| format!("{risk:.MAX_RISK_CHARACTERS$}"))
             .collect();
         let more = risks.len() - listed.len();
         listed.extend((more > 0).then(|| format!("and {more} more")));
@@ -89,7 +89,7 @@ impl Guard {
     pub(crate) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         let stated = request.metadata().get(CONSENT_HEADER);
         let mut known = [Consent::DryRun, Consent::Confirmed].into_iter();
-        let consent = known.find(|it| stated.is_some_and(|stated| stated == it.name()));
+        let consent = known.find(|consent| stated.is_some_and(|stated| stated == consent.name()));
         Ok(Self {
             operator: operator(request, Permission::Admin)?,
             consent: consent.unwrap_or(Consent::Unconfirmed),
@@ -116,9 +116,9 @@ impl Guard {
         let risks = risks::between(state, &after, &self.operator);
         self.consent.require(&risks)?;
         Ok((self.consent == Consent::DryRun).then(|| {
-            let removed = diff.old.lines().map(|it| format!("- {it}\n"));
-            let added = diff.new.lines().map(|it| format!("+ {it}\n"));
-            let risks = risks.iter().map(|it| format!("Needs --yes: {it}\n"));
+            let removed = diff.old.lines().map(|line| format!("- {line}\n"));
+            let added = diff.new.lines().map(|line| format!("+ {line}\n"));
+            let risks = risks.iter().map(|risk| format!("Needs --yes: {risk}\n"));
             removed.chain(added).chain(risks).collect::<String>() + "Nothing was applied."
         }))
     }

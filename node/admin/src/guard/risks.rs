@@ -61,7 +61,11 @@ pub(crate) fn between(
 fn lockout(mut operator: Connection, old: &ClusterState, new: &ClusterState) -> Option<String> {
     let (old, new) = (Access::of_state(old).ok()?, Access::of_state(new).ok()?);
     let identity = operator.identity.clone();
-    let has_token = |rules: &Access| rules.credentials().any(|it| it.identity == identity);
+    let has_token = |rules: &Access| {
+        rules
+            .credentials()
+            .any(|credential| credential.identity == identity)
+    };
     if has_token(&old) && !has_token(&new) {
         operator.identity = Identity::Anonymous;
     }
@@ -81,12 +85,12 @@ fn of_retention(old: &str, new: &str) -> Vec<String> {
 }
 
 fn of_settings(old: &Settings, new: &Settings, access: &Access) -> impl Iterator<Item = String> {
-    let adds_index = new.index_only.iter().any(|it| !old.is_index_only(it));
+    let adds_index = new.index_only.iter().any(|text| !old.is_index_only(text));
     let adds_origin = new
         .downloads
         .allow
         .iter()
-        .any(|it| !old.downloads.allow.contains(it));
+        .any(|text| !old.downloads.allow.contains(text));
     that_apply([
         (new.replicas < old.replicas, "each blob has fewer replicas"),
         (
@@ -119,19 +123,19 @@ fn of_upstream(
     access: &Access,
 ) -> impl Iterator<Item = String> + use<> {
     let is_same_source = old.is_some_and(|old| {
-        let [old, new] = [old, new].map(|it| {
+        let [old, new] = [old, new].map(|upstream| {
             let place = (
-                &it.url,
-                &it.storage_url,
-                &it.instance,
-                &it.upstream_instance,
+                &upstream.url,
+                &upstream.storage_url,
+                &upstream.instance,
+                &upstream.upstream_instance,
             );
-            (place, &it.token_file, &it.cert_file)
+            (place, &upstream.token_file, &upstream.cert_file)
         });
         old == new
     });
-    let was_public =
-        is_same_source && earlier_access.is_some_and(|it| it.is_public_within(&new.instance));
+    let was_public = is_same_source
+        && earlier_access.is_some_and(|access| access.is_public_within(&new.instance));
     let has_credentials = new.token_file.is_some() || new.cert_file.is_some();
     that_apply([
         (

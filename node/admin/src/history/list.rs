@@ -136,7 +136,7 @@ impl Filter {
                 reason,
                 ..
             } => Change::Dropped(Dropped {
-                kept: kept.map(|it| it.to_string()).unwrap_or_default(),
+                kept: kept.map(|digest| digest.to_string()).unwrap_or_default(),
                 pushed: pushed.to_string(),
                 reason: reason.name().into(),
                 explanation: reason.to_string(),

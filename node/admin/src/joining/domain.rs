@@ -32,7 +32,7 @@ pub struct DomainInUse {
 pub async fn check_domains_are_free(domains: &[String]) -> Result<(), DomainInUse> {
     let checks = domains.iter().map(async |domain| {
         let addresses = dial::resolve((&**domain, PORT)).await.unwrap_or_default();
-        try_join_all(addresses.into_iter().map(|it| check(domain, it))).await
+        try_join_all(addresses.into_iter().map(|address| check(domain, address))).await
     });
     try_join_all(checks).await.map(drop)
 }

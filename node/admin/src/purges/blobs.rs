@@ -177,7 +177,7 @@ impl Run {
             let hashes = hashes.iter().map(ContentHash::to_string).collect();
             let size = stored.map(|blob| blob.size);
             *given_size = size.or(*given_size);
-            are_all_small &= given_size.is_some_and(|it| it <= SMALL_BLOB_BYTES);
+            are_all_small &= given_size.is_some_and(|number| number <= SMALL_BLOB_BYTES);
             self.send(Event::Blob(BlobHashes {
                 hashes,
                 size,
@@ -263,7 +263,7 @@ impl Run {
         }
         forms
             .parts
-            .retain(|it| !self.known_forms.parts.contains(it));
+            .retain(|part| !self.known_forms.parts.contains(part));
         if !forms.parts.is_empty() || !forms.containers.is_empty() {
             job.chunk_search()
                 .purge(blobs, &forms, job.cluster.now())
@@ -311,7 +311,7 @@ impl Run {
         match search.await {
             Ok(blobs) => self
                 .hashes
-                .extend(blobs.iter().map(|it| ContentHash(it.hash))),
+                .extend(blobs.iter().map(|digest| ContentHash(digest.hash))),
             Err(error) => {
                 tracing::warn!(%error, "cannot check whether a purged blob is an archived chunk")
             }

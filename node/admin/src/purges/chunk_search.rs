@@ -52,7 +52,9 @@ impl ChunkSearch {
     ) -> Result<ChunkSurvey, SearchError> {
         let state = self.fresh_state().await?;
         let survey = self.chunks.survey(hashes, parts, &state.blob_purges).await;
-        survey.map_err(|it| SearchError::Blobs("cannot determine which blobs use which chunks", it))
+        survey.map_err(|error| {
+            SearchError::Blobs("cannot determine which blobs use which chunks", error)
+        })
     }
 
     /// Removes from a survey the chunks that some ref needs as a file, unless that ref contains one
@@ -72,7 +74,7 @@ impl ChunkSearch {
                     .await?;
                 let Some((last, _)) = page.last() else { break };
                 after = Some(last.clone());
-                page.retain(|(_, it)| Some(it.revision.max(it.pinned)) > searched);
+                page.retain(|(_, value)| Some(value.revision.max(value.pinned)) > searched);
                 self.spare_page(survey, hashes, &state, &page).await?;
             }
             let seen = state.retention.pinned;
@@ -99,7 +101,7 @@ impl ChunkSearch {
         };
         while !refs.is_empty() {
             let batch;
-            (batch, refs) = refs.split_at(closure_batch_len(refs.iter().map(|it| &it.1)));
+            (batch, refs) = refs.split_at(closure_batch_len(refs.iter().map(|pair| &pair.1)));
             let closures: Vec<_> = self.retention.closures(batch).await.collect();
             for ((key, found), closure) in batch.iter().zip(closures) {
                 let closure = match closure {
@@ -174,7 +176,7 @@ impl ChunkSearch {
             .collect();
         let mut survey = self.survey(&hashes, &forms.parts).await?;
         for erased in [&mut survey.erased, &mut survey.all] {
-            erased.extend(forms.containers.iter().map(|it| it.0));
+            erased.extend(forms.containers.iter().map(|hash| hash.0));
         }
         let pinned = self.spare_files(&mut survey, &hashes).await?;
         let state = self.fresh_state().await?;
@@ -213,7 +215,9 @@ impl ChunkSearch {
         }
         let stored = self.chunks.store_list(hashes, earlier).await;
         let doing = "cannot store the list of chunks to erase";
-        stored.map(Some).map_err(|it| SearchError::Blobs(doing, it))
+        stored
+            .map(Some)
+            .map_err(|error| SearchError::Blobs(doing, error))
     }
 
     async fn fresh_state(&self) -> Result<Arc<ClusterState>, Error> {

@@ -69,8 +69,9 @@ impl Purges {
             number: purge.number,
         });
         let archive = state.archive.as_ref();
-        let remains = archive.and_then(|it| it.progress.remains_of(state.blob_purges.latest()));
-        let (obstacle, remains) = match archive.map(|it| &it.progress) {
+        let remains =
+            archive.and_then(|archive| archive.progress.remains_of(state.blob_purges.latest()));
+        let (obstacle, remains) = match archive.map(|archive| &archive.progress) {
             Some(progress) if progress.erased_purge < newest => {
                 (progress.error.as_deref().or(remains), None)
             }
@@ -78,9 +79,9 @@ impl Purges {
         };
         let chunks = state.blob_purges.purged_chunks();
         ListPurgesResponse {
-            archive: archive.map(|it| Node {
-                name: it.config.bucket.url.clone(),
-                erased: it.progress.erased_purge,
+            archive: archive.map(|archive| Node {
+                name: archive.config.bucket.url.clone(),
+                erased: archive.progress.erased_purge,
                 obstacle: obstacle.unwrap_or_default().into(),
             }),
             archive_remains: remains.unwrap_or_default().into(),

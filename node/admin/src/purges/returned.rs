@@ -30,8 +30,14 @@ async fn repeat_purges(search: &ChunkSearch, returned: &[Returned]) -> Result<()
     search.consensus.barrier().await?;
     let purges = search.consensus.state().borrow().blob_purges.list();
     for (purge, hashes) in purges {
-        let uploads = returned.iter().filter(|it| hashes.contains(&it.whole));
-        let parts = BTreeSet::from_iter(uploads.flat_map(|it| &it.parts).map(|it| it.hash));
+        let uploads = returned
+            .iter()
+            .filter(|returned| hashes.contains(&returned.whole));
+        let parts = BTreeSet::from_iter(
+            uploads
+                .flat_map(|returned| &returned.parts)
+                .map(|digest| digest.hash),
+        );
         if !parts.is_empty() {
             tracing::info!("a client has uploaded a purged blob in parts: purging it again");
             let forms = Forms {

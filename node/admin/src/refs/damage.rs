@@ -90,10 +90,10 @@ impl Refs {
             let found = self
                 .cluster
                 .applied(key)?
-                .filter(|it| it.revision == damage.revision);
-            let is_archived = found.as_ref().is_some_and(|it| state.is_archived(it));
+                .filter(|value| value.revision == damage.revision);
+            let is_archived = found.as_ref().is_some_and(|value| state.is_archived(value));
             let is_protected =
-                |it: &Ref| it.is_pinned_at(now) || (is_archived && rules.keep_new(key));
+                |value: &Ref| value.is_pinned_at(now) || (is_archived && rules.keep_new(key));
             let lost = match found.filter(is_protected) {
                 None => None,
                 Some(found)
@@ -173,7 +173,7 @@ impl<'a> Checker<'a> {
         }
         let hidden = self.hidden(key, found).await?;
         Ok(hidden
-            .filter(|it| *it != Hidden::Expired)
+            .filter(|hidden| *hidden != Hidden::Expired)
             .map(Obstacle::Hidden))
     }
 
@@ -216,7 +216,10 @@ impl<'a> Checker<'a> {
         // The archive's next garbage collection rewrites these blobs before their marks expire.
         let step = ArchiveStep::Request;
         let lost = job.retention.mark(&absent, pass).await.map_err(to_status)?;
-        let can_collect = state.archive.iter().all(|it| it.progress.error.is_none());
+        let can_collect = state
+            .archive
+            .iter()
+            .all(|archive| archive.progress.error.is_none());
         if lost.is_none() && can_collect {
             self.job
                 .cluster
@@ -256,15 +259,15 @@ pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
     while let Some(Turn { job, state, .. }) = turns.next().await {
         let begun = Instant::now();
         let archive = state.archive.as_ref();
-        let failed = archive.filter(|it| it.progress.error.is_some());
-        if let Some(request) = failed.map(|it| it.progress.covered)
+        let failed = archive.filter(|archive| archive.progress.error.is_some());
+        if let Some(request) = failed.map(|archive| archive.progress.covered)
             && searched.replace(request) != Some(request)
             && let Err(status) = task.run(job.find_damaged_in_archive()).await
         {
             tracing::debug!(%status, "cannot check the archived refs");
         }
         if !state.retention.damaged.refs.is_empty() {
-            let round = archive.map(|it| (it.round, it.progress.covered));
+            let round = archive.map(|archive| (archive.round, archive.progress.covered));
             match task.run(job.find_healed(round != seen)).await {
                 Ok(()) => seen = round,
                 Err(status) => {

@@ -81,7 +81,7 @@ impl Filter {
     ) -> Result<Self, Status> {
         let instance = filter.instance.as_deref().filter(|_| filter.with_fallback);
         Ok(Self {
-            fallback: instance.and_then(|it| viewer.visible_fallback(it)),
+            fallback: instance.and_then(|instance| viewer.visible_fallback(instance)),
             ..Self::new(filter, now)?
         })
     }
@@ -89,7 +89,10 @@ impl Filter {
     /// Leaves out the instances that have a fallback, unless the filter names one. What merge
     /// requests have pushed there is no part of a release.
     pub(super) fn for_releases(mut self, access: Access) -> Self {
-        let named = self.instance.as_deref().and_then(|it| access.fallback(it));
+        let named = self
+            .instance
+            .as_deref()
+            .and_then(|instance| access.fallback(instance));
         self.excluding_rules = named.is_none().then_some(access);
         self
     }
@@ -142,7 +145,9 @@ impl Filter {
         let Some(name) = name else {
             return self.project.is_none() && self.element.is_none() && self.keys.is_empty();
         };
-        let fits = |glob: &Option<Glob>, text: &str| glob.as_ref().is_none_or(|it| it.fits(text));
+        let fits = |glob: &Option<Glob>, text: &str| {
+            glob.as_ref().is_none_or(|pattern| pattern.fits(text))
+        };
         fits(&self.project, name.project)
             && fits(&self.element, name.element)
             && (self.keys.is_empty() || !self.keys.matching(name).is_empty())

@@ -111,8 +111,10 @@ impl Refs {
         let mut pages = pin!(self.pages(selection, true));
         while let Some(page) = pages.try_next().await? {
             let now = self.cluster.now();
-            let mut removable = page.iter().filter(|it| !it.found.is_pinned_at(now));
-            if let Some(rule) = removable.find_map(|it| it.kept_by.first()) {
+            let mut removable = page
+                .iter()
+                .filter(|selected| !selected.found.is_pinned_at(now));
+            if let Some(rule) = removable.find_map(|selected| selected.kept_by.first()) {
                 return Ok(Some(format!(
                     "refs that the retention rule {rule:?} keeps are removed"
                 )));
@@ -222,7 +224,7 @@ impl Refs {
         let reads = stream::iter(page).map(|mut one| async move {
             let parts = self.archive.source_parts(&one.key, &one.found).await;
             let parts = parts.map_err(|error| Status::unavailable(error.to_string()))?;
-            one.source_parts = parts.iter().map(|it| it.name().into()).collect();
+            one.source_parts = parts.iter().map(|part| part.name().into()).collect();
             Ok::<_, Status>((!parts.is_empty()).then_some(one))
         });
         let read: Vec<_> = reads

@@ -79,7 +79,8 @@ impl Schedule {
         let state = job.cluster.consensus.state().borrow().clone();
         let current = (state.retention.pass, state.settings.build_reserve_percent);
         let (is_near_limit, started) = (job.monitor.is_near_retention_limit(), Instant::now());
-        self.clean.take_if(|it| is_near_limit || *it != current);
+        self.clean
+            .take_if(|checked| is_near_limit || *checked != current);
         let is_paused = self.paused_until.is_some_and(|end| started < end);
         if self.clean.is_some() || is_paused {
             return;
@@ -228,7 +229,7 @@ impl Admission<'_> {
             Ok(closure) => {
                 let bytes = closure
                     .iter()
-                    .map(|it| it.size)
+                    .map(|digest| digest.size)
                     .fold(0, u64::saturating_add);
                 if !self.fits(bytes, wanted).await {
                     self.has_waiting_release |=

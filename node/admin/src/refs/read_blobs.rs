@@ -90,7 +90,11 @@ impl Call {
         small.retain(|blob| self.accepts_zstd && blob.size <= SMALL_BLOB_BYTES);
         let read = self.job.retention.read_frames_batch(&small).await;
         let read = Vec::from_iter(blobs.iter().map(|blob| read.get(blob).cloned()));
-        let compress = || read.into_iter().map(|it| it.map(compressed)).collect();
+        let compress = || {
+            read.into_iter()
+                .map(|frames| frames.map(compressed))
+                .collect()
+        };
         blocking::compute(compress).await.map_err(internal)
     }
 

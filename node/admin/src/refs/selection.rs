@@ -83,7 +83,7 @@ impl Selection {
                 .pins
                 .named
                 .as_ref()
-                .map_or(Ok(true), |it| it.has_any(key, found))?;
+                .map_or(Ok(true), |reader| reader.has_any(key, found))?;
         Ok(matches.then(|| Selected {
             key: key.clone(),
             found: found.clone(),

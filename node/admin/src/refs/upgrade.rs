@@ -72,7 +72,7 @@ impl Refs {
         for batch in page.chunks(REF_BATCH_SIZE) {
             let refs = batch
                 .iter()
-                .map(|(key, it)| (key.clone(), it.revision, it.flags))
+                .map(|(key, value)| (key.clone(), value.revision, value.flags))
                 .collect();
             self.cluster.propose(Command::UpgradeRefs { refs }).await?;
         }

@@ -82,7 +82,7 @@ impl Sources {
         message.extend(instance_note(&config, rejects_unknown_instances));
         let access = Access::read(&state.access.text).unwrap_or_default();
         let excluded = access.excluded_from_upstream(&config.instance);
-        let excluded = Vec::from_iter(excluded.map(|it| format!("{it:?}")));
+        let excluded = Vec::from_iter(excluded.map(|excluded| format!("{excluded:?}")));
         if !excluded.is_empty() {
             message += &format!(
                 "\nnote: an isolated instance uses only the upstreams that are added with its \
@@ -90,7 +90,9 @@ impl Sources {
                 names_text(excluded)
             );
         }
-        let exposed = servers.iter().find(|it| !it.is_tls && !it.is_loopback());
+        let exposed = servers
+            .iter()
+            .find(|address| !address.is_tls && !address.is_loopback());
         let exposed = exposed.filter(|_| config.token_file.is_some());
         let upstream = Some(Box::new(config));
         let mut change = Change::new(Command::SetUpstream { name, upstream }, message);

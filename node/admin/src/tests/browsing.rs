@@ -192,13 +192,15 @@ impl Site {
     }
 
     async fn send(&self, request: Builder, headers: &[(&str, &str)], body: &str) -> Reply {
-        let request = headers.iter().fold(request, |it, header| match *header {
-            ("session", token) => {
-                let sealed = self.sessions().seal(token);
-                it.header("cookie", format!("other=1; weir_token={sealed}"))
-            }
-            (name, value) => it.header(name, value),
-        });
+        let request = headers
+            .iter()
+            .fold(request, |builder, header| match *header {
+                ("session", token) => {
+                    let sealed = self.sessions().seal(token);
+                    builder.header("cookie", format!("other=1; weir_token={sealed}"))
+                }
+                (name, value) => builder.header(name, value),
+            });
         let request = request
             .header("host", "cache.example")
             .extension(self.viewer.clone());
@@ -225,7 +227,8 @@ impl Site {
 
     /// Returns a page, after waiting until its background statistics are complete.
     async fn get(&self, link: &str) -> String {
-        let is_counted = |it: &str| !it.contains("Counting now") && !it.contains("being counted");
+        let is_counted =
+            |text: &str| !text.contains("Counting now") && !text.contains("being counted");
         self.get_when(link, is_counted).await
     }
 
@@ -249,7 +252,7 @@ impl Site {
             found.extend(
                 links(&page, "href=\"")
                     .into_iter()
-                    .filter(|it| it.starts_with(wanted)),
+                    .filter(|link| link.starts_with(wanted)),
             );
             next = links(&page, "rel=\"next\" href=\"").pop();
         }
@@ -342,12 +345,13 @@ mod slow {
              rule = [{ who = 'anyone', instance = 'os/mr/0', may = 'nothing' },
                      { who = 'anyone', instance = ['os', 'z'], may = 'pull' }]",
         );
-        let authors = (0..520).flat_map(|it| [format!("a/mr/{it}"), format!("os/mr/{it}")]);
+        let authors =
+            (0..520).flat_map(|number| [format!("a/mr/{number}"), format!("os/mr/{number}")]);
         for instance in authors.chain(["os", "os/mr-x", "z"].map(String::from)) {
             let key = RefKey::new(RefKind::Blob, instance, "urn:a", vec![]);
             site.set_ref(key, Digest::of(b"a"), 1).await;
         }
-        let tabs = ["os", "os%2Fmr", "os%2Fmr-x", "z"].map(|it| format!("./?instance={it}"));
+        let tabs = ["os", "os%2Fmr", "os%2Fmr-x", "z"].map(|text| format!("./?instance={text}"));
         let mut listed = site.all_links("", "./?instance=").await;
         listed.sort();
         listed.dedup();
@@ -529,7 +533,9 @@ mod slow {
             }
             let page = site.get(&link).await;
             // Values of form fields have to stay exact, and are not shown.
-            let shown = page.split('<').filter_map(|it| Some(it.split_once('>')?.1));
+            let shown = page
+                .split('<')
+                .filter_map(|part| Some(part.split_once('>')?.1));
             let shown = String::from_iter(shown);
             assert!(!page.contains("<i>"), "{link}: {page}");
             assert!(!shown.contains(['\u{202e}', '\x1b']), "{link}: {shown}");

@@ -81,9 +81,9 @@ impl Cluster {
 
     async fn archive_state_of_release(&self) -> String {
         let (request, refs) = (VerifyRefsRequest::default(), &self.admin.refs);
-        let updates = refs.verify_refs(request, |it| it == "release").await;
+        let updates = refs.verify_refs(request, |text| text == "release").await;
         let updates: Vec<_> = updates.unwrap().try_collect().await.unwrap();
-        let verified = updates.into_iter().find_map(|it| it.verified);
+        let verified = updates.into_iter().find_map(|response| response.verified);
         verified.unwrap().archive
     }
 }

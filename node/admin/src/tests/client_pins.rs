@@ -132,7 +132,7 @@ mod slow {
                 Ok(Vec::from_iter(rows.map(|one| one.row.unwrap().uri)))
             };
             let expected =
-                expected.map(|uris| Vec::from_iter(uris.iter().map(|it| (*it).to_owned())));
+                expected.map(|uris| Vec::from_iter(uris.iter().map(|uri| (*uri).to_owned())));
             assert_eq!(uris(caller.pin(request).await), expected, "{case}");
             let pins = cluster.pins().await;
             let pinned = pins.iter().filter(|line| line.contains("4.2")).count();

@@ -176,7 +176,8 @@ fn table_of(page: &str) -> String {
         Some(format!("| `{name}` | {kind} | {labels} | {help} |\n"))
     };
     let families = page.split("# HELP ").skip(1);
-    let rows = families.map(|it| row(it).unwrap_or_else(|| panic!("no sample of {it}")));
+    let rows =
+        families.map(|family| row(family).unwrap_or_else(|| panic!("no sample of {family}")));
     "| Name | Type | Labels | Meaning |\n|---|---|---|---|\n".to_owned()
         + &String::from_iter(BTreeSet::from_iter(rows))
 }

@@ -79,7 +79,7 @@ async fn revert(cluster: &Cluster, name: &str) -> Result<RevertSummary, Status> 
         .revert(request)
         .await?;
     let mut events: Vec<_> = events.into_inner().try_collect().await?;
-    match events.pop().and_then(|it| it.event) {
+    match events.pop().and_then(|response| response.event) {
         Some(Event::Summary(summary)) => Ok(summary),
         other => panic!("the last message is {other:?}"),
     }
@@ -99,7 +99,7 @@ async fn only_administrators_see_everything_and_revert() {
     assert_eq!((all.len(), all[0].refs.len()), (2, 2));
     assert!(
         all.iter()
-            .all(|it| it.by == "certificate:admin.example" && it.address == "192.0.2.7")
+            .all(|entry| entry.by == "certificate:admin.example" && entry.address == "192.0.2.7")
     );
     let visible = HistoryEntry {
         address: String::new(),
@@ -134,7 +134,7 @@ async fn an_owner_is_selected_by_any_name_of_its_certificate() {
             })
             .await;
         assert_eq!(
-            outcomes.iter().flat_map(|it| &it.removed).count(),
+            outcomes.iter().flat_map(|outcome| &outcome.removed).count(),
             1 - left,
             "{owner}"
         );

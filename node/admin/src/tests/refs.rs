@@ -179,7 +179,7 @@ async fn keep_last_counts_the_artifacts_of_buildstream_1_under_both_names() {
     let mut rows = cluster.rows(filter).await.unwrap();
     rows.retain(|row| !row.kept_by.is_empty());
     assert_eq!(
-        Vec::from_iter(rows.into_iter().map(|it| it.uri)),
+        Vec::from_iter(rows.into_iter().map(|row| row.uri)),
         names[2..]
     );
 }

@@ -74,7 +74,7 @@ async fn status_and_metrics_add_up_the_savings_of_all_copies() {
     let sizes = status
         .nodes
         .iter()
-        .map(|it| (it.bytes, it.uncompressed_bytes));
+        .map(|node| (node.bytes, node.uncompressed_bytes));
     assert_eq!(Vec::from_iter(sizes), [(100, 250), (100, 250), (100, 100)]);
     let text = status.to_text();
     assert!(text.contains("\n2.6 KiB stored in 300 B · "), "{text}");

@@ -29,15 +29,30 @@ async fn add(cluster: &Cluster, edit: Edit, replace: bool) -> Result<String, Sta
 async fn invalid_options_are_rejected_by_their_flag() {
     let cluster = Cluster::of(1, 1, 1);
     let cases: [(Edit, &str); 9] = [
-        (|it| it.url = "https://a:b@c".into(), "credentials"),
-        (|it| it.storage_url = Some("c".into()), "--storage-url"),
-        (|it| it.instance = "a//b".into(), "--instance"),
-        (|it| it.ca = Some("text".into()), "--upstream-ca"),
-        (|it| it.token_file = Some("token".into()), "absolute"),
-        (|it| it.cert_file = Some("/a.pem".into()), "https://"),
-        (|it| it.refresh_seconds = 0, "--refresh"),
-        (|it| it.timeout_ms = 0, "--lookup-timeout"),
-        (|it| it.bytes_per_second = 100, "--rate"),
+        (
+            |upstream| upstream.url = "https://a:b@c".into(),
+            "credentials",
+        ),
+        (
+            |upstream| upstream.storage_url = Some("c".into()),
+            "--storage-url",
+        ),
+        (|upstream| upstream.instance = "a//b".into(), "--instance"),
+        (
+            |upstream| upstream.ca = Some("text".into()),
+            "--upstream-ca",
+        ),
+        (
+            |upstream| upstream.token_file = Some("token".into()),
+            "absolute",
+        ),
+        (
+            |upstream| upstream.cert_file = Some("/a.pem".into()),
+            "https://",
+        ),
+        (|upstream| upstream.refresh_seconds = 0, "--refresh"),
+        (|upstream| upstream.timeout_ms = 0, "--lookup-timeout"),
+        (|upstream| upstream.bytes_per_second = 100, "--rate"),
     ];
     for (edit, advice) in cases {
         assert_rejected(
@@ -55,11 +70,11 @@ async fn the_option_for_named_instances_is_suggested_until_it_is_used() {
     let cases: [(Edit, &str); 3] = [
         (|_| {}, "`--instance NAME --upstream-instance ''`"),
         (
-            |it| it.instance = "os".into(),
+            |upstream| upstream.instance = "os".into(),
             "`--instance os --upstream-instance ''`",
         ),
         (
-            |it| it.upstream_instance = Some("sdk".into()),
+            |upstream| upstream.upstream_instance = Some("sdk".into()),
             "`--instance NAME --upstream-instance 'sdk'`",
         ),
     ];
@@ -67,8 +82,9 @@ async fn the_option_for_named_instances_is_suggested_until_it_is_used() {
         let message = add(&cluster, edit, true).await.unwrap();
         assert!(message.contains(option), "{message}");
     }
-    let paired: Edit =
-        |it| (it.instance, it.upstream_instance) = ("os".into(), Some(String::new()));
+    let paired: Edit = |upstream| {
+        (upstream.instance, upstream.upstream_instance) = ("os".into(), Some(String::new()))
+    };
     let message = add(&cluster, paired, true).await.unwrap();
     assert!(!message.contains("--instance"), "{message}");
 }
@@ -77,7 +93,7 @@ async fn the_option_for_named_instances_is_suggested_until_it_is_used() {
 async fn an_upstream_is_replaced_only_on_request() {
     let cluster = Cluster::of(1, 1, 1);
     add(&cluster, |_| {}, false).await.unwrap();
-    let with_token: Edit = |it| it.token_file = Some("/token".into());
+    let with_token: Edit = |upstream| upstream.token_file = Some("/token".into());
     assert_rejected(
         add(&cluster, with_token, false).await,
         Code::AlreadyExists,

@@ -128,7 +128,7 @@ impl LineSelector {
         self.lines.sort_unstable();
         let is_gone = |old: &&KnownLine| {
             self.lines
-                .binary_search_by_key(&old.id, |it| it.id)
+                .binary_search_by_key(&old.id, |line| line.id)
                 .is_err()
         };
         let gone = self.previous.0.iter().filter(is_gone).map(|old| KnownLine {
@@ -143,8 +143,8 @@ impl LineSelector {
         let gone: Vec<_> = gone.collect();
         let removals = gone
             .iter()
-            .filter(|it| it.level == self.level)
-            .map(|it| it.id)
+            .filter(|line| line.level == self.level)
+            .map(|line| line.id)
             .collect();
         self.lines.extend(gone);
         self.lines.sort_unstable();

@@ -157,7 +157,7 @@ struct BackupNamedPin {
 impl Head {
     /// Creates the head of a backup of `state`, taken at the Unix time `taken_at`.
     pub fn of(cluster: ClusterId, state: &ClusterState, taken_at: u64) -> Self {
-        let version = Some(state.version).filter(|it| *it >= ClusterVersion::NEWEST);
+        let version = Some(state.version).filter(|version| *version >= ClusterVersion::NEWEST);
         let mut settings = state.settings.clone();
         if version.is_none() && settings.ref_reads == ReadMode::Confirmed {
             // Release 1.4.0 may have to read this backup, and knows its own default only by this name.
@@ -176,7 +176,10 @@ impl Head {
             hashes: hashes.iter().map(ToString::to_string).collect(),
             at: purge.at,
         });
-        let signing = state.archive.as_ref().and_then(|it| it.signing.as_ref());
+        let signing = state
+            .archive
+            .as_ref()
+            .and_then(|archive| archive.signing.as_ref());
         Self {
             weir_backup: VERSION,
             cluster: cluster.to_string(),
@@ -191,10 +194,10 @@ impl Head {
             nodes: nodes.collect(),
             purges: purges.collect(),
             upstreams: state.upstreams.clone(),
-            archive: state.archive.as_ref().map(|it| it.config.clone()),
+            archive: state.archive.as_ref().map(|archive| archive.config.clone()),
             purged_chunks: (state.blob_purges.purged_chunks())
-                .map_or_else(String::new, |it| it.to_string()),
-            trust: signing.map(|it| it.trust.clone()),
+                .map_or_else(String::new, |digest| digest.to_string()),
+            trust: signing.map(|signing| signing.trust.clone()),
             base: None,
             sequence: 0,
         }

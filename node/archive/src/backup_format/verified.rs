@@ -60,12 +60,12 @@ impl Verified {
             let positions = table
                 .pins()
                 .iter()
-                .map(|it| self.summary.releases.intern(it.clone()));
+                .map(|pin| self.summary.releases.intern(pin.clone()));
             part.positions = Some(positions.collect::<Result<_, _>>()?);
         }
         let count = self
             .refs()?
-            .try_fold(0, |count, it| it.map(|_| count + 1))?;
+            .try_fold(0, |count, result| result.map(|_| count + 1))?;
         self.summary.count = count;
         Ok(self)
     }
@@ -78,8 +78,11 @@ impl Verified {
                 Ok((_, Line::Ref(saved))) => Some(Ok(*saved)),
                 other => other.err().map(Err),
             });
-            refs.take(part.refs)
-                .filter_map(move |saved| saved.and_then(|it| self.inherit(depth, it)).transpose())
+            refs.take(part.refs).filter_map(move |saved| {
+                saved
+                    .and_then(|saved| self.inherit(depth, saved))
+                    .transpose()
+            })
         };
         Ok(self.parts.iter().enumerate().rev().flat_map(of_part))
     }

@@ -138,7 +138,7 @@ impl<W: Write> Writer<W> {
         if self
             .selector
             .as_mut()
-            .is_none_or(|it| it.selects(LineId::of_text(&text), &text))
+            .is_none_or(|selector| selector.selects(LineId::of_text(&text), &text))
         {
             self.line(record)
         } else {

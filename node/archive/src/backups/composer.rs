@@ -70,7 +70,7 @@ impl Composer {
             stale,
             ..Head::of(cluster, &state, taken_at)
         };
-        if let Some(base) = chain.and_then(|it| it.links.last()) {
+        if let Some(base) = chain.and_then(|chain| chain.links.last()) {
             head.set_base(base.name.clone());
         }
         let mut writer = Writer::begin(Vec::new(), &head)?;
@@ -123,7 +123,7 @@ impl Composer {
         if let Some(archived) = &self.archived {
             for (key, found) in &mut page {
                 if archived.get(key) == Some(&found.revision) {
-                    found.archive = self.state.archive.as_ref().map(|it| it.config.id);
+                    found.archive = self.state.archive.as_ref().map(|archive| archive.config.id);
                 }
                 self.contents.add(key, found, self.state.is_archived(found));
             }
@@ -149,7 +149,7 @@ impl Composer {
             .applied_records(after.as_ref(), PAGE_RECORDS)
             .await?;
         // The releases, which come last, have been written with the refs.
-        if let Some((last, _)) = page.last().filter(|it| it.0 < RecordKey::ReleaseTotals) {
+        if let Some((last, _)) = page.last().filter(|page| page.0 < RecordKey::ReleaseTotals) {
             self.next = Section::Records(Some(last.clone()));
         }
         spawn_blocking(move || {
@@ -173,7 +173,11 @@ impl Composer {
             writer.add_record(RecordKey::HistoryIndex, index)?;
         }
         self.lines = writer.add_removals()?;
-        let key = self.state.archive.as_ref().and_then(|it| it.signing_key());
+        let key = self
+            .state
+            .archive
+            .as_ref()
+            .and_then(|archive| archive.signing_key());
         let counts = writer.counts();
         Ok((writer.finish(key, name)?, counts))
     }

@@ -117,7 +117,7 @@ pub async fn list(bucket: &Bucket) -> Result<Vec<Backup>, BucketError> {
 /// Lists the backups like [`list`], but with the size and ETag hash of each object.
 pub(super) async fn objects(bucket: &Bucket) -> Result<Vec<(Backup, Object)>, BucketError> {
     let objects = bucket.list(DIRECTORY).await?.into_iter();
-    let backups = objects.filter_map(|it| Some((Backup::parse(&it.name)?, it)));
+    let backups = objects.filter_map(|object| Some((Backup::parse(&object.name)?, object)));
     let mut backups: Vec<_> = backups.collect();
     backups.sort_unstable_by(|one, other| other.0.cmp(&one.0));
     Ok(backups)

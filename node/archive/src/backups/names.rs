@@ -138,8 +138,8 @@ pub fn split_url(url: &str) -> (&str, Option<&str>) {
 pub(crate) fn last_of_refs(newest_first: &[Backup], oldest: u64) -> impl Iterator<Item = &Backup> {
     let pairs = newest_first.windows(2);
     pairs
-        .filter(move |it| it[0].drops && it[0].taken_at >= oldest)
-        .map(|it| &it[1])
+        .filter(move |backups| backups[0].drops && backups[0].taken_at >= oldest)
+        .map(|backups| &backups[1])
 }
 
 /// Returns the `chosen` backups and all that they build on, newest first. The place of a missing
@@ -152,7 +152,10 @@ pub(crate) fn with_bases<'a>(
     // Two copies of a cluster may have written backups with the same sequence number.
     for twins in newest_first.chunk_by(|one, other| one.id.sequence == other.id.sequence) {
         let is_base = !bases.split_off(&twins[0].id.sequence).is_empty();
-        for backup in twins.iter().filter(|it| is_base || chosen.contains(it)) {
+        for backup in twins
+            .iter()
+            .filter(|backup| is_base || chosen.contains(backup))
+        {
             bases.extend(backup.base);
             needed.push(backup);
         }
@@ -183,7 +186,7 @@ pub(super) fn surplus(newest_first: &[Backup], oldest: u64) -> Vec<&Backup> {
     needed.extend(with_bases(newest_first, &needed));
     newest_first
         .iter()
-        .filter(|it| !needed.contains(it))
+        .filter(|backup| !needed.contains(backup))
         .collect()
 }
 
@@ -197,7 +200,7 @@ mod tests {
 
     fn prune(retained: &mut Vec<Backup>, oldest: u64) {
         let surplus: Vec<_> = surplus(retained, oldest).into_iter().cloned().collect();
-        retained.retain(|it| !surplus.contains(it));
+        retained.retain(|backup| !surplus.contains(backup));
     }
 
     #[test]
@@ -207,7 +210,10 @@ mod tests {
             retained.insert(0, backup(now + 1, now, false));
             prune(&mut retained, now.saturating_sub(7 * DAY));
         }
-        let ages: Vec<_> = retained.iter().map(|it| end - it.taken_at).collect();
+        let ages: Vec<_> = retained
+            .iter()
+            .map(|backup| end - backup.taken_at)
+            .collect();
         assert_eq!(ages[..5], [0, 600, 1_200, 2_400, 2_400 + HOUR]);
         assert_eq!(ages.iter().filter(|age| **age < DAY).count(), 3 + 24);
         assert_eq!(ages.iter().filter(|age| **age >= DAY).count(), 7);

@@ -99,7 +99,7 @@ fn parse(text: &str, profile: &str) -> anyhow::Result<AwsCredential> {
     let profile = if profile.is_empty() { DEFAULT } else { profile };
     let (mut section, mut entries) = (DEFAULT, Vec::new());
     for line in text.lines().map(str::trim) {
-        if let Some((name, _)) = line.strip_prefix('[').and_then(|it| it.split_once(']')) {
+        if let Some((name, _)) = line.strip_prefix('[').and_then(|text| text.split_once(']')) {
             let name = name.trim();
             section = unquoted(name.strip_prefix("profile ").unwrap_or(name));
         } else if section == profile
@@ -111,7 +111,9 @@ fn parse(text: &str, profile: &str) -> anyhow::Result<AwsCredential> {
         }
     }
     let value = |name: &str| {
-        let found = entries.iter().rfind(|it| it.0.eq_ignore_ascii_case(name));
+        let found = entries
+            .iter()
+            .rfind(|entry| entry.0.eq_ignore_ascii_case(name));
         found.map(|(_, value)| (*value).to_owned())
     };
     keys(value).with_context(|| format!("profile {profile}"))

@@ -187,7 +187,7 @@ impl Bucket {
             repeats_name: config
                 .endpoint
                 .as_deref()
-                .is_some_and(|it| location.is_end_of(it)),
+                .is_some_and(|endpoint| location.is_end_of(endpoint)),
             prefix: location.prefix,
         })
     }
@@ -350,7 +350,7 @@ impl Bucket {
     /// Returns `true` if the service has recently throttled a request.
     pub(crate) fn is_throttled(&self) -> bool {
         let versions = self.versions.as_ref();
-        versions.is_some_and(|it| it.transport.is_throttled())
+        versions.is_some_and(|versions| versions.transport.is_throttled())
     }
 
     fn path(&self, name: &str) -> Result<Path, BucketError> {

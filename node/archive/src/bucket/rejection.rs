@@ -54,7 +54,7 @@ pub(super) fn is_transient(status: StatusCode, body: &str) -> bool {
 pub(super) fn explain(status: StatusCode, headers: &HeaderMap, body: &str) -> String {
     let code = element(body, "Code");
     let region = headers.get("x-amz-bucket-region");
-    let region = region.and_then(|it| it.to_str().ok().filter(|it| is_name(it, 63)));
+    let region = region.and_then(|value| value.to_str().ok().filter(|text| is_name(text, 63)));
     let is_misdirected = status.is_redirection() || code == Some("AuthorizationHeaderMalformed");
     let cause = match (code, region.or_else(|| element(body, "Region"))) {
         (_, Some(region)) if is_misdirected => &format!("wrong region; use --region {region}"),

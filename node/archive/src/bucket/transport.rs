@@ -113,7 +113,7 @@ impl Transport {
     }
 
     pub(super) fn server_time(&self) -> Option<u64> {
-        Some(self.server_time.load(Relaxed)).filter(|it| *it > 0)
+        Some(self.server_time.load(Relaxed)).filter(|time| *time > 0)
     }
 
     /// Sends a request, and waits for the head of the response.
@@ -178,8 +178,8 @@ impl HttpService for Transport {
         loop {
             let (mut head, body) = self.send(request.clone()).await?.into_parts();
             let body = self.watch(body);
-            let date = head.headers.get(DATE).and_then(|it| it.to_str().ok());
-            if let Some(time) = date.and_then(|it| httpdate::parse_http_date(it).ok()) {
+            let date = head.headers.get(DATE).and_then(|value| value.to_str().ok());
+            if let Some(time) = date.and_then(|date| httpdate::parse_http_date(date).ok()) {
                 self.server_time.store(unix_seconds(time), Relaxed);
             }
             if head.status.is_success() {
@@ -228,7 +228,7 @@ async fn checked(
     if !request
         .uri()
         .query()
-        .is_some_and(|it| it.contains("list-type="))
+        .is_some_and(|query| query.contains("list-type="))
     {
         return Ok(body);
     }

@@ -15,7 +15,7 @@ impl Node {
     async fn find(&self, bytes: &[u8]) -> Option<(String, usize)> {
         for name in self.packs().await.0 {
             let pack = self.object(&name).await;
-            if let Some(at) = pack.windows(32).position(|it| it == &bytes[..32]) {
+            if let Some(at) = pack.windows(32).position(|pair| pair == &bytes[..32]) {
                 return Some((name, at));
             }
         }
@@ -57,7 +57,7 @@ impl Node {
             .damaged
             .refs
             .keys()
-            .map(|it| it.uri.clone())
+            .map(|key| key.uri.clone())
             .collect()
     }
 }

@@ -28,7 +28,7 @@ fn contents(backup: &Verified) -> Vec<String> {
         backup
             .records()
             .unwrap()
-            .map(|it| serde_json::to_string(&it.unwrap()).unwrap()),
+            .map(|result| serde_json::to_string(&result.unwrap()).unwrap()),
     );
     lines.sort();
     lines
@@ -117,7 +117,7 @@ mod slow {
                 let number = rng.random_range(0..12);
                 let key = key(&number.to_string());
                 let found = node.archive.parts.consensus.applied_ref(&key).unwrap();
-                let refs = Vec::from_iter(found.map(|it| (key, it.revision)));
+                let refs = Vec::from_iter(found.map(|value| (key, value.revision)));
                 let id = PinId {
                     name: rng.random_range(0..3).to_string(),
                     owner: String::new(),

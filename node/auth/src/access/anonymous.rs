@@ -50,14 +50,17 @@ impl AnonymousAccess {
         let named = specific
             .iter()
             .copied()
-            .filter(|it| it.instance.as_deref().is_none_or(&may_see))
+            .filter(|rule| rule.instance.as_deref().is_none_or(&may_see))
             .take(MAX_NAMED_RULES);
         let mut parts: Vec<_> = named.map(describe).collect();
         if specific.len() > parts.len() {
             parts.push("do what further rules allow".into());
         }
         Self {
-            may: specific.iter().map(|it| it.may).fold(general.may, Ord::max),
+            may: specific
+                .iter()
+                .map(|rule| rule.may)
+                .fold(general.may, Ord::max),
             text: format!("{}, and otherwise {}", parts.join(", "), verb(general.may)),
         }
     }
@@ -89,7 +92,7 @@ mod tests {
     fn access(rules: &[&str]) -> Access {
         let rules = rules
             .iter()
-            .map(|it| format!("{{ who = 'anyone', {it} }},"));
+            .map(|rule| format!("{{ who = 'anyone', {rule} }},"));
         Access::parse(&format!("rule = [{}]", String::from_iter(rules))).unwrap()
     }
 

@@ -29,7 +29,7 @@ fn effects(old: &str, new: &str) -> Vec<String> {
     let [old, new] = [old, new].map(|text| Access::parse(text).unwrap());
     new.effects_since(&old)
         .flatten()
-        .map(|it| it.to_string())
+        .map(|effect| effect.to_string())
         .collect()
 }
 

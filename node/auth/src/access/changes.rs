@@ -73,7 +73,9 @@ impl Access {
 fn tokens_only_in(one: &Access, other: &Access) -> Vec<String> {
     let tokens = one.credentials.iter();
     let tokens = tokens.filter(|(hash, _)| !other.credentials.contains_key(*hash));
-    let names: BTreeSet<_> = tokens.map(|(_, it)| it.name.clone()).collect();
+    let names: BTreeSet<_> = tokens
+        .map(|(_, credential)| credential.name.clone())
+        .collect();
     names.into_iter().collect()
 }
 
@@ -99,15 +101,20 @@ fn gains(old: &Access, new: &Access) -> Vec<String> {
     let gains = callers.filter_map(|(who, example)| {
         let effects = new.effects_on(old, &who, &example).into_iter();
         let highest = effects
-            .filter(|it| it.after > it.before)
-            .filter_map(|it| it.after)
+            .filter(|effect| effect.after > effect.before)
+            .filter_map(|effect| effect.after)
             .max()?;
         Some(format!("{who} may {}", highest.name()))
     });
     // A revived token regains the access of its role, although no rule changes.
     let places = places(old, new);
-    let names: BTreeSet<_> = old.credentials().map(|it| &it.name).collect();
-    let revived = new.credentials().filter(|it| !names.contains(&it.name));
+    let names: BTreeSet<_> = old
+        .credentials()
+        .map(|credential| &credential.name)
+        .collect();
+    let revived = new
+        .credentials()
+        .filter(|credential| !names.contains(&credential.name));
     let of_roles = revived.filter_map(|token| {
         let without_role = Identity::Token(token.name.as_str().into());
         let gains = places.iter().filter_map(|&(port, instance)| {

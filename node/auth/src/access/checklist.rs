@@ -32,17 +32,22 @@ impl Access {
     /// Reduces a person's claims to what these rules can match, and returns the checklist for that.
     pub(super) fn reduce(&self, person: &mut Person) -> Checklist {
         let is_person = |who: &Who| matches!(who, Who::Person(_));
-        let rules = self.rules.iter().filter(|it| it.who.iter().any(is_person));
-        let templates = rules.clone().filter_map(|it| it.template());
+        let rules = self
+            .rules
+            .iter()
+            .filter(|rule| rule.who.iter().any(is_person));
+        let templates = rules.clone().filter_map(|rule| rule.template());
         let stored: BTreeSet<_> = templates
             .flat_map(claims::placeholders)
             .chain(IDENTIFYING_CLAIMS)
             .collect();
 
         let mut checklist = Checklist::new();
-        let conditions = rules.flat_map(|it| &it.claims).flat_map(|it| &it.0);
+        let conditions = rules
+            .flat_map(|rule| &rule.claims)
+            .flat_map(|conditions| &conditions.0);
         for (name, patterns) in conditions.filter(|(name, _)| !stored.contains(name.as_str())) {
-            let texts = patterns.iter().map(|it| it.pattern().to_owned());
+            let texts = patterns.iter().map(|pattern| pattern.pattern().to_owned());
             checklist.entry(name.clone()).or_default().extend(texts);
         }
         let mut results = Vec::new();
@@ -51,12 +56,16 @@ impl Access {
             patterns.dedup();
             let values = person.claims.get(name).map_or(&[][..], Vec::as_slice);
             let globs = patterns.iter().cloned().map(Glob::new);
-            results.extend(globs.map(|glob| values.iter().any(|it| glob.fits(it))));
-            let is_other = |it: &String| it.contains('*') || patterns.binary_search(it).is_err();
+            results.extend(globs.map(|glob| values.iter().any(|value| glob.fits(value))));
+            let is_other =
+                |text: &String| text.contains('*') || patterns.binary_search(text).is_err();
             results.push(values.iter().any(is_other));
         }
 
-        let word = |bits: &[bool]| bits.iter().rfold(0, |word, it| word << 1 | u64::from(*it));
+        let word = |bits: &[bool]| {
+            bits.iter()
+                .rfold(0, |word, flag| word << 1 | u64::from(*flag))
+        };
         person.matches = Some(Matches {
             checklist: id(&checklist),
             bits: results.chunks(64).map(word).collect(),
@@ -79,8 +88,8 @@ fn id(checklist: &Checklist) -> u64 {
 impl Checked {
     /// Returns whether a value of the claim `name` matched `pattern`, or `None` if that is unknown.
     pub(super) fn has(&self, name: &str, pattern: &Glob) -> Option<bool> {
-        let (_, patterns, start) = self.claims().find(|(it, ..)| *it == name)?;
-        if let Ok(index) = patterns.binary_search_by(|it| it.as_str().cmp(pattern.pattern())) {
+        let (_, patterns, start) = self.claims().find(|(claim, ..)| *claim == name)?;
+        if let Ok(index) = patterns.binary_search_by(|text| text.as_str().cmp(pattern.pattern())) {
             return Some(self.bit(start + index));
         }
         // A pattern that fits the text of another one matches everything that the other matches.
@@ -101,8 +110,10 @@ impl Checked {
     /// Returns each claim with the patterns that it matched.
     pub(super) fn matched(&self) -> impl Iterator<Item = (String, Vec<String>)> {
         self.claims().map(|(name, patterns, start)| {
-            let matched = (start..).zip(patterns).filter(|(it, _)| self.bit(*it));
-            (name.into(), matched.map(|(_, it)| it.clone()).collect())
+            let matched = (start..)
+                .zip(patterns)
+                .filter(|(number, _)| self.bit(*number));
+            (name.into(), matched.map(|(_, text)| text.clone()).collect())
         })
     }
 

@@ -24,7 +24,7 @@ const DEVELOPER: &str = "'https://gitlab.org/claims/groups/developer'";
 fn rules(entries: &[&str]) -> Access {
     let entries = entries
         .iter()
-        .map(|it| format!("{{ who = 'person:staff:*', {it} }}"));
+        .map(|entry| format!("{{ who = 'person:staff:*', {entry} }}"));
     let text = format!(
         "rule = [{}]
          instance = [{{ name = 'a', cas = 'isolated' }}, {{ name = 'a/mr', fallback = 'a' }}]
@@ -222,7 +222,7 @@ fn a_later_rule_affects_a_token_only_where_it_could_concern_it() {
         let new = new.clone().with_tokens(&cluster.state.client_tokens);
         let effects = new.effects_since(&old).flatten();
         assert_eq!(
-            effects.filter(|it| it.to_string() == line).count(),
+            effects.filter(|effect| effect.to_string() == line).count(),
             expected
         );
     }
@@ -320,7 +320,7 @@ mod slow {
             let complete = Identity::Person(Principal::new("staff:1".into(), None, all));
             let (old, new) = (random_rules(random), random_rules(random));
             let cluster = Cluster::after_sign_in(&old, &payload);
-            let [before, after] = [&old, &new].map(|it| cluster.identity(it));
+            let [before, after] = [&old, &new].map(|access| cluster.identity(access));
             for instance in ["", "a", "a/mr", "b", "b/x", "b/y"] {
                 let context = format!("seed {seed}, instance {instance:?}");
                 assert_eq!(
@@ -328,7 +328,8 @@ mod slow {
                     old.decide(&complete, 0, instance),
                     "{context}"
                 );
-                let [got, due] = [&after, &complete].map(|it| new.decide(it, 0, instance));
+                let [got, due] =
+                    [&after, &complete].map(|identity| new.decide(identity, 0, instance));
                 assert!(
                     got.may == due.may || (got.may < due.may && got.awaits_sign_in()),
                     "{context}"
@@ -347,8 +348,9 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn all_tokens_of_2000_people_with_400_groups_fit_even_if_rules_name_every_group() {
-        let groups =
-            Vec::from_iter((0..400).map(|it| format!("acme/department-{it:03}/product-line/team")));
+        let groups = Vec::from_iter(
+            (0..400).map(|number| format!("acme/department-{number:03}/product-line/team")),
+        );
         let entries = Vec::from_iter(groups.iter().map(|group| {
         format!("claims = {{ groups = '{group}', {DEVELOPER} = 'acme/*' }}, instance = '{group}', may = 'pull'")
     }));
@@ -394,8 +396,8 @@ fn a_rule_that_a_token_cannot_check_limits_it_everywhere() {
 
 #[test]
 fn tokens_from_different_rules_keep_their_own_checklists() {
-    let [os, sdk] =
-        ["os", "sdk"].map(|it| rules(&[&format!("claims = {{ groups = '{it}' }}, may = 'push'")]));
+    let [os, sdk] = ["os", "sdk"]
+        .map(|text| rules(&[&format!("claims = {{ groups = '{text}' }}, may = 'push'")]));
     let mut cluster = Cluster::after_sign_in(&os, &json!({"sub": "1", "groups": ["os"]}));
     let first = cluster.token.clone();
     cluster.sign_in(&sdk, &json!({"sub": "2", "groups": ["sdk"]}));

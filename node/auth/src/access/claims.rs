@@ -22,15 +22,15 @@ pub(super) struct Conditions(pub(super) BTreeMap<String, Vec<Glob>>);
 /// Converts the verified payload of a token.
 pub(super) fn of_payload(payload: Map<String, Value>) -> Claims {
     let mut claims = flatten(payload);
-    let only = |name: &str| claims.get(name).and_then(|it| it.first());
+    let only = |name: &str| claims.get(name).and_then(|values| values.first());
     // On GitLab, `ref` is a branch's name, which could imitate this form. It has no `event_name`.
-    let number = only("event_name").and(only("ref")).and_then(|it| {
-        it.strip_prefix("refs/pull/")?
+    let number = only("event_name").and(only("ref")).and_then(|name| {
+        name.strip_prefix("refs/pull/")?
             .strip_suffix("/merge")?
             .parse::<u64>()
             .ok()
     });
-    claims.extend(number.map(|it| (PULL_REQUEST_ID.into(), vec![it.to_string()])));
+    claims.extend(number.map(|number| (PULL_REQUEST_ID.into(), vec![number.to_string()])));
     claims
 }
 
@@ -42,7 +42,7 @@ fn flatten(object: Map<String, Value>) -> Claims {
                 pending.extend(
                     inner
                         .into_iter()
-                        .map(|(key, it)| (format!("{name}.{key}"), it)),
+                        .map(|(key, value)| (format!("{name}.{key}"), value)),
                 );
                 continue;
             }
@@ -61,11 +61,11 @@ fn flatten(object: Map<String, Value>) -> Claims {
 
 impl Conditions {
     pub(super) fn read(table: Map<String, Value>) -> Result<Self, String> {
-        if let Some((name, _)) = table.iter().find(|(_, it)| has_empty_table(it)) {
+        if let Some((name, _)) = table.iter().find(|(_, value)| has_empty_table(value)) {
             return Err(format!("claims.{name} is an empty table"));
         }
         let read = |(name, values): (String, Vec<String>)| {
-            if values.is_empty() || values.iter().any(|it| it.matches('*').count() > 1) {
+            if values.is_empty() || values.iter().any(|value| value.matches('*').count() > 1) {
                 Err(format!(
                     "claims.{name}: expected a value or a list of values, each with one * at most"
                 ))
@@ -83,7 +83,10 @@ impl Conditions {
     /// Returns whether a caller meets these conditions, or `None` if their token cannot tell.
     pub(super) fn are_met_by(&self, caller: &Principal) -> Option<bool> {
         let has_any = |(name, patterns): (&String, &Vec<Glob>)| {
-            combine(patterns.iter().map(|it| caller.has(name, it)), true)
+            combine(
+                patterns.iter().map(|pattern| caller.has(name, pattern)),
+                true,
+            )
         };
         combine(self.0.iter().map(has_any), false)
     }
@@ -91,7 +94,8 @@ impl Conditions {
     /// Returns `true` if everybody who meets `other` meets these conditions too.
     pub(super) fn cover(&self, other: &Self) -> bool {
         self.0.iter().all(|(name, own)| {
-            let is_covered = |theirs: &Glob| own.iter().any(|it| it.fits(theirs.pattern()));
+            let is_covered =
+                |theirs: &Glob| own.iter().any(|pattern| pattern.fits(theirs.pattern()));
             other
                 .0
                 .get(name)
@@ -118,10 +122,15 @@ impl Conditions {
 
     /// Returns claims that meet these conditions.
     pub(super) fn example(&self) -> Claims {
-        let texts = |patterns: &[Glob]| patterns.iter().map(|it| it.pattern().into()).collect();
+        let texts = |patterns: &[Glob]| {
+            patterns
+                .iter()
+                .map(|pattern| pattern.pattern().into())
+                .collect()
+        };
         self.0
             .iter()
-            .map(|(name, it)| (name.clone(), texts(it)))
+            .map(|(name, globs)| (name.clone(), texts(globs)))
             .collect()
     }
 }
@@ -142,7 +151,7 @@ fn combine(results: impl Iterator<Item = Option<bool>>, decisive: bool) -> Optio
 fn has_empty_table(value: &Value) -> bool {
     value
         .as_object()
-        .is_some_and(|it| it.is_empty() || it.values().any(has_empty_table))
+        .is_some_and(|table| table.is_empty() || table.values().any(has_empty_table))
 }
 
 /// Formats the conditions to follow a `who` pattern, as in ` with groups=os`.

@@ -120,7 +120,7 @@ impl Access {
         for rule in &self.rules {
             let is_here = || {
                 rule.instance_of(identity)
-                    .is_some_and(|it| is_within(instance, &it))
+                    .is_some_and(|text| is_within(instance, &text))
             };
             match rule.applies_to(identity, port) {
                 Some(true) if is_here() => return (Some(rule), unchecked),
@@ -164,7 +164,7 @@ impl Access {
     /// `anyone`.
     pub fn names(&self, identity: &Identity, port: u16, instance: &str) -> bool {
         let (rule, _) = self.first_rule(identity, port, instance);
-        rule.is_some_and(|it| !it.who.contains(&Who::Anyone))
+        rule.is_some_and(|rule| !rule.who.contains(&Who::Anyone))
     }
 
     /// Returns the rules that decide some request of a caller, in document order.
@@ -175,9 +175,9 @@ impl Access {
         self.rules.iter().filter(|rule| {
             let port = rule.port.unwrap_or(0);
             rule.may_be_for(identity, port)
-                && rule
-                    .instance_of(identity)
-                    .is_some_and(|it| self.decide(identity, port, &it).rule == Some(rule.number))
+                && rule.instance_of(identity).is_some_and(|text| {
+                    self.decide(identity, port, &text).rule == Some(rule.number)
+                })
         })
     }
 

@@ -34,11 +34,11 @@ impl Access {
     pub fn effects_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = Vec<Effect>> {
         let mut tokens: BTreeMap<_, _> = [old, self]
             .iter()
-            .flat_map(|it| it.callers_of_fallbacks())
+            .flat_map(|access| access.callers_of_fallbacks())
             .collect();
         for it in self
             .credentials()
-            .filter(|it| it.identity.principal().is_some())
+            .filter(|credential| credential.identity.principal().is_some())
         {
             tokens.insert(it.identity.to_string(), it.identity.clone());
         }
@@ -46,25 +46,25 @@ impl Access {
             .into_iter()
             .chain(named_callers(old, self));
         let callers = callers
-            .map(|it| (it, true))
-            .chain(tokens.into_iter().map(|it| (it, false)));
+            .map(|caller| (caller, true))
+            .chain(tokens.into_iter().map(|token| (token, false)));
         let (mut seen, mut seen_lines) = (BTreeSet::new(), BTreeSet::new());
         callers.map(move |((who, example), is_named)| {
             let mut effects = self.effects_on(old, &who, &example);
-            effects.retain(|it| {
-                if it.until_sign_in {
-                    return seen_lines.insert(it.to_string());
+            effects.retain(|effect| {
+                if effect.until_sign_in {
+                    return seen_lines.insert(effect.to_string());
                 }
                 let of_anyone = [old, self].map(|rules| {
                     rules
-                        .decide(&Identity::Anonymous, it.port, &it.instance)
+                        .decide(&Identity::Anonymous, effect.port, &effect.instance)
                         .may
                 });
-                let rules =
-                    [old, self].map(|rules| rules.decide(&example, it.port, &it.instance).rule);
-                let is_new = seen.insert((rules, self.fallback(&it.instance)));
+                let rules = [old, self]
+                    .map(|rules| rules.decide(&example, effect.port, &effect.instance).rule);
+                let is_new = seen.insert((rules, self.fallback(&effect.instance)));
                 example == Identity::Anonymous
-                    || (of_anyone != [it.before, it.after] && (is_named || is_new))
+                    || (of_anyone != [effect.before, effect.after] && (is_named || is_new))
             });
             effects
         })
@@ -75,8 +75,10 @@ impl Access {
     fn callers_of_fallbacks(&self) -> Vec<(String, Identity)> {
         let combined = self.rules.iter().filter_map(|rule| {
             let (mut rule, fallback) = (rule.clone(), self.fallback(rule.instance.as_ref()?)?);
-            let there = self.rules.iter().rfind(|it| {
-                it.who == rule.who && it.may.is_some() && it.instance.as_ref() == Some(&fallback)
+            let there = self.rules.iter().rfind(|other| {
+                other.who == rule.who
+                    && other.may.is_some()
+                    && other.instance.as_ref() == Some(&fallback)
             })?;
             rule.claims.as_mut()?.0.extend(there.claims.clone()?.0);
             Some(rule.examples())
@@ -89,23 +91,28 @@ impl Access {
             .rules
             .iter()
             .chain(&self.rules)
-            .filter(|it| it.may_be_for(example, it.port.unwrap_or(0)));
-        let ports: BTreeSet<_> = rules.clone().filter_map(|it| it.port).chain([0]).collect();
+            .filter(|rule| rule.may_be_for(example, rule.port.unwrap_or(0)));
+        let ports: BTreeSet<_> = rules
+            .clone()
+            .filter_map(|rule| rule.port)
+            .chain([0])
+            .collect();
         let instances: BTreeSet<_> = rules
-            .filter_map(|it| it.instance_of(example))
+            .filter_map(|rule| rule.instance_of(example))
             .chain(["".into()])
             .collect();
-        let change =
-            |port, instance: &str| [old, self].map(|it| it.decide(example, port, instance).may);
+        let change = |port, instance: &str| {
+            [old, self].map(|access| access.decide(example, port, instance).may)
+        };
         let mut effects = Vec::new();
         for instance in &instances {
             let parent = instances
                 .iter()
-                .rfind(|it| *it != instance && is_within(instance, it));
+                .rfind(|text| *text != instance && is_within(instance, text));
             for &port in &ports {
                 let [before, after] = change(port, instance);
                 let mut wider = parent
-                    .map(|it| (port, it))
+                    .map(|parent| (port, parent))
                     .into_iter()
                     .chain((port != 0).then_some((0, instance)));
                 if before != after
@@ -135,9 +142,13 @@ impl Access {
 pub(super) fn named_callers(old: &Access, new: &Access) -> BTreeMap<String, Identity> {
     let tokens: BTreeMap<_, _> = new
         .credentials()
-        .map(|it| (&*it.name, &it.identity))
+        .map(|credential| (&*credential.name, &credential.identity))
         .collect();
-    let claims = |it: &Identity| it.principal().map(|it| it.claims().len());
+    let claims = |identity: &Identity| {
+        identity
+            .principal()
+            .map(|principal| principal.claims().len())
+    };
     let mut examples: Vec<_> = old
         .rules
         .iter()
@@ -145,7 +156,7 @@ pub(super) fn named_callers(old: &Access, new: &Access) -> BTreeMap<String, Iden
         .flat_map(Rule::examples)
         .collect();
     // Of the examples with the same description, the last one counts.
-    examples.sort_by_key(|(_, it)| claims(it));
+    examples.sort_by_key(|(_, identity)| claims(identity));
     let callers = examples
         .into_iter()
         .filter_map(|(who, example)| match &example {
@@ -160,8 +171,8 @@ pub(super) fn named_callers(old: &Access, new: &Access) -> BTreeMap<String, Iden
 
 impl fmt::Display for Effect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [before, after] =
-            [self.before, self.after].map(|it| it.map_or("nothing", Permission::name));
+        let [before, after] = [self.before, self.after]
+            .map(|permission| permission.map_or("nothing", Permission::name));
         let (change, rest) = if self.after > self.before {
             (format!("gains {after}"), format!("had {before}"))
         } else {

@@ -22,7 +22,10 @@ impl Access {
     /// of `identity` can change. A listing may skip from one of them to the next.
     #[must_use]
     pub fn boundaries(&self, identity: &Identity) -> BTreeSet<String> {
-        let of_rules = self.rules.iter().filter_map(|it| it.instance_of(identity));
+        let of_rules = self
+            .rules
+            .iter()
+            .filter_map(|rule| rule.instance_of(identity));
         let names = self.entry_names().chain(of_rules.map(String::from));
         // The instances below `os` sort from `os/` to just before `os0`, and `os-x` sorts in between.
         let ends = |name: String| ["", "\0", "/", "0"].map(|end| format!("{name}{end}"));
@@ -31,7 +34,7 @@ impl Access {
 
     /// Returns the names of the `[[instance]]` entries, and of the spaces that share their fallbacks.
     fn entry_names(&self) -> impl Iterator<Item = String> {
-        let names = self.instances.iter().map(|it| &it.name);
+        let names = self.instances.iter().map(|instance| &instance.name);
         names.flat_map(|name| [name.clone(), format!("{SPACES}/{name}")])
     }
 }
@@ -65,11 +68,14 @@ mod tests {
         let (access, viewer) = (Access::parse(RULES).unwrap(), Identity::Anonymous);
         let boundaries = access.boundaries(&viewer);
         let parents = ["o", "os", "os/mr", "os/mr/7", "os/mr/own", "kv/os/mr"];
-        let children = |parent| ["", "-x", "/a", "/z", "0", "x"].map(|it| format!("{parent}{it}"));
+        let children =
+            |parent| ["", "-x", "/a", "/z", "0", "x"].map(|text| format!("{parent}{text}"));
         let names = BTreeSet::from_iter(parents.into_iter().flat_map(children));
         let traits = |name: &str| (access.fallback(name), access.decide(&viewer, 80, name).may);
         for (one, next) in names.iter().zip(names.iter().skip(1)) {
-            let is_separated = boundaries.iter().any(|it| one < it && it <= next);
+            let is_separated = boundaries
+                .iter()
+                .any(|boundary| one < boundary && boundary <= next);
             assert!(is_separated || traits(one) == traits(next), "{one} {next}");
         }
     }

@@ -30,11 +30,11 @@ impl Fault {
     /// Describes the first faults, each with its fix. Returns `None` if there are none.
     pub fn describe<'a>(faults: impl IntoIterator<Item = &'a Self>) -> Option<String> {
         let mut fixes = BTreeSet::new();
-        let distinct = faults.into_iter().filter(|it| fixes.insert(&it.fix));
+        let distinct = faults.into_iter().filter(|fault| fixes.insert(&fault.fix));
         let texts = distinct
             .take(MAX_DESCRIBED)
-            .map(|it| format!("{}; {}", it.problem, it.fix));
-        Some(Vec::from_iter(texts).join("\n")).filter(|it| !it.is_empty())
+            .map(|fault| format!("{}; {}", fault.problem, fault.fix));
+        Some(Vec::from_iter(texts).join("\n")).filter(|text| !text.is_empty())
     }
 }
 
@@ -63,7 +63,7 @@ impl Access {
     /// Returns the instances that a rule closes, while a later rule opens their key-value space.
     pub(super) fn instances_with_open_spaces(&self) -> impl Iterator<Item = &str> {
         let rules = self.rules.iter();
-        let rules = rules.filter(|it| it.closes() && self.open_space(it).is_some());
+        let rules = rules.filter(|rule| rule.closes() && self.open_space(rule).is_some());
         rules.filter_map(|rule| rule.instance.as_deref())
     }
 
@@ -71,10 +71,13 @@ impl Access {
     /// which somebody can read the blobs of others, each with that caller.
     fn shared_blobs(&self) -> Vec<(String, SharedBlobs)> {
         let public = self.shared_blobs_for(&Identity::Anonymous);
-        let mut found = Vec::from_iter(public.iter().map(|it| ("anyone".into(), it.clone())));
+        let mut found = Vec::from_iter(public.iter().map(|blobs| ("anyone".into(), blobs.clone())));
         for (who, caller) in named_callers(self, self) {
             let own = self.shared_blobs_for(&caller);
-            found.extend(own.difference(&public).map(|it| (who.clone(), it.clone())));
+            found.extend(
+                own.difference(&public)
+                    .map(|blobs| (who.clone(), blobs.clone())),
+            );
         }
         found
     }
@@ -82,20 +85,25 @@ impl Access {
     fn shared_blobs_for(&self, caller: &Identity) -> BTreeSet<SharedBlobs> {
         let rules = self.rules.iter();
         let rules: Vec<_> = rules
-            .filter(|it| it.may_be_for(caller, it.port.unwrap_or(0)))
+            .filter(|rule| rule.may_be_for(caller, rule.port.unwrap_or(0)))
             .collect();
-        let ports: BTreeSet<_> = rules.iter().filter_map(|it| it.port).chain([0]).collect();
+        let ports: BTreeSet<_> = rules
+            .iter()
+            .filter_map(|rule| rule.port)
+            .chain([0])
+            .collect();
         let mut found = BTreeSet::new();
         for port in ports {
             let readable = self.readable_instances(caller, port, &rules);
             for (instance, &is_readable) in &readable {
                 let namespace = self.keyspace(instance).namespace;
-                let enclosing = readable.iter().rfind(|(it, _)| {
-                    *it != instance
-                        && is_within(instance, it)
-                        && self.keyspace(it).namespace == namespace
+                let enclosing = readable.iter().rfind(|(text, _)| {
+                    *text != instance
+                        && is_within(instance, text)
+                        && self.keyspace(text).namespace == namespace
                 });
-                if enclosing.is_some_and(|(_, it)| *it != is_readable) && !self.is_shared(instance)
+                if enclosing.is_some_and(|(_, flag)| *flag != is_readable)
+                    && !self.is_shared(instance)
                 {
                     let instance = instance.clone();
                     found.insert(SharedBlobs {
@@ -120,15 +128,21 @@ impl Access {
         rules: &[&Rule],
     ) -> BTreeMap<String, bool> {
         let of_rules = rules.iter().filter_map(|rule| {
-            let fixed = rule.template().and_then(|it| it.split("/{").next());
+            let fixed = rule
+                .template()
+                .and_then(|template| template.split("/{").next());
             Some((rule.instance_of(caller)?, fixed))
         });
-        let of_entries = self.instances.iter().map(|it| &*it.name).chain([""]);
+        let of_entries = self
+            .instances
+            .iter()
+            .map(|instance| &*instance.name)
+            .chain([""]);
         let mut readable = BTreeMap::new();
-        for (instance, fixed) in of_rules.chain(of_entries.map(|it| (it.into(), None))) {
+        for (instance, fixed) in of_rules.chain(of_entries.map(|entry| (entry.into(), None))) {
             let owner = self.fallback(&instance);
             let owner = owner.unwrap_or_else(|| fixed.unwrap_or(&instance).to_owned());
-            let may_pull = [&*owner, &*instance].map(|it| self.may_pull(caller, port, it));
+            let may_pull = [&*owner, &*instance].map(|text| self.may_pull(caller, port, text));
             *readable.entry(owner).or_default() |= may_pull.contains(&true);
         }
         readable
@@ -139,7 +153,9 @@ impl Access {
         let names = [Some(instance), owner_of_space(instance)];
         let mut entries = self.instances.iter();
         self.keyspace(instance).namespace == 0
-            && entries.any(|it| it.cas == Some(Cas::Shared) && names.contains(&Some(&it.name)))
+            && entries.any(|instance| {
+                instance.cas == Some(Cas::Shared) && names.contains(&Some(&instance.name))
+            })
     }
 
     fn blob_fault(&self, who: &str, shared: &SharedBlobs) -> Fault {
@@ -151,7 +167,7 @@ impl Access {
         } else {
             format!("{who} may not pull in instance {name:?}, but can read its blobs by digest")
         };
-        let mut fix = if self.instances.iter().any(|it| it.name == *name) {
+        let mut fix = if self.instances.iter().any(|instance| instance.name == *name) {
             format!("add to the [[instance]] entry of {name:?}:\n")
         } else {
             format!("add to the access rules:\n[[instance]]\nname = {name:?}\n")
@@ -165,9 +181,13 @@ impl Access {
 
     /// Returns a fault for each name that no client can send.
     fn impossible_names(&self) -> impl Iterator<Item = Fault> {
-        let of_rules = self.rules.iter().filter_map(|it| it.instance.as_deref());
+        let of_rules = self
+            .rules
+            .iter()
+            .filter_map(|rule| rule.instance.as_deref());
         let of_entries = self.instances.iter();
-        let of_entries = of_entries.flat_map(|it| [Some(&*it.name), it.fallback.as_deref()]);
+        let of_entries =
+            of_entries.flat_map(|instance| [Some(&*instance.name), instance.fallback.as_deref()]);
         let instances = of_rules.chain(of_entries.flatten()).filter_map(|name| {
             let pattern =
                 "an instance is a name without * or a trailing /, and includes those below it";
@@ -179,9 +199,9 @@ impl Access {
             ))
         });
         let patterns = self.rules.iter().flat_map(|rule| {
-            let conditions = rule.claims.iter().flat_map(|it| &it.0);
+            let conditions = rule.claims.iter().flat_map(|conditions| &conditions.0);
             let claims = conditions.flat_map(|(name, values)| {
-                let values = values.iter().map(|it| it.pattern().to_owned());
+                let values = values.iter().map(|pattern| pattern.pattern().to_owned());
                 values.chain([name.clone()])
             });
             rule.who.iter().map(ToString::to_string).chain(claims)

@@ -14,7 +14,7 @@ const CLOSED: &str = r#"rule = [
 
 fn problems(text: &str) -> Vec<String> {
     let faults = Access::read(text).unwrap().faults();
-    faults.into_iter().map(|it| it.problem).collect()
+    faults.into_iter().map(|fault| fault.problem).collect()
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn a_closed_instance_must_be_isolated_or_declared_shared() {
     let faults = Access::read(&completed).unwrap().faults();
     let fault = faults
         .iter()
-        .find(|it| it.problem.contains("\"vault\""))
+        .find(|fault| fault.problem.contains("\"vault\""))
         .unwrap();
     let (_, entry) = fault.fix.split_once('\n').unwrap();
     for entry in [entry, &entry.replacen("isolated", "shared", 1)] {

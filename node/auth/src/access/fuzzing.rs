@@ -36,11 +36,16 @@ fn token_claims(input: &[u8]) {
         let segment = instance.strip_prefix("mr/").expect("the prefix is fixed");
         assert!(!segment.is_empty() && !segment.contains(['/', '.', '*']));
     }
-    let person = login.person(payload).ok().map(|mut it| {
-        let (mut tokens, checklist) = (ClientTokens::default(), ACCESS.reduce(&mut it));
-        let id = it.matches.as_ref().expect("it is reduced").checklist;
+    let person = login.person(payload).ok().map(|mut person| {
+        let (mut tokens, checklist) = (ClientTokens::default(), ACCESS.reduce(&mut person));
+        let id = person.matches.as_ref().expect("it is reduced").checklist;
         tokens.checklists.insert(id, checklist.into());
-        Identity::Person(Principal::of_person(login.name_of(&it), "", &it, &tokens))
+        Identity::Person(Principal::of_person(
+            login.name_of(&person),
+            "",
+            &person,
+            &tokens,
+        ))
     });
     for identity in person.into_iter().chain([Identity::Token(job)]) {
         drop(identity.with_aliases());

@@ -112,7 +112,7 @@ impl Principal {
     /// Returns whether a value of a claim matches a pattern, or `None` if that is unknown.
     pub(super) fn has(&self, claim: &str, pattern: &Glob) -> Option<bool> {
         match (self.0.claims.get(claim), &self.0.checked) {
-            (Some(values), _) => Some(values.iter().any(|it| pattern.fits(it))),
+            (Some(values), _) => Some(values.iter().any(|value| pattern.fits(value))),
             (None, Some(checked)) => checked.has(claim, pattern),
             (None, None) => Some(false),
         }
@@ -140,7 +140,7 @@ impl Principal {
     #[must_use]
     pub fn personal_name(&self) -> &str {
         let name = self.claim(&["email", "preferred_username", "name"]);
-        let name = name.filter(|it| it.len() <= MAX_DETAIL_BYTES);
+        let name = name.filter(|name| name.len() <= MAX_DETAIL_BYTES);
         self.0.personal_name.as_deref().or(name).unwrap_or(self)
     }
 
@@ -313,7 +313,9 @@ impl Who {
     /// Returns the name of the one client token that this pattern matches.
     pub(super) fn token(&self) -> Option<&str> {
         match self {
-            Self::Token(glob) => Some(glob.pattern()).filter(|it| !it.contains([':', '*'])),
+            Self::Token(glob) => {
+                Some(glob.pattern()).filter(|pattern| !pattern.contains([':', '*']))
+            }
             _ => None,
         }
     }
@@ -323,7 +325,7 @@ impl Who {
         let (Self::Token(glob) | Self::Person(glob)) = self else {
             return None;
         };
-        Some(glob.pattern().split_once(':')?.0).filter(|it| !it.contains('*'))
+        Some(glob.pattern().split_once(':')?.0).filter(|prefix| !prefix.contains('*'))
     }
 
     /// Returns an identity that matches this pattern, and as few other patterns as possible.

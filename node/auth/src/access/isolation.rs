@@ -166,8 +166,11 @@ impl Access {
 
     /// Returns the isolated instances below `prefix` that do not use an upstream for it.
     pub fn excluded_from_upstream<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
-        let names = self.instances.iter().filter(|it| it.fallback.is_none());
-        let names = names.map(|it| &*it.name);
+        let names = self
+            .instances
+            .iter()
+            .filter(|instance| instance.fallback.is_none());
+        let names = names.map(|instance| &*instance.name);
         // The key-value cache does not use upstreams.
         names.filter(move |name| {
             is_within(name, prefix)
@@ -180,9 +183,11 @@ impl Access {
     /// the key. A key-value space also inherits from the instance of its name.
     pub(super) fn inherited_cas(&self, instance: &str) -> Option<Cas> {
         let nearest = |name: &str, outermost: &str| {
-            let entries = self.enclosing(name).filter(|it| it.cas.is_some());
-            let entries = entries.filter(|it| it.name.len() > outermost.len());
-            entries.max_by_key(|it| it.name.len())?.cas
+            let entries = self
+                .enclosing(name)
+                .filter(|instance| instance.cas.is_some());
+            let entries = entries.filter(|instance| instance.name.len() > outermost.len());
+            entries.max_by_key(|instance| instance.name.len())?.cas
         };
         let of_space = owner_of_space(instance)
             .and_then(|owner| nearest(instance, SPACES).or_else(|| nearest(owner, "")));
@@ -220,7 +225,7 @@ impl Access {
     pub fn fallback(&self, instance: &str) -> Option<String> {
         let nearest = |name| {
             self.enclosing(name)
-                .max_by_key(|it| it.name.len())?
+                .max_by_key(|instance| instance.name.len())?
                 .fallback
                 .as_ref()
         };
@@ -228,7 +233,7 @@ impl Access {
             let space = owner_of_space(instance)?;
             Some(format!(
                 "{SPACES}/{}",
-                nearest(space).filter(|it| !it.is_empty())?
+                nearest(space).filter(|nearest| !nearest.is_empty())?
             ))
         })
     }
@@ -239,7 +244,7 @@ impl Access {
         let nested = (is_within(&name, SPACES) && name.contains(SPACE_SEPARATOR))
             .then(|| name.replace(SPACE_SEPARATOR, "/"));
         nested
-            .filter(|it| self.fallback(it).is_some())
+            .filter(|nested| self.fallback(nested).is_some())
             .unwrap_or(name)
     }
 
@@ -248,7 +253,7 @@ impl Access {
             let Some(fallback) = fallback else { continue };
             let fault = if [name, fallback]
                 .iter()
-                .any(|it| it.contains(['*', '{']) || it.ends_with('/'))
+                .any(|text| text.contains(['*', '{']) || text.ends_with('/'))
             {
                 "expected plain instance names; the entry also applies to the instances below its name".into()
             } else if self.fallback(fallback).is_some() {
@@ -270,14 +275,14 @@ impl Access {
 
     fn nearest<'a>(&'a self, instance: &'a str) -> Option<&'a Instance> {
         self.enclosing(instance)
-            .filter(|it| it.fallback.is_none())
-            .max_by_key(|it| it.name.len())
+            .filter(|instance| instance.fallback.is_none())
+            .max_by_key(|instance| instance.name.len())
     }
 
     fn enclosing<'a>(&'a self, instance: &'a str) -> impl Iterator<Item = &'a Instance> {
         self.instances
             .iter()
-            .filter(move |it| is_within(instance, &it.name))
+            .filter(move |configured| is_within(instance, &configured.name))
     }
 }
 

@@ -132,7 +132,7 @@ impl LoginEntry {
         let mut scopes = self
             .scopes
             .unwrap_or_else(|| DEFAULT_SCOPES.map(String::from).into());
-        scopes.retain(|it| it != "openid");
+        scopes.retain(|scope| scope != "openid");
         scopes.insert(0, "openid".into());
         let url = self
             .url
@@ -157,14 +157,14 @@ impl Access {
     /// Returns the name of the identity provider and the cluster's URL, if people can sign in.
     #[must_use]
     pub fn login(&self) -> Option<(&str, &str)> {
-        self.login.as_ref().map(|it| (&*it.name, &*it.url))
+        self.login.as_ref().map(|login| (&*login.name, &*login.url))
     }
 
     /// Tries a provider or a secret file that `previous` does not have, and returns why it fails.
     pub async fn try_new_login(&self, previous: &Self) -> Option<String> {
         let login = self.login.as_ref()?;
-        let is_same = |it: &Arc<Login>| {
-            (&it.issuer, &it.client_secret_file) == (&login.issuer, &login.client_secret_file)
+        let is_same = |other: &Arc<Login>| {
+            (&other.issuer, &other.client_secret_file) == (&login.issuer, &login.client_secret_file)
         };
         if previous.login.as_ref().is_some_and(is_same) {
             return None;
@@ -201,7 +201,7 @@ impl Login {
             client = client.set_client_secret(secret);
         }
         let methods = metadata.token_endpoint_auth_methods_supported.as_ref();
-        if methods.is_some_and(|all| all.iter().all(|it| it != "client_secret_basic")) {
+        if methods.is_some_and(|all| all.iter().all(|text| text != "client_secret_basic")) {
             client = client.set_auth_type(AuthType::RequestBody);
         }
         let request = client
@@ -238,14 +238,14 @@ impl Login {
 
     /// Checks that an ID token was issued to this cluster, for this attempt.
     fn check_binding(&self, payload: &Payload, attempt: &Attempt) -> anyhow::Result<()> {
-        let has = |claim, expected: &str| payload.get(claim).map(|it| it == expected);
+        let has = |claim, expected: &str| payload.get(claim).map(|value| value == expected);
         ensure!(
             has("nonce", &attempt.derive("nonce")) == Some(true),
             "the ID token has the wrong nonce"
         );
         let audiences = payload
             .get("aud")
-            .and_then(|it| it.as_array())
+            .and_then(|value| value.as_array())
             .map_or(1, Vec::len);
         ensure!(
             has("azp", &self.client_id).unwrap_or(audiences == 1),
@@ -261,16 +261,18 @@ impl Login {
             "the subject is longer than {MAX_SUBJECT_BYTES} bytes"
         );
         // A rule that denies a group would otherwise miss its members.
-        let omitted = payload.get("_claim_names").and_then(|it| it.get("groups"));
+        let omitted = payload
+            .get("_claim_names")
+            .and_then(|value| value.get("groups"));
         ensure!(
             omitted.is_none(),
             "the provider has left out your groups; make it send only those that the rules name"
         );
-        payload.retain(|name, _| IGNORED_CLAIMS.split(' ').all(|it| it != name));
+        payload.retain(|name, _| IGNORED_CLAIMS.split(' ').all(|part| part != name));
         let mut claims = claims::of_payload(payload);
         let unverified_email = match claims.get("email_verified") {
             Some(values) if *values == ["true"] => None,
-            _ => claims.remove("email").and_then(|mut it| it.pop()),
+            _ => claims.remove("email").and_then(|mut values| values.pop()),
         };
         Ok(Person {
             issuer: self.issuer.clone(),

@@ -30,7 +30,10 @@ impl Access {
                 self.storage_loss(old, name)?
             ))
         });
-        let keys = self.issuers.iter().filter_map(|it| key_change(old, it));
+        let keys = self
+            .issuers
+            .iter()
+            .filter_map(|issuer| key_change(old, issuer));
         gains.chain(losses).chain(keys).collect()
     }
 
@@ -59,7 +62,8 @@ impl Access {
     }
 
     fn public_gain(&self, old: &Self, port: u16, instance: &str) -> Option<String> {
-        let [before, after] = [old, self].map(|it| it.decide(&Identity::Anonymous, port, instance));
+        let [before, after] =
+            [old, self].map(|access| access.decide(&Identity::Anonymous, port, instance));
         if after.may > before.may {
             return Some(format!("anonymous callers may {}", after.may?.name()));
         }
@@ -69,20 +73,20 @@ impl Access {
         // The highest permission of an issuer's strangers, by the rules that no earlier one
         // overrides here.
         let of_strangers = |access: &Self, openings: &[Opening<'_>], issuer: &str| {
-            let own = openings.iter().filter(|it| it.issuer == issuer);
-            own.filter(|it| {
-                it.rule.examples().iter().any(|(_, caller)| {
-                    let place = it
+            let own = openings.iter().filter(|opening| opening.issuer == issuer);
+            own.filter(|opening| {
+                opening.rule.examples().iter().any(|(_, caller)| {
+                    let place = opening
                         .rule
                         .instance_of(caller)
-                        .filter(|_| it.rule.instance.as_deref() == Some(instance));
+                        .filter(|_| opening.rule.instance.as_deref() == Some(instance));
                     access
                         .decide(caller, port, place.as_deref().unwrap_or(instance))
                         .rule
-                        == Some(it.rule.number)
+                        == Some(opening.rule.number)
                 })
             })
-            .filter_map(|it| it.rule.may)
+            .filter_map(|opening| opening.rule.may)
             .max()
         };
         let (earlier, openings) = (old.openings(), self.openings());
@@ -115,8 +119,8 @@ impl Access {
 /// Describes how an issuer's keys differ from those in `old`. Every difference counts, because keys
 /// have no dates, so an added one may be a key that the issuer has withdrawn.
 fn key_change(old: &Access, new: &Issuer) -> Option<String> {
-    let same_name = old.issuers.iter().find(|it| it.name == new.name);
-    let old = same_name.or_else(|| old.issuers.iter().find(|it| it.url == new.url))?;
+    let same_name = old.issuers.iter().find(|issuer| issuer.name == new.name);
+    let old = same_name.or_else(|| old.issuers.iter().find(|issuer| issuer.url == new.url))?;
     let (removed, added) = (old.keys_missing_from(new)?, new.keys_missing_from(old)?);
     (!removed.is_empty() || !added.is_empty()).then(|| {
         format!(

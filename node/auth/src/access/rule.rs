@@ -130,18 +130,18 @@ impl RuleEntry {
                 )
             };
             let first = origin(&who[0]);
-            if first.0.is_none() || who.iter().any(|it| origin(it) != first) {
+            if first.0.is_none() || who.iter().any(|who| origin(who) != first) {
                 return Err("with claims, who must name one issuer, as in \"token:gitlab:*\" or \"person:staff:*\"".into());
             }
             instances
                 .iter()
                 .flatten()
-                .try_for_each(|it| claims::check_template(it, first.1))?;
+                .try_for_each(|instance| claims::check_template(instance, first.1))?;
         }
         let limits = CallerLimits {
             requests_per_second: self.requests_per_second,
-            bytes_per_second: self.bytes_per_second.map(|it| it.0),
-            pinned_bytes: self.pinned_bytes.map(|it| it.0),
+            bytes_per_second: self.bytes_per_second.map(|rate| rate.0),
+            pinned_bytes: self.pinned_bytes.map(|size| size.0),
         };
         if [limits.requests_per_second, limits.bytes_per_second].contains(&Some(0)) {
             return Err(
@@ -178,7 +178,9 @@ impl Access {
                 "who = \"{who}\": expected \"person:{0}:*\" or \"person:{0}:SUBJECT\"",
                 login.name
             )),
-            (Who::Token(_), Some(name), _) if self.issuers.iter().all(|it| it.name != name) => {
+            (Who::Token(_), Some(name), _)
+                if self.issuers.iter().all(|issuer| issuer.name != name) =>
+            {
                 Err(format!("there is no [[jwt]] with the name {name:?}"))
             }
             _ => Ok(()),
@@ -200,7 +202,7 @@ impl Rule {
         };
         let mut in_name = self.template().into_iter().flat_map(claims::placeholders);
         let are_met = conditions.are_met_by(caller);
-        are_met.filter(|are_met| !are_met || in_name.all(|it| caller.knows(it)))
+        are_met.filter(|are_met| !are_met || in_name.all(|text| caller.knows(text)))
     }
 
     /// Returns `true` if the callers that this rule decides may not even pull.
@@ -230,7 +232,7 @@ impl Rule {
 
     /// Returns `true` if this rule matches every request of `who` that `other` matches.
     pub(super) fn covers(&self, who: &Who, other: &Self) -> bool {
-        let [own, theirs] = [self, other].map(|it| it.instance.as_deref().unwrap_or_default());
+        let [own, theirs] = [self, other].map(|rule| rule.instance.as_deref().unwrap_or_default());
         self.who.iter().any(|own| own.covers(who))
             && is_within(theirs, own)
             && (self.port.is_none() || self.port == other.port)
@@ -245,7 +247,11 @@ impl Rule {
         let mut examples = Vec::new();
         for conditions in self.claims.clone().unwrap_or_default().alternatives() {
             let mut claims = conditions.example();
-            for name in self.instance.iter().flat_map(|it| claims::placeholders(it)) {
+            for name in self
+                .instance
+                .iter()
+                .flat_map(|text| claims::placeholders(text))
+            {
                 claims
                     .entry(name.into())
                     .or_insert_with(|| vec!["ID".into()]);

@@ -93,7 +93,7 @@ impl Attempt {
         let fields = fields(query)?;
         let is_terminal = fields
             .get("state")
-            .is_some_and(|it| it.starts_with(TERMINAL_PREFIX));
+            .is_some_and(|text| text.starts_with(TERMINAL_PREFIX));
         Ok(is_terminal.then(|| BASE64.encode(query)))
     }
 
@@ -109,7 +109,7 @@ impl Attempt {
                 let query = BASE64
                     .decode(response)
                     .ok()
-                    .and_then(|it| String::from_utf8(it).ok());
+                    .and_then(|bytes| String::from_utf8(bytes).ok());
                 fields(&query.ok_or_else(|| rejected("the code is incomplete; copy all of it"))?)?
             }
         };
@@ -118,7 +118,7 @@ impl Attempt {
                 "the state belongs to another attempt to sign in; start again",
             ));
         }
-        if fields.get("iss").is_some_and(|it| *it != login.issuer) {
+        if fields.get("iss").is_some_and(|text| *text != login.issuer) {
             return Err(rejected("the response is from another issuer"));
         }
         fields
@@ -140,7 +140,7 @@ fn fields(query: &str) -> Result<HashMap<String, String>, SignInError> {
     // Anybody can write a link with this error, so no free text is shown.
     match fields
         .get("error")
-        .map(|it| it.matches(|c: char| c.is_ascii_lowercase() || c == '_'))
+        .map(|text| text.matches(|c: char| c.is_ascii_lowercase() || c == '_'))
     {
         Some(code) => Err(rejected(&format!(
             "the provider reports {}",
@@ -271,16 +271,16 @@ pub(super) fn issue(
 fn check_admitted(rules: &Access, identity: &Identity, claims: &Claims) -> Result<(), SignInError> {
     let is_explicit = |who: &Who| *who != Who::Anyone && who.matches(identity);
     let mut deciding = rules.deciding_rules(identity);
-    if deciding.any(|it| it.may.is_some() && it.who.iter().any(is_explicit)) {
+    if deciding.any(|rule| rule.may.is_some() && rule.who.iter().any(is_explicit)) {
         return Ok(());
     }
     let own = rules
         .rules
         .iter()
-        .filter(|it| it.who.iter().any(is_explicit));
+        .filter(|rule| rule.who.iter().any(is_explicit));
     let names: BTreeSet<_> = own
-        .flat_map(|it| &it.claims)
-        .flat_map(|it| it.0.keys())
+        .flat_map(|rule| &rule.claims)
+        .flat_map(|conditions| conditions.0.keys())
         .collect();
     let mut reason = format!("no access rule lets {identity} sign in");
     for (index, name) in names.into_iter().enumerate() {

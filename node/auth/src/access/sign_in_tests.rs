@@ -105,7 +105,7 @@ impl Provider {
 
     fn requests_for(&self, path: &str) -> Vec<String> {
         let mut requests = self.requests.lock().clone();
-        requests.retain(|it| it.split(' ').nth(1) == Some(path));
+        requests.retain(|request| request.split(' ').nth(1) == Some(path));
         requests
     }
 }
@@ -143,7 +143,7 @@ fn a_response_is_accepted_only_for_its_own_attempt_and_issuer() {
 
 #[test]
 fn only_an_attempt_from_a_terminal_gets_a_code_to_paste() {
-    let query = |it: &Attempt| format!("state={}&code=42", it.state());
+    let query = |attempt: &Attempt| format!("state={}&code=42", attempt.state());
     let browser = attempt(Channel::Browser, "secret");
     assert_eq!(Attempt::code_for_terminal(&query(&browser)).unwrap(), None);
     let (terminal, access) = (attempt(Channel::Terminal, "secret"), rules(ISSUER, "", ""));

@@ -205,7 +205,8 @@ impl AccessSource {
     /// created.
     pub async fn with_token(&self, token: &str) -> Option<AppliedAccess> {
         let mut rules = self.rules.clone();
-        let known = rules.wait_for(|it| matches!(it, Rules::Known(it, _) if it.has_secret(token)));
+        let known = rules
+            .wait_for(|rules| matches!(rules, Rules::Known(rules, _) if rules.has_secret(token)));
         drop(timeout(NEW_TOKEN_TIMEOUT, known).await);
         self.now()
     }
@@ -213,9 +214,10 @@ impl AccessSource {
     /// Returns `true` unless waiting a moment would give better rules: the first ones, those of a
     /// change that the node has just applied, or the first that a quorum has confirmed.
     pub fn is_settled(&self) -> bool {
-        let is_behind =
-            |it: &watch::Receiver<States>| (*it.borrow()).has_changed().unwrap_or(false);
-        let is_starting = |it: &Node| it.started.elapsed() < TIMEOUT && it.is_cut_off();
+        let is_behind = |receiver: &watch::Receiver<States>| {
+            (*receiver.borrow()).has_changed().unwrap_or(false)
+        };
+        let is_starting = |node: &Node| node.started.elapsed() < TIMEOUT && node.is_cut_off();
         !matches!(*self.rules.borrow(), Rules::Unknown)
             && !self.read_from.as_ref().is_some_and(is_behind)
             && !self.node.as_ref().is_some_and(is_starting)

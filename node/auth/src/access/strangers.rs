@@ -34,11 +34,11 @@ impl Access {
         let jobs = self
             .issuers
             .iter()
-            .map(|it| (format!("token:{}:", it.name), &*it.url));
+            .map(|issuer| (format!("token:{}:", issuer.name), &*issuer.url));
         let people = self
             .login
             .iter()
-            .map(|it| (format!("person:{}:", it.name), &*it.issuer));
+            .map(|login| (format!("person:{}:", login.name), &*login.issuer));
         let mut openings = Vec::new();
         for (prefix, issuer) in jobs.chain(people) {
             let everyone = Who::parse(&format!("{prefix}*")).ok();
@@ -57,7 +57,7 @@ impl Access {
                     && !has_owner_claim(rule)
                     && !self.rules[..index]
                         .iter()
-                        .any(|it| it.covers(&everyone, rule))
+                        .any(|other| other.covers(&everyone, rule))
                 {
                     openings.push(Opening { rule, who, issuer });
                 }
@@ -78,8 +78,12 @@ fn is_open(pattern: &str, prefix: &str) -> bool {
 }
 
 fn has_owner_claim(rule: &Rule) -> bool {
-    let mut conditions = rule.claims.iter().flat_map(|it| &it.0);
-    conditions.any(|(claim, patterns)| patterns.iter().all(|it| names_owner(claim, it.pattern())))
+    let mut conditions = rule.claims.iter().flat_map(|conditions| &conditions.0);
+    conditions.any(|(claim, patterns)| {
+        patterns
+            .iter()
+            .all(|pattern| names_owner(claim, pattern.pattern()))
+    })
 }
 
 fn names_owner(claim: &str, pattern: &str) -> bool {
@@ -91,7 +95,7 @@ fn names_owner(claim: &str, pattern: &str) -> bool {
         },
         "email" => wildcard.is_none_or(|(_, end)| end.contains('@')),
         _ => {
-            OWNER_CLAIMS.split(' ').any(|it| it == claim)
+            OWNER_CLAIMS.split(' ').any(|part| part == claim)
                 && wildcard.is_none_or(|(start, _)| start.contains(['/', '@', ':']))
         }
     }

@@ -152,7 +152,7 @@ fn closing_an_instance_shows_who_loses_it_and_reports_its_open_space() {
         closed("'team'")
             .effects_since(&rules(open))
             .flatten()
-            .map(|it| it.to_string()),
+            .map(|effect| effect.to_string()),
     );
     assert_eq!(
         effects,

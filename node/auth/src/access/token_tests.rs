@@ -101,12 +101,13 @@ fn an_operator_can_add_only_well_formed_tokens_that_belong_to_no_person() {
 async fn a_node_follows_new_tokens_and_remembers_the_uses_of_the_others() {
     let states = watch::Sender::new(Arc::new(ClusterState::default()));
     let source = AccessSource::follow(states.subscribe());
-    let change =
-        |change: &dyn Fn(&mut ClusterState)| states.send_modify(|it| change(Arc::make_mut(it)));
-    change(&|it| it.cluster = Some(ClusterId(1)));
+    let change = |change: &dyn Fn(&mut ClusterState)| {
+        states.send_modify(|state| change(Arc::make_mut(state)))
+    };
+    change(&|state| state.cluster = Some(ClusterId(1)));
     assert!(!source.soon().await.unwrap().rules.has_secret("secret"));
 
-    change(&|it| it.client_tokens = only("ci", stored("secret")));
+    change(&|state| state.client_tokens = only("ci", stored("secret")));
     let rules = source.with_token("secret").await.unwrap().rules;
     let used_at = |rules: &Access| rules.credential("ci").unwrap().used_at();
     assert_eq!(used_at(&rules), None);
@@ -115,7 +116,7 @@ async fn a_node_follows_new_tokens_and_remembers_the_uses_of_the_others() {
     assert!(used_at(&rules) >= Some(start));
 
     let hash = token_hash("other");
-    change(&|it| it.access.text = format!("token = [{{ name = 'b', sha256 = '{hash}' }}]"));
+    change(&|state| state.access.text = format!("token = [{{ name = 'b', sha256 = '{hash}' }}]"));
     let later = source.with_token("other").await.unwrap();
     assert!(later.rules.has_secret("other"));
     assert_eq!(used_at(&later.rules), used_at(&rules));

@@ -113,7 +113,8 @@ impl Access {
 
     #[must_use]
     pub fn credential(&self, name: &str) -> Option<&Credential> {
-        self.credentials().find(|it| it.name == name)
+        self.credentials()
+            .find(|credential| credential.name == name)
     }
 
     /// Authenticates a client token or a JWT.
@@ -142,7 +143,9 @@ impl Access {
             .credentials
             .iter()
             .filter(|(hash, _)| !self.tokens.contains_key(*hash));
-        let mut all = stored.map(|(_, it)| &*it.name).chain(self.token_names());
+        let mut all = stored
+            .map(|(_, credential)| &*credential.name)
+            .chain(self.token_names());
         if let Some(name) = all.find(|name| !names.insert(*name)) {
             let fault = "`weir client-token create` has made a token of this name; revoke it first";
             return Err(DocumentError::Token {
@@ -156,7 +159,7 @@ impl Access {
                 .who
                 .iter()
                 .filter_map(Who::token)
-                .find(|it| !names.contains(it))
+                .find(|text| !names.contains(text))
             {
                 let fault = format!(
                     "there is no token {name:?}; create it with `weir client-token create {name}` \

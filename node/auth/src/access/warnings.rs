@@ -23,7 +23,7 @@ impl Access {
                 .chain(
                     openings
                         .iter()
-                        .find(|it| it.rule == rule)
+                        .find(|opening| opening.rule == rule)
                         .and_then(opening_warning),
                 )
                 .chain(self.open_space(rule).filter(|_| !rule.closes()))
@@ -60,7 +60,7 @@ impl Access {
         if self
             .rules
             .iter()
-            .any(|it| it.number == rule.number && it != rule)
+            .any(|other| other.number == rule.number && other != rule)
         {
             whom += &format!(" in instance {:?}", rule.instance.as_ref()?);
         }
@@ -74,20 +74,20 @@ impl Access {
     pub(super) fn open_space(&self, rule: &Rule) -> Option<String> {
         let name = rule.instance.as_deref()?;
         let (space, port) = (space_of(name)?, rule.port.unwrap_or(0));
-        let is_general = |it: &&Rule| {
-            it.instance
+        let is_general = |rule: &&Rule| {
+            rule.instance
                 .as_deref()
-                .is_none_or(|it| it == SPACES || it.is_empty())
+                .is_none_or(|instance| instance == SPACES || instance.is_empty())
         };
         let mut wider = self
             .rules
             .iter()
-            .filter(|it| it.number > rule.number && it.may > rule.may)
+            .filter(|other| other.number > rule.number && other.may > rule.may)
             .filter(is_general);
         wider.find_map(|wider| {
             let mut callers = wider.examples().into_iter().chain(rule.examples());
-            let (who, _) = callers.find(|(_, it)| {
-                [name, &space].map(|place| self.decide(it, port, place).rule)
+            let (who, _) = callers.find(|(_, identity)| {
+                [name, &space].map(|place| self.decide(identity, port, place).rule)
                     == [rule.number, wider.number].map(Some)
             })?;
             Some(format!(
@@ -103,7 +103,7 @@ impl Access {
 /// Returns a warning if no client is likely to send this instance name.
 fn unlikely_instance(rule: &Rule) -> Option<String> {
     let name = rule.instance.as_deref();
-    let name = name.filter(|it| instance_name::impossible_instance(it).is_none())?;
+    let name = name.filter(|name| instance_name::impossible_instance(name).is_none())?;
     let advice = if name.contains('{') && rule.claims.is_none() {
         "Braces stand for claims only in a rule that has the key claims"
     } else {

@@ -19,7 +19,7 @@ pub fn certificate_expiry(certificate: &[u8]) -> Result<u64, String> {
 pub(super) fn earliest_expiry(certificates: &[CertificateDer<'_>]) -> Option<u64> {
     certificates
         .iter()
-        .filter_map(|it| certificate_expiry(it).ok())
+        .filter_map(|certificate| certificate_expiry(certificate).ok())
         .min()
 }
 
@@ -69,7 +69,9 @@ impl Tls {
             return false;
         };
         let names = parsed.subject_alternative_name().ok().flatten();
-        let mut names = names.iter().flat_map(|it| &it.value.general_names);
+        let mut names = names
+            .iter()
+            .flat_map(|extension| &extension.value.general_names);
         names.all(|name| match name {
             GeneralName::DNSName(name) => {
                 self.acme.covers(name)

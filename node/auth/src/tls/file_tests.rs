@@ -254,7 +254,7 @@ mod slow {
         let warnings = check(&config).warnings;
         let keys = warnings
             .iter()
-            .filter_map(|it| Some(it.split_once(": the CA \"CN=ending")?.0));
+            .filter_map(|warning| Some(warning.split_once(": the CA \"CN=ending")?.0));
         assert!(
             keys.eq(["tls.certificate", "tls.client_ca"]),
             "{warnings:?}"
@@ -298,7 +298,8 @@ mod slow {
 
 #[test]
 fn a_listed_client_certificate_without_a_name_gets_a_warning() {
-    let chain = Chain::new(|it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
+    let chain =
+        Chain::new(|params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
     let warnings = |params: CertificateParams| {
         let client = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         let config = TlsConfig {

@@ -70,7 +70,7 @@ pub use self::config::{PeerTlsMode, TlsConfig};
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
     let suites = &mut provider.cipher_suites;
-    suites.sort_by_key(|it| it.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }
 
@@ -149,7 +149,7 @@ impl Tls {
 
     /// Returns the subset of `names` for which clients are presented the self-issued certificate.
     fn issued_names(&self, names: &[String]) -> IssuedNames {
-        let others = names.iter().filter(|it| !self.acme.covers(it));
+        let others = names.iter().filter(|name| !self.acme.covers(name));
         if self.config.certificate.is_none() {
             return if self.acme.is_enabled() {
                 IssuedNames::Only(others.cloned().collect())

@@ -84,7 +84,7 @@ impl PemFiles {
             fallback: self
                 .fallback
                 .as_ref()
-                .map(|it| certified(it, it))
+                .map(|file| certified(file, file))
                 .transpose()?,
         });
         let client_cas = self

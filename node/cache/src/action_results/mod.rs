@@ -141,7 +141,8 @@ impl ActionResults {
             }
         };
         // The upstreams are those of the fallback, so the instance's own records do not concern them.
-        let is_own = |it: &ActionRecord| fallback.is_some() && it.instance == caller.instance();
+        let is_own =
+            |record: &ActionRecord| fallback.is_some() && record.instance == caller.instance();
         let caller = fallback.as_ref().unwrap_or(caller);
         let is_removed = matches!(found, Ok((Finding::Removed { .. }, _)));
         let query_upstreams = |incomplete| {
@@ -159,7 +160,7 @@ impl ActionResults {
             Ok((Finding::Incomplete { record, blob }, permit)) => {
                 tracing::debug!(%blob, "a result has a missing blob");
                 drop(permit);
-                let copy = Some(record).filter(|it| !is_own(it));
+                let copy = Some(record).filter(|record| !is_own(record));
                 (Lookup::Incomplete, query_upstreams(copy).await)
             }
             Err(error) => {
@@ -246,7 +247,7 @@ impl ActionResults {
             let record = self.finder.newest(caller.instance(), action).await?;
             let needed = record
                 .as_ref()
-                .map_or(0, |it| memory_bytes(it) + inline.reserved_bytes());
+                .map_or(0, |record| memory_bytes(record) + inline.reserved_bytes());
             if needed > reserved {
                 // At least double the reservation, so that concurrent updates cannot make this loop
                 // run forever.
@@ -298,7 +299,8 @@ impl ActionResults {
             uses.entry(&file.path).and_modify(|count| *count += 1);
         }
         let files = message.output_files.iter();
-        let files = files.filter(|it| it.contents.is_empty() && uses.get(&it.path) == Some(&1));
+        let files =
+            files.filter(|file| file.contents.is_empty() && uses.get(&file.path) == Some(&1));
         let files = files.filter_map(|file| Some((file.path.clone(), small(&file.digest)?)));
         let files: Vec<_> = files.collect();
         let digests = streams.iter().map(|(_, digest)| *digest);

@@ -105,7 +105,9 @@ impl ActionResults {
 
     /// Stores inline contents as blobs too, since other clients read outputs by their digests.
     async fn store_inline(&self, caller: &Caller, outputs: Vec<Output>) -> Result<(), Error> {
-        let inline = outputs.into_iter().filter(|it| !it.contents.is_empty());
+        let inline = outputs
+            .into_iter()
+            .filter(|output| !output.contents.is_empty());
         let blobs: Vec<_> = inline
             .map(|output| (output.digest, Content::Plain(output.contents)))
             .collect();

@@ -52,7 +52,10 @@ fn decompressed(data: Buffers, decoder: Decoder) -> Buffers {
             return Ok(None);
         };
         loop {
-            if let Some(piece) = decoder.next(&mut input).map_err(|it| from_error(&it))? {
+            if let Some(piece) = decoder
+                .next(&mut input)
+                .map_err(|error| from_error(&error))?
+            {
                 yield_now().await;
                 return Ok(Some((piece, Some((data, decoder, input)))));
             }
@@ -60,7 +63,7 @@ fn decompressed(data: Buffers, decoder: Decoder) -> Buffers {
                 Some(more) => input = more,
                 None => {
                     return Ok(Some((
-                        decoder.finish().map_err(|it| from_error(&it))?,
+                        decoder.finish().map_err(|error| from_error(&error))?,
                         None,
                     )));
                 }

@@ -70,7 +70,11 @@ impl Job {
             space,
             ..
         } = &self.download;
-        let is_purged = |hash: &[u8; 32]| parts.settings.with_blob_purges(|it| it.contains(hash));
+        let is_purged = |hash: &[u8; 32]| {
+            parts
+                .settings
+                .with_blob_purges(|purges| purges.contains(hash))
+        };
         if let (Some(checksums), Some(first)) = (checksums, locations.first())
             && checksums.by(space.function).iter().any(is_purged)
         {

@@ -59,21 +59,34 @@ impl<'a> AssetRequest<'a> {
     }
 
     fn checksum_text(&self) -> Option<&str> {
-        let found = self.names.qualifiers.iter().find(|it| it.0 == CHECKSUM);
+        let found = self
+            .names
+            .qualifiers
+            .iter()
+            .find(|qualifier| qualifier.0 == CHECKSUM);
         found.map(|(_, value)| value.as_str())
     }
 
     /// Returns `true` if the request has a URL, and no qualifier that a download cannot satisfy,
     /// such as `vcs.commit`.
     pub(super) fn is_downloadable(&self) -> bool {
-        let mut names = self.names.qualifiers.iter().map(|it| it.0.as_str());
+        let mut names = self
+            .names
+            .qualifiers
+            .iter()
+            .map(|qualifier| qualifier.0.as_str());
         names.all(|name| [CHECKSUM, CANONICAL_ID].contains(&name)) && self.urls().next().is_some()
     }
 
     /// Returns the request's URLs, each with its headers.
     pub(super) fn locations(&self) -> Result<Vec<Location>, Error> {
-        let headers = self.headers.iter().filter(|it| it.0 != AUTH_HEADERS);
-        let headers: Option<Vec<_>> = headers.map(|it| parse_header(&it.0, &it.1)).collect();
+        let headers = self
+            .headers
+            .iter()
+            .filter(|header| header.0 != AUTH_HEADERS);
+        let headers: Option<Vec<_>> = headers
+            .map(|header| parse_header(&header.0, &header.1))
+            .collect();
         let locations =
             headers.and_then(|headers| self.urls().map(|url| url.with_headers(&headers)).collect());
         locations.ok_or_else(|| {
@@ -101,7 +114,7 @@ impl<'a> AssetRequest<'a> {
             .names
             .qualifiers
             .iter()
-            .filter(|it| it.0 == CANONICAL_ID);
+            .filter(|qualifier| qualifier.0 == CANONICAL_ID);
         let mut in_id = id.flat_map(|(_, urls)| urls.split(' '));
         self.names.uris.iter().any(|uri| may_hold_secret(uri)) || in_id.any(may_hold_secret)
     }
@@ -119,8 +132,9 @@ impl<'a> AssetRequest<'a> {
     /// Returns the URIs as they are stored in the ref of a download, without user information and
     /// query.
     pub(super) fn public_uris(&self) -> Vec<String> {
-        let public =
-            |uri: &String| Location::parse(0, uri).map_or(uri.clone(), |it| it.to_string());
+        let public = |uri: &String| {
+            Location::parse(0, uri).map_or(uri.clone(), |location| location.to_string())
+        };
         self.names.uris.iter().map(public).collect()
     }
 

@@ -60,7 +60,7 @@ where
         remotes: Vec<Remote>,
         query_upstream: impl Fn(Remote) -> Lookup<V>,
     ) -> Reply<V> {
-        let sources = remotes.iter().map(|it| Arc::clone(&it.source.id));
+        let sources = remotes.iter().map(|remote| Arc::clone(&remote.source.id));
         let key = (request, sources.collect());
         if self.misses.contains(&key, MISS_LIFETIME) {
             return Err(Miss::Unconfirmed);

@@ -116,11 +116,11 @@ impl Remote {
             if transfers
                 .absent(&[root])
                 .await
-                .is_ok_and(|it| !it.is_empty())
+                .is_ok_and(|digests| !digests.is_empty())
             {
                 let mut directories =
                     Verified::of_all(upstream.top_of_tree(root).await, root.space);
-                directories.retain(|it| it.digest().size <= SMALL_BLOB_BYTES);
+                directories.retain(|verified| verified.digest().size <= SMALL_BLOB_BYTES);
                 transfers.store.put_batch(directories).await;
             }
         });

@@ -29,15 +29,20 @@ impl Checksums {
 
     /// Returns the hashes that use this digest function, and can therefore address a blob.
     pub(crate) fn by(&self, function: DigestFunction) -> Vec<[u8; 32]> {
-        let hashes = self.0.iter().filter(|it| it.0 == Algorithm::Cas(function));
-        hashes.filter_map(|it| it.1[..].try_into().ok()).collect()
+        let hashes = self
+            .0
+            .iter()
+            .filter(|pair| pair.0 == Algorithm::Cas(function));
+        hashes
+            .filter_map(|hash| hash.1[..].try_into().ok())
+            .collect()
     }
 
     /// Returns whether a file matches, or `None` if its digest is not enough to decide.
     pub(crate) fn match_digest(&self, file: Digest) -> Option<bool> {
         let own = Algorithm::Cas(file.space.function);
         let matches = self.contains(own, &file.hash);
-        (matches || self.0.iter().all(|it| it.0 == own)).then_some(matches)
+        (matches || self.0.iter().all(|pair| pair.0 == own)).then_some(matches)
     }
 
     pub(crate) fn fingerprint(&self) -> [u8; 32] {
@@ -45,7 +50,9 @@ impl Checksums {
     }
 
     fn contains(&self, algorithm: Algorithm, hash: &[u8]) -> bool {
-        self.0.iter().any(|it| it.0 == algorithm && it.1 == hash)
+        self.0
+            .iter()
+            .any(|pair| pair.0 == algorithm && pair.1 == hash)
     }
 }
 
@@ -80,7 +87,7 @@ enum State {
 
 impl Verifier {
     pub(crate) fn new(checksums: &Checksums, function: DigestFunction) -> Self {
-        let mut algorithms: Vec<_> = checksums.0.iter().map(|it| it.0).collect();
+        let mut algorithms: Vec<_> = checksums.0.iter().map(|pair| pair.0).collect();
         algorithms.dedup();
         algorithms.retain(|algorithm| *algorithm != Algorithm::Cas(function));
         let start = |algorithm| match algorithm {
@@ -89,7 +96,10 @@ impl Verifier {
             Algorithm::Sha384 => State::Other(Context::new(&digest::SHA384)),
             Algorithm::Sha512 => State::Other(Context::new(&digest::SHA512)),
         };
-        let others = algorithms.into_iter().map(|it| (it, start(it))).collect();
+        let others = algorithms
+            .into_iter()
+            .map(|algorithm| (algorithm, start(algorithm)))
+            .collect();
         Self {
             checksums: checksums.clone(),
             function,

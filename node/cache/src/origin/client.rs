@@ -68,7 +68,8 @@ impl Client {
                 }
                 status if matches!(status.as_u16(), 301..=303 | 307 | 308) => {
                     let target = response.headers().get(LOCATION);
-                    let target = target.and_then(|it| std::str::from_utf8(it.as_bytes()).ok());
+                    let target =
+                        target.and_then(|value| std::str::from_utf8(value.as_bytes()).ok());
                     hop = guard.redirect(&hop, target.ok_or(Failure::InvalidRedirect)?)?;
                 }
                 status => return Err(Failure::Status(status)),

@@ -40,7 +40,7 @@ impl NewFile {
             max_bytes,
             space,
             hasher: Hasher::new(space.function),
-            verifier: checksums.map(|it| Verifier::new(it, space.function)),
+            verifier: checksums.map(|checksums| Verifier::new(checksums, space.function)),
         })
     }
 

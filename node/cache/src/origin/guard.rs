@@ -115,7 +115,7 @@ fn matches_host(pattern: &HostPattern, host: &Host<&str>) -> bool {
         (HostPattern::Name(name), Host::Domain(host)) => host == name,
         (HostPattern::Below(domain), Host::Domain(host)) => {
             let subdomain = host.strip_suffix(domain.as_str());
-            subdomain.is_some_and(|it| it.len() > 1 && it.ends_with('.'))
+            subdomain.is_some_and(|subdomain| subdomain.len() > 1 && subdomain.ends_with('.'))
         }
         (HostPattern::Address(address), Host::Ipv4(host)) => address == host,
         (HostPattern::Address(address), Host::Ipv6(host)) => address == host,
@@ -130,7 +130,9 @@ fn is_below(path: &str, prefix: &str) -> bool {
         return false;
     };
     let decoded = percent_decode_str(rest).decode_utf8_lossy();
-    let climbs = decoded.split(['/', '\\']).any(|it| it.starts_with(".."));
+    let climbs = decoded
+        .split(['/', '\\'])
+        .any(|part| part.starts_with(".."));
     let is_whole_segment = rest.is_empty() || rest.starts_with('/');
     prefix.is_empty() || (is_whole_segment && !climbs && !decoded.contains('%'))
 }

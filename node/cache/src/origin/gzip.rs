@@ -30,7 +30,7 @@ pub(super) fn accepted_for(urls: [&Url; 2]) -> &'static str {
 /// itself.
 pub(super) fn is_coding_of(response: &HeaderMap, urls: [&Url; 2]) -> bool {
     let coding = response.get(CONTENT_ENCODING);
-    coding.is_some_and(|it| it == "gzip" || it == "x-gzip")
+    coding.is_some_and(|value| value == "gzip" || value == "x-gzip")
         && !has_extension(urls, &GZIP_EXTENSIONS)
 }
 
@@ -38,7 +38,7 @@ fn has_extension(urls: [&Url; 2], extensions: &[&str]) -> bool {
     let found = urls.iter().filter_map(|url| url.path().rsplit_once('.'));
     found
         .into_iter()
-        .any(|(_, it)| extensions.contains(&&*it.to_ascii_lowercase()))
+        .any(|(_, text)| extensions.contains(&&*text.to_ascii_lowercase()))
 }
 
 /// Decompresses one file into another.

@@ -67,7 +67,9 @@ impl Location {
             let overriding = self.headers.len();
             for header in headers.iter().filter(|header| header.only_for == scope) {
                 let name: HeaderName = header.name.parse().ok()?;
-                let is_overridden = self.headers[..overriding].iter().any(|it| it.0 == name);
+                let is_overridden = self.headers[..overriding]
+                    .iter()
+                    .any(|header| header.0 == name);
                 if RESERVED_HEADERS.contains(&name.as_str()) {
                     continue;
                 }
@@ -76,7 +78,7 @@ impl Location {
                 self.headers.extend((!is_overridden).then_some(header));
             }
         }
-        let is_authorized = self.headers.iter().any(|it| it.0 == AUTHORIZATION);
+        let is_authorized = self.headers.iter().any(|header| header.0 == AUTHORIZATION);
         if let Some(basic) = basic_credentials(&self.url).filter(|_| !is_authorized) {
             self.headers.push((AUTHORIZATION, sensitive(&basic)?));
         }

@@ -181,6 +181,6 @@ fn check_length(response: &Response<Incoming>, max_bytes: u64) -> Result<(), Fai
 
 fn ends_by_closing(response: &Response<Incoming>) -> bool {
     let coding = response.headers().get(TRANSFER_ENCODING);
-    let is_chunked = coding.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"chunked"));
+    let is_chunked = coding.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"chunked"));
     !is_chunked && response.body().size_hint().exact().is_none()
 }

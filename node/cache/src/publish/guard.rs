@@ -43,7 +43,10 @@ impl PushGuard {
         names: &mut [PushedName],
         target: Digest,
     ) -> Result<Option<Bytes>, Error> {
-        let Some(artifact) = names.iter().find(|it| ArtifactName::of(&it.key).is_some()) else {
+        let Some(artifact) = names
+            .iter()
+            .find(|name| ArtifactName::of(&name.key).is_some())
+        else {
             return Ok(None);
         };
         // The future is boxed, so that other pushes do not pay for its size.
@@ -108,7 +111,7 @@ impl PushGuard {
             let is_blocked =
                 blocks::is_blocked(&*self.consensus, &name.key, push.value.digest).ok()?;
             match push.decide(state, name, held.as_ref(), is_blocked) {
-                Decision::Drop(reason) if held.is_none_or(|it| it.revision < revision) => {
+                Decision::Drop(reason) if held.is_none_or(|value| value.revision < revision) => {
                     Some(reason)
                 }
                 _ => None,

@@ -133,7 +133,10 @@ impl Publisher {
     /// Returns `true` if one of these names is new, and the refs have reached their limit.
     fn exceeds_ref_limit(&self, names: &[PushedName]) -> bool {
         let is_new = |name: &PushedName| matches!(self.consensus.applied_ref(&name.key), Ok(None));
-        match self.limits().map_or(u64::MAX, |it| it.ref_limit_bytes()) {
+        match self
+            .limits()
+            .map_or(u64::MAX, |limits| limits.ref_limit_bytes())
+        {
             // Even a replacement takes space in the log.
             0 => true,
             limit => self.consensus.ref_bytes() >= limit && names.iter().any(is_new),
@@ -347,7 +350,7 @@ impl Publisher {
             },
             now,
             address: address
-                .map(|it| it.ip().to_canonical().to_string())
+                .map(|address| address.ip().to_canonical().to_string())
                 .unwrap_or_default(),
         }
     }
@@ -365,14 +368,17 @@ impl Publisher {
         } else {
             self.guard.inspect(&mut push.names, target.digest()).await
         };
-        let is_at_limit = || self.limits().is_some_and(|it| it.is_retention_full());
+        let is_at_limit = || {
+            self.limits()
+                .is_some_and(|limits| limits.is_retention_full())
+        };
         if !push.value.index_only
             && is_at_limit()
             && self.settings.lease_of_push(&push.names).pass > 0
         {
             push.names
                 .iter_mut()
-                .for_each(|it| it.flags |= RefFlags::OVER_LIMIT);
+                .for_each(|name| name.flags |= RefFlags::OVER_LIMIT);
         }
         let basis = self.basis(&push.names);
         if !push.value.index_only {
@@ -380,7 +386,7 @@ impl Publisher {
                 .clone()
                 .ok()
                 .flatten()
-                .map(|it| closures.with_message(it));
+                .map(|message| closures.with_message(message));
             let closures = informed.as_ref().unwrap_or(closures);
             push.value.manifest = closures.build(target, roots, basis.lease).await?;
         }
@@ -420,11 +426,11 @@ impl Publisher {
     /// can be evicted. A ref that is already retained stays so.
     fn is_unretained_release(&self, names: &[PushedName]) -> Result<bool, Error> {
         let is_over_limit = |flags: RefFlags| flags.contains(RefFlags::OVER_LIMIT);
-        let Some(strong) = names.first().filter(|it| is_over_limit(it.flags)) else {
+        let Some(strong) = names.first().filter(|name| is_over_limit(name.flags)) else {
             return Ok(false);
         };
         let held = self.consensus.applied_ref(&strong.key)?;
-        Ok(self.settings.is_release(names) && held.is_none_or(|it| is_over_limit(it.flags)))
+        Ok(self.settings.is_release(names) && held.is_none_or(|value| is_over_limit(value.flags)))
     }
 
     async fn commit(&self, prepared: Prepared<'_>) -> Result<Published, ClosureError> {

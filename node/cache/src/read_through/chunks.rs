@@ -84,7 +84,7 @@ impl Transfers {
         let present: Vec<_> = chunks
             .iter()
             .copied()
-            .filter(|it| !absent.contains(it))
+            .filter(|digest| !absent.contains(digest))
             .collect();
         let mut read = if present.is_empty() {
             Vec::new().into_iter()
@@ -140,7 +140,7 @@ fn skip(buffers: SourceStream, mut bytes: u64) -> SourceStream {
         let skipped = bytes.min(buffer.len() as u64);
         bytes -= skipped;
         ready(Ok(
-            Some(buffer.slice(skipped as usize..)).filter(|it| !it.is_empty())
+            Some(buffer.slice(skipped as usize..)).filter(|rest| !rest.is_empty())
         ))
     };
     buffers.try_filter_map(rest).boxed()

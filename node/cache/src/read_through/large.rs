@@ -85,7 +85,7 @@ impl Transfers {
             return self.upload(blob, self.read_verified(source, blob)).await;
         };
         source.expedite(transfer.borrow().yield_token.as_ref());
-        let outcome = wait_for(&mut transfer, |it| it.outcome.clone()).await;
+        let outcome = wait_for(&mut transfer, |progress| progress.outcome.clone()).await;
         outcome.ok_or_else(aborted)?
     }
 
@@ -137,7 +137,7 @@ impl Transfers {
                 if let Err(error) = &outcome {
                     tracing::debug!(%blob, ?error, "a blob from a source was not stored");
                 }
-                leader.send_modify(|it| it.outcome = Some(outcome));
+                leader.send_modify(|progress| progress.outcome = Some(outcome));
             });
         }
         Ok(Some(transfer))
@@ -162,7 +162,7 @@ impl Transfers {
             };
             let len = buffer.len() as u64;
             file.append(buffer).await.map_err(SourceError::failed)?;
-            progress.send_modify(|it| it.len += len);
+            progress.send_modify(|progress| progress.len += len);
         }
         drop(permit);
         if for_client {

@@ -85,7 +85,7 @@ async fn resume(
         let skipped = offset.min(buffer.len() as u64);
         offset -= skipped;
         buffer.advance(skipped as usize);
-        ready(Ok(Some(buffer).filter(|it| !it.is_empty())))
+        ready(Ok(Some(buffer).filter(|bytes| !bytes.is_empty())))
     });
     Ok(rest.map_err(PeekError::Archive).boxed())
 }

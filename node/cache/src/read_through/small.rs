@@ -48,7 +48,7 @@ impl Transfers {
         let mut results = Vec::with_capacity(blobs.len());
         for (blob, transfer) in blobs.iter().zip(transfers) {
             let received = async {
-                let received = wait_for(&mut transfer?, |it| it.received.clone()).await;
+                let received = wait_for(&mut transfer?, |progress| progress.received.clone()).await;
                 // The blob may have been purged in the meantime.
                 self.admit_read(source, *blob)?;
                 received.ok_or_else(aborted)?
@@ -65,7 +65,7 @@ impl Transfers {
         batch: &[Digest],
     ) -> Result<(), SourceError> {
         for mut transfer in self.join_batch(source, batch).await? {
-            let stored = wait_for(&mut transfer, |it| it.stored.clone()).await;
+            let stored = wait_for(&mut transfer, |progress| progress.stored.clone()).await;
             stored.ok_or_else(aborted)??;
         }
         Ok(())
@@ -73,7 +73,9 @@ impl Transfers {
 
     pub(super) fn batches<'a>(&self, blobs: &'a [Digest]) -> Vec<&'a [Digest]> {
         let batches = batches_by_size(blobs, self.batch_bytes()).into_iter();
-        batches.flat_map(|it| it.chunks(MAX_BATCH_BLOBS)).collect()
+        batches
+            .flat_map(|digests| digests.chunks(MAX_BATCH_BLOBS))
+            .collect()
     }
 
     /// Joins the running transfer of each blob, and starts one transfer for all the others. The
@@ -84,9 +86,14 @@ impl Transfers {
         source: &Source,
         batch: &[Digest],
     ) -> Result<Vec<Transfer>, SourceError> {
-        let running = batch.iter().map(|it| self.small.join(&source.key(*it)));
+        let running = batch
+            .iter()
+            .map(|digest| self.small.join(&source.key(*digest)));
         let running: Vec<_> = running.collect();
-        let new = batch.iter().zip(&running).filter(|(_, it)| it.is_none());
+        let new = batch
+            .iter()
+            .zip(&running)
+            .filter(|(_, receiver)| receiver.is_none());
         let memory = match new.map(|(blob, _)| blob.size).sum::<u64>() {
             0 => None,
             bytes => Some(self.reserve(bytes * BATCH_COPIES).await?),
@@ -127,13 +134,14 @@ impl Transfers {
         for (leader, read) in leaders.into_iter().zip(read) {
             match read {
                 Ok(blob) => {
-                    leader.send_modify(|it| it.received = Some(Ok(blob.bytes().clone())));
+                    leader
+                        .send_modify(|progress| progress.received = Some(Ok(blob.bytes().clone())));
                     verified.push(blob);
                     storing.push(leader);
                 }
-                Err(error) => leader.send_modify(|it| {
-                    it.received = Some(Err(error.clone()));
-                    it.stored = Some(Err(error));
+                Err(error) => leader.send_modify(|progress| {
+                    progress.received = Some(Err(error.clone()));
+                    progress.stored = Some(Err(error));
                 }),
             }
         }
@@ -142,7 +150,8 @@ impl Transfers {
         }
         let stored = self.store.put_batch(verified).await;
         for (leader, stored) in storing.into_iter().zip(stored) {
-            leader.send_modify(|it| it.stored = Some(stored.map_err(SourceError::from)));
+            leader
+                .send_modify(|progress| progress.stored = Some(stored.map_err(SourceError::from)));
         }
     }
 }

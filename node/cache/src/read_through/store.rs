@@ -82,7 +82,11 @@ impl ReadThrough {
             return Some(stream::iter((!part.is_empty()).then_some(Ok(part))).boxed());
         }
         let reading = self.begin();
-        for source in self.sources.iter().filter(|it| self.admits(it, blob)) {
+        for source in self
+            .sources
+            .iter()
+            .filter(|source| self.admits(source, blob))
+        {
             let opened = if range.is_empty() {
                 let probed = self.transfers.probe(source, blob).await;
                 probed.map(|()| stream::empty().boxed())
@@ -133,7 +137,7 @@ impl ReadThrough {
         let (mut small, mut large) = (Vec::new(), Vec::new());
         for (blob, result) in blobs.iter().zip(results) {
             if result.as_ref().is_err_and(is_miss)
-                && self.sources.iter().any(|it| self.admits(it, *blob))
+                && self.sources.iter().any(|source| self.admits(source, *blob))
             {
                 let list = if is_small(blob) {
                     &mut small
@@ -226,7 +230,13 @@ impl BlobStore for ReadThrough {
     async fn get(&self, blob: Digest, range: ByteRange) -> Result<BlobStream, Error> {
         let local = self.transfers.store.get(blob, range).await;
         match local {
-            Ok(local) => Ok(self.resuming(local, blob, range.bytes_of(blob)?, Bytes::len, |it| it)),
+            Ok(local) => {
+                Ok(
+                    self.resuming(local, blob, range.bytes_of(blob)?, Bytes::len, |bytes| {
+                        bytes
+                    }),
+                )
+            }
             Err(error) if is_miss(&error) => {
                 self.fetch(blob, range.bytes_of(blob)?).await.ok_or(error)
             }

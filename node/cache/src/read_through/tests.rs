@@ -59,13 +59,17 @@ impl BlobSource for Fake {
 
     async fn read(&self, blob: Digest) -> Result<SourceStream, SourceError> {
         let bytes = self.get(blob).await?;
-        let buffers = bytes.chunks(1 << 20).map(|it| Ok(bytes.slice_ref(it)));
+        let buffers = bytes
+            .chunks(1 << 20)
+            .map(|chunk| Ok(bytes.slice_ref(chunk)));
         Ok(stream::iter(buffers.collect::<Vec<_>>()).boxed())
     }
 
     async fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError> {
         let blobs = blobs.iter().copied();
-        Ok(blobs.filter(|it| !self.blobs.contains_key(it)).collect())
+        Ok(blobs
+            .filter(|digest| !self.blobs.contains_key(digest))
+            .collect())
     }
 
     fn report_mismatch(&self, _: Digest) {
@@ -146,7 +150,7 @@ async fn no_range_of_a_wrong_blob_is_served_completely_or_stored() {
             let source = Source::archive(fake.clone());
             let through = ReadThrough::new(transfers.clone(), source.clone());
             for range in [ByteRange::ALL, first_byte] {
-                let read = read(&through, blob, range).await.map(|it| it.len());
+                let read = read(&through, blob, range).await.map(|bytes| bytes.len());
                 assert!(matches!(read, Err(Error::NotFound(_))), "{read:?}");
             }
             transfers.copy_from(&source, &[blob]).await.unwrap_err();

@@ -22,7 +22,7 @@ pub type Candidate = (RefKey, Ref);
 pub fn stored(consensus: &dyn Consensus, key: &RefKey) -> Result<Vec<Candidate>, Error> {
     let Some(alias) = alias(key) else {
         let found = consensus.applied_ref(key)?;
-        return Ok(Vec::from_iter(found.map(|it| (key.clone(), it))));
+        return Ok(Vec::from_iter(found.map(|value| (key.clone(), value))));
     };
     let (now, mut rows) = (cluster_now(consensus), Vec::new());
     for key in [key.clone(), alias] {

@@ -216,7 +216,7 @@ impl RefFinder {
                 .mirror
                 .copy(caller, key, &progress.hidden)
                 .await
-                .map_err(|it| it.to_string()),
+                .map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -293,7 +293,9 @@ impl RefFinder {
         progress: &mut Progress,
     ) -> Result<Result<Hit, Miss>, Error> {
         let keys = names.keys(caller);
-        let fallback = caller.fallback().map(|it| (names.keys(&it), it));
+        let fallback = caller
+            .fallback()
+            .map(|caller| (names.keys(&caller), caller));
         let query = RefQuery {
             keys: &keys,
             fallback_keys: fallback.as_ref().map(|(keys, _)| &keys[..]),
@@ -302,7 +304,7 @@ impl RefFinder {
         };
         let found = self.find_stored(query, progress).await?;
         let Some(mirror) = mirror else {
-            return Ok(found.map(|it| it.hit).ok_or(Miss::Absent));
+            return Ok(found.map(|stored| stored.hit).ok_or(Miss::Absent));
         };
         // An instance with a fallback uses the upstreams of that fallback.
         let (keys, caller) = match &fallback {

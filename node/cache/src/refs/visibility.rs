@@ -79,7 +79,9 @@ impl Viewpoint {
             Err(Hidden::OtherFunction)
         } else if found.value.index_only && !self.is_index {
             Err(Hidden::IndexOnly)
-        } else if checksums(key).is_some_and(|it| it.match_digest(target) == Some(false)) {
+        } else if checksums(key)
+            .is_some_and(|checksums| checksums.match_digest(target) == Some(false))
+        {
             Err(Hidden::WrongChecksum)
         } else if expiry(found).is_some_and(|end| end <= self.now) {
             Err(Hidden::Expired)
@@ -91,7 +93,8 @@ impl Viewpoint {
     /// `true` if the ref has a checksum that only [`matches_checksum`] can verify.
     pub fn must_read_target(self, key: &RefKey, found: &Ref) -> bool {
         let target = found.value.digest;
-        !self.is_index && checksums(key).is_some_and(|it| it.match_digest(target).is_none())
+        !self.is_index
+            && checksums(key).is_some_and(|checksums| checksums.match_digest(target).is_none())
     }
 }
 

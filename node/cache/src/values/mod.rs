@@ -180,7 +180,7 @@ impl Values {
         caller.check_pull().inspect_err(|_| note(Outcome::Denied))?;
         let opening = self.open(caller, key, select);
         let opened = self.reads.leaderless.limit_lookup(opening).await;
-        let outcome = opened.as_ref().map_or(Lookup::Unreachable, |it| it.0);
+        let outcome = opened.as_ref().map_or(Lookup::Unreachable, |pair| pair.0);
         self.reads.lookups.count(Cache::Values, outcome);
         note(outcome.into());
         opened.map(|(_, found)| found)
@@ -290,9 +290,15 @@ impl Values {
         };
         // Tools such as ccache update their values, so the later of the two records decides.
         let main = self.record(&fallback, key).await?;
-        let written_at = |record: &Option<ActionRecord>| record.as_ref().map(|it| it.written_at);
+        let written_at =
+            |record: &Option<ActionRecord>| record.as_ref().map(|record| record.written_at);
         let is_own_later = written_at(&own) >= written_at(&main);
-        if is_own_later && own.iter().flat_map(|it| &it.value).any(|it| it.removed) {
+        if is_own_later
+            && own
+                .iter()
+                .flat_map(|record| &record.value)
+                .any(|value| value.removed)
+        {
             return Ok(None);
         }
         let (own, main) = (self.value_of(caller, own)?, self.value_of(&fallback, main)?);

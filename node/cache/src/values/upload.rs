@@ -50,7 +50,10 @@ impl ValueUpload {
         caller: &Caller,
     ) -> Self {
         let call = caller.connection().call.clone();
-        let has_purges = values.finder.settings.with_blob_purges(|it| !it.is_empty());
+        let has_purges = values
+            .finder
+            .settings
+            .with_blob_purges(|purges| !purges.is_empty());
         Self {
             hasher: has_purges.then(|| Hasher::new(key.space.function)),
             caller: caller.clone(),
@@ -125,13 +128,14 @@ impl ValueUpload {
         let (store, settings) = (&self.values.finder.store, &self.values.finder.settings);
         let hashes = match self.hasher.take() {
             Some(hasher) => vec![hasher.finish()],
-            None if settings.with_blob_purges(|it| it.is_empty()) => Vec::new(),
+            None if settings.with_blob_purges(|purges| purges.is_empty()) => Vec::new(),
             None => {
                 let hashes = hashes_of(store, &self.pieces).await?;
-                hashes.iter().flatten().map(|it| it.0).collect()
+                hashes.iter().flatten().map(|hash| hash.0).collect()
             }
         };
-        Ok(settings.with_blob_purges(|purges| hashes.into_iter().find(|it| purges.contains(it))))
+        Ok(settings
+            .with_blob_purges(|purges| hashes.into_iter().find(|hash| purges.contains(hash))))
     }
 
     async fn take_rest(&mut self) -> Result<(Bytes, MemoryPermit), Error> {
@@ -142,7 +146,9 @@ impl ValueUpload {
     }
 
     async fn store_piece(&mut self, bytes: Bytes) -> Result<(), Error> {
-        self.hasher.iter_mut().for_each(|it| it.update(&bytes));
+        self.hasher
+            .iter_mut()
+            .for_each(|hasher| hasher.update(&bytes));
         let piece = Verified::of_within(bytes, self.key.space);
         self.pieces.push(piece.digest());
         if let Some(new) = &mut self.new_pieces {
@@ -164,13 +170,13 @@ impl ValueUpload {
         let is_purged = |piece: &Digest| {
             finder
                 .settings
-                .with_blob_purges(|it| it.contains(&piece.hash))
+                .with_blob_purges(|purges| purges.contains(&piece.hash))
         };
         let pieces: Vec<_> = self
             .pieces
             .iter()
             .copied()
-            .filter(|it| !is_purged(it))
+            .filter(|digest| !is_purged(digest))
             .collect();
         let lease = INITIAL_LEASE.min(finder.settings.lease());
         match self

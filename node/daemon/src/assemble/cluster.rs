@@ -192,7 +192,11 @@ impl Cluster {
 /// Returns the names under which the usage of instances is counted, by the current access rules.
 pub(super) fn listed_name(access: &AccessSource) -> ListedName {
     let access = access.clone();
-    ListedName::new(move |name| access.now().map_or(name, |it| it.rules.listed_name(name)))
+    ListedName::new(move |name| {
+        access
+            .now()
+            .map_or(name, |access| access.rules.listed_name(name))
+    })
 }
 
 /// Creates the TLS state for connections between nodes, and the handle to this node's copy of the

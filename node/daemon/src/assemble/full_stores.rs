@@ -45,7 +45,7 @@ impl FullStoreCheck {
         let view = self.view.borrow().clone();
         let others = view.state().members.keys().filter(|id| **id != self.me);
         let reports: FuturesUnordered<_> = others.map(|id| self.peers.report(*id)).collect();
-        let any = reports.any(|report| ready(report.is_ok_and(|it| it.rejects_uploads())));
+        let any = reports.any(|report| ready(report.is_ok_and(|report| report.rejects_uploads())));
         timeout(TIMEOUT, any).await.unwrap_or(false)
     }
 }

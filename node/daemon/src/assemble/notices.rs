@@ -50,7 +50,7 @@ pub(super) fn watch(
             let (checks, checked) = (Arc::clone(&checks), Arc::clone(&state));
             let notices = spawn_blocking(move || checks.run(&checked)).await.ok()?;
             let before = sender.send_replace(notices.clone());
-            for notice in notices.iter().filter(|it| !before.contains(it)) {
+            for notice in notices.iter().filter(|notice| !before.contains(notice)) {
                 tracing::warn!("{}", printable(notice));
             }
             let changed = states.wait_for(|now| {
@@ -81,7 +81,8 @@ impl Checks {
     /// Returns the notices for a state of the cluster. This reads files, and so may block.
     fn run(&self, state: &ClusterState) -> Vec<String> {
         let mut notices = Vec::new();
-        let is_public = || Access::read(&state.access.text).is_ok_and(|it| it.is_public_within(""));
+        let is_public =
+            || Access::read(&state.access.text).is_ok_and(|access| access.is_public_within(""));
         if self.options.private && state.version.is_finalized() && is_public() {
             notices.push(
                 "WEIR_PRIVATE applies only to a new cluster, and the access rules let anonymous \
@@ -109,7 +110,7 @@ impl Checks {
     fn rejoining(&self, state: &ClusterState) -> Option<String> {
         let text = text_file::read(self.options.join_secret.as_ref()?);
         let secret = text.ok().and_then(|text| JoinSecret::parse(&text).ok());
-        let problem = match secret.map(|it| state.join_tokens.get(&it.name())) {
+        let problem = match secret.map(|secret| state.join_tokens.get(&secret.name())) {
             None => "cannot be read",
             Some(None) => "is unknown to the cluster, or has expired",
             Some(Some(token)) if token.nodes.len() >= token.uses as usize => {
@@ -157,7 +158,10 @@ impl Checks {
     fn access_file(&self, current: &str) -> Option<String> {
         let is_applied = text_file::read(self.options.access.as_ref()?).is_ok_and(|text| {
             let text = edit::complete(&text).unwrap_or(text);
-            let first = self.founding.as_ref().map(|it| it.access.trim());
+            let first = self
+                .founding
+                .as_ref()
+                .map(|founding| founding.access.trim());
             [Some(current.trim()), first].contains(&Some(text.trim()))
         });
         (!is_applied).then(|| {
@@ -173,7 +177,11 @@ impl Checks {
             let mut changed = settings.clone();
             changed.set(name, value).is_ok() && changed == *settings
         };
-        let is_applied = has_it(current) || self.founding.iter().any(|it| has_it(&it.settings));
+        let is_applied = has_it(current)
+            || self
+                .founding
+                .iter()
+                .any(|founding| has_it(&founding.settings));
         let text = if name == "refs.index_only" {
             "its value for refs.index_only"
         } else {

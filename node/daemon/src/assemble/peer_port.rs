@@ -74,7 +74,11 @@ pub(super) fn with_claims(tls: &NodeTls, services: Routes) -> Routes {
     }
     let claims = tls.claims();
     let record = move |request: Request| {
-        if let Some(Ok(cluster)) = request.headers().get(CLUSTER_KEY).map(|it| it.to_str()) {
+        if let Some(Ok(cluster)) = request
+            .headers()
+            .get(CLUSTER_KEY)
+            .map(|value| value.to_str())
+        {
             claims.record(cluster);
         }
         std::future::ready(request)

@@ -111,7 +111,9 @@ async fn open(dir: &Path, name: &str) -> anyhow::Result<(ReservedDisk, StateCach
         // entries that this program does not know.
         let state_cache = StateCache::load(&disk)?;
         let mut config = LogConfig::default();
-        let share = disk.total_bytes().map_or(u64::MAX, |it| it / LOG_DIVISOR);
+        let share = disk
+            .total_bytes()
+            .map_or(u64::MAX, |number| number / LOG_DIVISOR);
         config.snapshot_bytes = config
             .snapshot_bytes
             .min(share.max(config.journal.segment_bytes));

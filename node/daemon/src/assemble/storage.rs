@@ -73,7 +73,8 @@ async fn open_store(config: &Config, data: &DataDir) -> anyhow::Result<Arc<Local
     let disk = Arc::new(RealDisk::new(&data.subfolder("blobs")?));
     let (index_bytes, config) = (config.api.memory_shares().index, config.store.clone());
     let cluster = data.identity().cluster;
-    let open = move || LocalStore::open_member(config, disk).inspect(|it| it.set_cluster(cluster));
+    let open =
+        move || LocalStore::open_member(config, disk).inspect(|store| store.set_cluster(cluster));
     let opened = spawn_blocking(open).await?;
     let store = opened.context("cannot open the blob store")?;
     store.limit_index(index_bytes);

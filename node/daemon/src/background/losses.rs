@@ -88,7 +88,8 @@ impl<'a> PinCheck<'a> {
         loop {
             // A request restarts a running pass, so nodes that crash often could keep it from
             // ending.
-            let idle = states.wait_for(|it| is_checked(it) || !it.retention.is_pass_pending());
+            let idle =
+                states.wait_for(|state| is_checked(state) || !state.retention.is_pass_pending());
             let is_done = idle.await.map(|state| is_checked(&state));
             if is_done.map_err(|_| Error::Fenced("the node is stopping".into()))? {
                 return Ok(());

@@ -275,8 +275,9 @@ impl Follower {
     fn recheck_after_repair(&mut self) {
         let repair = self.parts.repair.report();
         let round_age = Duration::from_millis(repair.look_age_ms);
-        let has_ended =
-            |it: &mut PinsToRecheck| !round_age.is_zero() && round_age < it.marked_at.elapsed();
+        let has_ended = |recheck: &mut PinsToRecheck| {
+            !round_age.is_zero() && round_age < recheck.marked_at.elapsed()
+        };
         if let Some(pins) = self.pins_to_recheck.take_if(has_ended)
             && pins.fetched_blobs != repair.fetched_blobs
         {
@@ -300,7 +301,7 @@ impl Follower {
         if let Some(pins_to_recheck) = &self.pins_to_recheck {
             position.pins = pins_to_recheck.pins;
         }
-        if position == self.saved || self.saving.as_ref().is_some_and(|it| !it.is_finished()) {
+        if position == self.saved || self.saving.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
         self.saved = position;

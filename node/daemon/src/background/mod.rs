@@ -157,7 +157,7 @@ async fn count_retained(store: Arc<LocalStore>, consensus: Arc<dyn Consensus>) {
             let _ = spawn_blocking(move || store.count_retained()).await;
             pause = COUNT_DUTY_CYCLE.pause(begun.elapsed());
         }
-        let changed = states.wait_for(|it| it.settings.build_reserve_percent != percent);
+        let changed = states.wait_for(|state| state.settings.build_reserve_percent != percent);
         if let Ok(Err(_)) = tokio::time::timeout(pause, changed).await {
             return;
         }

@@ -109,7 +109,7 @@ pub(super) fn is_given(path: &str, text: &str, overrides: &[Override]) -> bool {
         .is_some_and(|keys| keys.get(key).is_some())
         || overrides
             .iter()
-            .any(|it| it.text.split('=').next() == Some(path))
+            .any(|setting| setting.text.split('=').next() == Some(path))
 }
 
 /// Applies overrides to a configuration. Invalid ones are skipped and returned as errors.

@@ -70,7 +70,8 @@ impl DataDir {
         let stored = text.and_then(|text| read_boots(&file, &text).ok());
         BootRecord {
             has_started: file.exists(),
-            may_vote: stored.is_some_and(|it| it.catch_up.is_none() && it.recovered_as.is_none()),
+            may_vote: stored
+                .is_some_and(|file| file.catch_up.is_none() && file.recovered_as.is_none()),
         }
     }
 
@@ -275,7 +276,7 @@ mod tests {
         assert!(
             unacknowledged
                 .iter()
-                .all(|it| last.known_boots.contains(it))
+                .all(|number| last.known_boots.contains(number))
         );
         assert_eq!(file.boots.len(), Start::MAX_KNOWN_BOOTS);
         file.announced = last.boot;

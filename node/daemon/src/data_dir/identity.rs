@@ -46,7 +46,8 @@ impl Identity {
 
     /// Writes `node.json` in a directory, durably.
     pub(super) fn write(&self, dir: &Path) -> Result<(), DataDirError> {
-        let mut text = serde_json::to_vec_pretty(self).map_err(|it| failed(dir, it.into()))?;
+        let mut text =
+            serde_json::to_vec_pretty(self).map_err(|error| failed(dir, error.into()))?;
         text.push(b'\n');
         let written = replace_file(&RealDisk::new(dir), Path::new(IDENTITY_FILE), &text);
         written.map_err(|source| failed(dir, source))

@@ -225,7 +225,7 @@ impl DataDir {
     pub fn joining_id(path: &Path) -> Result<NodeId, DataDirError> {
         Self::prepare(path)?;
         let file = path.join(JOINING_FILE);
-        if let Some(stored) = fs::read(&file).ok().and_then(|it| it.try_into().ok()) {
+        if let Some(stored) = fs::read(&file).ok().and_then(|bytes| bytes.try_into().ok()) {
             return Ok(NodeId(u64::from_be_bytes(stored)));
         }
         let id = NodeId::mint(&mut entropy::rng());
@@ -264,7 +264,7 @@ impl DataDir {
 
     /// Returns `false` if Raft has never run in this directory, or its applied state is gone.
     pub fn has_applied_state(&self) -> bool {
-        fs::read_dir(self.path.join(STATE)).is_ok_and(|mut it| it.next().is_some())
+        fs::read_dir(self.path.join(STATE)).is_ok_and(|mut entries| entries.next().is_some())
     }
 
     /// Returns the path of a subdirectory, creating it durably if it is missing.

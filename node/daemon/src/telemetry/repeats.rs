@@ -37,7 +37,7 @@ impl Repeats {
     /// Ends the current period, and logs a summary of the suppressed lines.
     pub(super) fn summarise(&self) {
         let repeats = std::mem::take(&mut *self.0.lock());
-        for repeat in repeats.into_values().filter(|it| it.lines > BURST) {
+        for repeat in repeats.into_values().filter(|repeat| repeat.lines > BURST) {
             let (count, message) = (repeat.lines - BURST, repeat.message);
             if repeat.is_error {
                 tracing::error!(count, "repeated {count} more times: {message}")
@@ -110,10 +110,10 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let output = layer().with_writer(Arc::new(file.reopen().unwrap()));
         let log = tracing_subscriber::registry()
-            .with(output.map_event_format(|it| WithoutRepeats(repeats, it)));
+            .with(output.map_event_format(|format| WithoutRepeats(repeats, format)));
         tracing::subscriber::with_default(log, || {
             for period in 0..2 {
-                (0..1_000 * period + 15).for_each(|it| tracing::warn!("flood {it}"));
+                (0..1_000 * period + 15).for_each(|number| tracing::warn!("flood {number}"));
                 (0..20).for_each(|_| tracing::info!("audit"));
                 tracing::warn!("rare");
                 repeats.summarise();

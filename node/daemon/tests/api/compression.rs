@@ -173,7 +173,9 @@ async fn batches_have_compressed_blobs_among_others() {
     };
     let response = cas(&server).batch_update_blobs(request).await.unwrap();
     let answers = response.into_inner().responses.into_iter();
-    let codes: Vec<_> = answers.map(|it| it.status.unwrap().code).collect();
+    let codes: Vec<_> = answers
+        .map(|response| response.status.unwrap().code)
+        .collect();
     assert_eq!(codes, [0, 0, 0, 0, 3, 3, 3, 3, 3]);
 
     for acceptable in [vec![], vec![0], vec![2], vec![0, ZSTD]] {

@@ -113,7 +113,7 @@ async fn a_fetch_restores_missing_copies_in_the_background() {
         cluster
             .stores
             .values()
-            .filter(|it| it.contains(blob))
+            .filter(|store| store.contains(blob))
             .count()
     };
     until("all are stored", async || {

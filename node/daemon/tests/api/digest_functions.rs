@@ -64,7 +64,7 @@ async fn upload(server: &Server, function: i32, digest: Digest, data: &[u8]) -> 
         response.responses[0]
             .status
             .as_ref()
-            .map_or(0, |it| it.code),
+            .map_or(0, |status| status.code),
     )
 }
 

@@ -56,7 +56,9 @@ async fn read(server: &Server, digest: Digest, accepted: &str) -> Result<(Vec<bo
     let request = requests::read(format!("blobs/{digest}"));
     let method = "google.bytestream.ByteStream/Read";
     let messages = call::<ReadResponse>(server, method, accepted, request).await?;
-    let messages = messages.into_iter().map(|(flag, it)| (flag, it.data));
+    let messages = messages
+        .into_iter()
+        .map(|(flag, response)| (flag, response.data));
     let (flags, data): (Vec<_>, Vec<_>) = messages.unzip();
     Ok((flags, data.concat().into()))
 }

@@ -24,7 +24,8 @@ async fn a_range_of_a_value_has_its_bytes() {
         ];
         if size > PIECE {
             let around = [PIECE - 1..PIECE + 1, PIECE..2 * PIECE, 5..2 * PIECE + 5];
-            ranges.extend(around.map(|it| (format!("{}-{}", it.start, it.end - 1), it)));
+            ranges
+                .extend(around.map(|range| (format!("{}-{}", range.start, range.end - 1), range)));
         }
         for (range, expected) in ranges {
             let request = Request::get(PATH).header("range", format!("bytes={range}"));

@@ -46,7 +46,7 @@ async fn every_request_needs_its_right() {
     let rank = |right: &str| {
         ["nothing", "pull", "store", "push"]
             .iter()
-            .position(|it| *it == right)
+            .position(|text| *text == right)
     };
     for (method, path, needed) in [
         ("GET", "/".to_owned(), "nothing"),

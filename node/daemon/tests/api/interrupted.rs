@@ -59,7 +59,7 @@ async fn interrupt(
         }
         _ => {
             let headers = [(":method", "PUT"), (":scheme", "http"), (":path", path)];
-            let length = length.as_deref().map(|it| ("content-length", it));
+            let length = length.as_deref().map(|length| ("content-length", length));
             let headers: Vec<_> = headers.into_iter().chain(length).flat_map(header).collect();
             let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
             let settings = frame(SETTINGS, 0, 0, &[]);

@@ -72,13 +72,14 @@ async fn a_purged_blob_is_absent_and_its_uploads_are_discarded() {
         server.store.inner.clear();
         put(&server, &path, secret.clone()).await;
         let other = sample(seed + 10, 100);
-        let update =
-            requests::batch_update([secret, other.clone()].map(|it| (Digest::of(&it), it)));
+        let update = requests::batch_update(
+            [secret, other.clone()].map(|bytes| (Digest::of(&bytes), bytes)),
+        );
         let updated = cas.batch_update_blobs(update).await.unwrap().into_inner();
         let codes = updated
             .responses
             .iter()
-            .map(|it| it.status.as_ref().map_or(0, |it| it.code));
+            .map(|response| response.status.as_ref().map_or(0, |status| status.code));
         assert_eq!(Vec::from_iter(codes), [0, 0]);
         assert_eq!(server.store.inner.digests(), [Digest::of(&other)]);
     }

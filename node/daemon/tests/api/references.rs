@@ -174,7 +174,7 @@ impl Version {
                     ..get(NAME)
                 };
                 let found = client(server).get_reference(request).await;
-                found.map(|it| it.into_inner().digest)
+                found.map(|response| response.into_inner().digest)
             }
             OneSix => {
                 let request = FetchDirectoryRequest {
@@ -184,7 +184,7 @@ impl Version {
                 };
                 let mut fetcher = FetchClient::new(server.channel.clone());
                 let found = fetcher.fetch_directory(request).await;
-                found.map(|it| it.into_inner().root_directory_digest)
+                found.map(|response| response.into_inner().root_directory_digest)
             }
         };
         found.map(Option::unwrap).map_err(|status| status.code())

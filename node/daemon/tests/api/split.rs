@@ -113,7 +113,8 @@ impl Gateway {
         let response = self.cas().split_blob(request).await?.into_inner();
         let function = response.chunking_function();
         assert_eq!(function, chunking_function::Value::FastCdc2020);
-        let parse = |it: &reapi::Digest| Digest::parse(&it.hash, it.size_bytes).unwrap();
+        let parse =
+            |digest: &reapi::Digest| Digest::parse(&digest.hash, digest.size_bytes).unwrap();
         let chunks = response.chunk_digests.iter().map(parse);
         Ok(chunks.map(|chunk| chunk.within(blob.space)).collect())
     }
@@ -211,15 +212,22 @@ async fn malformed_requests_are_rejected_before_any_read() {
         change(&mut request);
         request
     };
-    let too_many = |it: &mut SpliceBlobRequest| it.chunk_digests.resize(300_000, <_>::default());
+    let too_many =
+        |request: &mut SpliceBlobRequest| request.chunk_digests.resize(300_000, <_>::default());
     for (request, reason) in [
-        (changed(|it| it.blob_digest = None), "blob_digest"),
-        (changed(|it| it.chunk_digests[0].hash.clear()), "malformed"),
+        (changed(|request| request.blob_digest = None), "blob_digest"),
         (
-            changed(|it| it.chunk_digests[0].size_bytes = -2),
+            changed(|request| request.chunk_digests[0].hash.clear()),
             "malformed",
         ),
-        (changed(|it| it.digest_function = 2), "digest function"),
+        (
+            changed(|request| request.chunk_digests[0].size_bytes = -2),
+            "malformed",
+        ),
+        (
+            changed(|request| request.digest_function = 2),
+            "digest function",
+        ),
         (changed(too_many), "the limit is 300000"),
         (splice_request(sized(4), &[]), "add up"),
         (splice_request(sized(4), &[sized(2); 3]), "add up"),
@@ -305,9 +313,9 @@ async fn chunks_stay_within_their_namespace_and_digest_function() {
         let digest = |bytes: &[u8]| Digest::of_within(bytes, Keyspace::SHARED.hashed_by(function));
         let pieces = data
             .chunks(MIB)
-            .map(|it| batch_update_blobs_request::Request {
-                digest: Some(wire(digest(it))),
-                data: data.slice_ref(it),
+            .map(|chunk| batch_update_blobs_request::Request {
+                digest: Some(wire(digest(chunk))),
+                data: data.slice_ref(chunk),
                 ..Default::default()
             });
         let upload = BatchUpdateBlobsRequest {
@@ -348,7 +356,10 @@ async fn a_reader_is_offered_both_calls_and_stores_nothing() {
         gateway.split(blob).await.unwrap();
         let data = sample(2, 200);
         let outcome = gateway.splice(gateway.put_pieces(&data, 100).await).await;
-        assert_eq!(outcome.map_or_else(|it| it.code(), |()| Code::Ok), expected);
+        assert_eq!(
+            outcome.map_or_else(|status| status.code(), |()| Code::Ok),
+            expected
+        );
         assert!(!gateway.has(Digest::of(&data)).await);
     }
 }

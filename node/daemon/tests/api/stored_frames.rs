@@ -37,7 +37,7 @@ async fn streams_are_the_stored_frames() {
         server.put(bytes.clone()).await,
         marked_frames(&bytes, 200_000),
     );
-    let stored: Vec<_> = frames.iter().map(|it| it.encoded().clone()).collect();
+    let stored: Vec<_> = frames.iter().map(|frame| frame.encoded().clone()).collect();
     server.store.inner.set_frames(digest, frames);
     let name = format!("compressed-blobs/zstd/{digest}");
     assert!(read(&server, &name, 0, 0).await.unwrap() == stored.concat());

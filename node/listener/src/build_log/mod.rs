@@ -150,7 +150,12 @@ impl BuildLog {
         let mut bytes = BuildRecords { builds, rebuilds }.encode_to_vec();
         for client in clients {
             let state = self.0.lock();
-            for build in state.clients.peek(&client).iter().flat_map(|it| &it.builds) {
+            for build in state
+                .clients
+                .peek(&client)
+                .iter()
+                .flat_map(|builds| &builds.builds)
+            {
                 // Append the build as field 1 (`builds`) of `BuildRecords`.
                 prost::encoding::message::encode(1, &build.build, &mut bytes);
             }
@@ -167,7 +172,7 @@ impl BuildLog {
             // Keep only the latest record per ref: two machines with different builds replace each
             // other's ref in every run.
             let is_other =
-                |it: &Rebuild| it.name != rebuild.name || it.instance != rebuild.instance;
+                |other: &Rebuild| other.name != rebuild.name || other.instance != rebuild.instance;
             state.rebuilds.retain(is_other);
             state.rebuilds.push_back(*rebuild);
         }
@@ -206,19 +211,27 @@ impl BuildLog {
 
     pub fn read(&self, query: &BuildQuery) -> BuildRecords {
         let (mut state, mut records) = (self.0.lock(), BuildRecords::default());
-        let is_in = |instance: &String| query.instance.as_ref().is_none_or(|it| it == instance);
+        let is_in = |instance: &String| query.instance.as_ref().is_none_or(|text| text == instance);
         let is_requested = |build: &&mut Recorded| is_in(&build.build.instance);
         if query.rebuilds {
-            let rebuilds = state.rebuilds.iter().filter(|it| is_in(&it.instance));
+            let rebuilds = state
+                .rebuilds
+                .iter()
+                .filter(|rebuild| is_in(&rebuild.instance));
             records.rebuilds = rebuilds.cloned().collect();
         } else if let Some(client) = &query.client {
             let builds = state.clients.peek_mut(client).into_iter();
-            let builds = builds.flat_map(|it| &mut it.builds).filter(is_requested);
-            let builds = builds.filter(|it| it.build.last_ms >= query.since_ms);
+            let builds = builds
+                .flat_map(|builds| &mut builds.builds)
+                .filter(is_requested);
+            let builds = builds.filter(|recorded| recorded.build.last_ms >= query.since_ms);
             let builds = builds.take(MAX_DETAILED_BUILDS);
-            records.builds = builds.map(|it| it.build.clone()).collect();
+            records.builds = builds.map(|recorded| recorded.build.clone()).collect();
         } else {
-            let builds = state.clients.iter_mut().flat_map(|(_, it)| &mut it.builds);
+            let builds = state
+                .clients
+                .iter_mut()
+                .flat_map(|(_, builds)| &mut builds.builds);
             records.builds = builds.filter(is_requested).map(Recorded::summary).collect();
         }
         records
@@ -256,7 +269,7 @@ impl State {
             .noted
             .entry
             .as_ref()
-            .is_some_and(|it| it.outcome() == Outcome::Denied);
+            .is_some_and(|entry| entry.outcome() == Outcome::Denied);
         self.bytes = (self.bytes).saturating_add_signed(recorded.add(call));
         if !is_denied {
             let build = &recorded.build;
@@ -290,7 +303,8 @@ impl ClientBuilds {
     /// instance.
     fn current(&self, call: &Call<'_>) -> Option<usize> {
         let instance = call.noted.instance.as_ref();
-        let is_in = |it: &Recorded| instance.is_none_or(|name| *name == it.build.instance);
+        let is_in =
+            |recorded: &Recorded| instance.is_none_or(|name| *name == recorded.build.instance);
         let index = self.builds.iter().rposition(is_in)?;
         let build = &self.builds[index].build;
         let has_ended = self.probed_ms > build.first_ms || has_timed_out(build, call.at_ms);
@@ -299,7 +313,10 @@ impl ClientBuilds {
 
     fn begin(&self, call: &Call<'_>) -> Recorded {
         let (address, tool) = (call.origin)();
-        let previous_ms = self.builds.back().map_or(0, |it| it.build.first_ms);
+        let previous_ms = self
+            .builds
+            .back()
+            .map_or(0, |recorded| recorded.build.first_ms);
         let is_new_run = self.probed_ms > previous_ms && call.at_ms <= self.probed_ms + PAUSE_MS;
         Recorded::new(Build {
             client: Some(call.client.clone()),

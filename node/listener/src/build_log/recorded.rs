@@ -94,12 +94,12 @@ fn artifact(entry: &BuildEntry) -> Option<ArtifactName<'_>> {
 /// Returns `true` for two lookups that BuildStream counts as one pull. In non-strict mode, it
 /// follows a miss immediately with a lookup of the element's weak key.
 fn is_one_pull(first: &BuildEntry, second: &BuildEntry) -> bool {
-    let element = |it| artifact(it).map(|name| (name.project, name.element));
+    let element = |entry| artifact(entry).map(|name| (name.project, name.element));
     let classes = [first, second].map(Class::of);
     matches!(
         classes,
         [Class::Misses, Class::Misses | Class::Hits] | [Class::Hits, Class::Misses]
-    ) && element(first).is_some_and(|it| Some(it) == element(second))
+    ) && element(first).is_some_and(|pair| Some(pair) == element(second))
 }
 
 #[derive(Debug)]
@@ -204,8 +204,8 @@ impl Recorded {
             .enumerate()
             .rev()
             .take(RECENT_ENTRIES);
-        let mut recent = recent.take_while(|(_, it)| it.at + 1 >= entry.at);
-        recent.find_map(|(index, it)| is_one_pull(it, entry).then_some(index))
+        let mut recent = recent.take_while(|(_, build_entry)| build_entry.at + 1 >= entry.at);
+        recent.find_map(|(index, build_entry)| is_one_pull(build_entry, entry).then_some(index))
     }
 
     fn uncount(&mut self, class: Class) {
@@ -215,14 +215,16 @@ impl Recorded {
 }
 
 pub(super) fn add_project(build: &mut Build, project: &str) {
-    if build.projects.len() < MAX_PROJECTS && !build.projects.iter().any(|it| it == project) {
+    if build.projects.len() < MAX_PROJECTS && !build.projects.iter().any(|text| text == project) {
         build.projects.push(project.to_owned());
     }
 }
 
 /// Adds rejected calls to a build, and returns the additional memory in bytes.
 pub(super) fn add_rejected(build: &mut Build, calls: RejectedCalls) -> usize {
-    let is_alike = |it: &RejectedCalls| it.method == calls.method && it.code == calls.code;
+    let is_alike = |rejected_calls: &RejectedCalls| {
+        rejected_calls.method == calls.method && rejected_calls.code == calls.code
+    };
     if let Some(index) = build.rejected.iter().position(is_alike) {
         build.rejected[index].count += calls.count;
     } else if build.rejected.len() < MAX_REJECTIONS {

@@ -57,7 +57,7 @@ fn detailed(log: &BuildLog, invocation: &str) -> Vec<Build> {
 
 /// Returns the numbers of hits, misses and pushes of each build.
 fn counts(builds: &[Build]) -> Vec<[u64; 3]> {
-    let counts = |it: &Build| [it.hits, it.misses, it.pushes];
+    let counts = |build: &Build| [build.hits, build.misses, build.pushes];
     builds.iter().map(counts).collect()
 }
 

@@ -48,7 +48,7 @@ impl ProxyMechanism {
             Self::Forwarded { hops },
             Self::ProxyProtocol,
         ];
-        all.into_iter().find(|it| it.name() == name)
+        all.into_iter().find(|mechanism| mechanism.name() == name)
     }
 
     fn hops(self) -> u8 {
@@ -70,9 +70,11 @@ impl ProxyMechanism {
     /// entry does.
     pub(crate) fn of(address: IpAddr, proxies: &[TrustedProxy]) -> Option<Self> {
         let address = address.to_canonical();
-        let listed = proxies.iter().filter(|it| it.network.contains(&address));
-        let narrowest = listed.max_by_key(|it| it.network.prefix_len());
-        narrowest.map(|it| it.mechanism)
+        let listed = proxies
+            .iter()
+            .filter(|proxy| proxy.network.contains(&address));
+        let narrowest = listed.max_by_key(|proxy| proxy.network.prefix_len());
+        narrowest.map(|proxy| proxy.mechanism)
     }
 }
 
@@ -119,7 +121,8 @@ impl FromStr for TrustedProxy {
     fn from_str(text: &str) -> Result<Self, String> {
         let reject = |cause: &str| format!("{text:?}: {cause}; expected {EXPECTED}");
         let words = text.split(|letter: char| letter.is_whitespace() || letter == '=');
-        let (address, name, hops) = match words.filter(|it| !it.is_empty()).collect::<Vec<_>>()[..]
+        let (address, name, hops) = match words.filter(|word| !word.is_empty()).collect::<Vec<_>>()
+            [..]
         {
             [address, name] => (address, name, "1"),
             [address, name, key, hops] if key.eq_ignore_ascii_case("hops") => (address, name, hops),
@@ -131,13 +134,15 @@ impl FromStr for TrustedProxy {
             return Err(format!("{text:?}: expected 1 to {MAX_HOPS} hops"));
         };
         let mechanism = ProxyMechanism::named(&name.to_ascii_lowercase().replace('_', "-"), hops);
-        if mechanism.is_some_and(|it| it.hops() != hops) {
+        if mechanism.is_some_and(|mechanism| mechanism.hops() != hops) {
             return Err(format!(
                 "{text:?}: the PROXY protocol has one address, so it takes no hops"
             ));
         }
         let address = address.replace(['[', ']'], "");
-        let single = address.parse().map(|it: IpAddr| it.to_canonical().into());
+        let single = address
+            .parse()
+            .map(|address: IpAddr| address.to_canonical().into());
         let network = single.or_else(|_| address.parse::<IpNet>());
         let network =
             network.map_err(|_| reject("the address is not valid (no names or ports)"))?;

@@ -199,7 +199,8 @@ impl Connection {
     /// of downloads, which may contain credentials.
     pub fn may_list(&self, key: &RefKey) -> bool {
         let (identity, instance) = (&self.identity, &key.instance);
-        let is_named = |it: &AppliedAccess| it.rules.names(identity, self.local_port, instance);
+        let is_named =
+            |access: &AppliedAccess| access.rules.names(identity, self.local_port, instance);
         self.may_see(instance)
             && (ArtifactName::of(key).is_some()
                 || self.is_operator()
@@ -209,7 +210,7 @@ impl Connection {
     /// Returns the fallback of an instance, if it has one that the sender may see.
     pub fn visible_fallback(&self, instance: &str) -> Option<String> {
         let fallback = self.access.as_ref()?.rules.fallback(instance);
-        fallback.filter(|it| self.may_see(it))
+        fallback.filter(|fallback| self.may_see(fallback))
     }
 
     /// Returns `true` if the sender could be anybody who can reach the port: it has no permission
@@ -232,7 +233,7 @@ impl Connection {
     }
 
     fn is_cut_off(&self) -> bool {
-        self.access.as_ref().is_some_and(|it| it.is_cut_off)
+        self.access.as_ref().is_some_and(|access| access.is_cut_off)
     }
 
     pub(super) fn is_local_operator(&self) -> bool {
@@ -372,13 +373,13 @@ impl Caller {
     /// there, and it is evicted first.
     pub fn is_provisional(&self) -> bool {
         let access = self.connection.access.as_ref();
-        access.is_some_and(|it| it.rules.fallback(self.instance()).is_some())
+        access.is_some_and(|access| access.rules.fallback(self.instance()).is_some())
     }
 
     /// Returns `true` if an upstream for `prefix` may learn what the caller looks up.
     pub fn shares_upstreams(&self, prefix: &str) -> bool {
         let access = self.connection.access.as_ref();
-        access.is_some_and(|it| it.rules.shares_upstreams(self.instance(), prefix))
+        access.is_some_and(|access| access.rules.shares_upstreams(self.instance(), prefix))
     }
 
     /// Returns `true` if anonymous callers may read in the caller's instance.
@@ -490,13 +491,26 @@ mod tests {
                 .unwrap_err()
                 .to_string()
         };
-        assert!(denial(|it| it.route.has_public_admin = false).contains("public_admin = true"));
-        assert!(denial(|it| it.identity = Identity::Anonymous).contains("need a token"));
-        assert!(denial(|it| it.identity = Identity::Expired).contains("expired"));
-        assert!(denial(|it| it.identity = Identity::Token("github:x".into())).contains("OIDC"));
-        assert!(denial(|it| it.is_tls = false).contains("TLS"));
-        assert!(denial(|it| it.route.is_https = Some(false)).contains("TLS"));
-        assert!(denial(|it| (it.is_tls, it.route.is_https) = (false, Some(true))).contains("TLS"));
+        assert!(
+            denial(|connection| connection.route.has_public_admin = false)
+                .contains("public_admin = true")
+        );
+        assert!(
+            denial(|connection| connection.identity = Identity::Anonymous).contains("need a token")
+        );
+        assert!(denial(|connection| connection.identity = Identity::Expired).contains("expired"));
+        assert!(
+            denial(|connection| connection.identity = Identity::Token("github:x".into()))
+                .contains("OIDC")
+        );
+        assert!(denial(|connection| connection.is_tls = false).contains("TLS"));
+        assert!(denial(|connection| connection.route.is_https = Some(false)).contains("TLS"));
+        assert!(
+            denial(
+                |connection| (connection.is_tls, connection.route.is_https) = (false, Some(true))
+            )
+            .contains("TLS")
+        );
     }
 
     #[test]

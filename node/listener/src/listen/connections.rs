@@ -64,7 +64,10 @@ impl ConnectionLimits {
             (files, Some(Resource::OpenFiles)),
             (fitting, Some(Resource::Memory)),
         ];
-        let (open, limited_by) = limits.into_iter().min_by_key(|it| it.0).unwrap_or_default();
+        let (open, limited_by) = limits
+            .into_iter()
+            .min_by_key(|limit| limit.0)
+            .unwrap_or_default();
         Self {
             open: open.max(1),
             full_size: ((memory_bytes - open as u64 * LEAN_BYTES) / FULL_BYTES) as usize,

@@ -17,7 +17,9 @@ pub(super) fn with_deadline(
     };
     let expired = |_| Status::cancelled(TimeoutExpired(()).to_string()).into_http();
     let response = timeout(limit, respond(request));
-    response.map(move |it| it.unwrap_or_else(expired)).boxed()
+    response
+        .map(move |result| result.unwrap_or_else(expired))
+        .boxed()
 }
 
 pub(super) fn deadline_of(headers: &HeaderMap) -> Option<Duration> {

@@ -29,7 +29,7 @@ pub(super) fn rejection<B>(request: &Request<B>, names: &[String]) -> Option<Res
         Some(authority) => Some(authority.clone()),
         None => Authority::try_from(request.headers().get(HOST)?.as_bytes()).ok(),
     };
-    if authority.is_some_and(|it| is_own(it.host(), names)) {
+    if authority.is_some_and(|authority| is_own(authority.host(), names)) {
         return None;
     }
     let text = "this port has no TLS, and serves only the node's own host names; use an IP \
@@ -43,9 +43,9 @@ fn is_own(host: &str, names: &[String]) -> bool {
     let host = host.trim_matches(['[', ']']).trim_end_matches('.');
     let mut names = names
         .iter()
-        .map(|it| it.trim_end_matches('.'))
+        .map(|name| name.trim_end_matches('.'))
         .chain(["localhost"]);
-    host.parse::<IpAddr>().is_ok() || names.any(|it| it.eq_ignore_ascii_case(host))
+    host.parse::<IpAddr>().is_ok() || names.any(|name| name.eq_ignore_ascii_case(host))
 }
 
 #[cfg(test)]

@@ -110,7 +110,7 @@ async fn serve_while_busy(
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }
-            Ok::<_, Infallible>(response.map(|it| Tracked::body(it, responding, false)))
+            Ok::<_, Infallible>(response.map(|body| Tracked::body(body, responding, false)))
         })
     });
     let mut builder = http1::Builder::new();
@@ -226,7 +226,7 @@ mod tests {
                 let text = move |bytes: usize| Bytes::from(format!("[{} {bytes}]", head.uri));
                 let respond = move |bytes| Response::new(Body::new(Full::new(text(bytes))));
                 body.collect()
-                    .map(move |it| respond(it.unwrap().to_bytes().len()))
+                    .map(move |result| respond(result.unwrap().to_bytes().len()))
                     .boxed()
             };
             let limits = ConnectionLimits::configured(8);

@@ -173,7 +173,7 @@ mod tests {
         ] {
             let headers = lines
                 .iter()
-                .map(|it| (X_FORWARDED_FOR, it.parse().unwrap()));
+                .map(|line| (X_FORWARDED_FOR, line.parse().unwrap()));
             assert_eq!(
                 x_forwarded(&headers.collect(), 2).address,
                 expected,

@@ -32,7 +32,9 @@ const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns `true` if the first bytes of a connection start a PROXY header.
 pub(super) fn begins(first: &[u8]) -> bool {
-    SIGNATURES.iter().any(|it| first.starts_with(it))
+    SIGNATURES
+        .iter()
+        .any(|signature| first.starts_with(signature))
 }
 
 /// Reads exactly the PROXY header. Returns `None` if the connection begins with something else. The
@@ -46,7 +48,12 @@ pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Option<ProxiedCli
             [] => return Err(io::ErrorKind::UnexpectedEof.into()),
             [b'P', ..] if begins(first) => return read_v1(stream).await.map(Some),
             _ if begins(first) => return read_v2(stream).await.map(Some),
-            _ if SIGNATURES.iter().any(|it| it.starts_with(first)) => sleep(PEEK_INTERVAL).await,
+            _ if SIGNATURES
+                .iter()
+                .any(|signature| signature.starts_with(first)) =>
+            {
+                sleep(PEEK_INTERVAL).await
+            }
             _ => return Ok(None),
         }
     }

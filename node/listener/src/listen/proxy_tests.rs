@@ -39,7 +39,7 @@ async fn describe(request: Request<Body>) -> Result<Response<Full<Bytes>>, Infal
 }
 
 async fn serve(port: fn(SocketAddr) -> PortSettings, proxy: &str) -> SocketAddr {
-    let proxies: Vec<_> = proxy.lines().map(|it| it.parse().unwrap()).collect();
+    let proxies: Vec<_> = proxy.lines().map(|line| line.parse().unwrap()).collect();
     let settings = port(([127, 0, 0, 1], 0).into()).with_trusted_proxies(&proxies);
     let listener = Listener::bind(settings.with_connections(6)).await.unwrap();
     let address = listener.address().unwrap();
@@ -194,7 +194,11 @@ async fn the_connection_limit_of_an_address_applies_to_clients_and_not_to_their_
     let other = b"PROXY TCP4 192.0.2.8 192.0.2.1 4711 443\r\n";
     for (proxy, firsts, expected) in [
         ("", [&b""[..]; 4], [true, true, true, false]),
-        ("127.0.0.1 forwarded", [b""; 4].map(|it| &it[..]), [true; 4]),
+        (
+            "127.0.0.1 forwarded",
+            [b""; 4].map(|bytes| &bytes[..]),
+            [true; 4],
+        ),
         (
             "127.0.0.1 proxy-protocol",
             [V1; 4],

@@ -53,7 +53,7 @@ pub(super) fn after_request_end(
         return respond(request);
     }
     let connection = request.extensions().get::<Connection>();
-    let is_forwarded = connection.is_some_and(|it| it.route.is_forwarded);
+    let is_forwarded = connection.is_some_and(|connection| connection.route.is_forwarded);
     let is_held_back = request.headers().contains_key(EXPECT);
     let (sender, mut unread) = oneshot::channel();
     let response = respond(request.map(|inner| {

@@ -58,7 +58,7 @@ mod tests {
     fn a_long_message_keeps_its_beginning_and_its_end_as_valid_text() {
         for (filler, padding) in ["x", " ", "é", "🙂"]
             .into_iter()
-            .flat_map(|it| (0..12).map(move |n| (it, n)))
+            .flat_map(|text| (0..12).map(move |n| (text, n)))
         {
             let quoted = "x".repeat(padding) + &filler.repeat(9_000) + &"x".repeat(padding);
             let status = Status::invalid_argument(format!("line 1: {quoted}: expected `=`"));

@@ -199,7 +199,9 @@ impl Details {
     }
 
     fn row(&self, noted: &Noted, name: RequestName, code: &str, took: Duration) -> RequestRow {
-        let address = self.address.map_or("client".into(), |it| it.to_string());
+        let address = self
+            .address
+            .map_or("client".into(), |address| address.to_string());
         let entry = noted.entry.as_ref();
         let outcome = entry.map(|entry| entry.outcome().as_str_name().to_lowercase());
         RequestRow {
@@ -227,7 +229,11 @@ impl Details {
         let metadata = Metadata::of(&message);
         let invocation = printable(metadata.invocation.to_owned());
         let address = self.address.map(|address| address.ip().to_canonical());
-        let address = || address.map(|it| it.to_string()).unwrap_or_default();
+        let address = || {
+            address
+                .map(|address| address.to_string())
+                .unwrap_or_default()
+        };
         if let Some(entry) = &mut noted.entry {
             entry.label = label(&metadata);
         }
@@ -246,7 +252,9 @@ impl Details {
             sent_bytes: self.sent_bytes,
             rejected: is_rejected.then(|| RejectedCalls {
                 method: name.to_string(),
-                code: self.http_status.map_or(code.into(), |it| it.to_string()),
+                code: self
+                    .http_status
+                    .map_or(code.into(), |code| code.to_string()),
                 message: self.detail(),
                 count: 1,
             }),

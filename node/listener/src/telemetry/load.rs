@@ -77,7 +77,7 @@ fn register_callers(page: &mut Registry, limits: &Limits, may_see: &dyn Fn(&str)
         .usage()
         .rows()
         .into_iter()
-        .filter(|it| it.is_other() || may_see(&it.instance))
+        .filter(|row| row.is_other() || may_see(&row.instance))
     {
         let labels = vec![
             ("instance_name", escaped(&row.instance)),

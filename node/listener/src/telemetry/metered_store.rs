@@ -117,7 +117,11 @@ impl BlobStore for MeteredStore {
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
         let read = self.inner.get_batch(digests).await;
-        observe_ok(&self.sizes.read, digests.iter().map(|it| it.size), &read);
+        observe_ok(
+            &self.sizes.read,
+            digests.iter().map(|digest| digest.size),
+            &read,
+        );
         read
     }
 
@@ -128,7 +132,11 @@ impl BlobStore for MeteredStore {
 
     async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
         let read = self.inner.get_frames_batch(digests).await;
-        observe_ok(&self.sizes.read, digests.iter().map(|it| it.size), &read);
+        observe_ok(
+            &self.sizes.read,
+            digests.iter().map(|digest| digest.size),
+            &read,
+        );
         read
     }
 

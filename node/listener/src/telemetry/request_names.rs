@@ -72,9 +72,14 @@ static METHOD_PATHS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
     let mut paths = BTreeSet::new();
     for file in files {
         let services = file.service.iter();
-        for service in services.filter(|it| !UNSERVED_SERVICES.contains(&it.name())) {
+        for service in services.filter(|proto| !UNSERVED_SERVICES.contains(&proto.name())) {
             let prefix = format!("/{}.{}/", file.package(), service.name());
-            paths.extend(service.method.iter().map(|it| prefix.clone() + it.name()));
+            paths.extend(
+                service
+                    .method
+                    .iter()
+                    .map(|proto| prefix.clone() + proto.name()),
+            );
         }
     }
     paths

@@ -101,9 +101,9 @@ impl ArchiveStatus {
             undeleted: progress.undeleted.clone(),
             scrub_bytes: archive.config.scrub_bytes.unwrap_or(DEFAULT_SCRUB_BYTES),
             scrubbed_at: archive.scrubbed.map_or(0, |position| position.at),
-            fingerprint: (archive.signing.as_ref()).map(|it| it.trust.signer.to_string()),
+            fingerprint: (archive.signing.as_ref()).map(|signing| signing.trust.signer.to_string()),
             altered_backups: (archive.signing.iter())
-                .flat_map(|it| it.unacknowledged().cloned())
+                .flat_map(|signing| signing.unacknowledged().cloned())
                 .collect(),
         })
     }
@@ -159,7 +159,10 @@ impl ArchiveStatus {
                 "purged blobs are not yet erased from the bucket{reason}"
             ));
         }
-        lines.iter().map(|it| format!("archive: {it}")).collect()
+        lines
+            .iter()
+            .map(|line| format!("archive: {line}"))
+            .collect()
     }
 
     fn waiting_text(&self) -> String {

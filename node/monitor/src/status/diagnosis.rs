@@ -39,13 +39,13 @@ pub enum PushFailure {
 impl PushFailure {
     /// Decides from the volumes of the owners that respond, of which an upload needs `quorum`.
     pub fn of(has_leader: bool, volumes: &[VolumeState], quorum: usize) -> Option<Self> {
-        let working = volumes.iter().filter(|it| it.is_working());
+        let working = volumes.iter().filter(|state| state.is_working());
         if working.clone().count() < quorum {
             Some(Self::TooFewVolumes)
         } else if !has_leader {
             Some(Self::NoLeader)
         } else {
-            let accepting = working.filter(|it| **it != VolumeState::Refusing);
+            let accepting = working.filter(|state| **state != VolumeState::Refusing);
             (accepting.count() < quorum).then_some(Self::NoSpace)
         }
     }
@@ -80,17 +80,20 @@ impl ClusterStatus {
         if self.health() == Health::Healthy {
             return Diagnosis::default();
         }
-        let causes = self.promises.iter().map(|it| {
-            let since = duration_text(it.since_seconds);
-            format!("{}; since {since}", it.what)
+        let causes = self.promises.iter().map(|guarantee| {
+            let since = duration_text(guarantee.since_seconds);
+            format!("{}; since {since}", guarantee.what)
         });
         let mut causes = Vec::from_iter(causes);
-        let remedies = self.promises.iter().map(|it| it.remedy.clone());
-        let mut remedies = Vec::from_iter(remedies.filter(|it| !it.is_empty()));
+        let remedies = self
+            .promises
+            .iter()
+            .map(|guarantee| guarantee.remedy.clone());
+        let mut remedies = Vec::from_iter(remedies.filter(|remedy| !remedy.is_empty()));
         // The document of an older node has no remedies, or no `promises` at all.
         if remedies.is_empty() {
             let ends = self.promises.iter();
-            remedies.extend(ends.map(|it| format!("this lasts until {}", it.until)));
+            remedies.extend(ends.map(|guarantee| format!("this lasts until {}", guarantee.until)));
         }
         if causes.is_empty() {
             causes.clone_from(&self.weaker);
@@ -111,7 +114,7 @@ impl ClusterStatus {
     /// Returns a line with the numbers and names of the degraded guarantees, if there are any.
     pub fn degraded_guarantees_text(&self) -> Option<String> {
         let numbers = GUARANTEES.iter().map(|(number, _)| *number);
-        let numbers = Vec::from_iter(numbers.filter(|it| self.degrades(it))).join(", ");
+        let numbers = Vec::from_iter(numbers.filter(|number| self.degrades(number))).join(", ");
         (!numbers.is_empty()).then(|| format!("guarantees affected: {}", guarantees_text(&numbers)))
     }
 
@@ -119,7 +122,7 @@ impl ClusterStatus {
     /// that has just rejected a blob still counts, since it may accept the next.
     pub(super) fn stores_nothing(&self) -> bool {
         self.push_failure()
-            .is_some_and(|it| it != PushFailure::NoSpace)
+            .is_some_and(|failure| failure != PushFailure::NoSpace)
     }
 
     /// Returns the number of slots whose blobs cannot be read. A fenced volume counts as no copy,
@@ -141,15 +144,20 @@ impl ClusterStatus {
     }
 
     fn push_failure(&self) -> Option<PushFailure> {
-        let owners = self.nodes.iter().filter(|it| it.slots > 0 && it.is_up());
-        let volumes = Vec::from_iter(owners.map(|it| it.volume));
+        let owners = self
+            .nodes
+            .iter()
+            .filter(|node| node.slots > 0 && node.is_up());
+        let volumes = Vec::from_iter(owners.map(|node| node.volume));
         let quorum = self.width().min(self.write_quorum.into());
         PushFailure::of(self.leader.is_some(), &volumes, quorum as usize)
     }
 
     /// Returns `true` if the node that was asked can serve no ref, for lack of a quorum.
     fn ref_reads_fail(&self) -> bool {
-        let is_alone = self.node(&self.seen_by).is_some_and(|it| it.serves_alone);
+        let is_alone = self
+            .node(&self.seen_by)
+            .is_some_and(|node| node.serves_alone);
         self.leader.is_none()
             && match self.read_mode() {
                 "available" => false,
@@ -158,13 +166,19 @@ impl ClusterStatus {
     }
 
     fn read_mode(&self) -> &str {
-        let setting = self.settings.iter().find(|it| it.name == "refs.reads");
-        setting.map_or("available", |it| &it.value)
+        let setting = self
+            .settings
+            .iter()
+            .find(|setting| setting.name == "refs.reads");
+        setting.map_or("available", |setting| &setting.value)
     }
 
     fn degrades(&self, number: &str) -> bool {
-        let mut numbers = self.promises.iter().flat_map(|it| it.promise.split(", "));
-        numbers.any(|it| it == number)
+        let mut numbers = self
+            .promises
+            .iter()
+            .flat_map(|guarantee| guarantee.promise.split(", "));
+        numbers.any(|text| text == number)
     }
 
     /// Describes what builds notice.
@@ -176,16 +190,16 @@ impl ClusterStatus {
             None => "pushes work",
         };
         let mut effects = vec![format!("{}; {pushes}", self.pulls_text())];
-        let (down, up): (Vec<_>, Vec<_>) = self.nodes.iter().partition(|it| !it.is_up());
+        let (down, up): (Vec<_>, Vec<_>) = self.nodes.iter().partition(|node| !node.is_up());
         // Unlike a blob, a record needs a quorum of its own owners.
-        let failed = up.iter().filter(|it| !it.volume.is_working());
-        let lost = Vec::from_iter(failed.chain(&down).filter(|it| it.slots > 0));
+        let failed = up.iter().filter(|node| !node.volume.is_working());
+        let lost = Vec::from_iter(failed.chain(&down).filter(|node| node.slots > 0));
         let is_majority_lost = !lost.is_empty() && 2 * lost.len() as u64 >= self.width();
-        if is_majority_lost || lost.iter().any(|it| self.results_need(&it.name)) {
+        if is_majority_lost || lost.iter().any(|node| self.results_need(&node.name)) {
             effects.push("action results and key-value entries may miss, or not be stored".into());
         }
         if !down.is_empty() {
-            let names = names_text(down.iter().map(|it| it.name.clone()).collect());
+            let names = names_text(down.iter().map(|node| node.name.clone()).collect());
             effects.push(format!(
                 "clients that use only {names} may not reach the cache"
             ));
@@ -199,7 +213,7 @@ impl ClusterStatus {
     /// Returns `true` if the quorums of action results need a node even while all others work.
     fn results_need(&self, name: &str) -> bool {
         let mut singles = self.singles.iter();
-        singles.any(|it| it.node == name && it.loss.slots_without_updates > 0)
+        singles.any(|loss| loss.node == name && loss.loss.slots_without_updates > 0)
     }
 
     fn pulls_text(&self) -> String {

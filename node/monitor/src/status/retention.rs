@@ -82,7 +82,7 @@ pub fn evicted_text(nodes: &[NodeStatus]) -> String {
         return "\nNothing was evicted in the last day.".into();
     }
     let idle = idle.min().map(duration_text);
-    let idle = idle.map(|it| format!("; the last evicted blob had been idle for {it}"));
+    let idle = idle.map(|time| format!("; the last evicted blob had been idle for {time}"));
     let (bytes, idle) = (bytes_text(bytes), idle.unwrap_or_default());
     format!("\nIn the last day {bytes} were evicted to free space{idle}.")
 }
@@ -173,7 +173,7 @@ pub(super) fn limit_warning(nodes: &[super::NodeStatus]) -> Option<String> {
     });
     let (percent, limit, name) = shares
         .max()
-        .filter(|it| (NEAR_LIMIT_PERCENT..100).contains(&it.0))?;
+        .filter(|share| (NEAR_LIMIT_PERCENT..100).contains(&share.0))?;
     Some(format!(
         "{name} retains {percent}% of the {} that build_reserve allows; at the limit, new pins are \
          rejected and new pushes are not retained (see `weir retention plan`)",

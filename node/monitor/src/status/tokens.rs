@@ -40,7 +40,7 @@ impl ExpiringToken {
             })
         });
         let mut expiring: Vec<_> = expiring.collect();
-        expiring.sort_by_key(|it| it.expires_at.abs_diff(now));
+        expiring.sort_by_key(|token| token.expires_at.abs_diff(now));
         expiring.truncate(MAX_LISTED);
         expiring
     }

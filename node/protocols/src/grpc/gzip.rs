@@ -68,7 +68,7 @@ impl Gzip {
         let call = request
             .extensions()
             .get::<Connection>()
-            .and_then(|it| it.call.as_ref());
+            .and_then(|connection| connection.call.as_ref());
         names.any(|name| name.trim() == "gzip").then(|| Self {
             compressors: compressors.clone(),
             link: link.cloned(),
@@ -99,7 +99,10 @@ impl Gzip {
     /// Returns the compressed message with its prefix, or `None` if the message should be sent
     /// uncompressed.
     async fn compress(&self, pieces: &[Bytes], len: usize) -> Option<Bytes> {
-        let is_wanted = self.link.as_ref().is_none_or(|it| it.0.record_message(len));
+        let is_wanted = self
+            .link
+            .as_ref()
+            .is_none_or(|link| link.0.record_message(len));
         if !is_wanted || !(MIN_BYTES..=MAX_BYTES).contains(&len) {
             return None;
         }
@@ -150,7 +153,7 @@ impl Messages {
             let mut piece = match self.unread.take() {
                 Some(piece) => piece,
                 None => {
-                    let data = self.frame().await?.and_then(|it| it.into_data().ok());
+                    let data = self.frame().await?.and_then(|frame| frame.into_data().ok());
                     data.ok_or_else(|| Status::internal("a response ended within a message"))?
                 }
             };
@@ -221,7 +224,8 @@ mod tests {
 
     /// Sends messages in frames of `cut` bytes. Returns for each whether it arrived compressed.
     async fn send(gzip: Gzip, messages: &[Bytes], cut: usize) -> Vec<bool> {
-        let prefixed = |it: &Bytes| [&[0][..], &(it.len() as u32).to_be_bytes(), it].concat();
+        let prefixed =
+            |bytes: &Bytes| [&[0][..], &(bytes.len() as u32).to_be_bytes(), bytes].concat();
         let all: Vec<u8> = messages.iter().flat_map(prefixed).collect();
         let frames: Vec<_> = all.chunks(cut).map(Bytes::copy_from_slice).collect();
         let frames = stream::iter(frames).map(|data| Ok::<_, Status>(Frame::data(data)));

@@ -51,7 +51,7 @@ impl Login for LoginService {
             name: signed_in
                 .identity
                 .principal()
-                .map_or("", |it| it.personal_name())
+                .map_or("", |principal| principal.personal_name())
                 .into(),
             expires_at: signed_in.expires_at,
         }))

@@ -30,7 +30,10 @@ impl withdrawals_server::Withdrawals for WithdrawalsService {
             blobs: hashes(&request.blobs)?.to_vec(),
         };
         let is_withdrawn = self.0.covers(&caller, &copy).await?;
-        let quiet_ms = self.0.quiet_time().map(|it| it.as_millis() as u64);
+        let quiet_ms = self
+            .0
+            .quiet_time()
+            .map(|duration| duration.as_millis() as u64);
         Ok(Response::new(CheckCopyResponse {
             is_withdrawn,
             quiet_ms,
@@ -46,7 +49,7 @@ fn parse_ref(copy: Ref) -> Result<(RefKey, weir_core::Digest), Status> {
     };
     let target = digest::unpack(&copy.target)
         .ok()
-        .and_then(|mut it| it.pop());
+        .and_then(|mut digests| digests.pop());
     let target = target.ok_or_else(|| Status::invalid_argument("target is not a packed digest"))?;
     Ok((
         RefKey::new(kind, "", copy.uri, copy.qualifiers.into_iter().collect()),

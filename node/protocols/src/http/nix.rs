@@ -104,7 +104,7 @@ fn archive_of(narinfo: &[u8]) -> Option<Vec<u8>> {
         .split(|byte| *byte == b'\n')
         .find_map(|line| line.strip_prefix(b"URL:"))?;
     let path = str::from_utf8(url).ok()?.trim().split('?').next()?;
-    let is_below = path.split('/').all(|it| !matches!(it, "" | "." | ".."));
+    let is_below = path.split('/').all(|part| !matches!(part, "" | "." | ".."));
     is_below.then(|| percent_encoding::percent_decode_str(path).collect())
 }
 

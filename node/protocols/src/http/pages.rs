@@ -77,7 +77,7 @@ pub(super) fn welcome(head: &Parts, connection: &Connection, has_pages: bool) ->
     let accepted = head.headers.get(ACCEPT);
     // Browsers list `text/html` first. Some HTTP libraries do too, but they never send
     // `Upgrade-Insecure-Requests`.
-    let is_browser = accepted.is_some_and(|it| it.as_bytes().starts_with(b"text/html"))
+    let is_browser = accepted.is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
         && head.headers.contains_key(UPGRADE_INSECURE_REQUESTS);
     if has_pages && is_browser {
         return Redirect::temporary("ui/").into_response();

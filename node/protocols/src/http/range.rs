@@ -30,7 +30,7 @@ impl Selection {
             content_range: None,
         };
         let condition: Option<IfRange> = headers.typed_get();
-        if condition.is_some_and(|it| it.is_modified(tag, None)) {
+        if condition.is_some_and(|condition| condition.is_modified(tag, None)) {
             return Ok(whole);
         }
         let range = headers.get(RANGE).and_then(|range| range.to_str().ok());

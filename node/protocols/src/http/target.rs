@@ -58,7 +58,7 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
     // look like action results.
     if let Some(path) = path
         .strip_prefix(SPACES)
-        .and_then(|it| it.strip_prefix('/'))
+        .and_then(|rest| rest.strip_prefix('/'))
     {
         let path = path.trim_start_matches('/');
         let (space, key) = path.split_once('/').unwrap_or((path, ""));
@@ -84,7 +84,10 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
         Rejection::new(StatusCode::BAD_REQUEST, format!("invalid path: {error}"))
     })?;
     let instance = if instance.contains("//") {
-        let segments: Vec<_> = instance.split('/').filter(|it| !it.is_empty()).collect();
+        let segments: Vec<_> = instance
+            .split('/')
+            .filter(|part| !part.is_empty())
+            .collect();
         decode(&segments.join("/"))?.into_owned().into()
     } else {
         decode(instance)?

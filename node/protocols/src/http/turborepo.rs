@@ -58,7 +58,7 @@ pub(super) fn caller(
     headers: &HeaderMap,
 ) -> Result<Caller, InvalidInstance> {
     let is_placeholder = matches!(connection.identity, Identity::Rejected(_))
-        && headers.get(AUTHORIZATION).is_some_and(|it| it == "Bearer anonymous")
+        && headers.get(AUTHORIZATION).is_some_and(|value| value == "Bearer anonymous")
         // Requests sent by web pages are still rejected.
         && !headers.contains_key(ORIGIN);
     if !is_placeholder {
@@ -124,7 +124,10 @@ fn fixed(caller: &Caller, json: &'static str) -> Result<Response<Body>, Rejectio
 }
 
 fn team(uri: &Uri) -> Option<Vec<u8>> {
-    let pairs = uri.query()?.split('&').filter_map(|it| it.split_once('='));
+    let pairs = uri
+        .query()?
+        .split('&')
+        .filter_map(|part| part.split_once('='));
     let value_of = |name: &&str| {
         let mut pairs = pairs.clone();
         pairs.find(|(key, value)| key == name && !value.is_empty())

@@ -130,7 +130,9 @@ impl HttpCache {
         let mut selection = Err(no_value());
         let range = |found: &FoundValue| {
             selection = select(found);
-            selection.as_ref().map_or(nothing, |it| it.range)
+            selection
+                .as_ref()
+                .map_or(nothing, |selection| selection.range)
         };
         let found = self.values.get(caller, key, range).await?;
         let (found, download) = found.ok_or_else(no_value)?;

@@ -79,12 +79,16 @@ impl Credit {
 
     /// Pays for a download whose size was not known in advance, even if that leaves a debt.
     pub(super) fn charge(&self, bytes: u64) {
-        self.with_account(|it| it.balance = it.balance.saturating_sub_unsigned(bytes));
+        self.with_account(|account| {
+            account.balance = account.balance.saturating_sub_unsigned(bytes)
+        });
     }
 
     /// Takes back a payment for a download that has not happened.
     pub(super) fn refund(&self, bytes: u64) {
-        self.with_account(|it| it.balance = it.balance.saturating_add_unsigned(bytes));
+        self.with_account(|account| {
+            account.balance = account.balance.saturating_add_unsigned(bytes)
+        });
     }
 
     fn with_account<T>(&self, change: impl FnOnce(&mut Account) -> T) -> T {

@@ -90,7 +90,7 @@ impl Reader {
 
     async fn send_chunks(&self, mut chunks: &[Digest], sink: &mut Sink) -> Option<()> {
         let mut skipped = sink.offset;
-        while let Some((first, rest)) = chunks.split_first().filter(|it| it.0.size <= skipped) {
+        while let Some((first, rest)) = chunks.split_first().filter(|pair| pair.0.size <= skipped) {
             (skipped, chunks) = (skipped - first.size, rest);
         }
         let stored = self.shared.disk.stored(chunks).await;
@@ -108,16 +108,18 @@ impl Reader {
                 chunks.iter().take(MAX_CALL_DIGESTS).map(missing),
                 BATCH_BYTES,
             );
-            chunks.split_off(..length).filter(|it| !it.is_empty())
+            chunks
+                .split_off(..length)
+                .filter(|digests| !digests.is_empty())
         });
         let loads = groups.map(|group| ready(self.start(group, &stored, Confirm::No)));
         let mut groups = stream::iter(loads).buffered(BATCHES_AHEAD).boxed();
         while let Some(loads) = groups.next().await {
             let mut rest = &loads[..];
             while !rest.is_empty() {
-                let length = batch_len(rest.iter().map(|it| it.blob.size), BATCH_BYTES);
+                let length = batch_len(rest.iter().map(|load| load.blob.size), BATCH_BYTES);
                 let batch = rest.split_off(..length)?;
-                self.claim(&Vec::from_iter(batch.iter().map(|it| it.blob)), 0);
+                self.claim(&Vec::from_iter(batch.iter().map(|load| load.blob)), 0);
                 for bytes in self.finish(batch).await {
                     sink.send(bytes?.slice(std::mem::take(&mut skipped) as usize..))
                         .await;
@@ -151,7 +153,8 @@ impl Reader {
                 deadline = Some(Instant::now() + RESUME_TIMEOUT);
             }
             let is_rejected = matches!(status.code(), Code::Unimplemented | Code::InvalidArgument);
-            if is_interruption(status.code()) && deadline.is_some_and(|it| Instant::now() < it) {
+            if is_interruption(status.code()) && deadline.is_some_and(|time| Instant::now() < time)
+            {
                 sleep(backoff.next_pause()).await;
             } else if is_compressed && is_rejected {
                 has_zstd = false;

@@ -134,7 +134,7 @@ impl Reader {
 
     /// Returns the loads of blobs that a client asks for.
     pub(super) async fn demand(&self, blobs: &[Digest]) -> Vec<Load> {
-        self.claim(blobs, blobs.iter().map(|it| it.size).sum());
+        self.claim(blobs, blobs.iter().map(|digest| digest.size).sum());
         self.start(blobs, &self.shared.disk.stored(blobs).await, Confirm::Yes)
     }
 
@@ -229,7 +229,7 @@ impl Reader {
         blob: Digest,
         call: impl Future<Output = Option<Bytes>> + Send + 'static,
     ) {
-        let call = call.map(move |it| Some([(blob, Outcome::Downloaded(it?))].into()));
+        let call = call.map(move |call| Some([(blob, Outcome::Downloaded(call?))].into()));
         let outcomes = Some(run(call.boxed()));
         self.insert(
             &mut self.shared.loads.table.lock(),
@@ -271,7 +271,10 @@ impl Reader {
                 read.insert(blob, bytes);
             }
         }
-        loads.iter().map(|it| read.get(&it.blob).cloned()).collect()
+        loads
+            .iter()
+            .map(|load| read.get(&load.blob).cloned())
+            .collect()
     }
 
     fn insert(&self, table: &mut SizedLru<(u64, Digest), Entry>, load: Load, bytes: u64) {
@@ -293,7 +296,7 @@ impl Reader {
 
     async fn split(self, blob: Digest) -> Option<HashMap<Digest, Outcome>> {
         let outcome = match self.instance.client.split(blob).await {
-            Ok(chunks) if chunks.iter().all(|it| self.is_small(it)) => {
+            Ok(chunks) if chunks.iter().all(|digest| self.is_small(digest)) => {
                 Outcome::Chunks(chunks.into())
             }
             Err(status) if is_interruption(status.code()) => return None,
@@ -314,7 +317,7 @@ impl Reader {
             .ok()?;
         let verified = blocking::compute(move || {
             let frames = entries.into_iter().map(|(blob, entry)| {
-                let frames = entry.ok().and_then(|it| it.into_frames(blob));
+                let frames = entry.ok().and_then(|read_blob| read_blob.into_frames(blob));
                 Ok((blob, frames.ok_or(Error::NotFound(blob))?))
             });
             Verified::check_all_frames(&Vec::from_iter(frames))
@@ -323,7 +326,12 @@ impl Reader {
     }
 
     fn keep(&self, blobs: Vec<Verified>) -> HashMap<Digest, Outcome> {
-        let outcome = |it: &Verified| (it.digest(), Outcome::Downloaded(it.bytes().clone()));
+        let outcome = |verified: &Verified| {
+            (
+                verified.digest(),
+                Outcome::Downloaded(verified.bytes().clone()),
+            )
+        };
         let outcomes = blobs.iter().map(outcome).collect();
         self.shared.disk.keep(blobs);
         outcomes
@@ -334,7 +342,7 @@ impl Reader {
 /// entry for each blob that has not failed.
 fn run(call: BoxFuture<'static, Option<HashMap<Digest, Outcome>>>) -> Outcomes {
     let outcomes = call
-        .map(|it| Arc::new(it.unwrap_or_default()))
+        .map(|call| Arc::new(call.unwrap_or_default()))
         .boxed()
         .shared();
     spawn(outcomes.clone().map(drop));

@@ -80,9 +80,15 @@ impl Proxy {
             .instances
             .of_request(&request.instance_name, request.digest_function);
         let reader = self.reader(instance.await?);
-        let blobs = request.digests.iter().map(|it| reader.instance.digest(it));
+        let blobs = request
+            .digests
+            .iter()
+            .map(|digest| reader.instance.digest(digest));
         let blobs = blobs.collect::<Option<Vec<_>>>()?;
-        let bytes = blobs.iter().map(|it| it.size).fold(0, u64::saturating_add);
+        let bytes = blobs
+            .iter()
+            .map(|digest| digest.size)
+            .fold(0, u64::saturating_add);
         if blobs.is_empty() || bytes > reader.instance.features.batch_bytes {
             return None;
         }
@@ -94,7 +100,7 @@ impl Proxy {
                 .await
                 .ok()?
         } else {
-            Vec::from_iter(read.into_iter().map(|it| (it, Compressor::Identity)))
+            Vec::from_iter(read.into_iter().map(|bytes| (bytes, Compressor::Identity)))
         };
         let entry = |(digest, (data, compressor))| batch_read_blobs_response::Response {
             digest: Some(digest),
@@ -118,7 +124,8 @@ impl Proxy {
     pub(crate) async fn read_stream(&self, request: ReadRequest) -> Handled {
         let name = resource_name::read(&request.resource_name).ok()?;
         let offset = u64::try_from(request.read_offset).ok();
-        let offset = offset.filter(|it| *it < name.digest.size && request.read_limit == 0)?;
+        let offset =
+            offset.filter(|offset| *offset < name.digest.size && request.read_limit == 0)?;
         let reader = self.reader(self.instances.get(name.scope.name(), name.function).await?);
         let blob = name.digest.within(reader.instance.space);
         let memory = self.reserve_transfer(blob.size).await;
@@ -148,7 +155,7 @@ impl Proxy {
     /// Forwards the lookup of a ref, and prepares for the reads that follow a hit.
     pub(crate) async fn fetch_blob(&self, mut call: Call) -> Result<Response<Body>, Status> {
         let request = call.message::<FetchBlobRequest>().await?;
-        let format = |it: &FetchBlobRequest| Format::of(RefKind::Blob, it.uris.first()?);
+        let format = |request: &FetchBlobRequest| Format::of(RefKind::Blob, request.uris.first()?);
         let expected = request.as_ref().and_then(format).zip(request);
         let response = self.link.send(&call.head, call.payload).await?;
         let Some((format, request)) = expected.filter(|_| response.status().is_success()) else {
@@ -194,7 +201,8 @@ impl Proxy {
 impl Reader {
     /// Reads blobs of any size for a client. Returns `None` unless all of them can be had.
     async fn read_all(&self, blobs: &[Digest]) -> Option<Vec<Bytes>> {
-        let (small, large): (Vec<_>, Vec<_>) = blobs.iter().partition(|it| self.is_small(it));
+        let (small, large): (Vec<_>, Vec<_>) =
+            blobs.iter().partition(|digest| self.is_small(digest));
         let whole = |blob| self.stream(blob, 0).try_collect::<Vec<_>>();
         let large = join_all(large.into_iter().map(whole));
         let (small, large) = tokio::join!(self.read_small(&small), large);

@@ -158,16 +158,18 @@ impl Reader {
         let tree = self.instance.client.top_of_tree(root).await;
         let is_unsupported = tree
             .as_ref()
-            .is_err_and(|it| it.code() == Code::Unimplemented);
+            .is_err_and(|error| error.code() == Code::Unimplemented);
         self.instance.has_no_trees.fetch_or(is_unsupported, Relaxed);
         let mut directories = Verified::of_all(tree.ok()?, root.space);
-        let position = directories.iter().position(|it| it.digest() == root)?;
+        let position = directories
+            .iter()
+            .position(|verified| verified.digest() == root)?;
         let first = directories.swap_remove(position);
         self.shared.disk.keep(vec![first.clone()]);
         let blobs = Vec::from_iter(directories.iter().map(Verified::digest));
         self.shared
             .credit
-            .charge(blobs.iter().map(|it| it.size).sum());
+            .charge(blobs.iter().map(|digest| digest.size).sum());
         self.add(directories);
         for blob in blobs {
             self.attach(
@@ -203,20 +205,26 @@ impl Reader {
             .next_batch(limits)
             .filter(|_| files.len() < MAX_FILES)
         {
-            batch.retain(|it| self.is_small(it));
+            batch.retain(|digest| self.is_small(digest));
             let stored = self.shared.disk.stored(&batch).await;
             self.load(&batch, &stored, Confirm::No, None).await?;
             let loads = self.start(&batch, &stored, Confirm::No);
             for bytes in self.finish(&loads).await {
                 let named = tree::parse_directory(&bytes?)?;
-                frontier.add(named.directories.iter().map(|it| it.within(root.space)));
-                files.extend(named.blobs.iter().map(|it| it.within(root.space)));
+                frontier.add(
+                    named
+                        .directories
+                        .iter()
+                        .map(|digest| digest.within(root.space)),
+                );
+                files.extend(named.blobs.iter().map(|digest| digest.within(root.space)));
             }
             blobs.extend(batch);
         }
         let mut seen = HashSet::new();
         files.retain(|file| file.size > 0 && seen.insert(*file));
-        let (small, large): (Vec<_>, Vec<_>) = files.into_iter().partition(|it| self.is_small(it));
+        let (small, large): (Vec<_>, Vec<_>) =
+            files.into_iter().partition(|digest| self.is_small(digest));
         // The directories that were read from the disk still need their confirmation.
         blobs.extend(small);
         let chunks = |file: Digest| async move {
@@ -225,7 +233,7 @@ impl Reader {
             let load = self.start(&[file], &stored, Confirm::Yes).pop();
             load.as_ref().map(Load::outcome)?.await.chunks()
         };
-        let large = Vec::from_iter(large.into_iter().filter(|it| !self.is_loaded(*it)));
+        let large = Vec::from_iter(large.into_iter().filter(|digest| !self.is_loaded(*digest)));
         let mut lists = stream::iter(large)
             .map(chunks)
             .buffered(MAX_CONCURRENT_SPLITS)
@@ -268,7 +276,7 @@ impl Reader {
         };
         let mut blobs = Vec::from_iter(batch.iter().copied().filter(is_needed));
         let (bytes, paid) = (
-            blobs.iter().map(|it| it.size).sum::<u64>(),
+            blobs.iter().map(|digest| digest.size).sum::<u64>(),
             self.price(&blobs, stored),
         );
         let admitted = async {
@@ -296,8 +304,11 @@ impl Reader {
     ) {
         self.start(blobs, stored, confirm);
         for blob in blobs {
-            let taken = |it: &Arc<Semaphore>| {
-                (Arc::clone(it), it.forget_permits(blob.size as usize) as u64)
+            let taken = |semaphore: &Arc<Semaphore>| {
+                (
+                    Arc::clone(semaphore),
+                    semaphore.forget_permits(blob.size as usize) as u64,
+                )
             };
             let ticket = Ticket {
                 paid_bytes: self.price(&[*blob], stored),

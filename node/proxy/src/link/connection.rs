@@ -116,7 +116,8 @@ impl Connection {
     async fn send_uncounted(&self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
         let mut uri = self.origin.clone().into_parts();
         uri.path_and_query = request.uri().path_and_query().cloned();
-        *request.uri_mut() = Uri::from_parts(uri).map_err(|it| Status::internal(it.to_string()))?;
+        *request.uri_mut() =
+            Uri::from_parts(uri).map_err(|error| Status::internal(error.to_string()))?;
         let Some(client) = self.client.clone().ready().await else {
             self.watch.closed.cancel();
             return Err(Status::unavailable("the server has closed the connection"));

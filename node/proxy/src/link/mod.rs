@@ -141,12 +141,12 @@ impl Link {
         let headers = request.headers_mut();
         headers.clone_from(&head.headers);
         let named = head.headers.get_all(CONNECTION).iter();
-        let named = named.flat_map(|it| it.to_str().unwrap_or_default().split(','));
+        let named = named.flat_map(|value| value.to_str().unwrap_or_default().split(','));
         for name in named.map(str::trim).chain(LOCAL_HEADERS) {
             headers.remove(name);
         }
         // HTTP/2 allows no other value.
-        if headers.get(TE).is_some_and(|it| it != "trailers") {
+        if headers.get(TE).is_some_and(|value| value != "trailers") {
             headers.remove(TE);
         }
         headers.extend(self.token().map(|token| (AUTHORIZATION, token)));
@@ -158,5 +158,5 @@ impl Link {
 fn is_unavailable(response: &Response<Body>) -> bool {
     let status = response.headers().get("grpc-status");
     response.status() == StatusCode::SERVICE_UNAVAILABLE
-        || status.is_some_and(|it| Code::from_bytes(it.as_bytes()) == Code::Unavailable)
+        || status.is_some_and(|value| Code::from_bytes(value.as_bytes()) == Code::Unavailable)
 }

@@ -106,7 +106,10 @@ fn windows(
         let (chunks, uncut) = compute(move || {
             let mut rest = window.freeze();
             let lengths = chunk_lengths(&rest, is_end).into_iter();
-            (Vec::from_iter(lengths.map(|it| rest.split_to(it))), rest)
+            (
+                Vec::from_iter(lengths.map(|length| rest.split_to(length))),
+                rest,
+            )
         })
         .await?;
         Ok(Some((chunks, (!is_end).then_some((buffers, uncut)))))
@@ -128,10 +131,17 @@ async fn upload_missing(
         return Ok(digests);
     }
     let missing = Vec::from_iter(missing?);
-    let chunks =
-        HashMap::<_, _>::from_iter(chunks.into_iter().map(|it| (it.digest(), it.into_bytes())));
+    let chunks = HashMap::<_, _>::from_iter(
+        chunks
+            .into_iter()
+            .map(|verified| (verified.digest(), verified.into_bytes())),
+    );
     for batch in batches(&missing, features.batch_bytes) {
-        let plain = Vec::from_iter(batch.into_iter().map(|it| (it, chunks[&it].clone())));
+        let plain = Vec::from_iter(
+            batch
+                .into_iter()
+                .map(|digest| (digest, chunks[&digest].clone())),
+        );
         let encode = move |(digest, plain)| {
             let (data, compressor) = if features.has_zstd_batch_updates {
                 smallest_form(plain)

@@ -50,10 +50,14 @@ impl Proxy {
             .of_request(&batch.instance_name, batch.digest_function);
         if instance
             .await
-            .is_some_and(|it| it.features.has_zstd_batch_updates)
+            .is_some_and(|instance| instance.features.has_zstd_batch_updates)
         {
             let compressed = compute(move || {
-                for blob in batch.requests.iter_mut().filter(|it| it.compressor == 0) {
+                for blob in batch
+                    .requests
+                    .iter_mut()
+                    .filter(|request| request.compressor == 0)
+                {
                     let (data, compressor) = smallest_form(blob.data.clone());
                     (blob.data, blob.compressor) = (data, compressor.into());
                 }
@@ -68,8 +72,10 @@ impl Proxy {
     /// Serves a ByteStream write, if the server offers a cheaper way to upload its blob.
     pub(crate) async fn write_stream(&self, call: &mut Call) -> Result<Handled, Status> {
         let first = call.message::<WriteRequest>().await?;
-        let first = first.filter(|it| it.write_offset == 0);
-        let Some(name) = first.and_then(|it| resource_name::upload(&it.resource_name).ok()) else {
+        let first = first.filter(|request| request.write_offset == 0);
+        let Some(name) =
+            first.and_then(|request| resource_name::upload(&request.resource_name).ok())
+        else {
             return Ok(None);
         };
         call.memory = Some(self.reserve_transfer(name.digest.size).await);
@@ -86,7 +92,8 @@ impl Proxy {
         }
 
         let build = call.head.headers.get(BUILD_KEY).cloned();
-        let build = HeaderMap::from_iter(build.map(|it| (HeaderName::from_static(BUILD_KEY), it)));
+        let build =
+            HeaderMap::from_iter(build.map(|value| (HeaderName::from_static(BUILD_KEY), value)));
         let mut client = self.link.client(name.scope.name(), build);
         client.function = name.function;
 
@@ -158,7 +165,9 @@ async fn upload_compressed(
 ) -> Result<(), Status> {
     let pieces = buffers.map_ok(|buffer| {
         let pieces = buffer.chunks(STREAM_BUFFER_BYTES);
-        stream::iter(Vec::from_iter(pieces.map(|it| Ok(buffer.slice_ref(it)))))
+        stream::iter(Vec::from_iter(
+            pieces.map(|pieces| Ok(buffer.slice_ref(pieces))),
+        ))
     });
     let compress = |piece: Bytes| compute(move || (piece.len() as u64, compress_piece(&piece)));
     let pieces = pieces

@@ -90,11 +90,11 @@ impl Client {
             .into_inner()
             .responses
             .into_iter()
-            .map(|it| {
-                let (data, compressor) = (it.data, it.compressor);
+            .map(|response| {
+                let (data, compressor) = (response.data, response.compressor);
                 (
-                    it.digest,
-                    outcome(it.status).map(|()| ReadBlob { data, compressor }),
+                    response.digest,
+                    outcome(response.status).map(|()| ReadBlob { data, compressor }),
                 )
             });
         for_each(blobs, entries)
@@ -133,7 +133,10 @@ impl Client {
                 .batch_update_blobs(request)
                 .await?;
             let entries = response.into_inner().responses.into_iter();
-            for_each(&digests, entries.map(|it| (it.digest, outcome(it.status))))
+            for_each(
+                &digests,
+                entries.map(|response| (response.digest, outcome(response.status))),
+            )
         };
         let is_any_interrupted = |written: &Result<HashMap<_, _>, _>| match written {
             Ok(blobs) => blobs.values().any(is_interrupted),
@@ -195,7 +198,12 @@ impl Client {
         let chunks = response.await?.into_inner().chunk_digests;
         let chunk = |wire| Some(crate::digest::parse(wire).ok()?.within(blob.space));
         let chunks: Option<Vec<_>> = chunks.iter().map(chunk).collect();
-        let size = |chunks: &[Digest]| chunks.iter().map(|it| u128::from(it.size)).sum::<u128>();
+        let size = |chunks: &[Digest]| {
+            chunks
+                .iter()
+                .map(|digest| u128::from(digest.size))
+                .sum::<u128>()
+        };
         let chunks = chunks.filter(|chunks| size(chunks) == u128::from(blob.size));
         chunks.ok_or_else(|| {
             Status::data_loss("malformed response: the chunks do not add up to the blob")
@@ -284,7 +292,10 @@ fn by_request<T>(
     blobs: &[Digest],
     entries: impl Iterator<Item = (Option<reapi::Digest>, T)>,
 ) -> Result<HashMap<Digest, T>, Status> {
-    let requested: HashMap<_, _> = blobs.iter().map(|it| ((it.hash, it.size), *it)).collect();
+    let requested: HashMap<_, _> = blobs
+        .iter()
+        .map(|digest| ((digest.hash, digest.size), *digest))
+        .collect();
     let entry = |(wire, value): (Option<reapi::Digest>, T)| {
         let named = crate::digest::parse(&wire?).ok()?;
         Some((*requested.get(&(named.hash, named.size))?, value))

@@ -182,7 +182,9 @@ impl Client {
 
 /// Returns `true` if `result` is a transient failure, after which a retry may succeed.
 pub fn is_interrupted<T>(result: &Result<T, Status>) -> bool {
-    result.as_ref().is_err_and(|it| is_interruption(it.code()))
+    result
+        .as_ref()
+        .is_err_and(|error| is_interruption(error.code()))
 }
 
 #[cfg(test)]

@@ -147,7 +147,7 @@ impl Artifact {
             .then(|| ArtifactMessage::decode(bytes).ok())
             .flatten();
         let message = message
-            .filter(|it| !it.strong_key.is_empty())
+            .filter(|message| !message.strong_key.is_empty())
             .ok_or_else(|| {
                 Error::Unreadable(format!("blob {blob} is not a BuildStream artifact"))
             })?;

@@ -39,13 +39,14 @@ pub async fn closest(
     let reads = stream::iter(reads).buffered(MAX_CONCURRENT_READS);
     let differences: Vec<_> = reads.try_collect().await?;
     let readable = differences.iter().enumerate();
-    let readable = Vec::from_iter(readable.filter_map(|(index, it)| Some((index, it.as_ref()?))));
+    let readable =
+        Vec::from_iter(readable.filter_map(|(index, same)| Some((index, same.as_ref()?))));
     let distance = |of: &[Vec<bool>; 2], kind: usize| -> usize {
-        let age = |input: usize| readable.iter().rposition(|(_, it)| !it[kind][input]);
+        let age = |input: usize| readable.iter().rposition(|(_, same)| !same[kind][input]);
         let differing = (0..of[kind].len()).filter(|input| of[kind][*input]);
         differing.filter_map(age).map(|age| age + 1).sum()
     };
-    let closest = (readable.iter()).min_by_key(|(_, it)| [distance(it, 0), distance(it, 1)]);
+    let closest = (readable.iter()).min_by_key(|(_, same)| [distance(same, 0), distance(same, 1)]);
     Ok(closest.map_or(0, |(index, _)| *index))
 }
 
@@ -78,7 +79,7 @@ async fn inputs(source: &dyn Source, artifact: &Artifact) -> Result<Inputs, Erro
         settings.extend(optional_yaml(source, file).await?);
     }
     let dependencies = artifact.dependencies.iter();
-    let dependencies = dependencies.map(|it| (it.artifact_name(), String::new()));
+    let dependencies = dependencies.map(|dependency| (dependency.artifact_name(), String::new()));
     Ok([settings, dependencies.collect()])
 }
 

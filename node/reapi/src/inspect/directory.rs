@@ -52,7 +52,7 @@ pub(super) async fn compute<T: Send + 'static>(
     if bytes <= MAX_INLINE_BYTES {
         work()
     } else {
-        (spawn_blocking(work).await).map_err(|it| Error::Unavailable(it.to_string()))?
+        (spawn_blocking(work).await).map_err(|error| Error::Unavailable(error.to_string()))?
     }
 }
 
@@ -66,7 +66,10 @@ pub async fn resolve(source: &dyn Source, root: Digest, path: &str) -> Result<No
             return Err(missing());
         };
         let mut entries = read_directory(source, directory).await?.into_iter();
-        node = entries.find(|it| it.name == name).ok_or_else(missing)?.node;
+        node = entries
+            .find(|entry| entry.name == name)
+            .ok_or_else(missing)?
+            .node;
     }
     Ok(node)
 }
@@ -112,7 +115,7 @@ pub fn decode(blob: Digest, bytes: Bytes) -> Result<Vec<Entry>, Error> {
 }
 
 fn entry(directory: Digest, kind: EntryKind, content: &[u8]) -> Option<Entry> {
-    let content = Some(content).filter(|it| it.len() <= MAX_ENTRY_BYTES)?;
+    let content = Some(content).filter(|bytes| bytes.len() <= MAX_ENTRY_BYTES)?;
     let (name, node) = match kind {
         EntryKind::File => {
             let file = FileNode::decode(content).ok()?;
@@ -129,7 +132,8 @@ fn entry(directory: Digest, kind: EntryKind, content: &[u8]) -> Option<Entry> {
         }
         EntryKind::Symlink => {
             let link = SymlinkNode::decode(content).ok();
-            let link = link.filter(|it| !it.target.is_empty() && !it.target.contains('\0'))?;
+            let link =
+                link.filter(|node| !node.target.is_empty() && !node.target.contains('\0'))?;
             (link.name, Node::Symlink(link.target))
         }
     };

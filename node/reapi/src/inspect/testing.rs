@@ -126,7 +126,9 @@ impl Source for Memory {
 
     async fn open(&self, blob: Digest) -> Result<Content, Error> {
         let bytes = self.get(&blob)?;
-        let pieces = bytes.chunks(64 << 10).map(|it| Ok(bytes.slice_ref(it)));
+        let pieces = bytes
+            .chunks(64 << 10)
+            .map(|chunk| Ok(bytes.slice_ref(chunk)));
         Ok(stream::iter(Vec::from_iter(pieces)).boxed())
     }
 }

@@ -38,7 +38,9 @@ async fn unpacked(source: Arc<dyn Source>, root: Digest) -> Result<Vec<(String, 
 }
 
 fn owned(files: &[(&str, &str)]) -> Vec<(String, String)> {
-    let files = files.iter().map(|it| (it.0.to_owned(), it.1.to_owned()));
+    let files = files
+        .iter()
+        .map(|file| (file.0.to_owned(), file.1.to_owned()));
     files.collect()
 }
 
@@ -46,7 +48,9 @@ fn owned(files: &[(&str, &str)]) -> Vec<(String, String)> {
 async fn a_tar_has_every_file_and_link_as_it_was_pushed() {
     let (large, long) = ("x".repeat(700_001), format!("{}/é", "d".repeat(200)));
     let (far, medium) = (format!("->{}", "../".repeat(60)), "m".repeat(200_000));
-    let many: Vec<_> = (0..1_100).map(|it| format!("many/{it:04}")).collect();
+    let many: Vec<_> = (0..1_100)
+        .map(|number| format!("many/{number:04}"))
+        .collect();
     let mut files = vec![
         ("bin/<b>\n", "#!/bin/sh"),
         ("bin/large", &*large),
@@ -55,7 +59,11 @@ async fn a_tar_has_every_file_and_link_as_it_was_pushed() {
         ("empty", ""),
     ];
     let content = |number| if number < 20 { &*medium } else { "small" };
-    files.extend(many.iter().enumerate().map(|it| (&**it.1, content(it.0))));
+    files.extend(
+        many.iter()
+            .enumerate()
+            .map(|pair| (&**pair.1, content(pair.0))),
+    );
     let mut memory = Memory::default();
     let root = memory.tree(&files);
     let totals = totals::count(&memory, &[root]).await.unwrap()[&root];
@@ -143,7 +151,8 @@ async fn file_changes_come_in_order_and_can_be_resumed_anywhere() {
     {
         let changes = FileChanges::new(old, new, after).take(&memory, 10).await;
         let lines = changes.unwrap().into_iter();
-        let lines = lines.map(|it| format!("{} {} {}", it.kind(), it.path, it.summary()));
+        let lines =
+            lines.map(|change| format!("{} {} {}", change.kind(), change.path, change.summary()));
         assert_eq!(Vec::from_iter(lines), expected[skipped..], "after {after}");
     }
 }
@@ -191,19 +200,22 @@ async fn a_rebuild_is_traced_to_the_dependency_where_it_began() {
     let comparison = Comparison::of(&memory, (old, &first), (new, &second));
     let comparison = comparison.await.unwrap();
     let causes: Vec<_> = comparison.first_causes().collect();
-    let paths: Vec<_> = causes.iter().map(|it| it.path.join(" ")).collect();
+    let paths: Vec<_> = causes
+        .iter()
+        .map(|changed| changed.path.join(" "))
+        .collect();
     assert_eq!(paths, ["data.bst", "gone.bst", "lib.bst gcc.bst"]);
     assert!(causes[0].files_differ && causes[0].is_unexplained());
     assert!(causes[1].verdict().unwrap().contains("os/gone/1 is not in"));
     let flags = &causes[2].differences[0];
     assert_eq!((flags.kind, &*flags.name), ("variable", "flags"));
     assert_eq!(
-        [&flags.old, &flags.new].map(|it| it.as_deref()),
+        [&flags.old, &flags.new].map(|text| text.as_deref()),
         [Some("-O2"), Some("-O3")]
     );
     let ranked = comparison
         .causes()
-        .map(|it| (it.changed.element(), it.rebuilds));
+        .map(|cause| (cause.changed.element(), cause.rebuilds));
     let expected = [("gcc.bst", 3), ("data.bst", 2), ("app", 1), ("gone.bst", 2)];
     assert_eq!(Vec::from_iter(ranked), expected);
     assert_eq!(comparison.elements[0].differences.len(), 2);

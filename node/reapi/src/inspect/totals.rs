@@ -36,7 +36,7 @@ pub async fn count(
         check_size(batch[0], "directory", MAX_DECODED_BYTES)?;
         let (contents, size) = (
             source.read(&batch).await?,
-            batch.iter().map(|it| it.size).sum(),
+            batch.iter().map(|digest| digest.size).sum(),
         );
         let summaries = batch
             .into_iter()
@@ -92,7 +92,11 @@ fn add_up(
         }
         let (mut sum, children) = (read[&directory].0, &read[&directory].1);
         let waiting = stack.len();
-        stack.extend(children.iter().filter(|it| !totals.contains_key(it)));
+        stack.extend(
+            children
+                .iter()
+                .filter(|digest| !totals.contains_key(digest)),
+        );
         if stack.len() > waiting {
             continue;
         }

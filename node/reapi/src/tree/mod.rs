@@ -154,7 +154,9 @@ impl Frontier {
     }
 
     pub fn add(&mut self, directories: impl IntoIterator<Item = Digest>) {
-        let new = directories.into_iter().filter(|it| self.seen.insert(*it));
+        let new = directories
+            .into_iter()
+            .filter(|digest| self.seen.insert(*digest));
         self.unread.extend(new);
     }
 
@@ -190,7 +192,7 @@ mod tests {
             })
         });
         let sizes: Vec<Vec<_>> = batches
-            .map(|it| it.iter().map(|it| it.size).collect())
+            .map(|digests| digests.iter().map(|digest| digest.size).collect())
             .collect();
         assert_eq!(sizes, [&[4, 5][..], &[2], &[u64::MAX], &[1, 3], &[0]]);
     }

@@ -114,7 +114,7 @@ async fn find(mut admin: admin_client::Client, name: &str) -> anyhow::Result<pro
         .await?;
     let rows = response.into_inner().rows;
     let mut upstreams = rows.into_iter().filter_map(|row| row.upstream);
-    let found = upstreams.find(|it| it.name == name);
+    let found = upstreams.find(|upstream| upstream.name == name);
     found.with_context(|| format!("there is no upstream named {name}"))
 }
 
@@ -138,7 +138,7 @@ fn text(rows: &[UpstreamRow]) -> String {
         if let Some(error) = &row.error {
             errors += &format!("\n{}: {error}", upstream.name);
         }
-        let instance = Some(upstream.instance).filter(|it| !it.is_empty());
+        let instance = Some(upstream.instance).filter(|name| !name.is_empty());
         cells.push([
             upstream.name,
             upstream.url,

@@ -19,7 +19,7 @@ pub(crate) const VARIABLE: &str = "WEIR_JOIN_ONLY";
 /// Returns `true` for a directory that looks like the mount point of a missing volume: it has no
 /// entry, not even `lost+found`, and only root may write to it.
 pub(crate) fn is_bare_mount_point(data: &Path) -> bool {
-    fs::metadata(data).is_ok_and(|it| it.uid() == 0)
+    fs::metadata(data).is_ok_and(|metadata| metadata.uid() == 0)
         && fs::read_dir(data).is_ok_and(|mut entries| entries.next().is_none())
         && rustix::fs::access(data, Access::WRITE_OK).is_err()
 }

@@ -176,7 +176,7 @@ async fn query_all(
         }
     }
     let failure = failures.into_iter().min_by_key(|(address, error)| {
-        let position = invitation.addresses.iter().position(|it| it == address);
+        let position = invitation.addresses.iter().position(|text| text == address);
         (matches!(error, JoinError::Unavailable(_)), position)
     });
     failure.map(Err).context("the join token names no address")

@@ -129,7 +129,8 @@ impl Restorable {
         let mut purges = BlobPurges::default();
         for purge in &backup.summary.head.purges {
             let hashes = purge.hashes.iter();
-            let hashes = hashes.map(|text| BlobHash::parse(text).map(|it| ContentHash(it.hash)));
+            let hashes =
+                hashes.map(|text| BlobHash::parse(text).map(|hash| ContentHash(hash.hash)));
             let added = purges.add(&hashes.collect::<Result<_, _>>()?, purge.at);
             added.map_err(|reason| anyhow!("a purge of the backup: {reason}"))?;
         }
@@ -172,7 +173,7 @@ impl Restorable {
         let (head, mut settings) = (&self.backup.summary.head, Settings::default());
         for (name, value) in head
             .current_settings()
-            .filter(|it| it.0 != INITIAL_NODES_SETTING)
+            .filter(|setting| setting.0 != INITIAL_NODES_SETTING)
         {
             let set = settings.set(name, value);
             set.map_err(|error| anyhow!("the setting {name:?} of the backup: {error}"))?;

@@ -193,7 +193,7 @@ fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {
         .state
         .archive
         .as_ref()
-        .and_then(|it| it.signing_key().cloned());
+        .and_then(|archive| archive.signing_key().cloned());
     let mut writer = Writer::begin(BufWriter::new(out), &head)?;
     let mut progress = ProgressLine::default();
     for row in salvage.into_rows()? {

@@ -151,7 +151,7 @@ impl Init {
         let mut lines = vec![format!("{data} is the first node of cluster {cluster}.")];
         if let Some(summary) = summary {
             lines.push(summary);
-            lines.extend(caveats.iter().flat_map(|it| it.lines()));
+            lines.extend(caveats.iter().flat_map(|caveats| caveats.lines()));
             if nodes > 1 {
                 lines.push(format!(
                     "It serves blobs once it has {nodes} nodes; let those that have their volumes \
@@ -177,7 +177,7 @@ impl Init {
             document["restore"] = serde_json::to_value(caveats)?;
         }
         self.output.report(lines.join("\n"), &document);
-        caveats.map_or(Ok(()), |it| it.missing_backups.check())
+        caveats.map_or(Ok(()), |caveats| caveats.missing_backups.check())
     }
 
     async fn backup(&self) -> anyhow::Result<Option<Restorable>> {

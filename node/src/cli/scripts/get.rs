@@ -130,7 +130,7 @@ fn is_for_own_cache() -> anyhow::Result<bool> {
     let origin = Vec::from_iter(
         uri.split(['?', '#'])
             .take(1)
-            .flat_map(|it| it.split('/'))
+            .flat_map(|part| part.split('/'))
             .take(3),
     );
     let endpoint = Address::from(origin.join("/")).parse(8980)?;

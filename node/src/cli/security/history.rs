@@ -151,20 +151,24 @@ pub(crate) fn text(entry: &HistoryEntry) -> String {
     if entry.refs.len() > MAX_NAMED_REFS {
         subject += &format!(" and {} more", entry.refs.len() - MAX_NAMED_REFS);
     }
-    let value = |it: &RefValue| {
-        let outcome = if it.failed { " (failed)" } else { "" };
-        format!("{} by {}{outcome}", short_digest(&it.digest), it.pushed_by)
+    let value = |value: &RefValue| {
+        let outcome = if value.failed { " (failed)" } else { "" };
+        format!(
+            "{} by {}{outcome}",
+            short_digest(&value.digest),
+            value.pushed_by
+        )
     };
     let (values, reason) = match &entry.change {
         Some(Change::Ref(it)) => (
-            [&it.old, &it.new].map(|it| it.as_ref().map(value)),
+            [&it.old, &it.new].map(|side| side.as_ref().map(value)),
             &*it.reason,
         ),
         Some(Change::Dropped(it)) => {
             subject = format!("a push of {} to {subject}", short_digest(&it.pushed));
             ([None, None], &*it.explanation)
         }
-        Some(Change::Pin(it)) => ([&it.old, &it.new].map(|it| it.as_ref().map(pin_text)), ""),
+        Some(Change::Pin(it)) => ([&it.old, &it.new].map(|pin| pin.as_ref().map(pin_text)), ""),
         Some(Change::Admin(it)) => {
             subject.clone_from(&it.subject);
             ([Some(it.old.clone()), Some(it.new.clone())], "")
@@ -172,7 +176,7 @@ pub(crate) fn text(entry: &HistoryEntry) -> String {
         None => ([None, None], ""),
     };
     let mut author = identity::with_details(&entry.by, &entry.by_details);
-    author.extend(non_empty(&entry.address).map(|it| format!(" from {it}")));
+    author.extend(non_empty(&entry.address).map(|text| format!(" from {text}")));
     let (id, at, event) = (entry.id, time_text(entry.at), event_name(entry));
     let mut lines = vec![format!("@{id}  {at}  {author}  {event} {subject}")];
     for (sign, value) in ['-', '+'].into_iter().zip(values) {
@@ -194,22 +198,23 @@ fn document(entry: &HistoryEntry) -> Value {
     };
     let ([old, new], subject, reason) = match &entry.change {
         Some(Change::Ref(it)) => (
-            [&it.old, &it.new].map(|it| it.as_ref().map(value)),
+            [&it.old, &it.new].map(|side| side.as_ref().map(value)),
             "",
             &*it.reason,
         ),
         Some(Change::Dropped(it)) => (
-            [&it.kept, &it.pushed].map(|it| non_empty(it).map(|it| json!({ "digest": it }))),
+            [&it.kept, &it.pushed]
+                .map(|value| non_empty(value).map(|text| json!({ "digest": text }))),
             "",
             &*it.reason,
         ),
         Some(Change::Pin(it)) => (
-            [&it.old, &it.new].map(|it| it.as_ref().map(pin_document)),
+            [&it.old, &it.new].map(|pin| pin.as_ref().map(pin_document)),
             "",
             "",
         ),
         Some(Change::Admin(it)) => (
-            [&it.old, &it.new].map(|it| non_empty(it).map(Value::from)),
+            [&it.old, &it.new].map(|text| non_empty(text).map(Value::from)),
             &*it.subject,
             "",
         ),

@@ -48,25 +48,29 @@ impl Set {
     /// Builds the archive configuration. Omitted options take their values from `current`, or else
     /// their defaults.
     pub(crate) fn config(&self, current: Option<&ArchiveConfig>) -> anyhow::Result<ArchiveConfig> {
-        let grace = self.grace.or(current.map(|it| it.grace_seconds));
-        let interval = self.backup_every.or(current.map(|it| it.backup_seconds));
+        let grace = self.grace.or(current.map(|config| config.grace_seconds));
+        let interval = self
+            .backup_every
+            .or(current.map(|config| config.backup_seconds));
         Ok(ArchiveConfig {
             // The node reads the real id from the bucket.
             id: ArchiveId(0),
             bucket: self
                 .bucket
-                .config(&self.url, current.map(|it| &it.bucket))?,
+                .config(&self.url, current.map(|config| &config.bucket))?,
             grace_seconds: grace.unwrap_or(DEFAULT_GRACE_SECONDS),
             backup_seconds: interval.unwrap_or(DEFAULT_BACKUP_SECONDS),
-            scrub_bytes: self.scrub.or(current.and_then(|it| it.scrub_bytes)),
+            scrub_bytes: self.scrub.or(current.and_then(|config| config.scrub_bytes)),
         })
     }
 
     pub(crate) async fn request(self, admin: &mut Client) -> anyhow::Result<SetArchiveRequest> {
         let location = Location::parse(&self.url)?;
-        let is_same = |url: &str| Location::parse(url).is_ok_and(|it| it == location);
+        let is_same = |url: &str| Location::parse(url).is_ok_and(|other| other == location);
         let current = current_config(admin).await?;
-        let current = current.as_ref().filter(|it| is_same(&it.bucket.url));
+        let current = current
+            .as_ref()
+            .filter(|config| is_same(&config.bucket.url));
         Ok(SetArchiveRequest {
             config: Some(to_message(self.config(current)?)),
             take_over: self.take_over,

@@ -84,7 +84,7 @@ impl SavedRef {
         Ok(Self {
             manifest: manifest.transpose()?,
             without: without
-                .filter_map(|it| ArtifactParts::of_name(it))
+                .filter_map(|name| ArtifactParts::of_name(name))
                 .collect(),
             ..Self::new(kind, listed.uri.clone(), parse(&listed.blob)?)
         })

@@ -48,10 +48,10 @@ impl BucketArgs {
         url: &str,
         current: Option<&BucketConfig>,
     ) -> anyhow::Result<BucketConfig> {
-        let endpoint = current.and_then(|it| it.endpoint.as_deref());
-        let region = chosen(&self.region, current.map(|it| &*it.region));
+        let endpoint = current.and_then(|config| config.endpoint.as_deref());
+        let region = chosen(&self.region, current.map(|config| &*config.region));
         let ca = match self.bucket_ca.as_deref() {
-            None => current.and_then(|it| it.ca.clone()),
+            None => current.and_then(|config| config.ca.clone()),
             Some("") => None,
             Some(file) => Some(read_ca(Path::new(file)).context("--bucket-ca")?),
         };
@@ -60,7 +60,7 @@ impl BucketArgs {
             endpoint: chosen(&self.endpoint, endpoint).map(str::to_owned),
             region: region.unwrap_or(DEFAULT_REGION).to_owned(),
             ca,
-            credentials: self.credentials(current.map(|it| &it.credentials))?,
+            credentials: self.credentials(current.map(|config| &config.credentials))?,
         };
         Location::of(&config)?;
         Ok(config)

@@ -15,7 +15,7 @@ pub(crate) async fn call(node: &NodeArgs, request: ApplyRequest) -> anyhow::Resu
         last = Some(update);
     }
     // Messages without parts only show that the node is still working.
-    last.filter(|it| !it.parts.is_empty())
+    last.filter(|response| !response.parts.is_empty())
         .context("the node sent no result")
 }
 
@@ -23,12 +23,12 @@ pub(crate) async fn call(node: &NodeArgs, request: ApplyRequest) -> anyhow::Resu
 pub(crate) fn report(response: &ApplyResponse, output: Output) {
     let is_changed = response.parts.iter().any(|part| part.changed);
     if output.json {
-        let part = |it: &Part| {
+        let part = |part: &Part| {
             json!({
-                "name": it.name,
-                "changed": it.changed,
-                "removed": it.removed,
-                "added": it.added,
+                "name": part.name,
+                "changed": part.changed,
+                "removed": part.removed,
+                "added": part.added,
             })
         };
         return say_json(&json!({
@@ -54,7 +54,7 @@ pub(crate) fn report(response: &ApplyResponse, output: Output) {
         for (sign, lines) in [('-', &part.removed), ('+', &part.added)] {
             lines
                 .iter()
-                .for_each(|it| say(format_args!("  {sign} {it}")));
+                .for_each(|line| say(format_args!("  {sign} {line}")));
         }
     }
     for effect in &response.effects {

@@ -34,9 +34,9 @@ impl Confirmation {
             return self.confirming(change).await;
         }
         let nodes = node.status().await?.nodes;
-        let mut responding = nodes.iter().filter(|it| it.is_up());
+        let mut responding = nodes.iter().filter(|node| node.is_up());
         ensure!(
-            responding.all(|it| it.newest_version >= ClusterVersion::NEWEST.0),
+            responding.all(|node| node.newest_version >= ClusterVersion::NEWEST.0),
             "a node of an earlier release would ignore --dry-run; upgrade all nodes, or use \
              `weir apply --dry-run`"
         );
@@ -53,8 +53,8 @@ impl Confirmation {
             let status = outcome
                 .as_ref()
                 .err()
-                .and_then(|it| it.downcast_ref::<Status>());
-            match status.filter(|it| needs_confirmation(it)) {
+                .and_then(|error| error.downcast_ref::<Status>());
+            match status.filter(|status| needs_confirmation(status)) {
                 Some(status) => self.ask(status.message())?,
                 None => return outcome,
             }

@@ -58,7 +58,7 @@ pub(crate) fn row_document(row: &RefRow) -> Value {
         "pushed_at": time_text(row.pushed_at),
         "pushed_by": row.pushed_by,
         "pusher_details": row.pusher_details,
-        "source_parts": Some(&row.source_parts).filter(|it| !it.is_empty()),
+        "source_parts": Some(&row.source_parts).filter(|parts| !parts.is_empty()),
         "pin": pin,
         "pins": pins_of_row(row).iter().map(pin_document).collect::<Vec<_>>(),
         "without": row.without,

@@ -22,7 +22,10 @@ pub(crate) fn apply_setting(settings: &mut Settings, text: &str) -> anyhow::Resu
 /// Returns warnings about `name=value` assignments whose values are valid but can match nothing.
 pub(crate) fn warnings(assignments: &[String]) -> Vec<String> {
     let mut settings = weir_metadata::Settings::default();
-    for (name, value) in assignments.iter().filter_map(|it| it.split_once('=')) {
+    for (name, value) in assignments
+        .iter()
+        .filter_map(|assignment| assignment.split_once('='))
+    {
         // Errors are reported where the setting is applied.
         let _ = settings.set(name, value);
     }

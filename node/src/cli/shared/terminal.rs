@@ -156,7 +156,7 @@ pub(crate) fn try_say(text: impl Display) -> std::io::Result<()> {
 pub(crate) fn keep_output_private() {
     let output = std::io::stdout();
     let stat = rustix::fs::fstat(&output);
-    if stat.is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_file())
+    if stat.is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_file())
         && let Err(error) = rustix::fs::fchmod(&output, Mode::RUSR | Mode::WUSR)
     {
         warn_once(&format!(

@@ -58,7 +58,11 @@ fn intended_name<'a>(name: &str, known: &'a [String]) -> Option<&'a str> {
     let allowed = if rest.len() < 10 { 1 } else { 2 };
     let closest = known.iter().min_by_key(|known| distance(known));
     let closest = closest.filter(|known| distance(known) <= allowed);
-    let without_section = || known.iter().find(|it| it.ends_with(&format!("__{rest}")));
+    let without_section = || {
+        known
+            .iter()
+            .find(|text| text.ends_with(&format!("__{rest}")))
+    };
     closest.or_else(without_section).map(String::as_str)
 }
 

@@ -177,11 +177,15 @@ impl Compressor {
             found.sort_by_key(|(last_use, _)| Reverse(*last_use));
             found.truncate(ROUND_LEN);
         };
-        let is_sealed = |number| self.segments.get(number).is_some_and(|it| !it.is_active());
+        let is_sealed = |number| {
+            self.segments
+                .get(number)
+                .is_some_and(|segment| !segment.is_active())
+        };
         let segments = self.index.counts().segments().into_iter();
         let mut found: Vec<_> = segments
-            .filter(|it| it.backlog > 0 && (with_active || is_sealed(it.number)))
-            .map(|it| (it.last_use, Work::Segment(it.number)))
+            .filter(|usage| usage.backlog > 0 && (with_active || is_sealed(usage.number)))
+            .map(|usage| (usage.last_use, Work::Segment(usage.number)))
             .collect();
         let (mut postponed, space) = (self.postponed.lock(), self.temporary_bytes());
         postponed.retain(|digest, needed| *needed > space && self.index.contains(digest));

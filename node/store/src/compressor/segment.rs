@@ -104,7 +104,9 @@ impl Compressor {
                 self.index.set_examined(&digest, blob.extent.location);
                 continue;
             };
-            let savings = frames.iter().map(|it| it.plain_len() - it.encoded().len());
+            let savings = frames
+                .iter()
+                .map(|frame| frame.plain_len() - frame.encoded().len());
             saved += savings.sum::<usize>() as u64;
             if saved > bytes / MIN_SAVING {
                 return Ok(true);
@@ -121,7 +123,7 @@ impl Compressor {
     fn neighbours(&self, number: u32) -> Neighbours {
         let mut older = self.index.counts().segments();
         older.sort_unstable();
-        let Some(place) = older.iter().position(|it| it.number == number) else {
+        let Some(place) = older.iter().position(|usage| usage.number == number) else {
             let (older, newer) = (Vec::new(), Vec::new());
             return Neighbours { older, newer };
         };
@@ -138,8 +140,8 @@ impl Compressor {
         let nearest = [&neighbours.older, &neighbours.newer].map(|side| side.last());
         let nearest = nearest.into_iter().flatten();
         nearest
-            .filter_map(|it| self.segments.get(it.number))
-            .find(|it| !it.is_active() && it.end() <= max_len)
+            .filter_map(|usage| self.segments.get(usage.number))
+            .find(|segment| !segment.is_active() && segment.end() <= max_len)
     }
 
     /// Copies the blobs of a sealed segment into the new segment, compressing those in the backlog.
@@ -186,7 +188,7 @@ impl Compressor {
     ) -> Result<(), Abort> {
         let records = group
             .iter()
-            .map(|(_, (it, bytes))| (bytes.clone(), it.digest));
+            .map(|(_, (record, bytes))| (bytes.clone(), record.digest));
         let verified = record::verify_all(records);
         for ((blob, encoded), is_verified) in group.into_iter().zip(verified) {
             let encoded = if is_verified {
@@ -231,7 +233,7 @@ impl Compressor {
         let _emptying = self.remover.emptying.lock();
         if replaces
             .iter()
-            .any(|it| self.segments.get(it.number).is_none())
+            .any(|segment| self.segments.get(segment.number).is_none())
         {
             // One of the old segments was evicted in the meantime, and a crash must not bring its
             // blobs back.
@@ -240,14 +242,14 @@ impl Compressor {
         self.remover.install(new)?;
         replaces
             .iter()
-            .try_for_each(|it| self.remover.delete_segment(it))
+            .try_for_each(|segment| self.remover.delete_segment(segment))
     }
 }
 
 impl Neighbours {
     fn remove(&mut self, number: u32) {
-        self.older.pop_if(|it| it.number == number);
-        self.newer.pop_if(|it| it.number == number);
+        self.older.pop_if(|usage| usage.number == number);
+        self.newer.pop_if(|usage| usage.number == number);
     }
 }
 
@@ -256,7 +258,9 @@ fn compress(body: Body) -> Body {
     let Body::Plain(bytes) = &body else {
         return body;
     };
-    let parts = bytes.chunks(FRAME_BYTES).map(|it| bytes.slice_ref(it));
+    let parts = bytes
+        .chunks(FRAME_BYTES)
+        .map(|chunk| bytes.slice_ref(chunk));
     let frames: Vec<_> = parts.map(|part| Frame::compress(part, LEVEL)).collect();
     if frames.iter().all(|frame| matches!(frame, Frame::Plain(_))) {
         body

@@ -103,7 +103,7 @@ impl Candidate {
             .idle
             .iter()
             .map(|(last_use, _)| *last_use)
-            .take_while(|it| *it <= due);
+            .take_while(|number| *number <= due);
         let (last_use, freed) = (evicted.last().unwrap_or(0), self.bytes_unused_since(due));
         let copied = self.bytes.saturating_sub(freed);
         let rank = if copied == 0 { last_use } else { rank };

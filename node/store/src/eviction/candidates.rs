@@ -60,7 +60,12 @@ impl CandidateList {
     pub(crate) fn rank_all(&self) {
         let mut order = self.order();
         *order = EvictionOrder::new(self.segment_bytes);
-        for segment in self.segments.all().iter().filter(|it| !it.is_active()) {
+        for segment in self
+            .segments
+            .all()
+            .iter()
+            .filter(|segment| !segment.is_active())
+        {
             self.add_segment(segment.number);
         }
         self.index.each_shard(|shard| {
@@ -96,12 +101,15 @@ impl CandidateList {
             };
             if digest.size > SMALL_BLOB_BYTES {
                 self.add_file(digest, lease_state);
-            } else if let Some(number) = self.index.locate(digest).map(|it| it.segment)
+            } else if let Some(number) = self.index.locate(digest).map(|location| location.segment)
                 && self
                     .index
                     .counts()
                     .lower_oldest_use(number, lease_state.last_use())
-                && self.segments.get(number).is_some_and(|it| !it.is_active())
+                && self
+                    .segments
+                    .get(number)
+                    .is_some_and(|segment| !segment.is_active())
             {
                 self.add_segment(number);
             }
@@ -110,7 +118,11 @@ impl CandidateList {
 
     /// Schedules a sealed segment to be examined again, because blobs were dropped from it.
     pub(crate) fn reconsider(&self, number: u32) {
-        if self.segments.get(number).is_some_and(|it| !it.is_active()) {
+        if self
+            .segments
+            .get(number)
+            .is_some_and(|segment| !segment.is_active())
+        {
             let (last_use, _) = self.index.counts().eviction_rank(number);
             self.order()
                 .reconsider((last_use, CandidateId::Segment(number)));

@@ -56,7 +56,7 @@ impl<'a> Compaction<'a> {
         let Some(segment) = remover
             .segments
             .get(number)
-            .filter(|it| !self.is_emptied(it))
+            .filter(|segment| !self.is_emptied(segment))
         else {
             return Ok(());
         };
@@ -66,7 +66,7 @@ impl<'a> Compaction<'a> {
             return remover.remove_segment(&segment);
         }
         // The volume has a reserve of one segment for the copies.
-        let bytes: u64 = blobs.iter().map(|it| it.extent.stored_len()).sum();
+        let bytes: u64 = blobs.iter().map(|entry| entry.extent.stored_len()).sum();
         if self.copied_bytes() + bytes > remover.segment_bytes {
             self.install()?;
         }
@@ -109,7 +109,8 @@ impl<'a> Compaction<'a> {
     /// Copies a blob in its stored form, unless it is damaged or purged.
     fn copy(&mut self, segment: &Arc<Segment>, blob: &SmallEntry) -> Result<(), Error> {
         let (remover, digest, from) = (self.remover, blob.digest(), blob.extent.location);
-        let read = remover.read_to_move(segment, (&digest, blob.extent), |it| it.is_of(&digest));
+        let read =
+            remover.read_to_move(segment, (&digest, blob.extent), |body| body.is_of(&digest));
         let Some(body) = read? else { return Ok(()) };
         let moment = remover.index.moment(remover.clock.now());
         let lease_state = blob.lease_state.load();
@@ -150,7 +151,7 @@ impl<'a> Compaction<'a> {
         }
         self.emptied
             .drain(..)
-            .try_for_each(|it| remover.delete_segment(&it))
+            .try_for_each(|segment| remover.delete_segment(&segment))
     }
 
     fn copied_bytes(&self) -> u64 {
@@ -162,6 +163,8 @@ impl<'a> Compaction<'a> {
     }
 
     fn is_emptied(&self, segment: &Segment) -> bool {
-        self.emptied.iter().any(|it| it.number == segment.number)
+        self.emptied
+            .iter()
+            .any(|other| other.number == segment.number)
     }
 }

@@ -56,7 +56,8 @@ impl EvictionPermit {
 
     /// Sets the permit to expire after `duration`. A zero duration denies it.
     pub(crate) fn set(&self, duration: Duration) {
-        self.0.send_modify(|it| it.set(duration, Instant::now()));
+        self.0
+            .send_modify(|term| term.set(duration, Instant::now()));
     }
 
     pub(crate) fn holds(&self) -> bool {
@@ -78,7 +79,7 @@ impl EvictionPermit {
         let mut terms = self.0.subscribe();
         let limit = terms.borrow().wait_timeout(Instant::now());
         if !self.holds() {
-            let _ = timeout(limit, terms.wait_for(|it| it.holds(Instant::now()))).await;
+            let _ = timeout(limit, terms.wait_for(|term| term.holds(Instant::now()))).await;
         }
         self.check()
     }

@@ -32,10 +32,16 @@ impl ProtectedBytes {
         let mut scanned = HashMap::<u32, u64>::new();
         index.each_shard(|shard| {
             let small = shard.small.iter();
-            let small = small.map(|it| (it.key.namespace, it.extent.stored_len(), &it.lease_state));
-            let large = shard.large.iter().map(|it| {
-                let namespace = it.digest.space.namespace;
-                (namespace, it.extent.stored_len(), &it.lease_state)
+            let small = small.map(|entry| {
+                (
+                    entry.key.namespace,
+                    entry.extent.stored_len(),
+                    &entry.lease_state,
+                )
+            });
+            let large = shard.large.iter().map(|entry| {
+                let namespace = entry.digest.space.namespace;
+                (namespace, entry.extent.stored_len(), &entry.lease_state)
             });
             for (namespace, bytes, lease_state) in small.chain(large) {
                 if lease_state.load().is_protected(moment) {

@@ -226,7 +226,11 @@ impl Shares {
             let ranked = segments.map(|(number, (_, used))| (*used, CandidateId::Segment(*number)));
             ranked.collect::<Vec<_>>()
         });
-        found.extend(worthwhile.find(|it| !it.is_empty()).unwrap_or_default());
+        found.extend(
+            worthwhile
+                .find(|segments| !segments.is_empty())
+                .unwrap_or_default(),
+        );
         found.sort_unstable_by(|one, other| other.cmp(one));
         found
     }
@@ -266,7 +270,11 @@ impl Shares {
             match id {
                 CandidateId::Segment(number) => {
                     // The active segment cannot be evicted.
-                    if self.segments.get(number).is_some_and(|it| !it.is_active()) {
+                    if self
+                        .segments
+                        .get(number)
+                        .is_some_and(|segment| !segment.is_active())
+                    {
                         remover.evict_segment(number, now, &should_evict)?;
                     }
                 }

@@ -21,10 +21,10 @@ pub(super) fn lend<T: Send>(disk: &dyn Disk, work: impl FnOnce(Arc<dyn Disk>) ->
             let _loan = Loan(calls.clone());
             work(Arc::new(LentDisk(calls)))
         });
-        for call in received.into_iter().map_while(|it| it) {
+        for call in received.into_iter().map_while(|once| once) {
             call(disk);
         }
-        worker.join().unwrap_or_else(|it| resume_unwind(it))
+        worker.join().unwrap_or_else(|any| resume_unwind(any))
     })
 }
 

@@ -270,7 +270,9 @@ fn check_checkpoint(
     };
     let stopped = clean_stop::read(disk).map_err(OpenError::io("cannot read the stop marker"))?;
     if stopped == Some(reader.head.number) {
-        absent.descriptions().for_each(|it| report.damage(it))
+        absent
+            .descriptions()
+            .for_each(|description| report.damage(description))
     } else {
         report.evicted_or_missing = absent.count()
     }

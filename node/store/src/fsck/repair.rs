@@ -50,7 +50,7 @@ impl Defects {
         // An increment could not remove entries from the checkpoint.
         store.index.unsaved_damage.fetch_add(1, SeqCst);
         let mut segments = self.segments.iter();
-        let rewritten = segments.try_for_each(|it| store.remover.rewrite_segment(*it));
+        let rewritten = segments.try_for_each(|segments| store.remover.rewrite_segment(*segments));
         store.close();
         if store.index.has_crashed() {
             // The leases were unknown before. Only the node knows how long they may last, so its

@@ -142,7 +142,7 @@ impl Counts {
         self.isolated
             .lock()
             .get(&namespace)
-            .map_or(0, |it| it.stored)
+            .map_or(0, |isolated| isolated.stored)
     }
 
     /// Returns the cumulative bytes added to each namespace, including the blobs loaded at startup.
@@ -150,7 +150,7 @@ impl Counts {
         let isolated = self.isolated.lock();
         let isolated = isolated
             .iter()
-            .map(|(namespace, it)| (*namespace, it.added));
+            .map(|(namespace, isolated)| (*namespace, isolated.added));
         isolated
             .chain([(0, self.added_shared.load(Relaxed))])
             .collect()
@@ -172,8 +172,10 @@ impl Counts {
     /// Records that a blob's last use was moved back. Returns `true` if the segment's rank changes.
     pub(crate) fn lower_oldest_use(&self, segment: u32, last_use: u32) -> bool {
         let mut live = self.live.lock();
-        let stats = live.get_mut(&segment).filter(|it| last_use < it.oldest_use);
-        stats.map(|it| it.oldest_use = last_use).is_some()
+        let stats = live
+            .get_mut(&segment)
+            .filter(|stats| last_use < stats.oldest_use);
+        stats.map(|stats| stats.oldest_use = last_use).is_some()
     }
 
     /// Moves the uses up to `until` into the past by `seconds`.
@@ -181,7 +183,7 @@ impl Counts {
         let mut live = self.live.lock();
         let uses = live
             .values_mut()
-            .flat_map(|it| [&mut it.oldest_use, &mut it.newest_use]);
+            .flat_map(|stats| [&mut stats.oldest_use, &mut stats.newest_use]);
         for time in uses.filter(|time| **time <= until) {
             *time = time.saturating_sub(seconds);
         }

@@ -76,7 +76,10 @@ impl Index {
         let shard = self.read(shard_of(hash));
         let small = shard.small.iter_key(key).map(SmallEntry::digest);
         let large = shard.large.iter_hash(key).map(|entry| entry.digest);
-        small.chain(large).filter(|it| it.hash == *hash).collect()
+        small
+            .chain(large)
+            .filter(|digest| digest.hash == *hash)
+            .collect()
     }
 
     /// Returns all blobs in a segment by scanning the whole index.

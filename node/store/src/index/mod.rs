@@ -244,8 +244,14 @@ impl Index {
     /// Calls `visit` for the lease state of each blob.
     pub(crate) fn each_lease_state(&self, mut visit: impl FnMut(&AtomicLeaseState)) {
         self.each_shard(|shard| {
-            shard.small.iter().for_each(|it| visit(&it.lease_state));
-            shard.large.iter().for_each(|it| visit(&it.lease_state));
+            shard
+                .small
+                .iter()
+                .for_each(|entry| visit(&entry.lease_state));
+            shard
+                .large
+                .iter()
+                .for_each(|entry| visit(&entry.lease_state));
         });
     }
 

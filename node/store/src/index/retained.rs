@@ -43,14 +43,14 @@ impl Index {
             let small = shard
                 .small
                 .iter()
-                .map(|it| (it.extent.stored_len(), &it.lease_state));
+                .map(|entry| (entry.extent.stored_len(), &entry.lease_state));
             let large = shard
                 .large
                 .iter()
-                .map(|it| (it.extent.stored_len(), &it.lease_state));
+                .map(|entry| (entry.extent.stored_len(), &entry.lease_state));
             let retained = small
                 .chain(large)
-                .filter(|it| moment.is_valid_mark(it.1.load().pass));
+                .filter(|entry| moment.is_valid_mark(entry.1.load().pass));
             bytes += retained.map(|(len, _)| len).sum::<u64>();
         });
         *self.retained.scanned.lock() = Some((bytes, marked));
@@ -64,14 +64,16 @@ impl Index {
         }
         let found = if digest.size <= SMALL_BLOB_BYTES {
             self.find_small(shard, digest)
-                .map(|it| (it.extent.stored_len(), &it.lease_state))
+                .map(|entry| (entry.extent.stored_len(), &entry.lease_state))
         } else {
             let entry = shard
                 .large
-                .find(self.key(&digest.hash), |it| it.digest == *digest);
-            entry.map(|it| (it.extent.stored_len(), &it.lease_state))
+                .find(self.key(&digest.hash), |entry| entry.digest == *digest);
+            entry.map(|entry| (entry.extent.stored_len(), &entry.lease_state))
         };
-        if let Some((len, _)) = found.filter(|it| !self.moment(0).is_valid_mark(it.1.load().pass)) {
+        if let Some((len, _)) =
+            found.filter(|found| !self.moment(0).is_valid_mark(found.1.load().pass))
+        {
             self.retained.marked.fetch_add(len, Relaxed);
         }
     }

@@ -23,7 +23,7 @@ impl Index {
         let shard = self.read(shard_of(&digest.hash));
         let newer = self
             .versions(&shard, digest)
-            .filter(|it| it.key.hash > digest.hash);
+            .filter(|entry| entry.key.hash > digest.hash);
         newer.count() >= RETAINED_VERSIONS
     }
 
@@ -34,7 +34,13 @@ impl Index {
 
     /// Drops the old versions of a record that was just added.
     pub(super) fn drop_superseded(&self, shard: &mut Shard, added: &Digest) {
-        let describe = |it: &SmallEntry| (it.digest(), it.extent.location.segment, it.footprint());
+        let describe = |entry: &SmallEntry| {
+            (
+                entry.digest(),
+                entry.extent.location.segment,
+                entry.footprint(),
+            )
+        };
         let mut versions: Vec<_> = self.versions(shard, added).map(describe).collect();
         versions.sort_unstable_by_key(|(digest, ..)| Reverse(digest.hash));
         for (digest, segment, footprint) in versions.into_iter().skip(RETAINED_VERSIONS) {

@@ -65,7 +65,7 @@ impl Body {
             Self::Frames(_) => self
                 .clone()
                 .into_bytes()
-                .is_some_and(|it| digest.is_of(&it)),
+                .is_some_and(|bytes| digest.is_of(&bytes)),
         }
     }
 }

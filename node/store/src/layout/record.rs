@@ -100,7 +100,7 @@ impl NewRecord {
             Body::Frames(frames) => {
                 let table = frames.iter().map(frames::entry);
                 let header = encode_header(COMPRESSED, &digest, time, lease_state, table);
-                let body: Vec<_> = frames.iter().map(|it| it.encoded().clone()).collect();
+                let body: Vec<_> = frames.iter().map(|frame| frame.encoded().clone()).collect();
                 Self {
                     digest,
                     header,
@@ -142,7 +142,7 @@ impl NewRecord {
             return Some(self.body.concat().into());
         }
         let stored = self.body.iter().cloned().enumerate();
-        let frames = stored.map(|(number, it)| frames::frame(it, self.digest.size, number));
+        let frames = stored.map(|(number, bytes)| frames::frame(bytes, self.digest.size, number));
         Body::Frames(frames.collect()).into_bytes()
     }
 
@@ -150,7 +150,9 @@ impl NewRecord {
     pub(crate) fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.len() as usize);
         bytes.extend_from_slice(&self.header);
-        self.body.iter().for_each(|it| bytes.extend_from_slice(it));
+        self.body
+            .iter()
+            .for_each(|value| bytes.extend_from_slice(value));
         bytes.extend_from_slice(self.padding());
         bytes
     }

@@ -188,7 +188,8 @@ pub(crate) fn read(file: &dyn DiskFile, digest: &Digest) -> io::Result<Option<Tr
         return Ok(None);
     };
     let trailer = parse(&read_exact_at(file, len, start)?)?;
-    Ok(trailer.filter(|it| it.digest == *digest && it.extent.stored_len() == stored_len))
+    Ok(trailer
+        .filter(|trailer| trailer.digest == *digest && trailer.extent.stored_len() == stored_len))
 }
 
 fn parse(bytes: &[u8]) -> Result<Option<Trailer>, UnknownFormat> {

@@ -139,7 +139,7 @@ impl JournalState {
     ) -> Result<RestoredLeases, OpenError> {
         let disk = &*volume.disk;
         let marker = marker::read(disk).map_err(OpenError::io("cannot read the lease marker"))?;
-        let (loaded, loaded_time) = checkpoint.map_or((0, 0), |it| (it.number, it.time));
+        let (loaded, loaded_time) = checkpoint.map_or((0, 0), |head| (head.number, head.time));
         self.checkpoint
             .store(loaded.max(marker.unwrap_or(0)), Relaxed);
         if marker.is_some_and(|marker| marker <= loaded) {

@@ -83,8 +83,8 @@ impl Leases {
             return Ok(());
         }
         // Always wait for marks to be written: once a pass has ended, older marks protect nothing.
-        let may_queue =
-            self.durability == Durability::Os && renewals.iter().all(|it| it.unsaved.pass == 0);
+        let may_queue = self.durability == Durability::Os
+            && renewals.iter().all(|renewal| renewal.unsaved.pass == 0);
         if may_queue && self.try_queue(renewals) {
             return Ok(());
         }
@@ -201,9 +201,11 @@ impl Leases {
     /// Builds one record for the leases in `renewals`, and one record for the marks of each pass.
     fn records(&self, renewals: &[Renewal]) -> Vec<Record> {
         let leases = renewals.iter().copied();
-        let leases: Vec<_> = leases.filter(|it| it.unsaved.lease_end > 0).collect();
+        let leases: Vec<_> = leases
+            .filter(|renewal| renewal.unsaved.lease_end > 0)
+            .collect();
         let mut marks: BTreeMap<u32, Vec<Renewal>> = BTreeMap::new();
-        for renewal in renewals.iter().filter(|it| it.unsaved.pass > 0) {
+        for renewal in renewals.iter().filter(|renewal| renewal.unsaved.pass > 0) {
             marks
                 .entry(renewal.unsaved.pass)
                 .or_default()

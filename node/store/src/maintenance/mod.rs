@@ -93,7 +93,7 @@ impl Maintenance {
                 if std::mem::replace(&mut written_at, now) < now {
                     self.leases.write_queued();
                 }
-                let is_writing = checkpoint.as_ref().is_some_and(|it| !it.is_finished());
+                let is_writing = checkpoint.as_ref().is_some_and(|task| !task.is_finished());
                 if !is_writing && self.is_checkpoint_due() {
                     checkpoint = self.start_checkpoint();
                 }
@@ -135,7 +135,7 @@ impl Maintenance {
         if let Ok(active) = self.remover.remove_emptied(&dropped) {
             dropped
                 .iter()
-                .for_each(|it| self.candidates.reconsider(*it));
+                .for_each(|number| self.candidates.reconsider(*number));
             self.requests.defer_dropped(active);
         }
     }

@@ -132,7 +132,7 @@ impl<T, D: Fn(Body) -> Option<T>> Batch<D> {
                 let cached = self.reader.read_cached(&wanted.digest, &mut { self.form });
                 let decoded = cached.and_then(&self.decode);
                 decoded
-                    .map(|it| results.push((wanted.position, Ok(it))))
+                    .map(|decoded| results.push((wanted.position, Ok(decoded))))
                     .is_none()
             });
             let records = self.read_records(&run, &mut waited);

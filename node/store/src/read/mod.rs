@@ -192,7 +192,9 @@ impl Reader {
         if bytes <= READ_IN_PLACE_BYTES {
             wanted.retain(|blob| {
                 let decoded = self.read_cached(&blob.digest, &mut form).and_then(decode);
-                decoded.map(|it| results[blob.position] = Ok(it)).is_none()
+                decoded
+                    .map(|decoded| results[blob.position] = Ok(decoded))
+                    .is_none()
             });
         }
         let lane = match &wanted[..] {
@@ -204,7 +206,7 @@ impl Reader {
         let failed = |error: Error| {
             positions
                 .iter()
-                .map(|it| (*it, Err(error.clone())))
+                .map(|position| (*position, Err(error.clone())))
                 .collect()
         };
         let read = Box::pin(self.read_on_pool(wanted, lane, form, decode)).await;

@@ -158,7 +158,9 @@ impl ReadPool {
 
     /// Returns `true` if no lane is reading.
     pub(crate) fn is_idle(&self) -> bool {
-        self.queues.iter().all(|it| it.lock().busy_threads == 0)
+        self.queues
+            .iter()
+            .all(|mutex| mutex.lock().busy_threads == 0)
     }
 
     /// Pauses a background read that has used the disk for `used`, if a client is reading. Blocks.

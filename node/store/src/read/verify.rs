@@ -68,7 +68,8 @@ impl Reader {
     ) -> Vec<Result<(), Error>> {
         let small = digests.iter().enumerate();
         let small = small.filter(|(_, digest)| digest.size <= SMALL_BLOB_BYTES);
-        let mut wanted = Vec::from_iter(small.filter_map(|(at, it)| self.locate(at, *it).ok()));
+        let mut wanted =
+            Vec::from_iter(small.filter_map(|(at, digest)| self.locate(at, *digest).ok()));
         wanted.sort_unstable_by_key(|blob| blob.extent.location);
         let mut is_intact = vec![false; digests.len()];
         let segments =
@@ -126,7 +127,10 @@ impl Reader {
             let record = bytes.slice((range.start - start) as usize..(range.end - start) as usize);
             matches!(record::decode(record, digest), Ok(Some(body)) if body.is_of(digest))
         };
-        run.iter().filter(is_intact).map(|it| it.position).collect()
+        run.iter()
+            .filter(is_intact)
+            .map(|wanted| wanted.position)
+            .collect()
     }
 
     /// Verifies a blob in its segment. Blocks.

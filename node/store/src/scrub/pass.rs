@@ -272,7 +272,7 @@ impl<'a> Pass<'a> {
         let mut intact = Vec::new();
         if let Ok(span) = span.map(Bytes::from) {
             let mut rest = group;
-            while let count @ 1.. = batch_len(rest.iter().map(|it| it.1.size), HASHED_BYTES) {
+            while let count @ 1.. = batch_len(rest.iter().map(|pair| pair.1.size), HASHED_BYTES) {
                 let records = rest[..count].iter().map(|(extent, digest)| {
                     let at = (extent.range().start - start) as usize;
                     (span.slice(at..), *digest)

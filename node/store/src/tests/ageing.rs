@@ -39,7 +39,7 @@ async fn upload(store: &LocalStore, seeds: impl Iterator<Item = u64>) -> Vec<Dig
 /// Returns a blob's idle days as other nodes see them, and whether they see a lease.
 async fn listed(store: &LocalStore, digest: Digest) -> (u32, bool) {
     let blobs = store.list(&[digest.slot()]).await.unwrap();
-    let held = blobs.iter().find(|it| it.digest == digest).unwrap();
+    let held = blobs.iter().find(|held| held.digest == digest).unwrap();
     ((held.idle_seconds + DAY / 2) / DAY, held.lease_seconds > 0)
 }
 
@@ -95,7 +95,7 @@ async fn leases_and_ages_hold_for_two_centuries() {
         assert_eq!(listed(&store, old).await, (5, false));
         store.evict(u64::MAX);
         assert_eq!(
-            [old, leased].map(|it| store.index.contains(&it)),
+            [old, leased].map(|digest| store.index.contains(&digest)),
             [false, true]
         );
         store.clock.advance(LEASE_OVER);
@@ -126,9 +126,13 @@ mod slow {
                 base[place % 200] = night * 1_000 + NEW + change;
             }
             let reused = upload(&store, base.iter().copied()).await;
-            let new = upload(&store, (0..NEW).map(|it| night * 1_000 + it)).await;
+            let new = upload(&store, (0..NEW).map(|index| night * 1_000 + index)).await;
             if night % 10 == 0 {
-                let release: Vec<_> = new.chunks(5).flat_map(|it| &it[1..]).copied().collect();
+                let release: Vec<_> = new
+                    .chunks(5)
+                    .flat_map(|digests| &digests[1..])
+                    .copied()
+                    .collect();
                 let mark = Lease {
                     seconds: 0,
                     pass: 1,
@@ -146,7 +150,8 @@ mod slow {
                 .saturating_sub(store.volume.high_water()),
         );
 
-        let is_stored = |blobs: &&Vec<Digest>| blobs.iter().all(|it| store.index.contains(it));
+        let is_stored =
+            |blobs: &&Vec<Digest>| blobs.iter().all(|digest| store.index.contains(digest));
         assert!(is_stored(&&pinned));
         let report = store.report();
         let fitting = report.volume.high_water_bytes * report.blobs / report.volume.used_bytes;
@@ -155,7 +160,12 @@ mod slow {
             exact.extend::<&Vec<Digest>>(night);
             exact.len() as u64 <= fitting
         };
-        let exact_hits = nights.iter().rev().map(fits).take_while(|it| *it).count();
+        let exact_hits = nights
+            .iter()
+            .rev()
+            .map(fits)
+            .take_while(|flag| *flag)
+            .count();
         let hits = nights.iter().rev().take_while(is_stored).count();
         let uploaded = 240 * (NEW + CHANGED) * LEN as u64;
         let (copied, segments) = (report.volume.compacted_bytes, store.segments.all().len());

@@ -54,8 +54,10 @@ async fn a_large_store_stops_with_an_increment_and_starts_without_a_scan() {
     store.get_batch(&read).await;
     store.find_missing(&kept, Lease::kept(7)).await.unwrap();
     let protection = |store: &LocalStore| {
-        let states = blobs.iter().map(|it| store.index.lease_state(it).unwrap());
-        Vec::from_iter(states.map(|it| (it.lease_end, it.pass)))
+        let states = blobs
+            .iter()
+            .map(|digest| store.index.lease_state(digest).unwrap());
+        Vec::from_iter(states.map(|state| (state.lease_end, state.pass)))
     };
     let base = Reader::open(&disk).unwrap().unwrap().head;
     store.close();
@@ -224,8 +226,12 @@ mod slow {
             for cut in (first..disk.operations()).step_by(11) {
                 let reopened = open(&disk.after_power_cut(cut, Keep::Nothing));
                 for blob in &blobs {
-                    let [after, before] = [&reopened, &store]
-                        .map(|it| it.index.lease_state(blob).map(|it| (it.lease_end, it.pass)));
+                    let [after, before] = [&reopened, &store].map(|store| {
+                        store
+                            .index
+                            .lease_state(blob)
+                            .map(|state| (state.lease_end, state.pass))
+                    });
                     assert_eq!(after, before, "{durability:?}, cut at {cut}");
                 }
             }

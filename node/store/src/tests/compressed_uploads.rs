@@ -132,7 +132,7 @@ mod slow {
                 let store = open(&disk);
                 for blob in blobs
                     .iter()
-                    .filter(|it| store.index.contains(&Digest::of(it)))
+                    .filter(|blob| store.index.contains(&Digest::of(blob)))
                 {
                     assert!(stored_form(&store, blob).await[0], "cut at {cut}");
                     assert!(disk.open(&segments::path(GUARD)).is_ok(), "cut at {cut}");

@@ -59,7 +59,7 @@ fn bytes_on(disk: &SimDisk) -> u64 {
     let directories = (0..=255)
         .map(files::directory)
         .chain([segments::DIR.into()]);
-    let entries = directories.flat_map(|it| disk.list(&it).unwrap_or_default());
+    let entries = directories.flat_map(|path| disk.list(&path).unwrap_or_default());
     let blobs = entries.filter(|entry| segments::number_of(&entry.name) != Some(GUARD));
     blobs.map(|entry| entry.len).sum()
 }
@@ -91,7 +91,7 @@ mod slow {
         let state = |store: &LocalStore| {
             let leases: Vec<_> = digests
                 .iter()
-                .map(|it| store.index.lease_state(it))
+                .map(|digest| store.index.lease_state(digest))
                 .collect();
             (leases, store.summaries().slots)
         };
@@ -119,7 +119,9 @@ mod slow {
             let frames = store.get_frames(*digest).await.unwrap();
             let frames: Vec<_> = frames.try_collect().await.unwrap();
             assert!(frames_batch[index].as_ref().unwrap() == &frames);
-            let is_zstd = frames.iter().map(|it| matches!(it, Frame::Zstd { .. }));
+            let is_zstd = frames
+                .iter()
+                .map(|frame| matches!(frame, Frame::Zstd { .. }));
             if (3..5).contains(&index) {
                 assert_eq!(is_zstd.take(3).collect::<Vec<_>>(), [true, false, true]);
             }
@@ -200,7 +202,10 @@ mod slow {
                     _ => {
                         store.scrub_now();
                         let mut progress = store.scrub.progress();
-                        progress.wait_for(|it| it.passes == 1).await.unwrap();
+                        progress
+                            .wait_for(|report| report.passes == 1)
+                            .await
+                            .unwrap();
                         Err(Error::Corrupt(digest))
                     }
                 };
@@ -227,7 +232,10 @@ mod slow {
         store.compress_now().await.unwrap();
         store.scrub_now();
         let mut progress = store.scrub.progress();
-        progress.wait_for(|it| it.passes == 1).await.unwrap();
+        progress
+            .wait_for(|report| report.passes == 1)
+            .await
+            .unwrap();
         let report = store.scrub_report();
         assert_eq!((report.verified_blobs, report.damaged), (2, 2));
         assert!(!store.index.contains(&digests[0]) && !store.index.contains(&digests[1]));
@@ -268,13 +276,16 @@ mod slow {
         let mut digests = Vec::new();
         let mut moves = 0;
         for seed in 0..100 {
-            let before: Vec<_> = digests.iter().map(|it| store.index.locate(it)).collect();
+            let before: Vec<_> = digests
+                .iter()
+                .map(|digest| store.index.locate(digest))
+                .collect();
             digests.push(put_bytes(&*store, compressible(seed, 1_000)).await.unwrap());
             store.clock.advance(20);
             store.compress_now().await.unwrap();
             let moved = digests.iter().zip(before);
             moves += moved
-                .filter(|(it, was)| store.index.locate(it) != *was)
+                .filter(|(digest, was)| store.index.locate(digest) != *was)
                 .count();
         }
         let segments = store.segments.all().len();
@@ -301,11 +312,11 @@ mod slow {
         let stored = days
             .concat()
             .into_iter()
-            .map(|it| store.index.contains(&it));
+            .map(|digest| store.index.contains(&digest));
         let evicted: Vec<_> = (0..)
             .zip(stored)
-            .filter(|it| !it.1)
-            .map(|it| it.0)
+            .filter(|pair| !pair.1)
+            .map(|pair| pair.0)
             .collect();
         assert_eq!(evicted, [1, 2]);
         let after = store.index.extent(&survivor).unwrap();
@@ -402,6 +413,6 @@ mod slow {
         assert_eq!(store.quarantined(), []);
         let store = open(&disk.after_power_cut(disk.operations(), Keep::Nothing));
         store.evict(u64::MAX);
-        assert!(leased.iter().all(|it| store.index.contains(it)));
+        assert!(leased.iter().all(|digest| store.index.contains(digest)));
     }
 }

@@ -427,7 +427,8 @@ mod long {
         store.leases.close();
         marker::remove(&disk).unwrap();
         store.write_checkpoint();
-        let states = |store: &LocalStore| [0, 1].map(|it| store.index.lease_state(&digests[it]));
+        let states =
+            |store: &LocalStore| [0, 1].map(|number| store.index.lease_state(&digests[number]));
         let (from, expected) = (disk.operations(), states(&store));
         store.compress_now().await.unwrap();
         drop(store);

@@ -44,7 +44,7 @@ async fn blobs_that_are_read_repeatedly_are_served_from_memory() {
     read_all(&store, &blobs[..1], 1).await;
     for offset in (0..blobs[1].len() as u64)
         .step_by(FRAME_BYTES)
-        .flat_map(|it| [it, it])
+        .flat_map(|number| [number, number])
     {
         read(&store, &blobs[1], ByteRange { offset, length: 1 })
             .await

@@ -91,7 +91,12 @@ async fn what_is_absent_is_damage_after_a_clean_stop_and_may_be_evicted_after_a_
     let report = fsck::check(&stopped).unwrap();
     assert_eq!(stopped.operations(), before);
     assert_eq!(report.damaged, 2, "{report}");
-    assert!(report.damages.iter().all(|it| it.contains("is missing")));
+    assert!(
+        report
+            .damages
+            .iter()
+            .all(|damage| damage.contains("is missing"))
+    );
 
     let store = open(&disk);
     store.clock.advance(LEASE_OVER);

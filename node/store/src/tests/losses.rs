@@ -170,9 +170,9 @@ async fn a_repair_leaves_a_clean_store_with_its_leases_and_marks() {
             assert_eq!(store.index.lease_floor(store.clock.now()), 0, "{name}");
             let has_lost = store.report().blobs < before.report().blobs;
             assert_eq!(store.unchecked_loss().is_some(), has_lost, "{name}");
-            for blob in blobs.iter().filter(|it| intact.contains_key(it)) {
-                let state = |it: &LocalStore| {
-                    let state = it.index.lease_state(blob).unwrap();
+            for blob in blobs.iter().filter(|digest| intact.contains_key(digest)) {
+                let state = |store: &LocalStore| {
+                    let state = store.index.lease_state(blob).unwrap();
                     (state.lease_end, state.pass)
                 };
                 assert_eq!(state(&store), state(&before), "{name}");
@@ -195,8 +195,12 @@ async fn a_repair_that_is_cut_off_loses_no_blob_lease_or_report() {
         let store = open(&disk.after_power_cut(at, Keep::Sampled(at as u64)));
         assert_eq!(store.index.lease_floor(store.clock.now()), 0, "cut at {at}");
         for blob in &blobs {
-            let state =
-                |it: &LocalStore| it.index.lease_state(blob).map(|it| (it.lease_end, it.pass));
+            let state = |store: &LocalStore| {
+                store
+                    .index
+                    .lease_state(blob)
+                    .map(|state| (state.lease_end, state.pass))
+            };
             assert_eq!(state(&store), state(&before), "cut at {at}");
         }
         let is_reported = store.unchecked_loss().is_some();

@@ -212,7 +212,7 @@ async fn segments_without_the_blob_are_not_rewritten() {
     let disk = SimDisk::new();
     let store = open(&disk);
     let kept = neighbours(&store, 100..120).await;
-    let locations = || Vec::from_iter(kept.iter().map(|it| store.index.locate(it)));
+    let locations = || Vec::from_iter(kept.iter().map(|digest| store.index.locate(digest)));
     let before = locations();
     purge(&store, &[&sample(1, 500)]).await;
     assert_eq!(locations(), before);

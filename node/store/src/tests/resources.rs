@@ -52,7 +52,7 @@ async fn fill(
 }
 
 fn has_all(store: &LocalStore, blobs: &[Digest]) -> bool {
-    blobs.iter().all(|it| store.index.contains(it))
+    blobs.iter().all(|digest| store.index.contains(digest))
 }
 
 #[tokio::test]
@@ -133,7 +133,7 @@ async fn a_short_lease_ends_early_and_shortens_no_other() {
         .unwrap();
     store.clock.advance(600);
     store.evict(u64::MAX);
-    let kept = [abandoned, shared, extended].map(|it| store.index.contains(&it));
+    let kept = [abandoned, shared, extended].map(|digest| store.index.contains(&digest));
     assert_eq!(kept, [false, true, true]);
 }
 

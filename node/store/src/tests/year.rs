@@ -443,7 +443,7 @@ mod long {
         assert!(
             year.stores
                 .values()
-                .all(|it| it.compression().saved_bytes > 0)
+                .all(|store| store.compression().saved_bytes > 0)
         );
         let max_of = |days: &[usize]| days.iter().copied().max().unwrap_or(0);
         let (first, second) = (max_of(&counts[60..200]), max_of(&counts[225..]));

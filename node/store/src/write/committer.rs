@@ -85,8 +85,8 @@ impl Committer {
                 let written = groups
                     .iter()
                     .rev()
-                    .find_map(|it| it.written.as_ref().ok()?.as_ref());
-                let synced = written.map_or(Ok(()), |it| this.sync(it));
+                    .find_map(|group| group.written.as_ref().ok()?.as_ref());
+                let synced = written.map_or(Ok(()), |written| this.sync(written));
                 for group in groups.drain(..) {
                     // `finish` responds to all jobs, because a pipelined group contains only puts.
                     let _ = this.finish(group, synced.clone());
@@ -218,9 +218,15 @@ impl Pipeline {
         let bytes: u64 = jobs.iter().map(Job::bytes).sum();
         while !self.is_empty() {
             let unsynced: u64 = self.unsynced.iter().map(|(bytes, _)| bytes).sum();
-            let is_unsynced = |blob: Digest| self.unsynced.iter().any(|(_, it)| it.contains(&blob));
+            let is_unsynced = |blob: Digest| {
+                self.unsynced
+                    .iter()
+                    .any(|(_, digests)| digests.contains(&blob))
+            };
             let is_independent = |job: &Job| match job {
-                Job::Put { records, .. } => !records.iter().any(|it| is_unsynced(it.digest)),
+                Job::Put { records, .. } => {
+                    !records.iter().any(|record| is_unsynced(record.digest))
+                }
                 _ => false,
             };
             if unsynced + bytes <= GROUP_BYTES && jobs.iter().all(is_independent) {

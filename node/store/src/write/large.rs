@@ -228,7 +228,7 @@ impl Upload for LargeUpload {
             self.waiting.extend(pieces.map(CheckedFrame::from));
         }
         let is_idle = self.written.as_ref().is_none_or(JoinHandle::is_finished);
-        let bytes: usize = self.waiting.iter().map(|it| it.plain().len()).sum();
+        let bytes: usize = self.waiting.iter().map(|frame| frame.plain().len()).sum();
         if bytes >= WAITING_BYTES || (is_idle && bytes > 0) {
             self.begin_write().await?;
         }

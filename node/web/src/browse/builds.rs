@@ -65,7 +65,7 @@ impl Browser {
             rebuilds: false,
         };
         let mut builds = self.read_builds(viewer, query).await.found.into_iter();
-        let exact = builds.find(|it| it.first_ms == build.first_ms);
+        let exact = builds.find(|other| other.first_ms == build.first_ms);
         Build {
             entries: Vec::new(),
             ..exact.unwrap_or_else(|| build.clone())
@@ -82,12 +82,14 @@ impl Browser {
         found.builds.retain(|build| viewer.may_see(&build.instance));
         if viewer.is_guest() && !viewer.is_operator() {
             let identity = viewer.identity.to_string();
-            let address = viewer.address.map(|it| it.ip().to_canonical().to_string());
+            let address = viewer
+                .address
+                .map(|address| address.ip().to_canonical().to_string());
             found.builds.retain(|build| {
                 build
                     .client
                     .as_ref()
-                    .is_some_and(|it| it.identity == identity)
+                    .is_some_and(|client| client.identity == identity)
                     && Some(&build.address) == address.as_ref()
             });
         }
@@ -153,10 +155,10 @@ impl Instance {
                 .get(&entry.name)
                 .into_iter()
                 .flatten()
-                .filter(|it| it.at <= entry.at);
+                .filter(|removal| removal.at <= entry.at);
             let removal = earlier
-                .max_by_key(|it| it.at)
-                .map(|it| visible_reason(&it.why, false));
+                .max_by_key(|removal| removal.at)
+                .map(|removal| visible_reason(&removal.why, false));
             let short = match (entry.outcome(), entry.cache(), removal) {
                 (Outcome::Absent, Cache::Actions, _) => self.reason_for_absent_result(entry).await,
                 (Outcome::Absent, Cache::Values, _) => "never stored, or evicted",
@@ -185,9 +187,15 @@ impl Instance {
 
     /// Returns the removals of the refs that the entries report as absent, by URI.
     async fn removals(&self, entries: &[BuildEntry]) -> HashMap<String, Vec<Removal>> {
-        let is_absent =
-            |it: &&BuildEntry| (it.cache(), it.outcome()) == (Cache::Refs, Outcome::Absent);
-        let uris = HashSet::from_iter(entries.iter().filter(is_absent).map(|it| it.name.clone()));
+        let is_absent = |entry: &&BuildEntry| {
+            (entry.cache(), entry.outcome()) == (Cache::Refs, Outcome::Absent)
+        };
+        let uris = HashSet::from_iter(
+            entries
+                .iter()
+                .filter(is_absent)
+                .map(|entry| entry.name.clone()),
+        );
         let mut by_uri = HashMap::<_, Vec<_>>::new();
         if !uris.is_empty() {
             let (parts, instances) = (
@@ -208,7 +216,7 @@ impl Instance {
         };
         let cache = &self.parts().results.cache;
         let keys = self.searched_names().flat_map(|instance| {
-            (self.hash_variants(action)).map(move |it| ActionKey::of(instance, it))
+            (self.hash_variants(action)).map(move |hash| ActionKey::of(instance, hash))
         });
         let events = join_all(Vec::from_iter(keys.map(|key| cache.events(key))));
         let Ok(events) = timeout(EVENTS_TIMEOUT, events).await else {
@@ -217,8 +225,8 @@ impl Instance {
         // Ignore the build's own push, which follows the lookup, though often in the same second.
         let events = events.into_iter().flatten();
         let is_earlier = |at: u64, is_push: bool| at + u64::from(is_push) <= entry.at;
-        let earlier = events.filter(|it| is_earlier(it.at, it.refused.is_some()));
-        match earlier.max_by_key(|it| it.at) {
+        let earlier = events.filter(|event| is_earlier(event.at, event.refused.is_some()));
+        match earlier.max_by_key(|event| event.at) {
             Some(event) if event.refused.is_some() => "push denied",
             Some(_) => "evicted",
             None => "never pushed",

@@ -186,11 +186,11 @@ impl Instance {
         let from_it = all
             .listed
             .into_iter()
-            .skip_while(|it| !it.names.iter().any(|it| it == name));
+            .skip_while(|artifact| !artifact.names.iter().any(|text| text == name));
         let earlier = from_it.skip(1).take(MAX_CANDIDATES);
-        Ok(Vec::from_iter(
-            earlier.filter_map(|mut it| Some((it.names.pop()?, it.target))),
-        ))
+        Ok(Vec::from_iter(earlier.filter_map(|mut artifact| {
+            Some((artifact.names.pop()?, artifact.target))
+        })))
     }
 
     /// Returns the artifacts whose names start with `start`. Reads at most `limit` refs.
@@ -237,7 +237,8 @@ impl Instance {
                 return Ok(Some(ArtifactRef { key, found }));
             }
         }
-        self.fallback().map_or(Ok(None), |it| it.artifact_ref(name))
+        self.fallback()
+            .map_or(Ok(None), |instance| instance.artifact_ref(name))
     }
 
     /// Returns the name and expiry time of each unexpired pin of a ref.
@@ -330,10 +331,14 @@ impl Artifacts {
     /// Adds the artifacts of a fallback under the names that these do not have. The instance's own
     /// newest artifact stays first, because that is the one that an element's name stands for.
     fn with_fallback(mut self, mut fallback: Self) -> Self {
-        let own: HashSet<_> = self.listed.iter().flat_map(|it| &it.names).collect();
-        fallback.listed.retain_mut(|it| {
-            it.names.retain(|name| !own.contains(name));
-            !it.names.is_empty()
+        let own: HashSet<_> = self
+            .listed
+            .iter()
+            .flat_map(|artifact| &artifact.names)
+            .collect();
+        fallback.listed.retain_mut(|artifact| {
+            artifact.names.retain(|name| !own.contains(name));
+            !artifact.names.is_empty()
         });
         fallback
             .listed
@@ -344,7 +349,7 @@ impl Artifacts {
     }
 
     fn sorted(mut self) -> Self {
-        (self.listed).sort_by_key(|it| Reverse((it.pushed_at, it.revision)));
+        (self.listed).sort_by_key(|artifact| Reverse((artifact.pushed_at, artifact.revision)));
         self
     }
 }

@@ -59,9 +59,13 @@ impl Instance {
         index.catch_up(consensus).await?;
         let (hash, mut entries) = (index.hasher.hash_one(key), Vec::new());
         for (&lane, keys) in &index.lanes {
-            for &(position, _) in keys.iter().rev().filter(|it| it.1 == hash).take(count) {
+            for &(position, _) in keys.iter().rev().filter(|key| key.1 == hash).take(count) {
                 let entry = Place { lane, position }.read(consensus)?;
-                entries.extend(entry.filter(|it| it.keys().contains(&key)).map(|it| *it));
+                entries.extend(
+                    entry
+                        .filter(|entry| entry.keys().contains(&key))
+                        .map(|entry| *entry),
+                );
             }
         }
         entries.sort_by_key(|entry| Reverse(entry.id));

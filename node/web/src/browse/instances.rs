@@ -19,14 +19,16 @@ pub(super) fn listed_name<'a>(viewer: &Connection, instance: &'a str) -> &'a str
     let entry = viewer
         .access
         .as_ref()
-        .map(|it| it.rules.listed_name(instance));
-    entry.filter(|it| viewer.may_see(it)).unwrap_or(instance)
+        .map(|access| access.rules.listed_name(instance));
+    entry
+        .filter(|entry| viewer.may_see(entry))
+        .unwrap_or(instance)
 }
 
 /// Returns `false` if the viewer may not see some of the instances that share an entry.
 pub(crate) fn sees_whole_entry(viewer: &Connection, instance: &str) -> bool {
-    let rules = viewer.access.as_ref().map(|it| &it.rules);
-    let Some(rules) = rules.filter(|it| it.fallback(instance).is_some()) else {
+    let rules = viewer.access.as_ref().map(|access| &access.rules);
+    let Some(rules) = rules.filter(|access| access.fallback(instance).is_some()) else {
         return true;
     };
     let (entry, boundaries) = (
@@ -35,8 +37,8 @@ pub(crate) fn sees_whole_entry(viewer: &Connection, instance: &str) -> bool {
     );
     let mut members = boundaries
         .iter()
-        .filter(|it| rules.listed_name(it) == entry);
-    members.all(|it| viewer.may_see(it))
+        .filter(|boundary| rules.listed_name(boundary) == entry);
+    members.all(|member| viewer.may_see(member))
 }
 
 impl Browser {
@@ -60,12 +62,14 @@ impl Browser {
         let boundaries = viewer
             .access
             .as_ref()
-            .map(|it| it.rules.boundaries(&viewer.identity));
+            .map(|access| access.rules.boundaries(&viewer.identity));
         let (boundaries, mut all) = (boundaries.unwrap_or_default(), BTreeSet::new());
         for kind in KINDS {
             let (mut next, mut entries) = (Some(start.to_owned()), BTreeSet::new());
             while entries.len() < limit
-                && let Some(from) = next.take().map(|it| RefKey::new(kind, it, "", Vec::new()))
+                && let Some(from) = next
+                    .take()
+                    .map(|text| RefKey::new(kind, text, "", Vec::new()))
                 && let Some((key, _)) = first_after(&*self.parts.consensus, &from).await?
                 && key.kind == kind
             {

@@ -31,7 +31,7 @@ impl<'a> Names<'a> {
         segments: usize,
         after: &str,
     ) -> Self {
-        let seek_past = Some(after).filter(|it| !it.is_empty()).map(seek_past);
+        let seek_past = Some(after).filter(|key| !key.is_empty()).map(seek_past);
         Self {
             instance,
             after: seek_past.unwrap_or_default().max(prefix.clone()),

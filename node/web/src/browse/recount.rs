@@ -89,7 +89,7 @@ impl<T: Send + Sync + 'static> Recount<T> {
             let counting = count(Pace {
                 pacer: Pacer::new(STEP_DUTY_CYCLE, begun + WAIT_TIMEOUT),
                 report: Box::new(move |refs| {
-                    reported.send_modify(|it| it.latest.progress = Some(refs))
+                    reported.send_modify(|state| state.latest.progress = Some(refs))
                 }),
             });
             spawn(async move {
@@ -105,8 +105,13 @@ impl<T: Send + Sync + 'static> Recount<T> {
                 });
             });
             let mut changes = self.0.subscribe();
-            let has_ended =
-                async { drop(changes.wait_for(|it| it.latest.progress.is_none()).await) };
+            let has_ended = async {
+                drop(
+                    changes
+                        .wait_for(|state| state.latest.progress.is_none())
+                        .await,
+                )
+            };
             let _ = timeout(WAIT_TIMEOUT, has_ended).await;
         }
         self.0.borrow().latest.clone()

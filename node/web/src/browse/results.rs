@@ -34,7 +34,8 @@ impl Instance {
         let results = &self.parts().results;
         for action in self.hash_variants(action) {
             let record = results.newest(self.name(), action).await?;
-            if let Some(record) = record.filter(|it| it.value.is_none() && !results.is_removed(it))
+            if let Some(record) =
+                record.filter(|record| record.value.is_none() && !results.is_removed(record))
             {
                 return Ok(Some((action, record)));
             }

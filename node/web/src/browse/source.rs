@@ -32,11 +32,18 @@ impl Instance {
     /// their digest.
     async fn read_archived(&self, blobs: &[Digest], read: &mut HashMap<Digest, Bytes>) {
         let mut wanted = blobs.to_vec();
-        wanted.retain(|it| (1..=SMALL_BLOB_BYTES).contains(&it.size) && !read.contains_key(it));
+        wanted.retain(|digest| {
+            (1..=SMALL_BLOB_BYTES).contains(&digest.size) && !read.contains_key(digest)
+        });
         if !wanted.is_empty() && self.has_archive() {
             let archived = self.parts().archive.read_batch(&wanted).await;
             for (blob, bytes) in wanted.into_iter().zip(archived) {
-                read.extend(bytes.ok().filter(|it| blob.is_of(it)).map(|it| (blob, it)));
+                read.extend(
+                    bytes
+                        .ok()
+                        .filter(|byte| blob.is_of(byte))
+                        .map(|byte| (blob, byte)),
+                );
             }
         }
     }
@@ -45,7 +52,7 @@ impl Instance {
 #[async_trait]
 impl Source for Instance {
     async fn find(&self, name: &str) -> Result<Option<Target>, Error> {
-        Ok(self.artifact_ref(name)?.map(|it| it.target()))
+        Ok(self.artifact_ref(name)?.map(|artifact| artifact.target()))
     }
 
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {

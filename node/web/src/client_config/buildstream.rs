@@ -55,7 +55,7 @@ PATH="$(mkdir -p /tmp/weir-recc && cd /tmp/weir-recc && cat > recc << 'END' && c
 ):$PATH""#,
         recc_wrapper::SCRIPT
     );
-    let variable = String::from_iter(variable.lines().flat_map(|it| ["#       ", it, "\n"]));
+    let variable = String::from_iter(variable.lines().flat_map(|line| ["#       ", line, "\n"]));
     format!(
         r#"# For recc, add this to project.conf, and write commands as: "%{{with-recc}} make CC='recc gcc'"
 #   sandbox:
@@ -86,7 +86,7 @@ pub(super) fn config(client: &Client) -> String {
         }
         entry + &instance(client) + push + &server.auth + &connection(server.keepalive_seconds)
     };
-    let entries = |push| -> String { servers.iter().map(|it| entry(it, push)).collect() };
+    let entries = |push| -> String { servers.iter().map(|server| entry(server, push)).collect() };
     // Where anyone may push too, only the network protects the cache, so it has no public.
     let is_public = matches!(client.anonymous, Some(Permission::Pull | Permission::Store));
     let pushes_sources = client.executor.is_some() && !is_public;

@@ -32,7 +32,7 @@ FETCHCMD_wget:append = "${@' --connect-timeout=10' if (d.getVar('BB_CURRENTTASK'
 
 pub(super) fn nix(client: &Client, space: &str) -> String {
     let [secret, public, netrc] =
-        [NIX_SECRET_KEY, NIX_PUBLIC_KEY, "netrc"].map(|it| client.shell_file(it));
+        [NIX_SECRET_KEY, NIX_PUBLIC_KEY, "netrc"].map(|text| client.shell_file(text));
     let mut out = String::new();
     if client.pushes() {
         // Nix trusts only one key of each name.

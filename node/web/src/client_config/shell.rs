@@ -31,7 +31,7 @@ pub(super) fn trust_ca(client: &Client, variable: &str, bundle: &str) -> String 
 /// server's CA to the credential file `name`, and prints its path. If the directory is read-only,
 /// as a mounted secret is, it writes a temporary file instead.
 pub(super) fn define_bundle(client: &Client, name: &str) -> String {
-    let [ca, bundle] = [CA, name].map(|it| client.shell_file(it));
+    let [ca, bundle] = [CA, name].map(|text| client.shell_file(text));
     format!(
         r#"weir_bundle() (
   cas=$(for it in "$1" {SYSTEM_CAS}; do

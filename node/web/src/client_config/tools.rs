@@ -116,7 +116,7 @@ impl Tool {
             !client
                 .executor
                 .as_ref()
-                .is_some_and(|it| it.starts_with("https:")),
+                .is_some_and(|executor| executor.starts_with("https:")),
             "--executor: buildbox-casd has no TLS; expected http://HOST:PORT or unix:PATH"
         );
         ensure!(
@@ -254,8 +254,8 @@ impl Tool {
             (Auth::None, _) => {}
             (Auth::Token, _) if self.reads_token_file() => needs.push(file(TOKEN, "the token")),
             (Auth::Token, _) => {
-                let or_file = |it: &str| {
-                    format!("the token. To renew it during a build, leave this unset and {it}")
+                let or_file = |text: &str| {
+                    format!("the token. To renew it during a build, leave this unset and {text}")
                 };
                 let description = match self {
                     Self::Bazel | Self::Bazel7 => or_file("name its file in WEIR_TOKEN_FILE"),

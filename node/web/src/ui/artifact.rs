@@ -55,7 +55,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         (widgets::trail(instance, name))
         .heading {
             h1 { (text(parsed.element)) " " (short_key(&artifact.strong_key)) " " (widgets::outcome(artifact.succeeded)) }
-            @if earlier.is_ok_and(|it| !it.is_empty()) {
+            @if earlier.is_ok_and(|earlier| !earlier.is_empty()) {
                 a href=(Link::within(instance, "compare").with("new", name)) { "Why did this rebuild?" }
             }
         }
@@ -108,7 +108,9 @@ fn refs_of(
     let mut refs = vec![own.clone()];
     for key in [&artifact.strong_key, &artifact.weak_key] {
         let other = instance.artifact_ref(&format!("{element}/{key}"))?;
-        refs.extend(other.filter(|it| it.key != own.key && it.target() == own.target()));
+        refs.extend(
+            other.filter(|artifact| artifact.key != own.key && artifact.target() == own.target()),
+        );
     }
     Ok(refs)
 }
@@ -122,7 +124,7 @@ async fn retention_reasons(visit: &Visit<'_>, instance: &Instance, refs: &[Artif
             _ => is_known = false,
         }
     }
-    let pins = Vec::from_iter(refs.iter().map(|it| instance.active_pins(it)));
+    let pins = Vec::from_iter(refs.iter().map(|artifact| instance.active_pins(artifact)));
     is_known &= pins.iter().all(Result::is_ok);
     let pins = BTreeSet::from_iter(pins.into_iter().flatten().flatten());
     html! {
@@ -138,7 +140,7 @@ async fn retention_reasons(visit: &Visit<'_>, instance: &Instance, refs: &[Artif
         } @else if pins.is_empty() && rules.is_empty() {
             p { "No pin or rule: evicted when it becomes the least recently used" }
         }
-        @if refs.iter().any(|it| state.is_archived(&it.found)) { p { "Also stored in the archive" } }
+        @if refs.iter().any(|artifact| state.is_archived(&artifact.found)) { p { "Also stored in the archive" } }
     }
 }
 

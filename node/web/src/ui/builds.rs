@@ -80,7 +80,7 @@ pub(super) async fn recent(visit: &Visit<'_>) -> Html {
 async fn table(visit: &Visit<'_>, builds: &[Build]) -> Html {
     let recounts = builds
         .iter()
-        .map(|it| visit.browser().recounted(visit.viewer, it));
+        .map(|build| visit.browser().recounted(visit.viewer, build));
     let recounts = stream::iter(Vec::from_iter(recounts)).buffered(CONCURRENT_RECOUNTS);
     let shown: Vec<_> = recounts.collect().await;
     html! {

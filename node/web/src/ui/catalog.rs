@@ -83,7 +83,7 @@ pub(super) async fn elements(visit: &Visit<'_>, instance: &Instance) -> Result<P
         elements
             .names
             .iter()
-            .map(|it| format!("{it}/{}", selector.key)),
+            .map(|name| format!("{name}/{}", selector.key)),
     );
     let summaries = starts
         .iter()
@@ -170,7 +170,7 @@ pub(super) async fn artifacts(visit: &Visit<'_>, instance: &Instance) -> Result<
     let (listed, pager) = widgets::paged(visit, &all.listed);
     let reads = listed
         .iter()
-        .map(|it| Artifact::read(instance, &it.names[0], it.target));
+        .map(|artifact| Artifact::read(instance, &artifact.names[0], artifact.target));
     let (read, warning) = tokio::join!(
         join_all(Vec::from_iter(reads)),
         rebuild_warning(instance, element)
@@ -203,7 +203,8 @@ fn artifact_row(
     artifact: Option<&Artifact>,
     index: usize,
 ) -> Html {
-    let is_strong = |name: &&String| artifact.is_some_and(|it| it.strong_key == key_of(name));
+    let is_strong =
+        |name: &&String| artifact.is_some_and(|artifact| artifact.strong_key == key_of(name));
     let name = listed
         .names
         .iter()
@@ -214,7 +215,7 @@ fn artifact_row(
         tr {
             td {
                 a href=(Link::named(instance, "artifact", name)) { (short_key(key)) }
-                @for weak in listed.names.iter().filter(|it| *it != name).take(1) {
+                @for weak in listed.names.iter().filter(|text| *text != name).take(1) {
                     " " span.note { "weak " (short_key(key_of(weak))) }
                 }
             }

@@ -109,7 +109,7 @@ fn side(instance: &Instance, name: &str, artifact: &Artifact) -> Html {
 fn causes(instance: &Instance, comparison: &Comparison) -> Html {
     let count = comparison.causes().len();
     let shown = || comparison.causes().take(MAX_CAUSES);
-    let detailed = shown().filter(|it| !it.changed.differences.is_empty());
+    let detailed = shown().filter(|cause| !cause.changed.differences.is_empty());
     html! {
         h2 { "Causes" }
         table {
@@ -117,7 +117,7 @@ fn causes(instance: &Instance, comparison: &Comparison) -> Html {
             @for cause in shown() { (cause_row(instance, &cause)) }
         }
         @if count > MAX_CAUSES { p { "And " (count - MAX_CAUSES) " more, which " code { "weir ref diff" } " lists." } }
-        @if shown().any(|it| it.changed.is_unexplained()) { p.note { (UNRECORDED_CHANGE) "." } }
+        @if shown().any(|cause| cause.changed.is_unexplained()) { p.note { (UNRECORDED_CHANGE) "." } }
         @for cause in detailed.take(MAX_DETAILED_CAUSES) { (differences(cause.changed)) }
     }
 }

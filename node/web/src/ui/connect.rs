@@ -56,7 +56,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
                 dt { "CA" } dd { a href=(CA) { "Download " (CA) } ", and save it as " code { (client.file(CA)) } }
             }
             @if client.auth == Auth::Token {
-                dt { "Token" } @if visit.viewer.access.as_ref().is_some_and(|it| it.rules.login().is_some()) {
+                dt { "Token" } @if visit.viewer.access.as_ref().is_some_and(|access| access.rules.login().is_some()) {
                     dd { "Get yours with " code { "weir login " (client.url) } }
                 } @else {
                     dd { "An operator creates one with " code { "weir client-token create" } }
@@ -117,7 +117,8 @@ fn client(visit: &Visit<'_>, tool: Tool) -> Result<Client, Failure> {
     };
     client.private_ca = has_own_tls && parts.ca.issued_names().cover(client.host());
     let rules = viewer.access.as_ref().map(|access| &access.rules);
-    client.anonymous = rules.and_then(|it| it.decide(&Identity::Anonymous, port, scope.name()).may);
+    client.anonymous =
+        rules.and_then(|access| access.decide(&Identity::Anonymous, port, scope.name()).may);
     client.auth = tool.needed_auth(&client);
     Ok(client)
 }

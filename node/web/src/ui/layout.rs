@@ -116,7 +116,7 @@ impl Frame<'_> {
         html! {
             @if is_operator { a href=(overview) aria-current=[current("dashboard")] { "Overview" } }
             @for (title, first, others) in SECTIONS {
-                @let is_current = self.page.is_some_and(|it| it == first || others.contains(&it));
+                @let is_current = self.page.is_some_and(|page| page == first || others.contains(&page));
                 a href={ (pages) (link(first)) } aria-current=[is_current.then_some("page")] { (title) }
             }
             @if is_operator {

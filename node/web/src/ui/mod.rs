@@ -282,7 +282,7 @@ impl Visit<'_> {
             .head
             .extensions
             .get::<Connection>()
-            .and_then(|it| it.call.as_ref());
+            .and_then(|connection| connection.call.as_ref());
         self.ui.limits.responses.share(call)
     }
 }

@@ -20,19 +20,19 @@ use crate::browse::{Instance, releases::Release, space::Dimension};
 pub(super) async fn list(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
     let (latest, space) = tokio::join!(instance.releases(), instance.space());
     let counted = latest.result.iter().map(|(releases, _)| releases);
-    let mut releases = Vec::from_iter(counted.clone().flat_map(|it| it.of(instance)));
+    let mut releases = Vec::from_iter(counted.clone().flat_map(|releases| releases.of(instance)));
     releases.sort_by_key(|(name, release)| Reverse((release.newest_push, *name)));
     let sizes = space
         .result
         .iter()
-        .flat_map(|(it, _)| it.of(instance, Dimension::Pin));
+        .flat_map(|(space, _)| space.of(instance, Dimension::Pin));
     let sizes: HashMap<_, _> = sizes.map(|row| (&*row.group.name, row)).collect();
     let (shown, pager) = widgets::paged(visit, &releases);
     let content = html! {
         h1 { "Releases" }
         (widgets::instances(visit, instance).await?)
         (widgets::count_status(&latest))
-        @if counted.clone().any(|it| it.is_partial) { p.problem { "There are too many pins to list them all." } }
+        @if counted.clone().any(|releases| releases.is_partial) { p.problem { "There are too many pins to list them all." } }
         @if !shown.is_empty() {
             table {
                 tr {
@@ -44,8 +44,8 @@ pub(super) async fn list(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
                     tr {
                         td { (link(instance, name)) }
                         td.number.wide { (number(release.refs)) }
-                        td.number { (size.map_or("–".into(), |it| bytes_text(it.bytes))) }
-                        td.number.wide { (size.map_or("–".into(), |it| bytes_text(it.exclusive_bytes))) }
+                        td.number { (size.map_or("–".into(), |usage| bytes_text(usage.bytes))) }
+                        td.number.wide { (size.map_or("–".into(), |usage| bytes_text(usage.exclusive_bytes))) }
                         td { (end(release.ends_at, visit.browser().now())) }
                         td { (archive_state(visit, release)) }
                     }
@@ -65,8 +65,13 @@ pub(super) async fn list(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
 
 pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
     let (latest, name) = (instance.releases().await, &*visit.query.name);
-    let mut releases = latest.result.iter().flat_map(|(it, _)| it.of(instance));
-    let release = releases.find(|it| it.0 == name).map(|it| it.1);
+    let mut releases = latest
+        .result
+        .iter()
+        .flat_map(|(releases, _)| releases.of(instance));
+    let release = releases
+        .find(|release| release.0 == name)
+        .map(|release| release.1);
     let is_counting = latest.progress.is_some();
     if release.is_none() && !is_counting {
         return Err(Failure::not_found(format!(

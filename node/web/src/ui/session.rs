@@ -63,7 +63,7 @@ pub(super) async fn wait_for_token(viewer: &mut Connection, head: &Parts, source
         && viewer
             .access
             .as_ref()
-            .is_some_and(|it| it.rules.login().is_some())
+            .is_some_and(|access| access.rules.login().is_some())
         && let Some(access) = source.with_token(&token).await
     {
         viewer.identity = access.rules.identify_token(&viewer.identity, Some(&token));
@@ -75,7 +75,7 @@ pub(super) fn authority(head: &Parts) -> Option<Authority> {
     let host = head
         .headers
         .get(HOST)
-        .and_then(|it| it.to_str().ok()?.parse().ok());
+        .and_then(|value| value.to_str().ok()?.parse().ok());
     host.or_else(|| head.uri.authority().cloned())
 }
 
@@ -157,7 +157,9 @@ pub(super) fn log_out(visit: &Visit<'_>) -> Result<Response, Failure> {
 /// Sets the login cookie and redirects to `next`.
 pub(super) fn start(visit: &Visit<'_>, token: &str, seconds: u32, next: &Link) -> Response {
     let access = visit.viewer.access.as_ref().filter(|_| !token.is_empty());
-    let sealed = access.map(|it| it.sessions.seal(token)).unwrap_or_default();
+    let sealed = access
+        .map(|access| access.sessions.seal(token))
+        .unwrap_or_default();
     (
         [(SET_COOKIE, cookie(visit, COOKIE, &sealed, seconds))],
         Redirect::to(&next.to_string()),
@@ -182,11 +184,12 @@ fn check_origin(head: &Parts) -> Result<(), Failure> {
     let is_own = match head.headers.get("sec-fetch-site") {
         Some(site) => site == "same-origin",
         None if !head.headers.contains_key(ORIGIN) => true,
-        None => {
-            (head.headers.typed_get::<Origin>().zip(authority(head))).is_some_and(|(it, own)| {
-                !it.is_null() && (it.hostname(), it.port()) == (own.host(), own.port_u16())
-            })
-        }
+        None => (head.headers.typed_get::<Origin>().zip(authority(head))).is_some_and(
+            |(origin, own)| {
+                !origin.is_null()
+                    && (origin.hostname(), origin.port()) == (own.host(), own.port_u16())
+            },
+        ),
     };
     if is_own {
         Ok(())

@@ -35,7 +35,7 @@ pub(super) fn link(visit: &Visit<'_>, next: &Link) -> Option<Html> {
 
 pub(super) async fn begin(visit: &Visit<'_>) -> Result<Response, Failure> {
     let (attempt, url) = visit.ui.parts.sign_in.begin(Channel::Browser).await?;
-    let next = Some(&*visit.query.next).filter(|it| it.len() <= MAX_NEXT_BYTES);
+    let next = Some(&*visit.query.next).filter(|path| path.len() <= MAX_NEXT_BYTES);
     let value = format!("{}.{}", attempt.secret, next.unwrap_or_default());
     let cookie = session::cookie(visit, COOKIE, &value, COOKIE_SECONDS);
     Ok((

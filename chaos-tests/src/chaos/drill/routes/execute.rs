@@ -129,7 +129,9 @@ fn run_events(trial: &Trial, plan: &Plan, mut record: impl FnMut(Outcome)) -> Re
         };
         let requests = probe.stop()?;
         let delays = builds.iter().filter_map(|build| baseline.delay(build));
-        let errors = builds.iter().filter_map(|it| it.result.as_ref().err());
+        let errors = builds
+            .iter()
+            .filter_map(|build| build.result.as_ref().err());
         record(Outcome {
             builds: builds.len(),
             failed_builds: errors.map(|error| format!("{error:#}")).collect(),

@@ -105,7 +105,7 @@ impl Requests {
         let is_unsent = |error: &Error| {
             error
                 .downcast_ref()
-                .is_some_and(|it: &CallError| it.is_unsent)
+                .is_some_and(|error: &CallError| error.is_unsent)
         };
         let result = match attempt().await {
             Err(error) if is_unsent(&error) => attempt().await,

@@ -56,8 +56,8 @@ pub(crate) struct PastBuilds {
 impl Key {
     /// Returns both keys of every release that has several builds.
     pub fn all() -> impl Iterator<Item = (Release, Key)> {
-        let elements = Release::all().filter(|it| it.is_element());
-        elements.flat_map(|it| [(it, Key::Strong), (it, Key::Weak)])
+        let elements = Release::all().filter(|release| release.is_element());
+        elements.flat_map(|release| [(release, Key::Strong), (release, Key::Weak)])
     }
 }
 
@@ -76,7 +76,7 @@ impl Cluster {
     /// Returns the pinned releases that have the bad build. A revert must not change them.
     pub(crate) fn pinned_bad_builds(&self) -> Releases {
         Release::all()
-            .filter(|it| self.is_pinned(*it) && self.build(*it) == Build::Bad)
+            .filter(|release| self.is_pinned(*release) && self.build(*release) == Build::Bad)
             .collect()
     }
 
@@ -171,10 +171,10 @@ impl Model {
             .poisoned
             .retain(|key, _| listing.builds.get(key) == Some(&Build::Bad));
         builds.listing = listing;
-        let pinned = Release::all().filter(|it| self.cluster.is_pinned(*it));
+        let pinned = Release::all().filter(|release| self.cluster.is_pinned(*release));
         self.past
             .pinned
-            .extend(pinned.map(|it| (it, self.cluster.build(it))));
+            .extend(pinned.map(|release| (release, self.cluster.build(release))));
     }
 
     /// Ends the bucket's guarantees for bad builds that a revert may have blocked, because a
@@ -212,7 +212,7 @@ impl Model {
         }
         self.cluster.retained.remove(&release);
         // Nothing protects the blobs of the old build any longer, and these copies rely on them.
-        let snapshot = self.snapshot.as_mut().filter(|it| it.has_archive);
+        let snapshot = self.snapshot.as_mut().filter(|cluster| cluster.has_archive);
         for cluster in snapshot
             .into_iter()
             .chain(&mut self.backup)

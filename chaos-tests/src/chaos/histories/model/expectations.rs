@@ -94,10 +94,13 @@ impl Model {
         let held = self.cluster.held(release, key);
         let held_by = |copy: &Option<Cluster>| copy.as_ref()?.held(release, key);
         let is_pinned_in = |copy: &Option<Cluster>| {
-            key == Key::Strong && copy.as_ref().is_some_and(|it| it.pins.contains(&release))
+            key == Key::Strong
+                && copy
+                    .as_ref()
+                    .is_some_and(|cluster| cluster.pins.contains(&release))
         };
         let is_archived = key == Key::Strong && self.archived.contains(&release);
-        if let Some((_, build)) = step.pushed().filter(|(it, _)| *it == release) {
+        if let Some((_, build)) = step.pushed().filter(|(pushed, _)| *pushed == release) {
             return self.after_push(release, key, build);
         }
         let mut allowed = match step {
@@ -177,7 +180,7 @@ impl Model {
         if self.past.had_blocks && self.cluster.held(release, key).is_none() {
             // An earlier revert may have removed the ref while its previous build was incomplete.
             let mut allowed = [vec![None], builds_of(&self.past.pushed, release)].concat();
-            allowed.retain(|it| *it != Some(Build::Bad));
+            allowed.retain(|build| *build != Some(Build::Bad));
             return allowed;
         }
         if self.cluster.held(release, key) != Some(Build::Bad)
@@ -219,10 +222,10 @@ impl Model {
 }
 
 fn is_success(build: Option<Build>) -> bool {
-    build.is_some_and(|it| it != Build::Failed)
+    build.is_some_and(|build| build != Build::Failed)
 }
 
 fn builds_of(builds: &BTreeSet<(Release, Build)>, release: Release) -> Allowed {
-    let builds = builds.iter().filter(|(it, _)| *it == release);
+    let builds = builds.iter().filter(|(built, _)| *built == release);
     builds.map(|(_, build)| Some(*build)).collect()
 }

@@ -261,7 +261,7 @@ impl Model {
 
     /// Records a restore into the running cluster, which may also replace the cluster's rules.
     fn merge(&mut self, pins: &Releases) {
-        pins.iter().for_each(|it| self.cluster.pin(*it));
+        pins.iter().for_each(|release| self.cluster.pin(*release));
         self.cluster.forget_rule();
         self.cluster.builds.merge(&self.past);
     }
@@ -312,7 +312,7 @@ impl Model {
         // A backup contains no blobs, and a snapshot may rely on the bucket for them.
         let ended = was_pullable - &self.cluster.pullable;
         let snapshot = self.snapshot.as_mut();
-        let snapshot = snapshot.filter(|it| it.has_archive);
+        let snapshot = snapshot.filter(|cluster| cluster.has_archive);
         for copy in snapshot.into_iter().chain(&mut self.backup) {
             copy.pullable = &copy.pullable - &ended;
         }

@@ -17,11 +17,16 @@ impl Model {
             ..
         } = &self.cluster;
         let all_up = self.down.is_none();
-        let is_purged = |it: Release| it.files().any(|file| self.cluster.purges.contains(&file));
+        let is_purged = |release: Release| {
+            release
+                .files()
+                .any(|file| self.cluster.purges.contains(&file))
+        };
         // A purge is pending while a member is down, and rejects uploads of its chunks until then.
-        let may_be_rejected = |it: Release| {
+        let may_be_rejected = |release: Release| {
             let mut purged = self.cluster.purges.iter();
-            self.down.is_some() && purged.any(|blob| it.files().any(|file| file.is_chunk_of(*blob)))
+            self.down.is_some()
+                && purged.any(|blob| release.files().any(|file| file.is_chunk_of(*blob)))
         };
         match step {
             Step::Push(it) | Step::Release(it) if may_be_rejected(it) => false,
@@ -31,7 +36,11 @@ impl Model {
             Step::RelayBad(it) | Step::MergeRequestRelay(it) => {
                 self.past.pushed.contains(&(it, Build::Bad))
             }
-            Step::Revert => self.past.pushed.iter().any(|(_, it)| *it == Build::Bad),
+            Step::Revert => self
+                .past
+                .pushed
+                .iter()
+                .any(|(_, build)| *build == Build::Bad),
             Step::Lift => !self.cluster.builds.blocked.is_empty(),
             Step::Fill => !self.pushed.is_empty(),
             Step::Release(it) => !is_purged(it),

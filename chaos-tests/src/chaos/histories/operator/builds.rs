@@ -71,7 +71,9 @@ impl Operator {
                 &since,
                 "--yes",
             ])?;
-            let names_a_pin = pinned.iter().any(|it| response.text.contains(&it.uri()));
+            let names_a_pin = pinned
+                .iter()
+                .any(|release| response.text.contains(&release.uri()));
             let is_deferred =
                 self.model.may_defer_revert() && response.text.contains("could not be checked");
             if !(response.code == Some(1) && (names_a_pin || is_deferred)) {
@@ -81,7 +83,7 @@ impl Operator {
         })?;
         for release in pinned
             .intersection(&cluster.pins)
-            .filter(|it| cluster.is_poisoned(**it))
+            .filter(|release| cluster.is_poisoned(**release))
         {
             if response.is_success() {
                 return Err(
@@ -100,7 +102,9 @@ impl Operator {
     /// Lists the refs. Unlike a fetch, a listing does not renew leases.
     pub(super) fn listing(&self) -> Result<Listing> {
         let (rows, mut listing) = (self.rows()?, Listing::default());
-        for (release, element) in Release::all().filter_map(|it| Some((it, it.element()?))) {
+        for (release, element) in
+            Release::all().filter_map(|release| Some((release, release.element()?)))
+        {
             for (key, uri) in [
                 (Key::Strong, element.strong_uri()),
                 (Key::Weak, element.weak_uri()),
@@ -123,7 +127,8 @@ impl Operator {
 
 /// Returns the build of a release that a ref points to.
 pub(super) fn build_of(release: Release, row: &RefRow) -> Option<Build> {
-    release
-        .builds()
-        .find(|it| row.digest.contains(&release.artifact(*it).digest().hex()))
+    release.builds().find(|build| {
+        row.digest
+            .contains(&release.artifact(*build).digest().hex())
+    })
 }

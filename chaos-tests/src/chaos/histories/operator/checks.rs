@@ -105,8 +105,9 @@ impl Operator {
         let cluster = &self.model.cluster;
         // A guarantee covers a weak key only if it has the same build as the strong key.
         let is_pullable = |row: &RefRow| {
-            cluster.pullable.iter().any(|it| {
-                row.uri.starts_with(&it.uri()) || build_of(*it, row) == Some(cluster.build(*it))
+            cluster.pullable.iter().any(|release| {
+                row.uri.starts_with(&release.uri())
+                    || build_of(*release, row) == Some(cluster.build(*release))
             })
         };
         let may_be_damaged =
@@ -166,7 +167,8 @@ impl Operator {
     fn listed(&self, has_property: impl Fn(&RefRow) -> bool) -> Result<Releases> {
         let mut rows = self.rows()?;
         rows.retain(has_property);
-        let is_listed = |it: &Release| rows.iter().any(|row| row.uri.starts_with(&it.uri()));
+        let is_listed =
+            |release: &Release| rows.iter().any(|row| row.uri.starts_with(&release.uri()));
         Ok(Release::all().filter(is_listed).collect())
     }
 
@@ -176,7 +178,7 @@ impl Operator {
             // Later markers may be split between two chunks.
             if let Some(marker) = file.markers().first() {
                 ensure!(
-                    found.iter().any(|it| it.marker == *marker),
+                    found.iter().any(|found| found.marker == *marker),
                     "no pack has {file}"
                 );
             }

@@ -99,9 +99,10 @@ fn releases_needing_last_entry(pack: &[u8]) -> Result<Option<Releases>> {
     // The file of zeros is also a chunk of other files.
     let is_last = |blob: &Bytes| blob.len() < 1 << 20 && contains(row, &Digest::of(blob).hash);
     let needing: Releases = Release::all()
-        .filter(|it| {
-            it.builds()
-                .any(|build| it.artifact(build).blobs().any(is_last))
+        .filter(|release| {
+            release
+                .builds()
+                .any(|build| release.artifact(build).blobs().any(is_last))
         })
         .collect();
     Ok((!needing.is_empty()).then_some(needing))

@@ -89,8 +89,9 @@ impl Operator {
                     response = self.run(&args)?;
                 }
             }
-            let is_lost =
-                |it: &Release| !response.is_success() && response.text.contains(&it.uri());
+            let is_lost = |release: &Release| {
+                !response.is_success() && response.text.contains(&release.uri())
+            };
             let lost: Releases = Release::all().filter(is_lost).collect();
             if lost.is_empty() {
                 response.success()?;

@@ -29,12 +29,19 @@ const FAULT_MILLISECONDS: [u64; 3] = [500, 2_000, 5_000];
 impl Operator {
     pub(super) fn hold(&mut self, stage: Stage) -> Result<()> {
         let matches: fn(&Request) -> bool = match stage {
-            Stage::WritePack => |it| it.method == "PUT" && it.target.contains("/packs/"),
-            Stage::ReadPack => |it| it.method == "GET" && it.target.contains("/packs/"),
-            Stage::DeletePack => |it| it.method == "DELETE" && it.target.contains("/packs/"),
-            Stage::WriteBackup => |it| {
-                let is_backup = it.target.contains("/backups/") && !it.target.contains("/probe?");
-                it.method == "PUT" && is_backup
+            Stage::WritePack => {
+                |request| request.method == "PUT" && request.target.contains("/packs/")
+            }
+            Stage::ReadPack => {
+                |request| request.method == "GET" && request.target.contains("/packs/")
+            }
+            Stage::DeletePack => {
+                |request| request.method == "DELETE" && request.target.contains("/packs/")
+            }
+            Stage::WriteBackup => |request| {
+                let is_backup =
+                    request.target.contains("/backups/") && !request.target.contains("/probe?");
+                request.method == "PUT" && is_backup
             },
         };
         self.trap = Some(self.proxy()?.trap(matches));

@@ -29,7 +29,12 @@ impl Operator {
     /// Checks that no merge request's build is pinned. After some steps, it also checks what a
     /// merge request pulls. A pull renews leases, so pulling after every step would hide bugs.
     pub(super) fn check_merge_requests(&self, step: Step) -> Result<()> {
-        let releases: Releases = self.model.merge_requests.iter().map(|it| it.0).collect();
+        let releases: Releases = self
+            .model
+            .merge_requests
+            .iter()
+            .map(|request| request.0)
+            .collect();
         if releases.is_empty() {
             return Ok(());
         }
@@ -41,7 +46,11 @@ impl Operator {
         self.set_access_rules(true)?;
         let pulled = match step {
             Step::Check | Step::Revert => releases,
-            _ => step.merge_request().into_iter().map(|it| it.0).collect(),
+            _ => step
+                .merge_request()
+                .into_iter()
+                .map(|pair| pair.0)
+                .collect(),
         };
         for release in pulled {
             eventually("a merge request's pull", TIMEOUT, || {
@@ -64,7 +73,7 @@ impl Operator {
             let served = match client.fetch(&uri) {
                 Ok(digest) => release
                     .builds()
-                    .find(|it| release.artifact(*it).digest() == digest),
+                    .find(|build| release.artifact(*build).digest() == digest),
                 Err(miss) if miss.is_absence() => None,
                 Err(error) => return Err(error.into()),
             };

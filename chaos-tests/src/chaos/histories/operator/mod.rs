@@ -111,13 +111,23 @@ impl Operator {
             settings: settings.map(String::from).to_vec(),
             cluster: vec!["lease=5s".into()],
             may_fill: true,
-            clocks: time.is_none() && history.steps.iter().any(|it| matches!(it, Step::Clock(_))),
+            clocks: time.is_none()
+                && history
+                    .steps
+                    .iter()
+                    .any(|step| matches!(step, Step::Clock(_))),
             time,
             ..Options::default()
         };
         let fleet = Fleet::on_loopback(trial, options)?;
-        let (proxy, bucket) = if history.steps.iter().any(|it| matches!(it, Step::Hold(_))) {
-            bucket.behind_proxy().map(|(proxy, it)| (Some(proxy), it))?
+        let (proxy, bucket) = if history
+            .steps
+            .iter()
+            .any(|step| matches!(step, Step::Hold(_)))
+        {
+            bucket
+                .behind_proxy()
+                .map(|(proxy, bucket)| (Some(proxy), bucket))?
         } else {
             (None, bucket)
         };
@@ -201,7 +211,7 @@ impl Operator {
             Step::ImportPartial(it) => self.import_partial(it),
             Step::Check => self.check(),
             Step::Stop(position) => self.take_down(position, Fleet::stop),
-            Step::Kill(position) => self.take_down(position, |it, node| it.kill_all(&[node])),
+            Step::Kill(position) => self.take_down(position, |fleet, node| fleet.kill_all(&[node])),
             Step::Start => self.start_down_member(),
             Step::Restart(position) => self.restart(position),
             Step::Partition(position) => self.partition(position),

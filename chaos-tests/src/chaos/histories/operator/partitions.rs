@@ -46,14 +46,16 @@ impl Operator {
         self.wait_quorum()?;
         self.withdraw(&name)?;
         let others = self.fleet.healthy();
-        others.iter().try_for_each(|it| self.fleet.pause(*it))?;
+        others.iter().try_for_each(|node| self.fleet.pause(*node))?;
         self.fleet.resume(lone)?;
         let served = served()?;
         (served == [false; 3])
             .then_some(())
             .with_context(|| format!("whether the token, the ref and the blob work: {served:?}"))
             .context(Kind::WithdrawalIgnored)?;
-        others.iter().try_for_each(|it| self.fleet.resume(*it))?;
+        others
+            .iter()
+            .try_for_each(|node| self.fleet.resume(*node))?;
         self.wait_quorum()
     }
 

@@ -115,7 +115,7 @@ impl Shell {
             }
         };
         let command = printable(command);
-        match self.output_since(offset).filter(|it| !it.is_empty()) {
+        match self.output_since(offset).filter(|text| !text.is_empty()) {
             Some(output) => bail!("`{command}` {failure}: {output}"),
             None => bail!("`{command}` {failure}"),
         }

@@ -107,7 +107,10 @@ impl Target {
 
     /// Returns every shell command in the file.
     pub fn commands(&self) -> impl Iterator<Item = &str> {
-        let faults = self.faults.iter().flat_map(|it| [&it.inject, &it.heal]);
+        let faults = self
+            .faults
+            .iter()
+            .flat_map(|fault| [&fault.inject, &fault.heal]);
         self.healthy.iter().chain(faults).map(String::as_str)
     }
 
@@ -149,7 +152,9 @@ impl Target {
              or a [[node]] for each node"
         );
         ensure!(
-            self.healthy.as_ref().is_none_or(|it| !it.trim().is_empty()),
+            self.healthy
+                .as_ref()
+                .is_none_or(|command| !command.trim().is_empty()),
             "the `healthy` command is empty"
         );
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);

@@ -96,7 +96,10 @@ impl Target {
         ));
 
         let mut report = Report {
-            scenario: options.scenario.map_or("rehearsal", |it| it.name).into(),
+            scenario: options
+                .scenario
+                .map_or("rehearsal", |scenario| scenario.name)
+                .into(),
             seed: options.seed,
             fetches_times: options.fetches_times,
             kept: Some(dir.to_owned()),

@@ -93,7 +93,7 @@ impl Rehearsal {
             if let Some(next) = stages.get(index + 1) {
                 period.end_ms = next.start_ms;
             }
-            let lost = checked.lost.values().filter(|it| it.period == index);
+            let lost = checked.lost.values().filter(|lost| lost.period == index);
             let lost = lost.count() as u64;
             let is_known = lost > 0 || checked.through.is_some_and(|last| index <= last);
             period.lost_writes = is_known.then_some(lost);
@@ -209,7 +209,7 @@ fn seconds(ms: u64) -> String {
 
 impl fmt::Display for Rehearsal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = self.periods().map(|it| it.name.chars().count());
+        let names = self.periods().map(|period| period.name.chars().count());
         let width = names.max().unwrap_or(0).min(60);
         let mut row = |name: &str, cells: [String; 6]| {
             write!(f, "{name:width$}")?;

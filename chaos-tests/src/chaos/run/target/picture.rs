@@ -35,7 +35,7 @@ const MUTED: &str = "#5f6368";
 
 pub(super) fn draw(rehearsal: &Rehearsal, samples: &Samples, checked: &Checked) -> String {
     let start_ms = rehearsal.baseline.start_ms;
-    let end_ms = rehearsal.periods().map(|it| it.end_ms).max();
+    let end_ms = rehearsal.periods().map(|period| period.end_ms).max();
     let mut picture = Picture {
         body: String::new(),
         start_ms,
@@ -132,12 +132,15 @@ impl Picture {
             let y = top + client as u64 * CLIENT_HEIGHT;
             let operations = samples.operations.iter();
             let own: Vec<_> = operations
-                .filter(|it| (it.kind, it.client) == (kind, client))
+                .filter(|operation| (operation.kind, operation.client) == (kind, client))
                 .collect();
             if let (Some(first), Some(last)) = (own.first(), own.last()) {
                 self.bar(first.start_ms, last.end_ms, y + 4, 2, SERVED);
             }
-            for slow in own.iter().filter(|it| it.end_ms - it.start_ms > OUTAGE_MS) {
+            for slow in own
+                .iter()
+                .filter(|operation| operation.end_ms - operation.start_ms > OUTAGE_MS)
+            {
                 // The gap keeps successive operations from looking like one outage.
                 let gap_ms = 2 * self.span_ms / (RIGHT - LEFT);
                 self.bar(
@@ -149,15 +152,16 @@ impl Picture {
                 );
             }
             let attempts = samples.attempts.iter();
-            let failed = attempts
-                .filter(|it| (it.kind, it.client) == (kind, client) && it.failure.is_some());
-            self.marks(failed.map(|it| it.end_ms), y, 10, FAILED);
+            let failed = attempts.filter(|attempt| {
+                (attempt.kind, attempt.client) == (kind, client) && attempt.failure.is_some()
+            });
+            self.marks(failed.map(|attempt| attempt.end_ms), y, 10, FAILED);
         }
     }
 
     fn lost_writes(&mut self, y: u64, checked: &Checked) {
         self.text(16, y + 4, "", "Lost writes");
-        let times = checked.lost.values().map(|it| it.written_ms);
+        let times = checked.lost.values().map(|lost| lost.written_ms);
         self.marks(times, y - 7, 14, LOST);
     }
 
@@ -165,7 +169,7 @@ impl Picture {
     /// messages.
     fn axis(&mut self, y: u64) {
         self.rect(LEFT, y, RIGHT - LEFT, 1, MUTED);
-        let steps = (3..12).flat_map(|power| [1, 2, 5].map(|it| it * 10_u64.pow(power)));
+        let steps = (3..12).flat_map(|power| [1, 2, 5].map(|number| number * 10_u64.pow(power)));
         let step = steps.into_iter().find(|step| self.span_ms / step <= 12);
         let step = step.unwrap_or(self.span_ms);
         let style = format!(r#"text-anchor="middle" fill="{MUTED}""#);

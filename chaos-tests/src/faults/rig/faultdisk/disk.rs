@@ -172,7 +172,11 @@ impl Disk {
         }
         state.status.refused = state.rules.rejected_accesses();
         state.status.unsynced_bytes = state.cache.bytes() as u64;
-        state.status.usage = state.model.as_ref().map(|it| it.usage).unwrap_or_default();
+        state.status.usage = state
+            .model
+            .as_ref()
+            .map(|model| model.usage)
+            .unwrap_or_default();
         Ok(state.status)
     }
 

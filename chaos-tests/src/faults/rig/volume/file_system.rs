@@ -28,8 +28,8 @@ impl FileSystem {
         tools::require(&format!("mkfs.{name}"), package)?;
         let loaded = fs::read_to_string("/proc/filesystems")?;
         let module = Command::new("modinfo").arg(name).output();
-        if loaded.split_whitespace().any(|it| it == name)
-            || module.is_ok_and(|it| it.status.success())
+        if loaded.split_whitespace().any(|word| word == name)
+            || module.is_ok_and(|output| output.status.success())
         {
             return Ok(());
         }

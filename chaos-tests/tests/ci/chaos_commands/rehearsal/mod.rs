@@ -182,7 +182,10 @@ fn foreign_state(cluster: &SecureCluster) -> Result<String> {
         "blob purges",
         "ref list --instance rehearsal/another-run --json",
     ];
-    commands.into_iter().map(|it| cluster.weir(it)).collect()
+    commands
+        .into_iter()
+        .map(|command| cluster.weir(command))
+        .collect()
 }
 
 fn ensure_refs_expired(cluster: &SecureCluster, rehearsal: &Rehearsal) -> Result<()> {

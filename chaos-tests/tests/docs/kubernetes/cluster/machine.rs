@@ -224,7 +224,7 @@ impl ControlGroups {
             return Ok(groups);
         }
         for line in fs::read_to_string("/proc/self/cgroup")?.lines() {
-            let fields = line.split_once(':').and_then(|it| it.1.split_once(':'));
+            let fields = line.split_once(':').and_then(|pair| pair.1.split_once(':'));
             let (controllers, own) =
                 fields.with_context(|| format!("invalid control group line: {line}"))?;
             let root = Path::new(CGROUPS).join(controllers.trim_start_matches("name="));

@@ -64,7 +64,7 @@ fn a_private_cache_is_maintained_and_recovered() {
         let cluster = Cluster::start(trial, &[])?;
         let mut operator = Operator::new(&cluster, images::CURRENT)?;
         let mut blocks = read_page(INSTALLATION_PAGE)?.blocks;
-        blocks.retain(|it| INSTALLATION.contains(&&*it.section));
+        blocks.retain(|block| INSTALLATION.contains(&&*block.section));
         operator.follow(&blocks)?;
 
         operator.follow(&read_page(MAINTENANCE_PAGE)?.blocks)
@@ -114,7 +114,9 @@ impl<'a> Operator<'a> {
                     self.values.clear();
                 }
             }
-            let last = section.iter().rfind(|it| it.is_shell && !it.is_skipped());
+            let last = section
+                .iter()
+                .rfind(|block| block.is_shell && !block.is_skipped());
             if let Some(last) = last {
                 let checked = self.check_service().and_then(|()| self.check_rejoin());
                 checked.with_context(|| format!("after {}", last.place))?;
@@ -169,8 +171,8 @@ impl<'a> Operator<'a> {
         let id = |status: &Value| {
             let mut nodes = list(&status["nodes"]).iter();
             nodes
-                .find(|it| it["name"] == pod)
-                .map(|it| it["id"].clone())
+                .find(|node| node["name"] == pod)
+                .map(|node| node["id"].clone())
         };
         ensure!(id(&after) != id(&before), "{pod} is still the same node");
         ensure!(

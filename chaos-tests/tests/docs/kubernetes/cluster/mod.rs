@@ -71,8 +71,11 @@ impl Cluster {
         eventually("a healthy cluster", STEP_TIMEOUT, || {
             let objects = self.tools.get("statefulsets,pods")?;
             let objects = list(&objects["items"]).iter();
-            let (pods, sets): (Vec<_>, Vec<_>) = objects.partition(|it| it["kind"] == "Pod");
-            let wanted = sets.iter().filter_map(|it| it["spec"]["replicas"].as_u64());
+            let (pods, sets): (Vec<_>, Vec<_>) =
+                objects.partition(|object| object["kind"] == "Pod");
+            let wanted = sets
+                .iter()
+                .filter_map(|set| set["spec"]["replicas"].as_u64());
             ensure!(wanted.sum::<u64>() == pods.len() as u64, "a pod is missing");
             for pod in &pods {
                 ensure!(is_serving(pod), "{} is not ready", name(pod));
@@ -109,6 +112,6 @@ impl Cluster {
 /// Returns `true` if the pod is ready and has not been deleted.
 fn is_serving(pod: &Value) -> bool {
     let mut conditions = list(&pod["status"]["conditions"]).iter();
-    conditions.any(|it| it["type"] == "Ready" && it["status"] == "True")
+    conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
         && pod["metadata"]["deletionTimestamp"].is_null()
 }

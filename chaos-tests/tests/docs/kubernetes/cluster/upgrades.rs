@@ -285,7 +285,7 @@ fn check_stops(mut watch: Process) -> Result<()> {
         };
         let was_serving = serving.get(name(&pod)) == Some(&true);
         if was_serving && pod["metadata"]["deletionTimestamp"].is_string() {
-            let is_alone = serving.values().all(|it| *it);
+            let is_alone = serving.values().all(|value| *value);
             ensure!(
                 is_alone,
                 "{} stopped too early; serving: {serving:?}",

@@ -216,10 +216,11 @@ mod tests {
                 _ => Ok((digest, bytes)),
             }
         };
-        let text = |it: Result<Verified, _>| format!("{:?}", it.map(|blob| blob.digest()));
+        let text = |result: Result<Verified, _>| format!("{:?}", result.map(|blob| blob.digest()));
         let together = Verified::check_all((0..30).map(blob).collect());
         assert_eq!(together.iter().flatten().count(), 12);
-        let alone = (0..30).map(|it| blob(it).and_then(|(id, bytes)| Verified::check(id, bytes)));
+        let alone =
+            (0..30).map(|number| blob(number).and_then(|(id, bytes)| Verified::check(id, bytes)));
         assert!(together.into_iter().map(text).eq(alone.map(text)));
     }
 
@@ -233,7 +234,8 @@ mod tests {
         };
         let frames = Frame::compress_all(&bytes, 1);
         assert!(check(&frames).unwrap() == frames);
-        let shifted = [bytes.slice(..9_000), bytes.slice(9_000..)].map(|it| Frame::compress(it, 1));
+        let shifted =
+            [bytes.slice(..9_000), bytes.slice(9_000..)].map(|bytes| Frame::compress(bytes, 1));
         assert_eq!(check(&shifted), Some(Vec::new()));
         assert_eq!(
             check(&Frame::compress_all(&compressible(2, bytes.len()), 1)),

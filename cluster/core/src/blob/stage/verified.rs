@@ -87,7 +87,10 @@ impl Verified {
     /// suitable for storage.
     fn keep_frames(&mut self, frames: &[Frame]) {
         let lengths = self.bytes.chunks(FRAME_BYTES).map(<[u8]>::len);
-        let mut compressed = frames.iter().filter(|it| it.is_compressed()).peekable();
+        let mut compressed = frames
+            .iter()
+            .filter(|frame| frame.is_compressed())
+            .peekable();
         if frames.iter().map(Frame::plain_len).eq(lengths)
             && compressed.peek().is_some()
             && compressed.all(Frame::is_storable)

@@ -59,16 +59,16 @@ pub(super) fn difference(old: &[Line], new: &[Line]) -> [String; 2] {
     let (mut removed, mut added) = (changed_lines(old, new), changed_lines(new, old));
     // Other entries have moved around an entry that keeps its number, and their lines show that.
     let before: HashSet<_> = removed.iter().copied().collect();
-    let unmoved: HashSet<_> = added.extract_if(.., |it| before.contains(it)).collect();
-    removed.retain(|it| !unmoved.contains(it));
+    let unmoved: HashSet<_> = added.extract_if(.., |line| before.contains(line)).collect();
+    removed.retain(|line| !unmoved.contains(line));
 
-    let removed = Vec::from_iter(removed.iter().map(|it| &*it.shown));
+    let removed = Vec::from_iter(removed.iter().map(|line| &*line.shown));
     let before: HashSet<_> = removed.iter().copied().collect();
-    let added = added.iter().map(|it| {
-        if before.contains(&*it.shown) {
-            format!("{}{HIDDEN_CHANGE}", it.shown)
+    let added = added.iter().map(|line| {
+        if before.contains(&*line.shown) {
+            format!("{}{HIDDEN_CHANGE}", line.shown)
         } else {
-            it.shown.clone()
+            line.shown.clone()
         }
     });
     [removed.join("\n"), Vec::from_iter(added).join("\n")]
@@ -76,12 +76,12 @@ pub(super) fn difference(old: &[Line], new: &[Line]) -> [String; 2] {
 
 /// Returns the lines that `other` does not have, or has in a different order.
 fn changed_lines<'a>(lines: &'a [Line], other: &[Line]) -> Vec<&'a Line> {
-    let [ours, theirs] =
-        [lines, other].map(|it| HashSet::<_>::from_iter(it.iter().map(|line| &line.compared)));
+    let [ours, theirs] = [lines, other]
+        .map(|lines| HashSet::<_>::from_iter(lines.iter().map(|line| &line.compared)));
     let mut common = other
         .iter()
         .map(|line| &line.compared)
-        .filter(|it| ours.contains(it));
+        .filter(|text| ours.contains(text));
     let changed = lines
         .iter()
         .filter(|line| !theirs.contains(&line.compared) || common.next() != Some(&line.compared));
@@ -125,10 +125,12 @@ fn hide_secrets(name: &str, value: &mut Value) {
         }
         // Serde also accepts an entry as a list of its values, which have no names to go by.
         Value::Array(_) if ["token", "jwt"].contains(&name) => *value = HIDDEN.into(),
-        Value::Array(values) => values.iter_mut().for_each(|it| hide_secrets(name, it)),
+        Value::Array(values) => values
+            .iter_mut()
+            .for_each(|value| hide_secrets(name, value)),
         Value::Table(table) => table
             .iter_mut()
-            .for_each(|(name, it)| hide_secrets(name, it)),
+            .for_each(|(name, value)| hide_secrets(name, value)),
         Value::String(text) => *text = without_credentials(text),
         _ => {}
     }
@@ -156,7 +158,7 @@ mod tests {
     fn added(old: &str, new: &str) -> String {
         let [removed, added] = difference(&rules(old), &rules(new));
         for line in removed.lines() {
-            assert!(added.lines().all(|it| it != line), "{line} is in both");
+            assert!(added.lines().all(|text| text != line), "{line} is in both");
         }
         added
     }
@@ -180,7 +182,8 @@ mod tests {
     fn changed_keys_are_shown_beside_other_changes() {
         let entry =
             |audience, keys| format!("jwt = [{{ audience = '{audience}', keys = '{keys}' }}]");
-        let [same_keys, other_keys] = ["1", "2"].map(|it| added(&entry("a", "1"), &entry("b", it)));
+        let [same_keys, other_keys] =
+            ["1", "2"].map(|text| added(&entry("a", "1"), &entry("b", text)));
         assert_ne!(same_keys, other_keys);
     }
 

@@ -28,7 +28,7 @@ pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> 
         } => {
             let [mut old, mut new] = text
                 .as_ref()
-                .map(|text| [&state.access.text, text].map(|it| rules(it)))
+                .map(|text| [&state.access.text, text].map(|text| rules(text)))
                 .unwrap_or_default();
             let removed = edit
                 .remove
@@ -55,7 +55,7 @@ pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> 
         Command::RaiseVersion { version } => change("cluster version", state.version, version),
         Command::SetUpstream { name, upstream } => {
             let [old, new] = [state.upstreams.get(name), upstream.as_deref()]
-                .map(|it| it.map(fields).unwrap_or_default());
+                .map(|upstream| upstream.map(fields).unwrap_or_default());
             diff(&format!("upstream {name}"), old, new)
         }
         Command::ChangeArchive { step } => archive_step(state, step),
@@ -167,7 +167,7 @@ fn archive_step(state: &ClusterState, step: &ArchiveStep) -> Option<Description>
             state
                 .archive
                 .iter()
-                .flat_map(|it| archive_options(&it.config)),
+                .flat_map(|archive| archive_options(&archive.config)),
         )
     };
     match step {
@@ -175,7 +175,7 @@ fn archive_step(state: &ClusterState, step: &ArchiveStep) -> Option<Description>
             if state
                 .archive
                 .as_ref()
-                .is_some_and(|it| it.config == **config) =>
+                .is_some_and(|archive| archive.config == **config) =>
         {
             change(
                 "archive",

@@ -143,7 +143,9 @@ fn a_database_that_has_lost_its_copied_changes_is_not_believed() {
     replacement.fill(&snapshot.head, snapshot.reader()).unwrap();
     replacement.mirror().unwrap();
     write(rows, &mut subject.history, &mut subject.random);
-    let new = database_dirs(dir).into_iter().find(|it| !old.ends_with(it));
+    let new = database_dirs(dir)
+        .into_iter()
+        .find(|dir| !old.ends_with(dir));
     // With this marker, the new database is flushed and stays when it is dropped.
     fs::write(dir.join("current"), format!("closed {}", new.unwrap())).unwrap();
     drop(replacement);
@@ -227,7 +229,10 @@ fn a_database_that_has_lost_a_row_is_reported_and_not_believed() {
 
 #[test]
 fn damaged_changes_of_the_state_are_not_believed() {
-    let damages: [fn(&mut Vec<u8>); 2] = [|it| it[20] ^= 1, |it| it.truncate(it.len() - 1)];
+    let damages: [fn(&mut Vec<u8>); 2] = [
+        |bytes| bytes[20] ^= 1,
+        |bytes| bytes.truncate(bytes.len() - 1),
+    ];
     for damage in damages {
         let mut subject = Subject::new(5);
         subject.write();
@@ -319,7 +324,10 @@ fn used_bytes(dir: &Path) -> usize {
             used_bytes(&entry.path())
         } else {
             let bytes = fs::read(entry.path()).unwrap();
-            bytes.iter().rposition(|it| *it != 0).map_or(0, |at| at + 1)
+            bytes
+                .iter()
+                .rposition(|byte| *byte != 0)
+                .map_or(0, |at| at + 1)
         }
     };
     let entries = fs::read_dir(dir).unwrap();

@@ -32,7 +32,7 @@ impl Chunked {
     /// then does not wait for one again. An ordinary election is worth waiting for.
     pub(super) fn is_cut_off(&self) -> bool {
         self.shared.failed_to_catch_up.load(Ordering::Relaxed)
-            && (self.consensus.as_ref()).is_some_and(|it| it.roles().leader.is_none())
+            && (self.consensus.as_ref()).is_some_and(|consensus| consensus.roles().leader.is_none())
     }
 
     /// Waits until this node has applied every acknowledged command. Returns `false` if it cannot.

@@ -33,7 +33,7 @@ impl Chunked {
     pub async fn is_cut_into(&self, blob: Digest, chunks: &[Digest]) -> bool {
         let lists = self.lists(&chunkable(&[blob]), Access::Peek).await;
         let mut lists = lists.into_iter();
-        lists.any(|(_, list)| list.is_ok_and(|it| it.chunks() == chunks))
+        lists.any(|(_, list)| list.is_ok_and(|list| list.chunks() == chunks))
     }
 
     pub(in crate::chunking) fn is_purged(&self, blob: Digest) -> bool {

@@ -113,7 +113,8 @@ async fn survey(
 ) -> Result<ChunkSurvey, Error> {
     let is_named = |hash: &[u8; 32]| hashes.contains(&ContentHash(*hash));
     let records = complete_records(blobs).await?.into_iter();
-    let (named, mut others): (Vec<_>, Vec<_>) = records.partition(|it| is_named(&it.blob.hash));
+    let (named, mut others): (Vec<_>, Vec<_>) =
+        records.partition(|record| is_named(&record.blob.hash));
     // A node that lags behind still has the records of earlier purges.
     others.retain(|record| !purges.contains(&record.blob.hash));
 

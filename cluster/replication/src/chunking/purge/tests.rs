@@ -23,7 +23,7 @@ fn network() -> Network {
 
 /// Stores the list of a blob with one chunk for each letter of `name`, but not the chunks.
 async fn store(network: &Network, name: &str, space: Keyspace, is_partial: bool) -> ChunkList {
-    let chunks = name.bytes().map(|it| Digest::of_within(&[it], space));
+    let chunks = name.bytes().map(|byte| Digest::of_within(&[byte], space));
     let blob = Digest::of_within(name.as_bytes(), space);
     let (list, parts) = ChunkList::encode(blob.into(), chunks.collect(), is_partial);
     for part in parts {
@@ -53,7 +53,7 @@ async fn survey_of(network: &Network, blobs: &[Digest]) -> Result<ChunkSurvey, E
 
 /// Returns the letters whose chunks the survey would erase.
 fn letters(survey: &ChunkSurvey, function: DigestFunction) -> String {
-    let is_erased = |it: &char| survey.erased.contains(&function.hash(&[*it as u8]));
+    let is_erased = |character: &char| survey.erased.contains(&function.hash(&[*character as u8]));
     ('a'..='z').filter(is_erased).collect()
 }
 

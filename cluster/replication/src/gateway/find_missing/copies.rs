@@ -30,7 +30,10 @@ pub(in crate::gateway) async fn find_copies(
     let mut all = Copies::default();
     let firsts = (0_u32..).step_by(MESSAGE_DIGESTS);
     for (slice, first) in digests.chunks(MESSAGE_DIGESTS).zip(firsts) {
-        let found = find_slice(gateway, slice, lease, Goal::AnyCopy, |it| Ok(it.copies())).await;
+        let found = find_slice(gateway, slice, lease, Goal::AnyCopy, |search| {
+            Ok(search.copies())
+        })
+        .await;
         let found = found.unwrap_or_else(|_| unknown(slice));
         let shift = |index: &u32| first + index;
         all.unseen.extend(found.unseen.iter().map(shift));

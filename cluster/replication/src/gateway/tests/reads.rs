@@ -309,7 +309,7 @@ async fn a_view_that_does_not_know_the_owners_reports_no_miss() {
             gateway.size_of(digest.into())
         );
         let size = size.and_then(|size| size.ok_or(Error::NotFound(digest)));
-        [one.map(drop), batch.remove(1).map(drop), size.map(drop)].map(|it| match it {
+        [one.map(drop), batch.remove(1).map(drop), size.map(drop)].map(|result| match result {
             Ok(()) => "hit",
             Err(Error::NotFound(_)) => "miss",
             Err(Error::NoQuorum(_)) => "unavailable",

@@ -107,7 +107,10 @@ async fn run(seed: u64) {
             assert_eq!(Digest::of(&bytes), *digest, "seed {seed} gateway {id}");
         }
         // Record the holders before the query, because a straggler may complete its copy during it.
-        let mut holders: Vec<_> = acknowledged.iter().map(|it| network.holders(*it)).collect();
+        let mut holders: Vec<_> = acknowledged
+            .iter()
+            .map(|digest| network.holders(*digest))
+            .collect();
         let gateway = network.gateway(id);
         // A node that still counts as dead is not waited for if only its zone is missing.
         for held in &mut holders {

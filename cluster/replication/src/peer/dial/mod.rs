@@ -82,7 +82,7 @@ impl Dialer {
         let renewal = self.renewal.clone();
         let connect = move || {
             let attempt = self.clone().connect(address);
-            within_deadline(attempt.map(|it| it.map_err(|error| error.to_string()))).boxed()
+            within_deadline(attempt.map(|result| result.map_err(|error| error.to_string()))).boxed()
         };
         renewal.open(origin, Box::new(connect)).await
     }

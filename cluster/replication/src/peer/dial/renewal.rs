@@ -170,7 +170,8 @@ impl Slot {
     async fn send(&self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
         let mut uri = self.origin.clone().into_parts();
         uri.path_and_query = request.uri().path_and_query().cloned();
-        *request.uri_mut() = Uri::from_parts(uri).map_err(|it| Status::internal(it.to_string()))?;
+        *request.uri_mut() =
+            Uri::from_parts(uri).map_err(|error| Status::internal(error.to_string()))?;
         let client = match self.connected().await {
             Some(client) => client,
             None => Box::pin(self.reconnect())

@@ -87,7 +87,10 @@ impl Fence {
     }
 
     fn check_reads<T>(&self, reads: Vec<Result<T, Error>>) -> Vec<Result<T, Error>> {
-        reads.into_iter().map(|it| self.check_read(it)).collect()
+        reads
+            .into_iter()
+            .map(|result| self.check_read(result))
+            .collect()
     }
 
     /// Rejects the confirmation of copies under an older epoch, unless the node still owns all of
@@ -95,8 +98,9 @@ impl Fence {
     fn check_copies(&self, digests: &[Digest]) -> Result<(), Error> {
         let view = self.view.borrow();
         let (theirs, ours) = (self.epoch, view.epoch());
-        let counts =
-            |it: &Digest| it.space.kind != BlobKind::ActionResult && view.owns(self.node, *it);
+        let counts = |digest: &Digest| {
+            digest.space.kind != BlobKind::ActionResult && view.owns(self.node, *digest)
+        };
         if theirs < ours && !digests.iter().all(counts) {
             return Err(Error::StaleEpoch { theirs, ours });
         }

@@ -297,7 +297,8 @@ mod slow {
                 store.get_frames(absent).await.err(),
                 plain.remove(0).err(),
                 frames.remove(0).err(),
-                size.and_then(|it| it.ok_or(Error::NotFound(absent))).err(),
+                size.and_then(|size| size.ok_or(Error::NotFound(absent)))
+                    .err(),
             ];
             let expected = match epoch {
                 Epoch(1) => Error::StaleEpoch {

@@ -79,7 +79,7 @@ fn the_forecast_knows_that_what_comes_goes_again() {
             survey.add(&counting, closure(first..first + 10));
         }
         let days = survey.days_until_full(capacity);
-        let near = |days: u32| expected.is_some_and(|it: u32| days.abs_diff(it) <= 1);
+        let near = |days: u32| expected.is_some_and(|expected: u32| days.abs_diff(expected) <= 1);
         assert!(
             days.map_or(expected.is_none(), near),
             "{days:?}, {keep} days"

@@ -32,7 +32,10 @@ async fn a_survey_counts_shared_chunks_once_and_a_lost_chunk_is_reported() {
 
     let survey = admin.survey(&*cluster.consensus, Rules::default(), 0, |_| async {});
     let census = survey.await.unwrap().census();
-    let distinct: u64 = BTreeSet::from_iter(&chunks).iter().map(|it| it.size).sum();
+    let distinct: u64 = BTreeSet::from_iter(&chunks)
+        .iter()
+        .map(|digest| digest.size)
+        .sum();
     assert!(distinct < 2 * SIZE);
     assert_eq!(census.logical_bytes, 2 * SIZE);
     assert_eq!(census.deduplicated_bytes, distinct);

@@ -45,7 +45,10 @@ impl Layer {
     }
 
     fn all_stored_as(&self, blobs: &[Digest]) -> Vec<Digest> {
-        blobs.iter().flat_map(|it| self.stored_as(*it)).collect()
+        blobs
+            .iter()
+            .flat_map(|digest| self.stored_as(*digest))
+            .collect()
     }
 
     /// Returns the blobs that have a part in `missing`.

@@ -68,7 +68,7 @@ async fn a_frequent_platform_displaces_only_its_own_artifacts() {
     let builds = cluster.builds(platforms).await;
     cluster.settle_rules(RULES).await;
     sleep(PAUSE).await;
-    let passes = builds.map(|it| cluster.passes(it.target)[0]);
+    let passes = builds.map(|build| cluster.passes(build.target)[0]);
     assert_eq!(passes, [1, 1, 0, 1, 1]);
     let retained = cluster.retained(&cluster.admin()).await;
     assert_eq!(retained, passes.map(|pass| pass == 1));

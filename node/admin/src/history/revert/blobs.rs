@@ -108,7 +108,10 @@ impl<'a> BlobCheck<'a> {
         let (retention, state) = (&self.job.refs.retention, self.job.state());
         blobs.retain(|blob| !blob.is_empty_blob());
         // Check the purges explicitly, because a lagging node may still have a purged blob.
-        if let Some(purged) = blobs.iter().find(|it| state.blob_purges.contains(&it.hash)) {
+        if let Some(purged) = blobs
+            .iter()
+            .find(|digest| state.blob_purges.contains(&digest.hash))
+        {
             return Ok(Some(*purged));
         }
         if marks && self.is_confirmed {

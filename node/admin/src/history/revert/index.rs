@@ -110,15 +110,18 @@ impl ChangeIndex {
             match indexed {
                 Indexed::Pin(target, change) => timeline.pins.push((*target, Arc::clone(change))),
                 Indexed::Value { place, .. } => {
-                    let entry = place.read(consensus)?.filter(|it| it.keys() == [key]);
+                    let entry = place.read(consensus)?.filter(|entry| entry.keys() == [key]);
                     timeline
                         .values
-                        .extend(entry.and_then(|it| value_change(*it, writer)));
+                        .extend(entry.and_then(|entry| value_change(*entry, writer)));
                 }
             }
         }
-        let values = timeline.values.iter().filter_map(|it| it.old.as_deref());
-        for digest in values.chain(current).map(|it| it.value.digest) {
+        let values = timeline
+            .values
+            .iter()
+            .filter_map(|change| change.old.as_deref());
+        for digest in values.chain(current).map(|value| value.value.digest) {
             if is_blocked_exactly(consensus, key, digest)? {
                 timeline.blocked.insert(digest);
             }

@@ -124,13 +124,14 @@ impl Timeline {
         let (mut changes, mut was_reverted) = (false, false);
         loop {
             // Never return to a value that another revert has rejected.
-            let is_rejected = |it: &Ref| was_reverted || self.blocked.contains(&it.value.digest);
+            let is_rejected =
+                |value: &Ref| was_reverted || self.blocked.contains(&value.value.digest);
             let goes_on = is_writers(key, value, earlier, writer)
                 || changes && value.is_some_and(is_rejected);
             if !goes_on {
                 break;
             }
-            if let Some(bad) = value.filter(|it| !was_reverted && writer.pushed(key, it)) {
+            if let Some(bad) = value.filter(|value| !was_reverted && writer.pushed(key, value)) {
                 blocks.insert(bad.value.digest, writer.block(key, bad));
             }
             changes = true;
@@ -142,7 +143,7 @@ impl Timeline {
                 None => (None, earlier, false),
             };
         }
-        let kept = value.map(|it| it.value.digest);
+        let kept = value.map(|value| value.value.digest);
         blocks.retain(|digest, _| Some(*digest) != kept && !self.blocked.contains(digest));
         Goal {
             changes,

@@ -67,7 +67,7 @@ impl Step {
         step.undo_pins(goal.value, &pins, releases, now)?;
         if let Some(bad) = current
             .as_ref()
-            .filter(|it| goal.changes && it.is_pinned_at(now))
+            .filter(|value| goal.changes && value.is_pinned_at(now))
         {
             let mut bad = bad.clone();
             releases.expand(&step.key, &mut bad)?;
@@ -89,7 +89,7 @@ impl Step {
         let mut lost = Vec::new();
         for (&(target, id), states) in pins {
             let original = states.first().and_then(in_force);
-            let Some(value) = value.filter(|it| target == it.value.digest.into()) else {
+            let Some(value) = value.filter(|value| target == value.value.digest.into()) else {
                 lost.extend(original.map(|_| id));
                 continue;
             };
@@ -161,17 +161,23 @@ impl Step {
     pub(super) fn is_done(&self, after: Option<&Ref>) -> bool {
         match self.action {
             Action::Restore | Action::Remove => {
-                after.map(|it| &it.value) == self.previous.as_ref().map(|it| &it.value)
+                after.map(|value| &value.value) == self.previous.as_ref().map(|value| &value.value)
             }
-            Action::Pins if self.changes_pins() => after.map(|it| it.revision) == self.revision(),
+            Action::Pins if self.changes_pins() => {
+                after.map(|value| value.revision) == self.revision()
+            }
             Action::Pins | Action::Skip | Action::Leave => true,
         }
     }
 
     /// Returns the report of this step for the operator, if there is anything to report.
     pub(super) fn report(&self) -> Option<RevertedRef> {
-        let digest =
-            |value: &Option<Ref>| value.iter().map(|it| it.value.digest.to_string()).collect();
+        let digest = |value: &Option<Ref>| {
+            value
+                .iter()
+                .map(|value| value.value.digest.to_string())
+                .collect()
+        };
         let pins =
             |pins: &[(PinId, Pin)]| pins.iter().map(|(id, pin)| named_pin(id, pin)).collect();
         let action = match self.action {
@@ -205,7 +211,7 @@ impl Step {
     }
 
     fn revision(&self) -> Option<u64> {
-        self.current.as_ref().map(|it| it.revision)
+        self.current.as_ref().map(|value| value.revision)
     }
 
     fn restored_pins_text(&self) -> String {
@@ -282,7 +288,7 @@ pub(super) fn commands(steps: &[Step], now: u64) -> Vec<Command> {
     for (why, refs) in replacements {
         let pins = refs
             .iter()
-            .flat_map(|it| &it.with)
+            .flat_map(|replacement| &replacement.with)
             .map(|found| found.pins().count());
         let batch_size = (PIN_BATCH_SIZE / pins.max().unwrap_or(0).max(1)).max(1);
         commands.extend(refs.chunks(batch_size).map(|refs| Command::ReplaceRefs {

@@ -43,9 +43,11 @@ impl Refs {
     ) -> Result<Outcomes, Status> {
         self.inspect_selected(&mut page).await;
         let mut candidates = in_place(|| self.candidates(page, new, selection))?;
-        let failures =
-            candidates.extract_if(.., |it| it.selected.found.is_failure() && !allows_failures);
-        let mut reports = Vec::from_iter(failures.map(|it| it.rejected(FAILED_BUILD.into())));
+        let failures = candidates.extract_if(.., |candidate| {
+            candidate.selected.found.is_failure() && !allows_failures
+        });
+        let mut reports =
+            Vec::from_iter(failures.map(|candidate| candidate.rejected(FAILED_BUILD.into())));
 
         let (state, actor) = (self.cluster.consensus.state(), &selection.actor);
         let pass = state.borrow().retention.next_pass();
@@ -54,7 +56,7 @@ impl Refs {
         let complete = Vec::from_iter(
             pairs
                 .filter(|(_, obstacle)| obstacle.is_none())
-                .map(|(it, _)| &it.selected),
+                .map(|(candidate, _)| &candidate.selected),
         );
         for batch in complete.chunks(REF_BATCH_SIZE) {
             let refs = batch

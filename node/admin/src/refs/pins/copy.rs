@@ -104,7 +104,7 @@ impl Copying {
             pin!(self.refs.pages(&self.selection, false)),
         );
         while let Some(page) = pages.try_next().await? {
-            next.extend(page.into_iter().map(|it| it.key));
+            next.extend(page.into_iter().map(|selected| selected.key));
         }
         if let Some(first) = next.first() {
             instance.clone_from(&first.instance);
@@ -120,7 +120,7 @@ impl Copying {
                 break;
             }
         }
-        let warning = if self.missing.iter().all(|it| it.contains('/')) {
+        let warning = if self.missing.iter().all(|text| text.contains('/')) {
             ""
         } else {
             "an upstream finds an artifact only by its name: list it as PROJECT/ELEMENT/KEY, \
@@ -151,7 +151,11 @@ impl Copying {
                     }
                     progress.copied += u64::from(is_copied);
                     self.projects.insert(name.project.into());
-                    names.extend(dependencies.into_iter().filter(|it| self.is_missing(it)));
+                    names.extend(
+                        dependencies
+                            .into_iter()
+                            .filter(|dependency| self.is_missing(dependency)),
+                    );
                 }
                 (Err(cause), Some(name)) => {
                     sender
@@ -169,15 +173,16 @@ impl Copying {
     }
 
     fn is_missing(&self, name: &str) -> bool {
-        let name = ArtifactName::parse(name)
-            .filter(|it| it.key.len() == KEY_DIGITS && name.len() <= MAX_NAME_BYTES);
-        name.is_some_and(|it| {
+        let name = ArtifactName::parse(name).filter(|artifact_name| {
+            artifact_name.key.len() == KEY_DIGITS && name.len() <= MAX_NAME_BYTES
+        });
+        name.is_some_and(|name| {
             self.selection
                 .filter
                 .keys
-                .matching(it)
+                .matching(name)
                 .iter()
-                .any(|it| self.missing.contains(*it))
+                .any(|text| self.missing.contains(*text))
         })
     }
 
@@ -187,19 +192,19 @@ impl Copying {
         for (key, element) in self
             .elements
             .iter()
-            .filter(|it| self.missing.contains(it.0))
+            .filter(|element| self.missing.contains(element.0))
         {
             // A junction is usually named after its project.
             let junction = element
                 .rsplit(':')
                 .nth(1)
-                .and_then(|it| it.rsplit('/').next()?.strip_suffix(".bst"));
+                .and_then(|path| path.rsplit('/').next()?.strip_suffix(".bst"));
             let projects = self.projects.iter().map(String::as_str).take(MAX_PROJECTS);
             let element = normal_element(element);
             names.extend(
                 projects
                     .chain(junction)
-                    .map(|it| format!("{it}/{element}/{key}")),
+                    .map(|project| format!("{project}/{element}/{key}")),
             );
         }
         names
@@ -209,10 +214,16 @@ impl Copying {
         let Selection { filter, actor, .. } = &*self.selection;
         let names = names
             .into_iter()
-            .filter(|it| self.is_missing(it) && actor.sees_instance(instance));
-        let keys = names
-            .map(|it| RefKey::new(RefKind::Blob, instance, format!("{PREFIX}{it}"), Vec::new()));
-        keys.filter(|it| filter.matches_key(it) && !self.tried.contains(it))
+            .filter(|name| self.is_missing(name) && actor.sees_instance(instance));
+        let keys = names.map(|name| {
+            RefKey::new(
+                RefKind::Blob,
+                instance,
+                format!("{PREFIX}{name}"),
+                Vec::new(),
+            )
+        });
+        keys.filter(|key| filter.matches_key(key) && !self.tried.contains(key))
             .collect()
     }
 }
@@ -227,12 +238,12 @@ async fn copy(
 ) -> Result<Option<(bool, Vec<String>)>, String> {
     let caller = connection
         .caller(&key.instance)
-        .map_err(|it| it.to_string())?;
+        .map_err(|error| error.to_string())?;
     let is_copied = finder.copy_if_missing(&caller, key).await?;
     let Some(found) = refs
         .cluster
         .applied(key)
-        .map_err(|it| it.message().to_owned())?
+        .map_err(|error| error.message().to_owned())?
     else {
         return Ok(None);
     };
@@ -241,7 +252,12 @@ async fn copy(
         && let Some(bytes) = refs.retention.read_batch(&[target]).await.remove(&target)
         && let Ok(artifact) = Artifact::decode(target, bytes)
     {
-        names.extend(artifact.dependencies.iter().map(|it| it.artifact_name()));
+        names.extend(
+            artifact
+                .dependencies
+                .iter()
+                .map(|dependency| dependency.artifact_name()),
+        );
     }
     Ok(Some((is_copied, names)))
 }

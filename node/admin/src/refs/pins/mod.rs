@@ -96,7 +96,7 @@ impl Refs {
             self.monitor.poll_members().await;
         }
         let allows_failures =
-            request.allow_failed || request.filter.as_ref().is_some_and(|it| it.failed);
+            request.allow_failed || request.filter.as_ref().is_some_and(|filter| filter.failed);
         self.change_pins(
             request.filter,
             actor,

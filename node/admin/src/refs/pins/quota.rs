@@ -29,7 +29,7 @@ impl Refs {
         if !client
             .access
             .as_ref()
-            .is_some_and(|it| it.rules.limits_pins())
+            .is_some_and(|access| access.rules.limits_pins())
         {
             return Ok(());
         }
@@ -40,7 +40,10 @@ impl Refs {
         let own = self.selection(own, Actor::Client(client.clone())).await?;
         let mut totals = Totals::new();
         self.add_bytes(&own, client, &mut totals).await?;
-        let before: BTreeMap<_, _> = totals.iter().map(|(key, it)| (*key, it.total())).collect();
+        let before: BTreeMap<_, _> = totals
+            .iter()
+            .map(|(key, bytes)| (*key, bytes.total()))
+            .collect();
         self.add_bytes(selection, client, &mut totals).await?;
         for (key @ (rule, limit), bytes) in &totals {
             let before = before.get(key).copied().unwrap_or(0);

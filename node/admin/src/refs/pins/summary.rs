@@ -123,8 +123,8 @@ impl Refs {
         only_in_force: bool,
         labels: Vec<Label>,
     ) -> Result<Vec<PinSummary>, Status> {
-        let reader = self.listed_pins(selection, only_in_force, move |it| {
-            labels.binary_search(it).is_ok()
+        let reader = self.listed_pins(selection, only_in_force, move |pair| {
+            labels.binary_search(pair).is_ok()
         });
         let mut totals = BTreeMap::<Label, Total>::new();
         let mut pages = pin!(self.pages(selection, false));

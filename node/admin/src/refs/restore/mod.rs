@@ -204,7 +204,7 @@ impl Refs {
         present: Option<&Ref>,
         saved: &Ref,
     ) -> Result<(), Status> {
-        let expected = present.map(|it| it.revision);
+        let expected = present.map(|value| value.revision);
         let (key, with) = (key.clone(), Some(saved.without_pins()));
         let command = Command::ReplaceRefs {
             refs: vec![Replacement {

@@ -30,12 +30,12 @@ impl Refs {
     ) -> Result<Precedence, Status> {
         let is_same = |present: &Ref| present.value.digest == saved.value.digest;
         let is_in_place =
-            present.is_some_and(|it| is_same(it) && it.is_pinned_at(self.cluster.now()));
+            present.is_some_and(|value| is_same(value) && value.is_pinned_at(self.cluster.now()));
         let consensus = &*self.cluster.consensus;
         if !is_in_place && bars_restore(consensus, key, saved).map_err(to_status)? {
             return Ok(Precedence::LeaveOut(BLOCKED.into()));
         }
-        let Some(present) = present.filter(|it| !is_same(it)) else {
+        let Some(present) = present.filter(|value| !is_same(value)) else {
             return Ok(Precedence::Cluster);
         };
         if bars_restore(consensus, key, present).map_err(to_status)? {
@@ -54,7 +54,7 @@ impl Refs {
         };
         saved.flags = of_backup;
         Ok(
-            match [of_backup, of_cluster].map(|it| it.contains(RefFlags::FAILED)) {
+            match [of_backup, of_cluster].map(|flags| flags.contains(RefFlags::FAILED)) {
                 [true, false] => Precedence::LeaveOut(FAILED.into()),
                 [false, true] if of_backup.contains(RefFlags::INSPECTED) => Precedence::Backup,
                 _ => Precedence::Cluster,

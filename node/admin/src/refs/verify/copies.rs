@@ -64,7 +64,11 @@ impl CopyCounter<'_> {
         let lookups = Vec::from_iter(blobs.iter().map(|blob| self.chunks_of(*blob)));
         let lists = stream::iter(lookups).buffered(MAX_CONCURRENT_LOOKUPS);
         let lists: Vec<Chunks> = lists.collect().await;
-        let parts = lists.iter().flatten().flatten().flat_map(|it| it.parts());
+        let parts = lists
+            .iter()
+            .flatten()
+            .flatten()
+            .flat_map(|list| list.parts());
         let stored = BTreeSet::from_iter(blobs.iter().copied().chain(parts));
         let stored = &self.count_stored(Vec::from_iter(stored)).await;
         let counts = blobs.iter().zip(lists);
@@ -153,7 +157,12 @@ impl CopyCounter<'_> {
             match copy.idle_seconds {
                 Ok(Some(_)) => {
                     copies.nodes += 1;
-                    zones.extend(self.state.members.get(&copy.node).map(|it| &it.zone));
+                    zones.extend(
+                        self.state
+                            .members
+                            .get(&copy.node)
+                            .map(|member| &member.zone),
+                    );
                 }
                 Ok(None) => {}
                 Err(Error::Corrupt(_)) => copies.damaged += 1,

@@ -287,7 +287,9 @@ impl Run<'_> {
         let mut absent = HashSet::from_iter(absent.map_err(unreadable)?);
         if self.reads {
             let mut unread = closure.to_vec();
-            unread.retain(|it| !absent.contains(it) && self.intact_in_archive.get(it).is_none());
+            unread.retain(|digest| {
+                !absent.contains(digest) && self.intact_in_archive.get(digest).is_none()
+            });
             let damaged = bucket::find_unreadable(&*self.job.archive.reader, unread).await;
             absent.extend(damaged.map_err(|error| unreadable(error.into()))?);
             for blob in closure.iter().filter(|blob| !absent.contains(*blob)) {
@@ -319,7 +321,7 @@ impl Run<'_> {
         }
         (self.progress.checked_blobs).fetch_add(counted.len() as u64, Relaxed);
         let batches = batches_by_size(&unknown, BATCH_BYTES).into_iter();
-        for batch in Vec::from_iter(batches.flat_map(|it| it.chunks(BATCH_BLOBS))) {
+        for batch in Vec::from_iter(batches.flat_map(|digests| digests.chunks(BATCH_BLOBS))) {
             for (blob, copies) in batch.iter().zip(counter.count(batch).await) {
                 self.cached_copies.put(*blob, copies);
                 self.progress.checked_blobs.fetch_add(1, Relaxed);

@@ -72,7 +72,10 @@ async fn verify(cluster: &Cluster) -> VerifiedRef {
     };
     let updates = cluster.admin.refs.verify_refs(request, |_| true).await;
     let updates: Vec<_> = updates.unwrap().try_collect().await.unwrap();
-    updates.into_iter().find_map(|it| it.verified).unwrap()
+    updates
+        .into_iter()
+        .find_map(|response| response.verified)
+        .unwrap()
 }
 
 async fn until(is_met: impl AsyncFn() -> bool) {
@@ -188,7 +191,7 @@ async fn a_blob_that_the_push_omitted_is_kept_through_passes_and_its_loss_is_rep
     cluster
         .stores
         .values()
-        .for_each(|it| _ = it.remove(omitted));
+        .for_each(|store| _ = store.remove(omitted));
     propose(&cluster, end_pass()).await;
     until_reported(&cluster, 1).await;
     assert_eq!(verify(&cluster).await.missing_blobs, [omitted.to_string()]);

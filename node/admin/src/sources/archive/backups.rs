@@ -122,7 +122,7 @@ impl Backups for BackupsService {
         let (request, cluster) = (self.admit(request).await?, &self.0.cluster);
         let members = request.refs.into_iter();
         let (values, indexes): (_, Vec<_>) = members
-            .map(|it| (it.value.unwrap_or_default(), it.releases))
+            .map(|member| (member.value.unwrap_or_default(), member.releases))
             .unzip();
         let mut batch = PinBatch::default();
         for release in request.releases {
@@ -137,7 +137,7 @@ impl Backups for BackupsService {
         for ((key, saved), indexes) in parse_values(values)?.into_iter().zip(indexes) {
             // RestoreRefs has set the first pin, unless it has reported a reason not to.
             let is_restored =
-                |it: &Ref| it.value.digest == saved.value.digest && it.is_pinned_at(now);
+                |value: &Ref| value.value.digest == saved.value.digest && value.is_pinned_at(now);
             if let Some(found) = cluster.applied(&key)?.filter(is_restored) {
                 batch.refs.push((key, found.revision, indexes));
             }

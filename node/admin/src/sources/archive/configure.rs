@@ -57,7 +57,11 @@ impl Sources {
         }
         let mut warnings = Vec::new();
         let mut message = self.commit_archive(&state, change, &mut warnings).await?;
-        message.extend(warnings.iter().map(|it| format!("\nwarning: {it}")));
+        message.extend(
+            warnings
+                .iter()
+                .map(|warning| format!("\nwarning: {warning}")),
+        );
         Ok(message)
     }
 
@@ -116,7 +120,9 @@ impl Sources {
             // A restore needs the archive's blobs to merge later history. Every round compares the
             // backups again, so no pack or backup is written or deleted before they are merged.
             awaits_merge = request.read_only
-                && found.as_ref().is_some_and(|it| it.is_owned_by(cluster))
+                && found
+                    .as_ref()
+                    .is_some_and(|marker| marker.is_owned_by(cluster))
                 && !backups::list(&bucket).await.map_err(failure)?.is_empty();
             if !awaits_merge {
                 return Err(rejection);
@@ -224,7 +230,11 @@ impl Sources {
 /// Returns the message that tells the operator which fingerprint to save. `before` is the state
 /// before the command.
 fn fingerprint_text(before: &ClusterState, fingerprint: &Fingerprint) -> String {
-    let advice = match before.archive.as_ref().and_then(|it| it.signing.as_ref()) {
+    let advice = match before
+        .archive
+        .as_ref()
+        .and_then(|archive| archive.signing.as_ref())
+    {
         Some(known) if known.trust.signer == *fingerprint => "It has not changed",
         Some(_) => "It is new: keep it in place of the previous one",
         None => {

@@ -73,7 +73,7 @@ impl Sources {
     pub(crate) fn sync_archive(self: &Arc<Self>) -> Updates<ArchiveUpdate> {
         let (admin, state) = (Arc::clone(self), self.cluster.consensus.state());
         let progress = move || {
-            let waiting = progress_of(&state.borrow()).map_or(0, |it| it.waiting_refs);
+            let waiting = progress_of(&state.borrow()).map_or(0, |progress| progress.waiting_refs);
             ArchiveUpdate {
                 message: format!("{} waiting", count_phrase(waiting, "ref is", "refs are")),
                 refs_left: waiting,
@@ -148,7 +148,7 @@ impl Sources {
             .borrow()
             .archive
             .as_ref()
-            .map(|it| (it.config.id, it.requested));
+            .map(|archive| (archive.config.id, archive.requested));
         let has_ended = |state: &Arc<ClusterState>| match (&state.archive, requested) {
             (Some(now), Some((id, request))) => {
                 now.config.id != id || now.progress.covered >= request
@@ -249,7 +249,7 @@ impl Sources {
                 *copied.lock() = 0;
                 let mut pages = admin.archive.pages();
                 while let Some(page) = pages.next().await.map_err(to_status)? {
-                    for (key, found) in page.iter().filter(|(_, it)| state.is_archived(it)) {
+                    for (key, found) in page.iter().filter(|(_, value)| state.is_archived(value)) {
                         admin.copy_to_nodes(key, found, next).await?;
                         *copied.lock() += 1;
                     }

@@ -45,7 +45,7 @@ async fn failures_and_weak_keys_are_pinned_only_on_request_and_survive_the_upgra
     let rejected = Vec::from_iter(
         outcomes
             .iter()
-            .map(|it| it.failure.contains("failed build")),
+            .map(|outcome| outcome.failure.contains("failed build")),
     );
     assert_eq!(rejected, [true, false]);
     cluster
@@ -67,7 +67,7 @@ async fn failures_and_weak_keys_are_pinned_only_on_request_and_survive_the_upgra
     ];
     assert_eq!(
         cluster.pins().await,
-        expected.map(|it| format!("{ARTIFACT}os/{it}"))
+        expected.map(|expected| format!("{ARTIFACT}os/{expected}"))
     );
     let failed = RefFilter {
         failed: true,
@@ -75,7 +75,7 @@ async fn failures_and_weak_keys_are_pinned_only_on_request_and_survive_the_upgra
     };
     let failed = cluster.rows(failed).await.unwrap();
     assert!(
-        failed.len() == 2 && failed.iter().all(|it| it.uri.contains("/broken/")),
+        failed.len() == 2 && failed.iter().all(|row| row.uri.contains("/broken/")),
         "{failed:?}"
     );
 
@@ -130,7 +130,7 @@ async fn more_releases_than_one_ref_could_hold_are_listed_and_removed() {
         .await
         .unwrap();
     let summaries: Vec<_> = summaries
-        .map_ok(|it| (it.refs, it.bytes))
+        .map_ok(|summary| (summary.refs, summary.bytes))
         .try_collect()
         .await
         .unwrap();

@@ -46,8 +46,8 @@ impl Role {
     ) -> anyhow::Result<Option<Self>> {
         let optional = |name| {
             variable(name)
-                .map(|it| it.trim().to_owned())
-                .filter(|it| !it.is_empty())
+                .map(|variable| variable.trim().to_owned())
+                .filter(|text| !text.is_empty())
         };
         let required = |name| {
             let missing = || format!("--credentials {} needs the variable {name}", source.name());

@@ -83,7 +83,7 @@ fn a_source_takes_only_its_own_variables() {
 fn respond(request: &str) -> (StatusCode, String) {
     let token = ["first", "second"]
         .into_iter()
-        .find(|it| request.contains(it));
+        .find(|text| request.contains(text));
     let (expiration, ok) = ("2001-01-01T00:00:00Z", StatusCode::OK);
     match token {
         _ if request.starts_with("/cache") => (ok, String::new()),

@@ -30,10 +30,12 @@ fn close_spaces(text: &mut Text) -> anyhow::Result<()> {
     // A rule with several instances is stored once for each.
     for copies in access.rules.chunk_by(|one, next| one.number == next.number) {
         let number = copies[0].number;
-        let later = access.rules.iter().filter(|it| it.number >= number);
-        let listed = copies.iter().filter_map(|it| it.instance.clone());
+        let later = access.rules.iter().filter(|rule| rule.number >= number);
+        let listed = copies.iter().filter_map(|rule| rule.instance.clone());
         let spaces = listed.clone().filter_map(|name| space_of(&name));
-        let missing: Vec<_> = spaces.filter(|it| !names(later.clone(), it)).collect();
+        let missing: Vec<_> = spaces
+            .filter(|space| !names(later.clone(), space))
+            .collect();
         if copies[0].closes() && !missing.is_empty() {
             let all = Value::from_iter(listed.chain(missing));
             text.set("rule", number - 1, "instance", &all)?;
@@ -54,9 +56,12 @@ fn inherit_isolation(text: &mut Text) -> anyhow::Result<()> {
     let isolated = access
         .instances
         .iter()
-        .filter(|it| it.cas == Some(Cas::Isolated));
-    for space in isolated.filter_map(|it| space_of(&it.name)) {
-        let has_entry = access.instances.iter().any(|it| it.name == space);
+        .filter(|instance| instance.cas == Some(Cas::Isolated));
+    for space in isolated.filter_map(|instance| space_of(&instance.name)) {
+        let has_entry = access
+            .instances
+            .iter()
+            .any(|instance| instance.name == space);
         if !has_entry && names(access.rules.iter(), &space) {
             let entry = [("name", space.into()), ("cas", "isolated".into())];
             text.insert("instance", None, &entry)?;
@@ -67,8 +72,8 @@ fn inherit_isolation(text: &mut Text) -> anyhow::Result<()> {
 
 /// Returns `true` if one of the rules names an instance, or one below it.
 fn names<'a>(rules: impl Iterator<Item = &'a Rule>, instance: &str) -> bool {
-    let mut named = rules.filter_map(|it| it.instance.as_deref());
-    named.any(|it| is_within(it, instance))
+    let mut named = rules.filter_map(|rule| rule.instance.as_deref());
+    named.any(|text| is_within(text, instance))
 }
 
 /// Rewrites the rules of a cluster before version 16 so that they admit no anonymous client, while
@@ -78,7 +83,7 @@ pub fn close_to_anonymous(rules: &str) -> anyhow::Result<String> {
     let people = access
         .login
         .iter()
-        .map(|it| format!("person:{}:*", it.name));
+        .map(|login| format!("person:{}:*", login.name));
     let known = ["token:*".to_owned(), "certificate:*".to_owned()];
     let known = Value::from_iter(known.into_iter().chain(people));
     for rule in &access.rules {

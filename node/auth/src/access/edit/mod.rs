@@ -69,13 +69,13 @@ pub fn grant(
         Claims::new(),
     ));
     let shared = format!("role:{role}");
-    let names_role = |rule: &&Rule| rule.who.iter().any(|it| it.to_string() == shared);
+    let names_role = |rule: &&Rule| rule.who.iter().any(|who| who.to_string() == shared);
     let verdict = access.decide(&token, 0, instance.unwrap_or_default());
     let mut of_role = access.rules.iter().filter(names_role).peekable();
     if of_role.peek().is_none() && !is_in_use(&role) {
         add_rule(&mut text, &access, &token, &shared, grant)?;
     } else if verdict.may == Some(grant.may)
-        && of_role.any(|it| Some(it.number) == verdict.rule)
+        && of_role.any(|rule| Some(rule.number) == verdict.rule)
         && !overrides_exception(&access, &token, verdict.rule, instance.unwrap_or_default())
     {
         return Ok((rules.into(), Some(role)));
@@ -105,12 +105,14 @@ fn overrides_exception(
         rule.instance.as_deref().unwrap_or_default()
     }
     let later = (access.rules.iter())
-        .filter(|it| Some(it.number) > number && it.may_be_for(token, it.port.unwrap_or(0)))
-        .filter(|it| is_within(place(it), instance) || is_within(instance, place(it)));
-    let is_narrower = |it: &&Rule| it.port.is_some() || !is_within(instance, place(it));
-    let elsewhere = later.clone().find(|it| !is_narrower(it));
-    let elsewhere = elsewhere.and_then(|it| it.may);
-    later.take_while(is_narrower).any(|it| it.may <= elsewhere)
+        .filter(|rule| Some(rule.number) > number && rule.may_be_for(token, rule.port.unwrap_or(0)))
+        .filter(|rule| is_within(place(rule), instance) || is_within(instance, place(rule)));
+    let is_narrower = |rule: &&Rule| rule.port.is_some() || !is_within(instance, place(rule));
+    let elsewhere = later.clone().find(|rule| !is_narrower(rule));
+    let elsewhere = elsewhere.and_then(|rule| rule.may);
+    later
+        .take_while(is_narrower)
+        .any(|rule| rule.may <= elsewhere)
 }
 
 /// Inserts a rule for the token at the last position where it is not shadowed. Earlier rules for

@@ -145,8 +145,8 @@ impl Issuer {
         };
         let missing = own
             .iter()
-            .filter(|key| theirs.iter().all(|it| it.jwk != key.jwk));
-        Some(missing.map(|it| it.id().unwrap_or("(no ID)")).collect())
+            .filter(|key| theirs.iter().all(|their| their.jwk != key.jwk));
+        Some(missing.map(|key| key.id().unwrap_or("(no ID)")).collect())
     }
 
     fn fetched(&self) -> Option<&Arc<FetchedKeys>> {
@@ -305,7 +305,7 @@ fn claimed_issuers<'a>(
 pub(super) fn subject(payload: &Payload) -> &str {
     payload
         .get("sub")
-        .and_then(|it| it.as_str())
+        .and_then(|value| value.as_str())
         .unwrap_or_default()
 }
 

@@ -43,7 +43,10 @@ impl AcmeConfig {
     /// Returns the configuration keys whose values would prevent obtaining a certificate, each with
     /// the reason.
     pub fn faults(&self) -> Vec<(&'static str, String)> {
-        let domains = self.domains.iter().filter_map(|it| domain_fault(it));
+        let domains = self
+            .domains
+            .iter()
+            .filter_map(|domain| domain_fault(domain));
         let mut faults = Vec::from_iter(domains.map(|fault| ("acme.domains", fault)));
         let mut expect = |holds: bool, key, message: String| {
             faults.extend((!holds).then_some((key, message)));

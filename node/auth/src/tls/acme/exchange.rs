@@ -54,7 +54,11 @@ impl Acme {
         };
         let state = self.parts.consensus.state().borrow().clone();
         let mut calls = Vec::new();
-        for (id, member) in state.members.iter().filter(|it| *it.0 != self.parts.me) {
+        for (id, member) in state
+            .members
+            .iter()
+            .filter(|member| *member.0 != self.parts.me)
+        {
             let call = self.call(*id, member.peer_address.clone(), own.clone());
             calls.push(async { (*id, timeout(CALL_TIMEOUT, call).await) });
         }
@@ -65,9 +69,11 @@ impl Acme {
                 |other: AcmeState| Ok((serde_json::from_slice::<Record>(&other.record)?, other));
             match response.context("no response").flatten().and_then(decode) {
                 Ok((record, other)) => {
-                    survey
-                        .served
-                        .extend(record.certificates().map(|it| it.pem.clone()));
+                    survey.served.extend(
+                        record
+                            .certificates()
+                            .map(|certificate| certificate.pem.clone()),
+                    );
                     if self.merge(record) {
                         survey.partners.push(id);
                         survey.is_partner_ordering |= other.is_ordering;

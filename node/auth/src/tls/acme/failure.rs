@@ -143,10 +143,11 @@ pub(super) fn kind(urn: Option<&str>) -> &str {
 fn is_about(problem: &Problem, name: &str) -> bool {
     let identifier = Some(Identifier::Dns(name.into()));
     let detail = problem.detail.as_deref().unwrap_or_default();
-    let mut words = detail.split(|it: char| !it.is_alphanumeric() && !"-._".contains(it));
+    let mut words =
+        detail.split(|detail: char| !detail.is_alphanumeric() && !"-._".contains(detail));
     problem
         .subproblems
         .iter()
-        .any(|it| it.identifier == identifier)
+        .any(|subproblem| subproblem.identifier == identifier)
         || words.any(|word| word.trim_end_matches('.') == name)
 }

@@ -138,7 +138,11 @@ impl Acme {
     /// empty if there is no problem. Returns `None` if ACME is not configured.
     pub fn trouble(&self) -> Option<String> {
         let mut trouble = self.record.lock().trouble(self.now());
-        if !trouble.is_empty() && self.sources().any(|(_, it)| matches!(it, Source::File)) {
+        if !trouble.is_empty()
+            && self
+                .sources()
+                .any(|(_, source)| matches!(source, Source::File))
+        {
             trouble += "; tls.certificate is served meanwhile";
         }
         self.parts.config.is_enabled().then_some(trouble)
@@ -154,7 +158,9 @@ impl Acme {
     /// Returns the domains that have no valid certificate, either from the CA or from
     /// `tls.certificate`.
     pub fn untrusted_domains(&self) -> Vec<String> {
-        let untrusted = self.sources().filter(|(_, it)| matches!(it, Source::None));
+        let untrusted = self
+            .sources()
+            .filter(|(_, source)| matches!(source, Source::None));
         untrusted.map(|(name, _)| name.into()).collect()
     }
 
@@ -274,7 +280,7 @@ impl Acme {
             // Each key was checked when its certificate was parsed.
             let keys = record
                 .certificates()
-                .filter_map(|it| it.certified_key().ok());
+                .filter_map(|certificate| certificate.certified_key().ok());
             let chains = keys.map(|key| Chain::new(Arc::new(key)));
             self.served.chains.store(Arc::new(chains.collect()));
         }

@@ -114,7 +114,8 @@ impl<'a> Attempt<'a> {
             return Ok(builder.from_credentials(credentials).await?);
         }
         let contact = config.contact.as_deref();
-        let contact = contact.map(|it| format!("mailto:{}", it.trim_start_matches("mailto:")));
+        let contact =
+            contact.map(|contact| format!("mailto:{}", contact.trim_start_matches("mailto:")));
         let contact = contact.as_deref();
         let new = NewAccount {
             contact: contact.as_slice(),
@@ -151,7 +152,8 @@ impl<'a> Attempt<'a> {
     async fn new_order(&self, account: &Account, names: &[String]) -> anyhow::Result<Order> {
         let names = Vec::from_iter(names.iter().cloned().map(Identifier::Dns));
         let replaced = self.acme.record.lock().certificate.clone();
-        let replaced = replaced.filter(|it| it.is_current && it.is_due(self.acme.now()));
+        let replaced = replaced
+            .filter(|certificate| certificate.is_current && certificate.is_due(self.acme.now()));
         if let Some(id) = replaced.as_ref().and_then(certificate_id) {
             let outcome = account.new_order(&NewOrder::new(&names).replaces(id)).await;
             if outcome.is_ok() || self.transport.retry_after() > 0 {
@@ -232,7 +234,11 @@ async fn failed_challenges(order: &mut Order) -> Option<Failure> {
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization.ok()?;
         let state = authorization.refresh().await.ok()?;
-        if let Some(problem) = state.challenges.iter().find_map(|it| it.error.clone()) {
+        if let Some(problem) = state
+            .challenges
+            .iter()
+            .find_map(|challenge| challenge.error.clone())
+        {
             names.push(state.identifier().to_string());
             first.get_or_insert(problem);
         }

@@ -32,8 +32,10 @@ impl Acme {
     pub(super) async fn query_renewal_info(&self, schedule: &mut QuerySchedule) {
         let now = self.now();
         schedule.retain(|_, pause| pause.contains(&now));
-        let is_due = |it: &&Certificate| {
-            it.is_current && now < it.not_after && !schedule.contains_key(&it.pem)
+        let is_due = |certificate: &&Certificate| {
+            certificate.is_current
+                && now < certificate.not_after
+                && !schedule.contains_key(&certificate.pem)
         };
         let due = Vec::from_iter(self.record.lock().certificates().filter(is_due).cloned());
         for certificate in due {
@@ -75,7 +77,7 @@ impl Acme {
         self.update(|record| {
             for own in record
                 .certificates_mut()
-                .filter(|it| it.pem == certificate.pem)
+                .filter(|other| other.pem == certificate.pem)
             {
                 own.follow(&(start..end), self.now());
             }
@@ -89,12 +91,12 @@ impl Acme {
 pub(super) fn certificate_id(certificate: &Certificate) -> Option<CertificateIdentifier<'static>> {
     let key = certificate.certified_key().ok()?;
     let (_, leaf) = parse_x509_certificate(key.cert.first()?).ok()?;
-    let issuer = leaf
-        .iter_extensions()
-        .find_map(|it| match it.parsed_extension() {
-            ParsedExtension::AuthorityKeyIdentifier(issuer) => issuer.key_identifier.as_ref(),
-            _ => None,
-        })?;
+    let issuer =
+        leaf.iter_extensions()
+            .find_map(|extension| match extension.parsed_extension() {
+                ParsedExtension::AuthorityKeyIdentifier(issuer) => issuer.key_identifier.as_ref(),
+                _ => None,
+            })?;
     Some(CertificateIdentifier::new(
         issuer.0.into(),
         leaf.raw_serial().into(),

@@ -64,7 +64,7 @@ impl Acme {
                     .record
                     .lock()
                     .certificates()
-                    .any(|it| it.pem == certificate.pem);
+                    .any(|other| other.pem == certificate.pem);
                 if is_own || survey.may_serve(certificate) {
                     continue;
                 }
@@ -74,7 +74,7 @@ impl Acme {
                 tracing::warn!("{error}");
                 continue;
             }
-            self.update(|record| record.retired.retain(|it| *it != key));
+            self.update(|record| record.retired.retain(|retired| *retired != key));
         }
         let requested = Duration::from_secs(transport.retry_after());
         schedule.next_at = Instant::now() + schedule.backoff.next_pause().max(requested);
@@ -99,7 +99,8 @@ async fn retire(transport: &Transport, key: &Retired) -> Result<(), String> {
         ),
     };
     if let Err(error) = outcome.context("no response").flatten()
-        && !problem(&error).is_some_and(|it| already_done.contains(&kind(it.r#type.as_deref())))
+        && !problem(&error)
+            .is_some_and(|problem| already_done.contains(&kind(problem.r#type.as_deref())))
     {
         return Err(format!(
             "cannot ensure that {goal}: {}",
@@ -158,7 +159,7 @@ fn signed_revocation(certificate: &Certificate, url: &str, nonce: &str) -> anyho
     let jwk = json!({"kty": "EC", "crv": curve, "x": encode(x), "y": encode(y)});
     let header = json!({"alg": algorithm, "jwk": jwk, "nonce": nonce, "url": url});
     let payload = json!({"certificate": encode(&chain[0])});
-    let [header, payload] = [header, payload].map(|it| encode(it.to_string().as_bytes()));
+    let [header, payload] = [header, payload].map(|value| encode(value.to_string().as_bytes()));
     let signature = key.sign(
         &SystemRandom::new(),
         format!("{header}.{payload}").as_bytes(),

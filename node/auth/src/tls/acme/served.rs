@@ -80,7 +80,7 @@ impl Served {
     pub(in crate::tls) fn source(&self, name: &str, file: Option<&Chain>, now: u64) -> Source {
         match self.chain_for(name) {
             Some(chain) if now < chain.expires_at => Source::Acme(chain),
-            _ if file.is_some_and(|it| now < it.expires_at && is_for(&it.key, name)) => {
+            _ if file.is_some_and(|chain| now < chain.expires_at && is_for(&chain.key, name)) => {
                 Source::File
             }
             _ => Source::None,
@@ -91,7 +91,7 @@ impl Served {
         self.chains
             .load()
             .iter()
-            .find(|it| is_for(&it.key, name))
+            .find(|chain| is_for(&chain.key, name))
             .cloned()
     }
 
@@ -149,7 +149,8 @@ mod tests {
         accept(0, 32).unwrap();
         let mut challenges = served.challenges.lock();
         let first = challenges["0.example"].clone();
-        challenges.extend((1..MAX_CHALLENGES).map(|it| (it.to_string(), first.clone())));
+        challenges
+            .extend((1..MAX_CHALLENGES).map(|challenge| (challenge.to_string(), first.clone())));
         drop(challenges);
         assert_eq!(
             accept(1, 32).unwrap_err().to_string(),

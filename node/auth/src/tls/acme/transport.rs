@@ -66,7 +66,7 @@ impl Transport {
             .lock()
             .last
             .clone()
-            .map_or(Ok(()), |it| Err(it.into()))
+            .map_or(Ok(()), |problem| Err(problem.into()))
     }
 
     pub(super) async fn get<T: DeserializeOwned>(
@@ -99,7 +99,7 @@ impl Transport {
         // The library panics on a malformed URL, and on a pause that overflows the clock.
         if let Some(url) = document["newNonce"]
             .as_str()
-            .filter(|it| it.parse::<Uri>().is_err())
+            .filter(|document| document.parse::<Uri>().is_err())
         {
             return Err(format!("the directory has the malformed URL {url:?}").into());
         }

@@ -64,7 +64,11 @@ impl ClientVerifier {
         if let Some(file) = cas {
             verifier.trust(file, crls)?;
         }
-        let hint_bytes: usize = verifier.hints.iter().map(|it| it.as_ref().len() + 2).sum();
+        let hint_bytes: usize = verifier
+            .hints
+            .iter()
+            .map(|name| name.as_ref().len() + 2)
+            .sum();
         if !verifier.listed.is_empty() && hint_bytes > MAX_HINT_BYTES {
             verifier.hints.clear();
         }
@@ -74,7 +78,8 @@ impl ClientVerifier {
     /// Accepts a self-signed certificate as itself.
     fn list(&mut self, file: &PemFile, der: &CertificateDer<'_>) -> Result<(), TlsError> {
         let invalid = |cause: String| file.malformed("a self-signed client certificate", cause);
-        let (_, parsed) = parse_x509_certificate(der).map_err(|it| invalid(it.to_string()))?;
+        let (_, parsed) =
+            parse_x509_certificate(der).map_err(|error| invalid(error.to_string()))?;
         let subject = parsed.subject().to_string();
         if !is_self_issued(&parsed) {
             // No revocation list would apply to it.
@@ -88,7 +93,8 @@ impl ClientVerifier {
                  `openssl req -x509 ... -addext extendedKeyUsage=clientAuth`"
             )));
         }
-        ParsedCertificate::try_from(der).map_err(|it| invalid(format!("{subject:?}: {it}")))?;
+        ParsedCertificate::try_from(der)
+            .map_err(|error| invalid(format!("{subject:?}: {error}")))?;
         let validity = parsed.validity();
         let validity = validity.not_before.timestamp()..=validity.not_after.timestamp();
         self.listed.insert(der.to_vec(), validity);
@@ -100,7 +106,9 @@ impl ClientVerifier {
     fn trust(&mut self, file: &PemFile, crls: Option<&PemFile>) -> Result<(), TlsError> {
         let mut roots = RootCertStore::empty();
         for der in file.certificates()? {
-            if parse_x509_certificate(&der).is_ok_and(|(_, it)| is_plainly_a_client(&it)) {
+            if parse_x509_certificate(&der)
+                .is_ok_and(|(_, certificate)| is_plainly_a_client(&certificate))
+            {
                 self.list(file, &der)?;
             } else if !self.listed.contains_key(&*der) {
                 let added = roots.add(der);
@@ -203,7 +211,7 @@ fn is_plainly_a_client(certificate: &X509Certificate<'_>) -> bool {
     is_self_issued(certificate)
         && certificate.version() == X509Version::V3
         && !certificate.is_ca()
-        && !usage.is_some_and(|it| it.value.key_cert_sign())
+        && !usage.is_some_and(|extension| extension.value.key_cert_sign())
 }
 
 #[cfg(test)]

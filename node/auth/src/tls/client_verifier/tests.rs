@@ -35,7 +35,10 @@ fn load(
 ) -> Result<ClientVerifier, TlsError> {
     let file = |all: &[&rcgen::Certificate]| PemFile {
         path: "file.pem".into(),
-        bytes: all.iter().flat_map(|it| it.pem().into_bytes()).collect(),
+        bytes: all
+            .iter()
+            .flat_map(|certificate| certificate.pem().into_bytes())
+            .collect(),
     };
     let cas = (!cas.is_empty()).then(|| file(cas));
     ClientVerifier::new(Some(&file(clients)), cas.as_ref(), None, &provider())
@@ -44,8 +47,9 @@ fn load(
 /// Returns whether the self-signed certificate is accepted, and whether the one that it signed is.
 fn accepted(verifier: &ClientVerifier, Pair { own, signed }: &Pair) -> [bool; 2] {
     let chain = [own.der().clone()];
-    let verify = |it, chain| verifier.verify_client_cert(it, chain, UnixTime::now());
-    [verify(own.der(), &[]), verify(signed.der(), &chain)].map(|it| it.is_ok())
+    let verify =
+        |certificate, chain| verifier.verify_client_cert(certificate, chain, UnixTime::now());
+    [verify(own.der(), &[]), verify(signed.der(), &chain)].map(|result| result.is_ok())
 }
 
 #[test]
@@ -56,7 +60,9 @@ fn a_listed_certificate_is_accepted_as_itself_and_never_as_a_ca() {
         let verifier = load(&[&ci.own], cas).unwrap();
         assert_eq!(accepted(&verifier, &ci), [true, false]);
         assert_eq!(accepted(&verifier, &namesake), [false, false]);
-        let has_ca = cas.iter().any(|it| it.der() == ca.own.der());
+        let has_ca = cas
+            .iter()
+            .any(|certificate| certificate.der() == ca.own.der());
         assert_eq!(accepted(&verifier, &ca), [false, has_ca]);
     }
 }

@@ -188,7 +188,7 @@ impl RefMirror {
         let local = aliases::stored(&*self.consensus, key);
         key.kind != RefKind::BuildStream1
             && !settings.is_index_only(&key.instance)
-            && local.is_ok_and(|local| !local.iter().any(|(_, it)| it.is_pinned_at(now)))
+            && local.is_ok_and(|local| !local.iter().any(|(_, value)| value.is_pinned_at(now)))
     }
 
     fn hit(&self, keys: &[RefKey], found: &UpstreamHit, incomplete: &[ClosureId]) -> Reply<Hit> {

@@ -122,7 +122,7 @@ impl Copied for CopiedRef {
         Ok(CopyDescription {
             of_ref: Some((self.key.clone(), self.target)),
             action: None,
-            blobs: blobs.iter().map(|it| it.hash).collect(),
+            blobs: blobs.iter().map(|digest| digest.hash).collect(),
         })
     }
 
@@ -135,7 +135,7 @@ impl Copied for CopiedRef {
         let (applies, what) = match removal {
             Removal::Withdrawn => (true, "has reverted or purged it"),
             Removal::Absent => {
-                let is_spared = held.is_none_or(|it| state.is_archived(&it));
+                let is_spared = held.is_none_or(|value| state.is_archived(&value));
                 (
                     self.remote.drops_absent(&state) && !is_spared,
                     "no longer has it",

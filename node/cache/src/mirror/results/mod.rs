@@ -89,7 +89,7 @@ impl ResultMirror {
         action_size: Option<u64>,
         incomplete: Option<ActionRecord>,
     ) -> Reply<Bytes> {
-        let replaced = incomplete.map(|it| version(&it));
+        let replaced = incomplete.map(|record| version(&record));
         let remotes = Remote::all(&self.sources, caller);
         if remotes.is_empty() {
             return Err(Miss::Absent);
@@ -258,10 +258,11 @@ async fn put_unless_changed(
     let share = remote.transfers.limits.responses.for_the_node();
     let memory = share.acquire(RECORD_BYTES).await;
     let _memory = memory.map_err(|error| CopyError::Transient(error.to_string()))?;
-    let is_tombstone = |it: &ActionRecord| it.value.as_ref().is_some_and(|value| value.removed);
+    let is_tombstone =
+        |record: &ActionRecord| record.value.as_ref().is_some_and(|value| value.removed);
     let newest = finder.newest(&record.instance, action).await?;
     let has_appeared =
-        newest.is_some_and(|it| !is_tombstone(&it) && Some(&version(&it)) != replaced);
+        newest.is_some_and(|record| !is_tombstone(&record) && Some(&version(&record)) != replaced);
     let is_removed = !is_tombstone(&record) && finder.is_removed(&record);
     if has_appeared || is_removed || !remote.is_configured() {
         return Ok(());

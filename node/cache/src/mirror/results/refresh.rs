@@ -131,7 +131,7 @@ impl Copied for CopiedResult {
             blobs.extend(
                 outputs(&result, self.action.space)?
                     .iter()
-                    .map(|it| it.digest),
+                    .map(|output| output.digest),
             );
             if let Some(manifest) = packed(&record.manifest)? {
                 blobs.extend(
@@ -144,7 +144,7 @@ impl Copied for CopiedResult {
         Ok(CopyDescription {
             of_ref: None,
             action: Some(self.action),
-            blobs: blobs.iter().map(|it| it.hash).collect(),
+            blobs: blobs.iter().map(|digest| digest.hash).collect(),
         })
     }
 

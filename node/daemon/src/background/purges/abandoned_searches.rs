@@ -24,7 +24,11 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 pub(super) async fn watch(me: NodeId, searches: ChunkSearch, peers: Arc<dyn Peers>) {
     let (consensus, mut states) = (&searches.consensus, searches.consensus.state());
     let search_in = |state: &Arc<ClusterState>| state.blob_purges.chunk_search();
-    while states.wait_for(|it| search_in(it).is_some()).await.is_ok() {
+    while states
+        .wait_for(|state| search_in(state).is_some())
+        .await
+        .is_ok()
+    {
         let Some(search) = search_in(&states.borrow()) else {
             continue;
         };

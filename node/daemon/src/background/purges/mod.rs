@@ -52,7 +52,9 @@ pub(super) fn start(
 ) {
     let has_old_blobs = store.report().blobs > 0;
     let known = consensus.state().borrow().blob_purges.clone();
-    let chunks = known.chunk_erasure().and_then(|it| lists.saved(it));
+    let chunks = known
+        .chunk_erasure()
+        .and_then(|erasure| lists.saved(erasure));
     let was_serving = set_purges(&store, &chunked, &known, chunks.as_ref());
     let (due, numbers) = watch::channel(known.latest());
     // The cached state is on the same volume as the blobs: if it says that they were erased, they
@@ -102,7 +104,10 @@ impl Follower {
     ) {
         loop {
             let loaded = self.chunks.as_ref().map(|chunks| chunks.erasure);
-            let missing = self.purges.chunk_erasure().filter(|it| Some(*it) != loaded);
+            let missing = self
+                .purges
+                .chunk_erasure()
+                .filter(|erasure| Some(*erasure) != loaded);
             if self.is_due && missing.is_none() {
                 self.is_due = false;
                 due.send_replace(self.purges.latest());
@@ -136,7 +141,9 @@ impl Follower {
         let (old, new) = (self.purges.list(), purges.list());
         // An erasure that was extended still covers the chunks of its earlier list.
         let first = purges.chunk_erasure().map(|erasure| erasure.first);
-        let ended = self.chunks.take_if(|it| Some(it.erasure.first) != first);
+        let ended = self
+            .chunks
+            .take_if(|chunks| Some(chunks.erasure.first) != first);
         if old != new || ended.is_some() {
             set_purges(&self.store, &self.chunked, &purges, self.chunks.as_ref());
         }
@@ -155,14 +162,17 @@ async fn maintain_lists(consensus: Arc<dyn Consensus>, lists: ChunkLists, task: 
         let has_new_list = |state: &Arc<ClusterState>| state.blob_purges.purged_chunks() != all;
         if timeout(UPKEEP_INTERVAL, states.wait_for(has_new_list))
             .await
-            .is_ok_and(|it| it.is_err())
+            .is_ok_and(|result| result.is_err())
         {
             return;
         }
         let purges = states.borrow().blob_purges.clone();
         let erasure = purges.chunk_erasure();
         all = purges.purged_chunks();
-        if let Err(error) = task.run(lists.renew(erasure.map(|it| it.list), all)).await {
+        if let Err(error) = task
+            .run(lists.renew(erasure.map(|erasure| erasure.list), all))
+            .await
+        {
             tracing::warn!(%error, "cannot renew a list of purged chunks; will retry");
         }
     }
@@ -272,7 +282,9 @@ fn set_purges(
     purges: &BlobPurges,
     chunks: Option<&ErasedChunks>,
 ) -> bool {
-    let chunks = chunks.map(|it| Arc::clone(&it.hashes)).unwrap_or_default();
+    let chunks = chunks
+        .map(|chunks| Arc::clone(&chunks.hashes))
+        .unwrap_or_default();
     chunked.set_erased_chunks(Arc::clone(&chunks));
     let blobs = purges.hashes().map(|hash| hash.0);
     store.set_purges(blobs.chain(chunks.iter().copied()).collect())

@@ -89,7 +89,7 @@ async fn headers_follow_a_redirect_and_credentials_do_not() {
     assert!(
         requests
             .iter()
-            .all(|it| it.contains("bytes=0-1") && !it.contains("secret")),
+            .all(|request| request.contains("bytes=0-1") && !request.contains("secret")),
         "{requests:?}"
     );
 }

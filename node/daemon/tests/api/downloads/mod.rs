@@ -38,7 +38,7 @@ const TOKEN: (&str, &str) = ("http_header:Authorization", "Bearer secret");
 /// named after.
 async fn server(allowed: &[&Origin]) -> Server {
     let mut settings = Settings::default();
-    settings.downloads.allow = allowed.iter().map(|it| it.base.clone()).collect();
+    settings.downloads.allow = allowed.iter().map(|origin| origin.base.clone()).collect();
     settings.downloads.max_bytes = 4 << 20;
     let rule = |name: &str| {
         let hash = Digest::of(name.as_bytes()).hash_hex();
@@ -111,7 +111,9 @@ fn assert_fails(response: FetchBlobResponse, code: Code, cause: &str) {
 }
 
 fn key(uri: &str, qualifiers: &[(&str, &str)]) -> RefKey {
-    let qualifiers = qualifiers.iter().map(|it| (it.0.into(), it.1.into()));
+    let qualifiers = qualifiers
+        .iter()
+        .map(|qualifier| (qualifier.0.into(), qualifier.1.into()));
     RefKey::new(RefKind::Blob, "", uri, qualifiers.collect())
 }
 
@@ -335,7 +337,7 @@ async fn secrets_reach_their_origin_and_nothing_else() {
         origin
             .requests()
             .iter()
-            .filter(|it| it.contains(text))
+            .filter(|request| request.contains(text))
             .count()
     };
     assert_eq!(
@@ -402,7 +404,13 @@ async fn a_retry_joins_the_download_of_a_caller_that_gave_up() {
     });
     assert_serves(&retried, b"file");
     let requests = origin.requests();
-    assert_eq!(requests.iter().filter(|it| it.contains("/f ")).count(), 1);
+    assert_eq!(
+        requests
+            .iter()
+            .filter(|request| request.contains("/f "))
+            .count(),
+        1
+    );
 }
 
 #[tokio::test]

@@ -20,7 +20,10 @@ async fn a_file_of_an_upstream_is_served_only_if_it_matches_the_checksum() {
             _ => (vec![], Code::Unimplemented),
         })
     });
-    let server = upstream.await.mirror(|it| it.timeout_ms = 15_000).await;
+    let server = upstream
+        .await
+        .mirror(|upstream| upstream.timeout_ms = 15_000)
+        .await;
     let urls = ["https://a.invalid/f", "https://b.invalid/f"];
     for checksum in [sha256(b"file"), sha512(b"file"), "md5-AAAA".into()] {
         let wrong = fetch_as(&server, "", request(&urls, &[(SRI, &checksum)])).await;

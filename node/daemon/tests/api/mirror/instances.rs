@@ -115,9 +115,9 @@ fn respond(
                     .digests
                     .pop(),
                 data: CONTENT.into(),
-                status: rejection.map(|it| rpc::Status {
-                    code: it.code().into(),
-                    message: it.message().into(),
+                status: rejection.map(|status| rpc::Status {
+                    code: status.code().into(),
+                    message: status.message().into(),
                     ..Default::default()
                 }),
                 ..Default::default()
@@ -159,7 +159,7 @@ async fn a_rejected_name_reads_the_default_instance_and_never_drops_a_copy() {
     for reject in [casd, buildbarn] {
         let public = Public::start(reject).await;
         let mirror = public
-            .mirror(|it| (it.drop_absent, it.refresh_seconds) = (true, 0))
+            .mirror(|upstream| (upstream.drop_absent, upstream.refresh_seconds) = (true, 0))
             .await;
         assert_eq!(fetch_in_os(&mirror, URI).await, Code::Ok);
         until("the ref is copied", || ready(has_copy(&mirror))).await;
@@ -252,7 +252,10 @@ async fn a_client_cannot_make_an_error_look_like_a_rejected_name() {
         };
         Some((Vec::new(), status))
     });
-    let mirror = echoing.await.mirror(|it| it.timeout_ms = 15_000).await;
+    let mirror = echoing
+        .await
+        .mirror(|upstream| upstream.timeout_ms = 15_000)
+        .await;
     for uri in ["urn:unknown instance name", URI] {
         assert_eq!(fetch_in_os(&mirror, uri).await, Code::NotFound);
     }
@@ -280,9 +283,9 @@ async fn the_check_finds_out_whether_a_wrong_instance_looks_like_a_miss() {
 #[tokio::test]
 async fn a_named_instance_reads_the_default_instance_of_weir_only_on_request() {
     for (upstream_instance, expected) in [(None, Code::NotFound), (Some(""), Code::Ok)] {
-        let (origin, mirror) = pair(|it| {
-            it.instance = "os".into();
-            it.upstream_instance = upstream_instance.map(String::from);
+        let (origin, mirror) = pair(|upstream| {
+            upstream.instance = "os".into();
+            upstream.upstream_instance = upstream_instance.map(String::from);
         })
         .await;
         push_artifact(&origin, "a", 1).await;
@@ -305,7 +308,7 @@ async fn the_check_rejects_an_upstream_that_can_give_no_hits() {
         let error = weir_upstream::check("a", &config, ClusterId(u128::MAX))
             .await
             .err();
-        let is_explained = error.map(|it| it.to_string().contains("can give no hits"));
+        let is_explained = error.map(|error| error.to_string().contains("can give no hits"));
         assert_eq!(is_explained, (lookup == "GetReference").then_some(true));
     }
 }

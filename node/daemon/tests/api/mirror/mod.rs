@@ -91,26 +91,30 @@ async fn target_of(server: &Server, name: &str) -> Digest {
 async fn mirrored(mirror: &Server, name: &str, target: Digest) -> Vec<Digest> {
     until("the ref is mirrored", || async {
         target_of(mirror, name).await;
-        applied(mirror, name).is_some_and(|it| it.value.digest == target)
+        applied(mirror, name).is_some_and(|value| value.value.digest == target)
     })
     .await;
     let found = applied(mirror, name).unwrap();
     assert_eq!(found.value.upstream(), Some("a"));
     let bytes = read(mirror, found.value.manifest.unwrap()).await.unwrap();
     let closure = manifest::decode(&bytes, found.parts()).unwrap();
-    assert!(closure.iter().all(|it| mirror.store.inner.contains(*it)));
+    assert!(
+        closure
+            .iter()
+            .all(|digest| mirror.store.inner.contains(*digest))
+    );
     closure
 }
 
 #[tokio::test]
 async fn a_fetch_alone_copies_the_closure_and_the_build_tree_only_on_request() {
     for build_trees in [false, true] {
-        let (origin, mirror) = pair(|it| it.build_trees = build_trees).await;
+        let (origin, mirror) = pair(|upstream| upstream.build_trees = build_trees).await;
         let pushed = push_artifact(&origin, "a", 1).await;
         assert_eq!(target_of(&mirror, "a").await, pushed.target);
         let closure = mirrored(&mirror, "a", pushed.target).await;
-        assert!(pushed.files.iter().all(|it| closure.contains(it)));
-        let has_tree = pushed.build_tree.map(|it| closure.contains(&it));
+        assert!(pushed.files.iter().all(|digest| closure.contains(digest)));
+        let has_tree = pushed.build_tree.map(|digest| closure.contains(&digest));
         assert_eq!(has_tree, [build_trees; 2]);
         origin.store.inner.clear();
         assert_eq!(target_of(&mirror, "a").await, pushed.target);
@@ -119,7 +123,7 @@ async fn a_fetch_alone_copies_the_closure_and_the_build_tree_only_on_request() {
 
 #[tokio::test]
 async fn what_the_upstream_has_only_in_part_is_not_published() {
-    let (origin, mirror) = pair(|it| it.build_trees = true).await;
+    let (origin, mirror) = pair(|upstream| upstream.build_trees = true).await;
     let no_root = push_artifact(&origin, "no root", 1).await;
     origin.store.inner.remove(no_root.files[0]);
     assert_eq!(code(fetch(&mirror, &["no root"]).await), Code::NotFound);
@@ -140,7 +144,7 @@ async fn what_the_upstream_has_only_in_part_is_not_published() {
 
 #[tokio::test]
 async fn a_changed_ref_is_refreshed_unless_it_is_pinned_or_was_pushed() {
-    let (origin, mirror) = pair(|it| it.refresh_seconds = 0).await;
+    let (origin, mirror) = pair(|upstream| upstream.refresh_seconds = 0).await;
     let local = push_artifact(&mirror, "pushed", 1).await.target;
     let mut old = local;
     for name in ["pinned", "weak"] {
@@ -216,7 +220,7 @@ async fn presence_checks_and_purged_blobs_do_not_reach_the_upstream() {
 
 #[tokio::test]
 async fn other_instances_do_not_see_the_upstream() {
-    let (origin, mirror) = pair(|it| it.instance = "sdk".into()).await;
+    let (origin, mirror) = pair(|upstream| upstream.instance = "sdk".into()).await;
     let pushed = push_artifact(&origin, "a", 1).await;
     assert_eq!(code(fetch(&mirror, &["a"]).await), Code::NotFound);
     assert_eq!(code(read(&mirror, pushed.target).await), Code::NotFound);
@@ -226,7 +230,7 @@ async fn other_instances_do_not_see_the_upstream() {
 async fn clusters_that_are_each_others_upstream_miss_without_waiting_for_each_other() {
     // A wait would last a lookup timeout, or five of them for a blob.
     const TIMEOUT_MS: u32 = 60_000;
-    let (first, second) = pair(|it| it.timeout_ms = TIMEOUT_MS).await;
+    let (first, second) = pair(|upstream| upstream.timeout_ms = TIMEOUT_MS).await;
     let back = Upstream {
         timeout_ms: TIMEOUT_MS,
         ..Upstream::new(second.endpoint.uri().to_string())

@@ -185,7 +185,7 @@ async fn of_the_responses_of_other_servers_only_not_found_drops_a_ref() {
 
 #[tokio::test]
 async fn a_corrected_result_arrives_on_refresh() {
-    let (origin, mirror) = pair(|it| it.refresh_seconds = 0).await;
+    let (origin, mirror) = pair(|upstream| upstream.refresh_seconds = 0).await;
     store_result(&origin, 1).await;
     copy_result(&mirror).await;
     let corrected = Some(store_result(&origin, 2).await);
@@ -221,7 +221,8 @@ async fn a_removed_result_is_dropped_and_a_later_one_is_copied() {
 
 #[tokio::test]
 async fn what_the_upstream_has_withdrawn_is_dropped_and_what_it_has_lost_is_kept() {
-    let (origin, mirror) = pair(|it| (it.refresh_seconds, it.timeout_ms) = (0, 15_000)).await;
+    let (origin, mirror) =
+        pair(|upstream| (upstream.refresh_seconds, upstream.timeout_ms) = (0, 15_000)).await;
     let reverted = copy(&origin, &mirror, "reverted").await;
     let purged = push_artifact(&origin, "purged", 2).await.target;
     mirrored(&mirror, "purged", purged).await;
@@ -257,7 +258,7 @@ async fn what_the_upstream_has_withdrawn_is_dropped_and_what_it_has_lost_is_kept
 
 #[tokio::test]
 async fn a_copied_failure_is_healed_before_its_refresh_interval_ends() {
-    let (origin, mirror) = pair(|it| it.refresh_seconds = 86_400).await;
+    let (origin, mirror) = pair(|upstream| upstream.refresh_seconds = 86_400).await;
     for name in ["healed", "removed"] {
         copy(&origin, &mirror, name).await;
         let revision = applied(&mirror, name).unwrap().revision;

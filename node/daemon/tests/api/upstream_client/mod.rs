@@ -79,7 +79,7 @@ async fn an_upstream_gets_its_own_token_and_nothing_of_the_client() {
     std::fs::write(&token, "\u{feff}own-token\r\n").unwrap();
     let upstream = Scripted::start(|_, _| Some((vec![], Code::NotFound))).await;
     let path = token.path().to_str().map(String::from);
-    let server = upstream.mirror(|it| it.token_file = path).await;
+    let server = upstream.mirror(|upstream| upstream.token_file = path).await;
     for uri in [
         "https://user:s3cret@a.invalid/b",
         "https://a.invalid/b?token=s3cret",
@@ -120,7 +120,7 @@ async fn a_hanging_upstream_is_soon_skipped_and_a_lying_one_is_a_miss() {
         let hangs = reply.is_none();
         let upstream = Scripted::start(move |_, _| reply.clone()).await;
         let server = upstream
-            .mirror(|it| it.timeout_ms = if hangs { 100 } else { 15_000 })
+            .mirror(|upstream| upstream.timeout_ms = if hangs { 100 } else { 15_000 })
             .await;
         for _ in 0..LOOKUPS {
             expect_miss(&server, fetch_request("urn:a")).await;
@@ -164,7 +164,10 @@ async fn lookups_and_reads_outlast_a_short_outage() {
             _ => (vec![ActionResult::default().encode_to_vec()], Code::Ok),
         })
     });
-    let server = upstream.await.mirror(|it| it.timeout_ms = 15_000).await;
+    let server = upstream
+        .await
+        .mirror(|upstream| upstream.timeout_ms = 15_000)
+        .await;
     client(&server)
         .get_action_result(asked(Digest::of(b"action")))
         .await
@@ -177,7 +180,9 @@ async fn action_results_come_from_the_storage_server_if_it_has_them() {
     let assets = Scripted::start(|_, _| Some((vec![], Code::Unimplemented))).await;
     let result = ActionResult::default().encode_to_vec();
     let storage = Scripted::start(move |_, _| Some((vec![result.clone()], Code::Ok))).await;
-    let server = assets.mirror(|it| it.storage_url = Some(storage.url)).await;
+    let server = assets
+        .mirror(|upstream| upstream.storage_url = Some(storage.url))
+        .await;
     client(&server)
         .get_action_result(asked(Digest::of(b"action")))
         .await
@@ -200,7 +205,7 @@ async fn batches_shrink_to_a_limit_that_the_upstream_does_not_announce() {
         }
         let wanted = served
             .iter()
-            .filter(|it| digests.contains(&wire(Digest::of(it))));
+            .filter(|bytes| digests.contains(&wire(Digest::of(bytes))));
         let responses = wanted.map(|data| batch_read_blobs_response::Response {
             digest: Some(wire(Digest::of(data))),
             data: data.clone(),
@@ -215,7 +220,7 @@ async fn batches_shrink_to_a_limit_that_the_upstream_does_not_announce() {
     let mut cas = ContentAddressableStorageClient::new(server.channel.clone());
     let mut rejections = Vec::new();
     for half in blobs.chunks(16) {
-        let digests = half.iter().map(|it| wire(Digest::of(it))).collect();
+        let digests = half.iter().map(|bytes| wire(Digest::of(bytes))).collect();
         let request = BatchReadBlobsRequest {
             digests,
             ..Default::default()
@@ -226,7 +231,7 @@ async fn batches_shrink_to_a_limit_that_the_upstream_does_not_announce() {
             .unwrap()
             .into_inner()
             .responses;
-        assert!(read.iter().map(|it| &it.data).eq(half));
+        assert!(read.iter().map(|response| &response.data).eq(half));
         rejections.push(rejected.swap(0, Relaxed));
     }
     assert!(rejections[0] > 0 && rejections[1] == 0, "{rejections:?}");
@@ -307,9 +312,9 @@ async fn a_blob_is_read_whole_and_plain_if_nothing_else_works() {
     let bytes = sample(1, 17 << 20);
     let chunks: Vec<_> = bytes
         .chunks(1 << 20)
-        .map(|it| bytes.slice_ref(it))
+        .map(|chunk| bytes.slice_ref(chunk))
         .collect();
-    let chunk_digests = chunks.iter().map(|it| wire(Digest::of(it))).collect();
+    let chunk_digests = chunks.iter().map(|chunk| wire(Digest::of(chunk))).collect();
     let list = SplitBlobResponse {
         chunk_digests,
         ..Default::default()
@@ -341,7 +346,7 @@ async fn a_blob_is_read_whole_and_plain_if_nothing_else_works() {
             .requests
             .lock()
             .iter()
-            .any(|(_, it)| asks_for_it(it))
+            .any(|(_, bytes)| asks_for_it(bytes))
     );
 }
 

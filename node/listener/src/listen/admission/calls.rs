@@ -222,7 +222,9 @@ impl Table {
         }
         // Prune unused accounts only when the table would have to grow, to amortize the cost.
         if self.accounts.len() == self.accounts.capacity() {
-            let is_needed = |it: &Arc<Account>| Arc::strong_count(it) > 1 || it.rates.is_in_use();
+            let is_needed = |account: &Arc<Account>| {
+                Arc::strong_count(account) > 1 || account.rates.is_in_use()
+            };
             self.accounts.retain(|_, account| is_needed(account));
         }
         self.opened += 1;
@@ -258,7 +260,7 @@ impl Limits {
             },
             account,
             limits: Arc::downgrade(self),
-            unpaced_from: deadline_of(headers).map(|it| Instant::now() + max_delay(it)),
+            unpaced_from: deadline_of(headers).map(|duration| Instant::now() + max_delay(duration)),
             accounting: OnceLock::new(),
             early_bytes: AtomicU64::new(0),
             early_wait: AtomicU64::new(0),
@@ -310,11 +312,12 @@ impl Call {
         };
         self.accounting.get_or_init(|| {
             let verdict = connection.verdict(instance).ok();
-            let is_allowed = verdict.is_some_and(|it| it.may.is_some());
+            let is_allowed = verdict.is_some_and(|verdict| verdict.may.is_some());
             let tally = limits
                 .usage
                 .tally(&connection.identity, is_allowed.then_some(instance));
-            let rates = verdict.and_then(|it| self.account.rates.of_rule(it.rule?, it.limits));
+            let rates = verdict
+                .and_then(|verdict| self.account.rates.of_rule(verdict.rule?, verdict.limits));
             let bytes = self.early_bytes.load(Relaxed);
             tally.add_request();
             tally.add_bytes(Direction::Received, bytes);
@@ -391,7 +394,7 @@ impl Call {
     pub(super) fn step_bytes(&self) -> usize {
         let bytes = self
             .rates()
-            .and_then(|it| it.step_bytes(self.account.calls.load(Relaxed)));
+            .and_then(|rates| rates.step_bytes(self.account.calls.load(Relaxed)));
         bytes.map_or(usize::MAX, |bytes| bytes as usize)
     }
 

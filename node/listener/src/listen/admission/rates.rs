@@ -47,10 +47,13 @@ impl Rates {
     pub(super) fn of_rule(&self, rule: usize, limits: CallerLimits) -> Option<Arc<RuleRates>> {
         limits.requests_per_second.or(limits.bytes_per_second)?;
         let mut all = self.0.lock();
-        if let Some(existing) = all.iter().find(|it| (it.rule, it.limits) == (rule, limits)) {
+        if let Some(existing) = all
+            .iter()
+            .find(|rates| (rates.rule, rates.limits) == (rule, limits))
+        {
             return Some(Arc::clone(existing));
         }
-        all.retain(|it| it.rule != rule);
+        all.retain(|rates| rates.rule != rule);
         let rates = Arc::new(RuleRates {
             rule,
             limits,
@@ -65,7 +68,7 @@ impl Rates {
     /// extra credit.
     pub(super) fn is_in_use(&self) -> bool {
         let cutoff = one_burst_before(Instant::now());
-        self.0.lock().iter().any(|it| it.paid_at() > cutoff)
+        self.0.lock().iter().any(|rates| rates.paid_at() > cutoff)
     }
 }
 

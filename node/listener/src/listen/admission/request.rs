@@ -63,7 +63,9 @@ impl<B: Body<Data = Bytes> + Unpin> RequestBody<B> {
             inner,
             limits: Arc::clone(&permit.limits),
             call: Arc::clone(&permit.call),
-            notes: request.get::<Connection>().and_then(|it| it.notes.clone()),
+            notes: request
+                .get::<Connection>()
+                .and_then(|connection| connection.notes.clone()),
             unpaced: 0,
             last_read: 0,
         }

@@ -73,10 +73,11 @@ impl CallPermit {
     pub async fn respond(self, mut response: Response<Body>) -> Response<Body> {
         self.call.hold_message(None);
         let permit = response.extensions_mut().remove::<ResponsePermit>();
-        let mut permit = permit.map(|it| it.0);
+        let mut permit = permit.map(|permit| permit.0);
         let length = response.body().size_hint().exact();
-        let cannot_reserve =
-            |it: &mut Arc<_>| Arc::get_mut(it).is_some_and(|it| !MemoryPermit::try_reserve(it));
+        let cannot_reserve = |memory_permit: &mut Arc<_>| {
+            Arc::get_mut(memory_permit).is_some_and(|permit| !MemoryPermit::try_reserve(permit))
+        };
         if let Some(working) = permit.take_if(cannot_reserve) {
             let backlog = (self.limits).backlog_within(&self.limits.responses, Some(&self.call));
             response = response.map(|body| spill_unread(body, working, backlog));
@@ -140,7 +141,9 @@ impl http_body::Body for ResponseBody {
                 None => break data,
             }
         };
-        this.length = this.length.map(|it| it.saturating_sub(data.len() as u64));
+        this.length = this
+            .length
+            .map(|length| length.saturating_sub(data.len() as u64));
         Poll::Ready(Some(Ok(Frame::data(match &this.permit {
             Some(permit) => hold_permit(data, Arc::clone(permit)),
             None => data,

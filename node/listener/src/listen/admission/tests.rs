@@ -191,7 +191,8 @@ async fn rates_slow_each_caller_in_the_instances_of_their_rule_and_fail_no_call(
     let limits = Limits::new(&ApiConfig::default());
     let seconds = async |host, instance: &str, calls: usize, mib: usize, deadline: Option<&str>| {
         let start = Instant::now();
-        let deadline = deadline.map(|it| ("grpc-timeout".parse().unwrap(), it.parse().unwrap()));
+        let deadline =
+            deadline.map(|deadline| ("grpc-timeout".parse().unwrap(), deadline.parse().unwrap()));
         let headers: HeaderMap = deadline.into_iter().collect();
         for _ in 0..calls {
             let (call, connection) = try_call(&limits, host, rules, &headers).unwrap();

@@ -95,7 +95,7 @@ impl Usage {
         let now = self.began.elapsed().as_secs();
         let is_idle = |pair: &Pair| pair.used.load(Relaxed) + IDLE_SECONDS <= now;
         let find = |pairs: &[Pair]| {
-            let is_it = |it: &&Pair| it.instance == instance && it.identity == *identity;
+            let is_it = |pair: &&Pair| pair.instance == instance && pair.identity == *identity;
             let Some(pair) = pairs.iter().find(is_it) else {
                 let is_full = pairs.len() == MAX_LABELLED_PAIRS && !pairs.iter().any(is_idle);
                 return is_full.then(|| Arc::clone(&self.other));
@@ -128,7 +128,7 @@ impl Usage {
         let pairs = self.pairs.read();
         let labelled = pairs
             .iter()
-            .map(|it| it.tally.row(&it.instance, it.identity.to_string()));
+            .map(|pair| pair.tally.row(&pair.instance, pair.identity.to_string()));
         labelled
             .chain([self.other.row(OTHER, OTHER.into())])
             .collect()
@@ -149,7 +149,7 @@ impl Tally {
     }
 
     fn row(&self, instance: &str, identity: String) -> UsageRow {
-        let [received_bytes, sent_bytes] = self.bytes.each_ref().map(|it| it.load(Relaxed));
+        let [received_bytes, sent_bytes] = self.bytes.each_ref().map(|atomic| atomic.load(Relaxed));
         UsageRow {
             instance: instance.to_owned(),
             identity,

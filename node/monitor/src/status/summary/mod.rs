@@ -64,9 +64,9 @@ impl ClusterStatus {
         lines.extend(self.data.line());
         lines.extend(self.archive.iter().map(ArchiveStatus::line));
         let upstreams = self.upstreams.iter();
-        lines.extend(upstreams.map(|it| format!("upstream {} {}", it.name, it.url)));
+        lines.extend(upstreams.map(|status| format!("upstream {} {}", status.name, status.url)));
         lines.extend(self.node_lines());
-        lines.extend(self.anonymous.iter().map(|it| it.text.clone()));
+        lines.extend(self.anonymous.iter().map(|status| status.text.clone()));
         lines.push(self.versions_text());
         if !self.waiting_for_finalize.is_empty() {
             let protections = self.waiting_for_finalize.join("; ");

@@ -159,7 +159,7 @@ fn body_of(data: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> 
 fn unsupported_encoding(headers: &HeaderMap) -> Option<Status> {
     headers
         .get("grpc-encoding")
-        .filter(|it| *it != "identity")?;
+        .filter(|value| *value != "identity")?;
     let mut status = Status::unimplemented(
         "grpc-encoding is not supported; turn off gRPC message compression in the client",
     );

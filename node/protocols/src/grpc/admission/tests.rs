@@ -15,7 +15,8 @@ const MIB: u64 = 1 << 20;
 /// body may then end.
 fn request(path: &'static str, announced: u64, sent: u64) -> Request<Body> {
     let prefix = [&[0][..], &(announced as u32).to_be_bytes()].concat();
-    let frames = [prefix, vec![0; sent as usize]].map(|it| Ok::<_, Infallible>(Bytes::from(it)));
+    let frames =
+        [prefix, vec![0; sent as usize]].map(|bytes| Ok::<_, Infallible>(Bytes::from(bytes)));
     let silence = stream::pending().take(usize::from(sent < announced));
     let body = Body::new(axum::body::Body::from_stream(
         stream::iter(frames).chain(silence),

@@ -160,11 +160,13 @@ fn asset_request<'a>(
     oldest: Option<prost_types::Timestamp>,
 ) -> Result<(InstanceScope, AssetRequest<'a>), Status> {
     let (scope, names) = ref_names(kind, instance, uris, qualifiers)?;
-    let headers = qualifiers.extract_if(.., |it| is_header(&it.name));
+    let headers = qualifiers.extract_if(.., |qualifier| is_header(&qualifier.name));
     let oldest = oldest.map(|time| whole_seconds(&time, "oldest_content_accepted"));
     let request = AssetRequest {
         names,
-        headers: headers.map(|it| (it.name, it.value)).collect(),
+        headers: headers
+            .map(|qualifier| (qualifier.name, qualifier.value))
+            .collect(),
         oldest: oldest.transpose()?,
     };
     Ok((scope, request))

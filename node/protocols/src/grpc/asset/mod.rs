@@ -116,11 +116,12 @@ pub(super) fn check_uri(uri: &str) -> Result<(), Status> {
 }
 
 fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, Status> {
-    let (headers, qualifiers): (Vec<_>, Vec<_>) =
-        qualifiers.iter().partition(|it| is_header(&it.name));
+    let (headers, qualifiers): (Vec<_>, Vec<_>) = qualifiers
+        .iter()
+        .partition(|qualifier| is_header(&qualifier.name));
     let header_bytes: usize = headers
         .iter()
-        .map(|it| it.name.len() + it.value.len())
+        .map(|qualifier| qualifier.name.len() + qualifier.value.len())
         .sum();
     if headers.len() > MAX_HEADERS || header_bytes > MAX_HEADER_BYTES {
         return Err(Status::invalid_argument(format!(

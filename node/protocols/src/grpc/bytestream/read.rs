@@ -139,7 +139,7 @@ impl http_body::Body for Messages {
                 self.stream = None;
                 trailers(
                     &end.and_then(Result::err)
-                        .map_or(Status::ok(""), |it| from_error(&it)),
+                        .map_or(Status::ok(""), |error| from_error(&error)),
                 )
             }
         };

@@ -37,7 +37,7 @@ pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> Respons
         let call = head
             .extensions
             .get::<Connection>()
-            .and_then(|it| it.call.clone());
+            .and_then(|connection| connection.call.clone());
         let discard = DiscardBytes(service.drain_bytes);
         let request = Request::from_parts(head, Body::empty());
         let service = tower::service_fn(move |request: tonic::Request<Streaming<WriteRequest>>| {

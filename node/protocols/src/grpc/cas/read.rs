@@ -56,9 +56,9 @@ impl Cas {
             let plain = self.blobs.read_batch(&caller, &digests).await?.into_iter();
             plain.map(|blob| blob.map(Content::Plain)).collect()
         };
-        let failures = results.iter().filter_map(|it| it.as_ref().err());
+        let failures = results.iter().filter_map(|result| result.as_ref().err());
         let mut failed = None::<FailedBlobs>;
-        for failure in failures.filter(|it| !matches!(it, Error::NotFound(_))) {
+        for failure in failures.filter(|error| !matches!(error, Error::NotFound(_))) {
             failed
                 .get_or_insert_default()
                 .add(from_error(failure).code());

@@ -62,7 +62,7 @@ impl Cas {
         let mut response = Response::new(BatchUpdateBlobsResponse {
             responses: responses.collect(),
         });
-        for failure in outcomes.iter().filter_map(|it| it.as_ref().err()) {
+        for failure in outcomes.iter().filter_map(|result| result.as_ref().err()) {
             response
                 .extensions_mut()
                 .get_or_insert_default::<FailedBlobs>()

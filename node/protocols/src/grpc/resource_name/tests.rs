@@ -37,9 +37,9 @@ fn every_form_that_clients_send_is_understood() {
         (format!("a/b c/d/blobs/{digest}"), "a/b c/d"),
         (format!("{digest}"), ""),
     ] {
-        let expected = parsed(instance, digest).map(|it| ResourceName {
+        let expected = parsed(instance, digest).map(|resource_name| ResourceName {
             function: function_in(&name),
-            ..it
+            ..resource_name
         });
         assert_eq!(read(&name), expected, "{name}");
     }
@@ -58,9 +58,9 @@ fn every_form_that_clients_send_is_understood() {
         ),
         (format!("{digest}"), ""),
     ] {
-        let expected = parsed(instance, digest).map(|it| ResourceName {
+        let expected = parsed(instance, digest).map(|resource_name| ResourceName {
             function: function_in(&name),
-            ..it
+            ..resource_name
         });
         assert_eq!(upload(&name), expected, "{name}");
     }

@@ -109,7 +109,10 @@ impl Changed {
     /// Returns a note to display with the differences if some of them may not have affected the
     /// key.
     pub fn caveat(&self) -> Option<&'static str> {
-        let has_variable = self.differences.iter().any(|it| it.kind == "variable");
+        let has_variable = self
+            .differences
+            .iter()
+            .any(|difference| difference.kind == "variable");
         (has_variable && self.old != self.new)
             .then_some("A variable counts only if the element's commands or settings use it")
     }
@@ -117,7 +120,8 @@ impl Changed {
     /// Returns the names of the dependencies that only one of the artifacts has.
     pub(super) fn added_or_removed(&self) -> impl Iterator<Item = &str> {
         let differences = self.differences.iter();
-        differences.filter_map(|it| (it.kind == "dependency").then_some(&*it.name))
+        differences
+            .filter_map(|difference| (difference.kind == "dependency").then_some(&*difference.name))
     }
 
     /// Returns the memory that this takes before it is compared.
@@ -125,14 +129,18 @@ impl Changed {
         let names = self.path.iter().chain([&self.old, &self.new]);
         size_of::<Self>()
             + names
-                .map(|it| size_of::<String>() + it.len())
+                .map(|name| size_of::<String>() + name.len())
                 .sum::<usize>()
     }
 
     pub(super) fn difference_bytes(&self) -> usize {
-        let bytes = |it: &Difference| {
-            let values = it.old.iter().chain(&it.new).map(String::len);
-            size_of::<Difference>() + it.name.len() + values.sum::<usize>()
+        let bytes = |difference: &Difference| {
+            let values = difference
+                .old
+                .iter()
+                .chain(&difference.new)
+                .map(String::len);
+            size_of::<Difference>() + difference.name.len() + values.sum::<usize>()
         };
         self.differences.iter().map(bytes).sum()
     }
@@ -172,7 +180,8 @@ impl Changed {
             }
         }
         if old.is_workspaced != new.is_workspaced {
-            let [old, new] = [old, new].map(|it| it.is_workspaced.then(|| "open".to_owned()));
+            let [old, new] =
+                [old, new].map(|artifact| artifact.is_workspaced.then(|| "open".to_owned()));
             self.add("workspace", "", old, new);
         }
         let metadata = old.metadata.into_iter().zip(new.metadata).map(Into::into);
@@ -311,7 +320,12 @@ mod tests {
         let mut changed = Changed::between(Vec::new(), "old", "new");
         changed.compare_values(&sides, kind_of_metadata);
         assert_eq!(
-            Vec::from_iter(changed.differences.iter().map(|it| &it.name)),
+            Vec::from_iter(
+                changed
+                    .differences
+                    .iter()
+                    .map(|difference| &difference.name)
+            ),
             ["CFLAGS"]
         );
     }

@@ -78,7 +78,7 @@ impl Comparison {
         search.add(root);
         while !search.next_level.is_empty() && !search.is_full() {
             let level = std::mem::take(&mut search.next_level);
-            let level = Vec::from_iter(level.into_iter().map(|it| it.follow(source)));
+            let level = Vec::from_iter(level.into_iter().map(|changed| changed.follow(source)));
             let mut level = stream::iter(level).buffered(MAX_CONCURRENT_READS);
             while !search.is_full()
                 && let Some(changed) = level.try_next().await?
@@ -102,7 +102,7 @@ impl Comparison {
     /// Returns the causes that have no known changed dependencies, nearest first.
     pub fn first_causes(&self) -> impl Iterator<Item = &Changed> {
         let elements = self.elements.iter();
-        elements.filter(|it| it.changed_dependencies.is_empty())
+        elements.filter(|changed| changed.changed_dependencies.is_empty())
     }
 }
 
@@ -167,12 +167,12 @@ impl Search {
         let mut below = below.map(|position| &self.elements[*position as usize]);
         if changed.differences.is_empty() {
             return changed.weak_key_differs
-                && (changed.has_sources || !below.any(|it| it.weak_key_differs));
+                && (changed.has_sources || !below.any(|changed| changed.weak_key_differs));
         }
         let inherited = HashSet::<_>::from_iter(below.flat_map(Changed::added_or_removed));
         let own = changed
             .added_or_removed()
-            .filter(|it| inherited.contains(it));
+            .filter(|text| inherited.contains(text));
         // An inherited dependency hides whether anything else in the weak key has changed. New files
         // are then the only sign of new sources.
         own.count() < changed.differences.len() || (changed.has_sources && changed.files_differ)

@@ -13,7 +13,7 @@ pub(super) fn count(edges: &[Vec<u32>], causes: &[usize]) -> Vec<usize> {
             reached[*cause] = 1 << bit;
         }
         for &element in &order {
-            let below = edges[element].iter().map(|it| reached[*it as usize]);
+            let below = edges[element].iter().map(|edge| reached[*edge as usize]);
             let mut bits = below.fold(reached[element], |all, more| all | more);
             reached[element] = bits;
             while bits != 0 {
@@ -32,7 +32,10 @@ fn dependencies_first(edges: &[Vec<u32>]) -> Vec<usize> {
     let mut stack = vec![(0, edges[0].iter())];
     is_entered[0] = true;
     while let Some((element, rest)) = stack.last_mut() {
-        match rest.map(|it| *it as usize).find(|it| !is_entered[*it]) {
+        match rest
+            .map(|rest| *rest as usize)
+            .find(|number| !is_entered[*number])
+        {
             Some(next) => {
                 is_entered[next] = true;
                 stack.push((next, edges[next].iter()));

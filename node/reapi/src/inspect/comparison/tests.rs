@@ -23,7 +23,9 @@ impl Project {
 
     /// Stores a composition, and returns the name of its artifact.
     fn compose(&mut self, name: &str, dependencies: &[&str]) -> String {
-        let weak_keys = dependencies.iter().map(|it| &*self.keys[*it][1]);
+        let weak_keys = dependencies
+            .iter()
+            .map(|dependency| &*self.keys[*dependency][1]);
         let inputs = String::from_iter(weak_keys);
         let log = "START Creating composition\n";
         self.store(name, &inputs, &inputs, dependencies, log)
@@ -31,7 +33,7 @@ impl Project {
 
     fn store(&mut self, name: &str, inputs: &str, file: &str, below: &[&str], log: &str) -> String {
         let hash = |text: &str| weir_core::Digest::of(text.as_bytes()).hash_hex();
-        let below = Vec::from_iter(below.iter().map(|it| (*it, &*self.keys[*it][0])));
+        let below = Vec::from_iter(below.iter().map(|text| (*text, &*self.keys[*text][0])));
         let (weak, strong) = (hash(inputs), hash(&format!("{inputs} {below:?}")));
         let files = [("file", file)];
         (self.memory).build((name, &strong), &weak, &below, "", &files, log);
@@ -53,17 +55,19 @@ async fn causes(night: impl Fn(&mut Project, usize) -> String) -> Vec<(String, u
     let comparison = comparison.await.unwrap();
     assert!(!comparison.is_partial);
     let causes = comparison.causes();
-    Vec::from_iter(causes.map(|it| (it.changed.element().replace(".bst", ""), it.rebuilds)))
+    Vec::from_iter(
+        causes.map(|cause| (cause.changed.element().replace(".bst", ""), cause.rebuilds)),
+    )
 }
 
 #[tokio::test]
 async fn an_update_above_another_is_a_cause_and_a_composition_is_not() {
-    let found = causes(|it, night| {
-        it.package("glibc", night, &[]);
-        it.package("openssl", night, &["glibc"]);
-        it.package("curl", 0, &["glibc", "openssl"]);
-        it.compose("root", &["curl", "glibc", "openssl"]);
-        it.compose("image", &["root"])
+    let found = causes(|project, night| {
+        project.package("glibc", night, &[]);
+        project.package("openssl", night, &["glibc"]);
+        project.package("curl", 0, &["glibc", "openssl"]);
+        project.compose("root", &["curl", "glibc", "openssl"]);
+        project.compose("image", &["root"])
     });
     let expected = [("glibc".into(), 5), ("openssl".into(), 4)];
     assert_eq!(found.await, expected);
@@ -71,13 +75,13 @@ async fn an_update_above_another_is_a_cause_and_a_composition_is_not() {
 
 #[tokio::test]
 async fn a_new_dependency_is_a_cause_only_where_it_was_added() {
-    let found = causes(|it, night| {
-        it.package("zstd", 0, &[]);
+    let found = causes(|project, night| {
+        project.package("zstd", 0, &[]);
         let added = &["zstd"][..night];
-        it.package("openssl", 0, added);
-        it.package("curl", 0, &[added, &["openssl"]].concat());
-        it.package("git", night, &[added, &["openssl", "curl"]].concat());
-        it.compose("image", &[added, &["openssl", "curl", "git"]].concat())
+        project.package("openssl", 0, added);
+        project.package("curl", 0, &[added, &["openssl"]].concat());
+        project.package("git", night, &[added, &["openssl", "curl"]].concat());
+        project.compose("image", &[added, &["openssl", "curl", "git"]].concat())
     });
     assert_eq!(found.await, [("openssl".into(), 4), ("git".into(), 2)]);
 }
@@ -88,13 +92,14 @@ async fn all_updates_among_thousands_of_elements_are_named() {
     const PACKAGES: usize = 8_400;
     let names = Vec::from_iter((0..PACKAGES).map(|number| format!("lib{number}.0")));
     let names = Vec::from_iter(names.iter().map(String::as_str));
-    let found = causes(|it, night| {
+    let found = causes(|project, night| {
         for (number, name) in names.iter().enumerate() {
-            let halves = std::iter::successors(Some(number), |it| (*it > 0).then_some(it / 2));
-            let below = Vec::from_iter(halves.skip(1).map(|it| names[it]));
-            it.package(name, night * usize::from(number % 20 == 0), &below);
+            let halves =
+                std::iter::successors(Some(number), |number| (*number > 0).then_some(number / 2));
+            let below = Vec::from_iter(halves.skip(1).map(|index| names[index]));
+            project.package(name, night * usize::from(number % 20 == 0), &below);
         }
-        it.compose("image", &names)
+        project.compose("image", &names)
     });
     let found = found.await;
     assert_eq!(found[0], (names[0].into(), PACKAGES + 1));

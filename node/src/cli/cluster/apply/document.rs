@@ -49,7 +49,7 @@ impl ClusterDocument {
         ensure!(
             layout
                 .get("access")
-                .and_then(|it| it.get("token"))
+                .and_then(|item| item.get("token"))
                 .is_none(),
             "remove [[access.token]]: this command keeps the cluster's tokens as they are, and \
              `weir client-token` manages them"
@@ -62,7 +62,9 @@ impl ClusterDocument {
             };
             (1..).zip(&tables).map(parse).collect::<Result<_, _>>()
         });
-        let archive = sections.archive.map(|it| options::parse(&it, directory));
+        let archive = sections
+            .archive
+            .map(|archive| options::parse(&archive, directory));
         let document = Self {
             access: sections
                 .access
@@ -93,7 +95,7 @@ impl ClusterDocument {
         let of_rules = rules
             .warnings()
             .iter()
-            .map(|it| format!("retention rules: {it}"));
+            .map(|warning| format!("retention rules: {warning}"));
         of_rules.chain(settings::warnings(&self.settings)).collect()
     }
 

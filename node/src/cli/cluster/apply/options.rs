@@ -62,9 +62,9 @@ fn find<'a>(command: &'a Command, key: &str) -> anyhow::Result<&'a Arg> {
     let id = key.replace('-', "_");
     let Some(argument) = command
         .get_arguments()
-        .find(|it| it.get_id().as_str() == id)
+        .find(|arg| arg.get_id().as_str() == id)
     else {
-        let known = command.get_arguments().map(|it| it.get_id().as_str());
+        let known = command.get_arguments().map(|arg| arg.get_id().as_str());
         let known: Vec<_> = known.filter(|id| !ACTIONS.contains(id)).collect();
         bail!("unknown key {key:?}; expected one of {}", known.join(", "));
     };

@@ -54,16 +54,16 @@ fn settings(status: &ClusterStatus) -> String {
     let settings = status
         .settings
         .iter()
-        .filter(|it| it.name != INITIAL_NODES_SETTING);
-    let values = settings.map(|it| {
-        let number = it
+        .filter(|setting| setting.name != INITIAL_NODES_SETTING);
+    let values = settings.map(|setting| {
+        let number = setting
             .value
             .parse::<i64>()
             .ok()
-            .filter(|number| number.to_string() == it.value);
+            .filter(|number| number.to_string() == setting.value);
         (
-            &*it.name,
-            Some(number.map_or_else(|| Value::from(&it.value), Value::from)),
+            &*setting.name,
+            Some(number.map_or_else(|| Value::from(&setting.value), Value::from)),
         )
     });
     table("[settings]", values)
@@ -75,7 +75,10 @@ fn upstream((name, it): (String, Upstream)) -> String {
         ("name", Some(name)),
         ("url", Some(it.url)),
         ("storage_url", it.storage_url),
-        ("instance", Some(it.instance).filter(|it| !it.is_empty())),
+        (
+            "instance",
+            Some(it.instance).filter(|name| !name.is_empty()),
+        ),
         ("upstream_instance", it.upstream_instance),
         ("upstream_token_file", it.token_file),
         ("upstream_cert", it.cert_file),

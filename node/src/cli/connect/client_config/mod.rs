@@ -240,7 +240,7 @@ impl ClientConfig {
         let is_public = status
             .anonymous
             .as_ref()
-            .is_some_and(|it| !["nothing", "monitor"].contains(&&*it.may));
+            .is_some_and(|status| !["nothing", "monitor"].contains(&&*status.may));
         Ok(Cluster {
             url: format!("{scheme}://{}", row.client),
             issued,
@@ -342,7 +342,9 @@ impl ClientConfig {
                 (None, None) => None,
             },
         };
-        let is_issued = cluster.issued.is_some_and(|it| it.cover(client.host()));
+        let is_issued = cluster
+            .issued
+            .is_some_and(|names| names.cover(client.host()));
         client.private_ca = client.has_tls() && (self.private_ca || is_issued) && !self.public_ca;
 
         // By default, nodes reject plain-text uploads from other machines.

@@ -62,14 +62,14 @@ impl Job {
                 members
                     .found
                     .iter()
-                    .map(|it| it.target.endpoint.host.clone()),
+                    .map(|member| member.target.endpoint.host.clone()),
             )
         } else {
             shared(
                 status
                     .nodes
                     .iter()
-                    .filter_map(|it| Some(host_and_port(&it.client).ok()?.0)),
+                    .filter_map(|node| Some(host_and_port(&node.client).ok()?.0)),
             )
         };
         let host = server_name.as_ref().unwrap_or(&sample.target.endpoint.host);
@@ -173,7 +173,7 @@ fn report_missing(members: &Members, status: &ClusterStatus) -> anyhow::Result<(
     for node in status
         .nodes
         .iter()
-        .filter(|it| members.get(&it.name).is_none())
+        .filter(|node| members.get(&node.name).is_none())
     {
         let text = format!(
             "no target was found for {}: {}",

@@ -180,7 +180,7 @@ impl Calls<'_> {
             .write_batch(&[(Digest::of(blob), blob.clone())])
             .await;
         written
-            .and_then(|it| it.into_values().collect())
+            .and_then(|written| written.into_values().collect())
             .map_err(advise)
     }
 

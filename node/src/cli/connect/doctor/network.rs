@@ -64,7 +64,10 @@ pub(super) async fn check(report: &mut Report, mut target: Target) -> Result<Tar
         }
         None => {
             let mut addresses = report.require("DNS", target.resolve().await)?;
-            let listed: Vec<_> = addresses.iter().map(|it| it.ip().to_string()).collect();
+            let listed: Vec<_> = addresses
+                .iter()
+                .map(|address| address.ip().to_string())
+                .collect();
             let listed = listed.join(", ");
             report.pass("DNS", format_args!("{} is {listed}", endpoint.host));
             if let Some(working) = addresses::check(report, &target, &addresses).await {

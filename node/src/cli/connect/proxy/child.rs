@@ -69,7 +69,7 @@ pub(super) async fn run(
     match ended.await {
         Ok(status) => status
             .code()
-            .or(status.signal().map(|it| 128 + it))
+            .or(status.signal().map(|signal| 128 + signal))
             .unwrap_or(1) as u8,
         Err(error) => {
             note(&format!("weir: cannot run {}: {error}", program.display()));
@@ -95,5 +95,5 @@ fn spawn(program: &OsStr, arguments: &[OsString], url: &str) -> io::Result<Child
 
 fn is_in_foreground() -> bool {
     let terminal = std::fs::File::open("/dev/tty");
-    terminal.is_ok_and(|it| rustix::termios::tcgetpgrp(it) == Ok(getpgrp()))
+    terminal.is_ok_and(|file| rustix::termios::tcgetpgrp(file) == Ok(getpgrp()))
 }

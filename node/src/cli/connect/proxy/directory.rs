@@ -139,7 +139,9 @@ async fn check(directory: &Weak<Directory>) -> Option<Duration> {
 
 impl Host for Directory {
     fn store(&self) -> Option<Arc<dyn BlobStore>> {
-        let claimed = self.current().filter(|it| !it.is_stalled.load(Relaxed))?;
+        let claimed = self
+            .current()
+            .filter(|claimed| !claimed.is_stalled.load(Relaxed))?;
         Some(Arc::clone(&claimed.store) as _)
     }
 
@@ -175,7 +177,7 @@ impl Claimed {
     }
 
     fn is_in_place(&self) -> bool {
-        fs::metadata(&self.path).is_ok_and(|it| it.ino() == self.inode)
+        fs::metadata(&self.path).is_ok_and(|metadata| metadata.ino() == self.inode)
     }
 }
 
@@ -217,7 +219,7 @@ fn default_path() -> Option<PathBuf> {
     let in_home = || Some(env::home_dir()?.join(".cache"));
     Some(
         given
-            .filter(|it| it.is_absolute())
+            .filter(|path| path.is_absolute())
             .or_else(in_home)?
             .join("weir"),
     )

@@ -55,7 +55,7 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 ///   weir proxy https://cache.example -- ./ci-build.sh
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
-#[command(mut_arg("instance", |it| it.help("Instance name in the printed configuration")))]
+#[command(mut_arg("instance", |arg| arg.help("Instance name in the printed configuration")))]
 pub(crate) struct Proxy {
     /// Client address of the cache
     #[arg(value_name = "URL")]

@@ -71,15 +71,20 @@ fn parse_digest(text: &str) -> Option<ContentHash> {
 fn hash_all(mut content: impl Read) -> io::Result<BlobHashes> {
     let mut hashers = DigestFunction::ALL.map(Hasher::new);
     let (mut size, mut parts, mut uncut) = (0, Vec::new(), Vec::new());
-    let mut add_part =
-        |part: &[u8]| parts.extend(DigestFunction::ALL.iter().flat_map(|it| it.hash(part)));
+    let mut add_part = |part: &[u8]| {
+        parts.extend(
+            DigestFunction::ALL
+                .iter()
+                .flat_map(|function| function.hash(part)),
+        )
+    };
     loop {
         let mut piece = Vec::new();
         let length = content
             .by_ref()
             .take(PIECE_BYTES as u64)
             .read_to_end(&mut piece)?;
-        hashers.iter_mut().for_each(|it| it.update(&piece));
+        hashers.iter_mut().for_each(|hasher| hasher.update(&piece));
         size += length as u64;
         if size >= PIECE_BYTES as u64 && length > 0 {
             add_part(&piece);
@@ -97,7 +102,7 @@ fn hash_all(mut content: impl Read) -> io::Result<BlobHashes> {
         if is_end {
             return Ok(BlobHashes {
                 hashes: hashers
-                    .map(|it| ContentHash(it.finish()).to_string())
+                    .map(|hasher| ContentHash(hasher.finish()).to_string())
                     .into(),
                 size: Some(size),
                 parts: parts.into(),

@@ -108,10 +108,15 @@ impl RefFile {
             RefFormat::Artifact => {
                 let metadata = Artifact::decode(bytes)
                     .ok()
-                    .and_then(|it| it.low_diversity_meta);
+                    .and_then(|artifact| artifact.low_diversity_meta);
                 metadata.context("expected an artifact of BuildStream 2")?;
                 let built = Provenance::decode(bytes)?;
-                if built.was_workspaced || built.build_deps.iter().any(|it| it.was_workspaced) {
+                if built.was_workspaced
+                    || built
+                        .build_deps
+                        .iter()
+                        .any(|dependency| dependency.was_workspaced)
+                {
                     return Ok(Record::FromWorkspace);
                 }
                 return self.self_targeted(format!("{}{name}", artifact_name::PREFIX), bytes);

@@ -137,7 +137,7 @@ impl Uploader {
         let needed = needed_by_clients(found, std::mem::take(&mut closure.needed));
         let missing = self.find_missing(&needed).await?;
         if let Some(blob) = closure.unreadable.or(missing.iter().min().copied()) {
-            let more = match missing.iter().filter(|it| **it != blob).count() {
+            let more = match missing.iter().filter(|digest| **digest != blob).count() {
                 0 => String::new(),
                 count => format!(", and so are {count} more"),
             };
@@ -241,7 +241,7 @@ impl Uploader {
                         .get_reference(GetReferenceRequest { instance_name, key })
                         .await
                 });
-                response.await.map(|it| it.into_inner().digest)
+                response.await.map(|response| response.into_inner().digest)
             }
             kind => {
                 let request = FetchBlobRequest {
@@ -253,7 +253,7 @@ impl Uploader {
                     .client
                     .fetch(&request, kind == RefKind::Directory)
                     .await;
-                fetched.map(|it| it.digest)
+                fetched.map(|fetched| fetched.digest)
             }
         };
         match fetched {

@@ -92,7 +92,7 @@ impl Uploader {
     pub(super) async fn new(client: Client, url: Address) -> Self {
         // Errors are ignored here, because the first real call reports them.
         let announced = client.clone().without_retries().capabilities().await.ok();
-        let announced = announced.and_then(|it| it.into_inner().cache_capabilities);
+        let announced = announced.and_then(|response| response.into_inner().cache_capabilities);
         let features = Features::of(&announced.unwrap_or_default());
         let choose = |has_zstd| {
             if has_zstd {
@@ -181,10 +181,15 @@ impl Uploader {
             let mut encoder = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
             let mut encode = |digest, data: Vec<u8>| {
                 let zstd = (compressor == Compressor::Zstd).then(|| encoder.compress(&data));
-                Ok(match zstd.transpose()?.filter(|it| it.len() < data.len()) {
-                    Some(smaller) => (digest, smaller.into(), compressor),
-                    None => (digest, data.into(), Compressor::Identity),
-                })
+                Ok(
+                    match zstd
+                        .transpose()?
+                        .filter(|compressed| compressed.len() < data.len())
+                    {
+                        Some(smaller) => (digest, smaller.into(), compressor),
+                        None => (digest, data.into(), Compressor::Identity),
+                    },
+                )
             };
             let requests = blobs.iter().filter_map(|blob| {
                 let mut data = Vec::new();
@@ -197,11 +202,14 @@ impl Uploader {
             requests.collect::<io::Result<Vec<_>>>()
         });
         let mut outcomes = self.client.write_encoded(&reading.await??).await?;
-        Ok(group.iter().map(|it| outcomes.remove(&it.digest)).collect())
+        Ok(group
+            .iter()
+            .map(|file| outcomes.remove(&file.digest))
+            .collect())
     }
 
     async fn stream(&self, blob: &BlobFile) -> anyhow::Result<Outcome> {
-        let is_transient = |it: &anyhow::Result<Outcome>| matches!(it, Ok(Some(written)) if is_interrupted(written));
+        let is_transient = |result: &anyhow::Result<Outcome>| matches!(result, Ok(Some(written)) if is_interrupted(written));
         self.client
             .retries
             .clone()

@@ -216,7 +216,7 @@ impl Get {
 /// Saves a download through a temporary file, so that a failure leaves an existing file unchanged.
 async fn save(content: Content, path: &Path, mode: u32) -> anyhow::Result<()> {
     // Devices and pipes must not be replaced, nor links such as /dev/stdout.
-    if fs::symlink_metadata(path).is_ok_and(|it| !it.is_file()) {
+    if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         return copy(content, &mut File::create(path)?).await;
     }
     let directory = std::path::absolute(path)?.with_file_name("");
@@ -235,7 +235,7 @@ async fn copy(mut content: Content, to: &mut impl Write) -> anyhow::Result<()> {
 }
 
 fn ignore_closed_pipe(outcome: anyhow::Result<()>) -> anyhow::Result<()> {
-    let is_closed = |it: &io::Error| it.kind() == io::ErrorKind::BrokenPipe;
+    let is_closed = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     match outcome {
         Err(error) if !error.downcast_ref().is_some_and(is_closed) => Err(error),
         _ => Ok(()),

@@ -76,9 +76,8 @@ struct Document<'a> {
 }
 
 fn document<'a>(comparison: &'a Comparison, files: &[FileChange], has_more: bool) -> Document<'a> {
-    let cause = |it: Cause<'_>| json!({ "element": it.changed.element(), "rebuilds": it.rebuilds });
-    let file =
-        |it: &FileChange| json!({ "path": it.path, "change": it.kind(), "summary": it.summary() });
+    let cause = |cause: Cause<'_>| json!({ "element": cause.changed.element(), "rebuilds": cause.rebuilds });
+    let file = |change: &FileChange| json!({ "path": change.path, "change": change.kind(), "summary": change.summary() });
     let root = &comparison.elements[0];
     Document {
         old: &root.old,
@@ -100,7 +99,10 @@ fn text(comparison: &Comparison, files: &[FileChange], has_more: bool) -> String
         "Causes, with their numbers of rebuilds:".into(),
     ]);
     lines.extend(comparison.causes().flat_map(cause));
-    if comparison.causes().any(|it| it.changed.is_unexplained()) {
+    if comparison
+        .causes()
+        .any(|cause| cause.changed.is_unexplained())
+    {
         lines.push(format!("{UNRECORDED_CHANGE}."));
     }
     if comparison.is_partial {
@@ -108,7 +110,10 @@ fn text(comparison: &Comparison, files: &[FileChange], has_more: bool) -> String
     }
     if !root.changed_dependencies.is_empty() {
         lines.extend([String::new(), "Changed dependencies:".into()]);
-        lines.extend((root.changed_dependencies.iter()).map(|it| format!("  {}", it.element)));
+        lines.extend(
+            (root.changed_dependencies.iter())
+                .map(|dependency| format!("  {}", dependency.element)),
+        );
     }
     let title = if root.files_differ {
         "Changed files:"
@@ -116,9 +121,14 @@ fn text(comparison: &Comparison, files: &[FileChange], has_more: bool) -> String
         "The files are the same."
     };
     lines.extend([String::new(), title.into()]);
-    lines.extend(
-        (files.iter()).map(|it| format!("  {:8} {} ({})", it.kind(), it.path, it.summary())),
-    );
+    lines.extend((files.iter()).map(|change| {
+        format!(
+            "  {:8} {} ({})",
+            change.kind(),
+            change.path,
+            change.summary()
+        )
+    }));
     if has_more {
         lines.push("  and more; raise --max-files".into());
     }

@@ -33,14 +33,17 @@ impl Instances {
         let counts = self
             .0
             .iter()
-            .map(|(name, it)| format!("{name:?} ({})", count_text(it.refs, "ref")));
+            .map(|(name, refs)| format!("{name:?} ({})", count_text(refs.refs, "ref")));
         let mut warnings = vec![format!(
             "the selection spans {} instances: {}; narrow it with --instance or --by",
             self.0.len(),
             list(counts.collect())
         )];
-        let all: BTreeSet<_> = self.0.values().flat_map(|it| &it.keys).collect();
-        let incomplete = self.0.iter().filter(|(_, it)| it.keys.len() < all.len());
+        let all: BTreeSet<_> = self.0.values().flat_map(|refs| &refs.keys).collect();
+        let incomplete = self
+            .0
+            .iter()
+            .filter(|(_, refs)| refs.keys.len() < all.len());
         for (name, found) in incomplete.take(MAX_LISTED) {
             let missing = all.iter().filter(|key| !found.keys.contains(**key));
             warnings.push(format!(

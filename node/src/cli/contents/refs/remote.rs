@@ -116,7 +116,8 @@ impl Remote {
                 self.instance
             );
         };
-        let is_ambiguous = |it: &&FoundArtifact| has_key || it.element() != newest.element();
+        let is_ambiguous =
+            |artifact: &&FoundArtifact| has_key || artifact.element() != newest.element();
         if let Some(other) = found[1..].iter().find(is_ambiguous) {
             let advice = if has_key {
                 "give the whole name"
@@ -138,13 +139,15 @@ impl Remote {
         let mut selector = Selector::parse(&of.name);
         selector.key.clear();
         let all = self.list(selector).await?;
-        let mut from_it = all.into_iter().skip_while(|it| it.target != of.target);
+        let mut from_it = all
+            .into_iter()
+            .skip_while(|artifact| artifact.target != of.target);
         ensure!(
             from_it.next().is_some(),
             "{} is too old; name both artifacts",
             of.name
         );
-        let mut earlier = Vec::from_iter(from_it.map(|it| (it.name, it.target)));
+        let mut earlier = Vec::from_iter(from_it.map(|artifact| (artifact.name, artifact.target)));
         ensure!(
             !earlier.is_empty(),
             "{} is the oldest artifact of its element",
@@ -164,15 +167,15 @@ impl Remote {
         };
         let response = self.client.clone().find_artifacts(request).await;
         let artifacts = response.map_err(browse_error)?.into_inner().artifacts;
-        let found = artifacts.into_iter().filter_map(|it| {
-            let blob = digest::unpack(&it.digest).ok()?.pop()?;
-            let target = if it.buildstream1 {
+        let found = artifacts.into_iter().filter_map(|artifact| {
+            let blob = digest::unpack(&artifact.digest).ok()?.pop()?;
+            let target = if artifact.buildstream1 {
                 Target::Directory(blob)
             } else {
                 Target::Message(blob)
             };
             Some(FoundArtifact {
-                name: it.name,
+                name: artifact.name,
                 target,
             })
         });
@@ -197,7 +200,11 @@ impl Source for Remote {
         if selector.key.is_empty() {
             return Ok(None);
         }
-        Ok(self.list(selector).await?.first().map(|it| it.target))
+        Ok(self
+            .list(selector)
+            .await?
+            .first()
+            .map(|artifact| artifact.target))
     }
 
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {

@@ -134,7 +134,7 @@ impl Selection {
 
     /// Returns `true` if the refs are named one by one, and not selected by a pattern.
     pub(super) fn names_refs(&self) -> bool {
-        self.keys.is_some() || self.uri.as_ref().is_some_and(|it| !it.contains('*'))
+        self.keys.is_some() || self.uri.as_ref().is_some_and(|uri| !uri.contains('*'))
     }
 
     /// Reads the keys and builds the filter. With `judged`, the node also reports which rules
@@ -224,7 +224,7 @@ impl Selection {
         if self
             .project
             .as_ref()
-            .is_some_and(|it| it.contains(['/', ',']))
+            .is_some_and(|project| project.contains(['/', ',']))
         {
             hints.push("--project is the name in one project.conf".into());
         }
@@ -302,7 +302,7 @@ impl Tally<'_> {
             self.instances
                 .warnings()
                 .iter()
-                .for_each(|it| warn_once(it));
+                .for_each(|warning| warn_once(warning));
         }
         for key in &self.unmatched_keys {
             note(&key_list::not_found(key));

@@ -105,7 +105,8 @@ impl Support {
         files.push(("about.txt", about));
         let names: Vec<_> = files.iter().map(|(name, _)| *name).collect();
         if to_stdout {
-            let written = write_archive(io::stdout().lock(), &files).and_then(|mut it| it.flush());
+            let written =
+                write_archive(io::stdout().lock(), &files).and_then(|mut lock| lock.flush());
             written.context("cannot write to standard output")?;
             note(&format!("the archive has {}", names.join(", ")));
             return Ok(());

@@ -58,7 +58,7 @@ impl Redactor {
 fn without_push_token(text: &str) -> String {
     let pieces = text.split_inclusive(TO_TOKEN_FILE).map(|piece| {
         let command = piece.strip_suffix(TO_TOKEN_FILE);
-        match command.and_then(|it| it.rsplit_once("echo ")) {
+        match command.and_then(|command| command.rsplit_once("echo ")) {
             Some((before, token)) if !token.contains(char::is_whitespace) => {
                 format!("{before}echo {REDACTED}{TO_TOKEN_FILE}")
             }

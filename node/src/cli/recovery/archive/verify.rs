@@ -63,20 +63,22 @@ fn is_intact(sum: &VerifyArchiveResponse) -> bool {
 
 fn text(sum: &VerifyArchiveResponse, is_quick: bool, is_repaired: bool) -> String {
     let damaged = sum.damaged.iter();
-    let damaged = damaged.map(|it| format!("damaged: {}: {}", it.name, it.problem));
-    let incomplete = sum.incomplete.iter().map(|it| {
-        let place = match &*it.instance {
+    let damaged = damaged.map(|object| format!("damaged: {}: {}", object.name, object.problem));
+    let incomplete = sum.incomplete.iter().map(|incomplete_ref| {
+        let place = match &*incomplete_ref.instance {
             "" => String::new(),
             instance => format!(" in {instance}"),
         };
-        let (uri, missing) = (&it.uri, it.missing_blobs);
+        let (uri, missing) = (&incomplete_ref.uri, incomplete_ref.missing_blobs);
         format!(
             "incomplete: {uri}{place}: {} missing",
             count_phrase(missing, "blob is", "blobs are")
         )
     });
     let findings = damaged.chain(incomplete);
-    let mut text: String = findings.map(|it| format!("{}\n", printable(&it))).collect();
+    let mut text: String = findings
+        .map(|finding| format!("{}\n", printable(&finding)))
+        .collect();
     let (packs, refs) = (count_text(sum.packs, "pack"), count_text(sum.refs, "ref"));
     let bytes = bytes_text(sum.bytes);
     // A quick check counts only the bytes of the tables, which is not the size of the packs.
@@ -101,9 +103,9 @@ fn text(sum: &VerifyArchiveResponse, is_quick: bool, is_repaired: bool) -> Strin
 
 fn document(sum: &VerifyArchiveResponse) -> Value {
     let damaged = sum.damaged.iter();
-    let damaged = damaged.map(|it| json!({ "name": it.name, "problem": it.problem }));
+    let damaged = damaged.map(|object| json!({ "name": object.name, "problem": object.problem }));
     let incomplete = sum.incomplete.iter().map(
-        |it| json!({ "instance": it.instance, "uri": it.uri, "missing_blobs": it.missing_blobs }),
+        |incomplete_ref| json!({ "instance": incomplete_ref.instance, "uri": incomplete_ref.uri, "missing_blobs": incomplete_ref.missing_blobs }),
     );
     json!({
         "packs": sum.packs,

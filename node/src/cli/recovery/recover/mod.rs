@@ -202,7 +202,9 @@ fn report(me: NodeId, salvage: &Salvage, survey: &Survey, survivors: &BTreeSet<N
         (&state.access, "access rules and tokens, "),
         (&state.retention.rules, "retention rules, "),
     ];
-    let rules = rules.iter().filter(|(it, _)| !it.text.trim().is_empty());
+    let rules = rules
+        .iter()
+        .filter(|(document, _)| !document.text.trim().is_empty());
     let rules: String = rules.map(|(_, name)| *name).collect();
     let mut lines = vec![
         format!(

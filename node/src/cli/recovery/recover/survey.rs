@@ -89,7 +89,7 @@ impl Survey {
         }
         let can_vote = |id: &&NodeId| {
             let found = self.nodes.get(id);
-            found.is_some_and(|found| found.as_ref().is_none_or(|it| it.is_intact))
+            found.is_some_and(|found| found.as_ref().is_none_or(|located| located.is_intact))
         };
         let able: Vec<&NodeId> = salvage.voters.iter().filter(can_vote).collect();
         let own = usize::from(me.is_some_and(|me| salvage.voters.contains(&me)));

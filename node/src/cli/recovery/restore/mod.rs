@@ -206,7 +206,7 @@ impl Restore {
             saved.row_with(releases.max_by_key(|(_, pin)| pin.end()))
         };
         let (rows, count) = (
-            backup.refs()?.map(|it| it.map(to_row)),
+            backup.refs()?.map(|result| result.map(to_row)),
             backup.summary.count,
         );
         self.restore_refs(&mut admin, &mut records, rows, count, &mut report)
@@ -287,7 +287,8 @@ impl Restore {
             .into_inner()
             .purges;
         let hashes = head.purges.iter().filter_map(|purge| purge.hashes.first());
-        let missing = hashes.filter(|hash| !in_force.iter().any(|it| it.hashes.contains(hash)));
+        let missing =
+            hashes.filter(|hash| !in_force.iter().any(|purge| purge.hashes.contains(hash)));
         Ok(Report {
             missing_purges: missing.cloned().collect(),
             unknown_history: (status.cluster != head.cluster).then(|| unknown_history(head)),
@@ -388,7 +389,7 @@ async fn remove_blocked(records: &mut Records, rows: &mut Vec<RefRow>) -> anyhow
     };
     let values: Vec<_> = rows.iter().map(without_reading).collect();
     let mut inspected = records.inspect(&values).await?.into_iter();
-    rows.retain(|row| !inspected.next().is_some_and(|it| it.blocked) || row.pin.is_some());
+    rows.retain(|row| !inspected.next().is_some_and(|value| value.blocked) || row.pin.is_some());
     Ok((values.len() - rows.len()) as u64)
 }
 

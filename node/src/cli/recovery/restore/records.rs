@@ -104,8 +104,8 @@ impl Records {
             }
             let used: Vec<u32> = (0..)
                 .zip(is_used)
-                .filter(|it| it.1)
-                .map(|it| it.0)
+                .filter(|pair| pair.1)
+                .map(|pair| pair.0)
                 .collect();
             for positions in used.chunks(MAX_BATCH_PINS) {
                 let request = pins_request(&batch, table, positions);
@@ -165,6 +165,6 @@ fn pins_request(
     });
     RestorePinsRequest {
         releases: releases.collect(),
-        refs: refs.filter(|it| !it.releases.is_empty()).collect(),
+        refs: refs.filter(|member| !member.releases.is_empty()).collect(),
     }
 }

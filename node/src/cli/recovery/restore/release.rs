@@ -59,7 +59,10 @@ impl Release {
     }
 
     pub(super) fn is_archived(&self) -> bool {
-        self.values.values().flatten().any(|it| it.row.archive != 0)
+        self.values
+            .values()
+            .flatten()
+            .any(|candidate| candidate.row.archive != 0)
     }
 
     /// Excludes the values that a backup blocks.
@@ -86,7 +89,7 @@ impl Release {
             .values
             .values()
             .flatten()
-            .map(|it| saved_value(&it.row))
+            .map(|candidate| saved_value(&candidate.row))
             .collect();
         let inspected = records.inspect(&values).await?;
         for (value, found) in self.values.values_mut().flatten().zip(inspected) {
@@ -138,7 +141,12 @@ impl Release {
                     .map(|pin| pin.note),
             );
             let is_in = |at: u32| saved.releases.within(at..at + 1).next().is_some();
-            let row = saved.row_with(named.iter().filter(|it| is_in(it.0)).map(|it| it.1));
+            let row = saved.row_with(
+                named
+                    .iter()
+                    .filter(|entry| is_in(entry.0))
+                    .map(|entry| entry.1),
+            );
             if row.pin.is_some() || row.archive != 0 {
                 self.add(row, name)?;
             }
@@ -150,13 +158,19 @@ impl Release {
         let (key, found) = ref_of_row(row.clone(), 0).map_err(anyhow::Error::msg)?;
         let (target, is_member) = (found.value.digest, row.pin.is_some() || row.uri == name);
         if !is_member {
-            let Some(newest) = self.values.get(&key).and_then(|it| it.first()) else {
+            let Some(newest) = self
+                .values
+                .get(&key)
+                .and_then(|candidates| candidates.first())
+            else {
                 return Ok(());
             };
             (row.pin, row.pins) = (newest.row.pin.clone(), newest.row.pins.clone());
         }
         let values = self.values.entry(key).or_default();
-        let is_known = |it: &Candidate| it.target == target && (it.is_member || !is_member);
+        let is_known = |candidate: &Candidate| {
+            candidate.target == target && (candidate.is_member || !is_member)
+        };
         if values.len() < MAX_VALUES && !values.iter().any(is_known) {
             values.push(Candidate {
                 row,
@@ -178,17 +192,24 @@ impl Candidate {
 /// Returns the newest value of the release that is not blocked. If that is a failed build, prefers
 /// an older successful one.
 fn best(newest_first: &[Candidate]) -> Option<&Candidate> {
-    let allowed = || newest_first.iter().filter(|it| !it.is_blocked);
-    let newest = allowed().find(|it| it.is_member)?;
+    let allowed = || {
+        newest_first
+            .iter()
+            .filter(|candidate| !candidate.is_blocked)
+    };
+    let newest = allowed().find(|candidate| candidate.is_member)?;
     if !newest.has(RefFlags::FAILED) {
         return Some(newest);
     }
-    let successes =
-        || allowed().filter(|it| it.has(RefFlags::INSPECTED) && !it.has(RefFlags::FAILED));
+    let successes = || {
+        allowed().filter(|candidate| {
+            candidate.has(RefFlags::INSPECTED) && !candidate.has(RefFlags::FAILED)
+        })
+    };
     // An earlier value of a weak key was built from other dependencies.
-    let replaced = || successes().find(|it| !it.has(RefFlags::WEAK));
+    let replaced = || successes().find(|candidate| !candidate.has(RefFlags::WEAK));
     successes()
-        .find(|it| it.is_member)
+        .find(|candidate| candidate.is_member)
         .or_else(replaced)
         .or(Some(newest))
 }

@@ -152,7 +152,7 @@ mod tests {
 
         let (developers, ci) = text.split_once("for CI, which pushes").unwrap();
         for setting in ["push: true", "access-token:"] {
-            let has = |text: &str| text.lines().any(|it| it.trim().starts_with(setting));
+            let has = |text: &str| text.lines().any(|line| line.trim().starts_with(setting));
             assert!(has(ci) && !has(developers), "{setting} in {text}");
         }
     }

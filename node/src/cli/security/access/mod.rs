@@ -196,9 +196,9 @@ impl Set {
         stored.check_tokens(&text, printed.is_some())?;
         let text = stored.replaced_by(&text);
         let new = access::Access::read(&document)
-            .and_then(|it| it.with_tokens(&tokens).check_token_names());
+            .and_then(|access| access.with_tokens(&tokens).check_token_names());
         let mut warnings = access::Access::read(&text)
-            .map(|it| it.with_tokens(&tokens).warnings())
+            .map(|access| access.with_tokens(&tokens).warnings())
             .unwrap_or_default();
         if printed.is_none() {
             warnings.extend(token_warnings(&current.text, &document));
@@ -216,7 +216,7 @@ impl Set {
             async |consent: Consent| Ok(admin.set_access(consent.request(rules.clone())).await?);
         let is_invalid = |error: &anyhow::Error| {
             let status = error.downcast_ref::<Status>();
-            status.is_some_and(|it| it.code() == Code::InvalidArgument)
+            status.is_some_and(|status| status.code() == Code::InvalidArgument)
         };
         let message = match (self.confirmation.confirming(change).await, new) {
             (Ok(response), _) => response.into_inner().message,
@@ -269,12 +269,12 @@ fn token_warnings(old: &str, new: &str) -> Vec<String> {
 
 /// Returns a warning about the tokens that the author of a document may expect it to revoke.
 fn tokens_without_rules(rules: &access::Access) -> Option<String> {
-    let stored = rules
-        .credentials()
-        .filter(|it| matches!(it.identity, Identity::Token(_)) && !rules.has_token(&it.name));
+    let stored = rules.credentials().filter(|credential| {
+        matches!(credential.identity, Identity::Token(_)) && !rules.has_token(&credential.name)
+    });
     let mut names: Vec<_> = stored
-        .filter(|it| !rules.names_token(&it.identity))
-        .map(|it| &*it.name)
+        .filter(|credential| !rules.names_token(&credential.identity))
+        .map(|credential| &*credential.name)
         .collect();
     names.sort_unstable();
     (!names.is_empty()).then(|| {
@@ -330,8 +330,11 @@ impl Explain {
         }
         let known = access
             .credentials()
-            .filter(|it| it.identity == self.who && claims.is_empty());
-        match (known.max_by_key(|it| it.expires_at), &self.who) {
+            .filter(|credential| credential.identity == self.who && claims.is_empty());
+        match (
+            known.max_by_key(|credential| credential.expires_at),
+            &self.who,
+        ) {
             (Some(token), _) => token.identity.clone(),
             (_, Identity::Token(name)) => {
                 Identity::Token(Principal::new(name.to_string(), None, claims))

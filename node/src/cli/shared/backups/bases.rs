@@ -56,7 +56,7 @@ pub(crate) async fn add_bases(
     while let Some((object, signer)) = next {
         let read = download(bucket, &object.name)
             .await?
-            .and_then(|it| Verified::read(it).ok());
+            .and_then(|file| Verified::read(file).ok());
         let read = read.filter(|base| {
             authenticator
                 .check(Some(&object), &base.summary.seal)
@@ -64,14 +64,14 @@ pub(crate) async fn add_bases(
                 && (signer.is_none() || signer == signer_of(base))
         });
         next = match &read {
-            Some(base) => base_of(&object, base)?.map(|it| (it, signer_of(base))),
+            Some(base) => base_of(&object, base)?.map(|backup| (backup, signer_of(base))),
             None => {
                 let older = backups::list(bucket)
                     .await?
                     .into_iter()
-                    .find(|it| *it < object);
+                    .find(|backup| *backup < object);
                 missing.push(object.name);
-                older.map(|it| (it, None))
+                older.map(|backup| (backup, None))
             }
         };
         bases.extend(read);

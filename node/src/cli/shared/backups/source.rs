@@ -102,7 +102,7 @@ impl<'a> Source<'a> {
                 .await
                 .ok()
                 .flatten()
-                .is_some_and(|it| it.id == archive.id)
+                .is_some_and(|marker| marker.id == archive.id)
     }
 
     /// Opens the newest intact backup.
@@ -356,7 +356,7 @@ mod tests {
             )
             .await;
             assert_eq!(
-                found.ok().map(|it| it.backup.summary.head.taken_at),
+                found.ok().map(|opened| opened.backup.summary.head.taken_at),
                 expected,
                 "{named:?}"
             );

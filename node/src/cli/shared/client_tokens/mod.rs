@@ -124,10 +124,14 @@ impl CreateOptions {
             (false, _) => edit::check_new_name(&current.access()?, name)?,
         }
         if let Some(grant) = &grant {
-            let is_in_use = |role: &str| tokens.values().any(|it| it.role.as_deref() == Some(role));
+            let is_in_use = |role: &str| {
+                tokens
+                    .values()
+                    .any(|token| token.role.as_deref() == Some(role))
+            };
             (rules, token.role) = edit::grant(&rules, name, grant, is_in_use)?;
         }
-        token.expires_at = self.expires.map_or(token.expires_at, |it| it.0);
+        token.expires_at = self.expires.map_or(token.expires_at, |expiry| expiry.0);
         ensure!(
             token.expires_at.is_none_or(|at| at > now),
             "--expires is not in the future"
@@ -141,41 +145,41 @@ pub(crate) async fn list(node: &NodeArgs, output: Output) -> anyhow::Result<()> 
     let current = Current::read(&mut node.admin().await?, "").await?;
     let access = current.access()?;
     let mut tokens: Vec<_> = access.credentials().collect();
-    tokens.sort_unstable_by_key(|it| &it.name);
-    let last_use = |it: &Credential| {
+    tokens.sort_unstable_by_key(|credential| &credential.name);
+    let last_use = |credential: &Credential| {
         current
             .tokens
             .last_used
-            .get(&it.name)
+            .get(&credential.name)
             .copied()
             .map(time_text)
     };
     if output.json {
-        let entry = |it: &Credential| {
+        let entry = |credential: &Credential| {
             json!({
-                "name": it.name,
-                "rules": access.rules_for_token(&it.identity),
-                "identity": it.identity.to_string(),
-                "claims": it.identity.principal().map(Principal::claims),
-                "expires_at": it.expires_at.map(time_text),
-                "last_used_at": last_use(it),
+                "name": credential.name,
+                "rules": access.rules_for_token(&credential.identity),
+                "identity": credential.identity.to_string(),
+                "claims": credential.identity.principal().map(Principal::claims),
+                "expires_at": credential.expires_at.map(time_text),
+                "last_used_at": last_use(credential),
             })
         };
         say_json(&Vec::from_iter(tokens.into_iter().map(entry)));
     } else if tokens.is_empty() {
         note("there are no tokens; create one with `weir client-token create NAME --may push`");
     } else {
-        let row = |it: &Credential| {
-            let expires = match it.expires_at {
+        let row = |credential: &Credential| {
+            let expires = match credential.expires_at {
                 None => "never".into(),
                 Some(at) if at <= current.now => "expired".into(),
                 Some(at) => time_text(at),
             };
             [
-                it.name.clone(),
-                permissions_text(&access, it),
+                credential.name.clone(),
+                permissions_text(&access, credential),
                 expires,
-                last_use(it).unwrap_or("-".into()),
+                last_use(credential).unwrap_or("-".into()),
             ]
         };
         let head = ["NAME", "MAY", "EXPIRES", "LAST USED"].map(str::to_owned);
@@ -217,12 +221,14 @@ pub(crate) async fn revoke(
         if access.has_token(name) {
             return Ok((edit::remove_token(rules, name)?, change));
         }
-        change
-            .remove
-            .extend(select(&access, name)?.iter().map(|it| it.name.clone()));
+        change.remove.extend(
+            select(&access, name)?
+                .iter()
+                .map(|credential| credential.name.clone()),
+        );
         let is_named = access
             .credential(name)
-            .is_some_and(|it| matches!(it.identity, Identity::Token(_)));
+            .is_some_and(|credential| matches!(credential.identity, Identity::Token(_)));
         Ok((
             if is_named {
                 edit::remove_from_rules(rules, name)?
@@ -246,18 +252,19 @@ pub(crate) async fn revoke(
 /// Returns the token with this name, or else all tokens of the person with this identity or name.
 /// The result is never empty.
 fn select<'a>(access: &'a Access, name: &str) -> anyhow::Result<Vec<&'a Credential>> {
-    let is_known_as = |it: &&Credential| match (&it.identity, name.strip_prefix("person:")) {
-        (Identity::Person(person), Some(subject)) => **person == *subject,
-        (Identity::Person(person), None) => {
-            let mut names = person.email().into_iter().chain([person.personal_name()]);
-            names.any(|it| it.eq_ignore_ascii_case(name))
-        }
-        _ => false,
-    };
+    let is_known_as =
+        |credential: &&Credential| match (&credential.identity, name.strip_prefix("person:")) {
+            (Identity::Person(person), Some(subject)) => **person == *subject,
+            (Identity::Person(person), None) => {
+                let mut names = person.email().into_iter().chain([person.personal_name()]);
+                names.any(|text| text.eq_ignore_ascii_case(name))
+            }
+            _ => false,
+        };
     let people: BTreeSet<_> = access
         .credentials()
         .filter(is_known_as)
-        .map(|it| it.identity.to_string())
+        .map(|credential| credential.identity.to_string())
         .collect();
     let identities = Vec::from_iter(people.clone()).join(", ");
     if let Some(token) = access.credential(name) {
@@ -269,8 +276,7 @@ fn select<'a>(access: &'a Access, name: &str) -> anyhow::Result<Vec<&'a Credenti
         return Ok(vec![token]);
     }
     if people.is_empty() {
-        let has_no_address =
-            |it: &Credential| matches!(&it.identity, Identity::Person(it) if it.email().is_none());
+        let has_no_address = |credential: &Credential| matches!(&credential.identity, Identity::Person(credential) if credential.email().is_none());
         let doubt = if name.contains('@') && access.credentials().any(has_no_address) {
             ", but this person may have one of the tokens that record no email address"
         } else {
@@ -284,7 +290,7 @@ fn select<'a>(access: &'a Access, name: &str) -> anyhow::Result<Vec<&'a Credenti
     );
     Ok(access
         .credentials()
-        .filter(|it| people.contains(&it.identity.to_string()))
+        .filter(|credential| people.contains(&credential.identity.to_string()))
         .collect())
 }
 

@@ -48,7 +48,7 @@ impl Address {
         let (scheme, userinfo, _) = self.parts();
         let is_local = self
             .parse(0)
-            .is_ok_and(|it| it.scheme == Scheme::Plain && it.is_loopback());
+            .is_ok_and(|endpoint| endpoint.scheme == Scheme::Plain && endpoint.is_loopback());
         let scheme = scheme
             .filter(|_| !is_local)
             .map(|scheme| format!("{scheme}://"));
@@ -100,7 +100,7 @@ impl Endpoint {
     }
 
     pub(super) fn has_host_of(&self, other: &Self) -> bool {
-        let [own, theirs] = [self, other].map(|it| it.host.trim_end_matches('.'));
+        let [own, theirs] = [self, other].map(|endpoint| endpoint.host.trim_end_matches('.'));
         own.eq_ignore_ascii_case(theirs) || (self.is_loopback() && other.is_loopback())
     }
 }

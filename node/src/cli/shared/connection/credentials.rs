@@ -106,19 +106,21 @@ impl FromArgMatches for CredentialArgs {
 pub(crate) fn reason_to_withhold(endpoint: &Endpoint) -> Option<String> {
     let own = env::var(NODE_VARIABLE)
         .ok()
-        .filter(|it| !it.trim().is_empty());
+        .filter(|var| !var.trim().is_empty());
     withholding(own.map(Address::from).as_ref(), endpoint)
 }
 
 fn withholding(own: Option<&Address>, endpoint: &Endpoint) -> Option<String> {
-    let parsed = own.and_then(|it| it.parse(0).ok());
-    let is_own_host = parsed.as_ref().is_some_and(|it| it.has_host_of(endpoint));
+    let parsed = own.and_then(|address| address.parse(0).ok());
+    let is_own_host = parsed
+        .as_ref()
+        .is_some_and(|parsed| parsed.has_host_of(endpoint));
     let is_exposed = endpoint.scheme == Scheme::Plain && !endpoint.is_loopback();
     match own {
         Some(own) if !is_own_host => Some(format!("they belong to {own} ({NODE_VARIABLE})")),
-        _ if is_exposed && parsed.is_none_or(|it| it.scheme != Scheme::Plain) => Some(format!(
-            "it has no TLS, and {NODE_VARIABLE} does not name it with http://"
-        )),
+        _ if is_exposed && parsed.is_none_or(|endpoint| endpoint.scheme != Scheme::Plain) => Some(
+            format!("it has no TLS, and {NODE_VARIABLE} does not name it with http://"),
+        ),
         _ => None,
     }
 }
@@ -143,7 +145,7 @@ impl CredentialArgs {
             ];
             let has_others =
                 options.token.is_some() || options.token_file.is_some() || options.cert.is_some();
-            if !has_others && withheld.iter().any(|it| path(it).is_some()) {
+            if !has_others && withheld.iter().any(|string| path(string).is_some()) {
                 warn_once(&format!(
                     "the credentials in variables are not sent to {endpoint}, because {reason}; \
                      name others with --token-file or --cert"
@@ -200,9 +202,9 @@ impl CredentialArgs {
             let is_plain = |bytes: &[u8]| {
                 let mut lines = bytes.split(|byte| *byte == b'\n');
                 !bytes.starts_with("\u{feff}".as_bytes())
-                    && lines.any(|it| it.starts_with(b"-----BEGIN "))
+                    && lines.any(|line| line.starts_with(b"-----BEGIN "))
             };
-            if bytes(file).is_some_and(|it| !is_plain(&it)) {
+            if bytes(file).is_some_and(|byte| !is_plain(&byte)) {
                 let file = file.display();
                 complaints.push(format!(
                     "build tools cannot use {file}: it must be PEM without indentation, in UTF-8 \

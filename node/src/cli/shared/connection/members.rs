@@ -85,7 +85,7 @@ impl Members {
             if status
                 .nodes
                 .iter()
-                .filter(|it| address_of(it) == address)
+                .filter(|node| address_of(node) == address)
                 .count()
                 == 1
             {

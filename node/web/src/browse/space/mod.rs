@@ -98,7 +98,7 @@ impl Count {
             let retained = self.retained_by_rules(&page).await?;
             let mut done = 0;
             while done < page.len() {
-                let batch = done..done + closure_batch_len(page[done..].iter().map(|it| &it.1));
+                let batch = done..done + closure_batch_len(page[done..].iter().map(|pair| &pair.1));
                 (done, refs) = (batch.end, refs + batch.len() as u64);
                 self.add(&page[batch.clone()], &retained[batch]).await?;
                 pace.pause(refs).await;
@@ -119,7 +119,7 @@ impl Count {
         let rules = RulesSource::new(parts.consensus.state()).rules();
         let retained = (parts.retention).evaluate(&*parts.consensus, &rules, page, self.now);
         Ok(Vec::from_iter(
-            retained.await?.iter().map(|it| it.by.has_rule()),
+            retained.await?.iter().map(|kept| kept.by.has_rule()),
         ))
     }
 
@@ -191,10 +191,10 @@ impl Count {
         is_retained_by_rule: bool,
     ) -> Vec<GroupId> {
         let name = ArtifactName::of(key);
-        let element = name.map(|it| format!("{}/{}", it.project, it.element));
+        let element = name.map(|name| format!("{}/{}", name.project, name.element));
         let mut groups = vec![
             (Dimension::Instance, ""),
-            (Dimension::Project, name.map_or("", |it| it.project)),
+            (Dimension::Project, name.map_or("", |name| name.project)),
             (Dimension::Element, element.as_deref().unwrap_or_default()),
             (Dimension::Identity, found.value.pusher()),
         ];

@@ -134,7 +134,7 @@ impl Tally {
     pub(super) fn finish(self, now: u64) -> Vec<Usage> {
         let dimensions = DIMENSIONS.into_iter();
         let dimensions =
-            Vec::from_iter(dimensions.chain(self.groups.iter().map(|it| it.dimension)));
+            Vec::from_iter(dimensions.chain(self.groups.iter().map(|group| group.dimension)));
         let dimension = |group: &GroupId| dimensions[group.0 as usize] as usize;
         let mut sums = vec![[0_u64; 3]; dimensions.len()];
         for blob in self.blobs.values() {
@@ -143,7 +143,9 @@ impl Tally {
             let is_new = now < blob.first_pushed_at.saturating_add(GROWTH_SECONDS);
             for group in &blob.groups {
                 let counts = [true, owners[dimension(group)] == 1, is_new];
-                for (sum, _) in (sums[group.0 as usize].iter_mut().zip(counts)).filter(|it| it.1) {
+                for (sum, _) in
+                    (sums[group.0 as usize].iter_mut().zip(counts)).filter(|pair| pair.1)
+                {
                     *sum = sum.saturating_add(blob.size.max(self.threshold));
                 }
             }
@@ -206,7 +208,7 @@ mod tests {
                 assert_eq!(tally.is_exact(), tolerance == 0.0);
                 assert!(tally.memory_bytes <= SAMPLE_BYTES);
                 let [first, shared, last] =
-                    [0, 1, 2].map(|it| third(it).map(|it| it.size).sum::<u64>());
+                    [0, 1, 2].map(|number| third(number).map(|digest| digest.size).sum::<u64>());
                 let rows = tally.finish(GROWTH_SECONDS);
                 assert_eq!(rows.len(), 3);
                 for row in rows {

@@ -54,7 +54,7 @@ impl Client {
         let (kind, client, start_ms) = (self.kind, self.number, self.shared.now_ms());
         let content = (kind == Kind::Write).then(|| self.shared.next_content());
         // Check the write limit before the attempt, because reaching it is not a cluster failure.
-        if content.is_some_and(|it| self.shared.scope.admit_blob(it.digest()).is_err()) {
+        if content.is_some_and(|content| self.shared.scope.admit_blob(content.digest()).is_err()) {
             return;
         }
         loop {

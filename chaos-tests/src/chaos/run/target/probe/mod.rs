@@ -169,9 +169,9 @@ impl Probe {
     pub(super) fn has_succeeded_since(&self, since_ms: u64) -> bool {
         let samples = self.shared.samples.lock();
         let recent = samples.operations.iter().rev();
-        let recent = recent.take_while(|it| it.end_ms >= since_ms);
+        let recent = recent.take_while(|operation| operation.end_ms >= since_ms);
         let mut seen = vec![[false; 2]; samples.clients];
-        for operation in recent.filter(|it| it.has_succeeded) {
+        for operation in recent.filter(|operation| operation.has_succeeded) {
             seen[operation.client][operation.kind as usize] = true;
         }
         seen.iter().all(|kinds| *kinds == [true; 2])

@@ -118,7 +118,10 @@ impl Record {
         let Attempts { account, order, .. } = take(&mut self.attempts);
         if former.cluster_ca != self.scope.cluster_ca {
             let mut retired = Vec::from_iter(account.map(Retired::Account));
-            for certificate in self.certificates_mut().filter(|it| !it.is_exposed) {
+            for certificate in self
+                .certificates_mut()
+                .filter(|certificate| !certificate.is_exposed)
+            {
                 certificate.is_exposed = true;
                 retired.push(Retired::Certificate {
                     directory: former.directory.clone(),
@@ -160,7 +163,7 @@ impl Record {
             let mut added = certificate
                 .names
                 .iter()
-                .filter(|it| self.certificate_for(it).is_none());
+                .filter(|name| self.certificate_for(name).is_none());
             if added.any(|name| serves_former_names || self.scope.domains.contains(name)) {
                 self.earlier.push(certificate);
             }
@@ -177,14 +180,17 @@ impl Record {
     }
 
     fn certificate_for(&self, name: &str) -> Option<&Certificate> {
-        self.certificates().find(|it| it.covers(name))
+        self.certificates()
+            .find(|certificate| certificate.covers(name))
     }
 
     /// Returns the domains that need a new certificate, each with its current certificate.
     fn due(&self, now: u64) -> impl Iterator<Item = (&String, Option<&Certificate>)> {
         let domains = self.scope.domains.iter();
         let domains = domains.map(|name| (name, self.certificate_for(name)));
-        domains.filter(move |(_, certificate)| certificate.is_none_or(|it| it.is_due(now)))
+        domains.filter(move |(_, certificate)| {
+            certificate.is_none_or(|certificate| certificate.is_due(now))
+        })
     }
 
     /// Returns `true` if a domain needs a certificate, or an order is unfinished.
@@ -195,11 +201,13 @@ impl Record {
     /// Returns `true` if `names` should get their own certificate, without the domains that have
     /// just failed.
     pub(super) fn needs_separate_order(&self, now: u64, names: &[String]) -> bool {
-        let is_fresh = |it: &Certificate| it.is_current && it.cooldown().contains(&now);
+        let is_fresh = |certificate: &Certificate| {
+            certificate.is_current && certificate.cooldown().contains(&now)
+        };
         self.attempts.order.is_none()
-            && self
-                .due(now)
-                .any(|(name, it)| names.contains(name) && !it.is_some_and(is_fresh))
+            && self.due(now).any(|(name, certificate)| {
+                names.contains(name) && !certificate.is_some_and(is_fresh)
+            })
     }
 
     pub(super) fn may_order(&self, now: u64) -> bool {
@@ -299,7 +307,7 @@ impl Record {
             _ => HOUR,
         };
         let lifetime = self.certificate.as_ref().map(Certificate::lifetime);
-        pause.min(lifetime.map_or(pause, |it| it.div_ceil(30)))
+        pause.min(lifetime.map_or(pause, |lifetime| lifetime.div_ceil(30)))
     }
 
     /// Describes the problem that an operator needs to know about. Returns an empty string if there
@@ -307,14 +315,22 @@ impl Record {
     pub(super) fn trouble(&self, now: u64) -> String {
         let Attempts { error, .. } = &self.attempts;
         // The message is about the domains whose certificate expires first.
-        let end =
-            |certificate: Option<&Certificate>| certificate.map_or(0, |it| it.expires_at).max(now);
-        let Some((_, first)) = self.due(now).min_by_key(|(_, it)| end(*it)) else {
+        let end = |certificate: Option<&Certificate>| {
+            certificate
+                .map_or(0, |certificate| certificate.expires_at)
+                .max(now)
+        };
+        let Some((_, first)) = self
+            .due(now)
+            .min_by_key(|(_, certificate)| end(*certificate))
+        else {
             return String::new();
         };
-        let domains = self.due(now).filter(|(_, it)| end(*it) == end(first));
+        let domains = self
+            .due(now)
+            .filter(|(_, certificate)| end(*certificate) == end(first));
         let domains = Vec::from_iter(domains.map(|(name, _)| name.as_str())).join(", ");
-        let state = match first.filter(|it| now < it.expires_at) {
+        let state = match first.filter(|certificate| now < certificate.expires_at) {
             Some(it) if it.is_current => {
                 if error.is_empty() && !it.is_late(now) {
                     return String::new();

@@ -131,7 +131,7 @@ fn a_renewal_window_beyond_the_expiry_leaves_time_for_retries() {
 #[test]
 fn the_pause_grows_with_each_failure() {
     let times = orders(empty(), 1, |record, now| record.fail(now, "no".into(), 0));
-    let pauses = Vec::from_iter(times.windows(2).take(5).map(|it| it[1] - it[0]));
+    let pauses = Vec::from_iter(times.windows(2).take(5).map(|pair| pair[1] - pair[0]));
     assert_eq!(pauses, [15, MINUTE, 4 * MINUTE, 15 * MINUTE, 15 * MINUTE]);
 }
 

@@ -64,7 +64,11 @@ impl Scene {
         );
         let acme = Acme::open(AcmeParts {
             config: AcmeConfig {
-                domains: self.domains.iter().map(|it| (*it).to_owned()).collect(),
+                domains: self
+                    .domains
+                    .iter()
+                    .map(|domain| (*domain).to_owned())
+                    .collect(),
                 directory: self.ca.lock().url.clone(),
                 ..AcmeConfig::default()
             },
@@ -94,7 +98,7 @@ impl Scene {
     }
 
     fn counts(&self, resources: [&str; 2]) -> [usize; 2] {
-        resources.map(|it| self.ca.lock().count(it))
+        resources.map(|resource| self.ca.lock().count(resource))
     }
 
     fn issued(&self) -> usize {

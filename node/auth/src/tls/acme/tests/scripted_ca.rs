@@ -60,13 +60,16 @@ impl ScriptedCa {
 
     /// Returns the number of requests for a resource so far.
     pub(super) fn count(&self, resource: &str) -> usize {
-        self.requests.iter().filter(|it| *it == resource).count()
+        self.requests
+            .iter()
+            .filter(|request| *request == resource)
+            .count()
     }
 
     fn respond(&mut self, path: &str, payload: Value) -> String {
         let (resource, id) = path.split_once('/').unwrap_or((path, ""));
         self.requests.push(resource.into());
-        let (status, body) = match self.fault.clone().filter(|it| it.0 == resource) {
+        let (status, body) = match self.fault.clone().filter(|fault| fault.0 == resource) {
             Some((_, status, body)) => {
                 if status >= 500 {
                     self.execute(resource, id, payload);
@@ -95,7 +98,9 @@ impl ScriptedCa {
             "" => {
                 let names = ["newNonce", "newAccount", "newOrder", "revokeCert"].into_iter();
                 let names = names.chain(self.window.as_ref().map(|_| "renewalInfo"));
-                names.map(|it| (it, format!("{}/{it}", self.url))).collect()
+                names
+                    .map(|name| (name, format!("{}/{name}", self.url)))
+                    .collect()
             }
             "newOrder" if names(&payload).contains(&self.forbidden) => {
                 let detail = format!("cannot issue for {:?}", self.forbidden);
@@ -163,7 +168,9 @@ impl ScriptedCa {
 
 fn names(order: &Value) -> Vec<&str> {
     let identifiers = order["identifiers"].as_array().unwrap().iter();
-    identifiers.filter_map(|it| it["value"].as_str()).collect()
+    identifiers
+        .filter_map(|value| value["value"].as_str())
+        .collect()
 }
 
 fn decode(text: &Value) -> Vec<u8> {
@@ -179,7 +186,7 @@ async fn serve(ca: &Mutex<ScriptedCa>, socket: TcpStream) -> anyhow::Result<()> 
     }
     let length = head
         .lines()
-        .find_map(|it| it.strip_prefix("content-length: "));
+        .find_map(|line| line.strip_prefix("content-length: "));
     let mut body = vec![0; length.unwrap_or("0").parse()?];
     socket.read_exact(&mut body).await?;
     let parse = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap_or_default();

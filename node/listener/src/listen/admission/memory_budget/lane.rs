@@ -58,7 +58,7 @@ impl Lane {
         size: u64,
         caller_limit: u64,
     ) -> bool {
-        let held = self.callers.get(&caller_id).map_or(0, |it| it.held);
+        let held = self.callers.get(&caller_id).map_or(0, |holder| holder.held);
         let is_free = self.queues.iter().all(BTreeSet::is_empty)
             && self.fits(held, bytes, size, caller_limit);
         if is_free {
@@ -116,7 +116,7 @@ impl Lane {
     fn update<T>(&mut self, caller_id: CallerId, change: impl FnOnce(&mut Holder) -> T) -> T {
         let holder = self.callers.entry(caller_id).or_default();
         let queue = &mut self.queues[usize::from(caller_id.is_guest)];
-        let rank = |it: &Holder| Some((it.held, it.waiting.front()?.since, caller_id));
+        let rank = |holder: &Holder| Some((holder.held, holder.waiting.front()?.since, caller_id));
         if let Some(rank) = rank(holder) {
             queue.remove(&rank);
         }

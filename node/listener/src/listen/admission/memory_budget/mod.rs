@@ -308,8 +308,12 @@ impl Share {
             since,
             grant,
         };
-        let is_first =
-            budget.change(|it| budget.lane(it, kind_of(bytes)).0.enqueue(caller_id, waiter));
+        let is_first = budget.change(|ledger| {
+            budget
+                .lane(ledger, kind_of(bytes))
+                .0
+                .enqueue(caller_id, waiter)
+        });
         let permit = timeout(budget.wait_timeout, granted).await;
         let permit = permit.ok().and_then(Result::ok);
         let waited = since.elapsed();

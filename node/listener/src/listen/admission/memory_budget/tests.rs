@@ -45,7 +45,11 @@ async fn the_caller_who_holds_least_is_next_and_small_calls_wait_for_no_bulk() {
     let last = waiting(&polite, MIB);
     assert!(greedy.try_acquire(SMALL_BYTES).is_some());
     held.pop();
-    assert!(queue.iter_mut().all(|it| it.now_or_never().is_none()));
+    assert!(
+        queue
+            .iter_mut()
+            .all(|future| future.now_or_never().is_none())
+    );
     assert!(last.now_or_never().is_some());
 }
 
@@ -68,13 +72,19 @@ async fn guests_from_many_addresses_get_half_of_what_others_want_too() {
     let budget = budget(64);
     let [known, guests @ ..] = shares(
         &budget,
-        std::array::from_fn::<_, 101, _>(|it| 99 + it as u8),
+        std::array::from_fn::<_, 101, _>(|number| 99 + number as u8),
     );
-    let reserved: Vec<_> = guests.iter().filter_map(|it| it.try_reserve(MIB)).collect();
+    let reserved: Vec<_> = guests
+        .iter()
+        .filter_map(|share| share.try_reserve(MIB))
+        .collect();
     assert_eq!(reserved.len(), 16);
     drop(reserved);
     let _own = known.try_acquire(MIB).unwrap();
-    let mut held: Vec<_> = guests.iter().filter_map(|it| it.try_acquire(MIB)).collect();
+    let mut held: Vec<_> = guests
+        .iter()
+        .filter_map(|share| share.try_acquire(MIB))
+        .collect();
     let _earlier = waiting(&guests[99], MIB);
     let later = waiting(&known, MIB);
     held.pop();
@@ -129,8 +139,13 @@ async fn any_sequence_of_calls_gives_everything_back() {
                 (5, Some(_)) => drop(held.swap_remove(some)),
                 _ => drop(queue.pop()),
             }
-            queue.retain_mut(|it| it.now_or_never().map(|it| held.push(it.unwrap())).is_none());
-            let bytes: u64 = held.iter().map(|it| it.bytes).sum();
+            queue.retain_mut(|future| {
+                future
+                    .now_or_never()
+                    .map(|result| held.push(result.unwrap()))
+                    .is_none()
+            });
+            let bytes: u64 = held.iter().map(|permit| permit.bytes).sum();
             assert_eq!(budget.used_bytes(), bytes, "seed {seed}");
         }
         drop((held, queue));

@@ -170,7 +170,10 @@ impl Messages {
         }
         let permit = backlog.admit(working_bytes).await?;
         Ok((
-            backlog.into_bytes().await.map_err(|it| from_error(&it))?,
+            backlog
+                .into_bytes()
+                .await
+                .map_err(|error| from_error(&error))?,
             permit,
         ))
     }

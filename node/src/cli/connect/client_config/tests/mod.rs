@@ -196,7 +196,7 @@ fn every_file_and_variable_that_a_configuration_needs_is_used_in_it() {
             for file in output
                 .needs
                 .iter()
-                .filter(|it| it.name.starts_with("/secrets"))
+                .filter(|need| need.name.starts_with("/secrets"))
             {
                 assert!(
                     doctor.contains(&file.name)

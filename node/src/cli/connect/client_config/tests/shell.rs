@@ -71,7 +71,9 @@ fn config(tool: &str) -> String {
 fn yocto_set_up() -> String {
     let config = config("yocto");
     let commands = config.lines().filter_map(|line| line.strip_prefix("#   "));
-    let commands: Vec<_> = commands.filter(|it| !it.contains("rclone")).collect();
+    let commands: Vec<_> = commands
+        .filter(|command| !command.contains("rclone"))
+        .collect();
     commands.join("\n") + "\n"
 }
 
@@ -157,7 +159,7 @@ fn nix_has_a_directory_for_each_key_and_never_overwrites_one() {
     home.write("bin/nix-store", "#!/bin/sh\necho key >> \"$3\"");
     let create = config
         .lines()
-        .find_map(|it| it.strip_prefix("# Create the keys once: "));
+        .find_map(|line| line.strip_prefix("# Create the keys once: "));
     let twice = format!("{}\n", create.unwrap()).repeat(2);
     assert_eq!(home.run(&(twice + "cat .config/weir/nix.key")), "key\n");
 }
@@ -170,7 +172,7 @@ fn each_job_has_its_own_sccache_server_and_replaces_only_that_one() {
     );
     home.run(&job);
     let log = home.run(&format!("{job}{job}cat sccache.log"));
-    let calls = Vec::from_iter(log.lines().filter_map(|it| it.split_once(' ')));
+    let calls = Vec::from_iter(log.lines().filter_map(|line| line.split_once(' ')));
     let [(_, other), (_, first), stop, (_, second)] = calls[..] else {
         panic!("{log}");
     };

@@ -141,7 +141,7 @@ impl Export {
     /// Downloads the manifests of all refs, and determines the size of the export from them.
     async fn measure(&mut self, rows: &[RefRow]) -> anyhow::Result<()> {
         let refs = || rows.iter().filter_map(|row| Some(saved(row).ok()?.1));
-        self.fetch(refs().filter_map(|it| it.manifest).collect())
+        self.fetch(refs().filter_map(|saved| saved.manifest).collect())
             .await?;
         let mut blobs = HashSet::new();
         for saved in refs() {
@@ -149,7 +149,9 @@ impl Export {
             let closure = self.downloader.objects.closure(&saved);
             blobs.extend(closure.unwrap_or_default().needed);
         }
-        self.total_bytes = blobs.iter().fold(0, |sum, it| it.size.saturating_add(sum));
+        self.total_bytes = blobs
+            .iter()
+            .fold(0, |sum, digest| digest.size.saturating_add(sum));
         Ok(())
     }
 
@@ -174,7 +176,9 @@ impl Export {
         }
         let synced = rustix::fs::syncfs(&self.list);
         synced.with_context(|| format!("cannot sync {}", self.dir.display()))?;
-        complete.into_iter().try_for_each(|it| self.add(it))?;
+        complete
+            .into_iter()
+            .try_for_each(|backup_ref| self.add(backup_ref))?;
         Ok(failed)
     }
 
@@ -204,12 +208,14 @@ impl Export {
         let (blobs, downloader) = (Vec::from_iter(blobs), self.downloader.clone());
         let batches = batches_by_size(&blobs, BATCH_BYTES)
             .into_iter()
-            .flat_map(|it| it.chunks(BATCH_BLOBS));
+            .flat_map(|digests| digests.chunks(BATCH_BLOBS));
         let downloads = batches.map(|batch| downloader.clone().download(batch.to_vec()));
         let mut downloads = stream::iter(downloads).buffer_unordered(MAX_CONCURRENT_BATCHES);
         loop {
             match timeout(PROGRESS_INTERVAL, downloads.next()).await {
-                Ok(Some(outcomes)) => outcomes?.into_iter().for_each(|it| self.record(it)),
+                Ok(Some(outcomes)) => outcomes?
+                    .into_iter()
+                    .for_each(|outcome| self.record(outcome)),
                 Ok(None) => return Ok(()),
                 Err(_) => {}
             }
