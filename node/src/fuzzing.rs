@@ -202,7 +202,8 @@ fn frame(input: &[u8]) {
     let Some((len, bytes)) = input.split_first_chunk() else {
         return;
     };
-    let (len, bytes) = (u32::from_le_bytes(*len), Bytes::copy_from_slice(bytes));
+    let len = u32::from_le_bytes(*len);
+    let bytes = Bytes::copy_from_slice(bytes);
     let Some(checked) = CheckedFrame::decode(Frame::Zstd { bytes, len }) else {
         return;
     };
@@ -231,7 +232,8 @@ fn resource_name(input: &[u8]) {
         } else {
             "blobs"
         };
-        let (instance, digest) = (name.scope.name(), name.digest);
+        let instance = name.scope.name();
+        let digest = name.digest;
         let function = name
             .function
             .map(|function| format!("{}/", function.name()));
@@ -302,7 +304,9 @@ fn http_request(input: &[u8]) {
     let (line, body) = split_line(input);
     let mut words = line.splitn(3, |byte| *byte == b' ');
     let mut word = || words.next().unwrap_or_default();
-    let (method, path, kind) = (word(), word(), word());
+    let method = word();
+    let path = word();
+    let kind = word();
     let request = Request::builder().method(method).uri(path);
     let request = request.header(CONTENT_TYPE, kind).header(ACCEPT, kind);
     let body = Full::new(Bytes::copy_from_slice(body));
@@ -378,7 +382,8 @@ fn store(input: &[u8]) {
     static WRITTEN: LazyLock<Damage> = LazyLock::new(|| {
         let disk = SimDisk::new();
         let store = open(&disk).expect("the disk is empty");
-        let (small, large) = (sample(1, 100), sample(2, (1 << 20) + 9));
+        let small = sample(1, 100);
+        let large = sample(2, (1 << 20) + 9);
         let digest = RUNTIME.block_on(async {
             put_bytes(&*store, small)
                 .await

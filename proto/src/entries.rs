@@ -68,7 +68,8 @@ pub fn check<M: Name>(message: &[u8]) -> Result<(), String> {
         return Ok(());
     }
     let entries = count(message, &format!(".{}", M::full_name()), MAX_DEPTH);
-    let (bytes, limit) = (message.len(), ENTRIES.max(message.len() / ENTRY_BYTES));
+    let bytes = message.len();
+    let limit = ENTRIES.max(message.len() / ENTRY_BYTES);
     if entries <= limit {
         Ok(())
     } else {

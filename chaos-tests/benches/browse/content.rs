@@ -102,7 +102,8 @@ fn push(
 
 /// Pushes the same small artifacts for every element, so that one push sets many refs.
 pub(super) async fn push_many(node: &Connection, elements: usize) -> Result<()> {
-    let (mut builder, mut pushes) = (ArtifactBuilder::default(), Vec::new());
+    let mut builder = ArtifactBuilder::default();
+    let mut pushes = Vec::new();
     let elements = Vec::from_iter((0..elements).map(element));
     for key in (0..ARTIFACTS_PER_ELEMENT).map(key) {
         let file = builder.blob(key.clone());

@@ -57,10 +57,12 @@ pub(super) fn measure(trial: &Trial, elements: usize, files: usize) -> Result<()
         elements * ARTIFACTS_PER_ELEMENT
     );
 
-    let (url, pages) = (fleet.node(1).client.clone(), pages());
+    let url = fleet.node(1).client.clone();
+    let pages = pages();
     let mut rows = Vec::from_iter(pages.iter().map(|(name, path)| row(name, &url, path)));
     let slowdown = push_ratio(&fleet, |has_ended| click(&url, &pages, has_ended))?;
-    let (begun, before) = (Instant::now(), push_rates(&fleet)?);
+    let begun = Instant::now();
+    let before = push_rates(&fleet)?;
     let counted = ["space?by=element", "releases"];
     rows.extend(counted.map(|path| row(&format!("{path}, while counting"), &url, path)));
     let counting = push_rates(&fleet)?;
@@ -90,7 +92,8 @@ pub(super) fn measure(trial: &Trial, elements: usize, files: usize) -> Result<()
 }
 
 fn pages() -> Vec<(&'static str, String)> {
-    let (element, key) = (content::element(7), content::key(7));
+    let element = content::element(7);
+    let key = content::key(7);
     let pages = [
         ("Projects", ""),
         ("Elements of a project", "project?name=project-7"),
@@ -137,7 +140,8 @@ fn get(url: &str, path: &str) -> Result<u64> {
     let mut stream = TcpStream::connect(url.trim_start_matches("http://"))?;
     stream.set_read_timeout(Some(CALL_TIMEOUT))?;
     stream.write_all(format!("GET /ui/{path} HTTP/1.0\r\n\r\n").as_bytes())?;
-    let (mut response, mut status) = (BufReader::with_capacity(1 << 20, stream), String::new());
+    let mut response = BufReader::with_capacity(1 << 20, stream);
+    let mut status = String::new();
     response.read_line(&mut status)?;
     ensure!(status.contains(" 200 "), "{path}: {status}");
     Ok(io::copy(&mut response, &mut io::sink())?)
@@ -156,7 +160,8 @@ fn click(url: &str, pages: &[(&str, String)], has_ended: &AtomicBool) -> Result<
 /// Returns the median ratio of the push rates with and without a viewer.
 fn push_ratio(fleet: &Fleet, viewer: impl Fn(&AtomicBool) -> Result<()> + Sync) -> Result<f64> {
     let pair = |_| {
-        let (alone, has_ended) = (push_rate(fleet)?, AtomicBool::new(false));
+        let alone = push_rate(fleet)?;
+        let has_ended = AtomicBool::new(false);
         thread::scope(|scope| {
             let viewing = scope.spawn(|| viewer(&has_ended));
             let watched = push_rate(fleet);
@@ -178,7 +183,8 @@ fn push_rate(fleet: &Fleet) -> Result<f64> {
     let blob: Digest = BlockingClient::of(fleet.node(1))?.upload("pushed".into())?;
     single_threaded()?.block_on(async {
         let node = Connection::at(0, &fleet.node(1).client, CALL_TIMEOUT)?;
-        let (begun, mut count) = (Instant::now(), 0);
+        let begun = Instant::now();
+        let mut count = 0;
         let numbers = (0..).take_while(|_| begun.elapsed() < ROUND);
         let pushes = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {
             count += 1;
@@ -197,7 +203,8 @@ fn measure_downloads(fleet: &mut Fleet) -> Result<()> {
     let url = &fleet.node(2).client;
     get(url, "")?;
     let peak_mib = || anyhow::Ok(fleet.usage(2)?.rss_peak_bytes as f64 / f64::from(1 << 20));
-    let (before, mut rows) = (peak_mib()?, Vec::new());
+    let before = peak_mib()?;
+    let mut rows = Vec::new();
     for (name, path) in [
         (
             format!("One file of {IMAGE_MIB} MiB"),

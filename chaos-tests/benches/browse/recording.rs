@@ -52,7 +52,8 @@ pub(super) fn measure(trial: &Trial) -> Result<()> {
         Fleet::on_loopback(trial, options)
     };
     let mut nodes = [start("first")?, start("second")?];
-    let (mut rows, mut sent) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut sent = 0;
     for call in [Call::GetActionResult, Call::FindMissingBlobs] {
         let mut pairs = Vec::new();
         for _ in 0..STARTS {
@@ -86,16 +87,16 @@ pub(super) fn measure(trial: &Trial) -> Result<()> {
 /// Returns the requests per second, and the node's CPU time per request in microseconds.
 fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
     let pids = Vec::from_iter(fleet.node(0).pid());
-    let (cpu, first) = (processor_seconds(&pids)?, *sent);
+    let cpu = processor_seconds(&pids)?;
+    let first = *sent;
     let seconds = single_threaded()?.block_on(async {
-        let (channel, begun) = (
-            channel(&fleet.node(0).client, CALL_TIMEOUT)?,
-            Instant::now(),
-        );
+        let channel = channel(&fleet.node(0).client, CALL_TIMEOUT)?;
+        let begun = Instant::now();
         let numbers = (first..).take_while(|_| begun.elapsed() < ROUND);
         let calls = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {
             *sent += 1;
-            let (channel, digest) = (channel.clone(), Digest::of(&number.to_le_bytes()));
+            let channel = channel.clone();
+            let digest = Digest::of(&number.to_le_bytes());
             async move {
                 let outcome = match call {
                     Call::GetActionResult => {
@@ -127,7 +128,8 @@ fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
         calls.await?;
         anyhow::Ok(begun.elapsed().as_secs_f64())
     })?;
-    let (count, cpu) = ((*sent - first) as f64, processor_seconds(&pids)? - cpu);
+    let count = (*sent - first) as f64;
+    let cpu = processor_seconds(&pids)? - cpu;
     Ok((count / seconds, cpu * 1e6 / count))
 }
 

@@ -134,7 +134,8 @@ fn distant_rate_ratio(weir: Weir<'_>) -> Result<f64> {
 /// Returns the 99th percentile latency of small reads while another thread uploads these blobs.
 fn p99(weir: Weir<'_>, nodes: usize, uploads: &[Blob]) -> Result<f64> {
     let server = weir.start(nodes)?;
-    let (address, small) = (server.address.clone(), &OUTPUTS.blobs()[0]);
+    let address = server.address.clone();
+    let small = &OUTPUTS.blobs()[0];
     let uploads = Vec::from_iter(uploads.iter().map(Request::write));
     let uploader = move || {
         if uploads.is_empty() {
@@ -146,7 +147,8 @@ fn p99(weir: Weir<'_>, nodes: usize, uploads: &[Blob]) -> Result<f64> {
     let measured = block_on(async {
         let client = Client::connect(&server.address).await?;
         client.call(&Request::write(small)).await?;
-        let (read, mut times) = (Request::read(small.digest), Vec::new());
+        let read = Request::read(small.digest);
+        let mut times = Vec::new();
         let uploader = thread::spawn(uploader);
         while times.is_empty() || !uploader.is_finished() {
             let started = Instant::now();
@@ -185,7 +187,8 @@ fn peak_memory(weir: Weir<'_>, is_far: bool) -> Result<f64> {
 
 /// Returns the current and the peak resident memory of the largest node, in MiB.
 fn memory(server: &Server) -> Result<(f64, f64)> {
-    let (mut now, mut peak) = (0, 0);
+    let mut now = 0;
+    let mut peak = 0;
     for pid in &server.pids {
         let sample = sample(*pid).context("a node has exited")?;
         now = sample.rss_bytes.max(now);
@@ -197,7 +200,8 @@ fn memory(server: &Server) -> Result<(f64, f64)> {
 /// Returns the default of `api.memory_bytes` in MiB, which depends on the machine.
 fn budget(weir: Weir<'_>) -> Result<f64> {
     let directory = Directory::new(weir.trial, "config")?;
-    let (config, log) = (directory.0.join("weir.toml"), directory.0.join("weir.log"));
+    let config = directory.0.join("weir.toml");
+    let log = directory.0.join("weir.log");
     fs::write(
         &config,
         format!("[node]\ndata = {:?}\n", directory.0.join("data")),
@@ -216,7 +220,8 @@ fn budget(weir: Weir<'_>) -> Result<f64> {
 
 /// Appends a set to a new file, with one sync per `group` blobs, and returns the rate in MiB/s.
 fn disk(weir: Weir<'_>, set: Set, group: usize) -> Result<f64> {
-    let (directory, blobs) = (Directory::new(weir.trial, "disk")?, set.blobs());
+    let directory = Directory::new(weir.trial, "disk")?;
+    let blobs = set.blobs();
     let mut file = File::create(directory.0.join("file"))?;
     rustix::fs::sync();
     let started = Instant::now();

@@ -79,7 +79,8 @@ pub(super) fn compare(bench: &Bench<'_>, baseline: &Path) -> Result<()> {
 
 /// Prints the table, and fails if a line has become slower.
 fn report_and_check(lines: &[Line], rates: &Comparison) -> Result<()> {
-    let (mut rows, mut slower) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut slower = Vec::new();
     for name in lines.iter().map(ToString::to_string) {
         let cells = match (rates.results(&name), rates.summary(&name)) {
             ([old, new], [Some(old_median), Some(new_median), Some(ratio)])

@@ -48,7 +48,8 @@ impl Deployment {
 
     /// Starts the deployment, or returns `None` for a peer whose program was not given.
     pub(super) fn start(self, bench: &Bench<'_>) -> Option<Result<Server>> {
-        let (arguments, peer) = (bench.arguments, || Peer::like(bench.weir));
+        let arguments = bench.arguments;
+        let peer = || Peer::like(bench.weir);
         Some(match self {
             Weir | Proxy => bench.weir.start(1),
             Weir3 => bench.weir.start(3),

@@ -50,7 +50,8 @@ pub(super) fn table(weir: Weir<'_>) -> Result<Table> {
 /// Fills a cluster, and measures the repair after `change`, which returns the bytes that must move.
 fn measure(weir: Weir<'_>, nodes: usize, change: fn(&mut Fleet) -> Result<u64>) -> Result<Figures> {
     let mut cluster = Weir { tls: false, ..weir }.cluster(nodes)?;
-    let (url, fleet) = (cluster.url().to_owned(), &mut cluster.fleet);
+    let url = cluster.url().to_owned();
+    let fleet = &mut cluster.fleet;
     let client = BlockingClient::at(&url)?;
     let upload = |seed| client.upload(random::bytes(seed, BLOB_BYTES).into());
     let blobs = (0..BLOBS).map(upload).collect::<Result<Vec<_>, _>>()?;
@@ -60,7 +61,8 @@ fn measure(weir: Weir<'_>, nodes: usize, change: fn(&mut Fleet) -> Result<u64>) 
         thread::sleep(NORMAL_TIME);
         Ok(())
     })?;
-    let (before, began) = (fetched_bytes(fleet)?, Instant::now());
+    let before = fetched_bytes(fleet)?;
+    let began = Instant::now();
     let (minimum, during) = under_load(&url, &blobs, || {
         let minimum = change(fleet)?;
         fleet.wait_settled().map(|()| minimum)
@@ -86,7 +88,8 @@ fn under_load<T>(
 ) -> Result<(T, [f64; 2])> {
     let has_ended = AtomicBool::new(false);
     let run = |is_reader: bool| {
-        let (client, mut times) = (BlockingClient::at(url)?, Vec::new());
+        let client = BlockingClient::at(url)?;
+        let mut times = Vec::new();
         while times.is_empty() || !has_ended.load(Relaxed) {
             thread::sleep(CLIENT_PAUSE);
             let old = blobs[rand::random_range(0..blobs.len())];

@@ -272,7 +272,8 @@ fn uri(name: &str, key: usize) -> String {
 /// Returns a mix in which every 20 requests are 12 lookups, 4 batch reads, 2 batch updates, 1 read
 /// and 1 write.
 fn mixed() -> Vec<Request> {
-    let (reads, writes) = (MIXED_READS.blobs(), MIXED_WRITES.blobs());
+    let reads = MIXED_READS.blobs();
+    let writes = MIXED_WRITES.blobs();
     let updates = MIXED_UPDATES.blobs();
     let mut lookups = lookups(200).into_iter().cycle();
     let mut batch_reads = batch_reads(MIXED_BATCH).into_iter().cycle();

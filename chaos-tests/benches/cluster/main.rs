@@ -152,7 +152,8 @@ fn main() -> ExitCode {
 
 impl Bench<'_> {
     fn make_tables(&self) -> Result<()> {
-        let (tables, chosen) = (&self.arguments.tables, &self.arguments.deployment);
+        let tables = &self.arguments.tables;
+        let chosen = &self.arguments.deployment;
         let wants = |topic| tables.is_empty() || tables.contains(&topic);
         let mut deployments = Deployment::value_variants().to_vec();
         deployments.retain(|deployment| chosen.is_empty() || chosen.contains(deployment));
@@ -218,7 +219,8 @@ impl Bench<'_> {
 
     /// Returns whether `--only` selects the line with this name.
     fn selects(&self, name: &str) -> bool {
-        let (only, name) = (&self.arguments.only, name.to_lowercase());
+        let only = &self.arguments.only;
+        let name = name.to_lowercase();
         only.is_empty() || only.iter().any(|word| name.contains(&word.to_lowercase()))
     }
 

@@ -17,7 +17,8 @@ use crate::common::launcher::Cluster;
 const TIMEOUT: Duration = Duration::from_secs(7_200);
 
 pub(super) fn run(weir: Weir<'_>) -> Result<()> {
-    let (trial, mut options) = (weir.trial, Weir { tls: false, ..weir }.options(3));
+    let trial = weir.trial;
+    let mut options = Weir { tls: false, ..weir }.options(3);
     let refs = std::env::var("WEIR_REFS").map_or(Ok(1_000_000), |refs| refs.parse())?;
     options.refs = refs;
     // The refs are added to the first snapshot, so make that snapshot happen early.

@@ -21,7 +21,8 @@ const CALLS: usize = 20;
 
 /// Returns the round trips of the push of an artifact's ref, among `callers` concurrent ones.
 pub(super) fn push(weir: Weir<'_>, callers: usize) -> Result<f64> {
-    let (mut artifacts, mut pushes) = (ArtifactBuilder::default(), Vec::new());
+    let mut artifacts = ArtifactBuilder::default();
+    let mut pushes = Vec::new();
     for number in 0..callers * CALLS {
         let file = artifacts.blob(format!("file {number}"));
         let files = artifacts.directory(&[("file", Entry::File(file))]);

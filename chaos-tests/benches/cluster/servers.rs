@@ -115,7 +115,8 @@ impl Weir<'_> {
     /// Starts nodes that reach each other only across a link. Requests go to a follower, as those
     /// of most clients do.
     pub(super) fn start_apart(self, nodes: usize, shape: LinkShape) -> Result<Server> {
-        let (mut cluster, link) = (self.cluster(0)?, Link::new(shape)?);
+        let mut cluster = self.cluster(0)?;
+        let link = Link::new(shape)?;
         let fleet = &mut cluster.fleet;
         for number in 0..nodes {
             fleet.make()?;

@@ -82,7 +82,8 @@ impl Address {
     pub(crate) async fn connect_tls(&self, protocol: &str) -> Result<TlsStream<TcpStream>> {
         let mut config = self.tls.clone().context("the server does not use TLS")?;
         config.alpn_protocols = vec![protocol.into()];
-        let (name, tcp) = (self.socket.ip().into(), self.connect_tcp().await?);
+        let name = self.socket.ip().into();
+        let tcp = self.connect_tcp().await?;
         Ok(TlsConnector::from(Arc::new(config))
             .connect(name, tcp)
             .await?)

@@ -28,7 +28,8 @@ impl ImportedTree {
             let name = format!("{project}-{role}");
             Machine::new(trial, &bst, &name, &Remotes::none())
         };
-        let (builder, puller) = (machine("builder")?, machine("puller")?);
+        let builder = machine("builder")?;
+        let puller = machine("puller")?;
         let dir = trial.dir().join(format!("{project}-project"));
         fs::create_dir(&dir)?;
         // Local sources must be inside the project.
@@ -71,7 +72,8 @@ impl ImportedTree {
         // The cache is emptied even after a failure, so that the next pull starts from nothing.
         let emptied = self.puller.forget();
         pulled.and(emptied)?;
-        let (downloaded, built) = (downloaded?, self.bytes()?);
+        let downloaded = downloaded?;
+        let built = self.bytes()?;
         // The builder also has a few directory messages that are not part of the artifact.
         ensure!(
             downloaded >= built / 10 * 9,

@@ -46,7 +46,8 @@ pub(crate) async fn send(
     requests: &[Request],
     schedule: Schedule,
 ) -> Result<usize> {
-    let (started, sent) = (Instant::now(), &Cell::new(0));
+    let started = Instant::now();
+    let sent = &Cell::new(0);
     let has_more = &|| {
         (schedule.repeats || sent.get() < requests.len())
             && schedule

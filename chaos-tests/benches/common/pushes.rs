@@ -39,7 +39,8 @@ pub(crate) fn measure(
     let has_ended = Arc::new(AtomicBool::new(false));
     let ended = Arc::clone(&has_ended);
     let pushing = thread::spawn(move || {
-        let (mut took, mut failed) = (Vec::new(), 0);
+        let mut took = Vec::new();
+        let mut failed = 0;
         while !ended.load(Ordering::Relaxed) || took.is_empty() {
             let began = Instant::now();
             let pushed = client.push(&format!("urn:measured:{}", took.len()), digest);
@@ -50,7 +51,8 @@ pub(crate) fn measure(
         (client, took, failed)
     });
     let began = Instant::now();
-    let (result, lasted) = (action(), began.elapsed());
+    let result = action();
+    let lasted = began.elapsed();
     has_ended.store(true, Ordering::Relaxed);
     let (client, mut took, failed) = pushing.join().expect("the pushing thread panicked");
     result?;
@@ -69,7 +71,8 @@ pub(crate) fn measure(
 
 /// Runs `action`, and returns the average number of cores that all nodes used, and its duration.
 pub(crate) fn cores(fleet: &Fleet, action: impl FnOnce() -> Result<()>) -> Result<(f64, Duration)> {
-    let (began, before) = (Instant::now(), processor_seconds(&fleet.running_pids())?);
+    let began = Instant::now();
+    let before = processor_seconds(&fleet.running_pids())?;
     action()?;
     let took = began.elapsed();
     let used = processor_seconds(&fleet.running_pids())? - before;

@@ -79,7 +79,8 @@ impl Request {
     }
 
     pub(crate) fn read(blob: Digest) -> Self {
-        let (request, bytes) = (requests::read(blob), blob.size as usize);
+        let request = requests::read(blob);
+        let bytes = blob.size as usize;
         let path = "/google.bytestream.ByteStream/Read";
         Self::unary(path, &request, Expected::Download { bytes })
     }

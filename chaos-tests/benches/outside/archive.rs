@@ -54,7 +54,8 @@ fn archive(
     push_and_settle(tree, &mut measured.cluster)?;
     measured.restart()?;
     let fleet = &measured.cluster.fleet;
-    let (url, endpoint) = (storage.url(), proxy.url());
+    let url = storage.url();
+    let endpoint = proxy.url();
     let credentials = storage.credentials_file().display().to_string();
     let bucket = ["--endpoint", &endpoint, "--credentials", &credentials];
     run_weir(fleet, 0, &[&["archive", "set", &url], &bucket[..]].concat())?;

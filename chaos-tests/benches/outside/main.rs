@@ -84,7 +84,8 @@ fn main() {
             })?;
         }
         if wants(Part::Archive) {
-            let (storage, random) = (ObjectStorage::start(trial)?, generate(Contents::Random)?);
+            let storage = ObjectStorage::start(trial)?;
+            let random = generate(Contents::Random)?;
             measure(trial, &arguments, &tree, |setup, figures| {
                 archive::measure(setup, &storage, [&tree, &random], figures)
             })?;
@@ -100,7 +101,8 @@ fn measure(
     tree: &ImportedTree,
     round: impl Fn(Setup<'_>, &mut Figures) -> Result<()>,
 ) -> Result<()> {
-    let (nodes, small) = (arguments.nodes.get(), arguments.small_memory);
+    let nodes = arguments.nodes.get();
+    let small = arguments.small_memory;
     let mut columns = vec![("Default memory", None, arguments.rounds.get())];
     if small > 0 {
         columns.push(("Small memory", Some(small), 1));

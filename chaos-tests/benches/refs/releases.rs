@@ -44,7 +44,8 @@ pub(super) struct ReleasesArgs {
 }
 
 pub(super) fn run(trial: &Trial, args: &ReleasesArgs) -> Result<()> {
-    let (releases, limit) = (args.releases.get(), args.memory_mib);
+    let releases = args.releases.get();
+    let limit = args.memory_mib;
     let mut options = one_node(false);
     options
         .settings
@@ -69,7 +70,8 @@ pub(super) fn run(trial: &Trial, args: &ReleasesArgs) -> Result<()> {
             );
         }
     }
-    let (first, last) = (median_ms(times.iter()), median_ms(times.iter().rev()));
+    let first = median_ms(times.iter());
+    let last = median_ms(times.iter().rev());
     println!(
         "first pins {first:.1} ms, last pins {last:.1} ms, ratio {:.2}",
         last / first

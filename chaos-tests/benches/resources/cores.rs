@@ -19,7 +19,9 @@ pub(super) struct Cores {
 impl Cores {
     /// Moves the calling thread to the cores of the clients.
     pub(super) fn split() -> Result<Self> {
-        let (all, mut node, mut clients) = (sched_getaffinity(None)?, CpuSet::new(), CpuSet::new());
+        let all = sched_getaffinity(None)?;
+        let mut node = CpuSet::new();
+        let mut clients = CpuSet::new();
         let cores = Vec::from_iter((0..CpuSet::MAX_CPU).filter(|core| all.is_set(*core)));
         ensure!(cores.len() > 1, "this part needs two cores");
         let (first, second) = cores.split_at(cores.len() / 2);

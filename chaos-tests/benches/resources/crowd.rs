@@ -42,7 +42,8 @@ impl Crowd {
         blob: Digest,
     ) -> Result<()> {
         // Each upload sends once per second, so stagger their starts to spread the load.
-        let (mut pace, mut beginning) = (interval(Duration::from_millis(2)), Vec::new());
+        let mut pace = interval(Duration::from_millis(2));
+        let mut beginning = Vec::new();
         for address in callers.map(|number| node.caller(number)) {
             let first = match Client::connect(&address, protocol).await {
                 Ok(first) => first,
@@ -53,7 +54,8 @@ impl Crowd {
             };
             for is_upload in [true, false].repeat(TRANSFERS) {
                 pace.tick().await;
-                let (client, (begun, has_begun)) = (first.another(&address), oneshot::channel());
+                let client = first.another(&address);
+                let (begun, has_begun) = oneshot::channel();
                 let begun = || _ = begun.send(());
                 self.spawn(async move {
                     if is_upload {

@@ -72,7 +72,8 @@ pub(super) async fn store_blob(
 pub(super) fn beside_slow(trial: &Trial, time: Duration) -> Result<Table> {
     let cores = Cores::split()?;
     let runtime = cores.background()?;
-    let (own, mut rows) = (single_threaded()?, Vec::new());
+    let own = single_threaded()?;
+    let mut rows = Vec::new();
     for protocol in Protocol::ALL {
         let node = cores.run_on_node_cores(|| Node::start(trial))?;
         let address = node.caller(0);
@@ -84,14 +85,16 @@ pub(super) fn beside_slow(trial: &Trial, time: Duration) -> Result<Table> {
         ];
         let measure = || works.map(|(_, work)| own.block_on(p99(&address, protocol, work, time)));
         let idle = measure();
-        let (mut crowd, callers) = (Crowd::default(), 1..1 + 1_000 / TRANSFERS);
+        let mut crowd = Crowd::default();
+        let callers = 1..1 + 1_000 / TRANSFERS;
         runtime.block_on(crowd.add_slow(&node, protocol, callers, large))?;
         // Until their socket buffers are full, the downloads are fast and use the whole core.
         std::thread::sleep(STALL_TIME);
         let beside = measure();
         runtime.block_on(crowd.end())?;
         for (((name, _), idle), beside) in works.iter().zip(idle).zip(beside) {
-            let (idle, beside) = (idle?, beside?);
+            let idle = idle?;
+            let beside = beside?;
             let cells = [idle, beside, beside / idle].map(number);
             rows.push((format!("{} {name}", protocol.name()), cells.into()));
         }
@@ -102,10 +105,8 @@ pub(super) fn beside_slow(trial: &Trial, time: Duration) -> Result<Table> {
 
 /// Returns the 99th percentile latency in milliseconds. Fails if any call fails.
 async fn p99(address: &Address, protocol: Protocol, work: Work, time: Duration) -> Result<f64> {
-    let (mut client, end) = (
-        Client::connect(address, protocol).await?,
-        Instant::now() + time,
-    );
+    let mut client = Client::connect(address, protocol).await?;
+    let end = Instant::now() + time;
     let mut times = Vec::new();
     while Instant::now() < end {
         times.push(work.once(&mut client).await?);
@@ -117,12 +118,11 @@ async fn p99(address: &Address, protocol: Protocol, work: Work, time: Duration) 
 pub(super) fn beside_greedy(trial: &Trial, time: Duration) -> Result<Table> {
     let cores = Cores::split()?;
     let runtime = cores.background()?;
-    let (own, node, mut rows) = (
-        single_threaded()?,
-        cores.run_on_node_cores(|| Node::start(trial))?,
-        Vec::new(),
-    );
-    let (modest, greedy) = (node.caller(0), node.caller(1));
+    let own = single_threaded()?;
+    let node = cores.run_on_node_cores(|| Node::start(trial))?;
+    let mut rows = Vec::new();
+    let modest = node.caller(0);
+    let greedy = node.caller(1);
     let small = own.block_on(store_blob(&modest, Protocol::Grpc, KIB))?;
     let large = own.block_on(store_blob(&modest, Protocol::Grpc, MIB))?;
     for (name, work) in [
@@ -152,12 +152,11 @@ pub(super) fn beside_greedy(trial: &Trial, time: Duration) -> Result<Table> {
 
 /// Returns the calls per second of a caller that has four calls in flight.
 async fn rate(address: &Address, work: Work, time: Duration) -> Result<f64> {
-    let (first, start) = (
-        Client::connect(address, Protocol::Grpc).await?,
-        Instant::now(),
-    );
+    let first = Client::connect(address, Protocol::Grpc).await?;
+    let start = Instant::now();
     let calls = (0..4).map(async |_| {
-        let (mut client, mut calls) = (first.another(address).await?, 0);
+        let mut client = first.another(address).await?;
+        let mut calls = 0;
         while start.elapsed() < time {
             work.once(&mut client).await?;
             calls += 1;

@@ -71,7 +71,9 @@ async fn connections(node: &Node, protocol: Protocol, count: usize) -> Result<Ve
     };
     client.upload(&blob).await?;
     work(&mut client).await?;
-    let (before, mut idle, mut figures) = (settled_memory(node).await?, Vec::new(), Vec::new());
+    let before = settled_memory(node).await?;
+    let mut idle = Vec::new();
+    let mut figures = Vec::new();
     for count in [count, 10 * count] {
         while idle.len() < count {
             let mut another = Client::connect(&node.caller(1 + idle.len() / 20), protocol).await?;
@@ -89,7 +91,8 @@ async fn blobs(node: &Node, count: usize) -> Result<Vec<Figures>> {
     let small = store_blob(&node.caller(0), Protocol::Grpc, KIB).await?;
     let grpc = Grpc::connect(&node.caller(0)).await?;
     let mut client = Client::Grpc(grpc.clone());
-    let (before, mut figures) = (settled_memory(node).await?, Vec::new());
+    let before = settled_memory(node).await?;
+    let mut figures = Vec::new();
     for more in [count, 9 * count] {
         for _ in 0..more / BATCH {
             upload_batch(&grpc, BATCH, 32).await?;
@@ -104,7 +107,8 @@ async fn blobs(node: &Node, count: usize) -> Result<Vec<Figures>> {
 async fn overwrites(node: &Node, count: usize) -> Result<Vec<Figures>> {
     const KEY: &str = "/kv/bench/overwritten";
     let mut http = Http::connect(&node.caller(0)).await?;
-    let (before, mut figures) = (settled_memory(node).await?, Vec::new());
+    let before = settled_memory(node).await?;
+    let mut figures = Vec::new();
     for more in [count, 9 * count] {
         for _ in 0..more {
             http.exchange("PUT", KEY, &Blob::unique(32).data).await?;

@@ -57,7 +57,8 @@ fn main() {
         let maximum = getrlimit(Resource::Nofile).maximum;
         let current = maximum;
         setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
-        let (runtime, time) = (Runtime::new()?, Duration::from_secs(arguments.seconds));
+        let runtime = Runtime::new()?;
+        let time = Duration::from_secs(arguments.seconds);
         for &part in Part::value_variants() {
             if !arguments.parts.is_empty() && !arguments.parts.contains(&part) {
                 continue;

@@ -68,7 +68,8 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
             ..one_node(false)
         },
     )?;
-    let (client, mut artifacts) = (BlockingClient::of(upstream.node(0))?, Vec::new());
+    let client = BlockingClient::of(upstream.node(0))?;
+    let mut artifacts = Vec::new();
     for number in 0..ARTIFACTS {
         let digest = client.write(Blob::unique(ARTIFACT_BYTES).data)?;
         client.push(&uri(number), digest)?;
@@ -76,10 +77,8 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
     }
     let mut rows = Vec::from(ROWS.map(|name| (name.to_owned(), Vec::new())));
     for limit in [256 * MIB, 1_024 * MIB] {
-        let (node, bucket) = (
-            Node::with_memory_limit(trial, limit)?,
-            storage.with_new_prefix(),
-        );
+        let node = Node::with_memory_limit(trial, limit)?;
+        let bucket = storage.with_new_prefix();
         let fleet = &node.cluster.fleet;
         run_weir(
             fleet,
@@ -93,8 +92,10 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
         .concat();
         run_weir(fleet, 0, &Vec::from_iter(set.iter().map(String::as_str)))?;
 
-        let (completed, mirrored) = (Arc::default(), Arc::default());
-        let (mut greedy, mut slow) = (Crowd::default(), Crowd::default());
+        let completed = Arc::default();
+        let mirrored = Arc::default();
+        let mut greedy = Crowd::default();
+        let mut slow = Crowd::default();
         runtime.block_on(async {
             let large = store_blob(&node.caller(0), Protocol::Grpc, 32 * MIB).await?;
             let value = store_blob(&node.caller(0), Protocol::Kv, 32 * MIB).await?;
@@ -118,7 +119,8 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
             anyhow::Ok(())
         })?;
         let end = Instant::now() + time;
-        let (held, mut archived) = (slow.active(), 0);
+        let held = slow.active();
+        let mut archived = 0;
         while Instant::now() < end || archived == 0 {
             ensure!(Instant::now() < end + CALL_TIMEOUT, "nothing was archived");
             thread::sleep(time / 8);
@@ -171,7 +173,8 @@ async fn mirror(grpc: Grpc, number: usize, digest: Digest, bytes: Arc<AtomicUsiz
 fn add_greedy(crowd: &mut Crowd, callers: &[Grpc], large: Digest, completed: &Arc<AtomicUsize>) {
     for (caller, (grpc, calls)) in callers.iter().zip(GREEDY_CALLS).enumerate() {
         for _ in 0..calls {
-            let (grpc, completed) = (grpc.clone(), Arc::clone(completed));
+            let grpc = grpc.clone();
+            let completed = Arc::clone(completed);
             crowd.spawn(async move {
                 let mut client = Client::Grpc(grpc.clone());
                 loop {

@@ -68,8 +68,10 @@ fn mib(bytes: f64) -> f64 {
 
 /// Uploads every distinct file of a corpus to one node. The whole corpus is held in memory.
 pub(super) fn corpus(sides: &Sides, dir: &Path, report: &mut Report) -> Result<()> {
-    let (mut seen, mut uploads) = (BTreeSet::new(), Vec::new());
-    let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+    let mut seen = BTreeSet::new();
+    let mut uploads = Vec::new();
+    let mut batch = Vec::new();
+    let mut batch_bytes = 0;
     for file in files(dir)? {
         let blob = Blob::read(&file)?;
         let digest = blob.digest;
@@ -118,18 +120,18 @@ pub(super) fn corpus(sides: &Sides, dir: &Path, report: &mut Report) -> Result<(
 /// Uploads the first image of each pair to three nodes, and measures what the second adds.
 pub(super) fn images(sides: &Sides, images: &[PathBuf], report: &mut Report) -> Result<()> {
     for pair in images.as_chunks::<2>().0 {
-        let (first, second) = (Blob::read(&pair[0])?, Blob::read(&pair[1])?);
+        let first = Blob::read(&pair[0])?;
+        let second = Blob::read(&pair[1])?;
         let uploads = [&first, &second].map(Request::write);
-        let (size, name) = (
-            second.digest.size as f64,
-            pair[1].file_name().unwrap_or_default(),
-        );
+        let size = second.digest.size as f64;
+        let name = pair[1].file_name().unwrap_or_default();
         let name = format!("{} ({:.0} MiB)", name.display(), mib(size));
         for side in Side::both(0) {
             let mut server = sides.start(side, NODES)?;
             server.send(&uploads[..1], 1)?;
             server.settle()?;
-            let (disk, sent) = (server.stored_bytes()?, server.peer_bytes()?);
+            let disk = server.stored_bytes()?;
+            let sent = server.peer_bytes()?;
             let allocated = server.allocated_bytes();
             let seconds = server.send(&uploads[1..], 1)?;
             server.settle()?;

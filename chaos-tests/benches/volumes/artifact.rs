@@ -37,7 +37,8 @@ impl Artifact {
     }
 
     fn add_directory(&mut self, path: &Path, depth: usize) -> Result<Digest> {
-        let (position, mut directory) = (self.blobs.len(), Directory::default());
+        let position = self.blobs.len();
+        let mut directory = Directory::default();
         self.levels
             .resize(self.levels.len().max(depth + 1), Vec::new());
         let mut entries = fs::read_dir(path)?.collect::<Result<Vec<_>, _>>()?;
@@ -128,8 +129,10 @@ fn download<'a>(client: &BlockingClient, blobs: impl Iterator<Item = &'a Blob>) 
 
 /// Divides the distinct blobs into batches, and those that are too large for one.
 fn split<'a>(blobs: impl Iterator<Item = &'a Blob>) -> (Vec<Vec<Blob>>, Vec<Blob>) {
-    let (mut batches, mut streams) = (Vec::<Vec<Blob>>::new(), Vec::new());
-    let (mut seen, mut free) = (HashSet::new(), 0);
+    let mut batches = Vec::<Vec<Blob>>::new();
+    let mut streams = Vec::new();
+    let mut seen = HashSet::new();
+    let mut free = 0;
     for blob in blobs.filter(|blob| seen.insert(blob.digest)).cloned() {
         let bytes = blob.data.len() + ENTRY_BYTES;
         if bytes > BATCH_BYTES {

@@ -31,7 +31,8 @@ impl Cluster {
             nodes: 0,
             ..Options::plain()
         };
-        let (mut fleet, mut volumes) = (Fleet::on_loopback(trial, options)?, Vec::new());
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        let mut volumes = Vec::new();
         let spec = VolumeSpec {
             bytes: 16 << 30,
             backing: Backing::FaultDisk,

@@ -152,7 +152,8 @@ impl Bench {
                     .into(),
             )
         };
-        let (count, numbers) = (numbers.end, Vec::from_iter(numbers));
+        let count = numbers.end;
+        let numbers = Vec::from_iter(numbers);
         let cluster = &mut self.cluster;
         in_parallel(
             &cluster.fleet.node(0).client,

@@ -82,7 +82,8 @@ impl HttpProxy {
             .enable_all()
             .build()?;
         let listener = tasks.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
-        let (address, shared) = (listener.local_addr()?, Arc::<Mutex<Shared>>::default());
+        let address = listener.local_addr()?;
+        let shared = Arc::<Mutex<Shared>>::default();
         let recorder = shared.clone();
         tasks.spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -168,7 +169,8 @@ impl Request {
 
 impl Response {
     fn to_bytes(&self) -> Vec<u8> {
-        let (status, length) = (self.status, self.body.len());
+        let status = self.status;
+        let length = self.body.len();
         let head =
             format!("HTTP/1.1 {status} \r\nconnection: close\r\ncontent-length: {length}\r\n\r\n");
         [head.as_bytes(), &self.body].concat()
@@ -235,7 +237,8 @@ async fn forward(
         }
     };
     let responses = async {
-        let (mut from_server, mut buffer) = (from_server, vec![0; BUFFER_BYTES]);
+        let mut from_server = from_server;
+        let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             match from_server.read(&mut buffer).await? {
                 0 => return to_client.lock().await.shutdown().await,

@@ -157,7 +157,8 @@ impl Docker {
     fn import_haproxy(&self, files: &Path) -> Result<()> {
         let mut pack = Command::new("sh");
         pack.args(["-ec", PACK_WITH_LIBRARIES, "sh"]);
-        let (haproxy, archive) = (require("haproxy", "haproxy")?, files.with_extension("tar"));
+        let haproxy = require("haproxy", "haproxy")?;
+        let archive = files.with_extension("tar");
         pack.arg(&haproxy).arg(&archive);
         self.finish("tar", pack, BUILD_TIMEOUT)?;
         let start = format!("CMD [{haproxy:?}, \"-db\", \"-f\", {HAPROXY_CONFIG:?}]");

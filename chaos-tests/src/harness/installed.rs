@@ -88,7 +88,8 @@ pub fn from_maven(
     let maven = require("mvn", "maven")?;
     directory(trial, name, &[artifact], |dir| {
         fs::create_dir(dir)?;
-        let (mut copy, repository) = (Command::new(maven), dir.join("maven"));
+        let mut copy = Command::new(maven);
+        let repository = dir.join("maven");
         copy.args(["--batch-mode", "--quiet", "--strict-checksums", COPY])
             .arg(format!("-Dartifact={artifact}"))
             .arg(format!("-DoutputDirectory={}", dir.display()))

@@ -89,7 +89,8 @@ impl Link {
     pub fn to(&self, server: SocketAddr) -> Result<SocketAddr> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
         let listener = self.tasks.block_on(listener)?;
-        let (address, directions) = (listener.local_addr()?, self.directions.clone());
+        let address = listener.local_addr()?;
+        let directions = self.directions.clone();
         self.tasks.spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 tokio::spawn(connect(client, server, directions.clone()));

@@ -177,7 +177,8 @@ impl State {
 
     fn key_set(&self) -> Result<String> {
         let modulus = "openssl rsa -in $KEY -noout -modulus | cut -d= -f2 | basenc -d --base16";
-        let (n, id) = (self.encoded(modulus, "")?, self.key.to_string());
+        let n = self.encoded(modulus, "")?;
+        let id = self.key.to_string();
         let key =
             json!({"kty": "RSA", "alg": "RS256", "use": "sig", "kid": id, "e": "AQAB", "n": n});
         Ok(json!({"keys": [key]}).to_string())

@@ -26,7 +26,8 @@ impl RoundRobin {
             let node = url.trim_start_matches("http://");
             writeln!(config, " server n{number} {node} proto h2")?;
         }
-        let (trial, mut command) = (fleet.trial(), Command::new(require("haproxy", "haproxy")?));
+        let trial = fleet.trial();
+        let mut command = Command::new(require("haproxy", "haproxy")?);
         let file = trial.dir().join("round-robin.cfg");
         fs::write(&file, config)?;
         command.args(["-db", "-f"]).arg(&file);

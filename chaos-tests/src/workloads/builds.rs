@@ -118,7 +118,9 @@ impl Builds {
             budget: AtomicUsize::new(INITIAL_BUILDS),
             done: Mutex::default(),
         });
-        let (inner, trial, bst) = (shared.clone(), trial.clone(), bst.clone());
+        let inner = shared.clone();
+        let trial = trial.clone();
+        let bst = bst.clone();
         let thread = thread::Builder::new()
             .name("builds".into())
             .spawn(move || {

@@ -63,7 +63,8 @@ impl ProjectHistory {
             builder: Machine::new(trial, &bst, "builder", &remotes(0))?,
             bst,
         };
-        let (project, builder) = (&this.project, &this.builder);
+        let project = &this.project;
+        let builder = &this.builder;
         this.name_project("os")?;
         this.write("libs/zlib", "src.bst", "-O2", ZLIB)?;
         this.write("tools/curl", "libs/zlib.bst", "", CURL)?;

@@ -13,7 +13,8 @@ fn sample() -> tempfile::TempDir {
 }
 
 fn check(change: impl Fn(&Path), differs: bool) {
-    let (one, two) = (sample(), sample());
+    let one = sample();
+    let two = sample();
     change(two.path());
     let got = same(&read(one.path()).unwrap(), &read(two.path()).unwrap());
     assert_eq!(got.is_err(), differs);

@@ -44,10 +44,8 @@ fn new_token(fleet: &Fleet) -> Result<PathBuf> {
     let token = fleet.node(0).dir.join("token");
     // The secret is on the last line, below the instructions.
     let printed = fleet.weir(0, &create, STEP_TIMEOUT)?;
-    let (secret, file) = (
-        printed.lines().last().unwrap_or_default(),
-        token.to_string_lossy(),
-    );
+    let secret = printed.lines().last().unwrap_or_default();
+    let file = token.to_string_lossy();
     fleet.weir(
         0,
         &["client-token", "write", &file, "--token", secret],
@@ -77,7 +75,8 @@ fn a_joining_node_applies_no_earlier_rules() {
         fleet.join(new)?;
         fleet.start_node(new)?;
         // The loop does not sleep, so that a request arrives before the node has the log.
-        let (deadline, url) = (Instant::now() + STEP_TIMEOUT, &fleet.node(new).client);
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let url = &fleet.node(new).client;
         loop {
             match BlockingClient::at(url)?.download(blob) {
                 Ok(_) => bail!("a client without a token has read a blob"),

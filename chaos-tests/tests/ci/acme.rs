@@ -39,7 +39,8 @@ fn nodes_renew_one_certificate_while_a_node_is_down() {
     Trial::run("acme-renewal", TIMEOUT, |trial| {
         let validity = Duration::from_secs(24);
         let pebble = Pebble::start(trial, validity)?;
-        let (_network, began) = (pebble.enter()?, Instant::now());
+        let _network = pebble.enter()?;
+        let began = Instant::now();
         let mut fleet = start(trial, &pebble, 3)?;
         let first = wait_shared(&pebble, &[0, 1, 2], None)?;
 
@@ -183,10 +184,8 @@ fn the_certificate_file_is_served_until_the_ca_issues_a_certificate() {
         // The node's first certificate becomes its file, so that clients need only one CA.
         eventually("the saved keys", STEP_TIMEOUT, || saved_keys(&fleet, 0))?;
         fleet.stop(0)?;
-        let (saved, file) = (
-            fleet.node(0).data().join("acme.json"),
-            trial.dir().join("file.pem"),
-        );
+        let saved = fleet.node(0).data().join("acme.json");
+        let file = trial.dir().join("file.pem");
         let record: Value = serde_json::from_slice(&fs::read(&saved)?)?;
         fs::write(
             &file,
@@ -269,7 +268,8 @@ fn saved_keys(fleet: &Fleet, node: usize) -> Result<[String; 2]> {
 
 fn check_no_leak(fleet: &Fleet, keys: &[String]) -> Result<()> {
     let path = |name: &str| fleet.trial().dir().join(name).display().to_string();
-    let (backup, support) = (path("backup.json"), path("support.tar.gz"));
+    let backup = path("backup.json");
+    let support = path("support.tar.gz");
     run_weir(fleet, 0, &["backup", &backup])?;
     let [config, log] =
         [fleet.node(0).config(), fleet.node(0).log()].map(|path| path.display().to_string());
@@ -325,7 +325,8 @@ impl Client {
 
     fn request(&mut self) -> Result<()> {
         write!(self.0, "HEAD /readyz HTTP/1.1\r\nHost: {DOMAIN}\r\n\r\n")?;
-        let (mut head, mut byte) = (Vec::new(), [0]);
+        let mut head = Vec::new();
+        let mut byte = [0];
         while !head.ends_with(b"\r\n\r\n") {
             self.0.read_exact(&mut byte)?;
             head.extend(byte);

@@ -24,7 +24,8 @@ fn a_push_costs_no_more_with_more_refs_or_after_a_restart() {
 fn a_restore_across_a_missing_increment_fails_and_suspends_collection() {
     Trial::run("missing-increment", HOUR / 4, |trial| {
         let old = ArchivingNode::start(trial, "old", 300)?;
-        let (first, second) = (old.archive_build(1)?, old.archive_build(2)?);
+        let first = old.archive_build(1)?;
+        let second = old.archive_build(2)?;
         let (increment, _) = old
             .bucket
             .list("backups/")?
@@ -61,10 +62,8 @@ fn a_restore_across_a_missing_increment_fails_and_suspends_collection() {
             second.fetch(&client).is_err(),
             "another backup has the build"
         );
-        let (take_over, restore) = (
-            with_bucket(&["archive", "set", "--take-over"]),
-            with_bucket(&["restore"]),
-        );
+        let take_over = with_bucket(&["archive", "set", "--take-over"]);
+        let restore = with_bucket(&["restore"]);
         names_it(run_weir(&new, 0, &restore).err())?;
         names_it(run_weir(&new, 0, &take_over).err())?;
 
@@ -78,7 +77,8 @@ fn a_restore_across_a_missing_increment_fails_and_suspends_collection() {
 #[test]
 fn a_grace_period_must_also_end_by_the_clock_of_the_bucket() {
     Trial::run("bucket-clock", HOUR / 4, |trial| {
-        let (time, bucket_time) = (SteppedTime::new(trial)?, SteppedTime::new(trial)?);
+        let time = SteppedTime::new(trial)?;
+        let bucket_time = SteppedTime::new(trial)?;
         let bucket = MemoryBucket::start(&bucket_time)?;
         let fleet = Fleet::on_loopback(
             trial,

@@ -165,7 +165,8 @@ fn nothing_is_applied_if_the_bucket_fails_or_a_change_is_concurrent() {
     SharedStorage::run_trial("apply-archive", TIMEOUT, |trial, bucket| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let (proxy, proxied) = bucket.behind_proxy()?;
-        let (url, endpoint) = (bucket.url(), proxied.endpoint());
+        let url = bucket.url();
+        let endpoint = proxied.endpoint();
         let keys = bucket.credentials_file().display().to_string();
         let document = format!(
             "{RETENTION}[archive]\nurl = '{url}'\nendpoint = '{endpoint}'\ncredentials = '{keys}'\n"
@@ -189,7 +190,8 @@ fn nothing_is_applied_if_the_bucket_fails_or_a_change_is_concurrent() {
         ensure_rejected(&fleet, &document, "No other part was changed")?;
 
         trial.step("another operator changes a setting while the bucket is checked");
-        let ((arrive, arrived), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+        let (arrive, arrived) = mpsc::channel();
+        let (release, released) = mpsc::channel::<()>();
         proxy.intercept(move |_| {
             // Requests pass as soon as the test has dropped its sender.
             let _ = (arrive.send(()), released.recv());

@@ -79,7 +79,8 @@ fn outcome(fleet: &mut Fleet) -> Result<&'static str> {
     let client = BlockingClient::of(fleet.node(0))?;
     let mut is_whole = true;
     for number in 0..REFS {
-        let (uri, digest) = (format!("urn:{number}"), Digest::of(&blob(number)));
+        let uri = format!("urn:{number}");
+        let digest = Digest::of(&blob(number));
         // A ref whose blob is damaged stays too, because it is pinned.
         let row = refs
             .iter()
@@ -116,10 +117,12 @@ fn a_flipped_bit_in_any_file_is_harmless_or_reported() {
         }
         run_weir(&fleet, 0, &["ref", "pin", "urn:*"])?;
         fleet.stop(0)?;
-        let (data, intact) = (fleet.node(0).data(), trial.dir().join("intact"));
+        let data = fleet.node(0).data();
+        let intact = trial.dir().join("intact");
         copy_dir(&data, &intact)?;
 
-        let (mut rng, mut flips) = (SmallRng::seed_from_u64(seed), 0);
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut flips = 0;
         for file in files(&data)? {
             let Some(offset) = flip(&file, &mut rng)? else {
                 continue;

@@ -111,7 +111,8 @@ fn list_and_download(fleet: &Fleet, history: &ProjectHistory) -> Result<()> {
         "undefined reference",
     )?;
 
-    let (archive, unpacked) = (trial.dir().join("image.tar"), trial.dir().join("unpacked"));
+    let archive = trial.dir().join("image.tar");
+    let unpacked = trial.dir().join("unpacked");
     let key = history.builder.key(&history.project, "image.bst")?;
     on_client_port(&["get", &key[..8], "--output", &archive.display().to_string()])?;
     fs::create_dir(&unpacked)?;

@@ -56,7 +56,8 @@ fn build_with_buildstream(trial: &Trial, url: &str) -> Result<Vec<[u64; 3]>> {
     ] {
         let machine = Machine::new(trial, &bst, name, &Remotes::everything(url))?;
         let queues = machine.bst(&project, words)?;
-        let ([pulled, missed], [pushed, _]) = (queues.counts("Pull")?, queues.counts("Push")?);
+        let [pulled, missed] = queues.counts("Pull")?;
+        let [pushed, _] = queues.counts("Push")?;
         counts.insert(0, [pulled, missed, pushed]);
     }
     ensure!(counts == [[3, 0, 0], [0, 3, 3]], "{counts:?}");

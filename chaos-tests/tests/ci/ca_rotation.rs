@@ -192,7 +192,8 @@ mod long {
             fleet.wait_members()?;
             let printed = run_weir(&fleet, 1, &ROTATE)?;
             ensure!(printed.contains("interrupted rotation"), "{printed}");
-            let (new, leaked) = (common_ca(&fleet)?, fs::read_to_string(ca_file(&fleet, 0))?);
+            let new = common_ca(&fleet)?;
+            let leaked = fs::read_to_string(ca_file(&fleet, 0))?;
             let serial = leaked.lines().nth(1).context("no certificate")?;
             ensure!(!new.contains(serial) && !new.contains('#'));
             fleet.wait_status(late, "no rotation", |status| {

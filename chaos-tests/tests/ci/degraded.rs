@@ -110,10 +110,8 @@ mod long {
             let bst = BuildStream::install(trial, Release::Two)?;
             let project = Project::for_trial(trial, SourceKind::Local, 4201)?;
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
-            let (builder, reader) = (
-                machine(&fleet, &bst, "builder")?,
-                machine(&fleet, &bst, "reader")?,
-            );
+            let builder = machine(&fleet, &bst, "builder")?;
+            let reader = machine(&fleet, &bst, "reader")?;
             builder
                 .build(&project, "app.bst")?
                 .ensure_counts("Push", 3, 0)?;

@@ -208,7 +208,8 @@ mod long {
         Trial::run("divergence-refused", TIMEOUT, |trial| {
             let mut fleet = start_settled(trial, Options::plain())?;
             let leader = fleet.wait_leader()?;
-            let (victim, behind) = ((leader + 1) % 3, (leader + 2) % 3);
+            let victim = (leader + 1) % 3;
+            let behind = (leader + 2) % 3;
             let saved = trial.dir().join("snapshot");
             snapshot(&mut fleet, victim, &saved)?;
             push(&fleet, leader, "urn:seen-by-all")?;

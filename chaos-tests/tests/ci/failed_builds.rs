@@ -46,11 +46,9 @@ struct Site {
 fn a_late_failure_does_not_replace_a_success() {
     Trial::run("bst2-late-failure", TIMEOUT, |trial| {
         let site = Site::start(trial)?;
-        let (project, runner, faulty) = (
-            &site.project,
-            site.machine("runner")?,
-            site.faulty_machine()?,
-        );
+        let project = &site.project;
+        let runner = site.machine("runner")?;
+        let faulty = site.faulty_machine()?;
         faulty.point_at(&Remotes::none())?;
         site.build_fails(&faulty, "--strict")?;
         runner.build(project, APP)?;
@@ -84,7 +82,8 @@ fn a_failure_is_cached_and_healed_in_non_strict_mode() {
 
 fn cache_and_heal(trial: &Trial, mode: &str) -> Result<()> {
     let site = Site::start(trial)?;
-    let (project, runner) = (&site.project, site.machine("runner")?);
+    let project = &site.project;
+    let runner = site.machine("runner")?;
     // Even the strictest rule lets a success replace a failure.
     site.fleet
         .set_retention("[[rule]]\nname = 'all'\nkeep = 'forever'\nimmutable = true\n")?;
@@ -116,7 +115,8 @@ fn cache_and_heal(trial: &Trial, mode: &str) -> Result<()> {
 fn a_pin_by_element_does_not_pin_the_weak_key() {
     Trial::run("bst2-weak-key", TIMEOUT, |trial| {
         let site = Site::start(trial)?;
-        let (project, runner) = (&site.project, site.machine("runner")?);
+        let project = &site.project;
+        let runner = site.machine("runner")?;
         runner.build(project, APP)?;
         run_weir(
             &site.fleet,
@@ -169,7 +169,8 @@ fn only_build_trees_publish_sources_and_the_printed_configuration_has_none() {
             ensure!(client.read(Digest::of(&secret)).is_ok() == parts.is_array());
             run_weir(&site.fleet, 0, &["ref", "rm", "--element", APP])
         };
-        let (good, faulty) = (site.machine("good")?, site.faulty_machine()?);
+        let good = site.machine("good")?;
+        let faulty = site.faulty_machine()?;
         good.build(&site.project, APP)?;
         check(Value::Null)?;
         faulty.paste(&printed)?;

@@ -119,7 +119,8 @@ mod long {
             let victim = 0;
             fleet.kill(victim);
             let data = fleet.node(victim).data();
-            let (old, new) = (data.with_extension("old"), data.with_extension("new"));
+            let old = data.with_extension("old");
+            let new = data.with_extension("new");
             copy_dir(&data, &old).context("copying the data directory")?;
             fleet.start_all(&[victim])?;
             fleet.wait_settled()?;

@@ -56,7 +56,8 @@ fn a_full_store_fails_the_push_of_a_release() {
         let fleet = Fleet::on_loopback(trial, options)?;
         fleet.set_retention(RULES)?;
         fill(&fleet.node(0).client, 1)?;
-        let (client, blob) = (BlockingClient::of(fleet.node(0))?, sample(0, 500_000));
+        let client = BlockingClient::of(fleet.node(0))?;
+        let blob = sample(0, 500_000);
         ensure!(client.upload(blob.clone()).is_err());
         ensure_only_releases_fail(&client, Digest::of(&blob), "the store is full")
     });
@@ -73,7 +74,8 @@ fn refs_take_a_share_of_the_volume_and_can_be_removed_at_that_limit() {
         let _network = fleet.enter()?;
         fleet.set_retention(RULES)?;
         let client = BlockingClient::of(fleet.node(0))?;
-        let (blob, mut pushed) = (client.upload(sample(0, 100))?, 0);
+        let blob = client.upload(sample(0, 100))?;
+        let mut pushed = 0;
         let mut uri = || {
             pushed += 1;
             format!("urn:junk:{pushed:04000}")

@@ -133,10 +133,8 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
         issuer.state.lock().lifetimes = vec![-120];
         ensure!(put_and_get(&fleet, &token()?)? == [401, 200]);
 
-        let (rules, file) = (
-            run_weir(&fleet, 0, &["access"])?,
-            trial.dir().join("typo.toml"),
-        );
+        let rules = run_weir(&fleet, 0, &["access"])?;
+        let file = trial.dir().join("typo.toml");
         fs::write(&file, rules.replace("/keys", "/kyes"))?;
         let printed = run_weir(&fleet, 0, &["access", "set", &file.to_string_lossy()])?;
         ensure!(
@@ -162,7 +160,8 @@ fn the_token_of_a_github_job_is_renewed_while_the_job_runs() {
         // A fork's pull request can start such a job, with the ref of its target.
         ensure!(put_and_get(&fleet, &issuer.job_token(claims("pull_request_target"))?)?[0] == 403);
         issuer.state.lock().claims = claims("push");
-        let (variables, log) = (issuer.job_variables(), trial.dir().join("job.log"));
+        let variables = issuer.job_variables();
+        let log = trial.dir().join("job.log");
         let get = |variables: &[(&str, String)]| -> Result<Value> {
             let printed = process::run(
                 trial,

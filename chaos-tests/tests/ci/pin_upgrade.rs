@@ -56,7 +56,8 @@ const CLIENT_PINS: [&str; 3] = [
 fn pins_of_version_11_migrate_and_its_failures_are_recognised() {
     Trial::run("pin-upgrade", TIMEOUT, |trial| {
         let dir = program::workspace().join("chaos-tests/data-directories/pins");
-        let (archive, listing) = (dir.join("1.2.0.tar.gz"), dir.join("1.2.0.json"));
+        let archive = dir.join("1.2.0.tar.gz");
+        let listing = dir.join("1.2.0.json");
         if let Some(old) = env::var_os(RECORD_VARIABLE).filter(|_| !archive.exists()) {
             fs::write(
                 &listing,
@@ -152,7 +153,8 @@ fn record(trial: &Trial, old: PathBuf, archive: &Path) -> Result<Value> {
         0,
         &["access", "set", &write_rules_with_token(trial, "ci")?],
     )?;
-    let (node, token) = (fleet.node(0), write_file(trial, "token", "ci")?);
+    let node = fleet.node(0);
+    let token = write_file(trial, "token", "ci")?;
     let client = BlockingClient::of(node)?;
     for name in ["app", "lib", "unpinned"] {
         success(name).push(&client)?;

@@ -61,9 +61,13 @@ fn a_purge_erases_pieces_of_values_copies_in_results_and_chunks_of_clients() {
         let mut options = one_node(false);
         options.settings.push("store.segment_bytes=1MiB".into());
         let fleet = Fleet::on_loopback(trial, options)?;
-        let (client, url) = (BlockingClient::of(fleet.node(0))?, &fleet.node(0).client);
-        let (value, key, file) = (sample(1, 5 << 20), sample(2, 100), sample(3, 1_200_000));
-        let (action, other) = (Digest::of(b"action"), sample(4, 5 << 20));
+        let client = BlockingClient::of(fleet.node(0))?;
+        let url = &fleet.node(0).client;
+        let value = sample(1, 5 << 20);
+        let key = sample(2, 100);
+        let file = sample(3, 1_200_000);
+        let action = Digest::of(b"action");
+        let other = sample(4, 5 << 20);
         client.put_value("leaked", value.clone())?;
         client.put_value("other", other.clone())?;
         let result = ActionResult {
@@ -101,7 +105,8 @@ fn a_result_that_was_removed_before_a_backup_stays_removed_with_the_old_blobs() 
     Trial::run("purge-restored", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(fleet.node(0))?;
-        let (removed, kept) = (Digest::of(b"removed"), Digest::of(b"kept"));
+        let removed = Digest::of(b"removed");
+        let kept = Digest::of(b"kept");
         for action in [removed, kept] {
             client.store_result(action, ActionResult::default())?;
         }
@@ -173,7 +178,8 @@ fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
         };
         fleet.kill(2);
         fleet.wait_other_leader(2)?;
-        let (blob, admin) = (digest.hex(), fleet.node(0).admin.clone());
+        let blob = digest.hex();
+        let admin = fleet.node(0).admin.clone();
         let _purge = fleet.spawn_weir(0, &["blob", "purge", &blob, "--yes", "--node", &admin])?;
         until("the pending purge in the status", STEP_TIMEOUT, || {
             Ok(is_pending(&fleet)?.then_some(()))

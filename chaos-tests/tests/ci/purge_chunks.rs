@@ -72,7 +72,9 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
         let data = [0, 1, 2].map(|node| fleet.node(node).data_outside());
 
         // The data is incompressible, so the secret appears verbatim on disk.
-        let (base, update, secret) = (sample(1, 2 << 20), sample(2, 3 << 20), sample(3, 32));
+        let base = sample(1, 2 << 20);
+        let update = sample(2, 3 << 20);
+        let secret = sample(3, 32);
         let image = |parts: &[&[u8]]| Bytes::from(parts.concat());
         let (front, back) = update.split_at(2 << 20);
         let release = image(&[&base, b"release"]);
@@ -91,7 +93,8 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
         trial.step("purge while a node is down");
         let (erased, shared) = chunks_of(&fleet, &leaky)?.unwrap_or_default();
         ensure!(erased > 0 && shared > 0, "{erased} erased, {shared} shared");
-        let (hash, admin) = (Digest::of(&leaky).hex(), fleet.node(0).admin.clone());
+        let hash = Digest::of(&leaky).hex();
+        let admin = fleet.node(0).admin.clone();
         let purge = ["blob", "purge", &hash, "--yes", "--node", &admin];
         let (status, printed) = fleet.spawn_weir(0, &purge)?.end(TIMEOUT)?;
         ensure!(status.code() == Some(3), "{status}: {printed}");

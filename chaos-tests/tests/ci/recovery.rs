@@ -169,7 +169,8 @@ fn a_single_node_recovers_from_damaged_and_from_deleted_raft_files() {
         let mut fleet = Fleet::on_loopback(trial, options)?;
         push(&fleet, 0, 0..20)?;
         fleet.stop(0)?;
-        let (data, intact) = (fleet.node(0).data(), trial.dir().join("intact"));
+        let data = fleet.node(0).data();
+        let intact = trial.dir().join("intact");
         copy_dir(&data, &intact)?;
         let damage = || -> Result<()> {
             let segment = data.join("raft/log/0000000000000001.segment");
@@ -218,7 +219,9 @@ mod long {
                 zones: ["large", "small"].map(String::from).to_vec(),
                 ..Options::plain()
             };
-            let (large, older, newer) = ([0, 2, 4], 1, 3);
+            let large = [0, 2, 4];
+            let older = 1;
+            let newer = 3;
             let mut fleet = Fleet::on_loopback(trial, options)?;
             fleet.wait_settled()?;
             push(&fleet, 0, 0..40)?;
@@ -269,7 +272,8 @@ mod long {
             push(&fleet, 1, 0..30)?;
             fleet.wait_settled()?;
             fleet.kill_all(&[0, 1])?;
-            let (data, intact) = (fleet.node(1).data(), trial.dir().join("intact"));
+            let data = fleet.node(1).data();
+            let intact = trial.dir().join("intact");
             copy_dir(&data, &intact)?;
             for stage in [
                 "recovering.new",

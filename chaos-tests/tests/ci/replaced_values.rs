@@ -29,7 +29,8 @@ fn a_replaced_value_is_evicted_last_and_a_restored_one_never() {
             .extend(["store.capacity=48MiB", "store.segment_bytes=1MiB"].map(String::from));
         (options.cluster, options.may_fill) = (vec!["lease=5s".into()], true);
         let fleet = Fleet::on_loopback(trial, options)?;
-        let (client, url) = (BlockingClient::of(fleet.node(0))?, &fleet.node(0).client);
+        let client = BlockingClient::of(fleet.node(0))?;
+        let url = &fleet.node(0).client;
         run_weir(
             &fleet,
             0,
@@ -37,7 +38,8 @@ fn a_replaced_value_is_evicted_last_and_a_restored_one_never() {
         )?;
         run_retention_pass(&fleet, 0)?;
         let build = |element, seed| Element::named(element).success([sample(seed, 2 << 20)]);
-        let (poisoned, rebuilt) = (build("poisoned", 1), build("rebuilt", 2));
+        let poisoned = build("poisoned", 1);
+        let rebuilt = build("rebuilt", 2);
         poisoned.push(&client)?;
         rebuilt.push(&client)?;
         wait_for_renewal(&fleet)?;

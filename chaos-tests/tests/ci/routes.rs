@@ -80,7 +80,8 @@ async fn uploads_with_delayed_end(cluster: &RoutedCluster) -> Result<()> {
 
 /// If a node already has a blob, it can respond after the first message of the upload.
 async fn repeated_upload(cluster: &RoutedCluster) -> Result<()> {
-    let (client, data) = (RoutedClient::new(cluster)?, sample(1000, LARGE_BYTES));
+    let client = RoutedClient::new(cluster)?;
+    let data = sample(1000, LARGE_BYTES);
     let digest = client.write(&data, Pauses::default()).await?;
     for _ in 0..3 {
         let again = client.write(&data, Pauses::default()).await;
@@ -94,7 +95,8 @@ fn values_round_trip(cluster: &RoutedCluster) -> Result<()> {
     let [sent, received] = ["sent", "received"].map(|name| dir.join(name).display().to_string());
     let token = format!("Authorization: Bearer {}", cluster.token);
     for (seed, version) in [(1, "--http1.1"), (2, "--http2")] {
-        let (path, value) = (format!("/kv/test/{seed}"), sample(seed, 3 << 20));
+        let path = format!("/kv/test/{seed}");
+        let value = sample(seed, 3 << 20);
         fs::write(&sent, &value)?;
         let expect = |code: &str, options: &[&str]| {
             let common = [version, "--output", &received, "-w", "%{http_code}"];
@@ -169,7 +171,8 @@ fn pages_know_the_address(cluster: &RoutedCluster) -> Result<()> {
 /// The second machine also claims the address of the first, which the proxy must not pass on.
 fn guests_see_only_their_builds(cluster: &mut RoutedCluster) -> Result<()> {
     const BUILD_LINK: &str = "./build?";
-    let (builder, other) = (cluster.add_host()?, cluster.add_host()?);
+    let builder = cluster.add_host()?;
+    let other = cluster.add_host()?;
     let address = cluster.fleet.testbed()?.address(builder.number);
     {
         let _inside = builder.namespace.enter()?;

@@ -25,10 +25,8 @@ fn a_broken_link_between_two_nodes_shows_on_the_third() {
         let ends = [(third + 1) % 3, (third + 2) % 3];
         let mut names = ends.map(|number| fleet.node(number).name.clone());
         names.sort_unstable();
-        let (one, other) = (
-            fleet.namespace_number(ends[0])?,
-            fleet.namespace_number(ends[1])?,
-        );
+        let one = fleet.namespace_number(ends[0])?;
+        let other = fleet.namespace_number(ends[1])?;
         let cuts = rig::testbed::both(one, other).map(|pair| (pair, Link::CUT));
         let layer = fleet.testbed()?.switch().add_layer("link", cuts);
         fleet.wait_status(

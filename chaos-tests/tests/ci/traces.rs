@@ -149,10 +149,8 @@ fn one_trace_follows_a_push_to_its_owners_and_into_raft() {
         let leader = fleet.wait_leader()?;
         let gateway = (leader + 1) % 3;
         runtime.block_on(push(fleet.node(gateway)))?;
-        let (leader, gateway) = (
-            fleet.node(leader).name.clone(),
-            fleet.node(gateway).name.clone(),
-        );
+        let leader = fleet.node(leader).name.clone();
+        let gateway = fleet.node(gateway).name.clone();
         // A node exports its remaining spans before it exits.
         for node in 0..3 {
             fleet.stop(node)?;

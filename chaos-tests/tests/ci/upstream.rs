@@ -88,13 +88,12 @@ fn a_mirror_of_weir_fetches_compressed_bytes_and_only_missing_chunks() {
         let origin = single_node(trial, "origin", false)?;
         let mirror = single_node(trial, "mirror", false)?;
         add_upstream(&mirror, &origin.node(0).client, &[])?;
-        let (origin_client, mirror_client) = (
-            BlockingClient::of(origin.node(0))?,
-            BlockingClient::of(mirror.node(0))?,
-        );
+        let origin_client = BlockingClient::of(origin.node(0))?;
+        let mirror_client = BlockingClient::of(mirror.node(0))?;
         // Returns the bytes fetched from the upstream, as a percentage of the blob's size.
         let mirror_blob = |bytes: Vec<u8>| {
-            let (size, before) = (bytes.len() as u64, total(&mirror, "bytes")?);
+            let size = bytes.len() as u64;
+            let before = total(&mirror, "bytes")?;
             let blob = origin_client.write(bytes.into())?;
             ensure!(Digest::of(&mirror_client.download(blob)?) == blob);
             until("the blob to be stored", STEP_TIMEOUT, || {
@@ -195,7 +194,8 @@ fn a_mirror_reads_separate_index_and_storage_servers_with_tls_and_its_own_token(
             "[[token]]\nname = 'ci'\nsha256 = '{}'\n[[rule]]\nwho = 'token:ci'\nmay = 'push'\n",
             Digest::of(TOKEN.as_bytes()).hex()
         );
-        let (mut remotes, mut authorities) = (Remotes::none(), String::new());
+        let mut remotes = Remotes::none();
+        let mut authorities = String::new();
         for (fleet, part) in [(&index, Part::Index), (&storage, Part::Storage)] {
             set_rules(fleet, &rules)?;
             let own = Credentials::Token(Path::new(&token).into());

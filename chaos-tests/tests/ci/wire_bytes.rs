@@ -42,7 +42,8 @@ fn delaying_relay(node: SocketAddr, delay: Duration) -> Result<(String, Arc<Atom
     let counter = Arc::clone(&relayed);
     thread::spawn(move || -> Result<()> {
         loop {
-            let (client, server) = (listener.accept()?.0, TcpStream::connect(node)?);
+            let client = listener.accept()?.0;
+            let server = TcpStream::connect(node)?;
             client.set_nodelay(true)?;
             server.set_nodelay(true)?;
             forward(
@@ -105,7 +106,8 @@ fn buildstream_pulls_fewer_bytes_from_a_gzip_port_and_over_a_high_latency_link()
         };
         let near = pull("near", plain, 0)?;
         ensure!(near > 1_400_000, "{near} bytes from nearby");
-        let (far, gzip) = (pull("far", plain, 15)?, pull("gzip", gzip, 0)?);
+        let far = pull("far", plain, 15)?;
+        let gzip = pull("gzip", gzip, 0)?;
         fleet.configure("api.compression=false".into());
         fleet.stop(0)?;
         fleet.start_all(&[0])?;
@@ -130,7 +132,8 @@ fn export_and_import_transfer_compressed_bytes() {
         };
         let from = Fleet::on_loopback(trial, one_node(false))?;
         let to = Fleet::on_loopback(trial, elsewhere)?;
-        let (client, mut blobs) = (BlockingClient::of(from.node(0))?, Vec::new());
+        let client = BlockingClient::of(from.node(0))?;
+        let mut blobs = Vec::new();
         // The first blob fits into a batch, and the second needs a stream of several messages.
         for lines in [150_000, 500_000] {
             blobs.push(client.write("weir\n".repeat(lines).into())?);

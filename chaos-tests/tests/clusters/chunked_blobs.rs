@@ -109,7 +109,8 @@ async fn read_in_every_way(node: &Connection, digest: Digest, data: &Bytes) -> R
     ensure!(status == StatusCode::OK, "HEAD: {status}");
     // The second range is longer than any chunk.
     for range in [0..1, 70_000..1_200_000, LARGE - 100..LARGE] {
-        let (from, to) = (range.start as u64, range.end as u64);
+        let from = range.start as u64;
+        let to = range.end as u64;
         verify::part(node, digest, from..to, &data[range.clone()]).await?;
         let request = Request::get(&path).header("range", format!("bytes={from}-{}", to - 1));
         let (status, body) = http(node, request, Bytes::new()).await?;

@@ -257,7 +257,8 @@ mod slow {
                 words.extend(more.iter().copied().map(String::from));
                 words
             };
-            let (serve, init) = (with("serve", &[]), with("init", &[]));
+            let serve = with("serve", &[]);
+            let init = with("init", &[]);
             let nowhere = ["serve", "--config", "/nowhere/weir.toml"].map(String::from);
             for (words, reason) in [
                 (nowhere.to_vec(), "name the file with --config"),
@@ -293,7 +294,8 @@ mod slow {
                 status["weaker"] == json!([]),
                 "a one-node cluster is degraded"
             );
-            let (client, admin) = (&fleet.node(node).client, &fleet.node(node).admin);
+            let client = &fleet.node(node).client;
+            let admin = &fleet.node(node).admin;
             let run_weir = |node: &str| ["status", "--node", node].map(String::from);
             rejects(&fleet, &run_weir(client), "not the admin address")?;
             let bare = run_weir(admin.trim_start_matches("http://"));
@@ -346,7 +348,8 @@ mod slow {
             ensure_contains(&operator.run(&["node", "list"])?, "REPAIR")?;
 
             let plan = operator.document(&["plan", "join", "--zone", "d"])?;
-            let (moved, ideal) = (plan["moved"].as_u64(), plan["ideal"].as_u64());
+            let moved = plan["moved"].as_u64();
+            let ideal = plan["ideal"].as_u64();
             ensure!(
                 moved.is_some() && moved.map(|moved| moved * 10) <= ideal.map(|ideal| ideal * 12)
             );

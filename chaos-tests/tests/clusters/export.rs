@@ -133,7 +133,8 @@ mod slow {
             let archive = trial.dir().join("archive").display().to_string();
             run_weir(&fleet, 0, &["ref", "export", &archive, "urn:*"])?;
 
-            let (blobs, away) = (format!("{archive}/cas"), trial.dir().join("away"));
+            let blobs = format!("{archive}/cas");
+            let away = trial.dir().join("away");
             fs::rename(&blobs, &away)?;
             ensure!(
                 import(&destination, &archive).is_err(),

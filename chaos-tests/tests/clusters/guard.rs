@@ -128,7 +128,8 @@ fn secrets_stay_with_their_cache_and_their_owner() {
         })?;
 
         trial.step("variables belong to the host in WEIR_NODE");
-        let (weir, url) = (program::weir(trial)?, &*fleet.node(0).client);
+        let weir = program::weir(trial)?;
+        let url = &*fleet.node(0).client;
         let file = write_file(trial, "ci.token", &token)?;
         let run = |own: &str, words: &[&str], input: &str| -> Result<String> {
             let mut command = Command::new(&weir);
@@ -148,7 +149,8 @@ fn secrets_stay_with_their_cache_and_their_owner() {
                 .write_all(input.as_bytes())?;
             Ok(String::from_utf8(child.wait_with_output()?.stdout)?)
         };
-        let (own, other) = ("http://localhost:8982", "https://cache.example");
+        let own = "http://localhost:8982";
+        let other = "https://cache.example";
         ensure_contains(&run(own, &["whoami", url], "")?, "token:ci")?;
         ensure_contains(&run(other, &["whoami", url], "")?, "anonymous")?;
         ensure_contains(

@@ -70,9 +70,11 @@ async fn committed(node: &Connection, name: &str) -> Result<usize> {
 /// Uploads at most `step` bytes through each node in turn. Returns the offsets of the attempts.
 async fn upload_in_attempts(nodes: &[Connection], data: &Bytes, step: usize) -> Result<Vec<usize>> {
     let digest = Digest::of(data);
-    let (name, mut starts) = (upload_name(digest, 1), vec![0]);
+    let name = upload_name(digest, 1);
+    let mut starts = vec![0];
     loop {
-        let (node, start) = (&nodes[starts.len() % nodes.len()], starts[starts.len() - 1]);
+        let node = &nodes[starts.len() % nodes.len()];
+        let start = starts[starts.len() - 1];
         let end = data.len().min(start + step);
         let attempt = tokio_stream::iter(messages(&name, data, start..end));
         let mut client = ByteStreamClient::new(node.channel.clone());
@@ -166,10 +168,8 @@ fn a_stopping_node_fails_its_checks_keeps_serving_and_finishes_its_calls() {
         // The second signal ends the delay, and the grace period begins by closing idle
         // connections.
         let check = || -> Result<TcpStream> {
-            let (mut stream, mut status) = (
-                TcpStream::connect(url.trim_start_matches("http://"))?,
-                [0; 12],
-            );
+            let mut stream = TcpStream::connect(url.trim_start_matches("http://"))?;
+            let mut status = [0; 12];
             stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: weir\r\n\r\n")?;
             stream.read_exact(&mut status)?;
             ensure!(status.ends_with(b"503"), "{}", status.escape_ascii());

@@ -60,7 +60,8 @@ fn a_join_token_admits_one_node() {
         let mut options = nodes(1);
         options.settings.push("log.filter=debug".into());
         let mut fleet = Fleet::on_loopback(trial, options)?;
-        let (second, third) = (fleet.make()?, fleet.make()?);
+        let second = fleet.make()?;
+        let third = fleet.make()?;
         let admin = fleet.node(0).admin.clone();
         let create = ["join-token", "create", "--node", &admin];
         let token = fleet.weir(0, &create, COMMAND_TIMEOUT)?;
@@ -162,7 +163,8 @@ mod slow {
     fn a_revoked_secret_admits_nobody_after_a_restart() {
         Trial::run("join-revoked", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, nodes(0))?;
-            let (first, second) = (fleet.make()?, fleet.make()?);
+            let first = fleet.make()?;
+            let second = fleet.make()?;
             let secret = trial.dir().join("secret");
             fs::write(&secret, "5ec2e7".repeat(8))?;
             let secret = secret.display().to_string();

@@ -31,7 +31,8 @@ const METRICS_PAGE: &str = "docs/metrics.md";
 
 #[test]
 fn every_alert_links_to_its_section_and_has_a_test() -> Result<()> {
-    let (rules, tests) = (read(RULES)?, read(RULE_TESTS)?);
+    let rules = read(RULES)?;
+    let tests = read(RULE_TESTS)?;
     for rule in rules.split("- alert: ").skip(1) {
         let name = rule.lines().next().context("an alert has no name")?;
         let link = format!("runbook_url: {ALERTS_PAGE}#{}\n", name.to_lowercase());

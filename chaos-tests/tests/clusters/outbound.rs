@@ -43,7 +43,8 @@ impl TunnelProxy {
         let server: SocketAddr = server_url.trim_start_matches("http://").parse()?;
         let tasks = Runtime::new()?;
         let listener = tasks.block_on(TcpListener::bind("127.0.0.1:0"))?;
-        let (address, targets) = (listener.local_addr()?, Arc::default());
+        let address = listener.local_addr()?;
+        let targets = Arc::default();
         let seen = Arc::clone(&targets);
         tasks.spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -105,10 +106,8 @@ fn a_node_reaches_upstreams_origins_and_buckets_through_its_proxy() {
             "outbound.proxy_resolves_downloads=true".into(),
         ]);
         let inside = Fleet::on_loopback(trial, options)?;
-        let (far, near) = (
-            BlockingClient::of(outside.node(0))?,
-            BlockingClient::of(inside.node(0))?,
-        );
+        let far = BlockingClient::of(outside.node(0))?;
+        let near = BlockingClient::of(inside.node(0))?;
 
         let file = sample(1, 100_000);
         run_weir(

@@ -118,10 +118,8 @@ mod slow {
                 client.push(uri, client.upload(sample(seed, 600_000))?)?;
             }
             let secret = Digest::of(&sample(1, 32)).hex();
-            let (token, hash) = (
-                write_file(trial, "token", &secret)?,
-                Digest::of(secret.as_bytes()).hex(),
-            );
+            let token = write_file(trial, "token", &secret)?;
+            let hash = Digest::of(secret.as_bytes()).hex();
             let rules = format!(
                 "token = [{{ name = 'ci', sha256 = '{hash}' }}]\n\
                  rule = [{{ who = 'token:ci', may = 'push', pinned_bytes = '1MB' }}]\n"

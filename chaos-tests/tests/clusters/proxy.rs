@@ -103,7 +103,8 @@ fn only_missing_chunks_cross_the_link_and_they_are_compressed() {
         let distant = Distant::start(trial)?;
         let laptop = distant.launch()?.start()?;
         for (night, limit) in [(0, IMAGE_BYTES * 2 / 3), (1, IMAGE_BYTES / 8)] {
-            let (runner, blob) = (distant.launch()?.start()?, Digest::of(&image(night)));
+            let runner = distant.launch()?.start()?;
+            let blob = Digest::of(&image(night));
             let pushed = distant.bytes_of(|| Ok(client_of(&runner)?.write(image(night))?))?;
             distant.direct()?.download(blob)?;
             let pulled = distant.bytes_of(|| Ok(client_of(&laptop)?.download(blob)?))?;
@@ -154,7 +155,8 @@ fn a_client_gets_the_errors_of_the_node() {
     Trial::run("proxy-errors", TIMEOUT, |trial| {
         let distant = Distant::start(trial)?;
         let proxy = distant.launch()?.start()?;
-        let (client, direct) = (client_of(&proxy)?, distant.direct()?);
+        let client = client_of(&proxy)?;
+        let direct = distant.direct()?;
         let present = direct.upload(sample(1, 1_000))?;
         for size in [1_000, 3 << 20] {
             let absent = Digest::of(&sample(2, size));
@@ -194,7 +196,9 @@ fn a_stored_blob_is_served_only_if_the_node_confirms_it_for_the_current_token() 
         let mut distant = Distant::start(trial)?;
         let direct = distant.direct()?;
         let [small, purged] = [1, 2].map(|seed| direct.upload(sample(seed, 100_000)));
-        let (small, purged, large) = (small?, purged?, direct.write(image(0))?);
+        let small = small?;
+        let purged = purged?;
+        let large = direct.write(image(0))?;
         let token = |name: &str| {
             let hash = Digest::of(name.as_bytes()).hex();
             format!("[[token]]\nname = '{name}'\nsha256 = '{hash}'\n")
@@ -290,7 +294,8 @@ fn no_state_of_the_directory_fails_a_read() {
 #[test]
 fn an_artifact_is_read_ahead_only_as_far_as_the_client_shows_that_it_needs_it() {
     Trial::run("proxy-read-ahead", TIMEOUT, |trial| {
-        let (distant, mut builder) = (Distant::start(trial)?, ArtifactBuilder::default());
+        let distant = Distant::start(trial)?;
+        let mut builder = ArtifactBuilder::default();
         let files = Vec::from_iter((0..8).map(|seed| builder.blob(sample(seed, 2_000))));
         let mut directories = Vec::new();
         for file in &files {
@@ -298,12 +303,11 @@ fn an_artifact_is_read_ahead_only_as_far_as_the_client_shows_that_it_needs_it() 
             let entries = numbered(below.into_iter().chain([Entry::File(*file)]));
             directories.push(builder.directory(&entries));
         }
-        let (root, log) = (directories[files.len() - 1], builder.blob("a log"));
+        let root = directories[files.len() - 1];
+        let log = builder.blob("a log");
         let artifact = builder.artifact(&ArtifactMessage::new(root, &[log]));
-        let (direct, uri) = (
-            distant.direct()?,
-            "urn:fdc:buildstream.build:2020:artifact:os/app/1",
-        );
+        let direct = distant.direct()?;
+        let uri = "urn:fdc:buildstream.build:2020:artifact:os/app/1";
         direct.call(async |connection| connection.batch_update(&builder.blobs).await)?;
         direct.push_with_trees(uri, artifact, &[root])?;
 
@@ -344,7 +348,8 @@ fn browsers_and_operators_are_not_served() {
             ),
             ("GET /status", "host: localhost", "404"),
         ] {
-            let (mut stream, mut response) = (TcpStream::connect(address)?, String::new());
+            let mut stream = TcpStream::connect(address)?;
+            let mut response = String::new();
             write!(
                 stream,
                 "{target} HTTP/1.1\r\n{header}\r\ncontent-length: 1\r\nconnection: close\r\n\r\nx"

@@ -90,7 +90,8 @@ mod slow {
             );
             for (options, days) in [("--valid 2w", 14), ("--days 3", 3)] {
                 let now = || anyhow::Ok(std::time::UNIX_EPOCH.elapsed()?.as_secs());
-                let (before, issued) = (now()?, certs(&format!("client ci --json {options}"))?);
+                let before = now()?;
+                let issued = certs(&format!("client ci --json {options}"))?;
                 let end =
                     serde_json::from_str::<serde_json::Value>(&issued)?["expires_at"].as_u64();
                 let start = end.unwrap_or_default().saturating_sub(days * 86_400);
@@ -126,7 +127,8 @@ mod slow {
                 });
                 messages.send(first).await?;
 
-                let (link, file) = (trial.dir().join("link"), fleet.certificate("localhost.pem"));
+                let link = trial.dir().join("link");
+                let file = fleet.certificate("localhost.pem");
                 symlink(new.join("localhost.pem"), &link)?;
                 fs::rename(link, file)?;
                 fleet.reload(0)?;

@@ -44,7 +44,8 @@ fn a_node_waits_for_its_volume_and_creates_nothing_beneath_it() {
     Trial::run("unattended-volume", TIMEOUT, |trial| {
         let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
         fleet.stop(0)?;
-        let (data, volume) = (fleet.node(0).data(), trial.dir().join("volume"));
+        let data = fleet.node(0).data();
+        let volume = trial.dir().join("volume");
         let mark = trial.dir().join("mark").display().to_string();
         let first = serve(trial, &fleet, 0, &["--mark", &mark])?;
         run_weir(&fleet, 0, &READY)?;
@@ -115,10 +116,8 @@ mod slow {
         Trial::run("unattended-token", TIMEOUT, |trial| {
             let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
             fleet.wait_settled()?;
-            let (new, token) = (
-                fleet.make()?,
-                run_weir(&fleet, 0, &["join-token", "create"])?,
-            );
+            let new = fleet.make()?;
+            let token = run_weir(&fleet, 0, &["join-token", "create"])?;
             let token = token.lines().find(|line| line.contains('@')).unwrap_or("");
             let options = [
                 "--join-only",
@@ -147,7 +146,8 @@ mod slow {
                 ..Options::plain()
             };
             let mut fleet = Fleet::on_loopback(trial, options)?;
-            let (first, new) = (fleet.make()?, fleet.make()?);
+            let first = fleet.make()?;
+            let new = fleet.make()?;
             let right = write_file(trial, "right", &"5ec2e7".repeat(8))?;
             let secret = write_file(trial, "secret", &"x".repeat(32))?;
             fleet.init_with(first, &["--join-secret", &right])?;

@@ -42,7 +42,8 @@ fn widest_window(trial: &Trial, settings: &[&str]) -> Result<usize> {
         tokio::spawn(connection);
         let request = http::Request::put(format!("{url}/kv/test/window")).body(())?;
         let (response, mut body) = client.send_request(request, false)?;
-        let (mut left, mut widest) = (UPLOAD_BYTES, 0);
+        let mut left = UPLOAD_BYTES;
+        let mut widest = 0;
         body.reserve_capacity(left);
         while left > 0 {
             let allowed = poll_fn(|context| body.poll_capacity(context)).await;

@@ -38,8 +38,10 @@ impl Page {
             spans: Vec::new(),
         };
         let mut comment = String::new();
-        let (mut section, mut last_end) = ("", 0);
-        let (mut is_in_block, mut is_output) = (false, false);
+        let mut section = "";
+        let mut last_end = 0;
+        let mut is_in_block = false;
+        let mut is_output = false;
         for (event, range) in Parser::new(text).into_offset_iter() {
             match event {
                 Event::Start(Tag::HtmlBlock) => comment.clear(),

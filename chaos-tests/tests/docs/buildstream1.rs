@@ -36,7 +36,8 @@ mod long {
     }
 
     fn move_in(runner: &Runner<Deployment>, [old, new]: [&BuildStream; 2]) -> Result<()> {
-        let (trial, home) = (&runner.trial, runner.home(WORKSTATION)?);
+        let trial = &runner.trial;
+        let home = runner.home(WORKSTATION)?;
         trial.step("project of seed 1003");
         let dir = home.join("project");
         let project = Project::write(trial, &dir, Release::One, SourceKind::Local, 1003)?;

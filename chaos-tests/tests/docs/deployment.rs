@@ -58,7 +58,8 @@ pub(crate) fn with_machines(
     require("bwrap", "bubblewrap")?;
     let bst = BuildStream::install(trial, Release::Two)?;
     object_storage::install(trial)?;
-    let (new, images) = (program::weir(trial)?, trial.dir().join("images"));
+    let new = program::weir(trial)?;
+    let images = trial.dir().join("images");
     fs::create_dir(&images)?;
     symlink(&new, images.join("weir"))?;
     for (tag, program) in old

@@ -236,7 +236,8 @@ fn while_in_use(runner: &Runner<Deployment>, step: impl FnOnce() -> Result<()>) 
     let script = r#"request() { sed 's/^/Authorization: Bearer /' ~/.config/weir/token |
         curl -fsS -H @- "$@" https://cache.example.com/kv/probe/$$; }
         request -X PUT -d value && test "$(request)" = value && sleep 0.1"#;
-    let (mut client, is_done) = (runner.shell(WORKSTATION, script)?, AtomicBool::new(false));
+    let mut client = runner.shell(WORKSTATION, script)?;
+    let is_done = AtomicBool::new(false);
     let requests = || loop {
         let output = client.output()?;
         ensure!(output.status.success(), "downtime: {output:?}");

@@ -115,7 +115,8 @@ fn docker_page_commands_work() {
     Trial::run("docs-docker", TIMEOUT, |trial| {
         let docker = Docker::start(trial)?;
         let bst = BuildStream::install(trial, Release::Two)?;
-        let (dir, engine) = (trial.dir().into(), docker.host());
+        let dir = trial.dir().into();
+        let engine = docker.host();
         let runner = Runner::new(trial, DockerHost { dir, engine }, Some(&bst))?;
         for directory in [EXAMPLE, "deploy/docker"] {
             copy_from_checkout(directory, &runner.home(MACHINE)?)?;

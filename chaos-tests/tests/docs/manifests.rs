@@ -26,7 +26,8 @@ fn zones_are_updated_one_at_a_time_and_can_be_scraped() {
         let port = admin_port(&settings["data"])?;
         ensure!(of_kind("StatefulSet").count() == 3);
         for set in of_kind("StatefulSet") {
-            let (name, pod) = (&set["metadata"]["name"], &set["spec"]["template"]);
+            let name = &set["metadata"]["name"];
+            let pod = &set["spec"]["template"];
             // Without the null, the API server rejects this change to an existing StatefulSet.
             let on_delete = json!({ "type": "OnDelete", "rollingUpdate": null });
             ensure!(set["spec"]["updateStrategy"] == on_delete, "{name}");

@@ -62,12 +62,14 @@ struct Machine<'a> {
 fn a_node_returns_after_a_reboot_in_each_order_in_docker() {
     Trial::run("docs-reboots", TIMEOUT, |trial| {
         let docker = Docker::start(trial)?;
-        let (dir, namespace) = (trial.dir().display().to_string(), docker.namespace());
+        let dir = trial.dir().display().to_string();
+        let namespace = docker.namespace();
         namespace.command("sh", &["-euc", ISOLATE, &dir])?;
         // Only Pebble's name server is used.
         let pebble = Pebble::start_in(trial, namespace, TIMEOUT)?;
         let _network = pebble.enter()?;
-        let (dir, engine) = (trial.dir().into(), docker.host());
+        let dir = trial.dir().into();
+        let engine = docker.host();
         let runner = Runner::new(trial, DockerHost { dir, engine }, None)?;
         for directory in ["deploy/compose", "deploy/docker"] {
             copy_from_checkout(directory, &runner.home(MACHINE)?)?;
@@ -212,7 +214,8 @@ impl Machine<'_> {
             }
             Part::OtherNodes => {
                 for name in ["cache-2", "cache-3"] {
-                    let (trial, home) = (&self.runner.trial, self.runner.home(name)?);
+                    let trial = &self.runner.trial;
+                    let home = self.runner.home(name)?;
                     let mut serve = Command::new(program::weir(trial)?);
                     serve.args(["serve", "--config", "weir.toml"]).current_dir(&home);
                     let node = Process::spawn(trial, name, serve, &home.join("weir.log"))?;

@@ -157,10 +157,8 @@ impl<S: Site> Runner<S> {
 
     /// Runs a script and returns its output. An error also lists the commands that ran.
     pub(crate) fn run(&self, machine: &str, script: &str) -> Result<String> {
-        let (shell, log) = (
-            self.shell(machine, script)?,
-            self.trial.dir().join("block.log"),
-        );
+        let shell = self.shell(machine, script)?;
+        let log = self.trial.dir().join("block.log");
         let printed = process::run(&self.trial, "the script", shell, &log, SCRIPT_TIMEOUT)?;
         // A failed trial prints every remaining log, so only the failing script's log is retained.
         fs::remove_file(log)?;
@@ -172,7 +170,8 @@ impl<S: Site> Runner<S> {
 
     /// Returns a shell that runs the machine's `.profile`, and then a script.
     pub(crate) fn shell(&self, machine: &str, script: &str) -> Result<Command> {
-        let (home, script) = (self.home(machine)?, self.site.translate(machine, script)?);
+        let home = self.home(machine)?;
+        let script = self.site.translate(machine, script)?;
         let script =
             format!("[ ! -f ~/.profile ] || . ~/.profile; PS4='{TRACE_PREFIX}'; set -x\n{script}");
         let mut shell = Command::new("sh");

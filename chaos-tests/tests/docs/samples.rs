@@ -46,7 +46,8 @@ fn toml_samples_are_accepted_by_their_parsers() -> Result<()> {
 fn samples_in_yaml_can_be_read() {
     Trial::run("docs-yaml", TIMEOUT, |trial| {
         let python = python_with_yaml(trial)?;
-        let (file, log) = (trial.dir().join("sample.yaml"), trial.dir().join("log"));
+        let file = trial.dir().join("sample.yaml");
+        let log = trial.dir().join("log");
         for block in blocks_in("yaml")? {
             fs::write(&file, &block.text)?;
             let (program, words) = if block.text.contains("scrape_configs:") {

@@ -91,10 +91,8 @@ fn a_developer_clicks_through_artifacts_builds_and_space() {
 /// Runs a Bazel build on a clean machine, through one node.
 fn run_bazel(fleet: &Fleet, bazel: &Path, node: usize) -> Result<()> {
     let trial = fleet.trial();
-    let (workspace, home) = (
-        trial.dir().join("workspace"),
-        trial.dir().join(format!("bazel-{node}")),
-    );
+    let workspace = trial.dir().join("workspace");
+    let home = trial.dir().join(format!("bazel-{node}"));
     fs::create_dir_all(&home)?;
     fs::create_dir_all(&workspace)?;
     for (name, text) in [("MODULE.bazel", ""), ("docs.bzl", RULE), ("BUILD", BUILD)] {

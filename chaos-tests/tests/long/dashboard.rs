@@ -25,7 +25,8 @@ const ARTIFACT: &str = "urn:fdc:buildstream.build:2020:artifact:os/base-gcc/0123
 #[test]
 fn an_operator_clicks_through_the_dashboard() {
     Trial::run("dashboard", TIMEOUT, |trial| {
-        let (chromium, action) = (Chromium::install(trial)?, Digest::of(b"an action"));
+        let chromium = Chromium::install(trial)?;
+        let action = Digest::of(b"an action");
         let browse = |fleet: &Fleet, scene: &str| {
             chromium.run("dashboard", &[&fleet.node(0).admin, scene, &action.hex()])
         };

@@ -92,7 +92,8 @@ struct Keycloak<'a> {
 
 impl<'a> Keycloak<'a> {
     fn start(trial: &'a Trial) -> Result<Self> {
-        let ([address], dir) = (ports::free()?, trial.dir());
+        let [address] = ports::free()?;
+        let dir = trial.dir();
         let mut start = Command::new(install(trial)?);
         start
             .args([
@@ -170,7 +171,8 @@ impl<'a> Keycloak<'a> {
     }
 
     fn call(&self, method: &str, path: &str, body: &Value) -> Result<String> {
-        let (url, token) = (format!("{}/admin/{path}", self.url), self.admin_token()?);
+        let url = format!("{}/admin/{path}", self.url);
+        let token = self.admin_token()?;
         let mut words = vec![
             "--fail-with-body",
             "--request",

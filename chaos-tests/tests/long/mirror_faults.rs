@@ -70,7 +70,8 @@ fn a_mirror_publishes_only_complete_refs_under_faults() {
         let mut scenario = Scenario::start(trial, seed, &clients)?;
         let urls = scenario.mirror.urls();
         thread::scope(|scope| {
-            let (clients, urls) = (&clients, &urls);
+            let clients = &clients;
+            let urls = &urls;
             let spawn = |client| scope.spawn(move || clients.run(seed, client, urls));
             let threads = Vec::from_iter((0..CLIENTS).map(spawn));
             let injected = scenario.inject_faults();
@@ -79,7 +80,8 @@ fn a_mirror_publishes_only_complete_refs_under_faults() {
             threads.try_for_each(|thread| thread.join().expect("a client does not panic"))?;
             injected
         })?;
-        let (pulls, misses) = (clients.pulls.load(SeqCst), clients.misses.load(SeqCst));
+        let pulls = clients.pulls.load(SeqCst);
+        let misses = clients.misses.load(SeqCst);
         trial.step(format!("clients had {pulls} pulls and {misses} misses"));
         ensure!(pulls > 0, "no pull succeeded");
         scenario.finish_copies()?;
@@ -199,7 +201,8 @@ impl<'a> Scenario<'a> {
     /// Fetches the refs whose copies were interrupted, until all are published.
     fn finish_copies(&mut self) -> Result<()> {
         let all = BTreeSet::from_iter(0..self.clients.artifacts.load(SeqCst));
-        let (published, count) = (self.published.len(), all.len());
+        let published = self.published.len();
+        let count = all.len();
         self.trial
             .step(format!("{published} of {count} refs are published"));
         ensure!(published > 0, "no copy ended between the faults");
@@ -260,7 +263,8 @@ impl<'a> Scenario<'a> {
 fn artifact(seed: u64, number: u64) -> SyntheticArtifact {
     let file = |name: u64, max_kib: usize| {
         let mut rng = SmallRng::seed_from_u64(seed.rotate_left(32) ^ name);
-        let (seed, size) = (rng.random(), rng.random_range(1..max_kib << 10));
+        let seed = rng.random();
+        let size = rng.random_range(1..max_kib << 10);
         Bytes::from(if rng.random() {
             random::compressible(seed, size)
         } else {
@@ -319,7 +323,8 @@ impl Clients {
     }
 
     fn request(&self, seed: u64, number: u64, url: &str) -> Result<()> {
-        let (artifact, client) = (artifact(seed, number), connect(url)?);
+        let artifact = artifact(seed, number);
+        let client = connect(url)?;
         let edges = self.outage_edges.load(SeqCst);
         // A read stores its blob, which would hide a copy that skipped it. So clients read the
         // blobs of only half of the artifacts.

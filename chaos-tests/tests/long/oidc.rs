@@ -47,7 +47,8 @@ fn buildstream_pushes_after_its_first_token_has_expired() {
         ];
         fleet.weir(0, &words, TIMEOUT)?;
 
-        let (token, step) = (trial.dir().join("token"), trial.dir().join("step"));
+        let token = trial.dir().join("token");
+        let step = trial.dir().join("step");
         let variables = issuer
             .job_variables()
             .map(|(name, value)| format!("{name}='{value}'"));

@@ -102,7 +102,8 @@ fn a_leaked_secret_is_erased_from_every_disk() {
 
         trial.step("purge while a node is down");
         let pasted = format!("SHA256:{}", Digest::of(&short).to_string().to_uppercase());
-        let (file, admin) = (paths[1].display().to_string(), fleet.node(0).admin.clone());
+        let file = paths[1].display().to_string();
+        let admin = fleet.node(0).admin.clone();
         let purge = |flags: &[&'static str]| {
             [&["blob", "purge", &pasted, &file, "--node", &admin], flags].concat()
         };

@@ -211,7 +211,8 @@ fn the_compose_load_balancer_finds_its_nodes_and_fails_over() {
         haproxy.arg("-f");
         haproxy.arg(program::workspace().join("deploy/docker/haproxy.cfg"));
         let mut cluster = RoutedCluster::start(trial, Route::Dns, &Setup::default())?;
-        let (host, log) = (cluster.add_host()?, trial.dir().join("haproxy.log"));
+        let host = cluster.add_host()?;
+        let log = trial.dir().join("haproxy.log");
         let balancer = host.namespace.spawn(trial, "haproxy", &haproxy, &log)?;
         eventually("HAProxy to start", STEP_TIMEOUT, || {
             ensure_contains(&balancer.output(), "could not resolve address 'c'")
@@ -230,7 +231,8 @@ fn the_compose_load_balancer_finds_its_nodes_and_fails_over() {
             eventually("uploads through the balancer", STEP_TIMEOUT, || {
                 runtime.block_on(async {
                     for _ in 0..3 {
-                        let (client, data) = (RoutedClient::new(&cluster)?, sample(1, 2000));
+                        let client = RoutedClient::new(&cluster)?;
+                        let data = sample(1, 2000);
                         client.write(&data, Pauses::default()).await?;
                     }
                     Ok(())

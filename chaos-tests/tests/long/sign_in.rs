@@ -60,10 +60,8 @@ fn a_person_signs_in_with_a_browser_and_from_a_terminal() {
         let fleet = Fleet::on_loopback(trial, Options::plain())?;
         let [address] = ports::free()?;
         // With a different host name, the redirect from the provider is a cross-site request.
-        let (issuer, url) = (
-            format!("http://{address}"),
-            fleet.node(0).client.replace("127.0.0.1", "localhost"),
-        );
+        let issuer = format!("http://{address}");
+        let url = fleet.node(0).client.replace("127.0.0.1", "localhost");
         let mut node = Command::new("node");
         node.args([
             "--input-type=module",
@@ -86,7 +84,8 @@ fn a_person_signs_in_with_a_browser_and_from_a_terminal() {
              claims.groups = ['developer', 'other-audience']\n"
         );
         set_rules(&fleet, &rules)?;
-        let (weir, home) = (program::weir(trial)?, trial.dir().to_string_lossy());
+        let weir = program::weir(trial)?;
+        let home = trial.dir().to_string_lossy();
         chromium.run(
             "sign_in",
             &[

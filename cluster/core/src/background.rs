@@ -169,7 +169,8 @@ impl Run<'_> {
 
 impl Drop for Run<'_> {
     fn drop(&mut self) {
-        let (mut history, now) = (self.0.history.lock(), Instant::now());
+        let mut history = self.0.history.lock();
+        let now = Instant::now();
         history.last_run = history.running_since.take().map(|began| (now, now - began));
         history.runs += 1;
         history.is_failing = self.1.is_some();

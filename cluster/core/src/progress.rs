@@ -28,7 +28,8 @@ pub fn observe<T>(poll: impl FnOnce() -> T) -> (T, bool) {
 
 /// Awaits `work`, or returns `None` once it has reported no progress for `duration`.
 pub async fn timeout<T>(duration: Duration, work: impl Future<Output = T>) -> Option<T> {
-    let (mut work, mut timer) = (pin!(work), pin!(sleep(duration)));
+    let mut work = pin!(work);
+    let mut timer = pin!(sleep(duration));
     poll_fn(|context| {
         match observe(|| work.as_mut().poll(context)) {
             (Poll::Ready(output), _) => return Poll::Ready(Some(output)),

@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn a_shortage_is_reported_after_a_minute_and_until_it_has_ended() {
-        let (mut shortages, start) = (Shortages(Default::default()), Instant::now());
+        let mut shortages = Shortages(Default::default());
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         shortages.note(Resource::Memory, at(0));
         for seconds in [0, 15, 30, 45] {

@@ -135,7 +135,8 @@ mod tests {
 
     #[test]
     fn limiting_the_debt_never_raises_it() {
-        let (mut rate, now) = (ByteRate::default(), SECONDS(60));
+        let mut rate = ByteRate::default();
+        let now = SECONDS(60);
         rate.pay(now, 100, 1, Duration::ZERO);
         rate.limit_debt(now, SECONDS(200));
         assert_eq!(rate.debt(now), SECONDS(100));

@@ -30,7 +30,8 @@ const WORKS: [(&str, Work); 4] = [
         black_box(Batch::with(backend, &chunks(bytes)).finish());
     }),
     ("A blob and its chunks", |backend, bytes| {
-        let (mut blob, mut batch) = (Sha256::with(backend), Batch::with(backend, &chunks(bytes)));
+        let mut blob = Sha256::with(backend);
+        let mut batch = Batch::with(backend, &chunks(bytes));
         blob.update_beside(bytes, &mut batch);
         black_box((blob.finish(), batch.finish()));
     }),
@@ -42,7 +43,8 @@ fn chunks(mut bytes: &[u8]) -> Vec<&[u8]> {
 }
 
 fn main() {
-    let (backends, bytes) = (Backend::all(), vec![7; BYTES]);
+    let backends = Backend::all();
+    let bytes = vec![7; BYTES];
     let names: Vec<_> = backends.iter().map(Backend::to_string).collect();
     println!("| MiB/s | {} |", names.join(" | "));
     println!("|---|{}", "--:|".repeat(names.len()));

@@ -90,7 +90,8 @@ impl Backend {
     fn fastest(disabled: &[&str]) -> Self {
         let is_allowed = |path| !disabled.contains(&path);
         if let Some(lanes) = ShaNi::detect().filter(|_| is_allowed(SHA_NI)) {
-            let (single, many) = (SingleHasher::Sha2, BatchHasher::ShaNi(lanes));
+            let single = SingleHasher::Sha2;
+            let many = BatchHasher::ShaNi(lanes);
             return Self { single, many };
         }
         let lanes = Avx2::detect().filter(|_| is_allowed(AVX2));

@@ -89,7 +89,8 @@ fn run<const N: usize, L: Lanes<N>>(lanes: L, backend: Backend, mut jobs: &mut [
         total -= longest.blocks_left();
         longest.run_alone(backend);
     }
-    let (mut waiting, mut active) = (jobs.iter_mut(), Vec::with_capacity(N));
+    let mut waiting = jobs.iter_mut();
+    let mut active = Vec::with_capacity(N);
     loop {
         active.extend(waiting.by_ref().take(N - active.len()));
         if active.len() < 2 {
@@ -97,7 +98,8 @@ fn run<const N: usize, L: Lanes<N>>(lanes: L, backend: Backend, mut jobs: &mut [
         }
         // Idle lanes repeat the work of others.
         let jobs: [&Job<'_>; N] = array::from_fn(|lane| &**active[lane % active.len()]);
-        let (mut states, blocks) = (jobs.map(|job| job.state), jobs.map(Job::next_blocks));
+        let mut states = jobs.map(|job| job.state);
+        let blocks = jobs.map(Job::next_blocks);
         let count = blocks.iter().map(|block| block.len()).min().unwrap_or(0);
         lanes.compress(&mut states, blocks, count);
         for (job, state) in active.iter_mut().zip(states) {

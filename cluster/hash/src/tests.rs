@@ -16,7 +16,8 @@ fn expected(message: &[u8]) -> [u8; 32] {
 fn on_each_backend(check: impl Fn(Backend, &mut StdRng, &[u8])) {
     for backend in Backend::all() {
         println!("{backend}, seed {SEED}");
-        let (mut random, mut bytes) = (StdRng::seed_from_u64(SEED), vec![0; 1 << 17]);
+        let mut random = StdRng::seed_from_u64(SEED);
+        let mut bytes = vec![0; 1 << 17];
         random.fill_bytes(&mut bytes);
         check(backend, &mut random, &bytes);
     }
@@ -60,7 +61,8 @@ fn a_stream_and_a_batch_that_run_together_do_not_affect_each_other() {
         for count in (0..10).cycle().take(400) {
             let messages: Vec<_> = (0..count).map(|_| message(random, bytes)).collect();
             let hashes: Vec<_> = messages.iter().map(|message| expected(message)).collect();
-            let (mut stream, mut whole) = (Sha256::with(backend), Vec::new());
+            let mut stream = Sha256::with(backend);
+            let mut whole = Vec::new();
             let mut batch = Batch::with(backend, &messages);
             for _ in 0..random.random_range(0..8) {
                 let piece = message(random, bytes);

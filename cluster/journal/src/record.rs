@@ -79,7 +79,10 @@ pub(super) fn header(segment: u64, offset: u32, batch: u32, record: &Record) -> 
 pub(super) fn check(segment: u64, offset: u32, bytes: &[u8]) -> Option<ParsedRecord<'_>> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let word = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| header[at + byte]));
-    let (len, sum, batch, kind) = (word(0), word(4), word(8), header[12]);
+    let len = word(0);
+    let sum = word(4);
+    let batch = word(8);
+    let kind = header[12];
     if kind == 0 || header[13..] != [0; 3] || batch > offset {
         return None;
     }

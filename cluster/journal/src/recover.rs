@@ -194,7 +194,8 @@ impl Recovery<'_> {
         let Some(last) = &self.last else {
             let path = segment::path(self.dir, 1);
             let created = self.disk.create(&path).and_then(|file| {
-                let (config, marks) = (self.config, &self.marks);
+                let config = self.config;
+                let marks = &self.marks;
                 let tail = tail::begin_segment(self.disk, &*file, config, 1, 0, marks)?;
                 Ok((file, tail))
             });

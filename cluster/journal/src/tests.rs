@@ -422,7 +422,8 @@ mod slow {
                     .map(|_| [n.to_le_bytes().to_vec(), vec![5; rng.random_range(0..700)]].concat())
                     .collect();
                 appended.push(payloads.clone());
-                let (acked, disk) = (acked.clone(), disk.clone());
+                let acked = acked.clone();
+                let disk = disk.clone();
                 let done = Box::new(move |result: Result<Vec<Position>, JournalError>| {
                     result.unwrap();
                     acked.lock().unwrap().push(disk.operations());
@@ -495,7 +496,8 @@ mod long {
                     let cut = disk.after_power_cut(at, Keep::Sampled(seed));
                     let (_, again) =
                         open(&cut, 2300).unwrap_or_else(|error| panic!("{hint}: {error}"));
-                    let (read, again) = (plain(&read), plain(&again));
+                    let read = plain(&read);
+                    let again = plain(&again);
                     // Data that existed only in memory after the failed sync may be lost.
                     assert!(
                         read.starts_with(&again) && again.len() + 1 >= read.len(),

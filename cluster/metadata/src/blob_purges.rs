@@ -181,7 +181,8 @@ impl BlobPurges {
 
 /// Records that a member has erased all purges up to a number.
 pub(super) fn mark_erased(state: &mut ClusterState, id: NodeId, number: u64) -> Result<(), String> {
-    let (members, purges) = (&state.members, &mut state.blob_purges);
+    let members = &state.members;
+    let purges = &mut state.blob_purges;
     if !members.contains_key(&id) {
         return Err(format!("node {id} is not a member"));
     }
@@ -243,7 +244,8 @@ mod tests {
 
     #[test]
     fn only_members_report_erasure_and_only_of_known_purges() {
-        let (mut state, id) = (ClusterState::default(), NodeId(1));
+        let mut state = ClusterState::default();
+        let id = NodeId(1);
         state.members.insert(id, member(1));
         for number in [1, 2] {
             state.blob_purges.add(&hashes(&[number]), 0).unwrap();

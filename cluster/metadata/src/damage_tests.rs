@@ -19,7 +19,8 @@ use crate::testing::{
 impl Machine {
     /// Pushes and pins a ref.
     fn release(&mut self, uri: &str) {
-        let (keys, value) = (vec![key(uri)], value(uri));
+        let keys = vec![key(uri)];
+        let value = value(uri);
         self.done(set_refs(keys, value));
         let refs = vec![(key(uri), self.rows[&key(uri)].revision)];
         let pin = Some(Pin {
@@ -96,7 +97,8 @@ fn pins_count_as_unchecked_from_a_lost_volume_until_a_pass_after_the_handoff() {
     machine.done(Command::RequestPass);
     assert!(requesting(&machine).is_empty());
 
-    let (id, member) = (NodeId(4), member("never-started", "z4"));
+    let id = NodeId(4);
+    let member = member("never-started", "z4");
     machine.done(Command::AddMember { id, member });
     machine.end_pass(&[1, 2]);
     assert!(is_unchecked(&machine) && requesting(&machine).is_empty());

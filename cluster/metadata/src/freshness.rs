@@ -75,8 +75,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_serves_for_a_minute_after_a_confirmation_and_not_before_the_first() {
-        let (confirmation, mut state) = (Confirmation::default(), ClusterState::default());
-        state.members = [1, 2].map(|number| (NodeId(number), member(number))).into();
+        let confirmation = Confirmation::default();
+        let members = [1, 2].map(|number| (NodeId(number), member(number)));
+        let state = ClusterState {
+            members: members.into(),
+            ..ClusterState::default()
+        };
         let freshness = |state: &ClusterState| confirmation.freshness(NodeId(1), state);
         assert_eq!(freshness(&state), Freshness::Expired);
         confirmation.waive();

@@ -97,10 +97,8 @@ mod tests {
     async fn a_job_gets_turns_only_while_its_node_is_the_leader() {
         let members = vec![(NodeId(1), member(1))];
         let job = Arc::new(MemoryConsensus::founded(Settings::default(), members).unwrap());
-        let (mut turns, began) = (
-            LeaderLoop::new(Arc::downgrade(&job), INTERVAL),
-            Instant::now(),
-        );
+        let mut turns = LeaderLoop::new(Arc::downgrade(&job), INTERVAL);
+        let began = Instant::now();
         turns.pause(5 * INTERVAL);
         for intervals in [5, 6] {
             assert!(turns.next().await.is_some());

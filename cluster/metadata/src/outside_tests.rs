@@ -18,7 +18,8 @@ use crate::{
 
 impl Machine {
     fn push(&mut self, uri: &str, text: &str) {
-        let (keys, value) = (vec![key(uri)], value(text));
+        let keys = vec![key(uri)];
+        let value = value(text);
         self.done(set_refs(keys, value));
     }
 
@@ -60,7 +61,8 @@ fn mirror(uris: &[&str], text: &str, now: u64) -> Command {
 }
 
 fn set_upstream(name: &str, upstream: Upstream) -> Command {
-    let (name, upstream) = (name.into(), Some(Box::new(upstream)));
+    let name = name.into();
+    let upstream = Some(Box::new(upstream));
     Command::SetUpstream { name, upstream }
 }
 
@@ -127,7 +129,8 @@ fn a_round_decides_nothing_once_it_is_superseded() {
     ];
     for command in superseding {
         let mut machine = with_archive();
-        let (round, refs) = (machine.begin_round(), machine.selected("a"));
+        let round = machine.begin_round();
+        let refs = machine.selected("a");
         machine.done(command);
         machine.rejected(archive(refs.clone(), round));
         machine.rejected(retire(Some(round), 1..2, 5));
@@ -145,7 +148,8 @@ fn a_round_decides_nothing_once_it_is_superseded() {
 #[test]
 fn only_the_content_that_was_written_counts_as_archived() {
     let mut machine = with_archive();
-    let (round, written) = (machine.begin_round(), machine.selected("a"));
+    let round = machine.begin_round();
+    let written = machine.selected("a");
     machine.push("a", "second");
     machine.done(archive(written, round));
     assert!(!machine.is_archived("a"));
@@ -163,7 +167,8 @@ fn only_the_content_that_was_written_counts_as_archived() {
 #[test]
 fn a_ref_that_was_pinned_meanwhile_is_not_released() {
     let mut machine = with_archive();
-    let (round, refs) = (machine.begin_round(), machine.selected("a"));
+    let round = machine.begin_round();
+    let refs = machine.selected("a");
     machine.done(archive(refs.clone(), round));
     machine.pin_until("a", 100);
     for (now, stays) in [(50, true), (101, false)] {

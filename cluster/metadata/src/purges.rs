@@ -157,7 +157,8 @@ impl ResultFilter {
     #[must_use]
     pub fn fits(&self, result: WrittenResult<'_>) -> bool {
         let instance = self.instance.as_deref();
-        let (since, until) = (self.since.unwrap_or(0), self.until.unwrap_or(u64::MAX));
+        let since = self.since.unwrap_or(0);
+        let until = self.until.unwrap_or(u64::MAX);
         instance.is_none_or(|prefix| is_within(result.instance, prefix))
             && (since..=until).contains(&result.written_at)
             && (self.written_by.is_empty()
@@ -271,7 +272,8 @@ mod tests {
 
     #[test]
     fn daily_purges_never_fill_the_list_and_none_is_forgotten() {
-        let (mut purges, mut known) = (Purges::default(), Vec::new());
+        let mut purges = Purges::default();
+        let mut known = Vec::new();
         for day in 1..=1_200 {
             known.push(purges.newest());
             let results = ResultFilter {

@@ -33,7 +33,9 @@ fn artifact(text: &str, flags: RefFlags, protection: Option<Protection>) -> Push
 }
 
 fn new_pin(name: &str, owner: &str, until: Option<u64>) -> NewPin {
-    let (name, owner, note) = (name.into(), owner.into(), format!("until {until:?}"));
+    let name = name.into();
+    let owner = owner.into();
+    let note = format!("until {until:?}");
     NewPin {
         id: PinId { name, owner },
         pin: Pin { until, note },
@@ -94,7 +96,8 @@ fn a_failure_takes_no_weak_key_from_a_success() {
         // Nodes of the previous release apply the same log.
         (ClusterVersion(14), GOOD, "new"),
     ] {
-        let (mut machine, mut earlier) = (Machine::founded(), artifact("old", old, None));
+        let mut machine = Machine::founded();
+        let mut earlier = artifact("old", old, None);
         machine.state.version = version;
         earlier.names[0].key = key("another strong key");
         machine.done(Command::Publish(earlier));
@@ -109,7 +112,8 @@ fn a_block_for_all_instances_also_holds_in_isolated_ones() {
         (ClusterVersion::PREVIOUS, false),
         (ClusterVersion(14), true),
     ] {
-        let (mut machine, mut push) = (Machine::founded(), artifact("bad", GOOD, None));
+        let mut machine = Machine::founded();
+        let mut push = artifact("bad", GOOD, None);
         machine.state.version = version;
         machine.done(Command::BlockPushes {
             pushes: vec![blocks::in_all_instances(&key("strong"), push.value.digest)],
@@ -184,9 +188,11 @@ fn a_push_replaces_only_what_it_may() {
             Some(DropReason::Blocked),
         ),
     ] {
-        let (mut machine, case) = (Machine::founded(), format!("{new:?} over {state} {old:?}"));
+        let mut machine = Machine::founded();
+        let case = format!("{new:?} over {state} {old:?}");
         machine.done(Command::Publish(artifact("old", old, None)));
-        let (mut push, refs) = (artifact("new", new, None), machine.revisions(&["strong"]));
+        let mut push = artifact("new", new, None);
+        let refs = machine.revisions(&["strong"]);
         for word in state.split_whitespace() {
             let refs = refs.clone();
             match word {
@@ -208,8 +214,8 @@ fn a_push_replaces_only_what_it_may() {
                     machine.state.archive = Some(archive::Archive::new(config));
                 }
                 _ => {
-                    let (pushes, writer) =
-                        (vec![(key("strong"), push.value.digest)], String::new());
+                    let pushes = vec![(key("strong"), push.value.digest)];
+                    let writer = String::new();
                     machine.done(Command::BlockPushes {
                         pushes,
                         block: Some(Block { writer, at: 0 }),
@@ -254,10 +260,8 @@ fn pushing_an_immutable_value_again_changes_neither_its_origin_nor_its_life() {
 fn the_thousandth_release_writes_as_little_as_the_hundredth() {
     let mut machine = Machine::with_refs(ClusterVersion::NEWEST, &["a", "b"]);
     let written = (1..=1_000).map(|night| {
-        let (refs, new) = (
-            machine.revisions(&["a", "b"]),
-            new_pin(&night.to_string(), "token:ci", None),
-        );
+        let refs = machine.revisions(&["a", "b"]);
+        let new = new_pin(&night.to_string(), "token:ci", None);
         format!("{:?}", machine.done(Command::AddPin { refs, new, now: 0 })).len()
     });
     let written: Vec<_> = written.collect();
@@ -310,10 +314,8 @@ fn pushes_do_not_crowd_administrative_entries_out_of_the_history() {
     let Record::HistoryIndex(index) = &machine.records[&RecordKey::HistoryIndex] else {
         panic!("the history has no index");
     };
-    let (pushes, retained) = (
-        index.lanes[&Lane::Pushes],
-        machine.events(Lane::Pushes).len() as u64,
-    );
+    let pushes = index.lanes[&Lane::Pushes];
+    let retained = machine.events(Lane::Pushes).len() as u64;
     assert!(
         (1_000..=Lane::Pushes.max_bytes() / 16_000).contains(&retained),
         "{retained}"

@@ -62,10 +62,8 @@ impl Machine {
 
     fn apply(&mut self, command: Command) -> Effects {
         self.revision += 1;
-        let (refs, records) = (
-            std::mem::take(&mut self.rows),
-            std::mem::take(&mut self.records),
-        );
+        let refs = std::mem::take(&mut self.rows);
+        let records = std::mem::take(&mut self.records);
         let mut rows = records::MemoryRows { refs, records };
         let effects = apply(&mut self.state, &rows, self.revision, command).unwrap();
         rows.write(&effects);
@@ -384,7 +382,8 @@ fn a_pin_that_comes_first_holds_against_removal_and_trimming() {
     let mut machine = Machine::founded();
     machine.done(set_refs(vec![key("a"), key("b")], value("1")));
     let refs = vec![(key("a"), machine.revision), (key("b"), machine.revision)];
-    let (until, note) = (Some(10), String::new());
+    let until = Some(10);
+    let note = String::new();
     machine.done(pin_refs(refs[..1].to_vec(), Some(Pin { until, note })));
     let parts = refs::manifest::ArtifactParts::BUILD_TREE;
     machine.done(Command::TrimRefs {

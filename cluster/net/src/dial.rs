@@ -51,7 +51,8 @@ pub async fn race<T, E, F: Future<Output = Result<T, E>>>(
     let mut failures = Vec::new();
     loop {
         if let Some(address) = waiting.next() {
-            let (began, attempt) = (Instant::now(), attempt(*address));
+            let began = Instant::now();
+            let attempt = attempt(*address);
             running.push(async move { attempt.await.map_err(|error| (began.elapsed(), error)) });
         }
         let ended = match waiting.len() {
@@ -103,8 +104,8 @@ mod tests {
             let ports = 0..attempts.len() as u16;
             let addresses: Vec<_> = ports.map(|port| ([192, 0, 2, 1], port).into()).collect();
             let attempt = |address: SocketAddr| {
-                let (port, (ms, succeeds)) =
-                    (address.port(), attempts[usize::from(address.port())]);
+                let port = address.port();
+                let (ms, succeeds) = attempts[usize::from(address.port())];
                 async move {
                     sleep(Duration::from_millis(ms)).await;
                     if succeeds { Ok(port) } else { Err(port) }

@@ -106,7 +106,8 @@ mod tests {
             (short, 9, 2, 100..=201),
             (Retries::NONE, 9, 1, 0..=0),
         ] {
-            let (count, start) = (Cell::new(0), Instant::now());
+            let count = Cell::new(0);
+            let start = Instant::now();
             let attempt = || async { count.replace(count.get() + 1) + 1 };
             assert_eq!(retries.run(attempt, |n| *n <= failures).await, attempts);
             assert!(millis.contains(&start.elapsed().as_millis()), "{millis:?}");

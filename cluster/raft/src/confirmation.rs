@@ -109,9 +109,11 @@ impl RaftConsensus {
     /// Implements [`Consensus::enforced`].
     pub(super) async fn wait_for_members(&self) -> Result<(), Error> {
         self.barrier().await?;
-        let (index, confirmed) = (self.last_applied(), Instant::now());
+        let index = self.last_applied();
+        let confirmed = Instant::now();
         let state = self.state().borrow().clone();
-        let (ages, asked) = (self.grant_ages().await, Instant::now());
+        let ages = self.grant_ages().await;
+        let asked = Instant::now();
         let may_serve = |node: &NodeId| {
             let age = ages
                 .as_ref()

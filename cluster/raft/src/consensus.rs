@@ -350,7 +350,8 @@ impl Consensus for RaftConsensus {
         limit: usize,
     ) -> Result<Vec<(RefKey, Ref)>, Error> {
         self.check_refs()?;
-        let (machine, after) = (self.machine.clone(), after.cloned());
+        let machine = self.machine.clone();
+        let after = after.cloned();
         let page = blocking::run(move || machine.refs_after(after.as_ref(), limit)).await;
         let page = page.map_err(io::Error::other).and_then(|page| page);
         page.map_err(|error| Error::io("cannot read refs from applied state", error))
@@ -367,7 +368,8 @@ impl Consensus for RaftConsensus {
         limit: usize,
     ) -> Result<Vec<(RecordKey, Record)>, Error> {
         self.check_refs()?;
-        let (machine, after) = (self.machine.clone(), after.cloned());
+        let machine = self.machine.clone();
+        let after = after.cloned();
         let page = blocking::run(move || machine.records_after(after.as_ref(), limit)).await;
         let page = page.map_err(io::Error::other).and_then(|page| page);
         page.map_err(|error| Error::io("cannot read records from applied state", error))

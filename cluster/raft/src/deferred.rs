@@ -97,7 +97,8 @@ impl DeferredConsensus {
     }
 
     fn opening(&self) -> Error {
-        let (node, cause) = (self.me, Self::OPENING.to_owned());
+        let node = self.me;
+        let cause = Self::OPENING.to_owned();
         Error::Unreachable { node, cause }
     }
 }

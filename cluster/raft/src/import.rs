@@ -106,7 +106,9 @@ pub async fn write_log(
     if let Some(purged) = purged {
         log.purge(purged).await?;
     }
-    let (mut written, mut batch, mut batch_bytes) = (Checksum::default(), Vec::new(), 0);
+    let mut written = Checksum::default();
+    let mut batch = Vec::new();
+    let mut batch_bytes = 0;
     let mut first = None;
     for entry in entries {
         let (id, payload) = entry?;
@@ -141,7 +143,8 @@ pub async fn write_log(
     drop(log);
 
     let mut log = LogStore::open(disk, LogConfig::default())?;
-    let (mut read, mut next) = (Checksum::default(), first.unwrap_or(0));
+    let mut read = Checksum::default();
+    let mut next = first.unwrap_or(0);
     loop {
         let entries = log.limited_get_log_entries(next, u64::MAX).await?;
         let Some(last) = entries.last() else { break };
@@ -175,7 +178,9 @@ pub fn write_snapshot(
     let file = publish_snapshot(&snapshots, &header, refs.map(|row| row.map(Row::of_ref)))?;
 
     let (read_header, frames) = snapshots.read(&file)?;
-    let (mut read, mut previous, mut is_sorted) = (Checksum::default(), None, true);
+    let mut read = Checksum::default();
+    let mut previous = None;
+    let mut is_sorted = true;
     for frame in frames {
         for row in frame? {
             let (RowKey::Ref(key), Row::Ref(found)) = row else {

@@ -128,7 +128,8 @@ impl Drop for Threads {
 }
 
 async fn history(setup: &Setup, log: &mut LogStore) -> Result<LogHistory, StartError> {
-    let (state_cache, removed_refs) = (setup.state_cache.clone(), Arc::clone(&setup.removed_refs));
+    let state_cache = setup.state_cache.clone();
+    let removed_refs = Arc::clone(&setup.removed_refs);
     let history = log_history(log, state_cache, removed_refs).await;
     history.map_err(StartError::Log)
 }
@@ -203,8 +204,10 @@ impl RaftConsensus {
         let election_min = Duration::from_millis(config.election_min_ms);
         let liveness_limit = Duration::from_millis(LIVENESS_TIMEOUTS * config.election_max_ms);
         let snapshots = machine.snapshots().clone();
-        let (gate, contact) = (Gate::new(stage), Contact::default());
-        let (clocks, addresses) = (Clocks::new(me.0, clock), Addresses::new(location));
+        let gate = Gate::new(stage);
+        let contact = Contact::default();
+        let clocks = Clocks::new(me.0, clock);
+        let addresses = Addresses::new(location);
         let nodes = NetworkParts {
             cluster,
             me,
@@ -317,7 +320,8 @@ impl RaftConsensus {
             return Ok(());
         }
         self.barrier().await?;
-        let (cluster, id) = (self.cluster, self.me);
+        let cluster = self.cluster;
+        let id = self.me;
         for command in [
             Command::InitCluster {
                 cluster,

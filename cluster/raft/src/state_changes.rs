@@ -75,7 +75,8 @@ pub(crate) struct StateChange {
 /// Returns the bytes that turn `old` into `new`, which is the state as of log entry `index`.
 pub(crate) fn record(old: &ClusterState, new: &ClusterState, index: u64) -> Vec<u8> {
     let change = codec::encode(&StateChange::between(old, new, index));
-    let (len, crc) = (change.len() as u32, crc32c::crc32c(&change));
+    let len = change.len() as u32;
+    let crc = crc32c::crc32c(&change);
     [&len.to_le_bytes()[..], &crc.to_le_bytes(), &change].concat()
 }
 
@@ -88,7 +89,8 @@ pub(crate) fn replay(state: &mut ClusterState, mut records: &[u8]) -> io::Result
     let mut index = None;
     while !records.is_empty() {
         let (mut prefix, rest) = records.split_at_checked(8).ok_or_else(damaged)?;
-        let (len, crc) = (prefix.get_u32_le(), prefix.get_u32_le());
+        let len = prefix.get_u32_le();
+        let crc = prefix.get_u32_le();
         let (change, rest) = rest.split_at_checked(len as usize).ok_or_else(damaged)?;
         if crc32c::crc32c(change) != crc {
             return Err(damaged());
@@ -104,7 +106,9 @@ pub(crate) fn replay(state: &mut ClusterState, mut records: &[u8]) -> io::Result
 
 impl StateChange {
     fn between(old: &ClusterState, new: &ClusterState, index: u64) -> Self {
-        let (mut state, mut omitted, mut unchanged) = (new.clone(), ClusterState::default(), 0);
+        let mut state = new.clone();
+        let mut omitted = ClusterState::default();
+        let mut unchanged = 0;
         for (bit, part) in PARTS.iter().enumerate() {
             if (part.is_equal)(old, new) {
                 (part.swap)(&mut state, &mut omitted);
@@ -144,7 +148,8 @@ impl StateChange {
 
 /// Returns the edits that turn `old` into `new`, in one pass over both.
 fn edits<K: Ord + Clone, V: Eq + Clone>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Edits<K, V> {
-    let (mut edits, mut old) = (Vec::new(), old.iter().peekable());
+    let mut edits = Vec::new();
+    let mut old = old.iter().peekable();
     for (key, value) in new {
         while let Some((removed, _)) = old.next_if(|(old, _)| *old < key) {
             edits.push((removed.clone(), None));

@@ -24,7 +24,8 @@ pub(crate) async fn wait_for_nodes(
     request: Request,
     next: Next,
 ) -> Response {
-    let (requester, response) = (REQUESTER.get(), next.run(request).await);
+    let requester = REQUESTER.get();
+    let response = next.run(request).await;
     if http_body::Body::size_hint(response.body())
         .exact()
         .is_some()
@@ -33,7 +34,8 @@ pub(crate) async fn wait_for_nodes(
     }
     response.map(|body| {
         let frames = BodyStream::new(body).and_then(move |mut frame| {
-            let (consensus, requester) = (Arc::clone(&consensus), Arc::clone(&requester));
+            let consensus = Arc::clone(&consensus);
+            let requester = Arc::clone(&requester);
             async move {
                 if let Some(trailers) = frame.trailers_mut()
                     && requester.has_withdrawn.load(Relaxed)

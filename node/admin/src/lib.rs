@@ -145,13 +145,15 @@ impl Admin {
     #[must_use]
     pub fn start(parts: AdminParts) -> Arc<Self> {
         let (counted, last_census) = watch::channel(None);
-        let (report, archive) = (parts.report, Arc::clone(&parts.archive));
+        let report = parts.report;
+        let archive = Arc::clone(&parts.archive);
         let report = Arc::new(move || Report {
             census: *last_census.borrow(),
             archive_trouble: archive.reader.trouble(),
             ..report()
         });
-        let (me, consensus) = (parts.me, parts.consensus);
+        let me = parts.me;
+        let consensus = parts.consensus;
         let cluster = ClusterHandle {
             id: parts.cluster,
             me,
@@ -307,7 +309,8 @@ impl Admin {
         InterceptedService<AdminServer<AdminService>, Admit>,
         InterceptedService<HistoryServer<HistoryService>, Admit>,
     ) {
-        let (service, admit) = (AdminService::new(Arc::clone(self)), service::admit as Admit);
+        let service = AdminService::new(Arc::clone(self));
+        let admit = service::admit as Admit;
         let history = HistoryServer::with_interceptor(self.history.clone(), admit);
         let admit = service::admit_monitoring as Admit;
         (AdminServer::with_interceptor(service, admit), history)

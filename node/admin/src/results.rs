@@ -37,10 +37,12 @@ impl Results {
     ) -> Result<impl Stream<Item = Result<ResultRow, Status>> + use<>, Status> {
         let filter = filter_of(filter).map_err(to_status)?;
         self.cluster.fresh_state().await?;
-        let (admin, filter) = (Arc::clone(self), Arc::new(filter));
+        let admin = Arc::clone(self);
+        let filter = Arc::new(filter);
         let begin = Some((None, BTreeSet::new()));
         let pages = stream::try_unfold(begin, move |at: Option<(_, BTreeSet<NodeId>)>| {
-            let (admin, filter) = (Arc::clone(&admin), Arc::clone(&filter));
+            let admin = Arc::clone(&admin);
+            let filter = Arc::clone(&filter);
             async move {
                 let Some((after, mut silent)) = at else {
                     return Ok(None);

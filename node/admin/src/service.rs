@@ -363,7 +363,8 @@ impl AdminApi for AdminService {
         request: Request<ApplyRequest>,
     ) -> Result<Response<Self::ApplyStream>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        let (sources, request) = (Arc::clone(&self.admin.sources), request.into_inner());
+        let sources = Arc::clone(&self.admin.sources);
+        let request = request.into_inner();
         let run = |_| async move {
             let caveats = request
                 .retention_rules
@@ -459,7 +460,8 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ExplainResultRequest>,
     ) -> Result<Response<ExplainResultResponse>, Status> {
-        let (viewer, instance) = (reader(&request)?, &request.get_ref().instance);
+        let viewer = reader(&request)?;
+        let instance = &request.get_ref().instance;
         if !viewer.may_see(instance) {
             return Err(Status::permission_denied(
                 "this needs permission to pull in that instance",

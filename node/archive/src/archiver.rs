@@ -70,10 +70,14 @@ impl Pacing {
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let mut turns = LeaderLoop::new(Arc::downgrade(&archive), POLL_INTERVAL);
     let mut archiver = Archiver::new(Arc::clone(&archive));
-    let (mut retry, mut pacing) = (MIN_PAUSE, Pacing::default());
+    let mut retry = MIN_PAUSE;
+    let mut pacing = Pacing::default();
     // State of the last step: its log index, its end time, the pause after it, and the request that
     // it saw.
-    let (mut applied, mut ended, mut pause, mut seen) = (0, Instant::now(), Duration::ZERO, 0);
+    let mut applied = 0;
+    let mut ended = Instant::now();
+    let mut pause = Duration::ZERO;
+    let mut seen = 0;
     while let Some(Turn { state, roles, .. }) = turns.next().await {
         let Some(requested) = state.archive.as_ref().map(|archive| archive.requested) else {
             continue;
@@ -116,9 +120,11 @@ impl Archiver {
     /// Scans the refs, and runs a round if there is work. Returns the time spent on anything other
     /// than packs, or zero if the next round should follow immediately.
     pub(super) async fn step(&mut self) -> anyhow::Result<Duration> {
-        let (archive, started) = (Arc::clone(&self.archive), Instant::now());
+        let archive = Arc::clone(&self.archive);
+        let started = Instant::now();
         archive.parts.consensus.barrier().await?;
-        let (state, now) = (archive.state(), archive.now());
+        let state = archive.state();
+        let now = archive.now();
         let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
         let mut progress = agreed.progress.clone();
         archive.backup_cache.lock().note_backup(&mut progress);

@@ -51,7 +51,9 @@ pub(super) enum Depth {
 
 /// Audits the backups regularly while this node is the leader. Runs until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
-    let (mut seen, mut idle_since, mut due) = (None, Instant::now(), Instant::now());
+    let mut seen = None;
+    let mut idle_since = Instant::now();
+    let mut due = Instant::now();
     let mut turns = LeaderLoop::new(Arc::downgrade(&archive), INTERVAL);
     while let Some(Turn { state, roles, .. }) = turns.next().await {
         let agreed = state
@@ -169,7 +171,9 @@ impl Archive {
         depth: Depth,
     ) -> anyhow::Result<(Readings, Option<(Backup, Trust)>)> {
         let known = self.backup_cache.lock().readings.clone();
-        let (mut readings, mut vouching, mut bytes) = (Readings::new(), None, 0);
+        let mut readings = Readings::new();
+        let mut vouching = None;
+        let mut bytes = 0;
         for (backup, object) in newest_first {
             match known.get(backup) {
                 Some(reading) if reading.0 == object.tag && depth != Depth::All => {
@@ -232,7 +236,8 @@ impl Archive {
         };
         update_trust(&mut trust, listed, readings);
         let rejected = listed.iter().filter_map(|backup| {
-            let (name, known) = (&backup.name, before.rejected.get(&backup.name));
+            let name = &backup.name;
+            let known = before.rejected.get(&backup.name);
             let stays = known.is_some() && !readings.contains_key(backup);
             (stays || problems.contains_key(name)).then(|| (name.clone(), known == Some(&true)))
         });

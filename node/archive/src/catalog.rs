@@ -193,7 +193,8 @@ impl Catalog {
     ) -> Result<(), BucketError> {
         self.checks.add(file.id, tag);
         self.checks.note_verified(file.id, table.entries.iter());
-        let (old, table) = (Arc::clone(&self.index), self.tables.insert(file, table));
+        let old = Arc::clone(&self.index);
+        let table = self.tables.insert(file, table);
         let add = move || {
             let mut builder = old.retaining(|_| true);
             builder.add(file, &table);
@@ -239,7 +240,8 @@ impl Catalog {
                 wanted.push(*blob);
             }
         }
-        let (mut found, mut rejected) = (HashSet::new(), Vec::new());
+        let mut found = HashSet::new();
+        let mut rejected = Vec::new();
         for (file, wanted) in by_pack.into_values() {
             match self.table(file).await {
                 Ok(Some(table)) => {
@@ -367,7 +369,8 @@ impl Catalog {
     /// Reads and verifies small blobs. If a copy is damaged, deleted or rejected, another copy is
     /// tried. Fails if the bucket itself is failing.
     pub(super) async fn read(&self, blobs: &[Digest]) -> Result<Read, BucketError> {
-        let (mut read, mut tried) = (Read::default(), HashSet::new());
+        let mut read = Read::default();
+        let mut tried = HashSet::new();
         loop {
             let wanted = blobs.iter().filter(|blob| !read.blobs.contains_key(*blob));
             let wanted: Vec<_> = wanted.copied().collect();

@@ -55,7 +55,8 @@ impl PackCheck {
     }
 
     fn new(tag: Tag) -> Self {
-        let (since, verified) = (unix_now(), Vec::new());
+        let since = unix_now();
+        let verified = Vec::new();
         Self {
             tag,
             since,

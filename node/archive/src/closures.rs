@@ -92,7 +92,8 @@ pub(super) async fn in_tree_order(
     let mut roots = vec![target];
     if key.kind == RefKind::Blob {
         sorted.extend(take(vec![target]));
-        let (named, all) = (references(blobs, key, target).await, ArtifactParts::all());
+        let named = references(blobs, key, target).await;
+        let all = ArtifactParts::all();
         sorted.extend(take(in_parts(&named.blobs, all)));
         roots = in_parts(&named.trees, all);
     }

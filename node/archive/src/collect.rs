@@ -57,7 +57,8 @@ impl Round<'_> {
         progress: &mut ArchiveProgress,
         needs_backup: bool,
     ) -> anyhow::Result<()> {
-        let (began, purge) = (self.archive.now(), self.state.blob_purges.latest());
+        let began = self.archive.now();
+        let purge = self.state.blob_purges.latest();
         let now = self.archive.time_for_expiry(&self.writer.catalog.bucket);
         let oldest = now.saturating_sub(self.config.grace_seconds.into());
         let released = self.release(now).await?;
@@ -94,7 +95,8 @@ impl Round<'_> {
         let locked = self.delete(&sweep.purged).await?;
         let mut rejection = self.delete(&sweep.due).await?;
         self.forget_deleted(&sweep).await?;
-        let (bucket, listed) = (&self.writer.catalog.bucket, self.check_bucket().await?);
+        let bucket = &self.writer.catalog.bucket;
+        let listed = self.check_bucket().await?;
         rejection = rejection.or(backups::prune(bucket, &listed, oldest).await?);
         progress.undeleted = marks
             .reason_to_keep()
@@ -121,7 +123,8 @@ impl Round<'_> {
     /// one is pending. Packs that were retired at or before the Unix time `oldest` are due for
     /// deletion.
     async fn plan(&self, marks: &Marks, erased: Option<u64>, oldest: u64) -> anyhow::Result<Sweep> {
-        let (catalog, liveness) = (&self.writer.catalog, &marks.liveness);
+        let catalog = &self.writer.catalog;
+        let liveness = &marks.liveness;
         let mut sweep = Sweep {
             obstacle: marks.uncertainty.clone(),
             ..Sweep::default()
@@ -246,7 +249,8 @@ impl Round<'_> {
     async fn heal(&mut self, marks: &Marks) -> anyhow::Result<u64> {
         let mut damaged = Vec::new();
         for (key, found) in &marks.incomplete {
-            let (lost, revision) = (self.write_ref(key, found).await?.lost, found.revision);
+            let lost = self.write_ref(key, found).await?.lost;
+            let revision = found.revision;
             damaged.extend(lost.map(|blob| (key.clone(), Damage { revision, blob })));
         }
         let count = damaged.len() as u64 + marks.more_incomplete;

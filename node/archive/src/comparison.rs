@@ -38,7 +38,8 @@ impl Comparison {
         let Ok(Some(found)) = self.consensus.applied_ref(&saved.key) else {
             return false;
         };
-        let (now, is_same) = (self.now, found.value.digest == saved.found.value.digest);
+        let now = self.now;
+        let is_same = found.value.digest == saved.found.value.digest;
         let is_released = table.at(&saved.releases).any(|(_, pin)| pin.holds_at(now));
         if is_released || saved.found.is_pinned_at(now) {
             return is_same && self.has_pins(&found, saved, table).unwrap_or(false);
@@ -72,7 +73,8 @@ impl Comparison {
     }
 
     fn releases_covering(&self, id: &PinId, pin: &Pin) -> Result<Vec<u64>, Error> {
-        let (mut covering, read) = (Vec::new(), |key| self.consensus.applied_record(&key));
+        let mut covering = Vec::new();
+        let read = |key| self.consensus.applied_record(&key);
         if let Some(Record::ReleaseName(numbers)) = read(RecordKey::ReleaseName(id.clone()))? {
             for number in numbers.iter() {
                 if let Some(Record::Release(release)) = read(RecordKey::Release(number))?

@@ -69,7 +69,8 @@ fn backup_chain(input: &[u8]) {
     let Ok(chain) = newest.with_bases(parts.collect()) else {
         return;
     };
-    let (table, mut count) = (&chain.summary.releases, 0_u64);
+    let table = &chain.summary.releases;
+    let mut count = 0_u64;
     for saved in chain.refs().expect("it was verified") {
         let releases = saved.expect("it was verified").releases;
         assert_eq!(table.at(&releases).count(), releases.iter().count());
@@ -82,7 +83,8 @@ fn backup_chain(input: &[u8]) {
 
 /// Appends a last line with the correct count and checksum to a backup, and reads the result.
 fn read_completed(text: &str) -> Option<Verified> {
-    let (text, mut refs) = (format!("{}\n", text.trim_end()), 0_u64);
+    let text = format!("{}\n", text.trim_end());
+    let mut refs = 0_u64;
     let _ = scan(text.as_bytes(), |_, _| {
         refs += 1;
         Ok(())

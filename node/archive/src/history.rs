@@ -126,7 +126,8 @@ impl Archive {
             );
         }
         if let Some(key) = self.first_missing(&unmerged).await? {
-            let (backup, seal) = (&unmerged.backup, &unmerged.parts[0].0.seal);
+            let backup = &unmerged.backup;
+            let seal = &unmerged.parts[0].0.seal;
             if state
                 .archive
                 .as_ref()
@@ -173,8 +174,9 @@ impl Archive {
             {
                 return Ok(Some(known));
             }
-            let (mut parts, mut overlay, mut next) =
-                (Vec::new(), Overlay::default(), Some(backup.name.clone()));
+            let mut parts = Vec::new();
+            let mut overlay = Overlay::default();
+            let mut next = Some(backup.name.clone());
             for link in chain {
                 if next.as_ref() == Some(&link.name)
                     && let Some((mut summary, mut refs)) = self.unmerged_in(bucket, link).await?
@@ -193,7 +195,8 @@ impl Archive {
                     Backup::parse(name)
                         .is_some_and(|backup| is_own(&self.state(), config.id, &backup))
                 };
-                let (backup, gap) = (backup.clone(), next.filter(|name| !is_known(name)));
+                let backup = backup.clone();
+                let gap = next.filter(|name| !is_known(name));
                 let unmerged = Some(Arc::new(Unmerged {
                     backup,
                     objects,
@@ -231,7 +234,8 @@ impl Archive {
     ) -> anyhow::Result<Option<&'a RefKey>> {
         let has_rules = self.state().retention.rules.text == unmerged.parts[0].0.head.retention;
         for (depth, (_, refs)) in unmerged.parts.iter().enumerate() {
-            let (mut comparison, shared) = (self.comparison(has_rules), Arc::clone(unmerged));
+            let mut comparison = self.comparison(has_rules);
+            let shared = Arc::clone(unmerged);
             let merged: Vec<bool> = spawn_blocking(move || {
                 let (summary, refs) = &shared.parts[depth];
                 refs.iter()
@@ -251,7 +255,9 @@ impl Archive {
     /// Returns `true` if a restore would skip this ref, so that there is no point in waiting for a
     /// restore.
     async fn is_left_out(&self, saved: &ArchivedRef) -> anyhow::Result<bool> {
-        let (consensus, key, saved) = (&self.parts.consensus, &saved.key, &saved.found);
+        let consensus = &self.parts.consensus;
+        let key = &saved.key;
+        let saved = &saved.found;
         if blocks::bars_restore(&**consensus, key, saved)? {
             tracing::warn!(uri = ?key.uri, "a ref of a later backup is blocked, and is not merged");
             return Ok(true);

@@ -94,7 +94,8 @@ impl Archive {
             identity: requester.identity.clone(),
             address: requester.address.clone(),
         });
-        let (command, author) = (Command::ChangeArchive { step }, author.unwrap_or_default());
+        let command = Command::ChangeArchive { step };
+        let author = author.unwrap_or_default();
         propose(self, self.state().attributed(command, author, self.now())).await?;
         Ok(())
     }
@@ -111,7 +112,8 @@ async fn trust_newest(
         let Ok(read) = backups::summary(bucket, &backup.name).await? else {
             continue;
         };
-        let (sequence, unaided) = (backup.id.sequence, Authenticator::default());
+        let sequence = backup.id.sequence;
+        let unaided = Authenticator::default();
         if unaided.check(Some(backup), &read.seal).is_err() {
             continue;
         }

@@ -50,7 +50,8 @@ impl Marks {
 impl Round<'_> {
     /// Unarchives the refs that no pin or rule retains, and returns their number.
     pub(super) async fn release(&self, now: u64) -> anyhow::Result<u64> {
-        let (selector, mut pages) = (Selector::new(self.archive, now), self.archive.pages());
+        let selector = Selector::new(self.archive, now);
+        let mut pages = self.archive.pages();
         let mut released = 0;
         while let Some(page) = pages.next().await? {
             for refs in selector.leaving(&page).await?.chunks(REF_BATCH_SIZE) {
@@ -58,7 +59,8 @@ impl Round<'_> {
                 let refs = refs
                     .iter()
                     .map(|(key, value)| (key.clone(), value.revision));
-                let (refs, round) = (refs.collect(), self.number);
+                let refs = refs.collect();
+                let round = self.number;
                 propose(self.archive, Command::UnarchiveRefs { refs, round, now }).await?;
             }
         }
@@ -68,7 +70,8 @@ impl Round<'_> {
     /// Marks the closures of archived refs, of refs waiting to be archived (which may be partly
     /// written), and of the archived refs in `backups`.
     pub(super) async fn mark(&self, now: u64, backups: &[&Backup]) -> anyhow::Result<Marks> {
-        let (index, retired) = (&self.writer.catalog.index, self.writer.excluded.clone());
+        let index = &self.writer.catalog.index;
+        let retired = self.writer.excluded.clone();
         let liveness = Liveness::new(Arc::clone(index), Arc::clone(&self.state), retired);
         let mut marks = Marks {
             liveness: self.each_table(liveness, Liveness::inspect).await?,
@@ -77,7 +80,8 @@ impl Round<'_> {
             uncertainty: None,
             unknown: None,
         };
-        let (selector, mut pages) = (Selector::new(self.archive, now), self.archive.pages());
+        let selector = Selector::new(self.archive, now);
+        let mut pages = self.archive.pages();
         let mut complete = HashSet::new();
         while let Some(page) = pages.next().await? {
             self.check_current()?;
@@ -136,7 +140,8 @@ impl Round<'_> {
         found: &Ref,
         need: Need,
     ) -> anyhow::Result<(Closure, Marks)> {
-        let (catalog, mut is_unknown) = (&self.writer.catalog, false);
+        let catalog = &self.writer.catalog;
+        let mut is_unknown = false;
         let blobs = match closure_of(&*self.archive.parts.blobs, catalog, found).await {
             Ok(blobs) => blobs,
             // The manifest is lost, so the ref's other blobs can no longer be determined.
@@ -170,7 +175,8 @@ impl Round<'_> {
     async fn departed(&self, backup: &Backup) -> anyhow::Result<Vec<ArchivedRef>> {
         let consensus = Arc::clone(&self.archive.parts.consensus);
         let has_left = move |saved: &ArchivedRef, _: &_| {
-            let (key, saved) = (&saved.key, &saved.found);
+            let key = &saved.key;
+            let saved = &saved.found;
             let is_same = |value: Ref| {
                 value.archive == saved.archive && closure_id(&value) == closure_id(saved)
             };

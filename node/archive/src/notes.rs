@@ -36,7 +36,8 @@ struct Notes {
 pub(super) async fn run(archive: Arc<Archive>, directory: Arc<dyn Disk>, task: Task) {
     loop {
         archive.notes_changed.notified().await;
-        let (archive, directory) = (Arc::clone(&archive), Arc::clone(&directory));
+        let archive = Arc::clone(&archive);
+        let directory = Arc::clone(&directory);
         let save = async { spawn_blocking(move || archive.save_notes(&*directory)).await? };
         if let Err(error) = task.run(save).await {
             tracing::debug!(%error, "cannot save what is known about the bucket");

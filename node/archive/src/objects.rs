@@ -140,7 +140,8 @@ pub(super) async fn check(
         file.table.size
     };
     let mut cursor = Cursor::open(bucket, file, 0..end).await?;
-    let (bytes, file) = (cursor.read(0..file.table.size).await?, *file);
+    let bytes = cursor.read(0..file.table.size).await?;
+    let file = *file;
     let table = match blocking(move || Table::parse(&file, &bytes)).await? {
         Ok(table) => table,
         Err(damage) => return Ok(PackState::Unreadable(damage.to_string())),
@@ -148,7 +149,8 @@ pub(super) async fn check(
     let mut damaged = table.cut_off;
     let mut entries = table.entries.into_iter().filter(|_| is_thorough).peekable();
     while entries.peek().is_some() {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while let Some(entry) = entries.next_if(|_| bytes < CHECK_BYTES) {
             bytes += entry.blob.size;
             batch.push((entry, cursor.read(entry.range()).await?));

@@ -76,7 +76,8 @@ impl Source for PeekSource<'_> {
         if blob.is_empty_blob() {
             return Ok(stream::empty().boxed());
         }
-        let (retention, reader) = (&self.archive.retention, &self.archive.reader);
+        let retention = &self.archive.retention;
+        let reader = &self.archive.reader;
         match retention.peek(blob).await {
             Err(_) if self.is_archived => {
                 // A restore may have just added the archive, or may refer to packs that the

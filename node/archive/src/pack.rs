@@ -101,7 +101,9 @@ impl PackFile {
     }
 
     pub(super) fn name(&self) -> String {
-        let (id, bytes, hash) = (self.id.0, self.table.size, self.table.hash_hex());
+        let id = self.id.0;
+        let bytes = self.table.size;
+        let hash = self.table.hash_hex();
         format!("{DIRECTORY}/{id:016x}-{bytes}-{hash}.pack")
     }
 }
@@ -216,9 +218,11 @@ impl Table {
             take(&mut rest, 8)? == file.id.0.to_be_bytes(),
             "it was renamed"
         );
-        let (mut table, mut offset) = (Self::default(), file.table.size);
+        let mut table = Self::default();
+        let mut offset = file.table.size;
         for place in 0..number(&mut rest)? {
-            let (blob, len) = (digest(&mut rest)?, number(&mut rest)?);
+            let blob = digest(&mut rest)?;
+            let len = number(&mut rest)?;
             let is_valid = u64::from(len) <= blob.size && blob.size <= SMALL_BLOB_BYTES;
             ensure!(is_valid, "an entry is too long");
             let entry = Entry {
@@ -235,7 +239,8 @@ impl Table {
             }
         }
         while !rest.is_empty() {
-            let (blob, count) = (digest(&mut rest)?, number(&mut rest)?);
+            let blob = digest(&mut rest)?;
+            let count = number(&mut rest)?;
             let names = take(&mut rest, count as usize * NAME_BYTES)?.chunks(NAME_BYTES);
             let pieces = names.map(|name| Digest::unpack_name(name, 0, blob.space));
             let pieces: Vec<_> = pieces.collect();
@@ -375,7 +380,8 @@ mod tests {
     #[test]
     fn other_objects_are_not_taken_for_packs() {
         let (file, _) = small_pack();
-        let (size, tag) = (206, Default::default());
+        let size = 206;
+        let tag = Default::default();
         let of = |name: String| PackFile::of(&Object { name, size, tag });
         assert_eq!(of(file.name()), Some(file));
         assert_eq!(of(file.name() + ".bak"), None);

@@ -92,7 +92,8 @@ async fn expect_content(
     range: Option<Range<u64>>,
     expected: &str,
 ) -> anyhow::Result<()> {
-    let (mut object, mut read) = (bucket.get(name, range).await?, Vec::new());
+    let mut object = bucket.get(name, range).await?;
+    let mut read = Vec::new();
     while read.len() <= expected.len()
         && let Some(bytes) = object.try_next().await?
     {
@@ -148,7 +149,8 @@ pub(super) async fn check_writes(archive: Arc<Archive>, task: Task) {
 /// Returns the bucket if its marker shows that this cluster may write there. The reader and the
 /// archiver report a bucket or a marker that cannot be read.
 async fn owned_bucket(archive: &Archive, config: Option<&ArchiveConfig>) -> Option<Bucket> {
-    let (config, cluster) = (config?, archive.state().cluster?);
+    let config = config?;
+    let cluster = archive.state().cluster?;
     // Use the same client as backups, so that they benefit from what it learns about the service.
     let bucket = archive.reader.loaded_bucket(&config.bucket)?;
     let marker = Marker::read(&bucket).await.ok()??;

@@ -84,7 +84,8 @@ impl Loaded {
 /// Returns the parts of the agreed state whose change requires a new listing.
 fn version(state: &ClusterState) -> Option<(BucketConfig, u64, u64)> {
     let archive = state.archive.as_ref()?;
-    let (bucket, progress) = (archive.config.bucket.clone(), &archive.progress);
+    let bucket = archive.config.bucket.clone();
+    let progress = &archive.progress;
     Some((bucket, progress.packs, progress.pack_bytes))
 }
 
@@ -135,11 +136,13 @@ impl ArchiveReader {
 
     /// Keeps the catalog current, and checks this node's access, until the node stops.
     pub(super) async fn follow(self: Arc<Self>, task: Task) {
-        let (mut state, mut refresh_at) = (self.state.clone(), Instant::now());
+        let mut state = self.state.clone();
+        let mut refresh_at = Instant::now();
         let mut idle_since = Instant::now();
         loop {
             let seen = version(&state.borrow());
-            let (run, is_due) = (task.begin(), Instant::now() >= refresh_at);
+            let run = task.begin();
+            let is_due = Instant::now() >= refresh_at;
             let catalog = if is_due {
                 self.refresh().await
             } else {
@@ -251,7 +254,8 @@ impl ArchiveReader {
     /// Requests a new listing, and returns its catalog. Concurrent callers share one listing.
     async fn newer_catalog(&self) -> Result<Catalog, SourceError> {
         self.check_up()?;
-        let (requested_at, mut loaded) = (Instant::now(), self.loaded.subscribe());
+        let requested_at = Instant::now();
+        let mut loaded = self.loaded.subscribe();
         self.wanted.notify_one();
         let newer = loaded.wait_for(|loaded| {
             loaded

@@ -149,8 +149,9 @@ impl<'a> Round<'a> {
         write_time: Duration,
         incomplete: &mut HashSet<(Digest, u8)>,
     ) -> anyhow::Result<Written> {
-        let (mut written, mut known, started) =
-            (Written::default(), HashMap::new(), Instant::now());
+        let mut written = Written::default();
+        let mut known = HashMap::new();
+        let started = Instant::now();
         for (key, found) in refs {
             let id = closure_id(&found);
             let is_complete = match known.get(&id) {
@@ -162,10 +163,8 @@ impl<'a> Round<'a> {
                 None => {
                     let gaps = self.write_ref(&key, &found).await?;
                     if !gaps.is_empty() {
-                        let (lost, cause) = (
-                            gaps.lost.map(|digest| digest.to_string()),
-                            &gaps.unavailable,
-                        );
+                        let lost = gaps.lost.map(|digest| digest.to_string());
+                        let cause = &gaps.unavailable;
                         tracing::info!(uri = ?key.uri, lost, cause, "a ref cannot be archived yet");
                     }
                     gaps.is_empty()
@@ -210,7 +209,8 @@ impl<'a> Round<'a> {
         is_forced: bool,
         progress: &mut ArchiveProgress,
     ) -> anyhow::Result<()> {
-        let (round, pinned) = (self.number, self.archive.state().retention.pinned);
+        let round = self.number;
+        let pinned = self.archive.state().retention.pinned;
         let backup = RoundBackup {
             round,
             refs,

@@ -42,7 +42,8 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let mut turns = LeaderLoop::new(Arc::downgrade(&archive), DUTY_CYCLE.pause(Duration::ZERO));
     let mut checked = None;
     while let Some(Turn { state, roles, .. }) = turns.next().await {
-        let (applied, started) = (Some(roles.last_applied), Instant::now());
+        let applied = Some(roles.last_applied);
+        let started = Instant::now();
         let has_news = applied != checked || archive.backup_cache.lock().is_newest_lost;
         if has_news && state.archive.is_some() {
             let saved = task.run(archive.save_changes()).await;
@@ -81,7 +82,8 @@ impl Archive {
         let _permit = self.saving.lock().await;
         let bucket = self.reader.bucket(&config.bucket).await?;
         let listed = check_bucket(self, &bucket, config).await?;
-        let (state, now) = (self.state(), self.now());
+        let state = self.state();
+        let now = self.now();
         let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
         ensure!(agreed.config == *config, RECONFIGURED);
         let round = of_round.as_ref().map(|backup| backup.round);
@@ -158,7 +160,8 @@ impl Archive {
         self.backup_cache.lock().has_unsaved_changes = false;
         let refs = of_round.map(|backup| Vec::from_iter(backup.refs.clone()));
         for refs in refs.unwrap_or_default().chunks(REF_BATCH_SIZE) {
-            let (refs, archive) = (refs.to_vec(), config.id);
+            let refs = refs.to_vec();
+            let archive = config.id;
             propose(
                 self,
                 Command::ArchiveRefs {

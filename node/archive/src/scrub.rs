@@ -57,7 +57,8 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
 
 /// Reports the damage that this node's reads have found to the cluster. Runs until the node stops.
 pub(super) async fn report_suspected_damage(archive: Arc<Archive>, task: Task) {
-    let (mut reported, mut since) = (HashSet::new(), Instant::now());
+    let mut reported = HashSet::new();
+    let mut since = Instant::now();
     loop {
         let suspected_damage = archive.reader.checks.suspected_damage().await;
         if since.elapsed() >= IDLE_PAUSE {
@@ -84,7 +85,8 @@ impl Archive {
     /// Verifies the next pack that has entries without a recent verification. Returns `false` if
     /// there is no such pack.
     pub(super) async fn scrub_next(&self) -> anyhow::Result<bool> {
-        let (catalog, state) = (self.reader.current().await?, self.state());
+        let catalog = self.reader.current().await?;
+        let state = self.state();
         let Some(agreed) = &state.archive else {
             return Ok(false);
         };
@@ -120,7 +122,9 @@ impl Archive {
                 Err(error) => return Err(error.into()),
             }
             self.notes_changed.notify_one();
-            let (pack, bytes, at) = (file.id, file.size, self.now());
+            let pack = file.id;
+            let bytes = file.size;
+            let at = self.now();
             let position = ScrubPosition { pack, bytes, at };
             let step = ArchiveStep::Scrubbed { position };
             propose(self, Command::ChangeArchive { step }).await?;
@@ -146,7 +150,8 @@ impl Archive {
             ?packs,
             "packs of the archive are damaged or gone; replacing them"
         );
-        let (round, at) = (None, self.start_of_grace());
+        let round = None;
+        let at = self.start_of_grace();
         for step in [
             ArchiveStep::Retire { round, packs, at },
             ArchiveStep::Request,

@@ -59,7 +59,8 @@ impl<'a> Selector<'a> {
         &self,
         incomplete: &HashSet<(Digest, u8)>,
     ) -> Result<Backlog, Error> {
-        let (mut backlog, mut pages) = (Backlog::default(), self.archive.pages());
+        let mut backlog = Backlog::default();
+        let mut pages = self.archive.pages();
         while let Some(page) = pages.next().await? {
             let archived = page
                 .iter()
@@ -120,7 +121,8 @@ impl<'a> Selector<'a> {
         if !page.iter().any(&is_candidate) {
             return Ok(Vec::new());
         }
-        let (parts, retention) = (&self.archive.parts, &self.archive.retention);
+        let parts = &self.archive.parts;
+        let retention = &self.archive.retention;
         let verdicts = retention.evaluate(&*parts.consensus, &self.rules, page, self.now);
         let rows = page.iter().zip(verdicts.await?);
         let rows = rows.filter(|(row, verdict)| is_candidate(row) && is_selected(&row.1, *verdict));

@@ -62,7 +62,8 @@ impl Archive {
         report: impl Fn(Finding) -> F,
     ) -> anyhow::Result<Repairs> {
         let mut catalog = self.reader.refresh().await?;
-        let (mut damage, mut repairs) = (Damage::default(), Repairs::default());
+        let mut damage = Damage::default();
+        let mut repairs = Repairs::default();
         let files: Vec<_> = catalog.files().copied().collect();
         for file in &files {
             let problem = match objects::check(&catalog.bucket, file, is_thorough).await {
@@ -90,7 +91,8 @@ impl Archive {
                 // The pack is not known to be damaged, so a repair leaves it alone.
                 Err(error) if error.is_rejection() => {
                     damage.packs.insert(file.id);
-                    let (name, problem) = (file.name(), error.to_string());
+                    let name = file.name();
+                    let problem = error.to_string();
                     report(Finding::Damaged { name, problem }).await;
                     None
                 }
@@ -135,7 +137,8 @@ impl Archive {
         while let Some(mut page) = pages.next().await? {
             let state = self.state();
             page.retain(|(_, found)| state.is_archived(found));
-            let (count, mut is_fresh) = (page.len() as u64, false);
+            let count = page.len() as u64;
+            let mut is_fresh = false;
             for (key, found) in page {
                 let mut missing_blobs = self.count_missing(&catalog, &damage, &found).await?;
                 if missing_blobs > 0 && !is_fresh {

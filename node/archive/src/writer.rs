@@ -117,7 +117,8 @@ impl PackWriter {
     pub(super) async fn add(&mut self, blobs: &[Digest]) -> anyhow::Result<Gaps> {
         let mut gaps = Gaps::default();
         for batch in batches_by_size(blobs, BATCH_BYTES) {
-            let (mut small, mut large) = (Vec::new(), Vec::new());
+            let mut small = Vec::new();
+            let mut large = Vec::new();
             for blob in self.missing(batch).await? {
                 match blob.size {
                     _ if self.is_purged(blob) => gaps.note(SourceError::NotFound(blob)),
@@ -154,7 +155,8 @@ impl PackWriter {
         }
         self.in_pack.clear();
         let (file, table, body) = mem::take(&mut self.pack).finish(PackId(rand::random()));
-        let (bucket, name) = (&self.catalog.bucket, file.name());
+        let bucket = &self.catalog.bucket;
+        let name = file.name();
         let buffers = [table.bytes().clone()].into_iter().chain(body);
         let tag = bucket.put(&name, buffers.collect()).await?;
         ensure!(
@@ -327,7 +329,8 @@ impl LargeBlob {
                 }
             }),
         };
-        let (mut window, known) = (BytesMut::from(&self.rest[..]), self.rest.len());
+        let mut window = BytesMut::from(&self.rest[..]);
+        let known = self.rest.len();
         let mut is_end = false;
         while !is_end && ((window.len() - known) as u64) < BATCH_BYTES {
             match stream.try_next().await? {
@@ -337,7 +340,8 @@ impl LargeBlob {
         }
         let cut = move || {
             let mut rest = window.freeze();
-            let (new, lengths) = (rest.slice(known..), chunk_lengths(&rest, is_end));
+            let new = rest.slice(known..);
+            let lengths = chunk_lengths(&rest, is_end);
             let chunks = lengths.into_iter().map(|len| rest.split_to(len)).collect();
             let mut next = None;
             let pieces = stage.update_with_chunks(&new, chunks, |stage| next = Some(stage));

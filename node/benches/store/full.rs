@@ -62,11 +62,13 @@ pub(super) fn sizes() -> Vec<u64> {
 pub(super) fn measure() {
     let runtime = Runtime::new().unwrap();
     for blobs in sizes() {
-        let (full_dir, empty_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let full_dir = tempfile::tempdir().unwrap();
+        let empty_dir = tempfile::tempdir().unwrap();
         let full = runtime.block_on(fill(&full_dir, blobs));
         let empty = open(&empty_dir, 100 << 30, Durability::Fsync);
         for load in &LOADS {
-            let (mut into_full, mut into_empty) = (Duration::ZERO, Duration::ZERO);
+            let mut into_full = Duration::ZERO;
+            let mut into_empty = Duration::ZERO;
             let evicted = full.report().volume.evicted_bytes;
             for _ in 0..ROUNDS {
                 into_empty += runtime.block_on(load.write(&empty));
@@ -112,7 +114,8 @@ async fn fill(dir: &TempDir, blobs: u64) -> Arc<LocalStore> {
     let reserved = 2 * StoreConfig::default().segment_bytes + 2 * 60 * blobs;
     let begun = Instant::now();
     let store = open(dir, used / 15 * 16 + reserved, Durability::Fsync);
-    let (took, mib) = (begun.elapsed(), resident_bytes() >> 20);
+    let took = begun.elapsed();
+    let mib = resident_bytes() >> 20;
     println!("a store of {blobs} blobs opens in {took:.2?}; the process has {mib} MiB");
     store
 }

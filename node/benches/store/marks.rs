@@ -65,7 +65,8 @@ struct Writing {
 
 impl Writing {
     fn start(store: &Arc<LocalStore>) -> Self {
-        let (store, ended) = (Arc::clone(store), Arc::<AtomicBool>::default());
+        let store = Arc::clone(store);
+        let ended = Arc::<AtomicBool>::default();
         let has_ended = Arc::clone(&ended);
         let task = tokio::spawn(async move {
             let mut took = Vec::new();

@@ -100,7 +100,8 @@ impl Blobs {
             store.get_frames_batch(&small),
             self.read_batch(caller, &large)
         );
-        let (mut small, mut large) = (small.into_iter(), large?.into_iter());
+        let mut small = small.into_iter();
+        let mut large = large?.into_iter();
         let omitted = || BlobError::Internal("a store omitted a result".into());
         let blobs = digests.iter().map(|digest| {
             if is_one_frame(digest) {

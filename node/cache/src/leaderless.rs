@@ -88,7 +88,8 @@ impl Leaderless {
 
     fn outage_length(&self) -> Option<Duration> {
         let has_leader = self.consensus.roles().leader.is_some();
-        let (now, mut outage) = (Instant::now(), self.outage.lock());
+        let now = Instant::now();
+        let mut outage = self.outage.lock();
         let ongoing = outage.filter(|outage| now < outage.last_seen + OUTAGE_GAP);
         *outage = (!has_leader).then(|| Outage {
             began: ongoing.map_or(now, |outage| outage.began),

@@ -85,7 +85,8 @@ impl PartLists {
             .settings
             .with_blob_purges(|purges| purges.contains(&whole))
         {
-            let (whole, parts) = (ContentHash(whole), parts.to_vec());
+            let whole = ContentHash(whole);
+            let parts = parts.to_vec();
             let _ = self.returned.try_send(Returned { whole, parts });
         }
     }
@@ -133,7 +134,8 @@ impl ResultFinder {
                         .any(|value| value.is_none_or(|number| number == *size))
             }
         };
-        let (mut forms, mut after) = (Forms::default(), None);
+        let mut forms = Forms::default();
+        let mut after = None;
         loop {
             let page = self.cache.find(&ResultFilter::default(), after).await.page;
             for found in page

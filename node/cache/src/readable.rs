@@ -182,7 +182,8 @@ mod tests {
     #[test]
     fn a_check_is_valid_until_a_purge_its_maximum_age_or_a_quarter_of_the_lease() {
         let checker = ReadCheck::new(Arc::new(MemoryStore::new()));
-        let (at, seconds) = (Instant::now(), Duration::from_secs);
+        let at = Instant::now();
+        let seconds = Duration::from_secs;
         let earlier = CheckStart { at, purge: 1 };
         for (age, purge, lease, expected) in [
             (59, 1, 3_600, true),

@@ -81,7 +81,8 @@ impl RemovalLog {
     async fn write(self, mut removals: mpsc::Receiver<RemovedRefs>) {
         let mut batch = Vec::new();
         while removals.recv_many(&mut batch, MAX_QUEUED_REMOVALS).await > 0 {
-            let (log, batch) = (self.clone(), std::mem::take(&mut batch));
+            let log = self.clone();
+            let batch = std::mem::take(&mut batch);
             let written = spawn_blocking(move || log.append(batch, MAX_FILE_BYTES));
             if let Ok(Err(error)) = written.await {
                 tracing::warn!(%error, "cannot record which refs were removed");
@@ -162,7 +163,8 @@ impl RemovalLog {
             } = entry.event
                 && fits(&key)
             {
-                let (at, index) = (entry.at, entry.revision);
+                let at = entry.at;
+                let index = entry.revision;
                 found
                     .entry(key)
                     .or_default()
@@ -232,7 +234,8 @@ mod tests {
     }
 
     fn append(log: &RemovalLog, index: u64, names: &[&str], why: &str) {
-        let (keys, why) = (names.iter().copied().map(key).collect(), why.into());
+        let keys = names.iter().copied().map(key).collect();
+        let why = why.into();
         log.append(vec![RemovedRefs { keys, why, index }], 600)
             .unwrap();
     }
@@ -286,11 +289,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_missed_a_removal_finds_it_in_the_history() {
-        let (dir, consensus) = (
-            tempfile::tempdir().unwrap(),
-            MemoryConsensus::founded(Settings::default(), vec![(NodeId(1), member(1))]).unwrap(),
-        );
-        let (log, odd) = (log_in(dir.path()), r#"x","q":"\"#);
+        let dir = tempfile::tempdir().unwrap();
+        let consensus =
+            MemoryConsensus::founded(Settings::default(), vec![(NodeId(1), member(1))]).unwrap();
+        let log = log_in(dir.path());
+        let odd = r#"x","q":"\"#;
         let value = RefValue {
             digest: Digest::of(b"a"),
             manifest: None,

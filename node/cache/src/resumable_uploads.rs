@@ -74,7 +74,9 @@ impl ResumableUploads {
         let number = table.next;
         table.next += 1;
         table.bytes += offset;
-        let (resumable, key, keep) = (Arc::downgrade(self), name.clone(), self.ttl);
+        let resumable = Arc::downgrade(self);
+        let key = name.clone();
+        let keep = self.ttl;
         let expiry = tokio::spawn(async move {
             sleep(keep).await;
             if let Some(resumable) = resumable.upgrade() {

@@ -54,7 +54,8 @@ impl ClusterSettings {
     /// Returns the lease that a push to these keys grants to its closure. The lease carries the
     /// mark of the next retention pass if a rule retains any of the keys.
     pub(crate) fn lease_of_push(&self, names: &[PushedName]) -> Lease {
-        let (rules, mut lease) = (self.rules.rules(), self.lease());
+        let rules = self.rules.rules();
+        let mut lease = self.lease();
         if names
             .iter()
             .any(|name| rules.keep_new_with(&name.key, name.flags))

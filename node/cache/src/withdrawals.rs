@@ -66,7 +66,8 @@ impl Withdrawals {
             return Ok(true);
         }
         for caller in [caller].into_iter().chain(&caller.fallback()) {
-            let (instance, space) = (caller.instance().to_owned(), caller.keyspace());
+            let instance = caller.instance().to_owned();
+            let space = caller.keyspace();
             if let Some(action) = copy.action
                 && let Some(record) = finder.newest(&instance, action.within(space)).await?
                 // A tombstone may only say that another upstream no longer has the result.

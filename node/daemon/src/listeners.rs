@@ -67,7 +67,8 @@ pub(crate) fn client_tls(config: &Config, data: &DataDir) -> anyhow::Result<Opti
 /// Returns the connection limits of each client port: `listen.connections`, or fewer if that many
 /// could exhaust the process's memory or open files.
 fn connections_per_client_port(config: &Config) -> ConnectionLimits {
-    let (files, wanted) = (OpenFiles::of_process(), config.listen.connections);
+    let files = OpenFiles::of_process();
+    let wanted = config.listen.connections;
     let ports = 1 + config.listen.client_extra.len();
     let memory_bytes = config.api.memory_shares().connections / ports as u64;
     let limits = ConnectionLimits::within(wanted, memory_bytes, files.client_connections / ports);

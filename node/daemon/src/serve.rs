@@ -81,7 +81,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let admin = admin.serve(others.layer(routes.admin), access.clone());
     // Operators' requests are counted separately, or scrapes and long commands would look like slow
     // clients.
-    let (public_admin, builds) = (node.public_admin(), counted(Callers::Clients));
+    let public_admin = node.public_admin();
+    let builds = counted(Callers::Clients);
     let services = Arc::new((
         others.layer(public_admin.routes.clone()),
         builds.layer(routes.client),

@@ -79,7 +79,8 @@ impl Readiness {
     /// at once, and the former owners keep their copies meanwhile.
     fn why_not_filled(&self) -> Option<&'static str> {
         let view = self.view.borrow().clone();
-        let (me, epochs) = (view.me(), &view.state().epochs);
+        let me = view.me();
+        let epochs = &view.state().epochs;
         let is_filled = epochs
             .first()
             .is_some_and(|plan| plan.nodes.contains_key(&me))

@@ -99,7 +99,8 @@ impl Spool {
     /// Creates a file whose final size is known. Fails immediately with
     /// [`io::ErrorKind::StorageFull`] if it would not fit.
     pub async fn create_reserved(&self, len: u64) -> io::Result<SpoolFile> {
-        let (directory, used) = (Arc::clone(&self.directory), Arc::clone(&self.used));
+        let directory = Arc::clone(&self.directory);
+        let used = Arc::clone(&self.used);
         let create = move || {
             let created = Arc::new(tempfile::tempfile_in(directory)?);
             let file = SpoolFile {

@@ -44,7 +44,8 @@ pub async fn announce_starts(monitor: Weak<Monitor>, log: Arc<BuildLog>, task: T
             .iter()
             .filter(|member| *member.0 != monitor.poller.me)
         {
-            let (monitor, address) = (Arc::clone(&monitor), member.peer_address.clone());
+            let monitor = Arc::clone(&monitor);
+            let address = member.peer_address.clone();
             let request = monitor.request_to(
                 id,
                 BuildStarts {
@@ -106,7 +107,8 @@ impl BuildLogs for Monitor {
         let reports = self.last_reports().await;
         let mut calls = Vec::new();
         for (id, member) in reports.members() {
-            let (query, is_up) = (&query, reports.is_up(*id));
+            let query = &query;
+            let is_up = reports.is_up(*id);
             calls.push(async move {
                 let call = self.builds_of(*id, &member.peer_address, query);
                 let records = if *id == self.poller.me {
@@ -119,7 +121,8 @@ impl BuildLogs for Monitor {
                 records.ok_or(&member.name)
             });
         }
-        let (mut found, mut unresponsive) = (BuildRecords::default(), Vec::new());
+        let mut found = BuildRecords::default();
+        let mut unresponsive = Vec::new();
         for records in join_all(calls).await {
             match records {
                 Ok(records) => {

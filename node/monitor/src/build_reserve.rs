@@ -72,7 +72,8 @@ impl Monitor {
         if !self.has_build_reserve() {
             return false;
         }
-        let (own, last) = ((self.poller.report)().volume, self.last.lock().clone());
+        let own = (self.poller.report)().volume;
+        let last = self.last.lock().clone();
         let others_are_full = |reports: &MemberReports| {
             let before = reports.report(self.poller.me)?.volume.retained_bytes?;
             let gained = own.retained_bytes?.saturating_sub(before);

@@ -23,7 +23,8 @@ enum Copies {
 /// owners have the fewest copies, since a blob may be on those owners alone. Other blobs that an
 /// owner still has to fetch are not tracked per slot.
 pub(crate) fn by_slot(reports: &MemberReports) -> SlotCopies {
-    let (view, mut slots) = (&reports.view, BTreeMap::<Copies, u64>::new());
+    let view = &reports.view;
+    let mut slots = BTreeMap::<Copies, u64>::new();
     let (Some(current), Some(plan)) = (view.current(), view.state().epochs.last()) else {
         return SlotCopies::default();
     };

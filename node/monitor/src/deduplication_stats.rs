@@ -37,7 +37,9 @@ pub async fn count_in_background(
     result: watch::Sender<Option<Census>>,
     task: Task,
 ) {
-    let (mut ended, mut took, mut counted) = (Instant::now(), Duration::ZERO, None);
+    let mut ended = Instant::now();
+    let mut took = Duration::ZERO;
+    let mut counted = None;
     let mut turns = LeaderLoop::new(weak, CHECK_INTERVAL);
     while let Some(Turn { job, roles, .. }) = turns.next().await {
         if counted == Some(roles.last_applied) {
@@ -63,7 +65,8 @@ pub async fn count_in_background(
 
 impl Monitor {
     async fn count_deduplication(&self) -> Result<Census, Error> {
-        let (consensus, retention) = (&*self.poller.consensus, &self.retention);
+        let consensus = &*self.poller.consensus;
+        let retention = &self.retention;
         consensus.opened().await?;
         let rules = RulesSource::new(consensus.state()).rules();
         let mut pacer = Pacer::new(PAGE_DUTY_CYCLE, Instant::now());

@@ -114,7 +114,8 @@ fn no_leader(reports: &MemberReports) -> Option<Degraded> {
 
 /// Reports a node whose state no quorum has confirmed for a minute.
 fn without_quorum(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
-    let (report, name) = (reports.report(id)?, reports.name(id));
+    let report = reports.report(id)?;
+    let name = reports.name(id);
     let (kind, what) = if report.serves_alone {
         (
             "alone",
@@ -139,7 +140,8 @@ fn without_quorum(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
 
 /// Reports a node that responds, but does not participate in Raft or knows no leader.
 fn outside_raft(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
-    let (report, name) = (reports.report(id)?, reports.name(id));
+    let report = reports.report(id)?;
+    let name = reports.name(id);
     let (what, until) = if !report.raft_trouble.is_empty() {
         let why = &report.raft_trouble;
         let what = format!("{name} accepts no pushes of refs: {why}");
@@ -181,7 +183,8 @@ fn damaged_refs(reports: &MemberReports) -> Option<Degraded> {
 
 /// Reports a node that evicts nothing, because it cannot determine which blobs are retained.
 fn marks_missing(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
-    let (why, name) = (&reports.report(id)?.marks_trouble, reports.name(id));
+    let why = &reports.report(id)?.marks_trouble;
+    let name = reports.name(id);
     let what = format!(
         "{name} evicts nothing, because it cannot determine which blobs are retained: {why}"
     );
@@ -193,7 +196,8 @@ fn marks_missing(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
 /// blobs are evicted, or backups could not be written if it became the leader.
 fn bucket_unreadable(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     reports.view.state().archive.as_ref()?;
-    let (why, name) = (&reports.report(id)?.archive_trouble, reports.name(id));
+    let why = &reports.report(id)?.archive_trouble;
+    let name = reports.name(id);
     let what = format!("{name} cannot use the archive: {}", printable(why));
     let until = "it has working credentials and reaches the bucket";
     (!why.is_empty()).then(|| Degraded::new(format!("bucket:{id}"), "P7", what, until))
@@ -335,7 +339,9 @@ fn too_few_zones(reports: &MemberReports) -> Option<Degraded> {
 /// Reports a volume that rejects uploads, hangs or is out of use.
 fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let report = reports.report(id)?;
-    let (name, key, why) = (reports.name(id), format!("volume:{id}"), &report.volume.why);
+    let name = reports.name(id);
+    let key = format!("volume:{id}");
+    let why = &report.volume.why;
     match report.volume.state() {
         VolumeState::Ok | VolumeState::Unknown => None,
         VolumeState::Refusing => {
@@ -379,7 +385,8 @@ fn raft_reserve_in_use(reports: &MemberReports, id: NodeId) -> Option<Degraded> 
 
 /// Reports a node that has been rejecting or delaying work because it is short of a resource.
 fn shortage(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
-    let (missing, name) = (&reports.report(id)?.shortage, reports.name(id));
+    let missing = &reports.report(id)?.shortage;
+    let name = reports.name(id);
     let what = format!("{name} has been short of {missing} for over a minute");
     let until = "more is available, or the load drops";
     (!missing.is_empty()).then(|| Degraded::new(format!("shortage:{id}"), "P11", what, until))
@@ -392,7 +399,8 @@ fn missing_blobs(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
         return None;
     }
     let name = reports.name(id);
-    let (blobs, bytes) = (repair.lacking_blobs, repair.lacking_bytes);
+    let blobs = repair.lacking_blobs;
+    let bytes = repair.lacking_bytes;
     let what = format!(
         "{name} is missing {} that it owns",
         count_text(blobs, "blob")

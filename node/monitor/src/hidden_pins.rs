@@ -60,8 +60,11 @@ impl HiddenPins {
     }
 
     async fn search(monitor: &Monitor, state: &ClusterState) -> Result<Self, Status> {
-        let (access, now) = (access_rules(state)?, monitor.now());
-        let (mut hidden, mut name_bytes, mut after) = (Self::default(), 0, None);
+        let access = access_rules(state)?;
+        let now = monitor.now();
+        let mut hidden = Self::default();
+        let mut name_bytes = 0;
+        let mut after = None;
         let mut pacer = Pacer::new(PAGE_DUTY_CYCLE, Instant::now());
         loop {
             let page = monitor

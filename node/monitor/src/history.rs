@@ -88,7 +88,8 @@ impl History {
             _ => total,
         };
         for period in Period::ALL {
-            let (retained, steps) = (period.steps(now), self.steps.entry(period).or_default());
+            let retained = period.steps(now);
+            let steps = self.steps.entry(period).or_default();
             *steps.entry(*retained.end()).or_default() += new.clone();
             steps.retain(|step, _| retained.contains(step));
         }
@@ -138,7 +139,8 @@ mod tests {
 
     #[test]
     fn traffic_is_counted_once_through_restarts_of_any_node() {
-        let (disk, mut history) = (SimDisk::new(), History::default());
+        let disk = SimDisk::new();
+        let mut history = History::default();
         // Node 1 has been running for a long time and then restarts. Node 2 is new.
         for (node, up, hits) in [(1, 900, 50), (1, 905, 53), (1, 2, 60), (2, 3, 7)] {
             history.record(NOW, 10, NodeId(node), &report(up, hits));

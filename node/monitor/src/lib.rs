@@ -123,10 +123,8 @@ impl Monitor {
 
     /// Writes the traffic history and the log of builds to disk. Nothing depends on either.
     pub async fn save_history(&self) {
-        let (history, directory) = (
-            self.history.lock().clone(),
-            Arc::clone(&self.history_folder),
-        );
+        let history = self.history.lock().clone();
+        let directory = Arc::clone(&self.history_folder);
         let builds = self.metrics.activity.builds();
         let save = move || {
             history.save(&*directory)?;
@@ -218,12 +216,14 @@ impl Monitor {
 
 pub async fn poll_in_background(weak: Weak<Monitor>, task: Task) {
     spawn(links::probe_in_background(weak.clone()));
-    let (started, mut saved) = (Instant::now(), Instant::now());
+    let started = Instant::now();
+    let mut saved = Instant::now();
     while let Some(job) = weak.upgrade() {
         let run = task.begin();
         let reports = job.poll_members().await;
         drop(run);
-        let (now, watched) = (unix_now(), started.elapsed().as_secs());
+        let now = unix_now();
+        let watched = started.elapsed().as_secs();
         for (node, report) in reports.responding() {
             job.history.lock().record(now, watched, node, report);
         }

@@ -103,7 +103,8 @@ impl Links {
 
 /// Probes one member after the other, so that the cost does not grow with the cluster.
 pub(crate) async fn probe_in_background(weak: Weak<Monitor>) {
-    let (mut turn, mut probed) = (0, Instant::now());
+    let mut turn = 0;
+    let mut probed = Instant::now();
     loop {
         sleep(PROBE_RETRY).await;
         let Some(job) = weak.upgrade() else { return };
@@ -131,7 +132,8 @@ pub(crate) fn broken_links_to(reports: &MemberReports, target: NodeId) -> Option
     let (callers, causes): (Vec<_>, Vec<_>) = callers
         .filter_map(|(id, report)| Some((reports.name(id), report.unreachable.get(&target.0)?)))
         .unzip();
-    let (cause, name) = (causes.first()?, reports.name(target));
+    let cause = causes.first()?;
+    let name = reports.name(target);
     let mut what = format!("{} cannot reach {name} ({cause})", names_text(callers));
     let mut guarantees = "P2";
     if reports.leader() == Some(target) {

@@ -36,7 +36,8 @@ pub(crate) fn used_bytes(reports: &MemberReports) -> u64 {
 }
 
 pub(super) fn degraded(reports: &MemberReports) -> Option<Degraded> {
-    let (used, limit) = (used_bytes(reports), limit_bytes(reports));
+    let used = used_bytes(reports);
+    let limit = limit_bytes(reports);
     let (cause, until) = match limit {
         _ if used < limit => return None,
         0 => (

@@ -34,7 +34,8 @@ impl SafeToStop {
         }
         let capacities = OwnerCapacities::of(reports);
         for id in not_needed_for_trust(reports) {
-            let (remaining, name) = (Remaining::without(reports, id), reports.name(id));
+            let remaining = Remaining::without(reports, id);
+            let name = reports.name(id);
             let is_needed =
                 |loss: &NodeLoss| loss.node == name && loss.loss.slots_without_updates > 0;
             if !remaining.serve_blobs_and_refs(&capacities) {

@@ -39,10 +39,8 @@ pub fn document(
     let view = &reports.view;
     let settings = &view.state().settings;
     let members = reports.members();
-    let (capacities, now) = (
-        OwnerCapacities::of(reports),
-        clocks::median_reported_time(reports),
-    );
+    let capacities = OwnerCapacities::of(reports);
+    let now = clocks::median_reported_time(reports);
     let mut nodes: Vec<_> = members
         .iter()
         .map(|(id, member)| row(reports, &capacities, now, *id, member))
@@ -55,7 +53,8 @@ pub fn document(
         .map(|current| losses(view.state(), current, &voters));
     let (zones, singles) = losses.unwrap_or_default();
     let safe = SafeToStop::of(reports, &singles);
-    let (leader, copies) = (reports.leader(), copies::by_slot(reports));
+    let leader = reports.leader();
+    let copies = copies::by_slot(reports);
     let weaker = degraded::promises(reports).into_iter().map(|entry| {
         let promises = guarantees_text(entry.promises);
         format!("{} ({promises})", entry.what)

@@ -130,7 +130,8 @@ impl Proxy {
         let settings = PortSettings::client((Ipv4Addr::LOCALHOST, port).into())
             .for_own_user(Arc::new(report))
             .with_stop_limit(STOP_TIMEOUT);
-        let (listener, this) = (Listener::bind(settings).await?, Arc::clone(self));
+        let listener = Listener::bind(settings).await?;
+        let this = Arc::clone(self);
         let address = listener.address()?;
         let respond = move |request| Arc::clone(&this).respond(request).map(Ok::<_, Infallible>);
         // The server applies the access rules, so the listener needs none.

@@ -56,7 +56,8 @@ pub fn batch_cost(blob: &Digest) -> u64 {
 /// larger than `limit` gets its own batch. Duplicates and the empty blob are omitted.
 #[must_use]
 pub fn batches(blobs: &[Digest], limit: u64) -> Vec<Vec<Digest>> {
-    let (mut parts, mut seen) = (Vec::<Vec<Digest>>::new(), HashSet::new());
+    let mut parts = Vec::<Vec<Digest>>::new();
+    let mut seen = HashSet::new();
     let mut bytes = 0_u64;
     for blob in blobs
         .iter()
@@ -93,7 +94,8 @@ impl ReadBlob {
     }
 
     fn own_frames(&self) -> Option<Vec<Frame>> {
-        let (mut rest, mut frames) = (self.data.clone(), Vec::new());
+        let mut rest = self.data.clone();
+        let mut frames = Vec::new();
         while !rest.is_empty() {
             let bytes = rest.split_to(find_frame_compressed_size(&rest).ok()?);
             let len = get_frame_content_size(&bytes).ok()??.try_into().ok()?;
@@ -134,9 +136,11 @@ mod tests {
     #[test]
     fn only_frames_like_those_of_the_store_stay_compressed() {
         let plain = Bytes::from(vec![7; 600_000]);
-        let (blob, own) = (Digest::of(&plain), Frame::compress_all(&plain, 1));
+        let blob = Digest::of(&plain);
+        let own = Frame::compress_all(&plain, 1);
         let read = |data: Vec<u8>| {
-            let (data, compressor) = (data.into(), Compressor::Zstd.into());
+            let data = data.into();
+            let compressor = Compressor::Zstd.into();
             ReadBlob { data, compressor }.into_frames(blob)
         };
         let encoded = Vec::from_iter(own.iter().flat_map(|frame| frame.encoded().to_vec()));

@@ -230,7 +230,8 @@ mod tests {
                 walk(&format!("{path} {}", sub.get_name()), sub, found);
             }
         }
-        let (mut root, mut found) = (Cli::command(), Vec::new());
+        let mut root = Cli::command();
+        let mut found = Vec::new();
         root.build();
         walk("", &root, &mut found);
         found

@@ -113,7 +113,8 @@ mod tests {
     fn the_options_of_the_connection_come_last() {
         let mut root = command();
         root.build();
-        let (mut commands, mut checked) = (vec![root], 0);
+        let mut commands = vec![root];
+        let mut checked = 0;
         while let Some(mut command) = commands.pop() {
             let help = command.render_help().to_string();
             if command

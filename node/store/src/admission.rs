@@ -279,7 +279,8 @@ impl Admission {
         };
         // A running build relies on its leases, so lowering the setting does not shorten existing
         // ones.
-        let (now, end) = (self.clock.now(), self.candidates.next_lease_end());
+        let now = self.clock.now();
+        let end = self.candidates.next_lease_end();
         let next = match end.saturating_sub(now) {
             0 => String::new(),
             seconds => format!("; the next ends in {}", duration_text(seconds.into())),

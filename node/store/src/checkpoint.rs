@@ -115,7 +115,7 @@ impl Checkpointer {
             self.write_sections(
                 file,
                 &head,
-                &mut |written| written < position,
+                &mut |location| location < position,
                 &may_continue,
             )?;
             // The checkpoint omits blobs that have moved meanwhile. This call syncs their new
@@ -195,7 +195,8 @@ impl Checkpointer {
         name: &str,
         write: impl FnOnce(&dyn DiskFile) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (disk, temporary) = (&*self.volume.disk, Path::new(TEMP_DIR).join(name));
+        let disk = &*self.volume.disk;
+        let temporary = Path::new(TEMP_DIR).join(name);
         match disk.remove(&temporary) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(self.volume.fence("cannot remove a file", &error));
@@ -226,7 +227,8 @@ impl Checkpointer {
         self.check(file.allocate(self.index.checkpoint_len()))?;
         let header = head.encode();
         self.check(file.write_at(&header, 0))?;
-        let (mut at, mut synced) = (header.len() as u64, 0);
+        let mut at = header.len() as u64;
+        let mut synced = 0;
         each_section(&self.index, head, is_listed, |section| {
             for piece in section.chunks(SYNC_BYTES) {
                 may_continue()?;

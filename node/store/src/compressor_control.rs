@@ -111,7 +111,8 @@ impl CompressorControl {
     /// Wakes the waiting writes that fit into `free` bytes, and fails those whose deadline has
     /// passed. Returns `true` if other writes are still waiting.
     pub(crate) fn release_writes(&self, free: u64) -> bool {
-        let (waiting, now) = (&mut self.requests.lock().waiting, Instant::now());
+        let waiting = &mut self.requests.lock().waiting;
+        let now = Instant::now();
         for write in waiting.extract_if(.., |write| write.bytes <= free) {
             // The writer may have been cancelled.
             let _ = write.has_space.send(());

@@ -56,7 +56,8 @@ impl Headroom {
     /// Limits the index to `bytes` of memory. An index that is already larger keeps its size, but
     /// does not grow.
     pub(crate) fn limit_index(&self, bytes: u64) {
-        let (blobs, fitting) = (self.blobs(), bytes / INDEX_BYTES_PER_BLOB);
+        let blobs = self.blobs();
+        let fitting = bytes / INDEX_BYTES_PER_BLOB;
         let (limit, high_water) = if blobs > fitting {
             (blobs, blobs)
         } else {

@@ -298,7 +298,8 @@ impl AtomicLeaseState {
     /// a crash may be unknown, so every blob is reported as leased until `lease_floor`, which makes
     /// its owners accept it.
     pub(crate) fn held(&self, digest: Digest, moment: Moment, lease_floor: u32) -> Held {
-        let (now, pass) = (moment.now, self.pass());
+        let now = moment.now;
+        let pass = self.pass();
         Held {
             digest,
             idle_seconds: self.idle_seconds(now),
@@ -314,7 +315,8 @@ impl AtomicLeaseState {
     /// in the report, so all owners hold the blob for at least that long. If it counted, a node
     /// could drop nothing for hours after each crash.
     pub(crate) fn is_unchanged_since(&self, held: &Held, moment: Moment) -> bool {
-        let (now, pass) = (moment.now, self.pass());
+        let now = moment.now;
+        let pass = self.pass();
         let idle = self.idle_seconds(now);
         let leased = self.lease_end().saturating_sub(now);
         // Allow one second of slack, because both times are rounded down to whole seconds.
@@ -503,9 +505,9 @@ mod tests {
 
     #[test]
     fn the_idle_time_of_a_demoted_blob_is_unknown() {
-        let (used, lease, days) = (400 * DAY_SECONDS, 3 * 3_600, |number: u32| {
-            number * DAY_SECONDS
-        });
+        let used = 400 * DAY_SECONDS;
+        let lease = 3 * 3_600;
+        let days = |number: u32| number * DAY_SECONDS;
         let ordinary = LeaseState::used(used, used + lease);
         assert_eq!(
             ordinary.real_idle_seconds(used + days(200)),

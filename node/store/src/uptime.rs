@@ -75,7 +75,8 @@ impl Uptime {
     /// Begins to count. A store that comes from another cluster has missed all of this one's
     /// uptime. Blocks.
     pub(crate) fn begin(&self, cluster: ClusterId) {
-        let (now, cluster) = (self.clock.now(), cluster.0 as u64 & CLUSTER_MASK);
+        let now = self.clock.now();
+        let cluster = cluster.0 as u64 & CLUSTER_MASK;
         let saved = marker::read_at(&*self.volume.disk, PATH).ok().flatten();
         let saved = saved.map(|saved| Offset {
             cluster: saved & CLUSTER_MASK,

@@ -110,7 +110,8 @@ impl Reader {
     }
 
     async fn receive_or_resume(&mut self) -> Result<Bytes, Failure> {
-        let (remote, blob) = (&self.remote, &self.blob);
+        let remote = &self.remote;
+        let blob = &self.blob;
         let failure = match self.call.receive(remote).await {
             Ok(bytes) => return Ok(bytes),
             Err(failure) => failure,

@@ -69,7 +69,8 @@ impl BlobSource for RemoteInstance {
 
     async fn top_of_tree(&self, root: Digest) -> Vec<Bytes> {
         // As for chunks, a failure does not count towards the circuit breaker.
-        let (storage, counts) = (&self.client.storage, &self.client.counts);
+        let storage = &self.client.storage;
+        let counts = &self.client.counts;
         if storage.rejection().is_some() {
             return Vec::new();
         }
@@ -179,7 +180,8 @@ impl RemoteInstance {
     /// code.
     async fn read_in_halves(&self, blobs: &[Digest], mut features: Features) -> Blobs {
         features.batch_bytes = blobs.iter().map(batch_cost).sum::<u64>() / 2;
-        let (mut read, mut failure) = (Blobs::new(), None::<SourceError>);
+        let mut read = Blobs::new();
+        let mut failure = None::<SourceError>;
         for part in batches(blobs, features.batch_bytes) {
             if let Some(failure) = &failure {
                 read.extend(part.into_iter().map(|blob| (blob, Err(failure.clone()))));
@@ -207,7 +209,8 @@ impl RemoteInstance {
     }
 
     async fn read_in_one_call(&self, blobs: &[Digest], has_zstd: bool) -> Result<Blobs, Failure> {
-        let (client, space) = (&self.client, blobs[0].space);
+        let client = &self.client;
+        let space = blobs[0].space;
         let compressor = has_zstd.then_some(Compressor::Zstd);
         if let Some(cause) = client.storage.rejection() {
             client.counts.failures.inc();

@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn an_outage_lasts_until_a_response_or_a_gap() {
-        let (mut breaker, start) = (Breaker::default(), Instant::now());
+        let mut breaker = Breaker::default();
+        let start = Instant::now();
         let later = |gaps: f64| start + OUTAGE_GAP.mul_f64(gaps);
         let mut begins = |gaps| breaker.note_interruption(later(gaps));
         assert_eq!(

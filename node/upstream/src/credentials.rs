@@ -154,10 +154,8 @@ mod tests {
 
     #[test]
     fn a_token_file_becomes_a_header_however_it_was_saved() {
-        let (bearer, basic) = (
-            "authorization: Bearer s3cret",
-            "authorization: Basic Y2k6czMgY3JldA==",
-        );
+        let bearer = "authorization: Bearer s3cret";
+        let basic = "authorization: Basic Y2k6czMgY3JldA==";
         for (text, expected) in [
             ("s3cret", bearer),
             (" s3cret\r\n\r\n", bearer),
@@ -172,7 +170,8 @@ mod tests {
             let token = parse_token(text).unwrap();
             let header = format!("{}: {}", token.name, token.value.to_str().unwrap());
             assert_eq!(header, expected);
-            let (token, identity) = (Some(token), None);
+            let token = Some(token);
+            let identity = None;
             assert!(
                 Credentials { token, identity }
                     .redact(&header)

@@ -101,7 +101,8 @@ impl Upstreams for UpstreamClients {
         let Some(via) = cluster.and_then(|cluster| caller.via().next_hop(cluster)) else {
             return Vec::new();
         };
-        let (instance, space) = (caller.instance(), caller.keyspace());
+        let instance = caller.instance();
+        let space = caller.keyspace();
         let remote = |client| RemoteInstance::new(client, instance, space, via.clone());
         let remotes = clients.into_iter().map(remote);
         remotes.map(|remote| Arc::new(remote) as _).collect()

@@ -128,7 +128,8 @@ impl Link {
         policy: RetryPolicy,
         attempt: impl Fn() -> F,
     ) -> Result<T, Failure> {
-        let (start, limit) = (Instant::now(), self.lookup_timeout());
+        let start = Instant::now();
+        let limit = self.lookup_timeout();
         if let Some(cause) = self.rejection() {
             return Err(Failure::new(Kind::Unsent, cause));
         }
@@ -159,7 +160,8 @@ impl Link {
         retry_for: Duration,
         attempt: impl Fn() -> F,
     ) -> Result<T, Failure> {
-        let (mut backoff, mut since) = (Backoff::up_to(MAX_PAUSE), None);
+        let mut backoff = Backoff::up_to(MAX_PAUSE);
+        let mut since = None;
         loop {
             let failure = match attempt().await {
                 Err(failure) if failure.kind == Kind::Interrupted => failure,
@@ -276,14 +278,16 @@ impl Link {
         let cause = failure.map(|failure| failure.cause.clone());
         let previous = std::mem::replace(&mut *self.credential_fault.lock(), cause);
         if let (None, Some(Failure { cause, .. })) = (previous, failure) {
-            let (upstream, url) = (&self.upstream, &self.url);
+            let upstream = &self.upstream;
+            let url = &self.url;
             tracing::warn!(upstream, url, cause, "an upstream is failing");
         }
     }
 
     /// Applies `change` to the breaker, and logs if that opens or closes it.
     fn update(&self, change: impl FnOnce(&mut Breaker)) {
-        let (upstream, url) = (&self.upstream, &self.url);
+        let upstream = &self.upstream;
+        let url = &self.url;
         let mut breaker = self.breaker.lock();
         let was_open = breaker.cause().is_some();
         change(&mut breaker);
@@ -328,7 +332,8 @@ impl Link {
             Ok(new) => (session.credentials, session.is_outdated) = (new, false),
             Err(_) if session.is_outdated => {}
             Err(error) => {
-                let (upstream, error) = (&self.upstream, format!("{error:#}"));
+                let upstream = &self.upstream;
+                let error = format!("{error:#}");
                 tracing::warn!(upstream, error, "keeping the previous credentials");
                 session.is_outdated = true;
             }
@@ -344,7 +349,8 @@ impl Link {
     }
 
     fn open(&self, credentials: Arc<Credentials>) -> anyhow::Result<Session> {
-        let (address, ca) = (self.url.parse()?, self.config.ca.clone());
+        let address = self.url.parse()?;
+        let ca = self.config.ca.clone();
         Ok(Session {
             channel: transport::channel(address, ca, Arc::clone(&credentials))?,
             credentials,

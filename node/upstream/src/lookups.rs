@@ -54,7 +54,8 @@ impl UpstreamCache for RemoteInstance {
         oldest: Option<u64>,
     ) -> Result<Reply<UpstreamRef>, SourceError> {
         let request = &fetch_request(uris, qualifiers, oldest);
-        let (index, downloads) = (&self.client.index, &self.client.downloads);
+        let index = &self.client.index;
+        let downloads = &self.client.downloads;
         let may_download = uris.iter().any(|uri| is_web_url(uri));
         self.lookup("refs", async {
             let found = match may_download.then(|| downloads.try_acquire()) {
@@ -181,7 +182,8 @@ impl RemoteInstance {
         kind: RefKind,
         request: &FetchBlobRequest,
     ) -> Result<UpstreamRef, Failure> {
-        let (index, limit) = (&self.client.index, 2 * DOWNLOAD_TIMEOUT);
+        let index = &self.client.index;
+        let limit = 2 * DOWNLOAD_TIMEOUT;
         let silence = async {
             loop {
                 sleep(index.lookup_timeout()).await;

@@ -45,7 +45,8 @@ impl RateLimit {
         let refunded = self.refunded.update(Relaxed, Relaxed, spend);
         let bytes = bytes.saturating_sub(refunded);
         let wait = {
-            let (mut rate, now) = (self.rate.lock(), self.started.elapsed());
+            let mut rate = self.rate.lock();
+            let now = self.started.elapsed();
             let earlier_calls = rate.debt(now);
             rate.pay(now, bytes, self.bytes_per_second, BURST);
             earlier_calls
@@ -104,7 +105,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clients_go_before_background_transfers_unless_they_wait_for_one() {
-        let (limit, start) = (RateLimit::new(1_000), Instant::now());
+        let limit = RateLimit::new(1_000);
+        let start = Instant::now();
         let tokens = [(); 3].map(|()| CancellationToken::new());
         let background = tokens.iter().map(async |promoted| {
             limit.admit_low_priority(10_000, promoted).await;

@@ -73,7 +73,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_rejected_name_is_tried_again_later() {
-        let (names, name) = (UnknownInstances::default(), String::from("os"));
+        let names = UnknownInstances::default();
+        let name = String::from("os");
         names.insert(name.clone());
         assert!(names.contains(&name) && !names.contains(&"other".into()));
         tokio::time::advance(MAX_AGE).await;

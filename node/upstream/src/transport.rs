@@ -70,7 +70,9 @@ async fn connect(
     } else {
         None
     };
-    let (host, port, tls) = (&*address.host, address.port, tls.as_ref());
+    let host = &*address.host;
+    let port = address.port;
+    let tls = tls.as_ref();
     let socket = Outbound::current()
         .connect(Destination { host, port, tls })
         .await?;
@@ -103,7 +105,8 @@ impl Service<Request<Body>> for Transport {
         if let Some((name, value)) = self.credentials.header() {
             request.headers_mut().insert(name, value.clone());
         }
-        let (response, limit) = (self.channel.clone().oneshot(request), self.stall_timeout);
+        let response = self.channel.clone().oneshot(request);
+        let limit = self.stall_timeout;
         let first_limit = self.response_timeout.unwrap_or(limit);
         Box::pin(async move {
             let response = timeout(first_limit, response).await;

@@ -46,7 +46,8 @@ pub(super) fn download(archives: &Path, limit: Option<usize>) -> Result<Recipe> 
     });
     updated.truncate(graph.len().div_euclid(20).max(1));
 
-    let (mut packages, mut needed) = (BTreeMap::new(), Vec::new());
+    let mut packages = BTreeMap::new();
+    let mut needed = Vec::new();
     for (name, dependencies) in graph {
         let nights = [usize::from(updated.contains(&name)), 0].map(|age| &versions[name][age]);
         needed.extend(nights);
@@ -81,7 +82,8 @@ fn versions() -> Result<Versions> {
     for record in records.trim().split("\n\n") {
         let fields = record.lines().filter_map(|line| line.split_once(": "));
         let version = Version(fields.map(|(k, v)| (k.into(), v.into())).collect());
-        let (name, number) = (version.field("Package"), version.field("Version"));
+        let name = version.field("Package");
+        let number = version.field("Version");
         let known = versions.entry(name.to_owned()).or_default();
         let is_older = known
             .last()
@@ -111,7 +113,9 @@ fn graph(versions: &Versions) -> Vec<(&str, Vec<String>)> {
             choices.filter_map(|choice| names(choice, '|').find_map(|name| providers.get(name)));
         BTreeSet::from_iter(chosen.copied())
     };
-    let (mut graph, mut entered, mut finished) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut graph = Vec::new();
+    let mut entered = BTreeSet::new();
+    let mut finished = BTreeSet::new();
     let all = versions.keys().map(String::as_str);
     let roots = TOOLS.into_iter().chain([DESKTOP]).chain(all);
     // A package is on the stack twice: to enter it, and to finish it after its dependencies.
@@ -185,7 +189,8 @@ impl Version {
     }
 
     fn archive(&self) -> String {
-        let (name, version) = (self.field("Package"), self.field("Version"));
+        let name = self.field("Package");
+        let version = self.field("Version");
         archive_name(&format!("{name}_{version}"))
     }
 }

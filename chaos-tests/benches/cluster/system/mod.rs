@@ -58,7 +58,8 @@ struct Workload<'a> {
 
 /// Runs the workload on each deployment that can store refs, in rotation.
 pub(super) fn measure(bench: &Bench<'_>, deployments: &[Deployment]) -> Result<Costs> {
-    let (workload, mut costs) = (Workload::prepare(bench)?, Costs::default());
+    let workload = Workload::prepare(bench)?;
+    let mut costs = Costs::default();
     for (step, deployment) in bench.rotation(deployments) {
         let started = match (deployment, workload.arguments.apart) {
             (Deployment::BazelRemote, _) => None,

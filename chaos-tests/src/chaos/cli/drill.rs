@@ -82,7 +82,8 @@ pub(super) fn run(args: &DrillArgs) -> Result<bool> {
     };
     let count = |verdict| verdicts.iter().filter(|found| **found == verdict).count() as u64;
     let passed = count(Verdict::Passed);
-    let (all, seconds) = (verdicts.len(), start.elapsed().as_secs());
+    let all = verdicts.len();
+    let seconds = start.elapsed().as_secs();
     print_line(format!("{passed} of {all} cases passed in {seconds} s"));
     conclude(count(Verdict::Failed), count(Verdict::Inconclusive))
 }

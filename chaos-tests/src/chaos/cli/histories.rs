@@ -80,7 +80,8 @@ pub(super) fn run(args: &HistoriesArgs) -> Result<bool> {
     }
     smoke::prepare()?;
     let storage = SharedStorage::get()?;
-    let (start, totals) = (Instant::now(), Mutex::new(Totals::default()));
+    let start = Instant::now();
+    let totals = Mutex::new(Totals::default());
     let next = || {
         let mut totals = totals.lock();
         let has_time =

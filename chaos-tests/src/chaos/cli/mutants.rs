@@ -65,7 +65,8 @@ pub(super) fn run(args: &MutantsArgs) -> Result<bool> {
         note(mutant, format!("{name} ({judge})"), since, outcome);
     }
 
-    let (all, seconds) = (chosen.len(), start.elapsed().as_secs());
+    let all = chosen.len();
+    let seconds = start.elapsed().as_secs();
     let caught = all - missed.len();
     print_line(format!(
         "{caught} of {all} mutants were caught, in {seconds} s"
@@ -191,7 +192,8 @@ fn check_scenario(weir: &Path, mutant: &Mutant, wanted: &JudgedScenario) -> Resu
         (None, _) => {}
     }
     verdict.with_context(|| {
-        let (weir, again) = (weir.display(), report.reproduce());
+        let weir = weir.display();
+        let again = report.reproduce();
         format!("again: {VARIABLE}={name} {PROGRAM_VARIABLE}={weir} {again}")
     })
 }

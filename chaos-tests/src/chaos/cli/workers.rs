@@ -44,7 +44,8 @@ pub(super) fn run_all(
     next: impl FnMut() -> Option<Task> + Send,
     on_report: impl FnMut(Report) + Send,
 ) {
-    let (next, on_report) = (Mutex::new(next), Mutex::new(on_report));
+    let next = Mutex::new(next);
+    let on_report = Mutex::new(on_report);
     let inconclusive = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..concurrency.max(1) {
@@ -111,7 +112,8 @@ pub(super) fn run(task: Task, prepare: impl FnOnce(&mut Command)) -> Report {
 fn attempt(task: Task, prepare: impl FnOnce(&mut Command)) -> Result<Report> {
     let Task { scenario, seed, .. } = task;
     let dir = tempfile::tempdir()?;
-    let (report, output) = (dir.path().join("report.json"), dir.path().join("output"));
+    let report = dir.path().join("report.json");
+    let output = dir.path().join("output");
     let log = File::create(&output)?;
     let mut command = Command::new(env::current_exe()?);
     command

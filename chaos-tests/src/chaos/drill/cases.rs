@@ -140,7 +140,9 @@ impl Case {
 /// Formats the command that repeats this case.
 impl fmt::Display for Case {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (fault, nodes, seed) = (self.drill.fault, self.nodes, self.seed);
+        let fault = self.drill.fault;
+        let nodes = self.nodes;
+        let seed = self.seed;
         let volumes = format!("{:?}", self.volumes).to_lowercase();
         write!(
             out,

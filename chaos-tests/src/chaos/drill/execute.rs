@@ -82,7 +82,8 @@ impl<'a> Run<'a> {
         let bst = BuildStream::install(trial, Release::Two)?;
         let cluster = Cluster::start(trial, case)?;
         let fleet = &cluster.fleet;
-        let (probe, since) = (Probe::start(fleet)?, Instant::now());
+        let probe = Probe::start(fleet)?;
+        let since = Instant::now();
         eventually("service before the fault", wait_timeout(), || {
             probe.served(&fleet.members(), since)
         })?;
@@ -120,7 +121,8 @@ impl<'a> Run<'a> {
     /// Runs the checks of a degraded cluster. Returns the node that was stopped, if it has not
     /// exited.
     fn during_fault(&mut self, probe: &Probe) -> Result<Option<usize>> {
-        let (since, drill) = (Instant::now(), self.outcome.case.drill);
+        let since = Instant::now();
+        let drill = self.outcome.case.drill;
         let victims = self.fault.victims().to_vec();
         let disabled = if drill.disables_victims {
             &victims[..]
@@ -184,7 +186,8 @@ impl<'a> Run<'a> {
         }
         let recovered = self.cluster.fleet.wait_members();
         self.outcome.note(Check::Recovery, recovered);
-        let (fleet, since) = (&self.cluster.fleet, Instant::now());
+        let fleet = &self.cluster.fleet;
+        let since = Instant::now();
         let served = eventually("service through all nodes", wait_timeout(), || {
             probe.served(&members, since)
         });

@@ -62,7 +62,8 @@ struct Log {
 impl Probe {
     pub(super) fn start(fleet: &Fleet) -> Result<Probe> {
         let log = Arc::<Mutex<Log>>::default();
-        let (weak, nodes) = (Arc::downgrade(&log), fleet.clients().present());
+        let weak = Arc::downgrade(&log);
+        let nodes = fleet.clients().present();
         let _inside = fleet.enter()?;
         runtime::spawn("probe", async move || {
             let through = |(number, url)| keep_pushing(&weak, usize::from(number), url);
@@ -123,7 +124,9 @@ pub fn longest_gap(since: Instant, times: impl Iterator<Item = Instant>) -> Dura
 
 async fn keep_pushing(log: &Weak<Mutex<Log>>, node: usize, url: String) {
     while log.upgrade().is_some_and(|log| !log.lock().is_stopped) {
-        let (log, url, slack) = (log.clone(), url.clone(), busy());
+        let log = log.clone();
+        let url = url.clone();
+        let slack = busy();
         let pushing = tokio::spawn(async move {
             let result = push(node, &url).await;
             log.upgrade().map(|log| log.lock().add(node, result))

@@ -53,7 +53,9 @@ pub struct Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, steps, kept) = (self.kind, self.steps, self.kept.display());
+        let kind = self.kind;
+        let steps = self.steps;
+        let kept = self.kept.display();
         write!(
             out,
             "{kind} after {steps} steps: {}\n  logs: {kept}",

@@ -61,10 +61,8 @@ pub fn generate(seed: u64, steps: usize) -> History {
         has_short_grace: rng.random(),
         steps: Vec::new(),
     };
-    let (mut choices, mut model) = (
-        select_choices(&mut rng, history.nodes),
-        Model::new(&history),
-    );
+    let mut choices = select_choices(&mut rng, history.nodes);
+    let mut model = Model::new(&history);
     // In every third history, about a fifth of the steps advance the time.
     if seed.is_multiple_of(3) {
         let waits = Step::all()

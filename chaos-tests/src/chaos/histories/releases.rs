@@ -195,7 +195,8 @@ impl Content {
         let seed = seed[..8]
             .iter()
             .fold(0, |all, byte| all << 8 | u64::from(*byte));
-        let (mut own, mut markers) = (random::bytes(seed, own), Vec::new());
+        let mut own = random::bytes(seed, own);
+        let mut markers = Vec::new();
         for part in own.chunks_mut(MARKER_INTERVAL_BYTES) {
             let marker = Digest::of(part).hex()[..MARKER_BYTES].to_owned();
             part[..MARKER_BYTES].copy_from_slice(marker.as_bytes());

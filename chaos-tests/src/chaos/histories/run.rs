@@ -45,7 +45,8 @@ pub fn play(trial: &Trial, history: &History, bucket: &Bucket) -> Result<Played>
         .as_deref()
         .unwrap_or(bucket)
         .with_new_prefix();
-    let (mut played, mut steps) = (Played::default(), 0);
+    let mut played = Played::default();
+    let mut steps = 0;
     let mut operator = Operator::start(trial, history, bucket, time)?;
     let mut play_all = || {
         for step in &history.steps {
@@ -88,7 +89,9 @@ impl History {
 
     /// Like [`play`], but creates its own trial.
     pub fn attempt(&self, bucket: &Bucket) -> Result<Played> {
-        let (history, bucket, (sender, played)) = (self.clone(), bucket.clone(), mpsc::channel());
+        let history = self.clone();
+        let bucket = bucket.clone();
+        let (sender, played) = mpsc::channel();
         let body = move |trial: &Trial| Ok(sender.send(play(trial, &history, &bucket)?)?);
         Trial::attempt("history", self.limit(), body).map_err(|(error, _)| error)?;
         Ok(played.recv()?)

@@ -18,7 +18,8 @@ pub(crate) fn shrink(
     mut fails: impl FnMut(&History) -> Option<usize>,
 ) -> History {
     let start = |history: &History, steps| history.with_steps(history.steps[..steps].to_vec());
-    let (mut smallest, mut tried) = (start(history, steps), HashSet::new());
+    let mut smallest = start(history, steps);
+    let mut tried = HashSet::new();
     // A cut that did not work once rarely works later, so a round continues after a successful cut
     // instead of starting over.
     loop {

@@ -82,7 +82,8 @@ pub(super) fn push(client: &BlockingClient, night: u64) -> Result<u64> {
 
 /// Returns how many of the last builds fit into `capacity` beside the retained SDKs.
 pub(super) fn exact_lru_nights(night: u64, capacity: u64) -> usize {
-    let (mut seen, mut used) = (HashSet::new(), 0);
+    let mut seen = HashSet::new();
+    let mut used = 0;
     let mut fits = |artifact: SyntheticArtifact| {
         let new = artifact
             .blobs()

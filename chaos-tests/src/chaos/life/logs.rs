@@ -116,7 +116,8 @@ pub(super) fn set_aside(node: &Node) -> Result<()> {
 
 /// Returns the errors and the unexplained warnings that the nodes have logged.
 pub(super) fn violations(life: &Life, checks_warnings: bool) -> Result<Vec<String>> {
-    let (mut found, mut passes) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut passes = 0;
     for node in life.fleet.nodes() {
         let mut alarms = Vec::new();
         for line in fs::read_to_string(node.log())?.lines() {

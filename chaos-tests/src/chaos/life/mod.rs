@@ -87,7 +87,8 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
     let mut years = Vec::new();
     for year in 1..=span.years {
         let costs = life.year(span.nights_per_year)?;
-        let (traffic, issued) = (bucket.take_traffic(), life.ca.issued());
+        let traffic = bucket.take_traffic();
+        let issued = life.ca.issued();
         trial.step(format!(
             "year {year}: {costs:?}, {traffic:?}, {issued} certificates"
         ));
@@ -116,7 +117,8 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
         time: Some(time),
         ..Options::plain()
     };
-    let (url, flags) = (bucket.url(), bucket.args());
+    let url = bucket.url();
+    let flags = bucket.args();
     let words = ["--restore", &url]
         .into_iter()
         .chain(flags.iter().map(String::as_str));
@@ -126,10 +128,8 @@ pub fn live(trial: &Trial, span: Span) -> Result<()> {
     bucket_costs::check_idle_requests(&restored, &bucket)?;
 
     let mut violations = costs::violations(&years, heap);
-    let (issued, expected) = (
-        life.ca.issued() as u64,
-        life.night.div_ceil(70)..=life.night / 50 + 2,
-    );
+    let issued = life.ca.issued() as u64;
+    let expected = life.night.div_ceil(70)..=life.night / 50 + 2;
     if !expected.contains(&issued) {
         violations.push(format!("{issued} certificates instead of {expected:?}"));
     }
@@ -273,7 +273,8 @@ impl Life {
             self.wait_archived()?;
         }
         if self.night.is_multiple_of(MONTH) {
-            let (uri, name) = (builds::os(self.night).uri, self.night.to_string());
+            let uri = builds::os(self.night).uri;
+            let name = self.night.to_string();
             command(&self.fleet, &["ref", "pin", &uri, "--name", &name])?;
             self.during(Outage::NodeDown, |life| {
                 if life.night.is_multiple_of(2 * MONTH) {
@@ -307,7 +308,8 @@ impl Life {
 }
 
 fn set_archive(fleet: &Fleet, bucket: &Bucket, more: &[&str]) -> Result<()> {
-    let (url, flags) = (bucket.url(), bucket.args());
+    let url = bucket.url();
+    let flags = bucket.args();
     let flags = Vec::from_iter(flags.iter().map(String::as_str));
     command(
         fleet,

@@ -132,7 +132,8 @@ pub(super) fn execute(
 
     // The responses that clients received are checked even if this part of the run fails.
     let begin = clock.now();
-    let (mut faults, mut usage) = (0..0, Vec::new());
+    let mut faults = 0..0;
+    let mut usage = Vec::new();
     let outcome = running
         .wait_for_progress(spec.work, WARM_UP)
         .and_then(|()| {

@@ -114,7 +114,8 @@ pub fn run(run_options: RunOptions) -> Result<Report> {
         ..Report::default()
     }));
     let shared = report.clone();
-    let (start, contention) = (Instant::now(), Contention::watch());
+    let start = Instant::now();
+    let contention = Contention::watch();
     let limit = RUN_TIMEOUT + 2 * run_options.lasting();
     let outcome = Trial::attempt(scenario.name, limit, move |trial| {
         if run_options.keep {

@@ -84,7 +84,8 @@ fn walk(
     clock: Clock,
     report: &mut Report,
 ) -> Result<Vec<Operation>> {
-    let (nodes, urls) = (cluster.clients(), cluster.urls());
+    let nodes = cluster.clients();
+    let urls = cluster.urls();
     let read = complete::check_within(nodes.scope(), &urls, entries, clock, RETRY_TIMEOUT)?;
     report.reads += read.len() as u64;
     Ok(read)

@@ -53,7 +53,9 @@ pub fn replay(dir: &Path) -> Result<(Vec<String>, Vec<String>)> {
     for kind in record.kinds {
         let history = history::load(&dir.join(file_of(kind)))?;
         let verdict = judge(kind, &record.terms, &history);
-        let (name, operations, keys) = (kind.name(), verdict.operations, verdict.keys);
+        let name = kind.name();
+        let operations = verdict.operations;
+        let keys = verdict.keys;
         lines.push(format!("{name}: {operations} operations on {keys} keys"));
         if let Err(error) = verdict.ensure_passed() {
             problems.push(format!("{name}: {error:#}"));

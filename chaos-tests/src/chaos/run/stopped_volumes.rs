@@ -84,7 +84,8 @@ impl Table {
             number.with_context(|| format!("no {name} in {value}"))
         };
         let rows = status["nodes"].as_array().context("no nodes")?;
-        let (mut ids, mut places) = (BTreeMap::new(), BTreeMap::new());
+        let mut ids = BTreeMap::new();
+        let mut places = BTreeMap::new();
         let mut reported = BTreeMap::new();
         for row in rows {
             let text = |name: &str| {

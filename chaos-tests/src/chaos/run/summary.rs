@@ -44,7 +44,8 @@ impl Summary {
         self.acknowledged += report.acknowledged;
         self.reads += report.reads;
         self.violations += report.problems.len() as u64;
-        let (all, new) = (&mut self.figures, &report.figures);
+        let all = &mut self.figures;
+        let new = &report.figures;
         all.blobs_in_place += new.blobs_in_place;
         all.rss_peak_bytes = all.rss_peak_bytes.max(new.rss_peak_bytes);
         all.failovers_ms.extend(&new.failovers_ms);

@@ -120,7 +120,8 @@ impl Timeline {
                 }
                 "heal" if matches!(awaited, Awaited::Kill { .. }) => awaited = Awaited::Nothing,
                 found @ (NEEDED_RESTART | STALE_NODE_ACCEPTED) => {
-                    let (node, fault) = (&detail["node"], &detail["fault"]);
+                    let node = &detail["node"];
+                    let fault = &detail["fault"];
                     timeline
                         .problems
                         .push(format!("faults: node {node} {found} after {fault}"));
@@ -132,7 +133,8 @@ impl Timeline {
                         .push(format!("availability: nodes {CROWD_FAILED}: {reason}"));
                 }
                 NOT_REPORTED => {
-                    let (node, reason) = (&detail["node"], &detail["why"]);
+                    let node = &detail["node"];
+                    let reason = &detail["why"];
                     timeline
                         .problems
                         .push(format!("honesty: node {node} {NOT_REPORTED}: {reason}"));

@@ -124,7 +124,8 @@ impl RunningWorkloads {
         builders: Option<&Builders>,
     ) -> Result<RunningWorkloads> {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let (clock, meter) = (Clock::start(), Meter::default());
+        let clock = Clock::start();
+        let meter = Meter::default();
         let mut options = |kind: Kind, per_second| -> Result<Options> {
             Ok(Options {
                 nodes: nodes.clone(),

@@ -55,7 +55,8 @@ pub fn check_absent(done: &LoadResult, url: &str) -> Result<()> {
     let mut blobs = present(url, &ledger::blobs(&entries))?;
     // The empty blob is present everywhere.
     blobs.retain(|name| name.size > 0);
-    let (refs, blobs) = (refs.len(), blobs.len());
+    let refs = refs.len();
+    let blobs = blobs.len();
     ensure!(
         refs + blobs == 0,
         "{url} has {refs} refs and {blobs} blobs of another cluster"

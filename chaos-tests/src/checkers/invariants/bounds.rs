@@ -71,7 +71,8 @@ impl Watch {
     pub fn start(period: Duration, pids: impl Fn() -> Vec<u32> + Send + 'static) -> Result<Watch> {
         let stop = Arc::new(AtomicBool::new(false));
         let series = Arc::new(Mutex::new(Series::new()));
-        let (stopped, shared) = (stop.clone(), series.clone());
+        let stopped = stop.clone();
+        let shared = series.clone();
         let thread = thread::Builder::new()
             .name("bounds".into())
             .spawn(move || {

@@ -55,7 +55,8 @@ fn settled_ignoring(permanent: &[&str], status: &Value, age: Duration) -> Result
     }
     for node in nodes {
         let name = node["name"].as_str().unwrap_or("a node");
-        let (state, volume) = (node["state"].as_str(), node["volume"].as_str());
+        let state = node["state"].as_str();
+        let volume = node["volume"].as_str();
         // A drained member stays in the state `draining` until the drain is cancelled or the member
         // is removed.
         let drained = state == Some("draining") && node["slots"].as_u64() == Some(0);

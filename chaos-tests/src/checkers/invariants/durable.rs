@@ -86,7 +86,8 @@ async fn check_node(
     let node = Arc::new(node(scope, number, url, Clock::start())?);
     let mut left = groups(blobs).into_iter();
     let mut running = JoinSet::new();
-    let (mut reads, mut lost) = (0, Vec::new());
+    let mut reads = 0;
+    let mut lost = Vec::new();
     loop {
         while running.len() < MAX_CONCURRENT_GROUPS
             && let Some(group) = left.next()
@@ -128,7 +129,8 @@ fn groups(blobs: &[Digest]) -> Vec<Vec<Digest>> {
 }
 
 async fn check_group(node: &Connection, group: &[Digest], depth: Depth) -> (usize, Vec<String>) {
-    let (mut reads, mut lost) = (0, Vec::new());
+    let mut reads = 0;
+    let mut lost = Vec::new();
     // The group is read in one batch. Blobs that the batch does not return are read individually.
     let batch = match group {
         [name] if name.size > SMALL_BYTES => Vec::new(),

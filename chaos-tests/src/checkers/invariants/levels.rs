@@ -96,7 +96,8 @@ pub(super) fn median(values: impl Iterator<Item = u64>) -> u64 {
 impl fmt::Display for Level {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Usage { files, threads, .. } = self.usage;
-        let (memory, disk) = (self.usage.rss_bytes >> 20, self.usage.disk_bytes >> 20);
+        let memory = self.usage.rss_bytes >> 20;
+        let disk = self.usage.disk_bytes >> 20;
         let latency = self.latency as f64 / 1e3;
         write!(
             out,

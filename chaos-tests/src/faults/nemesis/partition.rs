@@ -91,7 +91,8 @@ impl Fault for Partition {
             let namespaces = numbers.iter().map(|number| fleet.namespace_number(*number));
             namespaces.collect::<Result<Vec<_>>>()
         };
-        let (apart, others) = (namespaces(&sides.apart)?, namespaces(&sides.others)?);
+        let apart = namespaces(&sides.apart)?;
+        let others = namespaces(&sides.others)?;
         let mut cuts = match self.shape {
             Shape::Ring => ring(&[&apart[..], &others].concat()),
             Shape::Clients(_) => between(&apart, &[CLIENTS]),

@@ -54,7 +54,8 @@ impl Fault for RaftDeleted {
         let position = nodes.iter().position(may_lose_log);
         let victim = nodes.remove(position.context("the cluster has one node")?);
         self.victims.push(victim);
-        let (mut behind, mut ahead) = (Vec::new(), Vec::new());
+        let mut behind = Vec::new();
+        let mut ahead = Vec::new();
         if self.others == Others::Behind {
             nodes.sort_by_key(|number| !voters.contains(number));
             ahead = nodes.split_off((voters.len() - 1) / 2);

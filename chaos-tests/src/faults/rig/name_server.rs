@@ -65,7 +65,8 @@ impl NameServer {
             // Otherwise a lookup may go to a resolver daemon of this machine.
             ("nsswitch.conf", "hosts: files dns\n".to_owned()),
         ] {
-            let (file, target) = (dir.join(name), format!("/etc/{name}"));
+            let file = dir.join(name);
+            let target = format!("/etc/{name}");
             fs::write(&file, text)?;
             namespace.command("mount", &["--bind", &file.to_string_lossy(), &target])?;
         }

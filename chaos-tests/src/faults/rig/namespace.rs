@@ -98,7 +98,9 @@ impl Namespace {
                 None => bound.env_remove(key),
             };
         }
-        let (trial, name, log) = (trial.clone(), name.to_owned(), log.to_owned());
+        let trial = trial.clone();
+        let name = name.to_owned();
+        let log = log.to_owned();
         self.run(move || Process::spawn(&trial, &name, bound, &log))?
     }
 

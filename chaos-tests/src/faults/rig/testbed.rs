@@ -166,7 +166,8 @@ impl Testbed {
 
     /// Swaps the addresses of two namespaces, so that their names resolve to the wrong node.
     pub fn swap_addresses(&mut self, one: usize, two: usize) -> Result<()> {
-        let (first, second) = (self.address(one), self.address(two));
+        let first = self.address(one);
+        let second = self.address(two);
         tun::readdress(self.namespace(one), first, second)?;
         tun::readdress(self.namespace(two), second, first)?;
         self.switch.route(second.octets()[3], one);

@@ -81,7 +81,8 @@ impl Fleet {
                 let mut pins = PinsClient::connect(self.node(number).own_admin.clone()).await?;
                 let pinned = pins.add_pin(pin.clone()).await?.into_inner();
                 pinned.try_collect::<Vec<_>>().await?;
-                let (settings, text) = (settings.clone(), text.clone());
+                let settings = settings.clone();
+                let text = text.clone();
                 admin
                     .settle(SettleRequest {
                         settings,

@@ -61,7 +61,8 @@ pub(super) fn library() -> Result<PathBuf> {
 
 /// Atomically replaces the file with a node's clock offset.
 pub(super) fn set(node: &Node, seconds: i64) -> Result<()> {
-    let (file, next) = (node.clock(), node.clock().with_extension("next"));
+    let file = node.clock();
+    let next = node.clock().with_extension("next");
     fs::write(&next, format!("{seconds:+}"))?;
     Ok(fs::rename(next, file)?)
 }

@@ -30,7 +30,8 @@ impl Exit {
 
 impl fmt::Display for Exit {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (node, status) = (&self.node, self.status);
+        let node = &self.node;
+        let status = self.status;
         write!(out, "{node} ended with {status}\n{}", self.last_lines)
     }
 }

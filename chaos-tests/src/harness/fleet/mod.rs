@@ -391,7 +391,8 @@ impl Fleet {
 
     /// Swaps the ports of two stopped nodes on loopback, each in a different fleet.
     pub fn swap_ports(one: (&mut Fleet, usize), two: (&mut Fleet, usize)) -> Result<()> {
-        let (first, second) = (&mut one.0.nodes[one.1], &mut two.0.nodes[two.1]);
+        let first = &mut one.0.nodes[one.1];
+        let second = &mut two.0.nodes[two.1];
         ensure!(
             !first.is_running() && !second.is_running(),
             "both nodes must be stopped"

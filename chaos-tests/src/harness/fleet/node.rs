@@ -236,7 +236,8 @@ impl Node {
     }
 
     pub(super) fn write_config(&self) -> Result<()> {
-        let (name, capacity_bytes) = (&self.name, self.capacity_bytes);
+        let name = &self.name;
+        let capacity_bytes = self.capacity_bytes;
         let tls = match &self.tls_name {
             Some(own) => format!("names = [{own:?}, {CLUSTER_NAME:?}]"),
             None => "allow_insecure_push = true".to_owned(),

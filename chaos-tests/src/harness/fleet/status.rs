@@ -295,7 +295,9 @@ fn not_ready_reason(status: &Value, members: &[&str], may_fill: bool) -> Option<
         .iter()
         .find(|row| row["state"] != "active" || !is_healthy(&row["volume"]))
     {
-        let (name, state, volume) = (&row["name"], &row["state"], &row["volume"]);
+        let name = &row["name"];
+        let state = &row["state"];
+        let volume = &row["volume"];
         return Some(format!("{name} is {state}, its volume {volume}"));
     }
     let voters = rows.iter().filter(|row| votes(row)).count();

@@ -46,7 +46,8 @@ impl SharedStorage {
         if let Some(storage) = running.upgrade() {
             return Ok(storage);
         }
-        let ((ready, bucket), (stop, stopped)) = (mpsc::channel(), mpsc::channel());
+        let (ready, bucket) = mpsc::channel();
+        let (stop, stopped) = mpsc::channel();
         let serve = move |trial: &Trial| {
             let storage = ObjectStorage::start(trial)?;
             ready.send(Bucket::clone(&storage))?;

@@ -222,7 +222,8 @@ impl RoutedCluster {
 
     /// Makes the cluster's name resolve to this node's address first.
     pub(crate) fn prefer(&self, node: usize) -> Result<()> {
-        let (testbed, mut members) = (self.fleet.testbed()?, self.fleet.members());
+        let testbed = self.fleet.testbed()?;
+        let mut members = self.fleet.members();
         members.rotate_left(node);
         let addresses = members
             .into_iter()

@@ -41,7 +41,8 @@ pub fn apply<'a>(
     let places = edits.map(|edit| Ok((edit.place(text)?, edit)));
     let mut places = places.collect::<std::result::Result<Vec<_>, String>>()?;
     places.sort_by_key(|(place, _)| place.start);
-    let (mut out, mut end) = (String::new(), 0);
+    let mut out = String::new();
+    let mut end = 0;
     for (place, edit) in places {
         if place.start < end {
             let Edit { file, find, .. } = edit;

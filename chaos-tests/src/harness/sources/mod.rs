@@ -54,7 +54,8 @@ fn read_directory(directory: &Path, prefix: &str, files: &mut Files) -> Result<(
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let (path, key) = (entry.path(), format!("{prefix}{name}"));
+        let path = entry.path();
+        let key = format!("{prefix}{name}");
         if SKIPPED_DIRECTORIES.contains(&key.as_str()) {
             continue;
         }

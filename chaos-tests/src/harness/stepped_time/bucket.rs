@@ -41,7 +41,8 @@ struct State {
 impl MemoryBucket {
     pub fn start(time: &SteppedTime) -> Result<Self> {
         let state = Arc::<Mutex<State>>::default();
-        let (shared, clock) = (state.clone(), time.clone());
+        let shared = state.clone();
+        let clock = time.clone();
         let handler = move |request: Request<Bytes>| {
             let head = Response::builder().header("date", httpdate::fmt_http_date(clock.now()));
             let mut state = shared.lock();
@@ -155,13 +156,15 @@ impl State {
         let Some((tag, content)) = self.objects.get(key) else {
             return Ok(error(head, 404, "NoSuchKey"));
         };
-        let (head, size) = (head.header("etag", tag), content.len());
+        let head = head.header("etag", tag);
+        let size = content.len();
         let Some((first, last)) =
             range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-'))
         else {
             return Ok((head.header("content-length", size), content.clone()));
         };
-        let (first, end) = (first.parse()?, size.min(last.parse::<usize>()? + 1));
+        let first = first.parse()?;
+        let end = size.min(last.parse::<usize>()? + 1);
         if first >= end {
             return Ok(error(head, 416, "InvalidRange"));
         }

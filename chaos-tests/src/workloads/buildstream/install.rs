@@ -98,7 +98,8 @@ impl BuildStream {
     /// Installs `release` unless it is already installed ([`pypi::programs`]).
     pub fn install(trial: &Trial, release: Release) -> Result<BuildStream> {
         check_machine()?;
-        let (name, packages) = (release.directory_name(), release.requirements());
+        let name = release.directory_name();
+        let packages = release.requirements();
         let programs = match release {
             Release::OneFour | Release::One => install_old(trial, name, packages)?,
             Release::Two => pypi::programs(trial, name, packages, |environment| {

@@ -160,7 +160,8 @@ fn section(name: &str, remotes: &[Remote]) -> String {
             text += &match own {
                 None => String::new(),
                 Some(Credentials::Certificate(certificate, key)) => {
-                    let (certificate, key) = (certificate.display(), key.display());
+                    let certificate = certificate.display();
+                    let key = key.display();
                     format!("      client-cert: {certificate}\n      client-key: {key}\n")
                 }
                 Some(Credentials::Token(file)) => {

@@ -91,7 +91,8 @@ impl Client for ArtifactsClient {
 impl ArtifactsClient {
     async fn push(&mut self, node: &Connection, key: u32) -> Result<(), CallError> {
         self.builds += 1;
-        let (seed, value) = (self.context.seed, unique(self.process, self.builds));
+        let seed = self.context.seed;
+        let value = unique(self.process, self.builds);
         let built = Artifact::build(seed, key, value, &mut self.rng);
         let mut blobs = built.blobs;
         blobs.push(built.artifact.clone());

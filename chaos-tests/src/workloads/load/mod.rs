@@ -138,7 +138,8 @@ impl Load {
     /// Starts the clients on a new thread.
     pub fn start<W: Workload>(workload: W, options: Options) -> Result<Load> {
         let (stop, stopped) = watch::channel(false);
-        let (clients, rate) = (options.clients.max(1), options.per_second.max(0.001));
+        let clients = options.clients.max(1);
+        let rate = options.per_second.max(0.001);
         let period = Duration::from_secs_f64(f64::from(clients) / rate);
         let context = Arc::new(LoadContext::new(options));
         let shared = context.clone();

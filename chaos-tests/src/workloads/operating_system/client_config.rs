@@ -96,7 +96,8 @@ impl ClientConfig {
             }
         };
         let Servers { refs, blobs, .. } = servers;
-        let (mut lines, mut text) = (printed.split_inclusive('\n').peekable(), String::new());
+        let mut lines = printed.split_inclusive('\n').peekable();
+        let mut text = String::new();
         let mut last_settings = String::new();
         while let Some(line) = lines.next() {
             if !line.starts_with(ENTRY) {

@@ -55,7 +55,8 @@ impl<'a> Operator<'a> {
     }
 
     fn pin(self) -> Result<Cost> {
-        let (file, keys) = (self.path("release.keys"), self.system.keys[0].values());
+        let file = self.path("release.keys");
+        let keys = self.system.keys[0].values();
         fs::write(&file, String::from_iter(keys.map(|key| format!("{key}\n"))))?;
         let words = ["ref", "pin", "--keys", &file, "--name", RELEASE];
         self.run_for_all(&words, "refs are pinned")
@@ -73,7 +74,8 @@ impl<'a> Operator<'a> {
 
     /// Imports the export into a new cluster like this one, and then deletes both.
     fn import(self) -> Result<Cost> {
-        let (trial, own) = (self.fleet.trial(), self.fleet.options());
+        let trial = self.fleet.trial();
+        let own = self.fleet.options();
         let options = Options {
             directory: "imported",
             nodes: self.fleet.nodes().len(),
@@ -81,7 +83,8 @@ impl<'a> Operator<'a> {
             tls: own.tls,
             ..Options::plain()
         };
-        let (fleet, export) = (Fleet::on_loopback(trial, options)?, self.path("export"));
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let export = self.path("export");
         let ca = fleet.certificate("ca.pem").display().to_string();
         let mut words = vec!["import", &export, &fleet.node(0).client];
         words.extend(["--ca", &ca].into_iter().filter(|_| own.tls));

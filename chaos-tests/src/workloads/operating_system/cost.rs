@@ -42,9 +42,11 @@ impl Meter<'_> {
     /// Runs `work`, and returns its result and its cost. The client's CPU time is that of all child
     /// processes that end meanwhile, so it is only right if nothing else runs in this process.
     pub fn measure<T>(self, work: impl FnOnce() -> Result<T>) -> Result<(T, Cost)> {
-        let (before, started) = (self.read()?, Instant::now());
+        let before = self.read()?;
+        let started = Instant::now();
         let result = work()?;
-        let (seconds, after) = (started.elapsed().as_secs_f64(), self.read()?);
+        let seconds = started.elapsed().as_secs_f64();
+        let after = self.read()?;
         let cost = Cost {
             seconds,
             client_cpu_seconds: after.client_cpu_seconds - before.client_cpu_seconds,

@@ -119,11 +119,9 @@ fn build_while_renewing(
             (format!("{before}echo {WAITING}; {wait}\n{build}"), WAITING)
         }
     };
-    let (log, file, done) = (
-        runner.next_log(),
-        runner.token_file(),
-        runner.path("~/renewed"),
-    );
+    let log = runner.next_log();
+    let file = runner.token_file();
+    let done = runner.path("~/renewed");
     let (output, token) = thread::scope(|scope| {
         let running = &mut *runner;
         let build = scope.spawn(move || running.try_script(SLOW_INPUT, &script));

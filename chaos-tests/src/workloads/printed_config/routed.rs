@@ -77,7 +77,8 @@ impl<'a> Transfers<'a> {
         let file = self.machine.path("~/large");
         let data = random::bytes(self.files, self.bytes);
         fs::write(&file, &data)?;
-        let (file, hash) = (file.display(), Digest::of(&data).hex());
+        let file = file.display();
+        let hash = Digest::of(&data).hex();
         let (path, text) = if self.is_bazel {
             (
                 "BUILD",

@@ -141,7 +141,8 @@ impl Run<'_> {
         let killed = self.in_both_roles("killed")?;
 
         let fleet = &self.team.cluster.fleet;
-        let (testbed, first) = (fleet.testbed()?, fleet.namespace_number(0)?);
+        let testbed = fleet.testbed()?;
+        let first = fleet.namespace_number(0)?;
         let cuts = (0..testbed.namespaces())
             .flat_map(|namespace| both(first, namespace))
             .map(|pair| (pair, Link::CUT));

@@ -82,10 +82,8 @@ impl<'a> Team<'a> {
             let json = weir(&[&words, options, auth.as_slice()].concat())?;
             serde_json::from_str(&json).context(json)
         };
-        let (ci, developer) = (
-            print("--push", tool.ci_options)?,
-            print("--read-only", &[])?,
-        );
+        let ci = print("--push", tool.ci_options)?;
+        let developer = print("--read-only", &[])?;
         Ok(Self {
             cluster,
             ci,
@@ -170,10 +168,8 @@ impl<'a> Team<'a> {
     /// Uploads a new blob, and returns `false` if the cache is too full for it.
     pub(super) fn upload(&mut self, size: usize) -> Result<bool> {
         self.fillers += 1;
-        let (data, file) = (
-            random::bytes(self.fillers, size),
-            self.cluster.fleet.trial().dir().join("filler"),
-        );
+        let data = random::bytes(self.fillers, size);
+        let file = self.cluster.fleet.trial().dir().join("filler");
         std::fs::write(&file, &data)?;
         let path = format!("/cas/{}", Digest::of(&data).hex());
         let options = [

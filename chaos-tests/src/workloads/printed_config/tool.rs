@@ -306,7 +306,8 @@ impl Tool {
 
     /// Returns the shell commands that build the project from this input.
     pub(super) fn build_from(&self, input: &str) -> String {
-        let (file, build) = (self.input, self.build);
+        let file = self.input;
+        let build = self.build;
         format!("printf '#include <system.h>\\nint {input};\\n' > {file}\n{build}\n")
     }
 

@@ -66,7 +66,8 @@ fn bucket_damage_ends_only_the_guarantees_of_affected_releases() {
 /// Returns the builds that the strong key of release `a` may point to after the last step.
 fn allowed_builds(steps: &str) -> Vec<Option<Build>> {
     let history: History = format!("nodes 1, grace long: {steps}").parse().unwrap();
-    let (mut model, outcome) = (Model::new(&history), Outcome::default());
+    let mut model = Model::new(&history);
+    let outcome = Outcome::default();
     let (last, earlier) = history.steps.split_last().unwrap();
     for step in earlier {
         assert!(model.allows(*step), "{step}");

@@ -40,10 +40,8 @@ fn changed_moved_or_renamed_code_is_reported_with_its_mutant() {
         "#,
     )
     .unwrap();
-    let (file, good) = (
-        "cluster/raft/src/quorum.rs",
-        "if acks > 1 {}\nfn waits() {}",
-    );
+    let file = "cluster/raft/src/quorum.rs";
+    let good = "if acks > 1 {}\nfn waits() {}";
     assert_eq!(errors_of(&mutant, &[(file, good)]), "");
     let changed = "fn waits() {}";
     assert_eq!(

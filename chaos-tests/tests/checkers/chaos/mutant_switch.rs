@@ -18,7 +18,8 @@ fn only_the_named_mutant_is_enabled_and_reports_being_reached() {
     };
     let probe = "chaos::mutant_switch::probe";
     let run = |name: &str| own.run(probe, &[(VARIABLE, name.into())]).unwrap();
-    let (on, other) = (run("Probe"), run("Another"));
+    let on = run("Probe");
+    let other = run("Another");
     assert!(!on.has_passed && on.output.contains(&reached("Probe")));
     assert!(other.has_passed && !other.output.contains("mutant reached"));
     let error = own.run("chaos::mutant_switch::none", &[]).err().unwrap();

@@ -208,7 +208,8 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn verdicts_match_a_brute_force_search() {
-        let (mut good, mut bad) = (0, 0);
+        let mut good = 0;
+        let mut bad = 0;
         for seed in 0..6_000 {
             let mut rng = SmallRng::seed_from_u64(seed);
             let shape = Shape {

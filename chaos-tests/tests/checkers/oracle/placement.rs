@@ -34,7 +34,8 @@ fn check(replicas: u32, nodes: &BTreeMap<u64, Place>, what: &str) {
 }
 
 fn random(rng: &mut SmallRng) -> (u32, BTreeMap<u64, Place>) {
-    let (zones, hosts) = (rng.random_range(1..=5), rng.random_range(1..=4));
+    let zones = rng.random_range(1..=5);
+    let hosts = rng.random_range(1..=4);
     let largest = [1, 4, 64][rng.random_range(0..3)];
     let nodes = (0..rng.random_range(1..=10)).map(|_| {
         let zone = rng.random_range(0..zones);

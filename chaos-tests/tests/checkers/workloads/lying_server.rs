@@ -309,7 +309,8 @@ impl byte_stream_server::ByteStream for LyingServer {
         request: Request<Streaming<WriteRequest>>,
     ) -> Result<Response<WriteResponse>, Status> {
         let mut messages = request.into_inner();
-        let (mut upload, mut call) = (String::new(), 0);
+        let mut upload = String::new();
+        let mut call = 0;
         while let Some(message) = messages.message().await? {
             let mut state = self.state.lock();
             if upload.is_empty() {

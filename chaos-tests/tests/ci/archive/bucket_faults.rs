@@ -32,7 +32,8 @@ const THROTTLED: Duration = Duration::from_secs(2);
 fn an_unreadable_pack_affects_only_its_own_release() {
     SharedStorage::run_trial("unreadable-pack", TIMEOUT, |trial, bucket| {
         let (proxy, proxied) = bucket.behind_proxy()?;
-        let (old, new) = (release("urn:old", 1), release("urn:new", 2));
+        let old = release("urn:old", 1);
+        let new = release("urn:new", 2);
         let lost = cluster_with(trial, &proxied, &[&old])?;
         let (cold, _) = bucket.list("packs/")?.pop().context("no pack")?;
         push_and_pin(&lost, &new)?;
@@ -132,7 +133,8 @@ fn status_names_a_node_that_cannot_read_the_bucket() {
         fleet.stop_all(&[0, 1, 2])?;
         fleet.start_all(&[0, 1, 2])?;
         fleet.wait_leader()?;
-        let (url, endpoint) = (bucket.url(), bucket.endpoint());
+        let url = bucket.url();
+        let endpoint = bucket.endpoint();
         let options = [
             "--endpoint",
             &endpoint,
@@ -150,7 +152,8 @@ fn status_names_a_node_that_cannot_read_the_bucket() {
         fs::remove_file(keys(&fleet, follower))?;
         fleet.stop(follower)?;
         fleet.start_all(&[follower])?;
-        let (name, other) = (&fleet.node(follower).name, (follower + 1) % 3);
+        let name = &fleet.node(follower).name;
+        let other = (follower + 1) % 3;
         eventually("status to name the node", STEP_TIMEOUT, || {
             let status = run_weir(&fleet, other, &["status"])?;
             let names_it = |line: &str| line.contains(name) && line.contains("bucket");
@@ -172,10 +175,8 @@ fn status_names_a_node_that_cannot_read_the_bucket() {
 /// Makes a node run in its own directory from its next start. A path below `/proc/self/cwd` then
 /// names a different file on each node, as a path does on separate machines.
 fn run_in_own_directory(fleet: &mut Fleet, node: usize) -> Result<()> {
-    let (dir, weir) = (
-        &fleet.node(node).dir,
-        program::weir(fleet.trial())?.canonicalize()?,
-    );
+    let dir = &fleet.node(node).dir;
+    let weir = program::weir(fleet.trial())?.canonicalize()?;
     let script = dir.join("weir");
     fs::write(
         &script,

@@ -114,7 +114,8 @@ fn an_archive_with_only_damaged_backups_is_taken_over_as_the_errors_advise() {
         let error = set_archive(&fleet, bucket, &[]).err();
         let error = format!("{:#}", error.context("the archive was set")?);
         ensure_contains(&error, "weir restore")?;
-        let (url, args) = (bucket.url(), bucket.args());
+        let url = bucket.url();
+        let args = bucket.args();
         let mut words = vec!["restore", &url];
         words.extend(args.iter().map(String::as_str));
         let error = run_weir(&fleet, 0, &words).err();
@@ -159,7 +160,8 @@ fn restore(trial: &Trial, bucket: &ObjectStorage) -> Result<Fleet> {
     };
     let mut fleet = Fleet::on_loopback(trial, options)?;
     let first = fleet.make()?;
-    let (url, args) = (bucket.url(), bucket.args());
+    let url = bucket.url();
+    let args = bucket.args();
     let mut words = vec!["--restore", &url];
     words.extend(args.iter().map(String::as_str));
     fleet.init_with(first, &words)?;

@@ -162,10 +162,8 @@ mod long {
                 ..Options::plain()
             };
             let fleet = Fleet::on_loopback(trial, options)?;
-            let (one, two) = (
-                BlockingClient::of(fleet.node(0))?,
-                BlockingClient::of(fleet.node(1))?,
-            );
+            let one = BlockingClient::of(fleet.node(0))?;
+            let two = BlockingClient::of(fleet.node(1))?;
             bucket.wait_ready()?;
             set_archive(&fleet, &bucket, &[])?;
             fleet.set_retention(RULES)?;

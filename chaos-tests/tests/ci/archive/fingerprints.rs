@@ -44,7 +44,9 @@ fn forge(bucket: &Bucket, name: &str) -> Result<()> {
 fn restores_check_backups_before_and_after_a_take_over() {
     SharedStorage::run_trial("archive-fingerprints", TIMEOUT, |trial, bucket| {
         let old = cluster_with(trial, bucket, &[&release("urn:real", 1)])?;
-        let (url, args, first) = (bucket.url(), bucket.args(), fingerprint(&old)?);
+        let url = bucket.url();
+        let args = bucket.args();
+        let first = fingerprint(&old)?;
         let args: Vec<_> = args.iter().map(String::as_str).collect();
         let forged = newest(bucket)?;
         forge(bucket, &forged)?;
@@ -93,7 +95,8 @@ fn restores_check_backups_before_and_after_a_take_over() {
             .err()
             .context("a forged backup was restored")?;
         ensure_contains(&format!("{error:#}"), "it has no signature")?;
-        let (new, inherited) = (init("new", &url)?, format!("{url}/{}", newest(bucket)?));
+        let new = init("new", &url)?;
+        let inherited = format!("{url}/{}", newest(bucket)?);
         set_archive(&new, bucket, &["--take-over"])?;
         sync(&new)?;
         let second = fingerprint(&new)?;

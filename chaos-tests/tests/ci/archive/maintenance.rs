@@ -54,7 +54,8 @@ fn reject_wrong_credentials(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()>
     let file = fleet.trial().dir().join("wrong-credentials");
     // The wrong key contains the right one, so the search for leaks covers both.
     write_credentials(&file, &format!("{SECRET_KEY}-with-a-typo"))?;
-    let (url, args) = (bucket.url(), bucket.args_with(&file));
+    let url = bucket.url();
+    let args = bucket.args_with(&file);
     let mut words = vec!["archive", "set", &url];
     words.extend(args.iter().map(String::as_str));
     weir_fails(fleet, 0, &words, "the secret key is wrong")?;
@@ -66,7 +67,8 @@ fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
     fleet
         .trial()
         .step("a purged blob leaves the bucket within the grace period");
-    let (secret, shared) = (sample(1, 500), sample(2, 50_000));
+    let secret = sample(1, 500);
+    let shared = sample(2, 50_000);
     let leaky = SyntheticArtifact::new("urn:leaky", [shared.clone(), secret.clone()]);
     archive(fleet, &leaky)?;
     // This artifact needs the pack with the secret, so the purge has to rewrite that pack.
@@ -77,7 +79,8 @@ fn erase_a_purged_blob(fleet: &Fleet, bucket: &ObjectStorage) -> Result<()> {
         "the search misses data that is known to be present"
     );
 
-    let (hash, admin) = (Digest::of(&secret).hex(), &fleet.node(0).admin);
+    let hash = Digest::of(&secret).hex();
+    let admin = &fleet.node(0).admin;
     let purge = [
         "blob",
         "purge",
@@ -107,7 +110,8 @@ fn collect_an_unpinned_release(fleet: &Fleet, bucket: &ObjectStorage) -> Result<
     fleet
         .trial()
         .step("an unpinned release leaves the bucket after the grace period");
-    let (old, current) = (release("urn:old", 3), release("urn:current", 4));
+    let old = release("urn:old", 3);
+    let current = release("urn:current", 4);
     archive(fleet, &old)?;
     archive(fleet, &current)?;
     run_weir(fleet, 0, &["ref", "unpin", &old.uri])?;

@@ -32,7 +32,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs `weir archive set` for the bucket.
 fn set_archive(fleet: &Fleet, bucket: &Bucket, flags: &[&str]) -> Result<()> {
-    let (url, args) = (bucket.url(), bucket.args());
+    let url = bucket.url();
+    let args = bucket.args();
     let mut words = vec!["archive", "set", &url];
     words.extend(args.iter().map(String::as_str));
     words.extend(flags);
@@ -107,7 +108,8 @@ fn cluster_with(trial: &Trial, bucket: &Bucket, releases: &[&SyntheticArtifact])
 
 /// Starts a new cluster of one node from the bucket alone.
 fn restore_one_node(trial: &Trial, bucket: &Bucket) -> Result<Fleet> {
-    let (url, args) = (bucket.url(), bucket.args());
+    let url = bucket.url();
+    let args = bucket.args();
     let mut words = vec!["--restore", &url];
     words.extend(args.iter().map(String::as_str));
     let options = Options {

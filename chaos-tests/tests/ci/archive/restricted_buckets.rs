@@ -45,7 +45,8 @@ fn a_bucket_that_denies_deletions_is_not_flooded_with_backups() {
         proxy.intercept(|request| {
             (request.method == "DELETE").then(|| s3_error(403, "AccessDenied"))
         });
-        let (old, new) = (release("urn:old", 1), release("urn:new", 2));
+        let old = release("urn:old", 1);
+        let new = release("urn:new", 2);
         let fleet = cluster_with(trial, &proxied, &[&old])?;
         set_archive(&fleet, &proxied, &["--grace", "1s"])?;
         let (pack, _) = bucket.list("packs/")?.pop().context("no pack")?;
@@ -78,7 +79,8 @@ fn a_purge_stays_pending_and_names_a_locked_pack_until_its_version_is_deleted() 
         let (pack, _) = bucket.list("packs/")?.pop().context("no pack")?;
         set_legal_hold(&bucket, &pack, "ON")?;
 
-        let (hash, admin) = (Digest::of(&leaky.files[0]).hex(), &fleet.node(0).admin);
+        let hash = Digest::of(&leaky.files[0]).hex();
+        let admin = &fleet.node(0).admin;
         let purge = ["blob", "purge", &hash, "--yes", "--include-pinned"];
         let purge = [&purge[..], &["--node", admin]].concat();
         // Each attempt is a new purge, so its timeout must grow until a slow bucket's round fits.

@@ -114,7 +114,9 @@ fn releases_blocks_and_history_are_restored_from_a_file() {
 #[test]
 fn a_release_that_a_failure_replaced_is_restored_from_old_format_backups() {
     SharedStorage::run_trial("release-after-failure", BUCKET_TIMEOUT, |trial, bucket| {
-        let (url, args, key) = (bucket.url(), bucket.args(), "a".repeat(64));
+        let url = bucket.url();
+        let args = bucket.args();
+        let key = "a".repeat(64);
         let bucket_args: Vec<_> = [&url]
             .into_iter()
             .chain(&args)
@@ -128,7 +130,8 @@ fn a_release_that_a_failure_replaced_is_restored_from_old_format_backups() {
             client.push(&uri, target)?;
             anyhow::Ok(target)
         };
-        let (success, failure) = (b"\x10\x01", b"\x1a\x06failed");
+        let success = b"\x10\x01";
+        let failure = b"\x1a\x06failed";
         let old = Fleet::on_loopback(trial, one_node(false))?;
         old.set_retention("[[rule]]\nname = 'r'\nkeep = 'forever'\narchive = true\n")?;
         run_weir(&old, 0, &[&["archive", "set"], &bucket_args[..]].concat())?;
@@ -157,10 +160,8 @@ fn a_release_that_a_failure_replaced_is_restored_from_old_format_backups() {
         }
 
         let new = Fleet::on_loopback(trial, another_node())?;
-        let (client, restore) = (
-            BlockingClient::of(new.node(0))?,
-            [&["restore", "--unverified"], &bucket_args[..]].concat(),
-        );
+        let client = BlockingClient::of(new.node(0))?;
+        let restore = [&["restore", "--unverified"], &bucket_args[..]].concat();
         for name in [&uri, "1.0"] {
             run_weir(&new, 0, &["ref", "rm", &uri, "--allow-empty"])?;
             push(&new, failure)?;

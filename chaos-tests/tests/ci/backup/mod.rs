@@ -56,7 +56,8 @@ fn weir_with_bucket(
     command: &[&str],
     flags: &[&str],
 ) -> Result<String> {
-    let (url, args) = (bucket.url(), bucket.args());
+    let url = bucket.url();
+    let args = bucket.args();
     let args: Vec<_> = args.iter().map(String::as_str).collect();
     run_weir(fleet, 0, &[command, &[&url], &args, flags].concat())
 }
@@ -154,7 +155,8 @@ fn restored_pins_replace_later_pushes_and_conflicts_are_reported() {
     Trial::run("backup-pins", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let client = BlockingClient::of(fleet.node(0))?;
-        let (released, rebuilt) = (client.upload(sample(1, 99))?, client.upload(sample(2, 99))?);
+        let released = client.upload(sample(1, 99))?;
+        let rebuilt = client.upload(sample(2, 99))?;
         let uris = ["urn:same", "urn:rebuilt", "urn:repinned"];
         uris.iter().try_for_each(|uri| client.push(uri, released))?;
         run_weir(&fleet, 0, &["ref", "pin", "*"])?;
@@ -204,7 +206,8 @@ mod long {
             // The node is paused so that it writes nothing during the copy.
             fleet.pause(0)?;
             let copy = fleet.make()?;
-            let (from, to) = (fleet.node(0).data(), fleet.node(copy).data());
+            let from = fleet.node(0).data();
+            let to = fleet.node(copy).data();
             let mut copying = Command::new("cp");
             copying.arg("-rT").arg(&from).arg(&to);
             run(

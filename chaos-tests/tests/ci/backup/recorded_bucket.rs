@@ -131,7 +131,8 @@ fn restore_and_pull(
     bucket: &ObjectStorage,
     releases: &[&SyntheticArtifact],
 ) -> Result<Fleet> {
-    let (url, args) = (bucket.url(), bucket.args());
+    let url = bucket.url();
+    let args = bucket.args();
     let mut words = vec!["--restore", &url];
     words.extend(args.iter().map(String::as_str));
     let options = Options {

@@ -85,7 +85,8 @@ fn a_release_is_restored_from_the_backups_in_a_bucket() {
             run_weir(&old, 0, &["ref", "pin", &artifact.uri, "--name", "1.0"])
         };
         let unpin = || run_weir(&old, 0, &["ref", "unpin", "*", "--name", "1.0"]);
-        let (library, ruled) = (artifact("urn:library", 1), artifact("urn:ruled", 2));
+        let library = artifact("urn:library", 1);
+        let ruled = artifact("urn:ruled", 2);
         ruled.push(&client)?;
         release(&library)?;
         release(&artifact("urn:app", 3))?;

@@ -60,15 +60,16 @@ fn every_command_takes_the_same_credentials_in_every_form() {
     Trial::run("credentials", TIMEOUT, |trial| {
         let fleet = secured_node(trial, &[])?;
         let host = |url: &str| url.rsplit('/').next().unwrap_or_default().to_owned();
-        let (client, admin) = (host(&fleet.node(0).client), host(&fleet.node(0).admin));
+        let client = host(&fleet.node(0).client);
+        let admin = host(&fleet.node(0).admin);
         let token = fs::read_to_string(trial.dir().join("ci.token"))?;
         let token = token.trim();
         let copied = format!("\u{feff}Bearer {token}\r\n");
         for (file, text) in [("copied", &*copied), ("empty", ""), ("wrong", "wrong")] {
             fs::write(trial.dir().join(file), text)?;
         }
-        let (with_token, with_variable) =
-            (format!("--token {token}"), format!("WEIR_TOKEN={token}"));
+        let with_token = format!("--token {token}");
+        let with_variable = format!("WEIR_TOKEN={token}");
         for (variables, options, identity) in [
             ("", "", "anonymous"),
             ("WEIR_TOKEN= WEIR_TOKEN_FILE= WEIR_CERT=", "", "anonymous"),

@@ -42,7 +42,8 @@ fn the_doctor_passes_a_reader_and_a_writer_and_names_each_mistake() {
 
         weir(trial, "certs client ci --dir other")?.ensure_exit(0, "ci.crt")?;
         let [closed] = ports::free()?;
-        let (closed, plain) = (closed.to_string(), url.replace("grpcs://", "grpc://"));
+        let closed = closed.to_string();
+        let plain = url.replace("grpcs://", "grpc://");
         // This is another spelling of 127.0.0.1, which the certificate does not list.
         let port = url.rsplit(':').next().unwrap_or_default();
         let unnamed = format!("grpcs://[::ffff:127.0.0.1]:{port} --ca ca.pem");

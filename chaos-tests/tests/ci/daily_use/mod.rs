@@ -107,7 +107,8 @@ fn secured_node(trial: &Trial, settings: &[&str]) -> Result<Fleet> {
 fn changes_and_explanations_are_reported_as_json() {
     Trial::run("json-reports", TIMEOUT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        let (node, action) = (fleet.node(0), "ab".repeat(32));
+        let node = fleet.node(0);
+        let action = "ab".repeat(32);
         let blob =
             "import/cas/objects/ca/978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb";
         let blob = trial.dir().join(blob);

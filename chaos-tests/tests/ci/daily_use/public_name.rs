@@ -43,10 +43,8 @@ fn the_client_port_serves_operators_only_with_the_setting_and_credentials() {
             ]);
             anyhow::Ok(run_line(trial, curl, &format!("{options} {url}{path}"))?.out)
         };
-        let (bearer, cookie) = (
-            &*format!("--oauth2-bearer {token}"),
-            &*format!("--cookie weir_token={}", fleet.sessions()?.seal(&token)),
-        );
+        let bearer = &*format!("--oauth2-bearer {token}");
+        let cookie = &*format!("--cookie weir_token={}", fleet.sessions()?.seal(&token));
         run("status --token-file admin.token")?.ensure_exit(1, "listen.public_admin")?;
         ensure_contains(&get(bearer, "/metrics")?, "listen.public_admin")?;
 
@@ -143,7 +141,10 @@ fn commands_work_through_a_name_with_unusable_addresses() {
         create_admin_token(trial, &fleet, "")?;
         let ca = |fleet: &Fleet| fs::read_to_string(fleet.certificate("ca.pem"));
         fs::write(trial.dir().join("ca.pem"), ca(&fleet)? + &ca(&foreign)?)?;
-        let (dead, silent, other, [a, b, c]) = (16, 17, 18, [21, 22, 23]);
+        let dead = 16;
+        let silent = 17;
+        let other = 18;
+        let [a, b, c] = [21, 22, 23];
         let _never_accepts = name.listen(silent)?;
         name.forward(other, &foreign.node(0).client)?;
         for (host, node) in [a, b, c].into_iter().zip(fleet.nodes()) {
@@ -230,7 +231,8 @@ impl<'a> PublicName<'a> {
 
     /// Forwards the connections of one address to a node, as a published container port does.
     fn forward(&self, host: u8, url: &str) -> Result<()> {
-        let (listener, node) = (self.listen(host)?, url.replace("https://", ""));
+        let listener = self.listen(host)?;
+        let node = url.replace("https://", "");
         let relay = move |near: TcpStream| {
             let far = TcpStream::connect(&node)?;
             for (mut from, mut to) in [(near.try_clone()?, far.try_clone()?), (far, near)] {

@@ -98,7 +98,8 @@ fn child_process_stores_blobs_until_killed() {
     let (acknowledged, mut received) = mpsc::channel(1);
     runtime.spawn(async move {
         for writer in 0..WRITERS {
-            let (store, acknowledged) = (store.clone(), acknowledged.clone());
+            let store = store.clone();
+            let acknowledged = acknowledged.clone();
             tokio::spawn(async move {
                 for count in 0.. {
                     if put_bytes(&*store, blob(round, writer, count))
@@ -188,7 +189,8 @@ impl fmt::Display for Totals {
 /// Fails unless all these blobs are present and intact. Returns their number.
 async fn ensure_intact(store: &LocalStore, all: &[Digest]) -> Result<usize> {
     let missing = store.find_missing(all, Lease::SHORT).await?;
-    let (lost, of) = (missing.len(), all.len());
+    let lost = missing.len();
+    let of = all.len();
     ensure!(lost == 0, "lost {lost} of {of}");
     for (digest, response) in all.iter().zip(store.get_batch(all).await) {
         ensure!(

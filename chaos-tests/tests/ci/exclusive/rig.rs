@@ -160,7 +160,8 @@ fn the_switch_drops_and_duplicates_packets_at_the_configured_rates() {
         numbers.sort_unstable();
         let all = numbers.len();
         numbers.dedup();
-        let (different, doubled) = (numbers.len(), all - numbers.len());
+        let different = numbers.len();
+        let doubled = all - numbers.len();
         ensure!(
             (640..=760).contains(&different),
             "{different} of 1000 arrived"
@@ -232,7 +233,8 @@ fn the_switch_caps_the_rate() {
 #[test]
 fn swapped_addresses_reach_the_other_namespace() {
     in_a_testbed("rig-addresses", |_, testbed| {
-        let (one, two) = (testbed.address(1), testbed.address(2));
+        let one = testbed.address(1);
+        let two = testbed.address(2);
         let serve = |namespace: &Arc<Namespace>, name: &'static [u8]| -> Result<()> {
             let listener = namespace.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)))??;
             thread::spawn(move || {
@@ -274,7 +276,8 @@ fn every_volume_fault_takes_effect() {
             "the mount is visible outside the testbed"
         );
         for round in 0..3 {
-            let (kept, lost) = (format!("kept{round}"), format!("lost{round}"));
+            let kept = format!("kept{round}");
+            let lost = format!("lost{round}");
             fs::write(mount.join(&kept), "safe")?;
             fs::File::open(mount.join(&kept))?.sync_all()?;
             fs::File::open(&mount)?.sync_all()?;
@@ -368,9 +371,11 @@ fn a_faultdisk_preserves_synced_data_and_injects_the_requested_faults() {
         let mut volume = testbed.volume("v", spec)?;
         let mount = volume.outside();
         let keeps = [Keep::Nothing, Keep::Some, Keep::Torn];
-        let (mut cut_bytes, mut kept_bytes) = (0, 0);
+        let mut cut_bytes = 0;
+        let mut kept_bytes = 0;
         for (round, keep) in (0..9).zip(keeps.into_iter().cycle()) {
-            let (kept, lost) = (format!("kept{round}"), format!("lost{round}"));
+            let kept = format!("kept{round}");
+            let lost = format!("lost{round}");
             write_synced(&mount, &kept, &[round; 100_000])?;
             // The file already exists, so syncing it writes no metadata to the disk.
             let over = fs::File::options().write(true).open(mount.join(&kept))?;
@@ -406,7 +411,8 @@ fn a_faultdisk_preserves_synced_data_and_injects_the_requested_faults() {
         ensure!(is_partial, "of {cut_bytes} bytes {kept_bytes} were kept");
 
         trial.step("unreadable in one place");
-        let (bad, good) = (Path::new("kept0"), mount.join("kept1"));
+        let bad = Path::new("kept0");
+        let good = mount.join("kept1");
         let extents = volume.extents(bad, false)?;
         ensure!(!extents.is_empty(), "the file has no extents");
         let failures: Vec<Failure> = extents

@@ -73,7 +73,8 @@ fn only_complete_artifacts_of_a_local_cache_that_the_cluster_keeps_count_as_impo
             low_diversity_meta: Some(put(&dir, b"metadata")?.to_wire()),
             ..ArtifactMessage::new(Digest::of(&files), &[Digest::of(log)])
         };
-        let (artifact, refs) = (artifact.encode_to_vec(), dir.join("artifacts/refs/project"));
+        let artifact = artifact.encode_to_vec();
+        let refs = dir.join("artifacts/refs/project");
         write(&refs.join("app/0a1b"), &artifact)?;
         // This artifact also sets field 7, `was_workspaced`.
         let from_workspace = [&artifact[..], &[7 << 3, 1]].concat();

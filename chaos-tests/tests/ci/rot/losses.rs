@@ -70,7 +70,8 @@ fn a_record_that_a_repair_has_removed_is_reported() {
         let repair = |fleet: &mut Fleet, file: &Path, at: usize| {
             fleet.stop(0)?;
             flip(file, at + 9)?;
-            let (data, blobs) = (fleet.node(0).data(), fleet.node(0).data().join("blobs"));
+            let data = fleet.node(0).data();
+            let blobs = fleet.node(0).data().join("blobs");
             if rustix::process::geteuid().is_root() {
                 chown(&blobs, Some(1_000), None)?;
             }

@@ -87,7 +87,8 @@ fn damaged_copies_are_found_on_every_node_and_distinguished_from_an_outage() {
 fn damage_in_the_bucket_is_found_right_after_a_successful_check() {
     SharedStorage::run_trial("verify-bucket", TIMEOUT, |trial, bucket| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
-        let (url, args) = (bucket.url(), bucket.args());
+        let url = bucket.url();
+        let args = bucket.args();
         let mut words = vec!["archive", "set", &url];
         words.extend(args.iter().map(String::as_str));
         run_weir(&fleet, 0, &words)?;

@@ -137,7 +137,9 @@ fn a_revert_removes_and_blocks_an_artifact_in_every_instance() {
         fleet.set_retention(
             "[[rule]]\nname = 'releases'\ninstance = 'release'\nkeep = 'forever'\nimmutable = true",
         )?;
-        let (good, bad, uri) = (build(1, 0), build(2, 13), app(2).strong_uri());
+        let good = build(1, 0);
+        let bad = build(2, 13);
+        let uri = app(2).strong_uri();
         good.push(&main)?;
         bad.offer(&main, Some(FAULTY))?;
         // A healthy runner has pulled the artifact, and pushes it to other instances before and

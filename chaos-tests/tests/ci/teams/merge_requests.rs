@@ -77,16 +77,12 @@ fn jobs(fleet: &Fleet, issuer: &Issuer) -> Result<[Visitor; 4]> {
 #[test]
 fn lookups_fall_back_but_writes_and_pins_do_not() {
     Trial::run("fallback", TIMEOUT, |trial| {
-        let (fleet, issuer) = (
-            Fleet::on_loopback(trial, one_node(false))?,
-            Issuer::start_provider(trial)?,
-        );
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let issuer = Issuer::start_provider(trial)?;
         let [main, _, request, outsider] = jobs(&fleet, &issuer)?;
         fleet.set_retention("[[rule]]\nname = 'all'\nkeep = 'forever'")?;
-        let (blob, action) = (
-            sample(1, 100),
-            format!("ac/{}", Digest::of(b"action").hex()),
-        );
+        let blob = sample(1, 100);
+        let action = format!("ac/{}", Digest::of(b"action").hex());
         main.push("os", "urn:main", &blob)?;
         request.push("os/mr/7", "urn:own", &sample(2, 100))?;
         ensure!(
@@ -159,10 +155,8 @@ fn lookups_fall_back_but_writes_and_pins_do_not() {
 #[test]
 fn one_faulty_runner_is_reverted() {
     Trial::run("faulty-runner", TIMEOUT, |trial| {
-        let (fleet, issuer) = (
-            Fleet::on_loopback(trial, one_node(false))?,
-            Issuer::start_provider(trial)?,
-        );
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let issuer = Issuer::start_provider(trial)?;
         let [healthy, faulty, ..] = jobs(&fleet, &issuer)?;
         for (number, runner) in [(1, &healthy), (2, &faulty)] {
             runner.push("os", "urn:app", &sample(number, 100))?;
@@ -202,10 +196,8 @@ fn merge_requests_are_evicted_before_older_builds_of_main() {
             cluster: vec!["lease=5s".into()],
             ..Options::plain()
         };
-        let (fleet, issuer) = (
-            Fleet::on_loopback(trial, options)?,
-            Issuer::start_provider(trial)?,
-        );
+        let fleet = Fleet::on_loopback(trial, options)?;
+        let issuer = Issuer::start_provider(trial)?;
         let [main, _, request, _] = jobs(&fleet, &issuer)?;
         let old = [100 << 10, 2 << 20, 6 << 20].map(|size| sample(size as u64, size));
         for blob in &old {

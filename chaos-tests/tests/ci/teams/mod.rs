@@ -114,7 +114,8 @@ impl Visitor {
 
 /// Returns the entries that trust the provider, as `staff` for people and as `ci` for jobs.
 fn trusting(fleet: &Fleet, provider: &Issuer) -> String {
-    let (issuer, url) = (provider.url(), &fleet.node(0).client);
+    let issuer = provider.url();
+    let url = &fleet.node(0).client;
     format!(
         "login = {{ name = 'staff', issuer = '{issuer}', client_id = 'weir-login', url = '{url}' }}
          jwt = [{{ name = 'ci', issuer = '{issuer}', audience = 'weir', keys_url = '{issuer}/keys' }}]"

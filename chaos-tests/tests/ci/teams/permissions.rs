@@ -117,7 +117,9 @@ fn methods() -> Vec<(String, String, String)> {
 }
 
 fn rows() -> Vec<(Scope, Level, String)> {
-    let (methods, mut rows, mut service) = (methods(), Vec::new(), "");
+    let methods = methods();
+    let mut rows = Vec::new();
+    let mut service = "";
     for &(scope, level, words) in ROUTES {
         for word in words.split_whitespace() {
             if word.contains(':') {
@@ -198,8 +200,10 @@ fn field(number: u32, value: impl AsRef<[u8]>) -> Vec<u8> {
 /// Returns a request that is valid, since arguments are checked before permissions.
 fn message(path: &str, instance: &str) -> Vec<u8> {
     let blob = Digest::of(b"");
-    let (hash, uri) = (blob.hex(), "urn:test");
-    let (name, digest) = (field(1, instance), field(1, &hash));
+    let hash = blob.hex();
+    let uri = "urn:test";
+    let name = field(1, instance);
+    let digest = field(1, &hash);
     match path.rsplit('/').next().unwrap_or_default() {
         "ListPins" => field(4, instance),
         "ExplainResult" | "CheckCopy" => name,
@@ -250,10 +254,8 @@ fn every_kind_of_caller_has_its_permissions_on_every_route() {
             provider.state.lock().claims = json!({"sub": group, "groups": [group]});
             sign_in(&fleet, &provider, str::to_owned)?.map_err(|page| anyhow!(page))
         };
-        let (expired, operator) = (
-            token("old --may admin --expires 10s")?,
-            person("operators")?,
-        );
+        let expired = token("old --may admin --expires 10s")?;
+        let operator = person("operators")?;
         // Each caller has a permission in the instance `own`, and one in the cluster.
         let callers = [
             ("anonymous", anonymous()?, Nothing, Nothing),
@@ -317,7 +319,9 @@ fn every_kind_of_caller_has_its_permissions_on_every_route() {
         until("the expiry", STEP_TIMEOUT, || {
             Ok((expired.get("/kv/own/a")?.status() == 401).then_some(()))
         })?;
-        let (rows, mut wrong, mut count) = (rows(), Vec::new(), 0);
+        let rows = rows();
+        let mut wrong = Vec::new();
+        let mut count = 0;
         for (name, caller, own, cluster) in
             callers
                 .into_iter()
@@ -397,10 +401,8 @@ fn the_name_of_an_instance_is_hidden_from_callers_who_may_not_pull_from_it() {
         let visitor = |options| {
             anyhow::Ok(Visitor::of(&fleet, 0)?.with_token(&create_token(&fleet, 0, options)?))
         };
-        let (admin, outsider) = (
-            visitor("admin --may admin")?,
-            visitor("outsider --may pull")?,
-        );
+        let admin = visitor("admin --may admin")?;
+        let outsider = visitor("outsider --may pull")?;
         eventually("the hidden pin and the usage", STEP_TIMEOUT, || {
             let status = admin.get("/status")?.into_body();
             ensure_contains(&status, "urn:skunk is pinned")

@@ -120,7 +120,8 @@ fn a_token_omits_unused_groups_but_a_later_rule_on_groups_still_restricts_it() {
             sign_in(&fleet, &provider, str::to_owned)?.map_err(|page| anyhow!(page))
         };
         set_rules(&fleet, &document(""))?;
-        let (employee, temp) = (token_of("employee", "staff")?, token_of("temp", "temps")?);
+        let employee = token_of("employee", "staff")?;
+        let temp = token_of("temp", "temps")?;
         ensure!(put_and_get(&fleet, &temp)? == [200, 200]);
         let (_, listed) = report(&fleet, 0, &["client-token", "list"])?;
         ensure!(
@@ -158,7 +159,8 @@ fn a_token_omits_unused_groups_but_a_later_rule_on_groups_still_restricts_it() {
             &run(&["client-token", "list"])?,
             "pull until the next sign-in (rule 1)",
         )?;
-        let (employee, temp) = (token_of("employee", "staff")?, token_of("temp", "temps")?);
+        let employee = token_of("employee", "staff")?;
+        let temp = token_of("temp", "temps")?;
         ensure!(
             put_and_get(&fleet, &employee)? == [200, 200]
                 && put_and_get(&fleet, &temp)? == [403, 200]
@@ -181,7 +183,8 @@ fn concurrently_created_tokens_share_a_rule_and_are_restored() {
         let fleet = Fleet::on_loopback(trial, Options::plain())?;
         let mut commands = Vec::new();
         for number in 0..24 {
-            let (may, node) = (["push", "pull"][number % 2], &fleet.node(number % 3).admin);
+            let may = ["push", "pull"][number % 2];
+            let node = &fleet.node(number % 3).admin;
             let line = format!("client-token create t{number} --may {may} --node {node}");
             commands.push(fleet.spawn_weir(0, &Vec::from_iter(line.split(' ')))?);
         }

@@ -164,7 +164,8 @@ fn a_replaced_value_is_downloaded_by_the_id_of_its_entry() {
         for content in ["one", "two", "three"] {
             site.push("good", "urn:a", content)?;
         }
-        let (entries, file) = (site.json("history urn:a")?, trial.dir().join("old"));
+        let entries = site.json("history urn:a")?;
+        let file = trial.dir().join("old");
         ensure!(entries.len() == 2, "{entries:?}");
         for (entry, content) in entries.iter().zip(["one", "two"]) {
             let get = format!("ref get @{} --output {}", entry["id"], file.display());

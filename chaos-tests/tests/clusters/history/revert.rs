@@ -87,7 +87,8 @@ fn pins_return_to_their_state_before_the_leak_also_after_an_interruption() {
                 &format!("ref pin urn:{name} --name {name} --note kept"),
             )?;
         }
-        let (before, since) = (site.json("ref pins")?, site.next_second()?);
+        let before = site.json("ref pins")?;
+        let since = site.next_second()?;
         site.run_as("bad", "ref pin urn:older --name added")?;
         site.run_as(
             "bad",

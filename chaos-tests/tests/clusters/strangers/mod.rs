@@ -120,7 +120,8 @@ mod slow {
     #[ignore = "slow"]
     fn a_cluster_that_only_its_option_closed_stays_closed_through_an_upgrade_and_a_rollback() {
         run("strangers-upgrade", |trial| {
-            let (old, new) = (last_release::program(trial)?, program::weir(trial)?);
+            let old = last_release::program(trial)?;
+            let new = program::weir(trial)?;
             let options = Options {
                 program: Some(old.clone()),
                 ..Options::plain()

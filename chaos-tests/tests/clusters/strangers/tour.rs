@@ -180,7 +180,9 @@ fn filled(
 }
 
 fn pages(instance: &str, known: &Knowledge<'_>) -> Result<Vec<Request<Full<Bytes>>>> {
-    let (hash, key, blob) = (known.blob.hash_hex(), known.key, known.blob);
+    let hash = known.blob.hash_hex();
+    let key = known.key;
+    let blob = known.blob;
     let prefix = if instance.is_empty() {
         String::new()
     } else {

@@ -61,10 +61,8 @@ impl ControlPlane {
         );
         let mut api_server = tools.spawn("kube-apiserver", &arguments)?;
 
-        let (url, ca) = (
-            format!("https://{server}"),
-            format!("{dir}/api/apiserver.crt"),
-        );
+        let url = format!("https://{server}");
+        let ca = format!("{dir}/api/apiserver.crt");
         let kubeconfig = json!({
             "apiVersion": "v1",
             "kind": "Config",

@@ -32,7 +32,8 @@ fn api_server_accepts_installations_and_migrations() {
         let mut old_tools = Tools::with_helm(trial, HELM_3)?;
         old_tools.directories.extend(tools.directories.clone());
 
-        let (client, server) = ("kubectl apply", "kubectl apply --server-side");
+        let client = "kubectl apply";
+        let server = "kubectl apply --server-side";
         let apply = |how: &str| format!("{how} --filename {MANIFEST}");
         migrate(&tools, "client", client, &apply(client))?;
         migrate(&tools, "server", server, &apply(server))?;

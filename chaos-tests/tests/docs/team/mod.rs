@@ -139,7 +139,8 @@ impl Team<'_> {
     /// Takes a change of each project through its pipelines. Every job finds the local caches of
     /// the earlier ones on the runner, and must still build the change itself.
     fn build(&mut self, block: &Block) -> Result<()> {
-        let (all, bst) = (&*block.text, &*without_bazel(&block.text));
+        let all = &*block.text;
+        let bst = &*without_bazel(&block.text);
         let private = &*bst.replace("os.sh", "firmware.sh");
 
         self.commit("os", "An earlier greeting\n", 9)?;

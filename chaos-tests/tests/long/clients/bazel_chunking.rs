@@ -66,7 +66,8 @@ impl Relay {
         let counter = bytes.clone();
         thread::spawn(move || -> io::Result<()> {
             loop {
-                let (client, server) = (listener.accept()?.0, TcpStream::connect(&node)?);
+                let client = listener.accept()?.0;
+                let server = TcpStream::connect(&node)?;
                 for (from, to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
                     let counter = counter.clone();
                     thread::spawn(move || forward(from, to, &counter));
@@ -170,7 +171,8 @@ fn bazel_transfers_only_the_chunks_that_changed() {
                 is_reader,
             })
         };
-        let (writer, reader) = (machine("writer", 0, false)?, machine("reader", 1, true)?);
+        let writer = machine("writer", 0, false)?;
+        let reader = machine("reader", 1, true)?;
         let first = random::bytes(1, OUTPUT_BYTES);
         let second = changed(&first);
         for machine in [&writer, &reader] {

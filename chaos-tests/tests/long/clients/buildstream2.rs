@@ -93,7 +93,8 @@ fn index_and_storage_may_be_different_clusters() {
             };
             Fleet::on_loopback(trial, options)
         };
-        let (index, storage) = (start("refs")?, start("blobs")?);
+        let index = start("refs")?;
+        let storage = start("blobs")?;
         let [refs, blobs] = [&index, &storage].map(|fleet| fleet.node(0).client.as_str());
         let words = ["client-config", "--index", refs, "--storage", blobs];
         let servers = index.weir(0, &words, STEP_TIMEOUT)?;

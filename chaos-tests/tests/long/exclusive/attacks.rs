@@ -207,7 +207,8 @@ fn floods_and_incomplete_requests_do_not_block_other_clients() {
             beginnings.map(|(address, bytes)| thread::spawn(move || stall(bytes, address)));
         // Returns the p99 and the maximum latency of steady reads over the duration of a flood.
         let latency = || {
-            let (began, mut took) = (Instant::now(), Vec::new());
+            let began = Instant::now();
+            let mut took = Vec::new();
             while took.is_empty() || began.elapsed() < FLOOD_TIME {
                 let sent = Instant::now();
                 client.read(digest)?;

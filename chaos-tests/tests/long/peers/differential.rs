@@ -186,7 +186,8 @@ fn compare_files<'a>(
 ) -> Result<()> {
     let wrong = got.keys().filter(|name| got.get(*name) != right.get(*name));
     let missing = required.filter(|name| !got.contains_key(*name));
-    let (wrong, missing) = (Vec::from_iter(wrong), Vec::from_iter(missing));
+    let wrong = Vec::from_iter(wrong);
+    let missing = Vec::from_iter(missing);
     ensure!(
         wrong.is_empty() && missing.is_empty(),
         "wrong: {wrong:?}; missing: {missing:?}"
@@ -204,7 +205,8 @@ impl Server {
 
 impl Urls {
     fn both(url: String) -> Self {
-        let (storage, assets) = (url.clone(), url);
+        let storage = url.clone();
+        let assets = url;
         Self { storage, assets }
     }
 
@@ -293,7 +295,8 @@ impl<'a> Rig<'a> {
     }
 
     fn pair(&self, server: Server, message_bytes: u64) -> Result<Pair<'_>> {
-        let (mut running, mut peers) = (Vec::<Box<dyn Any>>::new(), None);
+        let mut running = Vec::<Box<dyn Any>>::new();
+        let mut peers = None;
         let (ca, url): (&Path, _) = (&self.ca, |socket| format!("http://{socket}"));
         let (directory, direct) = match server {
             Weir => {
@@ -354,8 +357,8 @@ impl<'a> Rig<'a> {
             ))
         };
         build(&pair.direct)?;
-        let ((direct, direct_hits), (through, hits)) =
-            (build(&pair.direct)?, build(&pair.through)?);
+        let (direct, direct_hits) = build(&pair.direct)?;
+        let (through, hits) = build(&pair.through)?;
         let outcome =
             format!("actions of {server:?}: {direct_hits} hits directly, {hits} through Weir");
         self.trial.step(&outcome);
@@ -385,7 +388,8 @@ impl<'a> Rig<'a> {
         let through = download(&pair.through, "through")?;
         let mut direct = download(&pair.direct, "direct")?;
         direct.retain(|name, file| alone.get(name) == Some(file));
-        let (direct_hits, hits) = (direct.len(), through.len());
+        let direct_hits = direct.len();
+        let hits = through.len();
         self.trial.step(format!(
             "downloads of {server:?}: {direct_hits} right directly, {hits} through Weir"
         ));

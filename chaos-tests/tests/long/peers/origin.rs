@@ -62,13 +62,17 @@ impl Origins {
                 .map(|address| format!("https://{address}"))
         };
         let urls = [url(&listeners[0])?, url(&listeners[1])?];
-        let (other, requested) = (urls[1].clone(), Mutex::default());
-        let (tls, state) = (Arc::new(tls), Arc::new(State { other, requested }));
+        let other = urls[1].clone();
+        let requested = Mutex::default();
+        let tls = Arc::new(tls);
+        let state = Arc::new(State { other, requested });
         for listener in listeners {
-            let (tls, state) = (Arc::clone(&tls), Arc::clone(&state));
+            let tls = Arc::clone(&tls);
+            let state = Arc::clone(&state);
             thread::spawn(move || {
                 for socket in listener.incoming().flatten() {
-                    let (tls, state) = (Arc::clone(&tls), Arc::clone(&state));
+                    let tls = Arc::clone(&tls);
+                    let state = Arc::clone(&state);
                     thread::spawn(move || state.serve(tls, socket));
                 }
             });
@@ -126,7 +130,8 @@ impl State {
         let path = request.split(' ').nth(1).unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
         let is_first = self.requested.lock().insert(path.into());
-        let (ok, file) = ("200 OK", file(name));
+        let ok = "200 OK";
+        let file = file(name);
         let (head, body) = match name {
             "gone" => ("404 Not Found", Vec::new()),
             "private" => ("401 Unauthorized", Vec::new()),

@@ -71,10 +71,8 @@ impl<'a> Peers<'a> {
 
     /// Starts bb-storage and bb-remote-asset with in-memory backends.
     pub(super) fn buildbarn(&mut self, message_bytes: u64) -> Result<[SocketAddr; 2]> {
-        let (storage, [assets]) = (
-            self.storage(in_memory(), in_memory(), message_bytes)?,
-            ports::free()?,
-        );
+        let storage = self.storage(in_memory(), in_memory(), message_bytes)?;
+        let [assets] = ports::free()?;
         let config = json!({
             "grpcServers": listening(assets),
             "contentAddressableStorage": remote(storage),

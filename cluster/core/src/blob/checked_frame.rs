@@ -116,7 +116,8 @@ pub fn may_shrink(bytes: &[u8]) -> bool {
 
 /// Returns `true` if the sample has over 20% more pairs of equal bytes than random data would.
 fn has_skewed_distribution(sample: &[u8]) -> bool {
-    let (mut counts, mut equal_pairs) = ([0_u16; 256], 0);
+    let mut counts = [0_u16; 256];
+    let mut equal_pairs = 0;
     for byte in sample {
         let count = &mut counts[usize::from(*byte)];
         equal_pairs += usize::from(*count);
@@ -146,7 +147,8 @@ mod tests {
 
     #[test]
     fn only_a_shorter_frame_at_a_boundary_is_stored() {
-        let (frame, size) = (FRAME_BYTES as u64, FRAME_BYTES as u64 + 5_000);
+        let frame = FRAME_BYTES as u64;
+        let size = FRAME_BYTES as u64 + 5_000;
         let last = CheckedFrame::compress(compressible(1, 5_000));
         assert!(last.storable_at(frame, size).is_some());
         for (offset, size) in [(0, size), (frame + 1, size + 1), (frame, size + 1)] {

@@ -59,7 +59,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_copy_names_its_side_and_stores_nothing() {
-        let (store, digest) = (MemoryStore::new(), Digest::of(b"weir"));
+        let store = MemoryStore::new();
+        let digest = Digest::of(b"weir");
         let copy = async |last: Result<Bytes, Error>| {
             let Ok(Put::Upload(upload)) = store.put(digest).await else {
                 panic!("a failed copy was stored");

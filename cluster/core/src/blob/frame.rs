@@ -204,7 +204,8 @@ mod tests {
 
     #[test]
     fn only_frames_that_shrink_are_compressed() {
-        let (text, noise) = (Bytes::from("weir ".repeat(9_000)), sample(1, 45_000));
+        let text = Bytes::from("weir ".repeat(9_000));
+        let noise = sample(1, 45_000);
         let frame = Frame::compress(text.clone(), 3);
         assert!(frame.encoded().len() < 100 && frame.plain_len() == text.len());
         assert_eq!(frame.decompress(), Some(text));

@@ -78,7 +78,8 @@ mod tests {
     use crate::testing::sample;
 
     fn pass(whole: &Bytes, lengths: impl IntoIterator<Item = usize>) -> Vec<Bytes> {
-        let (mut rest, mut gathered) = (whole.clone(), Gathered::new(whole.len() as u64));
+        let mut rest = whole.clone();
+        let mut gathered = Gathered::new(whole.len() as u64);
         let add = |len| gathered.add(rest.split_to(len));
         let passed: Vec<_> = lengths.into_iter().flat_map(add).collect();
         assert!(passed.concat() == *whole);

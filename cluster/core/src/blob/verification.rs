@@ -11,7 +11,8 @@ pub type VerifySteps = BoxStream<'static, Result<(), Error>>;
 
 /// Hashes the bytes of a blob, and fails with [`Error::Corrupt`] unless they match its digest.
 pub async fn verify_stream(blob: Digest, mut bytes: BlobStream) -> Result<(), Error> {
-    let (mut stage, corrupt) = (Stage::new(blob), |_| Error::Corrupt(blob));
+    let mut stage = Stage::new(blob);
+    let corrupt = |_| Error::Corrupt(blob);
     while let Some(buffer) = bytes.try_next().await? {
         stage.update(&buffer).map_err(corrupt)?;
         tokio::task::yield_now().await;

@@ -32,7 +32,8 @@ fn lowest_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
 fn limit_files(mount: &str, groups: &str) -> Option<Vec<PathBuf>> {
     let (place, filesystem) = mount.split_once(" - ")?;
     let mut place = place.split(' ').skip(3);
-    let (root, mount_point) = (place.next()?, Path::new(place.next()?));
+    let root = place.next()?;
+    let mount_point = Path::new(place.next()?);
     let lists = |list: &str, name| list.split(',').any(|item| item == name);
     let (controller, names): (_, &[_]) = match filesystem.split(' ').collect::<Vec<_>>()[..] {
         ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),

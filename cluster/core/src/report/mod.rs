@@ -191,7 +191,8 @@ pub struct CompressionRatio {
 impl CompressionRatio {
     #[must_use]
     pub fn of<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Self {
-        let (mut stored, mut saved) = (0_u64, 0_u64);
+        let mut stored = 0_u64;
+        let mut saved = 0_u64;
         for report in reports {
             stored = stored.saturating_add(report.bytes);
             saved = saved.saturating_add(report.compression_saved_bytes());

@@ -55,7 +55,8 @@ impl Traffic {
     /// durations, or `None` if there were no requests.
     #[must_use]
     pub fn percentile(&self, percent: u64) -> Option<Duration> {
-        let (rank, mut seen) = ((self.requests() * percent).div_ceil(100).max(1), 0);
+        let rank = (self.requests() * percent).div_ceil(100).max(1);
+        let mut seen = 0;
         let bucket = self.durations.iter().position(|count| {
             seen += count;
             seen >= rank

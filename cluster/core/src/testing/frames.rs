@@ -30,7 +30,8 @@ pub async fn put_compressed(store: &MemoryStore, bytes: &Bytes) -> (Digest, Vec<
 #[must_use]
 pub fn damaged(frames: &[Frame]) -> [(&'static str, Vec<Frame>); 3] {
     let (last, intact) = frames.split_last().expect("the blob is not empty");
-    let (encoded, len) = (last.encoded(), last.plain_len() as u32);
+    let encoded = last.encoded();
+    let len = last.plain_len() as u32;
     let bomb = zstd::bulk::compress(&vec![0; 16 << 20], 1).expect("zeros can be compressed");
     [
         ("truncated", encoded.slice(..encoded.len() - 1)),

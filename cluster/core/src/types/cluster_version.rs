@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn a_program_refuses_clusters_that_are_newer_or_too_old() {
-        let (oldest, newest) = (ClusterVersion(4), ClusterVersion(5));
+        let oldest = ClusterVersion(4);
+        let newest = ClusterVersion(5);
         for version in [0, 4, 5] {
             assert_eq!(ClusterVersion(version).check_within(oldest, newest), Ok(()));
         }

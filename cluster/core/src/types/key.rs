@@ -199,7 +199,8 @@ impl Digest {
     pub fn key(&self) -> String {
         let mut text = format!("{}-{}", self.hash_hex(), self.size);
         if self.space != Keyspace::SHARED {
-            let (kind, function) = (self.space.kind as u8, self.space.function as u8);
+            let kind = self.space.kind as u8;
+            let function = self.space.function as u8;
             let namespace = self.space.namespace;
             // Writing to a `String` cannot fail.
             _ = write!(text, "-{kind}-{function}-{namespace}");

@@ -57,7 +57,8 @@ pub(super) fn compress(states: &mut [State; 8], blocks: [&[Block]; 8]) {
 #[target_feature(enable = "avx2")]
 fn round(variables: &mut Vectors, w: &mut [__m256i; 64], t: usize) {
     if t < 48 {
-        let (x, y) = (w[t + 1], w[t + 14]);
+        let x = w[t + 1];
+        let y = w[t + 14];
         let s0 = xor(
             xor(rotate!(x, 7), rotate!(x, 18)),
             _mm256_srli_epi32::<3>(x),
@@ -82,7 +83,8 @@ fn round(variables: &mut Vectors, w: &mut [__m256i; 64], t: usize) {
 #[inline]
 #[target_feature(enable = "avx2")]
 fn load(block: &Block, half: usize) -> __m256i {
-    let (low, high) = (0x0405_0607_0001_0203, 0x0c0d_0e0f_0809_0a0b);
+    let low = 0x0405_0607_0001_0203;
+    let high = 0x0c0d_0e0f_0809_0a0b;
     let part = |at: usize| i64::from_le_bytes(block.as_chunks().0[4 * half + at]);
     let bytes = _mm256_setr_epi64x(part(0), part(1), part(2), part(3));
     _mm256_shuffle_epi8(bytes, _mm256_setr_epi64x(low, high, low, high))
@@ -98,12 +100,18 @@ fn transpose([r0, r1, r2, r3, r4, r5, r6, r7]: Vectors) -> Vectors {
         let low = _mm256_permute2x128_si256::<0x20>(x, y);
         (low, _mm256_permute2x128_si256::<0x31>(x, y))
     };
-    let ((w0, w1), (w2, w3)) = (words(r0, r1), words(r2, r3));
-    let ((w4, w5), (w6, w7)) = (words(r4, r5), words(r6, r7));
-    let ((p0, p1), (p2, p3)) = (pairs(w0, w2), pairs(w1, w3));
-    let ((p4, p5), (p6, p7)) = (pairs(w4, w6), pairs(w5, w7));
-    let ((c0, c4), (c1, c5)) = (halves(p0, p4), halves(p1, p5));
-    let ((c2, c6), (c3, c7)) = (halves(p2, p6), halves(p3, p7));
+    let (w0, w1) = words(r0, r1);
+    let (w2, w3) = words(r2, r3);
+    let (w4, w5) = words(r4, r5);
+    let (w6, w7) = words(r6, r7);
+    let (p0, p1) = pairs(w0, w2);
+    let (p2, p3) = pairs(w1, w3);
+    let (p4, p5) = pairs(w4, w6);
+    let (p6, p7) = pairs(w5, w7);
+    let (c0, c4) = halves(p0, p4);
+    let (c1, c5) = halves(p1, p5);
+    let (c2, c6) = halves(p2, p6);
+    let (c3, c7) = halves(p3, p7);
     [c0, c1, c2, c3, c4, c5, c6, c7]
 }
 

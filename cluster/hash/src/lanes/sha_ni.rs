@@ -24,7 +24,8 @@ type Schedule = [__m128i; 4];
 pub(super) fn compress(states: &mut [State; 2], [first, second]: [&[Block]; 2]) {
     let mut lanes = [pack(&states[0]), pack(&states[1])];
     for (first, second) in first.iter().zip(second) {
-        let (before, mut words) = (lanes, [load(first), load(second)]);
+        let before = lanes;
+        let mut words = [load(first), load(second)];
         macro_rules! rounds {
             ($($step:literal)+) => {$(
                 four_rounds::<$step>(&mut lanes[0], &mut words[0]);
@@ -75,7 +76,8 @@ fn vector([a, b, c, d]: [u32; 4]) -> __m128i {
 #[inline]
 #[target_feature(enable = "sha,sse4.1")]
 fn pack(&[a, b, c, d, e, f, g, h]: &State) -> Variables {
-    let (abef, cdgh) = (vector([a, b, e, f]), vector([c, d, g, h]));
+    let abef = vector([a, b, e, f]);
+    let cdgh = vector([c, d, g, h]);
     Variables { abef, cdgh }
 }
 
@@ -90,6 +92,7 @@ fn unpack(Variables { abef, cdgh }: Variables) -> State {
             _mm_extract_epi32::<0>(vector) as u32,
         ]
     };
-    let ([a, b, e, f], [c, d, g, h]) = (words(abef), words(cdgh));
+    let [a, b, e, f] = words(abef);
+    let [c, d, g, h] = words(cdgh);
     [a, b, c, d, e, f, g, h]
 }

@@ -42,7 +42,8 @@ pub(super) fn add(
         return Err(format!("a cluster has at most {MAX_MEMBERS} members"));
     }
     check_member(&member)?;
-    let (status, boot) = (MemberStatus::Joining, 0);
+    let status = MemberStatus::Joining;
+    let boot = 0;
     let row = Member {
         status,
         boot,

@@ -224,7 +224,8 @@ pub(crate) fn dispatch(
         Command::RotateCa { step } => super::authority::apply(state, step).map(|()| CHANGED),
         Command::RaiseVersion { version } => raise_version(state, version),
         Command::SetRetention { text, replaces } => {
-            let (rules, limit) = (&mut state.retention.rules, MAX_RETENTION_BYTES);
+            let rules = &mut state.retention.rules;
+            let limit = MAX_RETENTION_BYTES;
             replace(rules, text, replaces, revision, limit).inspect(|_| {
                 state.retention.changed = revision;
             })

@@ -50,7 +50,8 @@ pub(crate) fn publish(
         address: std::mem::take(&mut push.address),
     };
     rows.author = Some((author, push.value.pushed_at));
-    let (pushed, mut accepted) = (push.value.digest, Vec::with_capacity(names.len()));
+    let pushed = push.value.digest;
+    let mut accepted = Vec::with_capacity(names.len());
     for name in names {
         let held = rows.get(&name.key)?;
 
@@ -58,7 +59,8 @@ pub(crate) fn publish(
             Decision::Set => accepted.push((name, held)),
             Decision::Skip => {}
             Decision::Drop(reason) => {
-                let (key, kept) = (name.key, held.map(|held| held.value.digest));
+                let key = name.key;
+                let kept = held.map(|held| held.value.digest);
                 rows.log(
                     Lane::Dropped,
                     Event::Dropped {

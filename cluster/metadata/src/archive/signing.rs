@@ -169,11 +169,13 @@ impl Signing {
     /// Describes a change to this record for the history, unless it is only bookkeeping.
     pub(crate) fn description(&self, before: &ClusterState) -> Option<Description> {
         let text = |signing: &Self| {
-            let (signer, altered) = (&signing.trust.signer, signing.unacknowledged().count());
+            let signer = &signing.trust.signer;
+            let altered = signing.unacknowledged().count();
             format!("fingerprint {signer}, {altered} altered backups")
         };
         let old = before.archive.as_ref()?.signing.as_ref().map(text);
-        let (old, new) = (old.unwrap_or_default(), text(self));
+        let old = old.unwrap_or_default();
+        let new = text(self);
         let subject = "archive backups".into();
         (old != new).then_some(Description { subject, old, new })
     }

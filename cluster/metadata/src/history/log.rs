@@ -53,7 +53,8 @@ impl Transaction<'_> {
         why: &str,
     ) -> Result<(), Error> {
         let [old, new] = values.map(|row| row.map(|row| Box::new(row.without_pins())));
-        let (key, why) = (key.clone(), why.to_owned());
+        let key = key.clone();
+        let why = why.to_owned();
         if new.is_none() {
             match self.removed.last_mut().filter(|last| last.why == why) {
                 Some(last) => last.keys.push(key.clone()),
@@ -85,7 +86,10 @@ impl Transaction<'_> {
         let longest = refs.iter().map(|(key, _)| key.text_bytes()).max();
         let per_entry = MAX_PINS_ENTRY_BYTES / (TARGET_BYTES + longest.unwrap_or(0));
         for refs in refs.chunks(per_entry.max(1)) {
-            let (id, old, new, refs) = (id.clone(), old.clone(), new.clone(), refs.to_vec());
+            let id = id.clone();
+            let old = old.clone();
+            let new = new.clone();
+            let refs = refs.to_vec();
             self.log(lane, Event::Pins { id, old, new, refs })?;
         }
         Ok(())

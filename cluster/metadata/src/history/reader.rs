@@ -81,27 +81,24 @@ impl<'a> HistoryReader<'a> {
             .filter_map(|(number, page)| Some((page.front()?.1.id, number)))
             .min();
         Ok(oldest.and_then(|(_, number)| {
-            let (lane, (position, entry)) = (Lane::ALL[number], self.pages[number].pop_front()?);
+            let lane = Lane::ALL[number];
+            let (position, entry) = self.pages[number].pop_front()?;
             self.cursor[number] = position;
             Some((Place { lane, position }, entry))
         }))
     }
 
     async fn fill(&mut self, number: usize) -> Result<(), Error> {
-        let (lane, read, page) = (
-            Lane::ALL[number],
-            &mut self.cursor[number],
-            &mut self.pages[number],
-        );
+        let lane = Lane::ALL[number];
+        let read = &mut self.cursor[number];
+        let page = &mut self.pages[number];
         let bounds = self.index.lanes.get(&lane).copied().unwrap_or_default();
         *read = bounds.discarded.max(*read);
         if !page.is_empty() || *read >= bounds.written {
             return Ok(());
         }
-        let (after, count) = (
-            RecordKey::Entry(lane, *read),
-            PAGE_ENTRIES.min(bounds.written - *read),
-        );
+        let after = RecordKey::Entry(lane, *read);
+        let count = PAGE_ENTRIES.min(bounds.written - *read);
         for record in self
             .consensus
             .applied_records(Some(&after), count as usize)
@@ -134,7 +131,8 @@ impl Place {
 /// Finds an entry by its id, with a binary search of each lane.
 pub fn find_entry(consensus: &dyn Consensus, id: u64) -> Result<Option<Box<Entry>>, Error> {
     for (lane, bounds) in HistoryIndex::read(consensus)?.lanes {
-        let (mut first, mut last) = (bounds.discarded + 1, bounds.written);
+        let mut first = bounds.discarded + 1;
+        let mut last = bounds.written;
         while first <= last {
             let position = first.midpoint(last);
             let entry = Place { lane, position }.read(consensus)?;

@@ -218,7 +218,8 @@ mod tests {
             row.status = MemberStatus::Draining;
         };
         drain(&mut four, 3);
-        let (all, three) = (ids(1..=4), ids(1..=3));
+        let all = ids(1..=4);
+        let three = ids(1..=3);
         // The fourth member before and after it has caught up.
         assert_eq!(choose_voters(&four, &three, &three), three);
         assert_eq!(choose_voters(&four, &three, &all), ids([1, 2, 4]));
@@ -241,7 +242,8 @@ mod tests {
     fn two_voters_stay_two_while_a_third_is_on_its_way() {
         // The dead third was replaced by a node that has not caught up.
         let replaced = state(&[0, 1, 2]);
-        let (present, able) = (ids([1, 2, 9]), ids([1, 2]));
+        let present = ids([1, 2, 9]);
+        let able = ids([1, 2]);
         assert_eq!(choose_voters(&replaced, &present, &able), able);
         assert_eq!(choose_voters(&replaced, &able, &ids(1..=3)), ids(1..=3));
         // A growing cluster never goes from one voter to two.
@@ -257,7 +259,8 @@ mod tests {
         ) {
             let state = state(&zones);
             let of = |mask: u64| ids((1..=zones.len() as u64).filter(|id| mask >> id & 1 == 1));
-            let (present, able) = (of(present), of(!down));
+            let present = of(present);
+            let able = of(!down);
             let chosen = choose_voters(&state, &present, &able);
             prop_assert!(chosen.len() <= MOST_VOTERS);
             let two = chosen.len() == 2 && zones.len() > 2;

@@ -10,7 +10,9 @@ use crate::{
 };
 
 fn new_pin(name: &str, owner: &str, until: Option<u64>, note: &str) -> NewPin {
-    let (name, owner, note) = (name.into(), owner.into(), note.into());
+    let name = name.into();
+    let owner = owner.into();
+    let note = note.into();
     NewPin {
         id: PinId { name, owner },
         pin: Pin { until, note },
@@ -25,7 +27,8 @@ impl OneRef {
     fn new(version: ClusterVersion) -> Self {
         let mut machine = Machine::founded();
         machine.state.version = version;
-        let (keys, value) = (vec![key("a")], value("released"));
+        let keys = vec![key("a")];
+        let value = value("released");
         machine.done(set_refs(keys, value));
         Self(machine)
     }
@@ -92,7 +95,8 @@ fn a_node_whose_clock_is_ahead_drops_no_pin() {
         new: new_pin("4.3", "", None, ""),
         now: 1_000,
     };
-    let (earliest, latest) = (50, 1_000);
+    let earliest = 50;
+    let latest = 1_000;
     command.set_time(ClusterTime { earliest, latest });
     one.0.done(command);
     assert_eq!(one.get().pins().count(), 2);

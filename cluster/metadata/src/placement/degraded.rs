@@ -67,9 +67,11 @@ impl View {
             return Vec::new();
         }
         let settings = &self.state().settings;
-        let (nodes, zones) = (current.nodes().len(), current.zones().len());
+        let nodes = current.nodes().len();
+        let zones = current.zones().len();
         let width = current.width();
-        let (replicas, quorum) = (settings.replicas as usize, settings.write_quorum as usize);
+        let replicas = settings.replicas as usize;
+        let quorum = settings.write_quorum as usize;
         let mut degraded = Vec::new();
         if replicas > width {
             let (reason, until) = if nodes > width {

@@ -143,7 +143,8 @@ pub fn serves_records(
     storing: &BTreeSet<NodeId>,
 ) -> bool {
     view.placements().iter().all(|placement| {
-        let (epoch, nodes) = (placement.epoch(), placement.nodes());
+        let epoch = placement.epoch();
+        let nodes = placement.nodes();
         let quorum = RecordQuorum::of(view.state(), epoch, placement.width());
         let roles = |id| {
             let is_member = view.member(id).is_some();

@@ -15,7 +15,8 @@ impl QuorumSize {
     /// acknowledgements (or one per owner if there are fewer, but at least one), from as many
     /// distinct zones as the owners allow.
     pub fn new(write_quorum: usize, owner_zones: impl Iterator<Item = Option<usize>>) -> Self {
-        let (mut owners, mut zones) = (0, ZoneSet::default());
+        let mut owners = 0;
+        let mut zones = ZoneSet::default();
         for zone in owner_zones {
             owners += 1;
             zones = zones.with(zone);

@@ -26,7 +26,8 @@ pub(super) fn water_fill(total: u64, participants: &[Participant]) -> Vec<u64> {
         .iter()
         .map(|participant| u128::from(participant.max))
         .max();
-    let (mut low, mut high) = (0, full.unwrap_or(0) << LEVEL_BITS);
+    let mut low = 0;
+    let mut high = full.unwrap_or(0) << LEVEL_BITS;
     while low < high {
         let middle = low + (high - low) / 2;
         if held(middle) >= total {

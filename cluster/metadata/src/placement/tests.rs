@@ -155,7 +155,8 @@ mod slow {
             let small = Placement::compute(&even(3, &before));
             let large = Placement::compute(&even(3, &after));
             for (from, to, what) in [(&small, &large, "add"), (&large, &small, "remove")] {
-                let (moved, ideal) = (moved(from, to) as f64, ideal(from, to));
+                let moved = moved(from, to) as f64;
+                let ideal = ideal(from, to);
                 assert!(
                     moved <= 1.2 * ideal + 1.0,
                     "{what} {before:?} {after:?}: moved {moved}, ideal {ideal}"

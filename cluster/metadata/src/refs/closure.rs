@@ -52,7 +52,8 @@ pub fn of_ref(
     bytes: Option<&[u8]>,
     parts: ArtifactParts,
 ) -> Result<Closure, Unreadable> {
-    let (target, manifest) = (found.value.digest, found.value.manifest);
+    let target = found.value.digest;
+    let manifest = found.value.manifest;
     let closure = manifest.map(|manifest| listed(manifest, bytes, parts));
     let mut closure = closure.transpose()?.unwrap_or_default();
     let is_listed = closure.binary_search_by_key(&target, |(blob, _)| *blob);

@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn a_part_can_be_taken_out_of_a_closure() {
         let (a, b, c) = (Digest::of(b"a"), Digest::of(b"b"), Digest::of(b"c"));
-        let (files, tree) = (ArtifactParts::FILES, ArtifactParts::BUILD_TREE);
+        let files = ArtifactParts::FILES;
+        let tree = ArtifactParts::BUILD_TREE;
         let closure = vec![(b, files), (a, tree), (c, tree), (b, tree)];
         let manifest = encode(Keyspace::SHARED, closure);
         let mut expected = vec![a, b, c];
@@ -157,7 +158,8 @@ mod tests {
             size: 5,
             space: Keyspace::of_namespace(7),
         };
-        let (space, parts) = (digest.space, ArtifactParts::FILES | ArtifactParts::OTHER);
+        let space = digest.space;
+        let parts = ArtifactParts::FILES | ArtifactParts::OTHER;
         let manifest = encode(space, vec![(digest, parts)]);
         let head = [2, 1, 1, 0, 0, 0, 7];
         let expected = [&head[..], &[0xab; 32], &[0, 0, 0, 0, 0, 0, 0, 5], &[33]].concat();

@@ -25,7 +25,9 @@ enum Level {
 /// Flattens a YAML document into values by path. Aliases are not expanded, because that could take
 /// unbounded memory.
 pub fn flatten(text: &str) -> Result<Values, String> {
-    let (mut values, mut levels, mut bytes) = (Values::new(), Vec::new(), 0);
+    let mut values = Values::new();
+    let mut levels = Vec::new();
+    let mut bytes = 0;
     for event in Parser::new_from_str(text) {
         let value = match event.map_err(|error| error.to_string())?.0 {
             Event::MappingStart(..) | Event::SequenceStart(..) if levels.len() == MAX_DEPTH => {

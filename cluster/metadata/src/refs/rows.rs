@@ -120,7 +120,8 @@ fn key_of_row(row: &RefRow) -> Result<RefKey, String> {
 
 /// Converts a row to a ref with the given revision. The error describes what is invalid.
 pub fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
-    let (key, pins) = (key_of_row(&row)?, pins_of_row(&row));
+    let key = key_of_row(&row)?;
+    let pins = pins_of_row(&row);
     let manifest = (!row.manifest.is_empty()).then(|| digest(&row.manifest));
     let value = RefValue {
         digest: digest(&row.blob)?,
@@ -130,7 +131,8 @@ pub fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
         pushed_at: row.pushed_at,
         pushed_by: row.pushed_by,
     };
-    let (by, at) = (row.first_pushed_by, row.first_pushed_at);
+    let by = row.first_pushed_by;
+    let at = row.first_pushed_at;
     let without = row.without.iter();
     let mut found = Ref {
         value,
@@ -146,7 +148,9 @@ pub fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
         first_push: (at > 0).then_some(FirstPush { by, at }),
     };
     for pin in pins {
-        let (name, owner, note) = (pin.name, pin.owner, pin.note);
+        let name = pin.name;
+        let owner = pin.owner;
+        let note = pin.note;
         let until = (pin.until > 0).then_some(pin.until);
         found.set_pin(PinId { name, owner }, Pin { until, note });
     }

@@ -82,7 +82,8 @@ impl<C: Deref<Target: Consensus>> ReleaseReader<C> {
         if found.releases.is_empty() {
             return Ok(ReleaseSet::default());
         }
-        let (mut cache, mut numbers) = (self.cache.lock(), found.releases.numbers().clone());
+        let mut cache = self.cache.lock();
+        let mut numbers = found.releases.numbers().clone();
         // A pin that was extended after the ref was read has a new number by now.
         while !numbers.difference(&cache.read).is_empty()
             && !in_place(|| self.read(&mut cache, &numbers))?

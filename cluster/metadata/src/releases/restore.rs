@@ -45,7 +45,8 @@ impl PinBatch {
 
     /// Returns the pins as `weir ref pin` would add them without `--force`.
     pub(crate) fn new_pins(&self) -> impl Iterator<Item = NewPin> {
-        let (pins, force) = (self.pins.iter().cloned(), false);
+        let pins = self.pins.iter().cloned();
+        let force = false;
         pins.map(move |(id, pin)| NewPin { id, pin, force })
     }
 
@@ -92,7 +93,8 @@ impl Transaction<'_> {
         }
         for (key, indexes) in rows {
             let Some(old) = self.get(key)? else { continue };
-            let (mut row, mut joined) = (old.clone(), Vec::new());
+            let mut row = old.clone();
+            let mut joined = Vec::new();
             let own = indexes.iter().filter_map(|index| pins.get(*index as usize));
             for (new, number, same_name_releases) in own.filter(|(new, ..)| new.pin.holds_at(now)) {
                 if same_name_releases.is_empty() {

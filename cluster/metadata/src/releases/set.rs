@@ -94,7 +94,8 @@ impl ReleaseSet {
         });
         let mut runs: Vec<Run> = Vec::new();
         while let (Some(&left), Some(&right)) = (own.peek(), other.peek()) {
-            let (end, bits) = (left.0.min(right.0), operation(left.1, right.1));
+            let end = left.0.min(right.0);
+            let bits = operation(left.1, right.1);
             runs.pop_if(|last| last.1 == bits);
             runs.push((end, bits));
             own.next_if(|run| run.0 == end);

@@ -83,8 +83,8 @@ impl Transaction<'_> {
             };
             release.refs = release.refs.saturating_add_signed(growth);
             if release.refs == 0 {
-                let (mut numbers, mut totals) =
-                    (self.numbers_of(&release.id)?, self.release_totals()?);
+                let mut numbers = self.numbers_of(&release.id)?;
+                let mut totals = self.release_totals()?;
                 numbers.remove(number);
                 totals.count = totals.count.saturating_sub(1);
                 self.write_indexes(release.id.clone(), numbers, totals);
@@ -105,7 +105,8 @@ impl Transaction<'_> {
     /// Retains the memberships whose expiry time satisfies `keep`, and recomputes the earliest and
     /// latest expiry.
     fn retain_releases(&mut self, row: &mut Ref, keep: impl Fn(u64) -> bool) -> Result<(), Error> {
-        let (mut numbers, mut ends) = (row.releases.numbers.clone(), Vec::new());
+        let mut numbers = row.releases.numbers.clone();
+        let mut ends = Vec::new();
         for number in row.releases.numbers.iter() {
             match self.end_of(number)? {
                 end if keep(end) => ends.push(end),

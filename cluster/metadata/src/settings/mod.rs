@@ -128,7 +128,8 @@ impl Settings {
 
     /// Validates the settings and their combination. The error states what was expected.
     pub fn check(&self) -> Result<(), String> {
-        let (r, w) = (self.replicas, self.write_quorum);
+        let r = self.replicas;
+        let w = self.write_quorum;
         if !(1..=MAX_REPLICAS).contains(&r) {
             return Err(format!("replicas is {r}, expected 1 to {MAX_REPLICAS}"));
         }

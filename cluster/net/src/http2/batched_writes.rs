@@ -350,8 +350,8 @@ mod tests {
     #[test]
     fn endless_input_does_not_keep_the_turn() {
         let endless = tokio::io::join(tokio::io::repeat(7), tokio::io::sink());
-        let (mut connection, mut buffer) =
-            (BatchedWrites::new(endless), vec![0; YIELD_AFTER_BYTES / 2]);
+        let mut connection = BatchedWrites::new(endless);
+        let mut buffer = vec![0; YIELD_AFTER_BYTES / 2];
         let reads = [(); 4].map(|()| connection.read(&mut buffer).now_or_never().is_some());
         assert_eq!(reads, [true, true, false, true]);
     }

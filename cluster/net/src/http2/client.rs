@@ -75,7 +75,8 @@ impl Client {
     /// Sends a request, after [`Self::ready`]. Dropping the future or the response cancels it.
     pub async fn send(mut self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
-        let (head, is_empty) = (Request::from_parts(head, ()), body.is_end_stream());
+        let head = Request::from_parts(head, ());
+        let is_empty = body.is_end_stream();
         let sent = self.sender.send_request(head, is_empty);
         let (response, stream) = sent.map_err(status_of)?;
         // Send errors also surface in the response. Most bodies are sent immediately and need no

@@ -84,7 +84,8 @@ impl Incoming {
         // This fails only if the stream has ended.
         let _ = self.stream.flow_control().release_capacity(bytes);
         self.left = self.left.map(|left| left.saturating_sub(bytes as u64));
-        let (window, (read, since)) = (self.receiving.window(), &mut self.sample);
+        let window = self.receiving.window();
+        let (read, since) = &mut self.sample;
         *read += bytes;
         if *read >= window as usize / 2 {
             let elapsed = since

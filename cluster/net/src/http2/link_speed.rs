@@ -54,7 +54,8 @@ impl LinkSpeed {
     /// Records a response message by its uncompressed size. Returns `true` if the connection was
     /// downloading so slowly until now that the message should be compressed.
     pub fn record_message(&self, bytes: usize) -> bool {
-        let (mut last, now) = (self.rate.lock(), Instant::now());
+        let mut last = self.rate.lock();
+        let now = Instant::now();
         let rate = last.map_or(0.0, |(rate, at)| {
             rate * (-(now - at).as_secs_f64() / RATE_SECONDS).exp()
         });

@@ -78,7 +78,8 @@ async fn send_frames(
     frame_bytes: usize,
     link: Option<&ClientLink>,
 ) -> Result<(), Stop> {
-    let (mut peeked, mut queue) = (None, None);
+    let mut peeked = None;
+    let mut queue = None;
     loop {
         let next = match peeked.take() {
             Some(next) => next,

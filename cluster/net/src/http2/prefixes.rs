@@ -126,7 +126,8 @@ mod tests {
 
     #[tokio::test]
     async fn frames_end_after_the_prefixes_of_long_messages_wherever_they_arrive() {
-        let (mut sent, mut prefix_ends) = (Vec::new(), Vec::new());
+        let mut sent = Vec::new();
+        let mut prefix_ends = Vec::new();
         for len in [0, 100_000, 3, 0, 40_000, 40_000, 9] {
             sent.push(0);
             sent.extend((len as u32).to_be_bytes());

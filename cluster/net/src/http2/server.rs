@@ -70,7 +70,8 @@ pub async fn serve_client(
         .max_header_list_size(HEADER_BYTES)
         .handshake(BatchedWrites::new(stream).for_client(&link, &receiving));
     let mut connection = timeout(PREFACE_TIMEOUT, handshake).await??;
-    let (mut unread, link) = (Unread::new(&link, &receiving), Arc::new(link));
+    let mut unread = Unread::new(&link, &receiving);
+    let link = Arc::new(link);
     let mut keepalive =
         Keepalive::new(settings, connection.ping_pong()).measuring(link.socket.speed.clone());
     let mut tuner = Tuner::new(settings);

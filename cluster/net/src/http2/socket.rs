@@ -133,8 +133,8 @@ mod tests {
         let sent = sample(1, 1 << 20);
         let (mut sender, receiver) = duplex(sent.len());
         sender.write_all(&sent).await.unwrap();
-        let (mut receiver, mut received) =
-            (ReadAhead::new(receiver, ClientLink::default()), Vec::new());
+        let mut receiver = ReadAhead::new(receiver, ClientLink::default());
+        let mut received = Vec::new();
         for size in [1, 4_096, READ_BYTES, 2 * READ_BYTES].into_iter().cycle() {
             let mut piece = vec![0; size.min(sent.len() - received.len())];
             if piece.is_empty() {

@@ -44,8 +44,10 @@ fn link() -> (DuplexStream, DuplexStream) {
             let _ = to.shutdown().await;
         });
     }
-    let ((client, near), (far, server)) = (duplex(MIB), duplex(MIB));
-    let (near, far) = (split(near), split(far));
+    let (client, near) = duplex(MIB);
+    let (far, server) = duplex(MIB);
+    let near = split(near);
+    let far = split(far);
     forward(near.0, far.1);
     forward(far.0, near.1);
     (client, server)
@@ -95,7 +97,8 @@ async fn respond(mut request: Request<Body>) -> Response<Body> {
 }
 
 async fn connect(budget: Option<&WindowBudget>) -> Client {
-    let ((client, server), settings) = (link(), settings(budget));
+    let (client, server) = link();
+    let settings = settings(budget);
     let client = Client::start(client, &settings).await.unwrap();
     tokio::spawn(async move {
         serve(
@@ -139,7 +142,8 @@ async fn the_window_grows_with_the_distance_and_is_returned_when_idle() {
 
 #[tokio::test(start_paused = true)]
 async fn the_window_of_responses_grows_too() {
-    let (budget, start) = (WindowBudget::new(256 << 20), Instant::now());
+    let budget = WindowBudget::new(256 << 20);
+    let start = Instant::now();
     let client = connect(Some(&budget)).await;
     let mut body = call(&client, "/download", 0).await.unwrap().into_body();
     assert_eq!(read(&mut body, usize::MAX).await, 64 * MIB);
@@ -194,7 +198,8 @@ async fn an_upload_goes_on_after_a_pause_in_which_the_window_was_narrowed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_silent_server_fails_its_requests_after_the_ping_timeout() {
-    let ((client, _silent), start) = (link(), Instant::now());
+    let (client, _silent) = link();
+    let start = Instant::now();
     let client = Client::start(client, &BETWEEN_NODES).await.unwrap();
     let status = call(&client, "/", 1).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
@@ -221,7 +226,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 /// Sends a ping, and returns how many bytes of response bodies arrive before the response to it.
 async fn ping(client: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> usize {
     client.write_all(&frame(PING, 0, 0, &[7; 8])).await.unwrap();
-    let (mut head, mut bytes) = ([0; 9], 0);
+    let mut head = [0; 9];
+    let mut bytes = 0;
     while head[3..5] != [PING, ACK] {
         client.read_exact(&mut head).await.expect("it is open");
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
@@ -289,7 +295,8 @@ async fn pings_overtake_a_download_that_fills_the_socket() {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_message_leaves_in_frames_that_a_ping_can_overtake() {
-    let ((client, server), settings) = (link(), BETWEEN_NODES);
+    let (client, server) = link();
+    let settings = BETWEEN_NODES;
     let client = Client::start(client, &settings).await.unwrap();
     tokio::spawn(async move {
         serve(
@@ -306,7 +313,8 @@ async fn a_long_message_leaves_in_frames_that_a_ping_can_overtake() {
 }
 
 async fn connect_as_client(link: ClientLink) -> Client {
-    let ((client, server), settings) = (self::link(), settings(None));
+    let (client, server) = self::link();
+    let settings = settings(None);
     let ping_timeout = Duration::from_secs(600);
     let patient = Http2Settings {
         ping_timeout,
@@ -359,7 +367,8 @@ async fn bytes_that_no_request_takes_stay_within_their_budget_and_arrive_in_the_
 #[tokio::test(start_paused = true)]
 async fn a_server_knows_after_a_few_round_trips_whether_its_client_is_distant() {
     for ((client, server), is_distant) in [(link(), true), (duplex(MIB), false)] {
-        let (speed, mut socket) = (Arc::<LinkSpeed>::default(), SocketProgress::default());
+        let speed = Arc::<LinkSpeed>::default();
+        let mut socket = SocketProgress::default();
         socket.speed = Some(speed.clone());
         let link = ClientLink {
             socket: socket.into(),

@@ -111,7 +111,8 @@ impl Tuner {
 
     /// Resizes the stream window to match demand. Returns `true` if the window changed.
     fn adjust(&mut self, receiving: &Receiving, connection: &mut dyn WindowControl) -> bool {
-        let (now, window) = (Instant::now(), receiving.window());
+        let now = Instant::now();
+        let window = receiving.window();
         let demand = receiving.demand.swap(0, Relaxed);
         if demand >= self.wanted.0 || now >= self.wanted.1 + DEMAND_HALF_LIFE {
             self.wanted = (demand.max(self.wanted.0 / 2), now);
@@ -141,7 +142,8 @@ impl Tuner {
     /// Returns the memory that the streams may hold beyond the minimum window. A stalled stream may
     /// still hold data from an earlier, larger window.
     fn needed_bytes(&self, receiving: &Receiving) -> u64 {
-        let (window, min_window) = (receiving.window(), receiving.min_window);
+        let window = receiving.window();
+        let min_window = receiving.min_window;
         let bodies = receiving.bodies.lock();
         let held = bodies.values().map(|body| {
             let open = body.available_capacity().max(0) as u64;

@@ -157,7 +157,8 @@ impl Outbound {
         addresses: &[SocketAddr],
     ) -> io::Result<Box<dyn Socket>> {
         let attempt = |address: SocketAddr| async move {
-            let (host, port) = (&address.ip().to_string(), address.port());
+            let host = &address.ip().to_string();
+            let port = address.port();
             // A `no_proxy` entry may match either the server's name or its address.
             let proxy = self
                 .proxy_to(to)

@@ -48,7 +48,8 @@ impl ServerCertVerifier for OrSelfSigned {
                 .standard
                 .verify_server_cert(presented, issuers, name, ocsp, now);
         };
-        let (validity, now) = (certificate.validity(), now.as_secs().cast_signed());
+        let validity = certificate.validity();
+        let now = now.as_secs().cast_signed();
         if now < validity.not_before.timestamp() {
             return Err(CertificateError::NotValidYet.into());
         }
@@ -114,10 +115,8 @@ mod tests {
             (&["cache.example"], 3000, false, false),
             (&[], 3000, false, false),
         ] {
-            let (configured, other) = (
-                certificate(names, until_year),
-                certificate(names, until_year),
-            );
+            let configured = certificate(names, until_year);
+            let other = certificate(names, until_year);
             let mut roots = RootCertStore::empty();
             roots.add(configured.clone()).unwrap();
             let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -126,7 +125,8 @@ mod tests {
                 configured: vec![configured.clone()],
                 standard: standard.build().unwrap(),
             };
-            let (presented, name) = (if is_named { configured } else { other }, "cache.example");
+            let presented = if is_named { configured } else { other };
+            let name = "cache.example";
             let name = name.try_into().unwrap();
             let verified =
                 verifier.verify_server_cert(&presented, &[], &name, &[], UnixTime::now());

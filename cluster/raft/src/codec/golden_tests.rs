@@ -177,8 +177,11 @@ fn log_id(term: u64, index: u64) -> LogId {
 
 #[test]
 fn commands_stay_as_they_are() {
-    let (cluster, id, version) = (ClusterId(1), NodeId(2), ClusterVersion(1));
-    let (keys, refs) = (vec![key()], vec![(key(), 4)]);
+    let cluster = ClusterId(1);
+    let id = NodeId(2);
+    let version = ClusterVersion(1);
+    let keys = vec![key()];
+    let refs = vec![(key(), 4)];
     let [peer_address, client_address, admin_address] = ["p", "c", "a"].map(String::from);
     let commands = [
         Command::InitCluster {
@@ -353,7 +356,8 @@ fn named_pins_stay_as_they_are() {
             id: id.clone(),
         },
     );
-    let (pin, force) = (pin(), true);
+    let pin = pin();
+    let force = true;
     let new = NewPin { id, pin, force };
     check("command", &Command::AddPin { refs, new, now: 6 });
 }
@@ -371,11 +375,10 @@ fn upstreams_and_downloads_stay_as_they_are() {
         key_file: text("k"),
         ..Upstream::new("u")
     };
-    let (name, upstream) = ("n".into(), Some(Box::new(upstream)));
-    let (mut state, set) = (
-        snapshot_header().state,
-        Command::SetUpstream { name, upstream },
-    );
+    let name = "n".into();
+    let upstream = Some(Box::new(upstream));
+    let mut state = snapshot_header().state;
+    let set = Command::SetUpstream { name, upstream };
     check("command", &set);
     weir_metadata::apply(&mut state, &BTreeMap::new(), 7, set).unwrap();
     state
@@ -384,7 +387,8 @@ fn upstreams_and_downloads_stay_as_they_are() {
         .allow
         .push("https://a.example".into());
     check("state", &state);
-    let (keys, value) = (vec![key()], value());
+    let keys = vec![key()];
+    let value = value();
     check(
         "command",
         &Command::from(Superseded::MirrorRefs {
@@ -398,7 +402,8 @@ fn upstreams_and_downloads_stay_as_they_are() {
 #[test]
 fn the_archive_stays_as_it_is() {
     let mut state = snapshot_header().state;
-    let (path, profile) = ("p".into(), "d".into());
+    let path = "p".into();
+    let profile = "d".into();
     let sources = [
         CredentialSource::Environment,
         CredentialSource::InstanceMetadata,
@@ -412,7 +417,8 @@ fn the_archive_stays_as_it_is() {
     for step in [CredentialSource::WebIdentity, CredentialSource::Container].map(configure) {
         check("command", &Command::ChangeArchive { step });
     }
-    let (round, packs) = (7, vec![PackId(1), PackId(2)]);
+    let round = 7;
+    let packs = vec![PackId(1), PackId(2)];
     let progress = Box::new(ArchiveProgress {
         error: Some("e".into()),
         ..ArchiveProgress::default()
@@ -436,7 +442,8 @@ fn the_archive_stays_as_it_is() {
         weir_metadata::apply(&mut state, &BTreeMap::new(), round, command).unwrap();
     }
     check("state", &state);
-    let (refs, archive) = (vec![(key(), 4)], ArchiveId(3));
+    let refs = vec![(key(), 4)];
+    let archive = ArchiveId(3);
     let step = ArchiveStep::Remove { pass: Some(1) };
     for command in [
         Command::ChangeArchive { step },
@@ -460,7 +467,8 @@ fn the_archive_stays_as_it_is() {
 
 #[test]
 fn deletion_proofs_stay_as_they_are() {
-    let (blob, hashes) = (value().digest, BTreeSet::from([ContentHash([0xab; 32])]));
+    let blob = value().digest;
+    let hashes = BTreeSet::from([ContentHash([0xab; 32])]);
     let step = |step| Command::ChangeArchive { step };
     let config = Box::new(ArchiveConfig {
         scrub_bytes: Some(4),
@@ -532,7 +540,8 @@ fn deletion_proofs_stay_as_they_are() {
 #[test]
 fn releases_and_the_history_stay_as_they_are() {
     let push = |target: &[u8], flags| {
-        let (protection, lost) = (Some(Protection::Retained), Some(3));
+        let protection = Some(Protection::Retained);
+        let lost = Some(3);
         Command::Publish(Push {
             names: vec![PushedName {
                 key: key(),
@@ -598,7 +607,8 @@ fn releases_and_the_history_stay_as_they_are() {
             }),
         },
     ];
-    let (mut state, mut rows) = (snapshot_header().state, MemoryRows::default());
+    let mut state = snapshot_header().state;
+    let mut rows = MemoryRows::default();
     state.version = ClusterVersion(12);
     for command in commands.clone() {
         rows.write(&weir_metadata::apply(&mut state, &rows, 7, command).unwrap());
@@ -731,7 +741,8 @@ fn the_encoding_of_retained_refs_is_stable() {
 
 #[test]
 fn messages_stay_as_they_are() {
-    let (vote, last) = (Vote::new(3, 9), Some(log_id(2, 5)));
+    let vote = Vote::new(3, 9);
+    let last = Some(log_id(2, 5));
     let request = VoteRequest::<TypeConfig>::new(vote, last);
     check("vote request", &Candidacy::from(request));
     let response = VoteResponse::<TypeConfig>::new(vote, last, true);

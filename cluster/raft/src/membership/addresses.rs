@@ -90,7 +90,8 @@ impl Addresses {
     /// different address.
     pub(super) fn found(&self, state: &ClusterState, node: NodeId, address: &str) -> bool {
         let is_change = self.of(state, node).is_none_or(|used| used != address);
-        let (address, boot) = (address.to_owned(), boot_of(state, node));
+        let address = address.to_owned();
+        let boot = boot_of(state, node);
         let found = &mut self.book.lock().found;
         found.retain(|id, _| !state.removed.contains(id));
         if found.len() < MAX_MEMBERS || found.contains_key(&node) {
@@ -143,7 +144,8 @@ mod tests {
 
     #[test]
     fn a_found_address_counts_until_the_node_announces_a_start() {
-        let (addresses, node) = (Addresses::new(Location::default()), NodeId(2));
+        let addresses = Addresses::new(Location::default());
+        let node = NodeId(2);
         let mut state = ClusterState::default();
         let mut row = member("two", "a");
         row.peer_address = "old:1".into();

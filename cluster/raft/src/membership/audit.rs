@@ -72,7 +72,8 @@ async fn compare(this: &RaftConsensus) -> Option<Audit> {
     // A node that catches up replays memberships with other voters.
     this.may_vote().then_some(())?;
     let own = this.machine.checkpoint_near(u64::MAX)?;
-    let (request, voters) = (ProgressRequest::Applied(own.index), this.raft.voter_ids());
+    let request = ProgressRequest::Applied(own.index);
+    let voters = this.raft.voter_ids();
     let queries = voters.map(NodeId).map(async |voter| {
         let theirs = if voter == this.me {
             own

@@ -190,7 +190,8 @@ impl RaftConsensus {
 
     /// Runs one check-in round, and returns the resulting stage.
     async fn check_in_once(&self, start: &Start, waited: Duration) -> Result<Stage, Barred> {
-        let (stage, nodes) = (self.gate.stage(), self.known_nodes());
+        let stage = self.gate.stage();
+        let nodes = self.known_nodes();
         if !nodes.is_empty() {
             self.ensure_no_original(start).await?;
         }

@@ -79,10 +79,8 @@ impl Service {
             let leader = self.liveness.live_leader(&metrics, self.liveness_limit);
             return Comparison::NotLeader(leader.map(|id| id.0));
         }
-        let (term, index) = (
-            metrics.current_term,
-            theirs.applied.map_or(0, |at| at.index),
-        );
+        let term = metrics.current_term;
+        let index = theirs.applied.map_or(0, |at| at.index);
         let _ = timeout(APPLY_WAIT, self.machine.wait_applied(index)).await;
         let differs = || {
             difference(
@@ -108,7 +106,8 @@ impl Service {
                 time: self.clocks.as_leader(voters).earliest,
             });
         };
-        let (voters, machine) = (voters.collect(), self.machine.clone());
+        let voters = voters.collect();
+        let machine = self.machine.clone();
         match blocking::run(move || machine.agreed()).await {
             Ok(Some(agreed)) => Comparison::Differs {
                 why,
@@ -158,7 +157,8 @@ fn difference(
     {
         return Some(format!("it has followed another leader in term {term}"));
     }
-    let (theirs, ours) = (theirs.applied?, ours?);
+    let theirs = theirs.applied?;
+    let ours = ours?;
     let index = theirs.index;
     if index > ours.index {
         let end = ours.index;
@@ -186,7 +186,8 @@ pub(crate) fn is_foreign(
     leader: &Vote,
     entries: impl IntoIterator<Item = LogId>,
 ) -> bool {
-    let (term, own) = (leader.leader_id.term, &metrics.vote);
+    let term = leader.leader_id.term;
+    let own = &metrics.vote;
     if term < metrics.current_term {
         // A deposed leader may legitimately have other entries, and Raft rejects its message.
         return false;

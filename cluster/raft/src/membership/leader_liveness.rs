@@ -104,7 +104,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_counts_while_it_is_heard_and_a_majority_answers_it() {
-        let (liveness, metrics) = (LeaderLiveness::default(), follower_of(2));
+        let liveness = LeaderLiveness::default();
+        let metrics = follower_of(2);
         let follows =
             |liveness: &LeaderLiveness| liveness.live_leader(&metrics, LIMIT) == Some(NodeId(2));
         assert!(!follows(&liveness), "it was heard in an earlier life");

@@ -34,7 +34,8 @@ pub(crate) async fn run(this: Arc<RaftConsensus>) {
 }
 
 async fn better_leader(this: &RaftConsensus) -> Option<NodeId> {
-    let (metrics, state) = (this.metrics(), this.state().borrow().clone());
+    let metrics = this.metrics();
+    let state = this.state().borrow().clone();
     (metrics.state == ServerState::Leader).then_some(())?;
     let complainers = this.contact.complainers(this.election_min);
     let is_linked = |id: &NodeId| {

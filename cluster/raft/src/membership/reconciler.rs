@@ -339,8 +339,10 @@ async fn member_to_remove(
         return None;
     }
     loop_state.last_search = Some(Instant::now());
-    let (state, silence) = (Arc::clone(&observed.state), loop_state.silence.clone());
-    let (me, unusable) = (this.me, unusable_volumes(this, observed).await);
+    let state = Arc::clone(&observed.state);
+    let silence = loop_state.silence.clone();
+    let me = this.me;
+    let unusable = unusable_volumes(this, observed).await;
     let looking = move || to_remove(&View::from_state(me, &state, None), &silence, &unusable);
     // This only fails when the runtime is shutting down.
     blocking::run(looking).await.ok().flatten()

@@ -32,7 +32,8 @@ const OTHER_MEMBERS: usize = 8;
 
 /// Runs the search loop forever. It only makes calls while this node has no leader.
 pub(crate) async fn run(this: Arc<RaftConsensus>, task: Task) {
-    let (mut rounds, mut hints) = (0, Vec::new());
+    let mut rounds = 0;
+    let mut hints = Vec::new();
     loop {
         sleep(INTERVAL * if rounds > QUICK_ROUNDS { 5 } else { 1 }).await;
         if this.roles().leader.is_some() {
@@ -51,7 +52,8 @@ impl RaftConsensus {
     /// Runs one search round, and returns the addresses listed in the responses.
     async fn search(&self, hints: Vec<String>) -> Vec<String> {
         let calls = self.candidates(hints).into_iter().map(async |address| {
-            let (ids, own) = ((self.cluster, self.me), Some(self.addresses.own()));
+            let ids = (self.cluster, self.me);
+            let own = Some(self.addresses.own());
             let reply = call_locate(&self.network.dial(), ids, own, &address).await;
             (address, reply)
         });

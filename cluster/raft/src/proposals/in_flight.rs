@@ -50,7 +50,8 @@ impl InFlight {
         let (handles, new) = self.enter(proposals, &batch);
         if !new.is_empty() {
             let requests: Vec<_> = new.iter().map(|proposal| proposal.request).collect();
-            let (this, writing) = (self.clone(), write(new));
+            let this = self.clone();
+            let writing = write(new);
             let write_task = async move {
                 let written = writing.await;
                 this.leave(&requests);
@@ -76,7 +77,8 @@ impl InFlight {
         batch: &watch::Receiver<Option<ForwardResponse>>,
     ) -> (Vec<ResponseHandle>, Vec<Proposal>) {
         let mut tracked = self.handles.lock();
-        let (mut handles, mut new) = (Vec::with_capacity(proposals.len()), Vec::new());
+        let mut handles = Vec::with_capacity(proposals.len());
+        let mut new = Vec::new();
         for proposal in proposals {
             if let Some(handle) = tracked.get(&proposal.request) {
                 handles.push(handle.clone());

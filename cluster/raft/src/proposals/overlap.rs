@@ -31,7 +31,8 @@ impl Overlap {
         mut queue: Receiver<T>,
         mut start: impl FnMut(T, &mut Receiver<T>) -> F,
     ) {
-        let (mut rounds, mut started) = (FuturesUnordered::new(), Instant::now());
+        let mut rounds = FuturesUnordered::new();
+        let mut started = Instant::now();
         loop {
             let running = rounds.len();
             let next = async {
@@ -66,7 +67,8 @@ mod tests {
             interval: Duration::from_millis(10),
             max_rounds: 3,
         };
-        let ((sender, queue), mut firsts) = (mpsc::channel(1_000), Vec::new());
+        let (sender, queue) = mpsc::channel(1_000);
+        let mut firsts = Vec::new();
         let requests = async move {
             for number in 0..300 {
                 sender.try_send(number).unwrap();

@@ -62,7 +62,8 @@ async fn catch_up(this: &RaftConsensus, from: u64) -> Option<u64> {
     let agreed = this.network.agreed_state(from, LEADER_DEADLINE).await;
     let log = |error: &_| tracing::debug!(%error, "cannot get the cluster state from another node");
     let agreed = agreed.inspect_err(log).ok()?;
-    let (machine, index) = (this.machine.clone(), agreed.index);
+    let machine = this.machine.clone();
+    let index = agreed.index;
     blocking::run(move || machine.adopt(agreed)).await.ok()?;
     Some(index)
 }

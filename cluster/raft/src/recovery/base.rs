@@ -66,7 +66,8 @@ impl Base {
             Source::Empty => Box::new(iter::empty()),
             Source::Snapshot(snapshots, file) => Box::new(snapshots.read(file)?.1),
             Source::RefStore(rows) => {
-                let (rows, mut after) = (Arc::clone(rows), None);
+                let rows = Arc::clone(rows);
+                let mut after = None;
                 Box::new(iter::from_fn(move || {
                     let page = rows.rows_after(after.as_ref(), PAGE_REFS);
                     if let Ok(page) = &page {

@@ -162,7 +162,8 @@ pub fn with_changes<K: Ord, V>(
     refs: impl Iterator<Item = io::Result<(K, V)>>,
     changes: BTreeMap<K, Option<V>>,
 ) -> impl Iterator<Item = io::Result<(K, V)>> {
-    let (mut refs, mut changes) = (refs.peekable(), changes.into_iter().peekable());
+    let mut refs = refs.peekable();
+    let mut changes = changes.into_iter().peekable();
     iter::from_fn(move || {
         loop {
             let next = match refs.peek() {

@@ -99,8 +99,10 @@ impl Replayed {
     }
 
     fn run(base: &Base, entries: &[Arc<Entry>], rows: RefStore) -> io::Result<Self> {
-        let (head, mut rows) = (&base.head, Touched(RefCell::new(rows)));
-        let (mut state, mut last) = (head.state.clone(), head.position.last);
+        let head = &base.head;
+        let mut rows = Touched(RefCell::new(rows));
+        let mut state = head.state.clone();
+        let mut last = head.position.last;
         let mut membership = head.position.membership.membership();
         let recent = head.recent.iter().flat_map(|(_, requests)| requests);
         let mut done: HashSet<_> = recent.map(|(_, request)| *request).collect();
@@ -112,7 +114,8 @@ impl Replayed {
             match &entry.payload {
                 EntryPayload::Membership(next) => membership = next,
                 EntryPayload::Normal(proposal) if !done.contains(&proposal.request) => {
-                    let (index, command) = (entry.log_id.index, proposal.command.clone());
+                    let index = entry.log_id.index;
+                    let command = proposal.command.clone();
                     let effects = weir_metadata::apply(&mut state, &rows, index, command);
                     let effects = effects.map_err(io::Error::other)?;
                     if matches!(effects.response, Response::Done { .. }) {

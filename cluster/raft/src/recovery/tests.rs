@@ -43,10 +43,12 @@ impl Node {
     async fn new(seed_number: u64) -> Self {
         println!("seed {seed_number}");
         let mut rng = SmallRng::seed_from_u64(seed_number);
-        let (disk, mut state) = (SimDisk::new(), (*state_of(&["a", "b", "c"], 3, 2)).clone());
+        let disk = SimDisk::new();
+        let mut state = (*state_of(&["a", "b", "c"], 3, 2)).clone();
         state.version = weir_metadata::ClusterVersion::NEWEST;
         let refs: BTreeMap<_, _> = (0..300).map(|n| (key(n), Ref::new(value(n), 1))).collect();
-        let (files, rows) = (Arc::new(disk.clone()), refs.clone().into_iter().map(Ok));
+        let files = Arc::new(disk.clone());
+        let rows = refs.clone().into_iter().map(Ok);
         seed(files.clone(), NodeId(1), FIRST, state.clone(), rows).unwrap();
         let mut log = LogStore::open(files, LogConfig::default()).unwrap();
         let mut rows = MemoryRows {
@@ -145,7 +147,8 @@ impl Node {
 
 #[tokio::test]
 async fn seeding_does_not_hang_in_a_task_that_has_used_up_its_budget() {
-    let (disk, state) = (SimDisk::new(), state_of(&["a"], 1, 1));
+    let disk = SimDisk::new();
+    let state = state_of(&["a"], 1, 1);
     while has_budget_remaining() {
         consume_budget().await;
     }
@@ -180,7 +183,8 @@ mod slow {
             text: "# stricter".into(),
             revision: FIRST + 59,
         };
-        let (index, state) = (FIRST + 59, node.state.clone());
+        let index = FIRST + 59;
+        let state = node.state.clone();
         CommittedState { index, state }.cache(&node.disk).unwrap();
         node.disk.flip_bits(Path::new(SEGMENT), 3_000, 1).unwrap();
         let salvage = node.read().unwrap();

@@ -103,7 +103,8 @@ impl CleanMarker {
 
     /// Marks the database as being opened, with an attempt count one higher than in `state`.
     pub(crate) fn set_opening(&self, state: &MarkerState) -> io::Result<()> {
-        let (dir_name, attempts) = (&state.dir_name, state.attempts.saturating_add(1));
+        let dir_name = &state.dir_name;
+        let attempts = state.attempts.saturating_add(1);
         self.set(&format!("opening {dir_name} {} {attempts}", self.boot))
     }
 

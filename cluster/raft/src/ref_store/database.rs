@@ -133,7 +133,8 @@ impl Database {
     pub(super) fn open(directory: DatabaseDir) -> io::Result<Self> {
         let db = SledHandle::open(&directory.path())?;
         let (base, head) = Base::open(&directory.path())?.unzip();
-        let (disk, name) = (RealDisk::new(directory.path()), Path::new(STATE_CHANGES));
+        let disk = RealDisk::new(directory.path());
+        let name = Path::new(STATE_CHANGES);
         let state_changes = match disk.open(name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(name)?,
             file => file?,

@@ -121,7 +121,8 @@ impl RefStoreDirectory {
     /// time, regardless of the number of refs. Fails if there is no readable base table.
     fn create_over_base(&self) -> io::Result<SledRefStore> {
         let state = self.marker.read()?.ok_or(io::ErrorKind::NotFound)?;
-        let (old, new) = (self.dir.join(state.dir_name), self.new_directory());
+        let old = self.dir.join(state.dir_name);
+        let new = self.new_directory();
         fs::create_dir(new.path())?;
         fs::rename(old.join(base::NAME), new.path().join(base::NAME))?;
         File::open(new.path())?.sync_all()?;

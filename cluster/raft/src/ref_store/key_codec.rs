@@ -43,7 +43,8 @@ pub(crate) fn decode_key(bytes: &[u8]) -> io::Result<RefKey> {
         3 => RefKind::BuildStream1,
         _ => return Err(bad()),
     };
-    let (instance, uri) = (take_text(&mut rest)?, take_text(&mut rest)?);
+    let instance = take_text(&mut rest)?;
+    let uri = take_text(&mut rest)?;
     let mut qualifiers = Vec::new();
     while !rest.is_empty() {
         qualifiers.push((take_text(&mut rest)?, take_text(&mut rest)?));
@@ -102,7 +103,8 @@ pub(crate) fn decode_record_key(bytes: &[u8]) -> io::Result<RecordKey> {
         (4, []) => RecordKey::ReleaseTotals,
         (5, rest) => RecordKey::Release(number(rest)?),
         (6, mut rest) => {
-            let (name, owner) = (take_text(&mut rest)?, take_text(&mut rest)?);
+            let name = take_text(&mut rest)?;
+            let owner = take_text(&mut rest)?;
             RecordKey::ReleaseName(PinId { name, owner })
         }
         _ => return Err(bad()),

@@ -78,7 +78,8 @@ impl Client {
         let Some((number, process)) = self.cluster.any() else {
             return;
         };
-        let (recorder, node) = (self.cluster.recorder().clone(), (number, &process));
+        let recorder = self.cluster.recorder().clone();
+        let node = (number, &process);
         let uploads = self.acknowledged.len() < BLOBS && entropy::random();
         let known = self.acknowledged.choose(&mut entropy::rng()).cloned();
         match known.filter(|_| !uploads) {

@@ -45,7 +45,8 @@ pub(super) fn start(cluster: &Cluster) -> Clients {
     let stop = CancellationToken::new();
     let mut tasks = JoinSet::new();
     for client in 0..CLIENTS {
-        let (cluster, stop) = (cluster.clone(), stop.clone());
+        let cluster = cluster.clone();
+        let stop = stop.clone();
         tasks.spawn(async move {
             while !stop.is_cancelled() {
                 pause(10..150).await;

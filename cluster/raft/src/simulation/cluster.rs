@@ -150,7 +150,8 @@ impl Cluster {
 
     pub(super) fn joining(&self, number: usize) -> Command {
         let identity = &self.nodes()[&number].identity;
-        let (id, member) = (identity.id, identity.member.clone());
+        let id = identity.id;
+        let member = identity.member.clone();
         Command::AddMember { id, member }
     }
 

@@ -62,7 +62,8 @@ impl Connection {
         let Some(far) = self.far.upgrade() else {
             return;
         };
-        let (from, to) = (self.from, self.to);
+        let from = self.from;
+        let to = self.to;
         let path = request.uri().path();
         let what = path.rsplit('/').next().unwrap_or_default().to_owned();
         let serving = async {
@@ -99,7 +100,8 @@ impl Connection {
     /// Forwards the remaining messages of a call to the other side, with simulated delays.
     fn forward_body(&self, (from, to): (usize, usize), what: String, mut body: Body) -> Body {
         let (sender, receiver) = mpsc::channel(AHEAD);
-        let (network, broken) = (self.network.clone(), self.broken.clone());
+        let network = self.network.clone();
+        let broken = self.broken.clone();
         tokio::spawn(async move {
             let forwarding = async {
                 let mut is_first = true;

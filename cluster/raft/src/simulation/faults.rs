@@ -32,7 +32,8 @@ pub(super) async fn one(cluster: &Cluster) {
     };
     let others = running.iter().copied().filter(|other| *other != node);
     let others: Vec<usize> = others.collect();
-    let (recorder, network) = (cluster.recorder(), &cluster.network);
+    let recorder = cluster.recorder();
+    let network = &cluster.network;
     recorder.record().counts.faults += 1;
     match entropy::rng().random_range(0..100) {
         0..15 => {

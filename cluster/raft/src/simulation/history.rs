@@ -86,7 +86,8 @@ impl History {
 
 impl Key {
     fn check(&self, found: &mut dyn FnMut(String)) {
-        let (mut values, mut revisions) = (BTreeMap::new(), BTreeMap::new());
+        let mut values = BTreeMap::new();
+        let mut revisions = BTreeMap::new();
         for call in &self.calls {
             let Some((revision, value)) = call.seen else {
                 continue;
@@ -175,12 +176,14 @@ mod tests {
                 h.write_begins(1, 10);
             }),
             ("two values under one revision", false, |h| {
-                let (a, b) = (h.write_begins(1, 10), h.write_begins(1, 11));
+                let a = h.write_begins(1, 10);
+                let b = h.write_begins(1, 11);
                 h.written(1, a, 10, 5);
                 h.written(1, b, 11, 5);
             }),
             ("one value under two revisions", false, |h| {
-                let (a, r) = (h.write_begins(1, 10), h.read_begins());
+                let a = h.write_begins(1, 10);
+                let r = h.read_begins();
                 h.written(1, a, 10, 5);
                 h.read(1, r, Some((6, 10)));
             }),

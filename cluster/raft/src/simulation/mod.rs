@@ -180,7 +180,8 @@ where
     let guard = runtime.enter();
     let cluster = Cluster::new();
     drop(guard);
-    let (recorder, rest) = (cluster.recorder().clone(), cluster.clone());
+    let recorder = cluster.recorder().clone();
+    let rest = cluster.clone();
     let running = AssertUnwindSafe(|| runtime.block_on(script(cluster)));
     if let Err(panic) = catch_unwind(running) {
         let text = panic.downcast_ref::<String>().cloned();

@@ -171,7 +171,8 @@ impl Network {
     pub(super) fn dial(&self, from: usize, life: CancellationToken) -> Dial {
         let network = self.clone();
         Arc::new(move |address| {
-            let (network, life) = (network.clone(), life.clone());
+            let network = network.clone();
+            let life = life.clone();
             within_deadline(async move {
                 let line = network.connect(from, &life, &address).await;
                 let line = line.ok_or_else(|| "connection refused".to_owned())?;

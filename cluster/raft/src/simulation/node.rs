@@ -181,9 +181,11 @@ pub(super) async fn start(
     network: &Network,
     recorder: &Recorder,
 ) -> Result<Process, String> {
-    let (number, me) = (identity.number, identity.id);
+    let number = identity.number;
+    let me = identity.id;
     let life = CancellationToken::new();
-    let (watching, watched) = (life.clone(), recorder.clone());
+    let watching = life.clone();
+    let watched = recorder.clone();
     let watcher = move |applied: &Applied| {
         // A stopped process may still run briefly, and must not be recorded.
         if !watching.is_cancelled() {
@@ -204,7 +206,8 @@ pub(super) async fn start(
     let log = log.map_err(|error| error.to_string())?;
     let removal_notice = RemovalNotice::default();
     let dial = network.dial(number, life.clone());
-    let (timing, error) = (recorder.clone(), Arc::clone(&identity.clock_error));
+    let timing = recorder.clone();
+    let error = Arc::clone(&identity.clock_error);
     let clock: WallClock = Arc::new(move || {
         (BEGAN + timing.elapsed().as_secs()).saturating_add_signed(error.load(Ordering::Relaxed))
     });
@@ -300,8 +303,10 @@ pub(super) async fn start(
         last_log_index: 0,
     };
     volume.boots.push(begun.boot);
-    let (leading, leads) = (Arc::clone(&consensus), recorder.clone());
-    let (watching, of) = (life.clone(), number);
+    let leading = Arc::clone(&consensus);
+    let leads = recorder.clone();
+    let watching = life.clone();
+    let of = number;
     let leading = tokio::spawn(async move {
         let on_term = |term| {
             if !watching.is_cancelled() {
@@ -310,7 +315,8 @@ pub(super) async fn start(
         };
         leading.watch_terms_led(on_term).await;
     });
-    let (announced, entered) = (Arc::default(), Arc::default());
+    let announced = Arc::default();
+    let entered = Arc::default();
     let barred = Arc::default();
     let taking_part = tokio::spawn(take_part(
         Arc::clone(&consensus),

@@ -28,7 +28,8 @@ pub(super) struct Operator {
 
 pub(super) fn start(cluster: &Cluster) -> Operator {
     let stop = CancellationToken::new();
-    let (cluster, stopped) = (cluster.clone(), stop.clone());
+    let cluster = cluster.clone();
+    let stopped = stop.clone();
     let task = tokio::spawn(async move {
         let mut may_lose_a_volume = true;
         loop {

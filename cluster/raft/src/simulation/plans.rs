@@ -106,7 +106,8 @@ fn drawn(settings: &Settings) -> Settings {
 }
 
 async fn change_to(cluster: &Cluster, settings: Settings) {
-    let (replicas, quorum) = (settings.replicas, settings.write_quorum);
+    let replicas = settings.replicas;
+    let quorum = settings.write_quorum;
     let recorder = cluster.recorder();
     recorder.trace(format_args!("R becomes {replicas}, and W {quorum}"));
     let replaces = None;
@@ -149,7 +150,8 @@ async fn lose_a_node_in_the_handoff(cluster: &Cluster) {
 
 /// Stops one node or all nodes of a zone, and compares the effects with the plan.
 async fn lose(cluster: &Cluster, plan: &Preview, lost: &[usize]) {
-    let (impact, recorder) = (predicted(cluster, plan, lost), cluster.recorder());
+    let impact = predicted(cluster, plan, lost);
+    let recorder = cluster.recorder();
     recorder.trace(format_args!("{lost:?} are lost: {impact:?}"));
     lost.iter().for_each(|number| cluster.end(*number, false));
     sleep(ELECTION).await;
@@ -191,7 +193,8 @@ async fn lose(cluster: &Cluster, plan: &Preview, lost: &[usize]) {
 fn predicted(cluster: &Cluster, plan: &Preview, lost: &[usize]) -> FailureImpact {
     let (_, process) = cluster.any().expect("a running node");
     let voters = process.consensus.roles().voters.iter().copied().collect();
-    let (state, placement) = (&plan.state, &plan.placement);
+    let state = &plan.state;
+    let placement = &plan.placement;
     let first = &cluster.nodes()[&lost[0]].identity;
     match lost {
         [_] => impact_by_node(state, placement, &voters)[&first.id].clone(),
@@ -221,7 +224,8 @@ async fn errors<I, T, F: Future<Output = Result<T, Error>>>(
 
 /// Reports a violation unless the failed calls fit the prediction that those for `slots` fail.
 fn expect(cluster: &Cluster, what: &str, slots: u64, errors: &[Option<Error>]) {
-    let (failed, calls) = (errors.iter().flatten().count(), errors.len());
+    let failed = errors.iter().flatten().count();
+    let calls = errors.len();
     let fits = match slots as usize {
         0 => failed == 0,
         SLOTS => failed == calls,

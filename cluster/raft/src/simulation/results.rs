@@ -45,7 +45,8 @@ pub(super) async fn update(
     key: u64,
 ) -> Result<String, Error> {
     let begun = recorder.record().updates.tick();
-    let (space, value) = (Keyspace::SHARED, Bytes::from(begun.to_string()));
+    let space = Keyspace::SHARED;
+    let value = Bytes::from(begun.to_string());
     match key % 2 {
         0 => {
             process

@@ -54,7 +54,8 @@ fn summaries(placement: &Placement, node: NodeId) -> Arc<SparseSummaries> {
             sum: owns.into(),
         }
     });
-    let (version, slots) = (Version::default(), slots.collect());
+    let version = Version::default();
+    let slots = slots.collect();
     Arc::new(SparseSummaries::of(&Summaries { version, slots }))
 }
 
@@ -62,7 +63,8 @@ fn summaries(placement: &Placement, node: NodeId) -> Arc<SparseSummaries> {
 async fn count_messages(cluster: &Cluster, nodes: usize) {
     let process = cluster.process(nodes - 1).unwrap();
     assert_ne!(known_leader(cluster, 0), Some(nodes - 1));
-    let (gateway, raft) = (&process.gateway, &process.consensus);
+    let gateway = &process.gateway;
+    let raft = &process.consensus;
     let upload = async |seed| {
         let blob = put_bytes(gateway, sample(seed, 100)).await.unwrap();
         cluster.recorder().record().blobs.push(blob);
@@ -125,7 +127,8 @@ async fn count_messages(cluster: &Cluster, nodes: usize) {
 /// Prints and returns the average number of calls between nodes, by method, for one execution of
 /// `work`.
 async fn calls_of(cluster: &Cluster, what: &str, work: impl AsyncFn(u64)) -> BTreeMap<String, f64> {
-    let (from, begun) = (cluster.recorder().record().trace.len(), Instant::now());
+    let from = cluster.recorder().record().trace.len();
+    let begun = Instant::now();
     for number in 0..CALLS {
         work(number).await;
     }
@@ -170,7 +173,8 @@ mod long {
                 View::from_state(NodeId(1), &Arc::new(state), None)
             };
             let (view, viewing) = timed(|| view_of(count));
-            let (more, fewer) = (view_of(count + 1), view_of(count - 1));
+            let more = view_of(count + 1);
+            let fewer = view_of(count - 1);
             let [now, joined, lost] = [&view, &more, &fewer].map(|view| view.current().unwrap());
 
             let mean = |placement: &Placement| {
@@ -210,7 +214,8 @@ mod long {
             cluster.converge().await;
             println!("converged after a join in {:.1?}", begun.elapsed());
 
-            let (begun, id) = (Instant::now(), cluster.nodes()[&(nodes - 1)].identity.id);
+            let begun = Instant::now();
+            let id = cluster.nodes()[&(nodes - 1)].identity.id;
             cluster.retire(nodes - 1);
             cluster.agree(Command::Remove { id, force: true }).await;
             cluster.converge().await;

@@ -137,7 +137,8 @@ mod slow {
         }
         let seeds = seeds();
         let begun = Instant::now();
-        let (next, failed) = (AtomicUsize::new(0), std::sync::Mutex::new(Vec::new()));
+        let next = AtomicUsize::new(0);
+        let failed = std::sync::Mutex::new(Vec::new());
         let total = std::sync::Mutex::new((Duration::ZERO, 0, 0, 0, 0));
         let work = || loop {
             let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) else {
@@ -226,7 +227,8 @@ mod long {
     #[test]
     #[ignore = "long"]
     fn the_same_seed_gives_the_same_run_with_chunks() {
-        let (once, again) = (near_duplicates(1_000).trace, near_duplicates(1_000).trace);
+        let once = near_duplicates(1_000).trace;
+        let again = near_duplicates(1_000).trace;
         let first_difference = once.lines().zip(again.lines()).find(|(a, b)| a != b);
         assert_eq!(first_difference, None);
         assert_eq!(once.len(), again.len());
@@ -303,7 +305,8 @@ mod long {
     #[ignore = "long"]
     fn the_same_seed_gives_the_same_run() {
         let twice = |seed| {
-            let (once, again) = (run(seed), run(seed));
+            let once = run(seed);
+            let again = run(seed);
             let lines = once.trace.lines().zip(again.trace.lines()).enumerate();
             for (line, (a, b)) in lines {
                 assert_eq!(a, b, "seed {seed}, line {line}");

@@ -94,7 +94,8 @@ async fn edit_tokens(cluster: &Cluster, edit: TokenEdit) {
 }
 
 async fn withdraw(cluster: &Cluster) {
-    let (hashes, at) = ([BLOB].into(), 1);
+    let hashes = [BLOB].into();
+    let at = 1;
     cluster.agree(Command::PurgeBlob { hashes, at }).await;
     let key = set_ref(NAME, 1).0;
     let revision = loop {

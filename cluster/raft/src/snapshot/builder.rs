@@ -141,7 +141,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         loop {
             if let Some(start) = self.start.take() {
-                let (id, meta) = (start.id, snapshot_meta(&start.head.position));
+                let id = start.id;
+                let meta = snapshot_meta(&start.head.position);
                 let shared = Arc::clone(&self.shared);
                 let building = blocking::run(move || shared.build(&start));
                 let built = building.await.map_err(io::Error::other)?;

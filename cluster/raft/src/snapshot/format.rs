@@ -162,10 +162,8 @@ impl Writer {
     }
 
     fn flush_rows(&mut self) -> io::Result<()> {
-        let (refs, records) = (
-            std::mem::take(&mut self.refs),
-            std::mem::take(&mut self.records),
-        );
+        let refs = std::mem::take(&mut self.refs);
+        let records = std::mem::take(&mut self.records);
         if !refs.is_empty() {
             self.frame(&codec::encode(&refs))?;
         }
@@ -233,7 +231,8 @@ impl Reader {
     /// and offset.
     pub(super) fn frame(&mut self) -> io::Result<Option<Vec<u8>>> {
         self.read_frame().map_err(|error| {
-            let (path, offset) = (self.path.display(), self.offset);
+            let path = self.path.display();
+            let offset = self.offset;
             io::Error::new(error.kind(), format!("{path} at offset {offset}: {error}"))
         })
     }

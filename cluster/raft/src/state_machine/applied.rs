@@ -108,8 +108,10 @@ impl AppliedState {
 
     /// Loads the applied state from the database `rows`.
     pub(crate) fn of(rows: Arc<dyn RowStore>) -> io::Result<Self> {
-        let (position, state) = (rows.position()?, rows.state()?);
-        let (mut recent, start) = (rows.recent()?, window_start(&state, position.index()));
+        let position = rows.position()?;
+        let state = rows.state()?;
+        let mut recent = rows.recent()?;
+        let start = window_start(&state, position.index());
         recent.retain(|(last, _)| *last >= start);
         Ok(Self {
             checkpoints: Checkpoint::of(&position, rows.sum()).into_iter().collect(),
@@ -148,7 +150,9 @@ impl AppliedState {
                 ..Batch::default()
             },
         };
-        let (mut responses, mut checkpoints, mut removed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut responses = Vec::new();
+        let mut checkpoints = Vec::new();
+        let mut removed = Vec::new();
         for entry in entries {
             let checksum = position.checksum.map(|sum| trail::advance(sum, &entry));
             let Entry { log_id, payload } = entry;

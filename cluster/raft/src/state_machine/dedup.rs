@@ -64,7 +64,8 @@ impl AppliedRequests {
 
     /// Returns all batches within the window, for inclusion in a snapshot.
     pub(crate) fn batches(&self) -> Vec<RequestBatch> {
-        let (mut batches, mut requests) = (Vec::new(), Vec::new());
+        let mut batches = Vec::new();
+        let mut requests = Vec::new();
         for applied in &self.queue {
             requests.push((applied.index, applied.request));
             if applied.ends_batch {
@@ -145,10 +146,8 @@ impl AppliedRequests {
         if self.queue.len() == self.queue.capacity() {
             self.queue.reserve_exact(GROWTH);
         }
-        let (new, number) = (
-            applied.request,
-            self.first.wrapping_add(self.queue.len() as u32),
-        );
+        let new = applied.request;
+        let number = self.first.wrapping_add(self.queue.len() as u32);
         self.queue.push_back(applied);
         let request = |number: &u32| self.queue[number.wrapping_sub(self.first) as usize].request;
         let hash = |number: &u32| self.hasher.hash_one(request(number));

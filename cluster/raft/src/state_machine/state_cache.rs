@@ -126,7 +126,8 @@ impl StateCache {
         if published.is_superseded {
             return;
         }
-        let (index, state) = (published.index, self.state.borrow().clone());
+        let index = published.index;
+        let state = self.state.borrow().clone();
         drop(published);
         self.write_file(disk, index, &state);
     }

@@ -161,7 +161,8 @@ fn header(whole_crc: u32, len: u64) -> Vec<u8> {
 fn changes_of(whole_crc: u32, file: &[u8]) -> io::Result<&[u8]> {
     let split = file.split_at_checked(HEADER_BYTES);
     let (mut fields, changes) = split.ok_or_else(|| damaged(CHANGES))?;
-    let (crc, len) = (fields.get_u32_le(), fields.get_u64_le());
+    let crc = fields.get_u32_le();
+    let len = fields.get_u64_le();
     match changes.get(..len as usize) {
         Some(changes) if file.starts_with(&header(crc, len)) => {
             Ok(if crc == whole_crc { changes } else { &[] })

@@ -73,10 +73,8 @@ impl Node {
     /// Applies one command. Tests check its effect in the ref store, not its response.
     async fn apply(&mut self, index: u64, request: u128, command: Command) {
         let request = RequestId(request);
-        let (log_id, payload) = (
-            log_id(index),
-            EntryPayload::Normal(Proposal { request, command }),
-        );
+        let log_id = log_id(index);
+        let payload = EntryPayload::Normal(Proposal { request, command });
         self.apply_entry(Entry { log_id, payload }).await;
     }
 
@@ -89,7 +87,8 @@ impl Node {
     async fn found(&mut self) {
         let nodes = BTreeMap::from([(1, RaftNode::default())]);
         let alone = Membership::new(vec![[1].into()], nodes).unwrap();
-        let (log_id, payload) = (log_id(0), EntryPayload::Membership(alone));
+        let log_id = log_id(0);
+        let payload = EntryPayload::Membership(alone);
         self.apply_entry(Entry { log_id, payload }).await;
         let command = init_cluster(ClusterId(1), Settings::default());
         self.apply(1, 1, command).await;
@@ -190,13 +189,12 @@ async fn a_snapshot_has_the_records_as_they_were_when_it_began() {
         }
     }
     let records = |node: &mut Node| node.machine().records_after(None, usize::MAX).unwrap();
-    let (mut leader, mut follower) = (Node::new(), Node::new());
+    let mut leader = Node::new();
+    let mut follower = Node::new();
     leader.found().await;
     replace(&mut leader, 2..80).await;
-    let (before, mut builder) = (
-        records(&mut leader),
-        leader.machine().get_snapshot_builder().await,
-    );
+    let before = records(&mut leader);
+    let mut builder = leader.machine().get_snapshot_builder().await;
     replace(&mut leader, 80..90).await;
     let snapshot = builder.build_snapshot().await.unwrap();
     follower.install(&leader, &snapshot).await.unwrap();
@@ -213,7 +211,8 @@ async fn a_snapshot_has_the_records_as_they_were_when_it_began() {
 
 #[tokio::test]
 async fn a_proposal_that_is_sent_again_is_applied_once() {
-    let (mut node, mut other) = (Node::new(), Node::new());
+    let mut node = Node::new();
+    let mut other = Node::new();
     node.found().await;
     node.apply(2, 77, set(1, 1)).await;
     node.apply(3, 78, set(1, 2)).await;
@@ -257,7 +256,8 @@ async fn expired_requests_leave_the_disk_and_later_ones_are_still_recognized() {
 
 #[tokio::test]
 async fn a_snapshot_holds_what_was_applied_when_it_began() {
-    let (mut node, mut other) = (Node::new(), Node::new());
+    let mut node = Node::new();
+    let mut other = Node::new();
     node.found().await;
     node.set(2, 1).await;
     node.set(3, 2).await;
@@ -281,7 +281,8 @@ async fn a_snapshot_holds_what_was_applied_when_it_began() {
 
 #[tokio::test]
 async fn a_snapshot_is_not_disturbed_by_the_replacement_of_its_database() {
-    let (mut node, mut other) = (Node::new(), Node::new());
+    let mut node = Node::new();
+    let mut other = Node::new();
     node.found().await;
     node.set(2, 1).await;
     node.snapshot().await;
@@ -334,7 +335,8 @@ async fn only_rows_that_a_snapshot_has_not_come_to_are_noted() {
 
 #[tokio::test]
 async fn a_snapshot_under_way_is_given_up_for_one_that_is_installed() {
-    let (mut node, mut leader) = (Node::new(), Node::new());
+    let mut node = Node::new();
+    let mut leader = Node::new();
     for node in [&mut node, &mut leader] {
         node.found().await;
         node.set(2, 1).await;
@@ -361,7 +363,8 @@ async fn a_snapshot_under_way_is_given_up_for_one_that_is_installed() {
 
 #[tokio::test]
 async fn a_snapshot_that_is_damaged_on_the_way_changes_nothing() {
-    let (mut node, mut leader) = (Node::new(), Node::new());
+    let mut node = Node::new();
+    let mut leader = Node::new();
     for node in [&mut node, &mut leader] {
         node.found().await;
         node.set(2, 1).await;

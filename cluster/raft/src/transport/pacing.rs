@@ -144,7 +144,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_that_waits_gets_its_messages_at_once() {
         let pacing = Pacing::default();
-        let (mut one, mut other) = (pin!(pacing.hold(1)), pin!(pacing.hold(2)));
+        let mut one = pin!(pacing.hold(1));
+        let mut other = pin!(pacing.hold(2));
         assert!(poll!(&mut one).is_pending() && poll!(&mut other).is_pending());
         pacing.expedite(1);
         assert!(poll!(&mut one).is_ready() && poll!(&mut other).is_pending());

@@ -181,7 +181,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         if self.next_heartbeat.is_some() {
             return stream_append_sequential(self, requests, option);
         }
-        let (this, interval) = (&*self, option.hard_ttl());
+        let this = &*self;
+        let interval = option.hard_ttl();
         let send = move |request| this.append(request, interval);
         let responses = pipeline::responses(requests, move || !this.is_paced(), send);
         Box::pin(ready(Ok(responses.boxed())))

@@ -53,7 +53,8 @@ pub(super) fn responses<F: Future<Output = Response>>(
         next_overlap: None,
         may_overlap,
         send: move |request: Request, is_alone: bool| {
-            let (last, call) = (last_log_id(&request), send(request));
+            let last = last_log_id(&request);
+            let call = send(request);
             async move {
                 match call.await {
                     Ok(Ok(matched)) if matched == last => Next::Continue(Ok(Ok(matched))),
@@ -136,7 +137,8 @@ mod tests {
     /// Sends four messages, of which number `conflict` is rejected. Returns the times in
     /// milliseconds at which they were sent, and whether each response is an acknowledgement.
     async fn run(round_trip_ms: u64, commit: u64, conflict: u64) -> (Vec<u128>, Vec<bool>) {
-        let (started, times) = (Instant::now(), RefCell::new(Vec::new()));
+        let started = Instant::now();
+        let times = RefCell::new(Vec::new());
         let requests = (1..=4).map(|index| Request {
             vote: Vote::new_committed(1, 1),
             prev_log_id: Some(log_id(index)),

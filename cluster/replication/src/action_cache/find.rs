@@ -32,7 +32,8 @@ impl ActionCache {
             };
             (node, page)
         });
-        let (mut pages, mut silent) = (Vec::new(), Vec::new());
+        let mut pages = Vec::new();
+        let mut silent = Vec::new();
         for (node, page) in join_all(calls).await {
             match page {
                 Ok(page) => pages.push(page),

@@ -51,7 +51,8 @@ impl ActionCache {
         action: ActionKey,
         scope: QueryScope<'_>,
     ) -> Result<NewestRecord, Error> {
-        let (parts, epoch) = (&self.parts, view.epoch());
+        let parts = &self.parts;
+        let epoch = view.epoch();
         let query = |node, proposal: Option<&Verified>| {
             Arc::clone(parts).query_owner(node, epoch, space, action, proposal.cloned())
         };
@@ -64,8 +65,9 @@ impl ActionCache {
             .iter()
             .for_each(|node| calls.push(query(*node, proposal)));
         let spares_due = Instant::now() + SPARE_DELAY;
-        let (mut found, mut responders, mut causes) =
-            (NewestRecord::default(), Vec::new(), Vec::new());
+        let mut found = NewestRecord::default();
+        let mut responders = Vec::new();
+        let mut causes = Vec::new();
         while !quorum.is_met_by(&responders) {
             let response = if spares.is_empty() {
                 Ok(calls.next().await)
@@ -167,7 +169,8 @@ impl Parts {
     /// Schedules a lease renewal for a record on a spare owner, in place of the lookup that it did
     /// not receive.
     fn renew_later(self: &Arc<Self>, view: &View, node: NodeId, record: Digest) {
-        let (parts, lease) = (Arc::clone(self), view.lease());
+        let parts = Arc::clone(self);
+        let lease = view.lease();
         let send = move |records: Vec<Digest>| async move {
             let epoch = parts.view.borrow().epoch();
             let store = parts.peers.store(node, epoch);
@@ -212,7 +215,8 @@ impl NewestRecord {
     fn add(&mut self, node: NodeId, record: Option<Verified>, proposal: Option<&Verified>) {
         self.responses += 1;
         let Some(record) = record else { return };
-        let (digest, newest) = (record.digest(), self.newest.as_ref().map(Verified::digest));
+        let digest = record.digest();
+        let newest = self.newest.as_ref().map(Verified::digest);
         self.is_accepted |= proposal.is_some_and(|verified| verified.digest() == digest);
         let order = Some(digest.hash).cmp(&newest.map(|newest| newest.hash));
         if order.is_gt() {

@@ -348,7 +348,8 @@ impl ActionCache {
         let owners = quorum.nodes().into_iter();
         let mut writing = Calls::new();
         for node in owners.filter(|node| !holders.contains(node)) {
-            let (parts, record) = (Arc::clone(&self.parts), record.clone());
+            let parts = Arc::clone(&self.parts);
+            let record = record.clone();
             writing.push(async move {
                 let stored = if node == parts.me {
                     let own = EpochFenced::new(node, &parts.local, &parts.view, epoch);
@@ -373,7 +374,8 @@ impl ActionCache {
         if quorum.is_written_by(&holders) {
             return Ok(());
         }
-        let (needed, got) = (quorum.write(), holders.len());
+        let needed = quorum.write();
+        let got = holders.len();
         // If even one owner stored the update, a later read may find it (guarantee P12).
         let error = if is_update && got > 0 {
             indeterminate_error

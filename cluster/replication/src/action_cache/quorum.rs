@@ -23,7 +23,8 @@ struct Owners {
 impl JointQuorum {
     pub(super) fn of(view: &View, slot: Slot) -> Self {
         let epochs = view.placements().iter().map(|placement| {
-            let (epoch, owners) = (placement.epoch(), placement.owners(slot));
+            let epoch = placement.epoch();
+            let owners = placement.owners(slot);
             let quorum = RecordQuorum::of(view.state(), epoch, owners.len());
             let nodes: Vec<_> = owners.filter(|node| view.member(*node).is_some()).collect();
             let quorum = quorum.among(nodes.len(), epoch == view.epoch());

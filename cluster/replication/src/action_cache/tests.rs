@@ -61,7 +61,8 @@ async fn the_last_record_is_returned_by_every_node() {
 #[tokio::test(start_paused = true)]
 async fn reads_ask_one_peer_and_share_a_renewal_on_the_other() {
     let network = Network::new(&["a", "b", "c"]);
-    let (writer, space) = (cache(&network, 2), Keyspace::SHARED);
+    let writer = cache(&network, 2);
+    let space = Keyspace::SHARED;
     writer.put(space, ACTION, "result".into()).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     network.peers.reset_calls();
@@ -122,7 +123,8 @@ async fn results_are_read_and_replaced_during_the_handoff_after_two_owners_were_
     }
     (3..=5).for_each(|id| network.show(id, &state));
 
-    let (reader, writer) = (cache(&network, 4), cache(&network, 5));
+    let reader = cache(&network, 4);
+    let writer = cache(&network, 5);
     assert_eq!(reader.get(space, ACTION).await.unwrap().unwrap(), "old");
     writer.put(space, ACTION, "new".into()).await.unwrap();
     assert_eq!(reader.get(space, ACTION).await.unwrap().unwrap(), "new");
@@ -154,7 +156,8 @@ async fn a_record_with_one_copy_stays_the_newest_until_the_handoff_has_copied_it
 #[tokio::test(start_paused = true)]
 async fn a_read_needs_no_owner_that_can_write() {
     let network = Network::new(&["a", "b", "c"]);
-    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let cache = cache(&network, 1);
+    let space = Keyspace::SHARED;
     cache.put(space, ACTION, "old".into()).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     network.stores[&node(3)].set_limit(Some(0));
@@ -179,7 +182,8 @@ async fn a_read_copies_the_record_of_an_unfinished_update() {
 #[tokio::test(start_paused = true)]
 async fn silent_owners_delay_only_the_first_miss() {
     let network = Network::new(&["a", "b", "c"]);
-    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let cache = cache(&network, 1);
+    let space = Keyspace::SHARED;
     let silent = Faults {
         silent: true,
         ..Faults::default()
@@ -196,7 +200,8 @@ async fn silent_owners_delay_only_the_first_miss() {
 #[tokio::test(start_paused = true)]
 async fn an_update_is_refused_only_if_no_owner_had_room() {
     let network = Network::new(&["a", "b", "c"]);
-    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let cache = cache(&network, 1);
+    let space = Keyspace::SHARED;
     let limit = |id, bytes| network.stores[&node(id)].set_limit(bytes);
     (1..=3).for_each(|id| limit(id, Some(0)));
     let rejected = cache.put(space, ACTION, "a".into()).await;
@@ -236,7 +241,8 @@ async fn run(seed: u64) {
     let network = Network::with(&["a", "b", "c", "a", "b"], 4, 3, 2);
     let newer = epoch_of(&network.state, &[1, 2, 3, 5]);
     let space = Keyspace::SHARED.results();
-    let (mut newest, mut answered) = ([0; 32], 0);
+    let mut newest = [0; 32];
+    let mut answered = 0;
     for step in 0..60 {
         let victim = node(rng.random_range(1..=5));
         network.fault(victim, faults(&mut rng));
@@ -298,7 +304,8 @@ async fn an_update_replaces_a_record_that_one_owner_alone_has_left() {
         ..Faults::default()
     };
     network.fault(node(3), last);
-    let (cache, new) = (cache(&network, 1), Bytes::from_static(b"new"));
+    let cache = cache(&network, 1);
+    let new = Bytes::from_static(b"new");
     cache.put(space, ACTION, new.clone()).await.unwrap();
     network.down(node(2));
     assert_eq!(cache.get(space, ACTION).await.unwrap(), Some(new));
@@ -316,7 +323,8 @@ async fn peer_calls(network: &Network) -> [(usize, usize); 2] {
 #[tokio::test(start_paused = true)]
 async fn an_optimistic_update_takes_one_call_to_each_owner() {
     let network = Network::new(&["a", "b", "c"]);
-    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let cache = cache(&network, 1);
+    let space = Keyspace::SHARED;
     for bytes in ["first", "second"] {
         cache
             .put_optimistic(space, ACTION, bytes.into())
@@ -348,7 +356,8 @@ async fn an_optimistic_update_replaces_records_that_its_gateway_does_not_know() 
                 ..Faults::default()
             };
             network.fault(node(3), last);
-            let (cache, new) = (cache(&network, 1), Bytes::from(vec![new]));
+            let cache = cache(&network, 1);
+            let new = Bytes::from(vec![new]);
             cache
                 .put_optimistic(space, ACTION, new.clone())
                 .await
@@ -362,7 +371,8 @@ async fn an_optimistic_update_replaces_records_that_its_gateway_does_not_know() 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_cut_off_stops_proposing() {
     let network = Network::new(&["a", "b", "c"]);
-    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let cache = cache(&network, 1);
+    let space = Keyspace::SHARED;
     (2..=3).for_each(|id| network.down(node(id)));
     for _ in 0..5 {
         let failed = cache.put_optimistic(space, ACTION, "lost".into()).await;
@@ -375,7 +385,8 @@ async fn a_node_that_is_cut_off_stops_proposing() {
 #[tokio::test(start_paused = true)]
 async fn an_optimistic_update_is_rejected_only_if_no_owner_had_room() {
     let network = Network::new(&["a", "b", "c"]);
-    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let cache = cache(&network, 1);
+    let space = Keyspace::SHARED;
     let limit = |id, bytes| network.stores[&node(id)].set_limit(bytes);
     (1..=3).for_each(|id| limit(id, Some(0)));
     let rejected = cache.put_optimistic(space, ACTION, "a".into()).await;
@@ -439,7 +450,9 @@ mod slow {
             since: Some(1_000),
             ..ResultFilter::default()
         };
-        let (mut after, mut found, mut pages) = (None, Vec::new(), 0);
+        let mut after = None;
+        let mut found = Vec::new();
+        let mut pages = 0;
         loop {
             pages += 1;
             let page = cache.find(&filter, after).await.page;

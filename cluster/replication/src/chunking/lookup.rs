@@ -99,7 +99,8 @@ impl Chunked {
         lease: Lease,
     ) -> Result<Copies, Error> {
         let candidates = chunkable(copies.unseen.iter().map(|at| &digests[*at as usize]));
-        let (mut seen, mut repairable) = (HashSet::new(), HashSet::new());
+        let mut seen = HashSet::new();
+        let mut repairable = HashSet::new();
         for group in groups(&candidates) {
             let lists = self.readable_lists(group).await;
             let parts = parts_of(&lists);

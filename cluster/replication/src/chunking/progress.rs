@@ -163,7 +163,8 @@ impl ProgressRecorder {
     }
 
     async fn store_tail(mut self, remainder: Bytes) -> Result<(), Error> {
-        let (layer, blob) = (&self.layer, self.blob);
+        let layer = &self.layer;
+        let blob = self.blob;
         let Some(name) = self.name.get() else {
             return Ok(());
         };
@@ -238,10 +239,8 @@ impl Chunked {
         if !self.may_have_progress(blob) {
             return Ok(Vec::new());
         }
-        let (upload, mut interrupted) = (
-            section_hash(blob, name, 0),
-            self.shared.interrupted.subscribe(),
-        );
+        let upload = section_hash(blob, name, 0);
+        let mut interrupted = self.shared.interrupted.subscribe();
         drop(
             timeout(
                 TAIL_TIMEOUT,
@@ -257,7 +256,8 @@ impl Chunked {
         sections.truncate(self.count_stored(&sections).await?);
         let load = |section| self.partial_list(section);
         let mut lists = stream::iter(sections).map(load).buffered(CONCURRENT_LOADS);
-        let (mut chunks, mut open_section) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
+        let mut open_section = 0;
         while let Some(Ok(list)) = lists.next().await {
             chunks.extend(list);
             open_section += 1;

@@ -38,7 +38,8 @@ impl Chunked {
     /// it.
     async fn lease_for_read(&self, blob: Digest, offset: u64) -> Result<Arc<ChunkList>, Error> {
         let list = self.list(blob, Access::Use).await?;
-        let (now, recheck) = (Instant::now(), Duration::from_secs(RECHECK_SECONDS.into()));
+        let now = Instant::now();
+        let recheck = Duration::from_secs(RECHECK_SECONDS.into());
         let checked = self.shared.lists.checked(blob);
         if offset == 0 || checked.is_none_or(|checked| now >= checked + recheck) {
             let lease = Lease::of(self.lease().seconds.saturating_add(RECHECK_SECONDS));
@@ -73,7 +74,9 @@ impl Chunked {
         range: Range<u64>,
         access: Access,
     ) -> BlobStream {
-        let (mut wanted, mut start, mut skip) = (Vec::new(), 0, 0);
+        let mut wanted = Vec::new();
+        let mut start = 0;
+        let mut skip = 0;
         for chunk in chunks {
             let end = start + chunk.size;
             if start.max(range.start) < end.min(range.end) {

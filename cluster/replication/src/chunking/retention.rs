@@ -51,7 +51,8 @@ impl Chunked {
     /// Fails if the unreached nodes may hold every copy of a list record, because that record's
     /// chunks on the other nodes would remain unmarked.
     fn check_no_record_is_hidden(&self, marked: &MarkOutcome) -> Result<(), Error> {
-        let (unreached, state) = (&marked.unreached, self.state.borrow());
+        let unreached = &marked.unreached;
+        let state = self.state.borrow();
         if unreached.len() < state.settings.write_quorum as usize {
             return Ok(());
         }

@@ -83,7 +83,8 @@ async fn every_kind_of_read_finds_a_chunked_blob() {
     let cluster = Cluster::new();
     let bytes = sample(2, 3 * MIB);
     let list = cluster.upload(&bytes).await;
-    let (blob, gateway) = (list.blob(), || cluster.gateway(4));
+    let blob = list.blob();
+    let gateway = || cluster.gateway(4);
     assert!(cluster.network.holders(blob).is_empty());
 
     let cut = list.chunks()[0].size;
@@ -186,7 +187,8 @@ mod slow {
         let cluster = Cluster::new();
         let bytes = sample(3, 2 * MIB);
         let list = cluster.upload(&bytes).await;
-        let (blob, cached) = (list.blob(), cluster.gateway(2));
+        let blob = list.blob();
+        let cached = cluster.gateway(2);
         let last = *list.chunks().last().unwrap();
         for part in [ListRecord::key(blob), list.table(), last] {
             read(&cached, blob).await.unwrap();
@@ -241,7 +243,8 @@ mod slow {
     #[ignore = "slow"]
     async fn bytes_that_do_not_match_get_no_record() {
         let cluster = Cluster::new();
-        let (gateway, blob) = (cluster.gateway(1), Digest::of(&sample(7, 3 * MIB)));
+        let gateway = cluster.gateway(1);
+        let blob = Digest::of(&sample(7, 3 * MIB));
         let wrong = Verified::of(sample(8, 3 * MIB)).into_bytes();
         let mut upload = begin(&gateway, blob).await;
         upload.write(wrong).await.unwrap();
@@ -254,7 +257,8 @@ mod slow {
     async fn an_upload_fails_if_a_chunk_is_evicted_before_its_end() {
         let cluster = Cluster::new();
         let bytes = sample(9, 3 * MIB);
-        let (gateway, blob) = (cluster.gateway(1), Digest::of(&bytes));
+        let gateway = cluster.gateway(1);
+        let blob = Digest::of(&bytes);
         let first = Digest::of(&bytes[..cut::chunk_lengths(&bytes, true)[0]]);
         let mut upload = begin(&gateway, blob).await;
         upload.write(bytes).await.unwrap();
@@ -279,7 +283,8 @@ mod slow {
     async fn another_gateway_resumes_an_interrupted_upload() {
         let cluster = Cluster::new();
         let bytes = sample(11, 13 * MIB);
-        let (blob, other) = (Digest::of(&bytes), cluster.gateway(2));
+        let blob = Digest::of(&bytes);
+        let other = cluster.gateway(2);
         let gateway = cluster.gateway(1);
         let mut upload = begin(&gateway, blob).await;
         assert!(upload.record_progress("name"));

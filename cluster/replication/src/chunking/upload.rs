@@ -208,7 +208,8 @@ async fn collect_chunks(
     interruption: oneshot::Receiver<Interruption>,
     _memory: OwnedSemaphorePermit,
 ) -> Result<StoredChunks, Error> {
-    let (mut chunks, mut renewed) = (StoredChunks::default(), Instant::now());
+    let mut chunks = StoredChunks::default();
+    let mut renewed = Instant::now();
     while let Some(window) = windows.recv().await {
         let window = window.await.map_err(task_failed)??;
         chunks.new.extend(window.new);
@@ -262,7 +263,8 @@ impl ChunkedUpload {
     /// Splits the window into chunks, and starts a task that stores them.
     async fn flush(&mut self) -> Result<(), Error> {
         let mut window = Bytes::from(mem::take(&mut self.window));
-        let (to_cut, to_hash) = (window.clone(), window.slice(self.hashed..));
+        let to_cut = window.clone();
+        let to_hash = window.slice(self.hashed..);
         let is_end = self.received == self.blob.size;
         let stage = self.stage.take().ok_or_else(ended)?;
         let lengths = compute(move || chunk_lengths(&to_cut, is_end)).await?;
@@ -271,9 +273,11 @@ impl ChunkedUpload {
             .map(|len| window.split_to(len))
             .collect();
         let memory = self.memory_for_window().await?;
-        let (layer, (pass_on, next)) = (self.layer.clone(), oneshot::channel());
+        let layer = self.layer.clone();
+        let (pass_on, next) = oneshot::channel();
         let task = async move {
-            let (_memory, stage) = (memory, stage.await?);
+            let _memory = memory;
+            let stage = stage.await?;
             // The receiver no longer exists if the upload was dropped.
             let pass_on = |stage| drop(pass_on.send(stage));
             let chunks = compute(move || stage.update_with_chunks(&to_hash, chunks, pass_on));
@@ -291,7 +295,8 @@ impl ChunkedUpload {
     }
 
     async fn memory_for_window(&mut self) -> Result<OwnedSemaphorePermit, Error> {
-        let (own, spare) = (&self.own_memory, &self.layer.shared.spare_mib);
+        let own = &self.own_memory;
+        let spare = &self.layer.shared.spare_mib;
         let free = Arc::clone(own).try_acquire_owned();
         match free.or_else(|_| Arc::clone(spare).try_acquire_many_owned(WINDOW_BYTES as u32 >> 20))
         {

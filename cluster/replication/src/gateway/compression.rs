@@ -105,7 +105,8 @@ mod tests {
     async fn a_lone_node_compresses_uploads_only_for_a_slow_volume() {
         for is_slow in [false, true] {
             let cluster = TestCluster::new(1, Settings::default());
-            let (node, store) = (cluster.node(NodeId(1)), &cluster.stores[&NodeId(1)]);
+            let node = cluster.node(NodeId(1));
+            let store = &cluster.stores[&NodeId(1)];
             store.keep_frames(true);
             store.set_busy(Duration::from_millis(is_slow.into()));
             let blob = Verified::of(compressible(1, 5_000));

@@ -92,7 +92,8 @@ mod tests {
     /// Returns the offset of each frame, after checking that the parts add up to the blob.
     fn frames_of(blob: &Bytes, piece_bytes: usize, is_compressing: bool) -> Vec<usize> {
         let mut framing = Framing::new(blob.len() as u64, is_compressing);
-        let (mut sent, mut frames) = (Vec::new(), Vec::new());
+        let mut sent = Vec::new();
+        let mut frames = Vec::new();
         let pieces = blob.chunks(piece_bytes).map(|chunk| blob.slice_ref(chunk));
         for part in pieces.flat_map(|piece| framing.add(piece)) {
             if let Part::Frame(bytes) = &part {
@@ -108,7 +109,8 @@ mod tests {
 
     #[test]
     fn compressible_parts_become_aligned_frames_however_they_arrive() {
-        let (text, noise) = (compressible(1, FRAME_BYTES), sample(2, 2 * FRAME_BYTES));
+        let text = compressible(1, FRAME_BYTES);
+        let noise = sample(2, 2 * FRAME_BYTES);
         let blob = Bytes::from([&text[..], &noise, &text, &text[..9_000]].concat());
         for piece_bytes in [100, 16_379, 200_000, FRAME_BYTES, FRAME_BYTES + 1, 1 << 20] {
             let expected = [0, 3 * FRAME_BYTES, 4 * FRAME_BYTES];

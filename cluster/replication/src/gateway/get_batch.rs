@@ -99,7 +99,8 @@ async fn hedge_local_read<B: WholeBlob>(
     hedge: &Notify,
 ) -> Option<Vec<Result<B, Error>>> {
     hedge.notified().await;
-    let (node, cause) = (gateway.me, "its disk does not respond".to_owned());
+    let node = gateway.me;
+    let cause = "its disk does not respond".to_owned();
     let mut responses = vec![Err(Error::Unreachable { node, cause }); digests.len()];
     read_from_peers(gateway, view, digests, &mut responses).await;
     if !responses.iter().all(Result::is_ok) {

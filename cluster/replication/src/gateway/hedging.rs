@@ -114,7 +114,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_hedges_that_lose_use_up_the_budget_and_a_stalled_read_needs_none() {
-        let (hedging, long) = (Hedging::default(), 10 * STALL_TIMEOUT);
+        let hedging = Hedging::default();
+        let long = 10 * STALL_TIMEOUT;
         assert_eq!(hedges(&hedging, DELAY / 2, long).await, 0);
         assert_eq!(hedges(&hedging, long, 2 * DELAY).await, 1_000);
         assert_eq!(hedges(&hedging, 3 * DELAY, long).await, MAX_BURST + 49);

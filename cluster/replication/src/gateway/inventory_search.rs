@@ -22,14 +22,16 @@ impl Replicated {
     /// Fails if enough nodes are unresponsive to hold every copy of a durable blob.
     pub(crate) async fn blobs_of_kind(&self, kind: BlobKind) -> Result<BTreeSet<Digest>, Error> {
         let slots: Vec<_> = Slot::all().collect();
-        let (mut found, mut failed) = (BTreeSet::new(), BTreeMap::new());
+        let mut found = BTreeSet::new();
+        let mut failed = BTreeMap::new();
         for page in slots.chunks(PAGE_SLOTS) {
             let view = self.gateway.view();
             // A handoff may move a copy from a node that responds late to one that has responded.
             for _ in 0..view.placements().len() {
                 let mut nodes: Vec<_> = view.state().members.keys().copied().collect();
                 nodes.retain(|node| view.may_hold(*node) && !failed.contains_key(node));
-                let (gateway, view) = (&*self.gateway, &*view);
+                let gateway = &*self.gateway;
+                let view = &*view;
                 let calls = nodes
                     .into_iter()
                     .map(|node| async move { (node, list_on(gateway, view, node, page).await) });

@@ -57,7 +57,8 @@ impl Liveness {
     /// Returns how many of the given nodes have not responded within [`RECENT_RESPONSE`], whether
     /// or not they were called.
     pub(super) fn count_unresponsive(&self, among: impl Iterator<Item = NodeId>) -> usize {
-        let (now, nodes) = (Instant::now(), self.nodes.lock());
+        let now = Instant::now();
+        let nodes = self.nodes.lock();
         let is_responsive = |node: &NodeId| {
             let last_response = nodes.get(node).and_then(|peer| peer.last_response);
             last_response.is_some_and(|at| now < at + RECENT_RESPONSE)

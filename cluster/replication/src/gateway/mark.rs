@@ -80,7 +80,9 @@ impl Marking<'_> {
     }
 
     async fn send(&mut self, requests: Requests) {
-        let (gateway, epoch, lease) = (self.gateway, self.view.epoch(), self.lease);
+        let gateway = self.gateway;
+        let epoch = self.view.epoch();
+        let lease = self.lease;
         let calls = requests.into_iter().map(|(node, blobs)| async move {
             let response = gateway.store(node, epoch).find_missing(&blobs, lease).await;
             (node, blobs, response)

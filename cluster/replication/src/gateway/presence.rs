@@ -60,7 +60,8 @@ struct Search<'a> {
 impl Search<'_> {
     /// Queries more nodes for the blobs that are still missing.
     async fn query(&mut self, recipients: fn(&View, Digest) -> Vec<NodeId>) {
-        let (gateway, view) = (self.gateway, self.view);
+        let gateway = self.gateway;
+        let view = self.view;
         let requests = by_node(&self.missing, |blob| recipients(view, blob));
         let calls = requests.into_iter().map(|(node, blobs)| async move {
             let response = idle_on(gateway, view, node, &blobs).await;

@@ -173,7 +173,8 @@ impl Tee {
         if let Some(rejection) = &replicas.rejection {
             return rejection.clone();
         }
-        let (need, got) = (self.quorum_size.acks(), replicas.durable());
+        let need = self.quorum_size.acks();
+        let got = replicas.durable();
         // No owner can store the blob unless all its bytes have been sent.
         let is_sent = self.received == self.digest.size;
         let awaited = replicas

@@ -151,11 +151,9 @@ impl Write {
             zone: view.zone_number(*node),
             dead: liveness.is_dead(*node),
         });
-        let (need, got, open) = (
-            self.quorum.size().acks(),
-            self.quorum.acks(),
-            self.open.len(),
-        );
+        let need = self.quorum.size().acks();
+        let got = self.quorum.acks();
+        let open = self.open.len();
         let rejected = |holders| is_write_rejected(need, holders, &self.causes);
         self.decided = match self.quorum.status(awaited) {
             QuorumStatus::Open => None,
@@ -249,7 +247,8 @@ impl Batch {
                     if error.is_about_the_node() {
                         self.gateway.note_missing(node, digest);
                         let is_dead = |node| self.gateway.liveness.is_dead(node);
-                        let (tried, alive) = (&write.tried, &write.alive);
+                        let tried = &write.tried;
+                        let alive = &write.alive;
                         let next = next_writer(&self.view, digest, tried, alive, is_dead);
                         if let Some(next) = next
                             && !is_cluster_full(&write.causes)
@@ -296,7 +295,8 @@ impl Batch {
         let epoch = self.view.epoch();
         let store = gateway.store(node, epoch);
         let span = tracing::debug_span!("write_copies", owner = %node, blobs = blobs.len());
-        let (caller, lease) = (self.caller.clone(), self.lease);
+        let caller = self.caller.clone();
+        let lease = self.lease;
         let message = async move {
             let stored = async {
                 let _reserved = reserve(&gateway, node, &bodies, caller).await?;

@@ -74,7 +74,8 @@ impl Quorum {
         if self.is_spread() {
             return QuorumStatus::Reached;
         }
-        let (mut max_acks, mut further) = (self.acks, false);
+        let mut max_acks = self.acks;
+        let mut further = false;
         for Awaited { zone, dead } in awaited {
             max_acks += 1;
             further |= !dead && !self.zones.covers(ZoneSet::default().with(zone));

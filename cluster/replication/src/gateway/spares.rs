@@ -69,7 +69,8 @@ impl Spares {
         });
         let prompt = nodes.partition_point(|node| time(node) < SPARE_DELAY);
         drop(times);
-        let (mut first, mut spares) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut spares = Vec::new();
         let mut is_slow = false;
         for (rank, node) in nodes.into_iter().enumerate() {
             if is_needed(node) {

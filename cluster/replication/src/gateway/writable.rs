@@ -63,7 +63,8 @@ async fn begin_upload(gateway: &Arc<GatewayState>, space: Keyspace) -> Result<()
     });
     let mut probes: FuturesUnordered<_> = probes.collect();
     let needed = view.quorum_size(digest).acks();
-    let (mut accepted, mut causes) = (0, Vec::new());
+    let mut accepted = 0;
+    let mut causes = Vec::new();
     while let Some((node, outcome)) = probes.next().await {
         match outcome {
             // An upload would be retried under the newer epoch.

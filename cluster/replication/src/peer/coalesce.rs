@@ -221,7 +221,8 @@ mod tests {
 
     #[tokio::test]
     async fn calls_of_one_key_go_together_as_far_as_they_fit() {
-        let (calls, half) = (Echo::default(), GROUP_BYTES / 2);
+        let calls = Echo::default();
+        let half = GROUP_BYTES / 2;
         let responses = join_all([
             echo(&calls, 'a', &[1, 2], half),
             echo(&calls, 'b', &[3], 1),
@@ -261,7 +262,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn calls_are_gathered_only_while_several_are_in_flight() {
         for (in_flight, group) in [(BUSY_CALLERS - 1, 1), (BUSY_CALLERS, 2)] {
-            let (calls, started) = (Echo::default(), Instant::now());
+            let calls = Echo::default();
+            let started = Instant::now();
             let occupying = occupy(&calls, in_flight).await;
             let later = async {
                 run_others().await;
@@ -300,7 +302,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_group_lasts_as_long_as_any_of_its_callers() {
-        let (calls, second) = (Echo::default(), Duration::from_secs(1));
+        let calls = Echo::default();
+        let second = Duration::from_secs(1);
         assert!(echo(&calls, 'a', &[1], 1).now_or_never().is_none());
         assert_eq!(echo(&calls, 'a', &[2], 1).await.unwrap(), [(2, 2)]);
 

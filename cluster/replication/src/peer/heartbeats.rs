@@ -22,7 +22,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(25);
 pub(super) async fn respond<M: Default + Send + 'static>(
     open: impl Future<Output = Result<BoxStream<'static, Result<M, Error>>, Error>> + Send + 'static,
 ) -> Result<Response<BoxStream<'static, Result<M, Status>>>, Status> {
-    let (mut messages, mut last_sent) = (Box::pin(open.try_flatten_stream()), Instant::now());
+    let mut messages = Box::pin(open.try_flatten_stream());
+    let mut last_sent = Instant::now();
     let mut with_heartbeats = stream::poll_fn(move |context| {
         let next = match progress::observe(|| messages.poll_next_unpin(context)) {
             (Poll::Ready(next), _) => next,

@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn only_the_node_that_is_meant_takes_a_request() {
-        let (cluster, me) = (ClusterId(7), NodeId(42));
+        let cluster = ClusterId(7);
+        let me = NodeId(42);
         let mut request = Request::new(());
         let rejected = |request: &Request<()>| check(request.metadata(), cluster, me).is_err();
         assert!(rejected(&request));

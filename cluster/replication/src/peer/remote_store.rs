@@ -46,7 +46,8 @@ pub(super) struct RemoteStore {
 #[async_trait]
 impl BlobStore for RemoteStore {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
-        let (this, key) = (self.clone(), (self.node, self.epoch, lease));
+        let this = self.clone();
+        let key = (self.node, self.epoch, lease);
         let send = move |digests| this.look_up(digests, lease);
         let bytes = size_of_val(digests) as u64;
         let call = self.peers.lookups.call(key, digests.to_vec(), bytes, send);
@@ -88,7 +89,8 @@ impl BlobStore for RemoteStore {
     }
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
-        let (peers, plain) = (&self.peers, self.batch_request());
+        let peers = &self.peers;
+        let plain = self.batch_request();
         let read = peers.batch(self.node, STEP_DEADLINE, digests, plain, |item| item.data);
         let failed = |error| vec![Err(error); digests.len()];
         read.await.unwrap_or_else(failed)
@@ -184,14 +186,13 @@ impl RemoteStore {
         let Some((first, _)) = blobs.first() else {
             return Vec::new();
         };
-        let (this, key) = (
-            self.clone(),
-            (self.node, self.epoch, first.digest().space, lease),
-        );
+        let this = self.clone();
+        let key = (self.node, self.epoch, first.digest().space, lease);
         let sizes = blobs
             .iter()
             .map(|(blob, _)| blob.digest().size + size_of::<Digest>() as u64);
-        let (count, bytes) = (blobs.len(), sizes.sum());
+        let count = blobs.len();
+        let bytes = sizes.sum();
         let written = self
             .peers
             .writes

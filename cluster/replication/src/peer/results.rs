@@ -66,9 +66,8 @@ impl GrpcPeers {
             .as_ref()
             .map_or(0, |verified| verified.digest().size);
         let share = bytes.max(GROUP_BYTES / CALL_ACTIONS as u64);
-        let (key, query) = ((target, proposal.is_some()), || {
-            vec![(action, proposal.clone())]
-        });
+        let key = (target, proposal.is_some());
+        let query = || vec![(action, proposal.clone())];
         let reply = match self.results.call(key, query(), share, send).await?.pop() {
             Some(Reply::LeftOut) => self.send_queries(target, query()).await?.pop(),
             reply => reply,
@@ -142,7 +141,9 @@ pub(super) async fn respond(
     let read =
         |action| async move { Ok::<_, Error>((action, store.newest_result(space, action).await?)) };
     let mut records = stream::iter(actions).map(read).buffered(CONCURRENT_READS);
-    let (mut bytes, mut found, mut newer) = (0, Vec::new(), Vec::new());
+    let mut bytes = 0;
+    let mut found = Vec::new();
+    let mut newer = Vec::new();
     while bytes < RESPONSE_BYTES
         && let Some(read) = records.next().await
     {

@@ -234,7 +234,8 @@ impl PeerService {
         if !request.repair {
             self.foreground.bump();
         }
-        let (local, fenced) = (&self.local, self.store(request.epoch));
+        let local = &self.local;
+        let fenced = self.store(request.epoch);
         Ok(match (request.repair, request.frames) {
             (true, true) => messages_of(local.read_frames_batch(&digests).await, frames_item),
             (true, false) => messages_of(local.read_batch(&digests).await, plain_item),
@@ -322,7 +323,8 @@ impl peer_server::Peer for PeerService {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<Self::GetStream>, Status> {
-        let (this, request) = (self.clone(), self.authorize(request)?);
+        let this = self.clone();
+        let request = self.authorize(request)?;
         heartbeats::respond(async move {
             let frames = this.read(request).await?.map_ok(frame_fields);
             let message = |(data, uncompressed_bytes)| GetResponse {
@@ -338,7 +340,8 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<GetBatchRequest>,
     ) -> Result<Response<Self::GetBatchStream>, Status> {
-        let (this, request) = (self.clone(), self.authorize(request)?);
+        let this = self.clone();
+        let request = self.authorize(request)?;
         heartbeats::respond(async move {
             let messages = this.read_batch(request).await?;
             Ok(stream::iter(messages).map(Ok).boxed())

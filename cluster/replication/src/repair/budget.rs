@@ -78,7 +78,8 @@ mod tests {
     #[test]
     fn the_rate_holds_over_time() {
         let mut budget = Budget::default();
-        let (mut now, mut bytes) = (MS(10_000), 0);
+        let mut now = MS(10_000);
+        let mut bytes = 0;
         let begun = now;
         for size in (1..400).map(|n| n * 1_000) {
             bytes += size;
@@ -95,7 +96,9 @@ mod tests {
 
     #[test]
     fn the_load_follows_the_rate_of_requests() {
-        let (mut budget, mut now, mut requests) = (Budget::default(), MS(0), 0);
+        let mut budget = Budget::default();
+        let mut now = MS(0);
+        let mut requests = 0;
         for (per_second, percent) in [(2, 4.0), (1_000, 100.0), (20, 40.0), (0, 0.0)] {
             for _ in 0..40 {
                 (now, requests) = (now + MS(500), requests + per_second / 2);

@@ -274,7 +274,8 @@ impl Worker {
                 by_member.entry(*member).or_default().push(query.clone());
             }
         }
-        let (peers, epoch) = (&*self.peers, view.epoch());
+        let peers = &*self.peers;
+        let epoch = view.epoch();
         let calls: Vec<_> = by_member
             .into_iter()
             .map(|(member, queries)| async move {
@@ -286,7 +287,8 @@ impl Worker {
             })
             .collect();
         let mut responses = stream::iter(calls).buffer_unordered(MAX_CONCURRENT_LISTINGS);
-        let (mut lists, mut summaries) = (Lists::new(), HashMap::new());
+        let mut lists = Lists::new();
+        let mut summaries = HashMap::new();
         while let Some(response) = responses.next().await {
             if let Some((member, queries, listing)) = response {
                 let slots = queries.iter().map(|query| (member, query.slot));

@@ -256,7 +256,8 @@ type Checked = (Vec<(Verified, Held)>, Vec<(Wanted, Error)>);
 /// Verifies the hashes on a blocking thread, so that requests are not delayed.
 async fn verify(blobs: Vec<Wanted>, responses: Vec<Result<Vec<Frame>, Error>>) -> Checked {
     let hashing = blocking::run(move || {
-        let (mut good, mut bad) = (Vec::with_capacity(blobs.len()), Vec::new());
+        let mut good = Vec::with_capacity(blobs.len());
+        let mut bad = Vec::new();
         let read = blobs.iter().zip(responses);
         let read = read.map(|(wanted, frames)| Ok((wanted.blob.digest, frames?)));
         let checked = Verified::check_all_frames(&Vec::from_iter(read));

@@ -201,7 +201,8 @@ mod tests {
             version: Version::default(),
             slots: slots.iter().copied().zip(blobs.map(summary)).collect(),
         };
-        let (member, silent) = (NodeId(2), NodeId(3));
+        let member = NodeId(2);
+        let silent = NodeId(3);
         let mut cache = ComparisonCache::default();
         for (slot, declined) in slots.iter().zip([false, false, false, true, true]) {
             cache.record(member, *slot, [summary(2), summary(1)], declined);

@@ -159,7 +159,8 @@ impl Worker {
         slots: &SlotSet,
         step: &Mutex<Step>,
     ) -> Option<u64> {
-        let (mut blobs, mut bytes) = (0, 0);
+        let mut blobs = 0;
+        let mut bytes = 0;
         for _ in 0..SHARE_PAGES {
             let since = Instant::now();
             let page = self.peers.scan(source, slots, position).await;

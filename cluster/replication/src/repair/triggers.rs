@@ -73,7 +73,8 @@ impl Triggers {
     pub(super) async fn wait(&mut self, timeout: Duration) -> Option<Wakeup> {
         let mut until = Instant::now() + timeout;
         let mut wakeup = Wakeup::default();
-        let (mut offers_open, mut missing_slots_open) = (true, true);
+        let mut offers_open = true;
+        let mut missing_slots_open = true;
         loop {
             let soon = Instant::now() + BATCH_DELAY;
             tokio::select! {

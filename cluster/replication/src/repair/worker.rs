@@ -201,7 +201,8 @@ impl Worker {
         let mut deferred = Vec::new();
         if !wakeup.woken {
             deferred.clone_from(&plan);
-            let (compared, differed) = (&self.compared, &self.differed);
+            let compared = &self.compared;
+            let differed = &self.differed;
             self.differed = plan::defer(
                 &view,
                 &others,
@@ -265,7 +266,9 @@ impl Worker {
             self.cached_summaries.clear();
             self.queried_slots = queried_slots;
         }
-        let (peers, epoch, slots) = (&*self.peers, view.epoch(), &self.queried_slots);
+        let peers = &*self.peers;
+        let epoch = view.epoch();
+        let slots = &self.queried_slots;
         let queries: Vec<_> = plan::members_to_ask(view)
             .map(|member| {
                 let version = self.cached_summaries.get(&member).map(|held| held.version);

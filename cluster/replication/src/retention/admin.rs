@@ -43,7 +43,8 @@ pub async fn report_damage(
 ) -> Result<(), Error> {
     let states = consensus.state();
     for refs in damaged.chunks(REPORT_BATCH_SIZE) {
-        let (state, mut damaged) = (states.borrow().clone(), refs.to_vec());
+        let state = states.borrow().clone();
+        let mut damaged = refs.to_vec();
         let known = &state.retention.damaged;
         damaged.retain(|(key, damage)| {
             let recorded = known.refs.get(key);
@@ -198,7 +199,8 @@ impl RetentionAdmin {
         let evaluator = RuleEvaluator::new(Arc::new(rules), self.variants.clone());
         let mut pass = Pass::new(None, &state, evaluator, now);
         pass.listed_name = self.listed_name.clone();
-        let (mut reached, mut count) = (None, 0);
+        let mut reached = None;
+        let mut count = 0;
         loop {
             let page = consensus.applied_refs(reached.as_ref(), PAGE_REFS).await?;
             let Some((last, _)) = page.last() else {

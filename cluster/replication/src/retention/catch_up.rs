@@ -45,7 +45,8 @@ impl MarkCatchUp {
     /// Creates the catch-up for the node that `parts` belongs to. `local` is that node's store.
     #[must_use]
     pub fn new(parts: &RetentionParts, local: Arc<dyn BlobStore>) -> Self {
-        let (clock, peers) = (Arc::clone(&parts.clock), Arc::clone(&parts.peers));
+        let clock = Arc::clone(&parts.clock);
+        let peers = Arc::clone(&parts.peers);
         Self {
             blobs: Arc::clone(&parts.blobs),
             local,
@@ -58,14 +59,16 @@ impl MarkCatchUp {
     /// Marks this node's copies for the applied refs that `missed` selects. Fails if a closure that
     /// may exist cannot be read, because any blob could belong to it.
     pub async fn run(&self, missed: Missed) -> Result<(), Error> {
-        let (rules, variants) = (self.rules.rules(), Variants::new(Arc::clone(&self.blobs)));
+        let rules = self.rules.rules();
+        let variants = Variants::new(Arc::clone(&self.blobs));
         let is_missed = |(key, found): &(RefKey, Ref)| {
             let is_pinned = found.has_pins() && Some(found.pinned) > missed.pins_after;
             let is_pushed =
                 Some(found.revision) > missed.pushes_after && rules.keep_new_with(key, found.flags);
             (is_pinned || is_pushed) && !found.value.index_only
         };
-        let (mut after, mut time) = (None, None);
+        let mut after = None;
+        let mut time = None;
         loop {
             let page = self.consensus.applied_refs(after.as_ref(), PAGE_REFS);
             let mut page = page.await?;

@@ -97,7 +97,8 @@ impl RuleEvaluator {
         for (place, (key, found)) in page.iter().enumerate() {
             let mut newer = Vec::new();
             if self.rules.most_last() > 0 && !self.newest.is_for(key) {
-                let (refs, variants) = (&page[place..], &variants[place..]);
+                let refs = &page[place..];
+                let variants = &variants[place..];
                 self.newest = self.find_newest(consensus, refs, variants).await?;
             }
             if let Some(variant) = variants[place] {

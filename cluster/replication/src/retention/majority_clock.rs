@@ -41,7 +41,8 @@ impl MajorityClock {
     ///
     /// Fails with a voter's error if no majority responds.
     pub(super) async fn now(&self, voters: &[NodeId]) -> Result<u64, Error> {
-        let (own, peers) = (self.own(), &self.peers);
+        let own = self.own();
+        let peers = &self.peers;
         let others = voters.iter().filter(|voter| **voter != self.me);
         let mut reports: FuturesUnordered<_> = others.map(|voter| peers.report(*voter)).collect();
         let mut awaited = voters.len() / 2;

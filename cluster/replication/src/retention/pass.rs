@@ -174,7 +174,8 @@ impl Pass {
     /// Returns an ID for all that the survey counts of a ref, if the pass marks only its anchors.
     fn archived_id(&self, key: &RefKey, found: &Ref, kept: Kept) -> Option<u64> {
         let mut hasher = DefaultHasher::new();
-        let (value, parts) = (&found.value, found.parts() & kept.parts);
+        let value = &found.value;
+        let parts = found.parts() & kept.parts;
         (&key.instance, value.digest, value.manifest, parts.bits()).hash(&mut hasher);
         kept.by.iter().for_each(|rule| rule.hash(&mut hasher));
         let is_archived = !kept.by.is_empty() && self.begun.leaves_to_archive(key, found);
@@ -282,7 +283,8 @@ pub(super) async fn read_manifests<'a>(
     refs: impl Iterator<Item = (&'a RefKey, &'a Ref, bool)>,
     presence: &Presence,
 ) -> Result<HashMap<Digest, Bytes>, Error> {
-    let (mut manifests, mut required) = (BTreeSet::new(), BTreeSet::new());
+    let mut manifests = BTreeSet::new();
+    let mut required = BTreeSet::new();
     for (key, found, is_retained) in refs {
         let Some(manifest) = found.value.manifest else {
             continue;

@@ -116,7 +116,8 @@ impl Variants {
     }
 
     async fn parse<T>(&self, blobs: BTreeSet<Digest>, parse: fn(Digest, &[u8]) -> T) -> Parsed<T> {
-        let (blobs, mut values) = (Vec::from_iter(blobs), HashMap::new());
+        let blobs = Vec::from_iter(blobs);
+        let mut values = HashMap::new();
         for batch in batches_by_size(&blobs, BATCH_BYTES) {
             for (blob, bytes) in self.blobs.peek_batch(batch).await {
                 values.insert(blob, parse(blob, &bytes));

@@ -237,7 +237,9 @@ impl Worker {
         let presence = self.blobs.presence(anchors_of(&page)).await;
         let state = self.state.borrow().clone();
         let is_expired = |of: &Ref| of.value.expire_at.is_some_and(|end| end <= now);
-        let (mut lost, mut expired, mut left) = (Vec::new(), Vec::new(), Vec::new());
+        let mut lost = Vec::new();
+        let mut expired = Vec::new();
+        let mut left = Vec::new();
         for (key, of) in page {
             let missing = of.value.anchors().find(|blob| presence.lost.contains(blob));
             let missing = missing.filter(|_| !state.is_archived(&of));
@@ -327,7 +329,9 @@ impl Worker {
             0
         };
         let mut evaluator = self.evaluator();
-        let (mut damaged, mut lost, mut evicted) = (Vec::new(), Vec::new(), Vec::new());
+        let mut damaged = Vec::new();
+        let mut lost = Vec::new();
+        let mut evicted = Vec::new();
         for (key, found, blob) in refs {
             let revision = found.revision;
             if found.is_pinned_at(now) {

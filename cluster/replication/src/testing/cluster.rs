@@ -96,10 +96,8 @@ impl TestCluster {
         let states = self.consensus.state();
         let view = self.views.get(&id).cloned();
         let view = view.unwrap_or_else(|| view::watch(id, states.clone()));
-        let (local, peers) = (
-            Arc::new(self.stores[&id].clone()),
-            Arc::new(self.peers.clone()),
-        );
+        let local = Arc::new(self.stores[&id].clone());
+        let peers = Arc::new(self.peers.clone());
         let replicated = Replicated::new(id, local.clone(), peers.clone(), view.clone());
         TestNode {
             blobs: Chunked::new(

@@ -38,7 +38,8 @@ pub(crate) async fn apply(
     request: ApplyRequest,
     operator: &Connection,
 ) -> Result<ApplyResponse, Status> {
-    let (is_dry_run, is_confirmed) = (request.dry_run, request.confirmed);
+    let is_dry_run = request.dry_run;
+    let is_confirmed = request.confirmed;
     let has_archive = request.archive.is_some();
     let mut plan = Plan::new(sources, request).await?;
     let risks = risks::between(&plan.before, &plan.after, operator);
@@ -186,7 +187,8 @@ impl<'a> Plan<'a> {
     }
 
     async fn add_upstreams(&mut self, entries: Vec<AddUpstreamRequest>) -> Result<(), Status> {
-        let (sources, state) = (self.sources, Arc::clone(&self.before));
+        let sources = self.sources;
+        let state = Arc::clone(&self.before);
         if entries.len() > MAX_UPSTREAMS {
             return Err(Status::invalid_argument(format!(
                 "there are {} upstreams, expected at most {MAX_UPSTREAMS}",
@@ -196,7 +198,8 @@ impl<'a> Plan<'a> {
         if entries.is_empty() && state.upstreams.is_empty() {
             return self.add("upstreams", Ok(Change::default()));
         }
-        let (mut names, mut checks) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut checks = Vec::new();
         for mut entry in entries {
             let name = entry.upstream.get_or_insert_default().name.clone();
             if names.contains(&name) {
@@ -284,7 +287,8 @@ impl<'a> Plan<'a> {
     }
 
     async fn commit(&mut self, operator: &Connection) -> Result<(), Status> {
-        let (sources, before) = (self.sources, &self.before);
+        let sources = self.sources;
+        let before = &self.before;
         // Checking buckets and upstreams takes seconds, and the reported risks are valid only for
         // the state that was checked.
         if !has_same_configuration(before, &*sources.cluster.fresh_state().await?) {

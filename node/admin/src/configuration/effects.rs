@@ -97,8 +97,9 @@ impl Comparison<'_> {
         }
         let now = cluster.now();
         let reader = ReleaseReader::matching(&*cluster.consensus, move |_, pin| pin.holds_at(now));
-        let (mut hidden, mut excluded, mut after) =
-            (BTreeMap::<_, Hidden>::new(), BTreeMap::new(), None);
+        let mut hidden = BTreeMap::<_, Hidden>::new();
+        let mut excluded = BTreeMap::new();
+        let mut after = None;
         while !self.is_late() {
             let mut page = cluster
                 .consensus

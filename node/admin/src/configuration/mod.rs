@@ -134,12 +134,14 @@ async fn access_change(
     }
     let previous = Access::of_state(state).unwrap_or_default();
     // The faults of the stored rules must not hold up a revocation.
-    let (faults, stored_faults) = (access.faults(), previous.faults());
+    let faults = access.faults();
+    let stored_faults = previous.faults();
     if let Some(text) = Fault::describe(faults.difference(&stored_faults)) {
         return Err(Status::invalid_argument(text));
     }
     let revived = stored.revived_by(&rules.text);
-    let (text, replaces) = (rules.text, rules.revision);
+    let text = rules.text;
+    let replaces = rules.revision;
     let mut change = Change::new(
         Command::SetAccess { text, replaces },
         "the access rules are changed, on all nodes that respond",
@@ -174,7 +176,8 @@ fn retention_change(state: &ClusterState, rules: Rules) -> Result<Change, Status
         return Ok(Change::none(UNCHANGED));
     }
     retention::check_names(state, &rules.text)?;
-    let (text, replaces) = (rules.text, rules.revision);
+    let text = rules.text;
+    let replaces = rules.revision;
     Ok(Change::new(
         Command::SetRetention { text, replaces },
         "the retention rules are changed; refs that no rule keeps any more can be evicted after \
@@ -195,7 +198,8 @@ fn is_applied(new: &Rules, current: &Document, command: &str) -> Result<bool, St
     if new_lines.eq(lines) {
         return Ok(true);
     }
-    let (old, now) = (new.revision, current.revision);
+    let old = new.revision;
+    let now = current.revision;
     if old == now {
         return Ok(false);
     }

@@ -57,7 +57,8 @@ impl Configuration {
                     sender.send_unless_full(|| PlanRetentionResponse { refs, json });
                     std::future::ready(())
                 };
-                let (consensus, now) = (&*job.cluster.consensus, job.cluster.now());
+                let consensus = &*job.cluster.consensus;
+                let now = job.cluster.now();
                 let survey = job
                     .retention
                     .survey(consensus, parsed.clone(), now, progress);

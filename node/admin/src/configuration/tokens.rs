@@ -138,7 +138,8 @@ pub(crate) async fn record_uses(weak: Weak<Configuration>, source: AccessSource,
 
 fn unrecorded_uses(access: &Access, tokens: &ClientTokens, now: u64) -> Vec<(String, Option<u64>)> {
     let used = access.credentials().filter_map(|token| {
-        let (at, recorded) = (token.used_at()?.min(now), tokens.last_used.get(&token.name));
+        let at = token.used_at()?.min(now);
+        let recorded = tokens.last_used.get(&token.name);
         recorded
             .is_none_or(|recorded| at >= recorded + USE_PRECISION_SECONDS)
             .then(|| (token.name.clone(), Some(at)))

@@ -65,7 +65,8 @@ const CHARTS: [Chart; 6] = [
 
 /// Renders all charts of a period, and links to the other periods.
 pub(super) fn charts(history: &History, shown: Period, now: u64) -> Html {
-    let (series, total) = (history.series(shown, now), history.total(shown, now));
+    let series = history.series(shown, now);
+    let total = history.total(shown, now);
     html! {
         p.tabs {
             @for period in Period::ALL {

@@ -96,7 +96,8 @@ fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Html {
         (state, VolumeState::Ok) => ("degraded", state),
         (_, volume) => ("degraded", volume.name()),
     };
-    let (used, repair) = (node.usage.used_bytes, &node.repair);
+    let used = node.usage.used_bytes;
+    let repair = &node.repair;
     html! {
         article class=(health) aria-label=(node.name) {
             p.title { b { (node.name) } span.state { (state) } }

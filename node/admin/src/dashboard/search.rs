@@ -109,7 +109,8 @@ impl Searcher {
                         .map_err(to_status),
                 );
             }
-            let (instance, action) = (search.instance.clone(), hash.to_string());
+            let instance = search.instance.clone();
+            let action = hash.to_string();
             let fallback = operator.visible_fallback(&instance);
             let explained = self
                 .results
@@ -133,9 +134,13 @@ impl Searcher {
         operator: &Connection,
         found: &mut Findings,
     ) -> Result<(), Status> {
-        let (names, hash, begun) = (search.names(), search.hash(), Instant::now());
-        let (now, text) = (self.cluster.now(), search.text.trim());
-        let (consensus, sought) = (&*self.cluster.consensus, text.to_owned());
+        let names = search.names();
+        let hash = search.hash();
+        let begun = Instant::now();
+        let now = self.cluster.now();
+        let text = search.text.trim();
+        let consensus = &*self.cluster.consensus;
+        let sought = text.to_owned();
         let pins = ReleaseReader::matching(consensus, move |id, pin| {
             id.name.contains(&sought) || pin.note.contains(&sought)
         });
@@ -148,7 +153,8 @@ impl Searcher {
                 && (row.is_pinned_at(now) || !search.pinned)
                 && operator.may_see(&key.instance)
         };
-        let (mut after, mut to_skip) = (None, search.skip);
+        let mut after = None;
+        let mut to_skip = search.skip;
         while !found.is_partial && found.next.is_none() {
             let page = self
                 .cluster

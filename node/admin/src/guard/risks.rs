@@ -44,7 +44,8 @@ pub(crate) fn between(
         risks.extend(found.map(|risk| format!("upstream {name} {risk}")));
     }
     if let (Some(old), Some(new)) = (&old.archive, &new.archive) {
-        let (old, new) = (&old.config, &new.config);
+        let old = &old.config;
+        let new = &new.config;
         if new.grace_seconds < old.grace_seconds {
             risks.push("a shorter grace period deletes old backups and packs sooner".into());
         }
@@ -59,7 +60,8 @@ pub(crate) fn between(
 }
 
 fn lockout(mut operator: Connection, old: &ClusterState, new: &ClusterState) -> Option<String> {
-    let (old, new) = (Access::of_state(old).ok()?, Access::of_state(new).ok()?);
+    let old = Access::of_state(old).ok()?;
+    let new = Access::of_state(new).ok()?;
     let identity = operator.identity.clone();
     let has_token = |rules: &Access| {
         rules

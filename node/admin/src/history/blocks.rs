@@ -58,7 +58,8 @@ impl Scan {
             return Ok(None);
         }
         self.after = page.last().map(|(key, _)| key.clone());
-        let (mut rows, mut pushes) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut pushes = Vec::new();
         for record in page {
             if let (RecordKey::Block(key, digest), Record::Block(block)) = record
                 && self.writer.matches(&block.writer)

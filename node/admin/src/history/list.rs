@@ -75,7 +75,8 @@ impl HistoryService {
             unconfirmed: !matches!(barrier, Ok(Ok(()))),
             ..ListHistoryResponse::default()
         };
-        let (mut bytes, mut examined) = (0, 0);
+        let mut bytes = 0;
+        let mut examined = 0;
         while !page.more
             && let Some((_, entry)) = reader.next().await.map_err(to_status)?
         {

@@ -23,7 +23,8 @@ pub(crate) struct OwnerPattern {
 
 impl OwnerPattern {
     pub(crate) async fn resolve(consensus: &dyn Consensus, text: &str) -> Result<Self, Error> {
-        let (pattern, mut by_alias) = (IdentityPattern::new(text), BTreeSet::new());
+        let pattern = IdentityPattern::new(text);
+        let mut by_alias = BTreeSet::new();
         // Only a pattern of the form `KIND:NAME` can match aliases. Many jobs and runners share one
         // owner, so those select none.
         if text

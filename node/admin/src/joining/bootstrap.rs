@@ -179,7 +179,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stranger_cannot_keep_a_call_open() {
-        let (ca, ids) = (ClusterCa::create().unwrap(), (ClusterId(1), NodeId(1)));
+        let ca = ClusterCa::create().unwrap();
+        let ids = (ClusterId(1), NodeId(1));
         let (_, nobody) = watch::channel(Default::default());
         let service = BootstrapService {
             node: ids.1,

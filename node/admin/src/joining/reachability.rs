@@ -27,7 +27,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Connects to the peer address that a new node advertises.
 pub(super) async fn check(address: &str) -> Result<(), Status> {
-    let (mut reason, mut found) = (String::new(), Vec::new());
+    let mut reason = String::new();
+    let mut found = Vec::new();
     for _ in 0..MAX_ATTEMPTS {
         if found.is_empty() {
             let Ok(lookup) = timeout(LOOKUP_TIMEOUT, dial::resolve(address)).await else {

@@ -41,7 +41,8 @@ fn node_tls(cluster: &Cluster, ca: &ClusterCa) -> Arc<NodeTls> {
 
 impl Scene {
     async fn new() -> Self {
-        let (cluster, ca) = (Cluster::of(1, 1, 1), ClusterCa::create().unwrap());
+        let cluster = Cluster::of(1, 1, 1);
+        let ca = ClusterCa::create().unwrap();
         let announce = Command::Announce {
             id: NodeId(1),
             peer_address: String::new(),
@@ -137,7 +138,8 @@ async fn a_token_admits_as_many_machines_as_it_is_for() {
 #[tokio::test]
 async fn a_token_for_ten_years_replaces_a_revoked_join_secret() {
     let scene = Scene::new().await;
-    let (members, ten_years) = (&scene.cluster.admin.members, 3_650 * 86_400);
+    let members = &scene.cluster.admin.members;
+    let ten_years = 3_650 * 86_400;
     let revoked = scene.token(1_000, Duration::from_secs(ten_years)).await;
     members.revoke_join_tokens().await.unwrap();
     let created = members.create_join_token(1_000, ten_years).await.unwrap();

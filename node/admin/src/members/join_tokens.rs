@@ -33,7 +33,8 @@ impl Members {
             )));
         }
         let state = self.cluster.fresh_state().await?;
-        let (secret, now) = (JoinSecret::mint(), self.cluster.now());
+        let secret = JoinSecret::mint();
+        let now = self.cluster.now();
         let token = secret.token(uses, now, Duration::from_secs(seconds));
         self.cluster
             .propose(Command::CreateJoinToken {

@@ -57,7 +57,8 @@ impl Members {
         let [oldest, newest] = [request.oldest_version, request.newest_version].map(ClusterVersion);
         let supported = state.version.check_within(oldest, newest);
         supported.map_err(|error| Status::failed_precondition(error.to_string()))?;
-        let (id, name) = (NodeId(request.node_id), request.token);
+        let id = NodeId(request.node_id);
+        let name = request.token;
         let is_other = |known: &Member| known.name != request.name || known.boot != 0;
         if state.removed.contains(&id) || state.members.get(&id).is_some_and(is_other) {
             return Err(Status::already_exists(format!(
@@ -84,7 +85,8 @@ impl Members {
                 return Ok(self.cluster.id);
             }
             Some((old, known)) => {
-                let (old, name) = (*old, &known.name);
+                let old = *old;
+                let name = &known.name;
                 if self.fetch_report_with_retries(old).await.is_ok() {
                     return Err(Status::already_exists(format!(
                         "the name {name:?} is taken by a node that is running ({old} at {}); \
@@ -330,7 +332,8 @@ fn owners(state: &ClusterState, without: NodeId) -> usize {
 
 /// Rejects a drain that leaves fewer owners than `write_quorum`.
 fn check_owners_left(state: &ClusterState, id: NodeId) -> Result<(), Status> {
-    let (left, needed) = (owners(state, id), state.settings.write_quorum as usize);
+    let left = owners(state, id);
+    let needed = state.settings.write_quorum as usize;
     if left >= needed {
         return Ok(());
     }

@@ -29,7 +29,8 @@ impl Members {
         let reports = self.monitor.poll_members().await;
         let bytes = reports.responding().map(|(id, report)| (id, report.bytes));
         let bytes = bytes.collect();
-        let (looked_at, looking_at) = (change.clone(), state.clone());
+        let looked_at = change.clone();
+        let looking_at = state.clone();
         // This builds two slot tables, which takes tens of milliseconds in a large cluster.
         let looking = move || preview(&looking_at, &looked_at, &bytes);
         let seen = spawn_blocking(looking)
@@ -74,7 +75,8 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
     }
     let name = |id| &state.members[&id].name;
     if !add_zone.is_empty() {
-        let (zone, weight) = (add_zone.clone(), (*add_weight).max(1));
+        let zone = add_zone.clone();
+        let weight = (*add_weight).max(1);
         members::check_weight(weight)?;
         let description = format!("a node joins in zone {zone} with weight {weight}");
         return Ok((Change::Join { zone, weight }, description));

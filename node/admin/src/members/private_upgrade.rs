@@ -41,7 +41,8 @@ impl Members {
             return Ok(());
         };
         let closed = closed.map_err(|error| Status::internal(error.to_string()))?;
-        let (text, replaces) = (stored.replaced_by(&closed), state.access.revision);
+        let text = stored.replaced_by(&closed);
+        let replaces = state.access.revision;
         self.cluster
             .propose(Command::SetAccess { text, replaces })
             .await?;

@@ -213,7 +213,8 @@ impl Run {
             blobs.iter().for_each(|hashes| self.log_purge(hashes));
         } else {
             for blob in &blobs {
-                let (hashes, at) = (blob.clone(), self.job.cluster.now());
+                let hashes = blob.clone();
+                let at = self.job.cluster.now();
                 self.job
                     .cluster
                     .propose(Command::PurgeBlob { hashes, at })
@@ -245,7 +246,8 @@ impl Run {
         blobs: &[BTreeSet<ContentHash>],
         sizes: &[Option<u64>],
     ) -> Result<(), Status> {
-        let (job, hashes) = (&self.job, blobs.iter().flatten().copied().collect());
+        let job = &self.job;
+        let hashes = blobs.iter().flatten().copied().collect();
         let mut forms = job
             .finder
             .forms_of(&hashes, sizes)
@@ -351,7 +353,8 @@ impl Run {
     /// Sends the selected refs among those that contain one of the blobs or cannot be checked, and
     /// returns their number.
     async fn list(&mut self, is_selected: fn(&Ref) -> bool) -> Result<usize, Status> {
-        let (mut cursor, mut count) = (Cursor::default(), 0);
+        let mut cursor = Cursor::default();
+        let mut count = 0;
         while let Some(mut page) = self.next_page(&mut cursor).await? {
             page.containing.retain(|(_, found)| is_selected(found));
             page.unchecked.retain(|(_, found)| is_selected(found));
@@ -374,7 +377,8 @@ impl Run {
             "an operator purged a blob that it contains: {}",
             self.operator
         );
-        let (mut cursor, mut had_pins) = (Cursor::default(), false);
+        let mut cursor = Cursor::default();
+        let mut had_pins = false;
         while let Some(page) = self.next_page(&mut cursor).await? {
             for refs in page.containing.chunks(REF_BATCH_SIZE) {
                 let consensus = &self.job.cluster.consensus;
@@ -422,7 +426,8 @@ impl Run {
         refs.retain(|(_, found)| !self.clean.contains(&found.revision));
         let rows: Vec<_> = refs.iter().map(|(_, found)| found).collect();
         let responses = job.retention.containing(&rows, &self.hashes).await;
-        let (mut page, now) = (Page::default(), self.job.cluster.now());
+        let mut page = Page::default();
+        let now = self.job.cluster.now();
         for ((key, mut found), contains) in refs.into_iter().zip(responses) {
             found.retain_pins(|_, pin| pin.holds_at(now));
             let contains = match contains {

@@ -64,9 +64,11 @@ impl ChunkSearch {
         survey: &mut ChunkSurvey,
         hashes: &BTreeSet<ContentHash>,
     ) -> Result<u64, SearchError> {
-        let (mut state, mut searched) = (self.fresh_state().await?, None);
+        let mut state = self.fresh_state().await?;
+        let mut searched = None;
         for _ in 0..MAX_REF_SEARCHES {
-            let (applied, mut after) = (self.consensus.roles().last_applied, None);
+            let applied = self.consensus.roles().last_applied;
+            let mut after = None;
             while !survey.erased.is_empty() {
                 let mut page = self
                     .consensus

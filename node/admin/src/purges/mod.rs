@@ -47,7 +47,8 @@ impl Purges {
         let list = state.blob_purges.list();
         let newest = list.keys().next_back().map_or(0, |purge| purge.number);
         let nodes = state.members.iter().map(|(id, member)| {
-            let (name, erased) = (member.name.clone(), state.blob_purges.erased_by(*id));
+            let name = member.name.clone();
+            let erased = state.blob_purges.erased_by(*id);
             async move {
                 let obstacle = if erased < newest {
                     self.obstacle(*id).await

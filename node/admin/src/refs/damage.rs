@@ -54,7 +54,8 @@ impl Refs {
     /// Reports the archived refs that have lost a blob. Garbage collection does that too, but runs
     /// only where the cluster may write to the bucket.
     async fn find_damaged_in_archive(&self) -> Result<(), Status> {
-        let (checker, mut pages) = (self.checker(), self.archive.pages());
+        let checker = self.checker();
+        let mut pages = self.archive.pages();
         checker.archive().await?;
         while let Some(page) = pages.next().await.map_err(to_status)? {
             let state = self.cluster.consensus.state().borrow().clone();
@@ -76,15 +77,15 @@ impl Refs {
     /// Reports the damaged refs that are complete again, removed, or no longer protected. The
     /// bucket is queried only if its packs may have changed.
     async fn find_healed(&self, packs_changed: bool) -> Result<(), Status> {
-        let (state, now) = (
-            self.cluster.consensus.state().borrow().clone(),
-            self.cluster.now(),
-        );
+        let state = self.cluster.consensus.state().borrow().clone();
+        let now = self.cluster.now();
         let rules = RulesSource::new(self.cluster.consensus.state()).rules();
         let recorded = &state.retention.damaged.refs;
         let blobs = recorded.values().map(|damage| damage.blob).collect();
         let on_nodes = self.retention.presence(blobs).await.idle;
-        let (checker, mut healed, mut damaged) = (self.checker(), Vec::new(), Vec::new());
+        let checker = self.checker();
+        let mut healed = Vec::new();
+        let mut damaged = Vec::new();
         let mut concerns_archive = false;
         for (key, damage) in recorded {
             let found = self
@@ -189,10 +190,8 @@ impl<'a> Checker<'a> {
     /// Marks for retention the blobs that a ref needs on the nodes. Returns a blob that clients
     /// cannot get, if there is one. Fails if that cannot be determined now.
     pub(crate) async fn keep(&self, found: &Ref) -> Result<Option<Digest>, Status> {
-        let (job, state) = (
-            self.job,
-            self.job.cluster.consensus.state().borrow().clone(),
-        );
+        let job = self.job;
+        let state = self.job.cluster.consensus.state().borrow().clone();
         let pass = state.retention.next_pass();
         if !state.is_archived(found) {
             return job.retention.keep(found, pass).await.map_err(to_status);
@@ -255,7 +254,8 @@ pub(crate) fn unreadable(error: anyhow::Error) -> Status {
 /// Checks the damaged refs while this node is the leader. Ends when the admin listener is dropped.
 pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
     let mut turns = LeaderLoop::new(weak, CHECK_DUTY_CYCLE.pause(Duration::ZERO));
-    let (mut seen, mut searched) = (None, None);
+    let mut seen = None;
+    let mut searched = None;
     while let Some(Turn { job, state, .. }) = turns.next().await {
         let begun = Instant::now();
         let archive = state.archive.as_ref();

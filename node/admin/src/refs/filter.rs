@@ -135,7 +135,8 @@ impl Filter {
     }
 
     fn matches_instance(&self, name: &str) -> bool {
-        let (instance, rules) = (self.instance.as_deref(), self.excluding_rules.as_ref());
+        let instance = self.instance.as_deref();
+        let rules = self.excluding_rules.as_ref();
         instance.is_none_or(|prefix| is_within(name, prefix))
             && rules.is_none_or(|rules| rules.fallback(name).is_none())
             || self.fallback.as_deref() == Some(name)

@@ -94,7 +94,8 @@ impl Refs {
         let job = Arc::clone(self);
         let pages = stream::once(checked).try_flatten();
         let pages = pages.and_then(move |mut page| {
-            let (job, why) = (Arc::clone(&job), why.clone());
+            let job = Arc::clone(&job);
+            let why = why.clone();
             async move {
                 job.remove_unpinned(&mut page, &why).await?;
                 Ok(stream::iter(page.into_iter().map(Selected::into_row)))
@@ -129,7 +130,8 @@ impl Refs {
         filter: RefFilter,
         viewer: Connection,
     ) -> Result<impl Stream<Item = Result<RefRow, Status>> + Send + use<>, Status> {
-        let (judged, operator) = (filter.judged, viewer.check_operator(Permission::Pull));
+        let judged = filter.judged;
+        let operator = viewer.check_operator(Permission::Pull);
         if !filter.pin.is_empty() {
             // This condition would reveal the notes of pins.
             operator.clone()?;
@@ -188,9 +190,11 @@ impl Refs {
         selection: &Arc<Selection>,
         judged: bool,
     ) -> impl Stream<Item = Result<Vec<Selected>, Status>> + Send + use<> {
-        let (job, selection) = (Arc::clone(self), Arc::clone(selection));
+        let job = Arc::clone(self);
+        let selection = Arc::clone(selection);
         stream::try_unfold(None, move |after: Option<RefKey>| {
-            let (job, selection) = (Arc::clone(&job), Arc::clone(&selection));
+            let job = Arc::clone(&job);
+            let selection = Arc::clone(&selection);
             async move {
                 let _permit = job.client_permit(&selection.actor).await;
                 let consensus = &job.cluster.consensus;
@@ -255,7 +259,8 @@ impl Refs {
         if !keys.has_abbreviations() && limit.is_none() {
             return Ok(());
         }
-        let (mut count, mut full_keys) = (0, HashMap::new());
+        let mut count = 0;
+        let mut full_keys = HashMap::new();
         let mut pages = pin!(self.pages(selection, false));
         while let Some(page) = pages.try_next().await? {
             count += page.len();
@@ -298,10 +303,8 @@ impl Refs {
         fits: impl Fn(&RefKey) -> bool + Send + Sync + 'static,
         viewer: Connection,
     ) -> Result<Vec<RemovedRef>, Status> {
-        let (consensus, is_admin) = (
-            &*self.cluster.consensus,
-            viewer.check_operator(Permission::Admin).is_ok(),
-        );
+        let consensus = &*self.cluster.consensus;
+        let is_admin = viewer.check_operator(Permission::Admin).is_ok();
         let _permit = self.client_permit(&Actor::Observer(viewer.clone())).await;
         let fits = move |key: &RefKey| fits(key) && viewer.may_list(key);
         let removals = self.removal_log.find(consensus, fits).await;
@@ -322,7 +325,8 @@ impl Refs {
     /// those that were not removed.
     async fn remove_unpinned(&self, page: &mut [Selected], why: &str) -> Result<(), Status> {
         for chunk in page.chunks_mut(REF_BATCH_SIZE) {
-            let (now, mut refs) = (self.cluster.now(), Vec::new());
+            let now = self.cluster.now();
+            let mut refs = Vec::new();
             for Selected { key, found, .. } in chunk {
                 found.retain_pins(|_, pin| pin.holds_at(now));
                 if !found.is_pinned_at(now) {

@@ -78,7 +78,8 @@ impl Schedule {
     pub(super) async fn run_if_due(&mut self, job: &Refs, task: &Task) {
         let state = job.cluster.consensus.state().borrow().clone();
         let current = (state.retention.pass, state.settings.build_reserve_percent);
-        let (is_near_limit, started) = (job.monitor.is_near_retention_limit(), Instant::now());
+        let is_near_limit = job.monitor.is_near_retention_limit();
+        let started = Instant::now();
         self.clean
             .take_if(|checked| is_near_limit || *checked != current);
         let is_paused = self.paused_until.is_some_and(|end| started < end);
@@ -129,7 +130,8 @@ impl Refs {
 
     /// Returns `true` if a pin or a rule will have a ref written to the archive, if there is one.
     pub(super) async fn awaits_archive(&self, key: &RefKey, found: &Ref) -> bool {
-        let (consensus, now) = (&*self.cluster.consensus, self.cluster.now());
+        let consensus = &*self.cluster.consensus;
+        let now = self.cluster.now();
         let rules = RulesSource::new(consensus.state()).rules();
         if found.is_pinned_at(now) || !rules.may_archive(key) {
             return found.is_pinned_at(now);
@@ -142,8 +144,10 @@ impl Refs {
     /// Tells the monitor how many refs wait for space. Returns `true` if any ref is flagged.
     async fn count_waiting(&self, rules: &Rules) -> Result<bool, Status> {
         let state = self.cluster.consensus.state().borrow().clone();
-        let (mut waiting, mut has_flagged) = (Waiting::default(), false);
-        let (mut pages, now) = (Pages::new(self), self.cluster.now());
+        let mut waiting = Waiting::default();
+        let mut has_flagged = false;
+        let mut pages = Pages::new(self);
+        let now = self.cluster.now();
         while let Some(page) = pages.next().await? {
             for (key, found) in page.iter().filter(|(_, found)| is_flagged(found)) {
                 has_flagged = true;
@@ -193,7 +197,8 @@ impl Admission<'_> {
         }
         let page = page.into_iter().map(|(key, found)| (key, unflagged(found)));
         let (page, cluster): (Vec<_>, _) = (page.collect(), &self.job.cluster);
-        let (state, now) = (cluster.consensus.state().borrow().clone(), cluster.now());
+        let state = cluster.consensus.state().borrow().clone();
+        let now = cluster.now();
         let retention = &self.job.retention;
         let verdicts = retention.evaluate(&*cluster.consensus, &self.rules, &page, now);
         let verdicts = verdicts.await.map_err(to_status)?;
@@ -206,7 +211,8 @@ impl Admission<'_> {
             }
             if admitted.len() == REF_BATCH_SIZE || (place + 1 == page.len() && !admitted.is_empty())
             {
-                let (count, refs) = (admitted.len(), std::mem::take(&mut admitted));
+                let count = admitted.len();
+                let refs = std::mem::take(&mut admitted);
                 cluster.propose(Command::RetainRefs { refs }).await?;
                 self.has_admitted = true;
                 tracing::info!(
@@ -221,7 +227,8 @@ impl Admission<'_> {
     /// Marks the closure of a ref if it fits, and returns `true` if it has done so. Removes a ref
     /// that has lost a blob while it waited, so that the next build pushes it again.
     async fn mark(&mut self, key: &RefKey, found: &Ref, wanted: Priority) -> Result<bool, Status> {
-        let (job, id) = (self.job, (found.value.digest, found.value.manifest));
+        let job = self.job;
+        let id = (found.value.digest, found.value.manifest);
         if self.marked.contains(&id) {
             return Ok(true);
         }
@@ -254,7 +261,8 @@ impl Admission<'_> {
                     .lost
                     .contains(&blob)
                 {
-                    let (refs, now) = (vec![(key.clone(), found.revision)], job.cluster.now());
+                    let refs = vec![(key.clone(), found.revision)];
+                    let now = job.cluster.now();
                     job.cluster
                         .propose(Command::removal(refs, EVICTED, Some(now)))
                         .await?;

@@ -50,7 +50,8 @@ impl Refs {
         let blobs = request.blobs.iter().map(|key| digest(key));
         let blobs: Result<Vec<Digest>, String> = blobs.collect();
         let blobs = blobs.map_err(Status::invalid_argument)?;
-        let (job, accepts_zstd) = (Arc::clone(self), request.accepts_zstd);
+        let job = Arc::clone(self);
+        let accepts_zstd = request.accepts_zstd;
         Ok(run_while_connected(QUEUED_MESSAGES, |sender| async move {
             let call = Call {
                 job,
@@ -106,7 +107,8 @@ impl Call {
                 sent -= buffer
                     .split_to(sent.min(buffer.len() as u64) as usize)
                     .len() as u64;
-                let (mut frames, accepts_zstd) = (vec![Frame::Plain(buffer)], self.accepts_zstd);
+                let mut frames = vec![Frame::Plain(buffer)];
+                let accepts_zstd = self.accepts_zstd;
                 if accepts_zstd {
                     let compress = blocking::compute(|| compressed(frames));
                     frames = compress.await.map_err(internal)?;
@@ -121,7 +123,8 @@ impl Call {
     /// Sends the chunks of a blob up to the first that a batch does not return. Returns the number
     /// of the blob's bytes that were sent.
     async fn send_chunks(&self, blob: Digest) -> Result<u64, Status> {
-        let (state, mut sent) = (self.job.cluster.consensus.state().borrow().clone(), 0);
+        let state = self.job.cluster.consensus.state().borrow().clone();
+        let mut sent = 0;
         if blob.size <= SMALL_BLOB_BYTES || state.blob_purges.contains(&blob.hash) {
             return Ok(sent);
         }

@@ -32,7 +32,8 @@ impl Refs {
     /// Marks the old values in one page of [`Lane::Retained`] as recently used, starting after the
     /// position `after`. Returns the last position of the page, or `None` if it is empty.
     pub(crate) async fn touch_replaced(&self, after: u64) -> Result<Option<u64>, Error> {
-        let (after, mut last) = (RecordKey::Entry(Lane::Retained, after), None);
+        let after = RecordKey::Entry(Lane::Retained, after);
+        let mut last = None;
         for row in self
             .cluster
             .consensus
@@ -56,7 +57,8 @@ impl Refs {
 
 /// Renews the old values while this node is the leader. Ends when the admin listener is dropped.
 pub(crate) async fn keep_in_background(weak: Weak<Refs>, task: Task) {
-    let (mut position, mut begun) = (0, Instant::now());
+    let mut position = 0;
+    let mut begun = Instant::now();
     let mut turns = LeaderLoop::new(weak, POLL_INTERVAL);
     while let Some(Turn { job, .. }) = turns.next().await {
         let page_begun = Instant::now();

@@ -49,7 +49,8 @@ pub(crate) struct Selected {
 
 impl Selection {
     pub(super) fn new(consensus: &Arc<dyn Consensus>, filter: Filter, actor: Actor) -> Arc<Self> {
-        let (now, filter) = (filter.now, Arc::new(filter));
+        let now = filter.now;
+        let filter = Arc::new(filter);
         let by_name = Arc::clone(&filter);
         let is_named = move |id: &PinId, pin: &Pin| by_name.matches_pin(&id.name, &pin.note);
         let pins = Arc::new(VisiblePins {

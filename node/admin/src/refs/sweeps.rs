@@ -23,14 +23,16 @@ const MAX_CACHED_CLOSURES: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 /// pass, so a sweep has that long to finish. Ends when the admin listener is dropped.
 pub(crate) async fn run(weak: Weak<Refs>, task: Task) {
     let mut fully_listed = LruCache::sparse(memory::scaled_entries(MAX_CACHED_CLOSURES));
-    let (mut swept, mut pause) = (None, POLL_INTERVAL);
+    let mut swept = None;
+    let mut pause = POLL_INTERVAL;
     let mut over_limit = Schedule::default();
     loop {
         sleep(std::mem::replace(&mut pause, POLL_INTERVAL)).await;
         let Some(job) = weak.upgrade() else { return };
         over_limit.run_if_due(&job, &task).await;
         let consensus = &job.cluster.consensus;
-        let (state, roles) = (consensus.state().borrow().clone(), consensus.roles());
+        let state = consensus.state().borrow().clone();
+        let roles = consensus.roles();
         let round = Some((roles.term, state.retention.pass, state.may_have_pins()));
         if roles.leader != Some(job.cluster.me) || swept == round {
             continue;

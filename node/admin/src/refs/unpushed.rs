@@ -51,7 +51,8 @@ pub(crate) struct Unlisted {
 impl Refs {
     /// Finds the blobs that a BuildStream artifact or source needs beyond its closure.
     pub(crate) async fn unlisted(&self, key: &RefKey, found: &Ref) -> Result<Unlisted, Error> {
-        let (retention, target) = (&self.retention, found.value.digest);
+        let retention = &self.retention;
+        let target = found.value.digest;
         let is_stored = !found.value.index_only && target.size <= SMALL_BLOB_BYTES;
         let Some(format) = Format::of(key.kind, &key.uri).filter(|_| is_stored) else {
             return Ok(Unlisted::default());
@@ -110,7 +111,8 @@ impl Refs {
         &self,
         fully_listed: &mut LruCache<ClosureId, ()>,
     ) -> Result<(), Error> {
-        let (mut after, mut outcome) = (None, Ok(()));
+        let mut after = None;
+        let mut outcome = Ok(());
         let mut pacer = Pacer::new(SWEEP_DUTY_CYCLE, Instant::now());
         loop {
             let mut page = self

@@ -47,7 +47,8 @@ impl Refs {
     }
 
     pub(crate) async fn upgrade_all(&self) -> Result<(), Status> {
-        let (mut after, mut pacer) = (None, Pacer::new(PACE, Instant::now()));
+        let mut after = None;
+        let mut pacer = Pacer::new(PACE, Instant::now());
         while let Some(last) = self.upgrade_page(after.as_ref()).await? {
             after = Some(last);
             pacer.pause().await;

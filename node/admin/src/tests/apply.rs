@@ -20,7 +20,8 @@ fn read_only_rules() -> ApplyRequest {
 #[tokio::test]
 async fn only_a_remote_operator_can_be_locked_out() {
     for (address, is_remote) in [("192.0.2.7:1", true), ("127.0.0.1:1", false)] {
-        let (cluster, operator) = (Cluster::of(1, 1, 1), anybody(address, Access::default()));
+        let cluster = Cluster::of(1, 1, 1);
+        let operator = anybody(address, Access::default());
         let response = apply(&cluster.admin.sources, read_only_rules(), &operator).await;
         let risks = response.unwrap().risks.concat();
         assert_eq!(risks.contains("lose the admin permission"), is_remote);

@@ -63,7 +63,8 @@ const OPEN: &str = "rule = [{ who = 'anyone', may = 'admin' }]";
 impl Site {
     fn new(rules: &str) -> Self {
         let cluster = Cluster::of(1, 1, 1);
-        let (admin, directory) = (&cluster.admin, tempfile::tempdir().unwrap());
+        let admin = &cluster.admin;
+        let directory = tempfile::tempdir().unwrap();
         let (removals, removed) = RemovalLog::open(directory.path().into());
         let browser = Browser::new(BrowserParts {
             consensus: admin.cluster.consensus.clone(),
@@ -246,7 +247,8 @@ impl Site {
 
     /// Returns the links that start with `wanted`, on a page and on all following pages.
     async fn all_links(&self, first: &str, wanted: &str) -> Vec<String> {
-        let (mut found, mut next) = (Vec::new(), Some(first.to_owned()));
+        let mut found = Vec::new();
+        let mut next = Some(first.to_owned());
         while let Some(link) = next {
             let page = self.get(&link).await;
             found.extend(
@@ -392,7 +394,8 @@ mod slow {
             ("urn:b", "an operator removed it: token:root", "removed"),
         ] {
             let keys = vec![RefKey::new(RefKind::Blob, "", name, vec![])];
-            let (why, index) = (why.into(), 1);
+            let why = why.into();
+            let index = 1;
             (site.removed)(RemovedRefs { keys, why, index });
             site.record_miss("", "192.0.2.7", name);
             expected.push(reason);
@@ -513,7 +516,8 @@ mod slow {
         site.push("<i>", (hostile, "<i>"), &files, 2).await;
         site.record_miss("<i>", "192.0.2.7", "urn:<i>");
         let mut unvisited = vec!["./".to_owned(), "./builds".to_owned()];
-        let (mut seen, mut downloads) = (std::collections::BTreeSet::new(), 0);
+        let mut seen = std::collections::BTreeSet::new();
+        let mut downloads = 0;
         while let Some(link) = unvisited.pop() {
             if !link.starts_with("./") || !seen.insert(link.clone()) {
                 continue;

@@ -29,7 +29,8 @@ impl Cluster {
             .change_settings(&pairs, &confirmed())
             .await;
         changed.unwrap();
-        let (text, replaces) = (RULES.into(), 0);
+        let text = RULES.into();
+        let replaces = 0;
         self.run(Command::SetRetention { text, replaces }).await;
         self.leave_free(0);
         self
@@ -46,7 +47,8 @@ impl Cluster {
 
     async fn push_over_limit(&self, instance: &str, bytes: usize) -> Digest {
         let stored = put_bytes(&self.stores[&NodeId(1)], sample(1, bytes)).await;
-        let (digest, now) = (stored.unwrap(), self.admin.cluster.now());
+        let digest = stored.unwrap();
+        let now = self.admin.cluster.now();
         let name = PushedName {
             key: RefKey::new(RefKind::Blob, instance, "urn:a", Vec::new()),
             flags: RefFlags::OVER_LIMIT,
@@ -80,7 +82,8 @@ impl Cluster {
     }
 
     async fn archive_state_of_release(&self) -> String {
-        let (request, refs) = (VerifyRefsRequest::default(), &self.admin.refs);
+        let request = VerifyRefsRequest::default();
+        let refs = &self.admin.refs;
         let updates = refs.verify_refs(request, |text| text == "release").await;
         let updates: Vec<_> = updates.unwrap().try_collect().await.unwrap();
         let verified = updates.into_iter().find_map(|response| response.verified);

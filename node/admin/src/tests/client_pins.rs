@@ -97,9 +97,12 @@ mod slow {
     #[tokio::test]
     #[ignore = "slow"]
     async fn a_caller_pins_exactly_where_it_may_push() {
-        let (open, team, both) = (["urn:open"], ["urn:team"], ["urn:open", "urn:team"]);
+        let open = ["urn:open"];
+        let team = ["urn:team"];
+        let both = ["urn:open", "urn:team"];
         let denied = Err(Code::PermissionDenied);
-        let (rejected, unknown) = (Identity::Rejected("expired"), Err(Code::Unauthenticated));
+        let rejected = Identity::Rejected("expired");
+        let unknown = Err(Code::Unauthenticated);
         for (identity, port, is_secure, instance, expected) in [
             (token("ci"), Port::Client, true, None, Ok(&open[..])),
             (token("ci"), Port::Client, true, Some(""), Ok(&open)),
@@ -159,7 +162,8 @@ mod slow {
         let before = cluster.consensus.applied_ref(&key).unwrap();
         // On a client port, `admin` gives no more than `push`.
         for name in ["ci-2", "admin"] {
-            let (mut other, owner) = (Caller::client(&cluster, name), token(name).to_string());
+            let mut other = Caller::client(&cluster, name);
+            let owner = token(name).to_string();
             let named = RefFilter {
                 pin: "4.2".into(),
                 ..RefFilter::default()
@@ -216,7 +220,8 @@ mod slow {
     #[ignore = "slow"]
     async fn a_client_cannot_restart_a_retention_pass() {
         let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
-        let (mut ci, mut requests) = (Caller::client(&cluster, "ci"), Vec::new());
+        let mut ci = Caller::client(&cluster, "ci");
+        let mut requests = Vec::new();
         for _ in 0..2 {
             ci.pin(pin("*", "4.2", 0)).await.unwrap();
             ci.unpin(unpin("4.2")).await.unwrap();
@@ -242,7 +247,8 @@ mod slow {
         let key = |number| RefKey::new(RefKind::Blob, "", format!("urn:many:{number}"), vec![]);
         let keys: Vec<_> = (0..=MAX_CLIENT_REFS).map(key).collect();
         for keys in keys.chunks(MAX_REFS_PER_COMMAND) {
-            let (keys, value) = (keys.to_vec(), found.value.clone());
+            let keys = keys.to_vec();
+            let value = found.value.clone();
             let set = set_refs(keys, value);
             cluster.consensus.propose(set).await.unwrap();
         }

@@ -93,10 +93,8 @@ async fn metrics_are_numbers_with_bounded_labels() {
 /// Creates a cluster with an upstream and an archive, neither of which is ever contacted.
 async fn with_sources() -> Cluster {
     let cluster = Cluster::of(3, 3, 2);
-    let (name, upstream) = (
-        "a".into(),
-        Some(Box::new(Upstream::new("http://a.invalid"))),
-    );
+    let name = "a".into();
+    let upstream = Some(Box::new(Upstream::new("http://a.invalid")));
     let bucket = BucketConfig {
         url: "s3://a/b".into(),
         endpoint: Some("http://b.invalid".into()),
@@ -128,7 +126,8 @@ async fn with_sources() -> Cluster {
 
 /// Adds the metrics of the client port's memory, callers and dropped pushes.
 fn with_load(cluster: Cluster) -> Cluster {
-    let (config, load) = (ApiConfig::default(), &cluster.admin.monitor.metrics.load);
+    let config = ApiConfig::default();
+    let load = &cluster.admin.monitor.metrics.load;
     load.watch(config.memory_shares(), Limits::new(&config), Box::new(|| 0));
     for reason in [
         DropReason::Failed,

@@ -106,8 +106,10 @@ impl Cluster {
 
     fn on(consensus: MemoryConsensus, count: u64) -> Self {
         let nodes = TestCluster::on(consensus, count);
-        let (consensus, node) = (Arc::clone(&nodes.consensus), nodes.node(NodeId(1)));
-        let (blobs, view) = (Arc::new(node.blobs), node.view);
+        let consensus = Arc::clone(&nodes.consensus);
+        let node = nodes.node(NodeId(1));
+        let blobs = Arc::new(node.blobs);
+        let view = node.view;
         let report = Arc::new(Mutex::new(Report::default()));
         let reporting = Arc::clone(&report);
         let results = ResultFinder {
@@ -124,7 +126,8 @@ impl Cluster {
             spool: Spool::default(),
             memory_bytes: config.memory_bytes,
         });
-        let (settings, limits) = (results.settings.clone(), Limits::new(&config));
+        let settings = results.settings.clone();
+        let limits = Limits::new(&config);
         let transfers = Transfers::new(blobs.clone(), settings, limits, Spool::default(), &config);
         let admin = Admin::start(AdminParts {
             archive,
@@ -184,7 +187,8 @@ impl Cluster {
 
     async fn hand_off(&self, ids: &[u64], epoch: u64) {
         for id in ids {
-            let (id, epoch) = (NodeId(*id), Epoch(epoch));
+            let id = NodeId(*id);
+            let epoch = Epoch(epoch);
             let done = self.consensus.propose(Command::HandedOff { id, epoch });
             done.await.unwrap();
         }
@@ -381,11 +385,13 @@ async fn a_cluster_that_is_not_founded_is_waited_for() {
     assert_rejected(create, Code::Unavailable, "being initialized");
     let founding = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let (cluster_id, settings) = (ClusterId(1), Settings::default());
+        let cluster_id = ClusterId(1);
+        let settings = Settings::default();
         let found = init_cluster(cluster_id, settings);
         cluster.consensus.propose(found).await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let (id, member) = (NodeId(1), member(1));
+        let id = NodeId(1);
+        let member = member(1);
         let add = Command::AddMember { id, member };
         cluster.consensus.propose(add).await.unwrap();
     };
@@ -609,7 +615,8 @@ async fn zones_that_take_no_new_blobs_are_named() {
 #[test]
 fn since_when_is_known_as_long_as_it_is_seen() {
     let entry = |what: &str| vec![Degraded::new("down:3", "P2", what, "it responds")];
-    let (tracker, start) = (Tracker::default(), Instant::now());
+    let tracker = Tracker::default();
+    let start = Instant::now();
     let at = |seconds| start + Duration::from_secs(seconds);
     let since = |seconds, weaker: &[Degraded]| tracker.since(at(seconds), weaker)[0].since_seconds;
     tracker.record(at(0), &entry("7 slots"));
@@ -626,7 +633,8 @@ fn since_when_is_known_as_long_as_it_is_seen() {
 #[tokio::test]
 async fn a_node_that_has_not_started_yet_makes_nothing_weaker() {
     let cluster = Cluster::of(3, 3, 2);
-    let (id, member) = (NodeId(9), member(9));
+    let id = NodeId(9);
+    let member = member(9);
     let joins = cluster.consensus.propose(Command::AddMember { id, member });
     joins.await.unwrap();
     let reports = MemberReports::collect(&cluster.admin.monitor.poller).await;

@@ -50,7 +50,8 @@ async fn write_of(
         known_purge: cluster.state().purges.newest(),
         ..ActionRecord::default()
     };
-    let (key, record) = (ActionKey::of(instance, action), record.encode_to_vec());
+    let key = ActionKey::of(instance, action);
+    let record = record.encode_to_vec();
     let written = results.cache.put(action.space, key, record.into()).await;
     written.unwrap();
 }

@@ -51,7 +51,8 @@ fn node(reports: &mut MemberReports, id: u64) -> &mut Report {
 #[tokio::test]
 async fn status_and_metrics_add_up_the_savings_of_all_copies() {
     let cluster = Cluster::of(3, 3, 2);
-    let (parts, mut reports) = (&cluster.admin.monitor, mixed_reports(&cluster).await);
+    let parts = &cluster.admin.monitor;
+    let mut reports = mixed_reports(&cluster).await;
     let leader = node(&mut reports, 1);
     leader.census = Some(CENSUS);
     (leader.chunked_upload_bytes, leader.chunked_upload_new_bytes) = (50, 5);
@@ -166,7 +167,8 @@ async fn a_plan_warns_that_an_owner_of_an_earlier_release_first_writes_uncompres
     };
     consensus.propose(init).await.unwrap();
     for number in 1..=2 {
-        let (id, member) = (NodeId(number), member(number));
+        let id = NodeId(number);
+        let member = member(number);
         let added = consensus.propose(Command::AddMember { id, member });
         added.await.unwrap();
     }

@@ -64,7 +64,8 @@ impl Scene {
     }
 
     fn status(&self) -> ClusterStatus {
-        let (admin, reports) = (&self.cluster.admin, &self.reports);
+        let admin = &self.cluster.admin;
+        let reports = &self.reports;
         let promises = admin.monitor.promises(reports);
         weir_monitor::status_document::document(
             &admin.monitor,
@@ -87,7 +88,8 @@ impl Scene {
     /// Checks a line of the metrics of n1.
     #[track_caller]
     fn exports(&self, line: &str) {
-        let (me, counters) = (NodeId(1), &self.cluster.admin.monitor.metrics);
+        let me = NodeId(1);
+        let counters = &self.cluster.admin.monitor.metrics;
         let own = self.reports.report(me).unwrap();
         let page = metrics::text(me, counters, own, &self.reports, &|_| true);
         assert!(page.lines().any(|known| known == line), "{line} in\n{page}");

@@ -99,9 +99,12 @@ pub(crate) fn scan(
         (INLINE_PINS_VERSION..=INCREMENT_VERSION).contains(&weir_backup),
         "it has version {weir_backup}, and this weir reads versions up to {INCREMENT_VERSION}"
     );
-    let (mut sum, mut count) = (Sha256::new().chain_update(head).chain_update("\n"), 0);
-    let (mut releases, mut body_lines) = (ReleaseTable::default(), 0);
-    let (is_increment, mut overrides) = (weir_backup == INCREMENT_VERSION, Overrides::default());
+    let mut sum = Sha256::new().chain_update(head).chain_update("\n");
+    let mut count = 0;
+    let mut releases = ReleaseTable::default();
+    let mut body_lines = 0;
+    let is_increment = weir_backup == INCREMENT_VERSION;
+    let mut overrides = Overrides::default();
     let end: End = loop {
         let Some(line) = lines.next().transpose().context("it is damaged")? else {
             bail!("its end is missing");

@@ -115,7 +115,8 @@ impl LineSelector {
 
     /// Records a line of the current state. Returns `true` if the base does not have this content.
     pub(super) fn selects(&mut self, id: LineId, content: &[u8]) -> bool {
-        let (id, [hash @ .., _]) = (id.short(), LineId::of_text(content).short().to_be_bytes());
+        let id = id.short();
+        let [hash @ .., _] = LineId::of_text(content).short().to_be_bytes();
         let previous = &self.previous.0;
         let found = previous.binary_search_by_key(&(id, hash), |line| (line.id, line.hash));
         let level = found.map_or(self.level, |at| previous[at].level.min(self.level));

@@ -73,7 +73,10 @@ impl ReleaseTable {
         let mut positions = Vec::new();
         row.pin.take_if(|_| !row.pins.is_empty());
         for pin in mem::take(&mut row.pins) {
-            let (name, owner, until, note) = (pin.name, pin.owner, pin.until, pin.note);
+            let name = pin.name;
+            let owner = pin.owner;
+            let until = pin.until;
+            let note = pin.note;
             let id = PinId { name, owner };
             if id.is_default() {
                 row.pin = Some(proto::Pin { until, note });

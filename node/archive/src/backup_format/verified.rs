@@ -29,7 +29,8 @@ impl Verified {
     pub fn read(mut file: File) -> anyhow::Result<Self> {
         file.rewind()?;
         let summary = scan(&file, |_, _| Ok(()))?;
-        let (lines, refs) = (summary.lines, summary.count.try_into()?);
+        let lines = summary.lines;
+        let refs = summary.count.try_into()?;
         let parts = vec![Part {
             file,
             lines,

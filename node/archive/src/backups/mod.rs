@@ -191,7 +191,8 @@ impl Draft {
                 bucket.put_parts(name, parts).await?;
             }
         }
-        let (mut read, (mut object, tag)) = (Sha256::new(), bucket.get_with_tag(name).await?);
+        let mut read = Sha256::new();
+        let (mut object, tag) = bucket.get_with_tag(name).await?;
         while let Some(bytes) = object.try_next().await? {
             read.update(bytes);
         }

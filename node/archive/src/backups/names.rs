@@ -47,7 +47,8 @@ impl Backup {
     /// Creates a backup with a name such as
     /// `backups/000000000042-20261102T080000Z-5f0c3a9e12b47d68.json.zst`.
     pub(crate) fn new(id: BackupId, taken_at: u64, drops: bool) -> anyhow::Result<Self> {
-        let (BackupId { sequence, token }, time) = (id, time_text(taken_at)?);
+        let BackupId { sequence, token } = id;
+        let time = time_text(taken_at)?;
         let end = if drops {
             format!("-{DROPS}")
         } else {
@@ -148,7 +149,8 @@ pub(crate) fn with_bases<'a>(
     newest_first: &'a [Backup],
     chosen: &BTreeSet<&Backup>,
 ) -> Vec<&'a Backup> {
-    let (mut needed, mut bases) = (Vec::new(), BTreeSet::new());
+    let mut needed = Vec::new();
+    let mut bases = BTreeSet::new();
     // Two copies of a cluster may have written backups with the same sequence number.
     for twins in newest_first.chunk_by(|one, other| one.id.sequence == other.id.sequence) {
         let is_base = !bases.split_off(&twins[0].id.sequence).is_empty();
@@ -205,7 +207,8 @@ mod tests {
 
     #[test]
     fn a_week_of_frequent_backups_thins_out_to_hours_and_days() {
-        let (end, mut retained) = (10 * DAY + 12 * HOUR + 1_800, Vec::new());
+        let end = 10 * DAY + 12 * HOUR + 1_800;
+        let mut retained = Vec::new();
         for now in (0..=end).step_by(600) {
             retained.insert(0, backup(now + 1, now, false));
             prune(&mut retained, now.saturating_sub(7 * DAY));
@@ -223,7 +226,8 @@ mod tests {
 
     #[test]
     fn the_last_backup_of_a_ref_stays_for_the_grace_period_after_the_ref_has_left() {
-        let (last, left_at) = (backup(1, 0, false), 30 * DAY);
+        let last = backup(1, 0, false);
+        let left_at = 30 * DAY;
         let mut retained = vec![backup(2, left_at, true), last.clone()];
         for minute in 1..=7 * 24 * 60 {
             let now = left_at + 60 * minute;

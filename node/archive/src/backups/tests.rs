@@ -68,7 +68,8 @@ async fn newest(bucket: &Bucket) -> (String, Vec<u8>) {
 #[tokio::test]
 async fn a_backup_has_all_refs_and_only_unchanged_ones_become_archived() {
     for (refs, has_parts) in [(3, false), (3 * PAGE_REFS + 1, true)] {
-        let (bucket, consensus) = (Bucket::of(Arc::new(InMemory::new())), cluster(refs).await);
+        let bucket = Bucket::of(Arc::new(InMemory::new()));
+        let consensus = cluster(refs).await;
         let revision = |at| consensus.applied_ref(&key(at)).unwrap().unwrap().revision;
         let archived = BTreeMap::from([(key(1), revision(1)), (key(2), revision(2) - 1)]);
         write(&bucket, &consensus, &archived, 1, 100).await;
@@ -88,7 +89,8 @@ async fn a_backup_has_all_refs_and_only_unchanged_ones_become_archived() {
 
 #[tokio::test]
 async fn the_newest_backup_is_verified_and_survives_pruning() {
-    let (bucket, consensus) = (Bucket::of(Arc::new(InMemory::new())), cluster(3).await);
+    let bucket = Bucket::of(Arc::new(InMemory::new()));
+    let consensus = cluster(3).await;
     let mut last = String::new();
     for (sequence, taken_at) in [(1, 100), (2, 150), (3, 99)] {
         last = write(&bucket, &consensus, &BTreeMap::new(), sequence, taken_at).await;

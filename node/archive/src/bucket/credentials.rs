@@ -47,7 +47,8 @@ impl Credentials {
         if read_at.elapsed() < MAX_AGE {
             return Ok(keys);
         }
-        let (source, read_at) = (self.source.clone(), Instant::now());
+        let source = self.source.clone();
+        let read_at = Instant::now();
         let keys = Arc::new(spawn_blocking(move || read(&source)).await??);
         *self.cached.lock() = (read_at, Arc::clone(&keys));
         Ok(keys)
@@ -97,7 +98,8 @@ fn read(source: &CredentialSource) -> anyhow::Result<AwsCredential> {
 fn parse(text: &str, profile: &str) -> anyhow::Result<AwsCredential> {
     const DEFAULT: &str = "default";
     let profile = if profile.is_empty() { DEFAULT } else { profile };
-    let (mut section, mut entries) = (DEFAULT, Vec::new());
+    let mut section = DEFAULT;
+    let mut entries = Vec::new();
     for line in text.lines().map(str::trim) {
         if let Some((name, _)) = line.strip_prefix('[').and_then(|text| text.split_once(']')) {
             let name = name.trim();

@@ -216,7 +216,8 @@ impl Bucket {
         buffers: Vec<Bytes>,
         mode: PutMode,
     ) -> Result<Tag, BucketError> {
-        let (store, path) = (Arc::clone(&self.store), self.path(name)?);
+        let store = Arc::clone(&self.store);
+        let path = self.path(name)?;
         let payload = buffers.into_iter().collect();
         let mut put = async move { store.put_opts(&path, payload, mode.into()).await }.boxed();
         // The first poll hashes the whole payload for the signature, which takes too long for an
@@ -308,7 +309,8 @@ impl Bucket {
             })?;
             if let Some(below) = found.location.prefix_match(&self.prefix) {
                 let name = below.collect::<Path>().into();
-                let (size, tag) = (found.size, Tag::of(found.e_tag.as_deref()));
+                let size = found.size;
+                let tag = Tag::of(found.e_tag.as_deref());
                 objects.push(Object { name, size, tag });
             }
         }

@@ -102,7 +102,9 @@ async fn requests_are_path_style_and_below_the_prefix() {
     let buffers = vec![vec![1; 200_000].into(), Bytes::new(), vec![2; 5].into()];
     fake.bucket.put("packs/1", buffers).await.unwrap();
     assert_eq!(read(&fake.bucket, Some(2..5)).await.unwrap(), b"cde");
-    let (name, size, tag) = ("packs/1".to_owned(), 7, Tag::of(None));
+    let name = "packs/1".to_owned();
+    let size = 7;
+    let tag = Tag::of(None);
     let listed = fake.bucket.list("packs").await.unwrap();
     assert_eq!(listed, [Object { name, size, tag }]);
     fake.bucket.delete("packs/1").await.unwrap();
@@ -243,7 +245,8 @@ async fn a_rejected_replacement_is_repeated_only_while_the_object_is_unchanged()
                 .body("{}".into())
                 .ok(),
         });
-        let (fake, replaces) = (fake.await, Replaces::Object(Some("\"1\"".into())));
+        let fake = fake.await;
+        let replaces = Replaces::Object(Some("\"1\"".into()));
         let written = fake.bucket.put_if("archive.json", "{}".into(), replaces);
         written.await.unwrap();
         assert_eq!(fake.requests.lock().len(), requests, "{statuses:?}");

@@ -119,7 +119,8 @@ impl Transport {
     /// Sends a request, and waits for the head of the response.
     async fn send(&self, request: HttpRequest) -> Result<Response<Incoming>, HttpError> {
         let host = request.uri().authority().map(ToString::to_string);
-        let (progress, start) = (Arc::new(Notify::new()), Instant::now());
+        let progress = Arc::new(Notify::new());
+        let start = Instant::now();
         let mut response = pin!(self.client.send(request.map(|body| Upload {
             body,
             rest: Bytes::new(),
@@ -152,7 +153,8 @@ impl Transport {
     /// Wraps a response body so that it fails if it stalls. Only the time spent waiting for data
     /// counts.
     fn watch(&self, body: Incoming) -> HttpResponseBody {
-        let (server, limit) = (self.server(), self.stall_timeout);
+        let server = self.server();
+        let limit = self.stall_timeout;
         let frames = stream::try_unfold(body, move |mut body| async move {
             let frame = timeout(limit, body.frame()).await;
             let frame = frame.map_err(|_| stalled(server, limit))?.transpose();
@@ -174,7 +176,8 @@ impl HttpService for Transport {
     /// Sends a request. Error responses are converted to errors here, because the library would
     /// quote their bodies.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (started, mut backoff) = (Instant::now(), Backoff::up_to(MAX_THROTTLE_PAUSE));
+        let started = Instant::now();
+        let mut backoff = Backoff::up_to(MAX_THROTTLE_PAUSE);
         loop {
             let (mut head, body) = self.send(request.clone()).await?.into_parts();
             let body = self.watch(body);
@@ -188,7 +191,8 @@ impl HttpService for Transport {
             }
             let body = Limited::new(body, MAX_REJECTION_BYTES).collect().await;
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-            let (body, status) = (String::from_utf8_lossy(&body), head.status);
+            let body = String::from_utf8_lossy(&body);
+            let status = head.status;
             // The response to HEAD has no body.
             if rejection::is_missing_object(status, &body)
                 || (request.method() == Method::HEAD && status == StatusCode::NOT_FOUND)

@@ -80,7 +80,8 @@ async fn every_kind_of_alteration_is_noticed_in_old_and_new_backups() {
     node.sync().await;
     let listed = node.backups().await;
     for (backup, other) in [(&listed[0], &listed[1]), (&listed[1], &listed[0])] {
-        let (text, (stranger, _)) = (node.text(backup).await, generate_key().unwrap());
+        let text = node.text(backup).await;
+        let (stranger, _) = generate_key().unwrap();
         let forged = Writer::begin(Vec::new(), &node.head()).unwrap();
         let forged = forged.finish(Some(&stranger), &backup.name).unwrap();
         for altered in [
@@ -133,7 +134,8 @@ async fn a_backup_from_before_signatures_is_protected_by_its_checksum() {
     let text = String::from_utf8(text.unwrap()).unwrap();
     let backup =
         |token| Backup::new(BackupId { sequence: 1, token }, node.archive.now(), false).unwrap();
-    let (old, planted) = (backup(1), backup(2));
+    let old = backup(1);
+    let planted = backup(2);
     node.overwrite(&old, text.clone()).await;
     node.sync().await;
     assert_eq!(node.altered().await, [""; 0]);
@@ -210,7 +212,8 @@ async fn rules_pins_and_unpins_are_backed_up_in_the_middle_of_a_round() {
     ] {
         assert_eq!(node.backups_after(command.clone()).await, 1, "{command:?}");
     }
-    let (keys, value) = (vec![key("pushed")], node.get("a").value);
+    let keys = vec![key("pushed")];
+    let value = node.get("a").value;
     assert_eq!(node.backups_after(set_refs(keys, value)).await, 0);
     round.check_current().unwrap();
     let listed = node.backups().await;
@@ -222,7 +225,8 @@ async fn rules_pins_and_unpins_are_backed_up_in_the_middle_of_a_round() {
 
 #[tokio::test]
 async fn the_old_value_of_a_replaced_ref_stays_restorable_for_the_grace_period() {
-    let (mut node, old) = (Node::start(3_600).await, files(1..=3));
+    let mut node = Node::start(3_600).await;
+    let old = files(1..=3);
     node.release("a", &old).await;
     node.sync().await;
     let last = node.backups().await.remove(0);

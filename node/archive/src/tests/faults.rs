@@ -34,7 +34,9 @@ impl Node {
         self.agree(Command::BeginChunkSearch).await;
         let search = self.archive.state().blob_purges.chunk_search().unwrap();
         let blobs = vec![[ContentHash(Digest::of(blob).hash)].into()];
-        let (list, at, proof) = (None, 1, None);
+        let list = None;
+        let at = 1;
+        let proof = None;
         self.agree(Command::PurgeChunkedBlobs {
             search,
             blobs,
@@ -65,7 +67,8 @@ impl Node {
 #[tokio::test]
 async fn later_history_stops_all_changes_until_it_is_merged_or_discarded() {
     for merges in [true, false] {
-        let (mut original, release) = (Node::start(0).await, files(1..=2));
+        let mut original = Node::start(0).await;
+        let release = files(1..=2);
         original.release("later", &release).await;
         original.sync().await;
         let mut snapshot = Node::on(original.bucket.clone(), 0).await;
@@ -139,7 +142,8 @@ async fn of_two_clusters_that_claim_an_archive_at_once_one_fails() {
 
 #[tokio::test]
 async fn a_truncated_pack_costs_only_the_ref_whose_bytes_are_cut_off() {
-    let (mut node, all) = (Node::start(0).await, files(1..=3));
+    let mut node = Node::start(0).await;
+    let all = files(1..=3);
     for (name, file) in ["a", "b", "c"].into_iter().zip(all.chunks(1)) {
         node.release(name, file).await;
     }
@@ -155,7 +159,8 @@ async fn a_truncated_pack_costs_only_the_ref_whose_bytes_are_cut_off() {
 
 #[tokio::test]
 async fn a_new_ref_does_not_rely_on_a_damaged_copy_of_a_shared_file() {
-    let (mut node, all) = (Node::start(0).await, files(1..=3));
+    let mut node = Node::start(0).await;
+    let all = files(1..=3);
     node.release("old", &all[..2]).await;
     node.sync().await;
     node.damage(&all[1], |pack, at| pack[at + 100] ^= 1).await;
@@ -167,7 +172,8 @@ async fn a_new_ref_does_not_rely_on_a_damaged_copy_of_a_shared_file() {
 
 #[tokio::test]
 async fn the_scrub_reads_what_was_not_verified_recently_and_has_damage_healed() {
-    let (mut node, release) = (Node::start(0).await, files(1..=3));
+    let mut node = Node::start(0).await;
+    let release = files(1..=3);
     node.release("a", &release).await;
     node.sync().await;
     assert!(
@@ -187,7 +193,8 @@ async fn the_scrub_reads_what_was_not_verified_recently_and_has_damage_healed() 
 #[tokio::test]
 async fn a_purge_erases_pieces_without_a_list_and_spares_a_release_in_its_grace_period() {
     let mut node = Node::start(3_600).await;
-    let (unpinned, secret) = (files(1..=2), sample(9, 3 << 20));
+    let unpinned = files(1..=2);
+    let secret = sample(9, 3 << 20);
     node.release("1-unpinned", &unpinned).await;
     node.release("2-leak", std::slice::from_ref(&secret)).await;
     node.sync().await;
@@ -208,7 +215,8 @@ async fn a_purge_erases_pieces_without_a_list_and_spares_a_release_in_its_grace_
 
 #[tokio::test]
 async fn a_purge_stays_pending_while_a_pack_without_a_table_may_hold_its_blob() {
-    let (mut node, secret) = (Node::start(3_600).await, sample(9, 100_000));
+    let mut node = Node::start(3_600).await;
+    let secret = sample(9, 100_000);
     node.release("leak", std::slice::from_ref(&secret)).await;
     node.sync().await;
     node.damage(&secret, |pack, _| {
@@ -247,7 +255,9 @@ async fn a_new_pin_on_an_archived_ref_reaches_a_backup_and_an_idle_cluster_write
 
 #[tokio::test]
 async fn a_release_with_a_lost_manifest_keeps_all_packs_but_delays_no_purge() {
-    let (mut node, release, secret) = (Node::start(0).await, files(1..=14), files([20]));
+    let mut node = Node::start(0).await;
+    let release = files(1..=14);
+    let secret = files([20]);
     node.release("a", &release).await;
     node.release("leak", &secret).await;
     node.sync().await;

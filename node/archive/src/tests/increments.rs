@@ -60,10 +60,8 @@ impl Node {
     /// Returns the newest backup and its bases, after checking them against a full backup.
     async fn checked_chain(&self) -> Vec<Backup> {
         let listed = backups::list(&self.bucket).await.unwrap();
-        let (chain, mut parts) = (
-            backups::with_bases(&listed, &[&listed[0]].into()),
-            Vec::new(),
-        );
+        let chain = backups::with_bases(&listed, &[&listed[0]].into());
+        let mut parts = Vec::new();
         for link in &chain {
             parts.push(verified(&self.object(&link.name).await));
         }
@@ -111,7 +109,8 @@ mod slow {
     async fn random_changes_survive_merged_increments_and_pruning() {
         const SEED: u64 = 1;
         println!("seed {SEED}");
-        let (mut rng, mut node) = (StdRng::seed_from_u64(SEED), Node::with_many_refs(0).await);
+        let mut rng = StdRng::seed_from_u64(SEED);
+        let mut node = Node::with_many_refs(0).await;
         for step in 1..=70 {
             for _ in 0..3 {
                 let number = rng.random_range(0..12);

@@ -69,7 +69,8 @@ impl Node {
     /// Creates a node that uses this bucket. All nodes have the same cluster id, as after a start
     /// from a snapshot.
     async fn on(bucket: Bucket, grace_seconds: u32) -> Self {
-        let (me, cluster) = (NodeId(1), TestCluster::new(1, Settings::default()));
+        let me = NodeId(1);
+        let cluster = TestCluster::new(1, Settings::default());
         let store = cluster.stores[&me].clone();
         let chunked = cluster.node(me).blobs;
         let archive = Archive::new(ArchiveParts {
@@ -293,7 +294,8 @@ async fn a_ref_does_not_rely_on_a_retired_pack() {
 #[tokio::test]
 async fn a_purged_large_blob_is_erased_except_for_pieces_that_others_need() {
     let mut node = Node::start(3_600).await;
-    let (shared, secret) = (sample(1, 3 << 20), sample(2, 3 << 20));
+    let shared = sample(1, 3 << 20);
+    let secret = sample(2, 3 << 20);
     let leaky = Bytes::from([&shared[..], &secret].concat());
     node.release("leaky", std::slice::from_ref(&leaky)).await;
     let innocent = [shared];
@@ -321,7 +323,8 @@ async fn a_lost_pack_is_reported_until_its_blobs_are_pushed_again() {
     node.store.remove(Digest::of(&release[1]));
     node.sync().await;
     assert_eq!(node.progress().damaged_refs, 1);
-    let (key, missing_blobs) = (key("a"), 1);
+    let key = key("a");
+    let missing_blobs = 1;
     assert_eq!(
         node.findings().await,
         [Finding::Incomplete { key, missing_blobs }]
@@ -337,9 +340,11 @@ async fn a_lost_pack_is_reported_until_its_blobs_are_pushed_again() {
 async fn a_former_leader_cannot_archive_a_ref_whose_packs_were_collected() {
     let mut node = Node::start(0).await;
     node.release("a", &files(1..=3)).await;
-    let (archive, config) = (Arc::clone(&node.archive), node.config.clone());
+    let archive = Arc::clone(&node.archive);
+    let config = node.config.clone();
     let mut former = Round::begin(&archive, &config, &mut 0).await.unwrap();
-    let (refs, mut incomplete) = (vec![(key("a"), node.get("a"))], Default::default());
+    let refs = vec![(key("a"), node.get("a"))];
+    let mut incomplete = Default::default();
     let written = former
         .write_refs(refs, Duration::MAX, &mut incomplete)
         .await
@@ -361,7 +366,8 @@ async fn a_former_leader_cannot_archive_a_ref_whose_packs_were_collected() {
 async fn random_histories_keep_every_archived_ref_and_nothing_else() {
     for seed in 0..4 {
         println!("seed {seed}");
-        let (mut rng, mut node) = (StdRng::seed_from_u64(seed), Node::start(0).await);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut node = Node::start(0).await;
         let mut pinned = std::collections::BTreeMap::new();
         for _ in 0..25 {
             let name = rng.random_range(0..4).to_string();

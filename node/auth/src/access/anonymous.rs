@@ -36,7 +36,8 @@ impl AnonymousAccess {
         // Port 0 and the instance `*` never occur, so only general rules match them.
         let general = decide(0, "*");
         for rule in &access.rules {
-            let (port, instance) = (rule.port.unwrap_or(0), rule.instance.as_deref());
+            let port = rule.port.unwrap_or(0);
+            let instance = rule.instance.as_deref();
             if rule.who.contains(&Who::Anyone)
                 && general.rule != Some(rule.number)
                 && decide(port, instance.unwrap_or("*")).rule == Some(rule.number)
@@ -98,10 +99,8 @@ mod tests {
 
     #[test]
     fn the_summary_has_every_rule_that_decides_for_anonymous_clients() {
-        let (public, secret) = (
-            "instance = 'a', may = 'pull'",
-            "instance = 'a', may = 'nothing'",
-        );
+        let public = "instance = 'a', may = 'pull'";
+        let secret = "instance = 'a', may = 'nothing'";
         for (rules, may, text) in [
             (&[][..], "nothing", "do nothing"),
             (&["may = 'admin'"], "admin", "do everything"),

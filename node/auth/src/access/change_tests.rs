@@ -91,7 +91,8 @@ fn a_revived_token_regains_what_its_role_adds() {
         let changes = AccessChanges::with_tokens((&rules, old), (&rules, new));
         changes.unwrap().regained_access
     };
-    let (none, pusher) = (ClientTokens::default(), with_role("push"));
+    let none = ClientTokens::default();
+    let pusher = with_role("push");
     assert_eq!(regained(&none, &pusher), ["token:ci may push"]);
     assert!(regained(&pusher, &pusher).is_empty());
     assert!(regained(&none, &with_role("other")).is_empty());
@@ -99,7 +100,8 @@ fn a_revived_token_regains_what_its_role_adds() {
 
 #[test]
 fn a_change_is_reported_for_jobs_but_not_for_a_removed_token() {
-    let (issuer, last) = (jwt("ci", "weir"), rule("anyone", "pull"));
+    let issuer = jwt("ci", "weir");
+    let last = rule("anyone", "pull");
     let old = [
         &*issuer,
         &token("gone", "1"),
@@ -116,10 +118,8 @@ fn a_change_is_reported_for_jobs_but_not_for_a_removed_token() {
 
 #[test]
 fn documents_are_equivalent_if_only_their_spelling_differs() {
-    let (one, same) = (
-        rule("anyone", "pull"),
-        "rule = [{ who = ['anyone'], may = 'read' }]",
-    );
+    let one = rule("anyone", "pull");
+    let same = "rule = [{ who = ['anyone'], may = 'read' }]";
     assert!(Access::are_equivalent(&one, same));
     assert!(!Access::are_equivalent(&one, &rule("anyone", "push")));
     assert!(!Access::are_equivalent("invalid", "invalid"));

@@ -38,10 +38,8 @@ impl AccessChanges {
         (old_text, old): (&str, &ClientTokens),
         (new_text, new): (&str, &ClientTokens),
     ) -> Result<Self, DocumentError> {
-        let (old, new) = (
-            Access::read(old_text)?.with_tokens(old),
-            Access::read(new_text)?.with_tokens(new),
-        );
+        let old = Access::read(old_text)?.with_tokens(old);
+        let new = Access::read(new_text)?.with_tokens(new);
         Ok(Self {
             revoked_tokens: tokens_only_in(&old, &new),
             revived_tokens: tokens_only_in(&new, &old),

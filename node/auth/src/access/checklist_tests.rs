@@ -213,7 +213,8 @@ fn a_later_rule_affects_a_token_only_where_it_could_concern_it() {
         cluster.outcome(&rules(&[first, denial]), Pull, ""),
         "allowed"
     );
-    let (old, new) = (rules(&[first]), rules(&[denial, first]));
+    let old = rules(&[first]);
+    let new = rules(&[denial, first]);
     let only_named = Cluster::after_sign_in(&old, &json!({"sub": "2", "groups": ["os"]}));
     assert_eq!(only_named.outcome(&new, Pull, ""), "allowed");
 
@@ -318,7 +319,8 @@ mod slow {
             }
             let all = claims::of_payload(payload.as_object().unwrap().clone());
             let complete = Identity::Person(Principal::new("staff:1".into(), None, all));
-            let (old, new) = (random_rules(random), random_rules(random));
+            let old = random_rules(random);
+            let new = random_rules(random);
             let cluster = Cluster::after_sign_in(&old, &payload);
             let [before, after] = [&old, &new].map(|access| cluster.identity(access));
             for instance in ["", "a", "a/mr", "b", "b/x", "b/y"] {
@@ -410,10 +412,8 @@ fn tokens_from_different_rules_keep_their_own_checklists() {
 #[test]
 fn an_isolated_instance_is_closed_to_those_who_cannot_read_its_fallback() {
     let own = "claims = { groups = 'mr' }, instance = 'a/mr', may = 'push'";
-    let (readable, payload) = (
-        "instance = 'a', may = 'pull'",
-        json!({"sub": "1", "groups": ["mr", "x"]}),
-    );
+    let readable = "instance = 'a', may = 'pull'";
+    let payload = json!({"sub": "1", "groups": ["mr", "x"]});
     let cluster = Cluster::after_sign_in(&rules(&[own, readable]), &payload);
     let outcome = |rule| cluster.outcome(&rules(&[own, rule]), Push, "a/mr");
     assert_eq!(outcome(readable), "allowed");

@@ -35,7 +35,8 @@ pub(super) fn of_payload(payload: Map<String, Value>) -> Claims {
 }
 
 fn flatten(object: Map<String, Value>) -> Claims {
-    let (mut claims, mut pending) = (Claims::new(), Vec::from_iter(object));
+    let mut claims = Claims::new();
+    let mut pending = Vec::from_iter(object);
     while let Some((name, value)) = pending.pop() {
         let values = match value {
             Value::Object(inner) => {

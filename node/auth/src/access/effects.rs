@@ -48,7 +48,8 @@ impl Access {
         let callers = callers
             .map(|caller| (caller, true))
             .chain(tokens.into_iter().map(|token| (token, false)));
-        let (mut seen, mut seen_lines) = (BTreeSet::new(), BTreeSet::new());
+        let mut seen = BTreeSet::new();
+        let mut seen_lines = BTreeSet::new();
         callers.map(move |((who, example), is_named)| {
             let mut effects = self.effects_on(old, &who, &example);
             effects.retain(|effect| {
@@ -120,8 +121,9 @@ impl Access {
                 {
                     let until_sign_in =
                         after < before && self.decide(example, port, instance).awaits_sign_in();
-                    let (who, example, instance) =
-                        (who.into(), example.clone(), instance.to_string());
+                    let who = who.into();
+                    let example = example.clone();
+                    let instance = instance.to_string();
                     effects.push(Effect {
                         who,
                         example,

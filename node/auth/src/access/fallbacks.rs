@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn nothing_changes_between_two_boundaries() {
-        let (access, viewer) = (Access::parse(RULES).unwrap(), Identity::Anonymous);
+        let access = Access::parse(RULES).unwrap();
+        let viewer = Identity::Anonymous;
         let boundaries = access.boundaries(&viewer);
         let parents = ["o", "os", "os/mr", "os/mr/7", "os/mr/own", "kv/os/mr"];
         let children =

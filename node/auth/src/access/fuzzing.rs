@@ -37,7 +37,8 @@ fn token_claims(input: &[u8]) {
         assert!(!segment.is_empty() && !segment.contains(['/', '.', '*']));
     }
     let person = login.person(payload).ok().map(|mut person| {
-        let (mut tokens, checklist) = (ClientTokens::default(), ACCESS.reduce(&mut person));
+        let mut tokens = ClientTokens::default();
+        let checklist = ACCESS.reduce(&mut person);
         let id = person.matches.as_ref().expect("it is reduced").checklist;
         tokens.checklists.insert(id, checklist.into());
         Identity::Person(Principal::of_person(

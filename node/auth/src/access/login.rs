@@ -212,10 +212,8 @@ impl Login {
             .await
             .context("the provider did not accept the code")?;
 
-        let (keys, token) = (
-            secure(&metadata.jwks_uri)?,
-            &response.extra_fields().id_token,
-        );
+        let keys = secure(&metadata.jwks_uri)?;
+        let token = &response.extra_fields().id_token;
         let mut payload = jwt::verify_id_token(keys, &self.issuer, &self.client_id, token).await?;
         self.check_binding(&payload, attempt)?;
         // Many providers send groups only from this endpoint.

@@ -31,7 +31,8 @@ pub struct StoredRules {
 impl StoredRules {
     #[must_use]
     pub fn parse(stored: &str) -> Self {
-        let (mut text, mut revoked) = (String::new(), Vec::new());
+        let mut text = String::new();
+        let mut revoked = Vec::new();
         for line in stored.split_inclusive('\n') {
             match line.strip_prefix(LINE_PREFIX) {
                 Some(list) => {

@@ -89,7 +89,8 @@ impl Access {
             .filter_map(|opening| opening.rule.may)
             .max()
         };
-        let (earlier, openings) = (old.openings(), self.openings());
+        let earlier = old.openings();
+        let openings = self.openings();
         openings.iter().find_map(|&Opening { issuer, .. }| {
             let may = of_strangers(self, &openings, issuer)?;
             (Some(may) > before.may.max(of_strangers(old, &earlier, issuer)))
@@ -98,7 +99,8 @@ impl Access {
     }
 
     fn storage_loss(&self, old: &Self, instance: &str) -> Option<&'static str> {
-        let (before, after) = (old.keyspace(instance), self.keyspace(instance));
+        let before = old.keyspace(instance);
+        let after = self.keyspace(instance);
         let share = |rules: &Self| rules.shares().get(&after.namespace).copied();
         if before.namespace != 0 && after.namespace == 0 {
             Some("is no longer isolated, and loses access to the blobs that it has stored")
@@ -121,7 +123,8 @@ impl Access {
 fn key_change(old: &Access, new: &Issuer) -> Option<String> {
     let same_name = old.issuers.iter().find(|issuer| issuer.name == new.name);
     let old = same_name.or_else(|| old.issuers.iter().find(|issuer| issuer.url == new.url))?;
-    let (removed, added) = (old.keys_missing_from(new)?, new.keys_missing_from(old)?);
+    let removed = old.keys_missing_from(new)?;
+    let added = new.keys_missing_from(old)?;
     (!removed.is_empty() || !added.is_empty()).then(|| {
         format!(
             "the keys of jwt {:?} change (removed: {removed:?}, added: {added:?}), which undoes \
@@ -157,7 +160,8 @@ mod tests {
 
     #[test]
     fn only_the_direction_that_opens_or_loses_something_is_a_risk() {
-        let (closed, public) = (|| anyone("may='nothing'"), || anyone("may='pull'"));
+        let closed = || anyone("may='nothing'");
+        let public = || anyone("may='pull'");
         let isolated = |keys| format!("[[instance]]\nname='kv'\ncas='isolated'\n{keys}");
         let github = |who| {
             format!(
@@ -203,7 +207,8 @@ mod tests {
             let set = serde_json::json!({"keys": Vec::from_iter(keys.iter().map(key))});
             format!("[[jwt]]\nname='{name}'\nissuer='i'\naudience='a'\nkeys='{set}'")
         };
-        let (first, second) = (("1", 'A'), ("2", 'B'));
+        let first = ("1", 'A');
+        let second = ("2", 'B');
         let current = issuer("ci", &[second]);
         for (document, expected) in [
             (issuer("ci", &[first]), r#"removed: ["2"], added: ["1"]"#),

@@ -238,7 +238,8 @@ pub(super) fn issue(
     check_admitted(rules, &identity, &person.claims)?;
 
     let checklist = Some(rules.reduce(&mut person).into());
-    let (token, expires_at) = (new_token(), now + u64::from(login.lifetime_seconds));
+    let token = new_token();
+    let expires_at = now + u64::from(login.lifetime_seconds);
     let stored = ClientToken {
         sha256: token_hash(&token),
         created_at: now,

@@ -114,7 +114,8 @@ impl Provider {
 fn a_response_is_accepted_only_for_its_own_attempt_and_issuer() {
     let access = rules(ISSUER, "", "");
     let own = attempt(Channel::Browser, "own");
-    let (state, other) = (own.state(), attempt(Channel::Browser, "other").state());
+    let state = own.state();
+    let other = attempt(Channel::Browser, "other").state();
     let code = |query: &str| match own.authorization_code(query, login(&access)) {
         Ok(code) => code,
         Err(error) => error.to_string(),
@@ -146,7 +147,8 @@ fn only_an_attempt_from_a_terminal_gets_a_code_to_paste() {
     let query = |attempt: &Attempt| format!("state={}&code=42", attempt.state());
     let browser = attempt(Channel::Browser, "secret");
     assert_eq!(Attempt::code_for_terminal(&query(&browser)).unwrap(), None);
-    let (terminal, access) = (attempt(Channel::Terminal, "secret"), rules(ISSUER, "", ""));
+    let terminal = attempt(Channel::Terminal, "secret");
+    let access = rules(ISSUER, "", "");
     let pasted = Attempt::code_for_terminal(&query(&terminal)).unwrap();
     let code = terminal.authorization_code(&pasted.unwrap(), login(&access));
     assert_eq!(code.unwrap(), "42");
@@ -196,7 +198,8 @@ async fn an_id_token_must_be_for_this_cluster_and_this_attempt() {
 
 #[tokio::test]
 async fn the_client_secret_is_sent_in_a_way_that_the_provider_supports() {
-    let (provider, dir) = (Provider::start().await, tempfile::tempdir().unwrap());
+    let provider = Provider::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("secret");
     let keys = format!("client_secret_file = {path:?}");
     let [plain, access] = ["", &keys].map(|keys| rules(&provider.url, keys, ""));

@@ -166,7 +166,8 @@ fn closing_an_instance_shows_who_loses_it_and_reports_its_open_space() {
 #[test]
 fn a_token_shares_a_rule_only_if_that_grants_the_same() {
     let rule = |who, may, more| format!("[[rule]]\nwho = '{who}'\nmay = '{may}'\n{more}\n");
-    let (role, last) = (rule("role:push", "push", ""), rule("anyone", "pull", ""));
+    let role = rule("role:push", "push", "");
+    let last = rule("anyone", "pull", "");
     let closed = rule("anyone", "nothing", "instance = 'secret'");
     let public = rule("anyone", "pull", "instance = 'public'");
     let everybody_pushes = rule("anyone", "push", "");

@@ -73,7 +73,8 @@ impl Access {
     /// Returns a warning if a rule restricts an instance, but not the key-value space of that name.
     pub(super) fn open_space(&self, rule: &Rule) -> Option<String> {
         let name = rule.instance.as_deref()?;
-        let (space, port) = (space_of(name)?, rule.port.unwrap_or(0));
+        let space = space_of(name)?;
+        let port = rule.port.unwrap_or(0);
         let is_general = |rule: &&Rule| {
             rule.instance
                 .as_deref()

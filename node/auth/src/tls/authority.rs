@@ -94,7 +94,8 @@ impl Authority {
 
     /// Opens the CA in a directory, or creates one.
     pub fn open(dir: &Path) -> anyhow::Result<Self> {
-        let (certificate, key) = (dir.join(CA_CERTIFICATE), dir.join(CA_KEY));
+        let certificate = dir.join(CA_CERTIFICATE);
+        let key = dir.join(CA_KEY);
         if !Self::is_in(dir) {
             ensure!(
                 !certificate.exists(),

@@ -215,7 +215,8 @@ impl NodeTls {
             }
             incoming.push(Arc::downgrade(&certificate));
         }
-        let (mut state, mut current) = (self.state.clone(), self.current.subscribe());
+        let mut state = self.state.clone();
+        let mut current = self.current.subscribe();
         // A closed channel means that this node is shutting down.
         let removed = async move {
             let removed = state.wait_for(|state| state.removed.contains(&node));

@@ -128,10 +128,8 @@ impl TlsFindings {
 fn validity_fault(certificate: &X509Certificate<'_>) -> Option<String> {
     let now = ASN1Time::now().timestamp();
     let validity = certificate.validity();
-    let (start, end) = (
-        validity.not_before.timestamp(),
-        validity.not_after.timestamp(),
-    );
+    let start = validity.not_before.timestamp();
+    let end = validity.not_after.timestamp();
     let text = |second: i64| time_text(u64::try_from(second).unwrap_or_default());
     if end < now {
         Some(format!(

@@ -27,7 +27,8 @@ impl Tls {
     /// Returns the expiry times of the certificates in use, and the number of failed reloads since
     /// startup.
     pub fn report(&self) -> CertificateReport {
-        let (loaded, now) = (self.current.load(), unix_now());
+        let loaded = self.current.load();
+        let now = unix_now();
         let file = loaded
             .certificates
             .file

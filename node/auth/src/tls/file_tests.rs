@@ -34,7 +34,8 @@ impl Chain {
             (params, KeyPair::generate().unwrap())
         };
         let (params, key) = ca("root");
-        let (root, issuer) = (params.self_signed(&key).unwrap(), Issuer::new(params, key));
+        let root = params.self_signed(&key).unwrap();
+        let issuer = Issuer::new(params, key);
         let (params, key) = ca("intermediate");
         let middle = params.signed_by(&key, &issuer).unwrap();
         let issuer = Issuer::new(params, key);
@@ -134,10 +135,8 @@ mod slow {
         let request = "openssl req -new -key key.pem -subj /CN=a";
         let version_1 = format!("{request} | openssl x509 -req -signkey key.pem");
         let encrypt = "openssl pkcs8 -topk8 -in key.pem -passout pass:word";
-        let (encrypt_der, bundle) = (
-            format!("{encrypt} -outform DER"),
-            "openssl crl2pkcs7 -nocrl -certfile leaf.pem",
-        );
+        let encrypt_der = format!("{encrypt} -outform DER");
+        let bundle = "openssl crl2pkcs7 -nocrl -certfile leaf.pem";
         let bundle_der = format!("{bundle} -outform DER");
         for (is_key, create, cause) in [
             (true, encrypt, "encrypted"),
@@ -228,7 +227,8 @@ mod slow {
     /// Writes `ca.pem` and `ca.key` for a CA that expires at the Unix time `end`, and returns the
     /// certificate.
     fn ca_until(chain: &Chain, end: u64) -> String {
-        let (mut params, key) = (authority::ca("ending"), KeyPair::generate().unwrap());
+        let mut params = authority::ca("ending");
+        let key = KeyPair::generate().unwrap();
         params.not_after = OffsetDateTime::from_unix_timestamp(end.cast_signed()).unwrap();
         let pem = params.self_signed(&key).unwrap().pem();
         chain.put("ca.key", key.serialize_pem());
@@ -239,7 +239,8 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn the_expiry_of_every_ca_is_reported_and_checked() {
-        let (chain, end) = (Chain::new(|_| {}), unix_now() + 86_400);
+        let chain = Chain::new(|_| {});
+        let end = unix_now() + 86_400;
         chain.put("leaf.pem", chain.links[0].pem() + &ca_until(&chain, end));
         let cas = chain.links[2].pem() + &ca_until(&chain, end + 1);
         let config = TlsConfig {
@@ -264,7 +265,8 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn no_certificate_outlives_its_ca() {
-        let (chain, end) = (Chain::new(|_| {}), unix_now() + 86_400);
+        let chain = Chain::new(|_| {});
+        let end = unix_now() + 86_400;
         let issue = |end| {
             ca_until(&chain, end);
             Authority::open(chain.dir.path())?.issue(Purpose::Server, &["a".into()], 365)

@@ -82,7 +82,8 @@ impl NodeCa {
             return Ok(());
         }
         *is_synced = false;
-        let (content, file) = (after.clone(), self.file.clone());
+        let content = after.clone();
+        let file = self.file.clone();
         spawn_blocking(move || content.write(&file)).await??;
         if let Some((tls, names)) = &self.client_tls
             && !after.has_client_ca_of(&before)
@@ -102,10 +103,8 @@ impl NodeCa {
     /// Creates a CA for node 1 of cluster 1, with a file path that cannot be written.
     pub fn unwritable(consensus: Arc<dyn Consensus>) -> Arc<Self> {
         let ids = (weir_core::ClusterId(1), weir_core::NodeId(1));
-        let (mode, ca) = (
-            crate::tls::PeerTlsMode::Required,
-            ClusterCa::create().unwrap(),
-        );
+        let mode = crate::tls::PeerTlsMode::Required;
+        let ca = ClusterCa::create().unwrap();
         let tls = NodeTls::new(mode, &ca, ids, consensus.state()).unwrap();
         Self::new("/dev/null/ca.pem".into(), tls, None, consensus)
     }

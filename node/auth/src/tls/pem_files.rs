@@ -132,7 +132,8 @@ impl PemFiles {
         let mut keys = HashMap::new();
         for ca in cas.certificates().ok()? {
             let (_, ca) = parse_x509_certificate(&ca).ok()?;
-            let (subject, key) = (ca.subject().to_string(), ca.public_key().raw);
+            let subject = ca.subject().to_string();
+            let key = ca.public_key().raw;
             let other = keys.insert(subject.clone(), key.to_vec());
             if other.is_some_and(|other| other != key) && issuers.contains(&subject) {
                 return Some(format!(
@@ -152,7 +153,8 @@ impl PemFiles {
         &self,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
-        let (clients, cas) = (self.client_certificates.as_ref(), self.client_ca.as_ref());
+        let clients = self.client_certificates.as_ref();
+        let cas = self.client_ca.as_ref();
         if clients.or(cas).is_none() {
             return Ok(None);
         }

@@ -61,7 +61,8 @@ impl Tls {
     }
 
     async fn read(&self) -> Read {
-        let (config, issued) = (self.config.clone(), self.issued.lock().clone());
+        let config = self.config.clone();
+        let issued = self.issued.lock().clone();
         let reading = spawn_blocking(move || PemFiles::read(&config, issued.as_deref()));
         // The runtime is shutting down.
         reading.await.unwrap_or(Ok(None))
@@ -122,7 +123,8 @@ mod tests {
             last: Ok(None),
             decided: Ok(None),
         };
-        let (first, second) = (missing("/missing/a.pem"), missing("/missing/b.pem"));
+        let first = missing("/missing/a.pem");
+        let second = missing("/missing/b.pem");
         let polls = [&Ok(None), &first, &second, &second, &Ok(None), &Ok(None)];
         let due = polls.map(|read| watch.is_due(read));
         assert_eq!(due, [false, false, false, true, false, false]);

@@ -142,7 +142,8 @@ fn a_name_is_revoked_with_all_its_certificates() {
         let issued = files.ca.issue(Purpose::Client, &[name.to_owned()], 90);
         issued.unwrap()
     };
-    let (first, _) = (issue("ci"), issue("guest"));
+    let first = issue("ci");
+    let _ = issue("guest");
     issue("ci");
     files
         .ca

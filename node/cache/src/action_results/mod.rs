@@ -258,7 +258,8 @@ impl ActionResults {
                 }
             }
             permit.shrink_to(needed);
-            let (readable, checked) = (&self.reads.readable, Some(&*self.checked));
+            let readable = &self.reads.readable;
+            let checked = Some(&*self.checked);
             let finding = self.finder.check(record, action, readable, checked);
             return Ok((finding.await?, permit));
         }

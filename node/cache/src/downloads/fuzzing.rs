@@ -14,7 +14,8 @@ pub const TARGETS: &[Target] = &[("download", download)];
 /// each qualifier. Checks that the URL stored in a ref has no user information and no query.
 fn download(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
-    let (mut uris, mut pairs) = (Vec::new(), Vec::new());
+    let mut uris = Vec::new();
+    let mut pairs = Vec::new();
     for line in text.lines() {
         match line.split_once('\t') {
             Some((name, value)) => pairs.push((name.to_owned(), value.to_owned())),

@@ -36,14 +36,16 @@ impl Job {
             tracing::info!(%caller, %failures, "a download failed");
             DownloadError::Origins(failures)
         })?;
-        let (location, digest) = (downloaded.location, downloaded.digest);
+        let location = downloaded.location;
+        let digest = downloaded.digest;
         let expires_at = Some(parts.lease_end());
         store(parts, downloaded)
             .await
             .map_err(DownloadError::Store)?;
         tracing::info!(%caller, url = %location, %digest, "downloaded a file");
         if self.download.checksums.is_some() || (self.may_push && location.is_public()) {
-            let (uri, qualifiers) = (location.to_string(), self.qualifiers.clone());
+            let uri = location.to_string();
+            let qualifiers = self.qualifiers.clone();
             let key = RefKey::new(RefKind::Blob, &self.instance, uri, qualifiers);
             // A failure to store the ref is only logged, since the caller gets its file either way.
             if let Err(error) = parts.publisher.keep_download(caller, key, digest).await {
@@ -90,7 +92,8 @@ impl Job {
 }
 
 async fn store(parts: &DownloadParts, downloaded: Downloaded<'_>) -> Result<(), Error> {
-    let (blobs, Downloaded { digest, file, .. }) = (&parts.blobs, downloaded);
+    let blobs = &parts.blobs;
+    let Downloaded { digest, file, .. } = downloaded;
     blobs.check_size(digest)?;
     let memory = blobs.limits.transfers.for_the_node();
     let _memory = memory.acquire(digest.size.min(UPLOAD_BYTES)).await?;

@@ -113,7 +113,8 @@ impl Downloads {
             return None;
         }
         self.retain_for_pusher(caller, request).await;
-        let (space, expires_at) = (caller.keyspace(), Some(self.parts.lease_end()));
+        let space = caller.keyspace();
+        let expires_at = Some(self.parts.lease_end());
         for hash in checksums.by(space.function) {
             let blob = BlobHash { hash, space };
             let Some(size) = blobs.store.size_of(blob).await.ok()? else {
@@ -149,7 +150,8 @@ impl Downloads {
         if caller.check(Permission::Push) != Ok(Permit::Keep) {
             return;
         }
-        let (uris, qualifiers) = (request.public_uris(), request.public_qualifiers());
+        let uris = request.public_uris();
+        let qualifiers = request.public_qualifiers();
         let names = RefNames {
             kind: RefKind::Blob,
             uris: &uris,
@@ -177,7 +179,8 @@ impl Downloads {
         caller: &Caller,
         request: &AssetRequest<'_>,
     ) -> Result<RefLookup, Error> {
-        let (finder, oldest) = (&self.parts.finder, request.oldest);
+        let finder = &self.parts.finder;
+        let oldest = request.oldest;
         let depends_on_headers = request.depends_on_headers();
         let mut found = if request.has_credentials() || depends_on_headers {
             finder.find_local(caller, &request.names, oldest).await?
@@ -200,7 +203,8 @@ impl Downloads {
         }
         found = self.verified(caller, request, found).await;
         if !matches!(found, RefLookup::Hit(_)) && request.checksums().is_some() {
-            let (uris, qualifiers) = (request.public_uris(), request.public_qualifiers());
+            let uris = request.public_uris();
+            let qualifiers = request.public_qualifiers();
             if uris != request.names.uris || qualifiers != request.names.qualifiers {
                 let names = RefNames {
                     kind: request.names.kind,
@@ -217,7 +221,8 @@ impl Downloads {
     /// Returns `true` if the ref may stem from a download rather than a client's push. Its content
     /// may then be an origin's response to different headers.
     fn may_be_download(&self, request: &AssetRequest<'_>, hit: &Hit) -> bool {
-        let (uri, state) = (&request.names.uris[hit.index], self.parts.consensus.state());
+        let uri = &request.names.uris[hit.index];
+        let state = self.parts.consensus.state();
         let is_allowed = origin::is_allowed(uri, &state.borrow().settings.downloads);
         hit.value.upstream().is_some() || (is_allowed && request.names.kind == RefKind::Blob)
     }
@@ -234,12 +239,14 @@ impl Downloads {
         else {
             return found;
         };
-        let (file, sources) = (hit.value.digest, &self.parts.blobs.sources);
+        let file = hit.value.digest;
+        let sources = &self.parts.blobs.sources;
         let matches = if self.parts.settings.is_index_only(caller.instance()) {
             // Another server has the file.
             checksums.match_digest(file).unwrap_or(true)
         } else {
-            let (checked, store) = (&sources.transfers.checked_assets, sources.store_for(caller));
+            let checked = &sources.transfers.checked_assets;
+            let store = sources.store_for(caller);
             checked
                 .matches(&**store, file, &checksums)
                 .await
@@ -263,7 +270,8 @@ impl Downloads {
         if settings.allow.is_empty() || is_index || !request.is_downloadable() {
             return Ok(None);
         }
-        let (locations, checksums) = (request.locations()?, request.valid_checksums()?);
+        let locations = request.locations()?;
+        let checksums = request.valid_checksums()?;
         caller.check_pull()?;
         if checksums.is_none() && caller.check(Permission::Store)? == Permit::Skip {
             return Ok(None);
@@ -281,7 +289,8 @@ impl Downloads {
             qualifiers: request.public_qualifiers(),
             may_push: caller.check(Permission::Push) == Ok(Permit::Keep),
         };
-        let (parts, caller) = (Arc::clone(&self.parts), caller.clone());
+        let parts = Arc::clone(&self.parts);
+        let caller = caller.clone();
         let run = move |job: Arc<Job>| async move { job.run(&parts, &caller, &settings).await };
         let outcome = self.queue.join(job, run);
         let outcome = match timeout.zip(timed_out) {

@@ -53,7 +53,8 @@ where
             if self.flights.len() > MAX_RUNNING + MAX_WAITING {
                 return Err(Busy);
             }
-            let (work, permits) = (work(key), Arc::clone(&self.permits));
+            let work = work(key);
+            let permits = Arc::clone(&self.permits);
             spawn(async move {
                 if let Ok(_permit) = timeout(QUEUE_TIMEOUT, permits.acquire()).await {
                     leader.finish(Some(work.await));

@@ -71,7 +71,8 @@ where
             let misses = Arc::clone(&self.misses);
             // Spawn a task, so that the lookup outlives the request that started it.
             spawn(async move {
-                let (mut is_certain, mut miss) = (true, Miss::Absent);
+                let mut is_certain = true;
+                let mut miss = Miss::Absent;
                 while let Some(outcome) = lookups.next().await {
                     match outcome {
                         Ok(Ok(hit)) => return leader.finish(Some(Ok(hit))),

@@ -127,7 +127,9 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
     }
 
     fn submit(&self, key: K, copy: impl Copied, delay: BoxFuture<'static, ()>) {
-        let (subject, bytes, copy) = (copy.subject(), copy.memory_bytes(), Arc::new(copy));
+        let subject = copy.subject();
+        let bytes = copy.memory_bytes();
+        let copy = Arc::new(copy);
         let attempt = Box::new(move || {
             let copy = Arc::clone(&copy);
             let refresh = async move {
@@ -154,7 +156,8 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
 /// Returns the upstream's entry if it differs from the copy. Removes the copy if the upstream has
 /// withdrawn it, or with `--drop-absent` if the upstream confirms that the entry is absent.
 async fn find_replacement<C: Copied>(copy: &C) -> Result<Option<C::Entry>, CopyError> {
-    let (compared, upstream) = (copy.compare().await?, &copy.remote().upstream);
+    let compared = copy.compare().await?;
+    let upstream = &copy.remote().upstream;
     if !matches!(compared, Ok(None))
         && upstream.quiet_time().await.is_some()
         && upstream.has_withdrawn(&copy.describe().await?).await?

@@ -135,7 +135,8 @@ fn request(hop: &Hop, location: &Location) -> http::Result<Request<()>> {
 }
 
 fn unreachable(url: &Url, cause: impl Display) -> Failure {
-    let (origin, cause) = (origin_text(url), cause.to_string());
+    let origin = origin_text(url);
+    let cause = cause.to_string();
     // A TLS error quotes the names in the server's certificate.
     let cause = format!("{:.256}", printable(&cause));
     Failure::Unreachable { origin, cause }

@@ -87,7 +87,8 @@ impl Failures {
     }
 
     pub(super) fn set(&mut self, location: &Location, failure: Failure) {
-        let (index, url) = (location.index, format!("{location:.256}"));
+        let index = location.index;
+        let url = format!("{location:.256}");
         self.0.retain(|attempt| attempt.index != index);
         self.0.push(Attempt {
             index,

@@ -32,7 +32,8 @@ impl NewFile {
         download: &Download,
         max_bytes: u64,
     ) -> Result<Self, Failure> {
-        let (space, checksums) = (download.space, download.checksums.as_ref());
+        let space = download.space;
+        let checksums = download.checksums.as_ref();
         Ok(Self {
             file: spool.create().await.map_err(Failure::spool)?,
             pending: BytesMut::new(),
@@ -64,7 +65,9 @@ impl NewFile {
     pub(super) async fn finish(self) -> Result<ReceivedFile, Failure> {
         let written = self.file.append(self.pending.freeze()).await;
         written.map_err(Failure::spool)?;
-        let (hash, size, space) = (self.hasher.finish(), self.size, self.space);
+        let hash = self.hasher.finish();
+        let size = self.size;
+        let space = self.space;
         Ok(ReceivedFile {
             file: self.file,
             digest: Digest { hash, size, space },

@@ -43,7 +43,8 @@ fn has_extension(urls: [&Url; 2], extensions: &[&str]) -> bool {
 
 /// Decompresses one file into another.
 pub(super) async fn decode(coded: &ReceivedFile, plain: &mut NewFile) -> Result<(), Failure> {
-    let (mut decoder, size) = (MultiGzDecoder::new(Vec::new()), coded.digest.size);
+    let mut decoder = MultiGzDecoder::new(Vec::new());
+    let size = coded.digest.size;
     for offset in (0..size).step_by(WRITE_BYTES) {
         let len = (size - offset).min(WRITE_BYTES as u64) as usize;
         let mut input: Bytes = coded.file.read(offset, len).await.map_err(Failure::spool)?;

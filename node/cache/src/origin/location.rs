@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn a_location_gets_only_the_headers_that_are_for_it() {
-        let (plain, with_user) = ("https://a.org/f", "https://me:p%40ss@a.org/f");
+        let plain = "https://a.org/f";
+        let with_user = "https://me:p%40ss@a.org/f";
         for (uri, headers, expected) in [
             (
                 plain,

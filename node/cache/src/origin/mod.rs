@@ -82,11 +82,10 @@ impl Downloader {
         settings: &Downloads,
     ) -> Result<Downloaded<'a>, Failures> {
         let guard = Guard::new(settings.entries());
-        let (start, limit) = (
-            Instant::now(),
-            Duration::from_secs(settings.timeout_seconds.into()),
-        );
-        let (mut failures, mut retries) = (Failures::default(), Retries::STANDARD);
+        let start = Instant::now();
+        let limit = Duration::from_secs(settings.timeout_seconds.into());
+        let mut failures = Failures::default();
+        let mut retries = Retries::STANDARD;
         let mut locations: Vec<_> = download.locations.iter().collect();
         loop {
             for location in std::mem::take(&mut locations) {

@@ -214,7 +214,8 @@ impl Publisher {
             return Ok(Published::NotKept("an access rule says so"));
         }
         let space = caller.keyspace();
-        let (target, roots) = (target.within(space), roots.within(space));
+        let target = target.within(space);
+        let roots = roots.within(space);
         let index_only = self.settings.is_index_only(caller.instance());
         let mut flags = RefFlags::empty();
         flags.set(RefFlags::UNRETAINED, caller.is_provisional());
@@ -303,7 +304,9 @@ impl Publisher {
         key: RefKey,
         file: Digest,
     ) -> Result<(), CopyError> {
-        let (target, roots, mut flags) = (Target::Blob(file), Roots::default(), RefFlags::empty());
+        let target = Target::Blob(file);
+        let roots = Roots::default();
+        let mut flags = RefFlags::empty();
         // If the ref is already retained, it stays so, and the new blob has to get a retention
         // mark.
         let held = self.consensus.applied_ref(&key)?;
@@ -440,7 +443,8 @@ impl Publisher {
             roots,
             basis,
         } = prepared;
-        let (mut names, index_only) = (push.names.clone(), push.value.index_only);
+        let mut names = push.names.clone();
+        let index_only = push.value.index_only;
         match self.guard.commit(push).await? {
             Ok(_) if index_only => {}
             Ok(revision) => {

@@ -61,9 +61,13 @@ impl Transfers {
     ) -> SourceStream {
         let batches = batches_by_size(chunks, SMALL_BLOB_BYTES).into_iter();
         let batches: Vec<_> = batches.map(<[Digest]>::to_vec).collect();
-        let (this, source, absent) = (self.clone(), source.clone(), Arc::new(absent));
+        let this = self.clone();
+        let source = source.clone();
+        let absent = Arc::new(absent);
         let read = move |batch: Vec<Digest>| {
-            let (this, source, absent) = (this.clone(), source.clone(), Arc::clone(&absent));
+            let this = this.clone();
+            let source = source.clone();
+            let absent = Arc::clone(&absent);
             async move { stream::iter(this.read_chunk_batch(&source, &batch, &absent).await) }
         };
         stream::iter(batches)

@@ -130,7 +130,8 @@ impl Transfers {
         };
         let (transfer, leader) = self.large.join_or_lead(key, progress);
         if let Some(leader) = leader {
-            let (this, source) = (self.clone(), source.clone());
+            let this = self.clone();
+            let source = source.clone();
             spawn(async move {
                 let outcome = this.transfer_large(&source, blob, &leader, permit, for_client);
                 let outcome = outcome.await;

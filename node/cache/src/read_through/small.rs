@@ -114,7 +114,8 @@ impl Transfers {
         });
         let transfers = transfers.collect();
         if !leaders.is_empty() {
-            let (this, source) = (self.clone(), source.clone());
+            let this = self.clone();
+            let source = source.clone();
             spawn(async move {
                 this.transfer_batch(&source, leaders).await;
                 drop(memory);
@@ -130,7 +131,8 @@ impl Transfers {
     ) {
         let (blobs, leaders): (Vec<_>, Vec<_>) = leaders.into_iter().unzip();
         let read = verify::read_batch(source, blobs).await;
-        let (mut verified, mut storing) = (Vec::new(), Vec::new());
+        let mut verified = Vec::new();
+        let mut storing = Vec::new();
         for (leader, read) in leaders.into_iter().zip(read) {
             match read {
                 Ok(blob) => {

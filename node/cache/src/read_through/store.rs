@@ -134,7 +134,8 @@ impl ReadThrough {
         results: &mut [Result<T, Error>],
         wrap: fn(Bytes) -> T,
     ) {
-        let (mut small, mut large) = (Vec::new(), Vec::new());
+        let mut small = Vec::new();
+        let mut large = Vec::new();
         for (blob, result) in blobs.iter().zip(results) {
             if result.as_ref().is_err_and(is_miss)
                 && self.sources.iter().any(|source| self.admits(source, *blob))

@@ -80,15 +80,14 @@ impl BlobSource for Fake {
 /// Creates transfers into an empty store, with the smallest memory budget.
 fn transfers(spool: Spool) -> (Transfers, MemoryStore) {
     let consensus = MemoryConsensus::founded(Settings::default(), vec![(NodeId(1), member(1))]);
-    let (settings, store) = (
-        ClusterSettings::new(&consensus.unwrap()),
-        MemoryStore::new(),
-    );
+    let settings = ClusterSettings::new(&consensus.unwrap());
+    let store = MemoryStore::new();
     let config = ApiConfig {
         memory_bytes: 16 << 20,
         ..ApiConfig::default()
     };
-    let (shared, limits) = (Arc::new(store.clone()), Limits::new(&config));
+    let shared = Arc::new(store.clone());
+    let limits = Limits::new(&config);
     (
         Transfers::new(shared, settings, limits, spool, &config),
         store,
@@ -112,10 +111,8 @@ fn with_digest(bytes: Bytes) -> (Digest, Bytes) {
 async fn concurrent_reads_and_a_copy_share_one_transfer() {
     for size in SIZES {
         let (blob, bytes) = with_digest(sample(1, size));
-        let (fake, (transfers, store)) = (
-            Fake::of([(blob, bytes.clone())]),
-            transfers(Spool::default()),
-        );
+        let fake = Fake::of([(blob, bytes.clone())]);
+        let (transfers, store) = transfers(Spool::default());
         let source = Source::archive(fake.clone());
         let through = ReadThrough::new(transfers.clone(), source.clone());
         let closed = fake.gate.write().await;
@@ -125,7 +122,8 @@ async fn concurrent_reads_and_a_copy_share_one_transfer() {
             }
             drop(closed);
         };
-        let (reads, blobs) = ((0..5).map(|_| read(&through, blob, ByteRange::ALL)), [blob]);
+        let reads = (0..5).map(|_| read(&through, blob, ByteRange::ALL));
+        let blobs = [blob];
         let (reads, copied, ()) =
             tokio::join!(join_all(reads), transfers.copy_from(&source, &blobs), open);
         assert!(reads.into_iter().all(|read| read.unwrap() == bytes));
@@ -145,8 +143,8 @@ async fn no_range_of_a_wrong_blob_is_served_completely_or_stored() {
         let mut wrong = bytes.to_vec();
         wrong[size - 1] ^= 1;
         for spool in spools() {
-            let (fake, (transfers, store)) =
-                (Fake::of([(blob, wrong.clone().into())]), transfers(spool));
+            let fake = Fake::of([(blob, wrong.clone().into())]);
+            let (transfers, store) = transfers(spool);
             let source = Source::archive(fake.clone());
             let through = ReadThrough::new(transfers.clone(), source.clone());
             for range in [ByteRange::ALL, first_byte] {

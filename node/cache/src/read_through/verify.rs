@@ -20,7 +20,8 @@ pub(super) async fn read_batch(
     blobs: Vec<Digest>,
 ) -> Vec<Result<Verified, SourceError>> {
     let mut read = source.blobs.read_batch(&blobs).await.into_iter();
-    let (source, count) = (source.clone(), blobs.len());
+    let source = source.clone();
+    let count = blobs.len();
     let bytes = blobs.iter().map(|blob| blob.size).sum();
     let check = move || {
         let read: Vec<_> = blobs

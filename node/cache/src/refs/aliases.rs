@@ -24,7 +24,8 @@ pub fn stored(consensus: &dyn Consensus, key: &RefKey) -> Result<Vec<Candidate>,
         let found = consensus.applied_ref(key)?;
         return Ok(Vec::from_iter(found.map(|value| (key.clone(), value))));
     };
-    let (now, mut rows) = (cluster_now(consensus), Vec::new());
+    let now = cluster_now(consensus);
+    let mut rows = Vec::new();
     for key in [key.clone(), alias] {
         // A value that was reverted under one key is not served from a row under the other.
         if let Some(found) = consensus.applied_ref(&key)?
@@ -55,7 +56,8 @@ pub(crate) async fn pushed_keys(
             pushed.push(blocked);
             continue;
         }
-        let (count, alias) = (pushed.len(), alias(&key));
+        let count = pushed.len();
+        let alias = alias(&key);
         for key in [Some(key.clone()), alias].into_iter().flatten() {
             pushed.extend(consensus.applied_ref(&key)?.map(|_| key));
         }

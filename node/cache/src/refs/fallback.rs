@@ -21,7 +21,8 @@ pub(super) async fn candidates(
     builds: &BuildReader,
     [own, main]: [&RefKey; 2],
 ) -> Result<Vec<Candidate>, Error> {
-    let (of_main, mut of_own) = (stored(consensus, main)?, Vec::new());
+    let of_main = stored(consensus, main)?;
+    let mut of_own = Vec::new();
     for (key, found) in stored(consensus, own)? {
         // A copy of a value that was reverted in the fallback is left out.
         if found.has_pins() || !is_blocked(consensus, main, found.value.digest)? {
@@ -61,7 +62,8 @@ async fn first_pushed(
     keys: [&RefKey; 2],
     found: &Ref,
 ) -> Result<(u64, u64), Error> {
-    let (target, mut first) = (found.value.digest, found.first_pushed());
+    let target = found.value.digest;
+    let mut first = found.first_pushed();
     // An artifact that cannot be read is not served, so its date does not matter.
     if found.flags.contains(RefFlags::WEAK)
         && let Ok((build, _)) = builds.read(keys[0].kind, target).await

@@ -50,10 +50,8 @@ impl Viewpoint {
         found: &Ref,
         now: u64,
     ) -> Self {
-        let (mut space, function) = (
-            access.keyspace(&key.instance),
-            found.value.digest.space.function,
-        );
+        let mut space = access.keyspace(&key.instance);
+        let function = found.value.digest.space.function;
         // Clients have to request any digest function other than SHA-256 explicitly, which
         // BuildStream never does.
         if function != DigestFunction::Sha256

@@ -260,14 +260,16 @@ impl Values {
             return Ok((Lookup::Incomplete, None));
         }
         let share = self.reads.limits.responses.share_of(caller);
-        let (range, store) = (select(&found), Arc::clone(&self.finder.store));
+        let range = select(&found);
+        let store = Arc::clone(&self.finder.store);
         let opened = match share.admit_download(found.size).await? {
             Admitted::Stream(permit) => {
                 let opened = stream(store, found.clone(), range).await;
                 opened.map(|stream| Download::whole(stream, permit))
             }
             Admitted::Bursts(bursts) => {
-                let (value, bytes) = (found.clone(), overlap(range, 0, found.size));
+                let value = found.clone();
+                let bytes = overlap(range, 0, found.size);
                 let open = move |range| stream(Arc::clone(&store), value.clone(), range).boxed();
                 let opened = bursts.read(Box::new(open), bytes.start as u64..bytes.end as u64);
                 Box::pin(opened).await.map(Download::sliced)
@@ -301,7 +303,8 @@ impl Values {
         {
             return Ok(None);
         }
-        let (own, main) = (self.value_of(caller, own)?, self.value_of(&fallback, main)?);
+        let own = self.value_of(caller, own)?;
+        let main = self.value_of(&fallback, main)?;
         let (later, earlier) = if is_own_later {
             (own, main)
         } else {
@@ -321,7 +324,8 @@ impl Values {
     }
 
     async fn record(&self, caller: &Caller, key: ValueKey) -> Result<Option<ActionRecord>, Error> {
-        let (instance, space) = (caller.instance(), caller.keyspace());
+        let instance = caller.instance();
+        let space = caller.keyspace();
         Ok(
             match (
                 self.finder.newest(instance, key.hash.within(space)).await?,

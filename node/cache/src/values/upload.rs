@@ -125,7 +125,8 @@ impl ValueUpload {
 
     /// Returns the hash of the whole value if that is purged.
     async fn purged_hash(&mut self) -> Result<Option<[u8; 32]>, Error> {
-        let (store, settings) = (&self.values.finder.store, &self.values.finder.settings);
+        let store = &self.values.finder.store;
+        let settings = &self.values.finder.settings;
         let hashes = match self.hasher.take() {
             Some(hasher) => vec![hasher.finish()],
             None if settings.with_blob_purges(|purges| purges.is_empty()) => Vec::new(),

@@ -84,14 +84,13 @@ impl Cluster {
         client_tls: Option<Arc<Tls>>,
         mut storage: Storage,
     ) -> anyhow::Result<(Self, RaftLifecycle)> {
-        let (identity, store) = (data.identity(), storage.store);
+        let identity = data.identity();
+        let store = storage.store;
         let me = identity.node;
         let consensus = DeferredConsensus::new(me, storage.state_cache);
         let enforced = replay::without_replay(consensus.state(), data, &mut storage.raft.boots)?;
-        let (key_cache, is_private) = (
-            data.path().join(ISSUER_KEYS),
-            config.start.is_private(identity),
-        );
+        let key_cache = data.path().join(ISSUER_KEYS);
+        let is_private = config.start.is_private(identity);
         let (peer_tls, ca) = peer_tls(config, data, client_tls.clone(), &consensus)?;
         let access =
             AccessSource::of_node(consensus.clone(), enforced.clone(), key_cache, is_private)

@@ -32,7 +32,8 @@ pub(super) fn watch(
     data: &DataDir,
     mut states: watch::Receiver<Arc<ClusterState>>,
 ) -> watch::Receiver<Vec<String>> {
-    let (options, me) = (&config.start, data.identity().node);
+    let options = &config.start;
+    let me = data.identity().node;
     let checks = Arc::new(Checks {
         me,
         node: config.node.clone(),
@@ -47,7 +48,8 @@ pub(super) fn watch(
         while !sender.is_closed() {
             let known = states.wait_for(|state| state.cluster.is_some());
             let state = Arc::clone(&*known.await.ok()?);
-            let (checks, checked) = (Arc::clone(&checks), Arc::clone(&state));
+            let checks = Arc::clone(&checks);
+            let checked = Arc::clone(&state);
             let notices = spawn_blocking(move || checks.run(&checked)).await.ok()?;
             let before = sender.send_replace(notices.clone());
             for notice in notices.iter().filter(|notice| !before.contains(notice)) {
@@ -131,7 +133,8 @@ impl Checks {
     /// Compares a label with the node table. The table takes precedence, or a restart would undo
     /// `weir node set`, and move blobs.
     fn label(&self, key: &str, state: &ClusterState) -> Option<String> {
-        let (own, known) = (&self.node, state.members.get(&self.me)?);
+        let own = &self.node;
+        let known = state.members.get(&self.me)?;
         let label = key.strip_prefix("node.")?;
         let (configured, current) = match label {
             "name" => (own.name.clone(), known.name.clone()),

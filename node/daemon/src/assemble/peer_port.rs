@@ -234,10 +234,12 @@ mod tests {
         let issued = clients.issue(Purpose::Client, &["ci".to_owned()], 9);
         let own = issued.unwrap();
 
-        let (denied, unknown) = (Some(Code::PermissionDenied), Some(Code::Unauthenticated));
+        let denied = Some(Code::PermissionDenied);
+        let unknown = Some(Code::Unauthenticated);
         let second = node(Required, &ca, 2).dial();
         let stranger = node(Required, &other, 2).dial();
-        let (plain, nobody) = (node(Off, &ca, 2).dial(), client(&ca, None));
+        let plain = node(Off, &ca, 2).dial();
+        let nobody = client(&ca, None);
         let client = client(&ca, Some(own));
         let cases = [
             ("a node", &second, 2, [ADMITTED, ADMITTED]),
@@ -279,7 +281,8 @@ mod tests {
         // The client accepts both CAs, so any rejection comes from the server.
         former.install(trusting.clone()).unwrap();
         let connect = async |tls: &NodeTls| tls.dial()(address.to_string()).await.unwrap();
-        let (of_member, of_former) = (connect(&member).await, connect(&former).await);
+        let of_member = connect(&member).await;
+        let of_former = connect(&former).await;
         let (former_address, _former) = serve(Arc::clone(&former)).await;
         let to_former = member.dial()(former_address.to_string()).await.unwrap();
         assert_eq!(call_on_channel(to_former.clone(), 2).await, [ADMITTED; 2]);

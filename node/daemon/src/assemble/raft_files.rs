@@ -86,7 +86,8 @@ impl RaftFiles {
     async fn refill_reserve(self: Arc<Self>, task: Task) {
         loop {
             tokio::time::sleep(REFILL_INTERVAL).await;
-            let (_run, disk) = (task.begin(), self.disk());
+            let _run = task.begin();
+            let disk = self.disk();
             // A refill blocks on a file system call.
             let refilling = spawn_blocking(move || {
                 disk.refill();

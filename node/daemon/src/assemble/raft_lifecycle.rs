@@ -99,7 +99,8 @@ impl RaftLifecycle {
     /// announces this start. Returns only when Raft fails or the cluster excludes this node, with
     /// the reason.
     pub async fn run(self) -> anyhow::Error {
-        let (notice, boots) = (self.setup.removal_notice.clone(), Arc::clone(&self.boots));
+        let notice = self.setup.removal_notice.clone();
+        let boots = Arc::clone(&self.boots);
         let successor = tokio::select! {
             biased;
             successor = notice.successor() => successor,
@@ -142,7 +143,8 @@ impl RaftLifecycle {
 
     /// Runs one Raft instance until the cluster excludes it.
     async fn participate(&self, consensus: &RaftConsensus) -> Barred {
-        let (identity, member) = (&self.identity, &self.member);
+        let identity = &self.identity;
+        let member = &self.member;
         if let Err(barred) = consensus.check_in(&self.start).await {
             return barred;
         }

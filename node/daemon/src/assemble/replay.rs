@@ -75,12 +75,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_enforces_no_state_that_it_only_replays() {
-        let (dir, me) = (tempfile::tempdir().unwrap(), node(2));
+        let dir = tempfile::tempdir().unwrap();
+        let me = node(2);
         let ca = ClusterCa::create().unwrap();
         DataDir::create(dir.path(), ClusterId(1), me, "n2", Origin::Joined, &ca).unwrap();
         let data = DataDir::open(dir.path()).unwrap();
         let mut boots = data.begin_boot().unwrap();
-        let (alone, joined) = (state_of(&["a"], 3, 2), state_of(&["a", "b"], 3, 2));
+        let alone = state_of(&["a"], 3, 2);
+        let joined = state_of(&["a", "b"], 3, 2);
         let recording = |boots: &Boots| {
             let mut state = ClusterState::clone(&joined);
             state.members.get_mut(&me).unwrap().boot = boots.start().boot;

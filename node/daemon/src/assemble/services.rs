@@ -267,7 +267,8 @@ fn usage_source(cluster: &Cluster) -> UsageSource {
 
 /// Returns a callback that starts a scrub of the local store and a round of repair.
 fn scrub_trigger(cluster: &Cluster) -> ScrubTrigger {
-    let (store, repair) = (Arc::clone(&cluster.store), Arc::clone(&cluster.repair));
+    let store = Arc::clone(&cluster.store);
+    let repair = Arc::clone(&cluster.repair);
     Arc::new(move || {
         store.scrub_now();
         repair.wake();

@@ -71,7 +71,8 @@ fn begin_boot(data: &DataDir, log: &LogStore) -> Result<Boots, DataDirError> {
 
 async fn open_store(config: &Config, data: &DataDir) -> anyhow::Result<Arc<LocalStore>> {
     let disk = Arc::new(RealDisk::new(&data.subfolder("blobs")?));
-    let (index_bytes, config) = (config.api.memory_shares().index, config.store.clone());
+    let index_bytes = config.api.memory_shares().index;
+    let config = config.store.clone();
     let cluster = data.identity().cluster;
     let open =
         move || LocalStore::open_member(config, disk).inspect(|store| store.set_cluster(cluster));

@@ -26,7 +26,8 @@ pub(super) async fn follow(
     consensus: Arc<dyn Consensus>,
     task: Task,
 ) {
-    let (damaged, found) = (store.damage_notify(), Notify::new());
+    let damaged = store.damage_notify();
+    let found = Notify::new();
     let refetch = async {
         loop {
             damaged.notified().await;
@@ -77,7 +78,8 @@ impl<'a> PinCheck<'a> {
     /// been pinned.
     async fn run(&mut self) -> Result<(), Error> {
         self.consensus.barrier().await?;
-        let (me, mut states) = (self.me, self.consensus.state());
+        let me = self.me;
+        let mut states = self.consensus.state();
         let since = states.borrow().retention.changed;
         let is_checked = |state: &ClusterState| {
             let retention = &state.retention;
@@ -122,7 +124,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_later_pass_that_reaches_the_node_ends_the_check() {
-        let (consensus, task) = (cluster_with_pin().await, Task::new("damaged-copies"));
+        let consensus = cluster_with_pin().await;
+        let task = Task::new("damaged-copies");
         consensus.propose(Command::RequestPass).await.unwrap();
         let checking = Arc::clone(&consensus);
         let check =
@@ -138,7 +141,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_failing_disk_requests_passes_ever_more_rarely() {
-        let (consensus, task) = (cluster_with_pin().await, Task::new("damaged-copies"));
+        let consensus = cluster_with_pin().await;
+        let task = Task::new("damaged-copies");
         let checking = Arc::clone(&consensus);
         tokio::spawn(async move {
             let mut check = PinCheck::new(NodeId(2), &*checking, &task);

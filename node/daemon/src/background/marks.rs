@@ -127,12 +127,11 @@ fn load(directory: &dyn Disk) -> Option<Position> {
 
 impl Follower {
     async fn run(mut self, status: watch::Sender<String>, task: Task) {
-        let (mut states, mut last_check) = (self.parts.consensus.state(), Instant::now());
+        let mut states = self.parts.consensus.state();
+        let mut last_check = Instant::now();
         loop {
-            let (state, roles) = (
-                states.borrow_and_update().clone(),
-                self.parts.consensus.roles(),
-            );
+            let state = states.borrow_and_update().clone();
+            let roles = self.parts.consensus.roles();
             if roles.last_applied < self.sample.0 {
                 // The state is being reloaded from the leader, so the saved revisions may refer to
                 // other refs.
@@ -209,10 +208,8 @@ impl Follower {
         let consensus = Arc::clone(&self.parts.consensus);
         consensus.opened().await?;
         consensus.barrier().await?;
-        let (applied, state) = (
-            consensus.roles().last_applied,
-            consensus.state().borrow().clone(),
-        );
+        let applied = consensus.roles().last_applied;
+        let state = consensus.state().borrow().clone();
         let Some(missed) = self.missed(&state) else {
             return Ok(());
         };
@@ -226,7 +223,8 @@ impl Follower {
         // Track only newly marked pins. Otherwise a steady trickle of repair would cause endless
         // re-marking.
         if std::mem::replace(&mut self.latest_pin, pins) != pins && has_pins {
-            let (pins, marked_at) = (self.position.pins, Instant::now());
+            let pins = self.position.pins;
+            let marked_at = Instant::now();
             let oldest = PinsToRecheck {
                 pins,
                 marked_at,
@@ -258,7 +256,8 @@ impl Follower {
     /// Requests a retention pass as soon as that is allowed. Only a pass that reaches the node
     /// releases its old marks and can confirm damage.
     async fn request_pass(&mut self, state: &ClusterState) {
-        let (consensus, retention) = (&*self.parts.consensus, &state.retention);
+        let consensus = &*self.parts.consensus;
+        let retention = &state.retention;
         let reached = retention.reached.get(&self.parts.me);
         self.needs_pass = reached.is_some_and(|pass| *pass < retention.pass);
         if self.needs_pass && state.allows_pass_request(cluster_now(consensus)) {

@@ -153,7 +153,8 @@ async fn count_retained(store: Arc<LocalStore>, consensus: Arc<dyn Consensus>) {
         store.set_build_reserve(percent);
         let mut pause = Duration::MAX;
         if percent > 0 {
-            let (store, begun) = (Arc::clone(&store), tokio::time::Instant::now());
+            let store = Arc::clone(&store);
+            let begun = tokio::time::Instant::now();
             let _ = spawn_blocking(move || store.count_retained()).await;
             pause = COUNT_DUTY_CYCLE.pause(begun.elapsed());
         }

@@ -16,7 +16,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(600);
 
 /// Runs until the node stops.
 pub(super) async fn request_passes(me: NodeId, consensus: Arc<dyn Consensus>, task: Task) {
-    let (mut states, mut pause) = (consensus.state(), MIN_PAUSE);
+    let mut states = consensus.state();
+    let mut pause = MIN_PAUSE;
     loop {
         let needed = states.wait_for(|state| state.needs_pin_check_from(me));
         if needed.await.is_err() {
@@ -90,7 +91,8 @@ pub(super) mod tests {
     /// Nodes 1 and 2 have taken over from a lost node, and node 2 runs the task.
     async fn cluster_with_unchecked_pin() -> Arc<MemoryConsensus> {
         let consensus = cluster_with_pin().await;
-        let (id, force) = (NodeId(3), true);
+        let id = NodeId(3);
+        let force = true;
         apply(&consensus, Command::Remove { id, force }).await;
         let epoch = consensus.state().borrow().epochs.last().unwrap().epoch;
         for id in [NodeId(1), NodeId(2)] {

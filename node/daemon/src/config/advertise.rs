@@ -32,7 +32,8 @@ impl Config {
     /// label for placement, and need not resolve.
     #[must_use]
     pub fn addresses(&self) -> Addresses {
-        let (advertised, listen) = (&self.advertise, &self.listen);
+        let advertised = &self.advertise;
+        let listen = &self.listen;
         let name = system_name();
         Addresses {
             client: address(advertised.client.as_ref(), listen.client, &name),

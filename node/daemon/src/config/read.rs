@@ -94,7 +94,8 @@ impl Override {
     /// variables that Kubernetes sets for services, such as `WEIR_PORT`, never contain a double
     /// underscore.
     pub(super) fn variable((name, value): (OsString, OsString)) -> Option<Self> {
-        let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
+        let name = name.into_string().ok()?;
+        let value = value.into_string().ok()?;
         let (section, key) = name.strip_prefix("WEIR_")?.split_once("__")?;
         let text = format!("{}.{}={value}", section.to_lowercase(), key.to_lowercase());
         (!section.is_empty() && !value.is_empty()).then_some(Self { place: name, text })

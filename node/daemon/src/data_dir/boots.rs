@@ -145,7 +145,8 @@ impl Boots {
     /// Returns the boots from the last loss of the applied state onwards, or `None` if no loss is
     /// recorded.
     pub(crate) fn since_lost_state(&self) -> Option<&[u64]> {
-        let (boots, lost_at) = (&self.stored.boots, self.stored.state_lost_at?);
+        let boots = &self.stored.boots;
+        let lost_at = self.stored.state_lost_at?;
         // If that boot is no longer listed, all those that are came after it.
         let first = boots.iter().position(|boot| *boot == lost_at);
         Some(&boots[first.unwrap_or(0)..])
@@ -290,7 +291,8 @@ mod tests {
         #[ignore = "slow"]
         fn each_start_is_known_to_the_next_and_to_no_copy_made_before_it() {
             let dir = tempfile::tempdir().unwrap();
-            let (ids, ca) = ((ClusterId(1), NodeId(2)), ClusterCa::create().unwrap());
+            let ids = (ClusterId(1), NodeId(2));
+            let ca = ClusterCa::create().unwrap();
             DataDir::create(dir.path(), ids.0, ids.1, "n1", Origin::Joined, &ca).unwrap();
             let begin = || DataDir::open(dir.path()).unwrap().begin_boot().unwrap();
             let file = dir.path().join(BOOTS_FILE);

@@ -146,7 +146,8 @@ mod tests {
         ];
         for done in 0..=steps.len() {
             let dir = tempfile::tempdir().unwrap();
-            let (path, ca) = (dir.path(), ClusterCa::create().unwrap());
+            let path = dir.path();
+            let ca = ClusterCa::create().unwrap();
             let log = |dir: &Path| fs::read_to_string(path.join(dir).join("raft/log")).unwrap();
             let cluster = || DataDir::open(path).unwrap().identity().cluster.0;
             DataDir::create_filled(path, &identity(1), &ca, write("old")).unwrap();

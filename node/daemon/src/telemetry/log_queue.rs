@@ -152,7 +152,8 @@ mod tests {
         let dropped = QUEUE.dropped();
         assert!(dropped > LINES / 2, "{dropped}");
 
-        let (mut written, mut reported) = (Vec::new(), 0);
+        let mut written = Vec::new();
+        let mut reported = 0;
         let mut lines = BufReader::new(reader).lines();
         while written.len() as u64 + reported < LINES {
             let line = lines.next().unwrap().unwrap();

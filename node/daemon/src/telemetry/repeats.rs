@@ -38,7 +38,8 @@ impl Repeats {
     pub(super) fn summarise(&self) {
         let repeats = std::mem::take(&mut *self.0.lock());
         for repeat in repeats.into_values().filter(|repeat| repeat.lines > BURST) {
-            let (count, message) = (repeat.lines - BURST, repeat.message);
+            let count = repeat.lines - BURST;
+            let message = repeat.message;
             if repeat.is_error {
                 tracing::error!(count, "repeated {count} more times: {message}")
             } else {

@@ -192,7 +192,8 @@ async fn a_result_whose_directory_is_absent_is_refused() {
 async fn inline_contents_can_be_read_by_their_digests() {
     let server = Server::start().await;
     let action = Digest::of(b"action");
-    let (contents, stdout) = (sample(1, 100), sample(2, 100));
+    let contents = sample(1, 100);
+    let stdout = sample(2, 100);
     let blobs = [Digest::of(&contents), Digest::of(&stdout)];
     let mut result = ActionResult {
         output_files: vec![OutputFile {

@@ -140,7 +140,8 @@ async fn a_read_that_fails_once_leaves_no_files_out_of_a_closure() {
 async fn a_manifest_says_which_part_of_an_artifact_a_blob_is_in() {
     let server = Server::start().await;
     let [shared, built, log] = [1, 2, 3].map(|seed| sample(seed, 100));
-    let (shared, built) = (server.put(shared).await, server.put(built).await);
+    let shared = server.put(shared).await;
+    let built = server.put(built).await;
     let log = server.put(log).await;
     let files = server.put(directory(&[shared], &[])).await;
     let tree = server.put(directory(&[built], &[files])).await;
@@ -185,10 +186,8 @@ async fn a_manifest_says_which_part_of_an_artifact_a_blob_is_in() {
 #[tokio::test]
 async fn an_incomplete_hit_gives_way_to_the_next_uri() {
     let server = Server::start().await;
-    let (gone, here) = (
-        server.put(sample(1, 10)).await,
-        server.put(sample(2, 10)).await,
-    );
+    let gone = server.put(sample(1, 10)).await;
+    let here = server.put(sample(2, 10)).await;
     pusher(&server)
         .push_blob(push(&["strong"], gone))
         .await

@@ -72,7 +72,8 @@ async fn upload(server: &Server, function: i32, digest: Digest, data: &[u8]) -> 
 async fn an_instance_has_a_function_for_those_who_name_none() {
     let server = server().await;
     let data = sample(1, 1_000);
-    let (sha, blake) = (Digest::of(&data), blake3(&data));
+    let sha = Digest::of(&data);
+    let blake = blake3(&data);
     assert_eq!(upload(&server, BLAKE3, blake, &data).await, Code::Ok);
     assert_eq!(
         upload(&server, BLAKE3, sha, &data).await,

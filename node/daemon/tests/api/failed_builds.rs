@@ -39,7 +39,8 @@ async fn assert_serves(server: &Server, key: &str, target: Digest) {
 /// Stores the refs again as 1.2.0 did, without their flags.
 async fn forget_flags(server: &Server) {
     for (key, found) in server.consensus.applied_refs(None, 9).await.unwrap() {
-        let (keys, value) = (vec![key], found.value);
+        let keys = vec![key];
+        let value = found.value;
         server
             .consensus
             .propose(set_refs(keys, value))

@@ -37,9 +37,11 @@ async fn call<R: Message + Default>(
     if status.code() != Code::Ok {
         return Err(status.code());
     }
-    let (mut rest, mut messages) = (body.to_bytes(), Vec::new());
+    let mut rest = body.to_bytes();
+    let mut messages = Vec::new();
     while !rest.is_empty() {
-        let (is_compressed, len) = (rest.get_u8() == 1, rest.get_u32());
+        let is_compressed = rest.get_u8() == 1;
+        let len = rest.get_u32();
         let mut message = rest.split_to(len as usize);
         if is_compressed {
             assert_eq!(head.headers["grpc-encoding"], "gzip");

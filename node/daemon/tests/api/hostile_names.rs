@@ -94,7 +94,8 @@ mod slow {
     #[ignore = "slow"]
     async fn hostile_names() {
         let server = server().await;
-        let (bytes, digest) = (sample(1, 10), Digest::of(&sample(1, 10)));
+        let bytes = sample(1, 10);
+        let digest = Digest::of(&sample(1, 10));
         server.put(bytes.clone()).await;
         let names = hostile_instances();
         assert!(names.len() >= 150, "{}", names.len());

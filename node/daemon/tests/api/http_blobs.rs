@@ -90,7 +90,8 @@ async fn parts_and_caches_get_what_they_ask_for() {
     let server = Server::start().await;
     let bytes = sample(1, 3 << 20);
     let digest = server.put(bytes.clone()).await;
-    let (path, size) = (path(digest), bytes.len());
+    let path = path(digest);
+    let size = bytes.len();
     let tag = format!("\"{}\"", digest.hash_hex());
     for (range, part) in [
         ("bytes=0-0", Some(0..1)),

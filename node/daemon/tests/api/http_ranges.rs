@@ -65,7 +65,8 @@ async fn a_range_of_an_empty_value_has_no_bytes() {
 #[tokio::test]
 async fn a_download_starts_again_if_the_value_was_replaced() {
     let server = Server::start().await;
-    let (first, second) = (sample(1, 100_000), sample(2, 100_000));
+    let first = sample(1, 100_000);
+    let second = sample(2, 100_000);
     server.http(Request::put(PATH), first.clone()).await;
     let head = server.http(Request::head(PATH), "").await;
     assert_eq!(head.headers()["accept-ranges"], "bytes");

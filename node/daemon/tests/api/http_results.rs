@@ -50,7 +50,8 @@ async fn by_grpc(server: &Server, action: Digest) -> ActionResult {
 #[tokio::test]
 async fn results_go_in_and_out_by_either_protocol() {
     let server = Server::start().await;
-    let (action, output) = (Digest::of(b"action"), server.put(sample(1, 100)).await);
+    let action = Digest::of(b"action");
+    let output = server.put(sample(1, 100)).await;
     let path = path(action);
     let missed = server.http(Request::get(&path), "").await;
     assert_eq!(missed.status(), 404);

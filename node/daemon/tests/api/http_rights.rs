@@ -20,10 +20,8 @@ const TOKENS: [(&str, &str); 4] = [
 
 fn rules(anyone: &str) -> String {
     let entry = |(name, token): &(&str, &str)| {
-        let (right, hash) = (
-            name.split(' ').next().unwrap(),
-            Digest::of(token.as_bytes()).hash_hex(),
-        );
+        let right = name.split(' ').next().unwrap();
+        let hash = Digest::of(token.as_bytes()).hash_hex();
         let name = name.replace(' ', "-");
         format!(
             "[[rule]]\nwho = \"token:{name}\"\nmay = \"{right}\"\n\
@@ -41,7 +39,8 @@ async fn server(anyone: &str) -> Server {
 async fn every_request_needs_its_right() {
     let server = server("").await;
     let held = server.put(sample(1, 100)).await;
-    let (blob, new) = (held.hash_hex(), sample(2, 100));
+    let blob = held.hash_hex();
+    let new = sample(2, 100);
     let upload = Digest::of(&new).hash_hex();
     let rank = |right: &str| {
         ["nothing", "pull", "store", "push"]

@@ -44,7 +44,8 @@ async fn get(server: &Server, path: &str) -> Option<Bytes> {
 #[tokio::test]
 async fn an_upload_needs_no_length_and_one_that_is_cut_short_changes_nothing() {
     let server = Server::start().await;
-    let (bytes, path) = (sample(1, 9 << 20), "/kv/a/b");
+    let bytes = sample(1, 9 << 20);
+    let path = "/kv/a/b";
     let pieces: Vec<_> = bytes.chunks(70_001).map(Bytes::copy_from_slice).collect();
     let pieces = pieces
         .into_iter()
@@ -261,7 +262,8 @@ mod slow {
     #[ignore = "slow"]
     async fn values_of_any_size_are_returned_until_they_are_replaced_or_removed() {
         let server = Server::start().await;
-        let (small, piece) = (64 << 10, 4 << 20);
+        let small = 64 << 10;
+        let piece = 4 << 20;
         let lengths = [
             0,
             1,
@@ -273,7 +275,8 @@ mod slow {
             3 * piece + 5,
         ];
         for (seed, length) in (0..).zip(lengths) {
-            let (bytes, path) = (sample(seed, length), "/kv/ccache/ab/cdef");
+            let bytes = sample(seed, length);
+            let path = "/kv/ccache/ab/cdef";
             assert_eq!(put(&server, path, bytes.clone()).await, 200);
             let got = server.http(Request::get(path), "").await;
             assert!(*got.body() == bytes, "{length} bytes");
@@ -333,7 +336,8 @@ async fn a_nix_path_is_complete_or_absent_and_its_cache_always_exists() {
     put(&server, info, "Priority: 1\n").await;
     assert_eq!(get(&server, info).await.unwrap(), "Priority: 1\n");
 
-    let (narinfo, nar) = ("/kv/nix/stable/a.narinfo", "/kv/nix/stable/nar/b.nar");
+    let narinfo = "/kv/nix/stable/a.narinfo";
+    let nar = "/kv/nix/stable/nar/b.nar";
     let archive = sample(1, 100 << 10);
     // The second narinfo is too large to be stored inside its record.
     for references in [0, 100_000] {

@@ -109,7 +109,8 @@ async fn run(seed: u64) {
     for value in 0..60 {
         let victim = NodeId(rng.random_range(1..=NODES));
         cluster.peers.set(victim, faults(&mut rng));
-        let (node, key) = (rng.random_range(0..NODES), rng.random_range(0..KEYS));
+        let node = rng.random_range(0..NODES);
+        let key = rng.random_range(0..KEYS);
         let expected = &mut keys[key as usize];
         match rng.random_range(0..8) {
             0 => {

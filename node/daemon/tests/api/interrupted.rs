@@ -86,7 +86,8 @@ async fn interrupt(
 async fn an_interrupted_upload_neither_replaces_nor_creates_an_entry() {
     let server = Server::start().await;
     let hash = |bytes: &Bytes| BlobHash::from(Digest::of(bytes));
-    let (good, other) = (sample(1, 10_000), sample(2, 10_000));
+    let good = sample(1, 10_000);
+    let other = sample(2, 10_000);
     let result = |exit_code| {
         let result = ActionResult {
             exit_code,

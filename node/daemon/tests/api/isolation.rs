@@ -51,7 +51,8 @@ const WAYS: [&str; 6] = [
 ];
 
 async fn has(server: &Server, way: &str, instance: &str, blob: Digest) -> bool {
-    let (instance_name, name) = (instance.to_owned(), wire(blob));
+    let instance_name = instance.to_owned();
+    let name = wire(blob);
     let mut cas = Cas::new(server.channel.clone());
     let response = match way {
         "GET" | "HEAD" => {
@@ -142,7 +143,8 @@ async fn an_upload_is_skipped_for_nothing_that_others_have() {
     let server = server().await;
     let data = sample(1, 2 << 20);
     let digest = Digest::of(&data);
-    let (half, rest) = (data.slice(..1 << 20), data.slice(1 << 20..));
+    let half = data.slice(..1 << 20);
+    let rest = data.slice(1 << 20..);
     let mut committed = Vec::new();
     for instance in ["one", "two", "open", "two/below"] {
         let name = format!(

@@ -45,7 +45,8 @@ async fn unread_responses_leave_the_budget_to_others_and_still_arrive() {
     // Each call needs the whole budget.
     let root = server.put(directory(&[Digest::of(b"file")], &[])).await;
     let tree = requests::get_tree(root);
-    let (mut idle, mut unread) = (CasClient::new(server.narrow_channel().await), Vec::new());
+    let mut idle = CasClient::new(server.narrow_channel().await);
+    let mut unread = Vec::new();
     for _ in 0..4 {
         unread.push(idle.get_tree(tree.clone()).await.unwrap().into_inner());
     }
@@ -80,7 +81,8 @@ async fn unfinished_uploads_leave_the_budget_to_others() {
         memory_bytes: 4 << 20,
         ..ApiConfig::default()
     };
-    let (server, mut unfinished) = (Server::with(config, Settings::default()).await, Vec::new());
+    let server = Server::with(config, Settings::default()).await;
+    let mut unfinished = Vec::new();
     for path in (0..20).flat_map(upload_paths) {
         let (mut stream, status) = announce(&server, &path).await;
         assert_eq!(status, "HTTP/1.1 100");

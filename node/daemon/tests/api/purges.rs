@@ -116,7 +116,8 @@ async fn a_cached_ref_is_hidden_at_once_and_a_new_push_is_not_kept() {
 #[tokio::test]
 async fn values_and_results_that_contain_a_purged_blob_are_misses() {
     let server = Server::start().await;
-    let (inline, piece) = (sample(1, 100), sample(2, 100_000));
+    let inline = sample(1, 100);
+    let piece = sample(2, 100_000);
     let file = server.put(inline.clone()).await;
     let root = server
         .put(directory(
@@ -179,7 +180,8 @@ async fn values_and_results_that_contain_a_purged_blob_are_misses() {
 
 #[tokio::test]
 async fn a_purged_value_of_several_pieces_cannot_be_written_again() {
-    let (server, secret) = (Server::start().await, sample(1, 5 << 20));
+    let server = Server::start().await;
+    let secret = sample(1, 5 << 20);
     put(&server, "/kv/s/key", "older").await;
     purge(&server, Digest::of(&secret)).await;
     put(&server, "/kv/s/key", secret).await;

@@ -231,14 +231,17 @@ async fn pin(server: &Server, key: RefKey) {
         .unwrap()
         .unwrap()
         .revision;
-    let (until, note) = (None, String::new());
-    let (refs, pin) = (vec![(key, revision)], Some(Pin { until, note }));
+    let until = None;
+    let note = String::new();
+    let refs = vec![(key, revision)];
+    let pin = Some(Pin { until, note });
     apply(server, pin_refs(refs, pin)).await;
 }
 
 async fn block(server: &Server, key: RefKey, target: Digest) {
     let writer = "token:bad".into();
-    let (pushes, block) = (vec![(key, target)], Some(Block { writer, at: 0 }));
+    let pushes = vec![(key, target)];
+    let block = Some(Block { writer, at: 0 });
     apply(server, Command::BlockPushes { pushes, block }).await;
 }
 
@@ -284,7 +287,8 @@ async fn a_pinned_or_immutable_artifact_is_not_replaced_under_its_other_name() {
 async fn a_reverted_artifact_does_not_return_under_its_other_name() {
     for [first, second] in BOTH_ORDERS {
         let server = Server::start().await;
-        let (bad, good) = (build(&server, 1).await, build(&server, 2).await);
+        let bad = build(&server, 1).await;
+        let good = build(&server, 2).await;
         second.push(&server, "", bad).await;
         block(&server, first.key(""), bad).await;
         assert_all_pull(&server, "", None).await;
@@ -302,7 +306,8 @@ async fn a_reverted_artifact_does_not_return_under_its_other_name() {
 async fn refs_that_an_earlier_release_stored_under_both_names_act_as_one() {
     for [first, second] in BOTH_ORDERS {
         let server = Server::start().await;
-        let (imported, rebuilt) = (build(&server, 1).await, build(&server, 2).await);
+        let imported = build(&server, 1).await;
+        let rebuilt = build(&server, 2).await;
         first.push(&server, "", imported).await;
         let value = rows(&server).await.remove(0).1.value;
         first.push(&server, "", rebuilt).await;
@@ -326,7 +331,8 @@ async fn an_instance_only_adds_to_its_fallback_under_either_name() {
                  [[instance]]\nname = 'mr'\nfallback = 'main'";
     for [first, second] in BOTH_ORDERS {
         let server = Server::with_rules(ApiConfig::default(), Settings::default(), rules).await;
-        let (own, main) = (build(&server, 1).await, build(&server, 2).await);
+        let own = build(&server, 1).await;
+        let main = build(&server, 2).await;
         first.push(&server, "mr", own).await;
         assert_all_pull(&server, "mr", Some(own)).await;
         assert_all_pull(&server, "main", None).await;

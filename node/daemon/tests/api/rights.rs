@@ -101,7 +101,8 @@ async fn server() -> Server {
 
 /// Calls a method with valid arguments for this instance.
 async fn call(client: Client, method: &str, instance: &str, blob: Digest) -> Result<(), Status> {
-    let (instance_name, name) = (instance.to_owned(), wire(blob));
+    let instance_name = instance.to_owned();
+    let name = wire(blob);
     let uris = vec!["urn:test".to_owned()];
     let new = sample(9, 100);
     let resource = format!("{instance}/blobs/{}/{}", blob.hash_hex(), blob.size);

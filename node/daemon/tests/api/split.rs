@@ -54,15 +54,13 @@ impl Gateway {
         let below = Arc::new(node.replicated.clone());
         node.blobs = Chunked::new(below, state, config.chunking_config());
         let parts = port_of(&nodes, &node, config);
-        let (
-            blobs,
-            TestCluster {
-                consensus,
-                stores,
-                peers,
-                ..
-            },
-        ) = (node.blobs, nodes);
+        let blobs = node.blobs;
+        let TestCluster {
+            consensus,
+            stores,
+            peers,
+            ..
+        } = nodes;
         let (_, channel) = serve(parts, Access::parse(rules).unwrap()).await;
         Self {
             channel,
@@ -324,7 +322,8 @@ async fn chunks_stay_within_their_namespace_and_digest_function() {
             digest_function: function as i32,
         };
         gateway.cas().batch_update_blobs(upload).await.unwrap();
-        let (blob, pieces) = (digest(&data), Vec::from_iter(data.chunks(MIB).map(digest)));
+        let blob = digest(&data);
+        let pieces = Vec::from_iter(data.chunks(MIB).map(digest));
         let request = |instance: &str| SpliceBlobRequest {
             instance_name: instance.into(),
             digest_function: function as i32,

@@ -33,10 +33,8 @@ fn marked_frames(bytes: &Bytes, frame_bytes: usize) -> Vec<Frame> {
 async fn streams_are_the_stored_frames() {
     let server = Server::start().await;
     let bytes = compressible(1, 1_500_000);
-    let (digest, frames) = (
-        server.put(bytes.clone()).await,
-        marked_frames(&bytes, 200_000),
-    );
+    let digest = server.put(bytes.clone()).await;
+    let frames = marked_frames(&bytes, 200_000);
     let stored: Vec<_> = frames.iter().map(|frame| frame.encoded().clone()).collect();
     server.store.inner.set_frames(digest, frames);
     let name = format!("compressed-blobs/zstd/{digest}");

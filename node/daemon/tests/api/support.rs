@@ -134,7 +134,8 @@ impl Server {
 async fn new_cluster(settings: Settings) -> MemoryConsensus {
     static CLUSTERS: AtomicUsize = AtomicUsize::new(1);
     let cluster = ClusterId(CLUSTERS.fetch_add(1, Ordering::Relaxed) as u128);
-    let (id, member) = (NodeId(1), member(1));
+    let id = NodeId(1);
+    let member = member(1);
     let consensus = MemoryConsensus::empty(id);
     for command in [
         init_cluster(cluster, settings),
@@ -244,7 +245,8 @@ impl BlobStore for ProbedStore {
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
         if self.read_fails.swap(false, Ordering::SeqCst) {
-            let (node, cause) = (NodeId(7), "it is away".into());
+            let node = NodeId(7);
+            let cause = "it is away".into();
             return vec![Err(Error::Unreachable { node, cause }); digests.len()];
         }
         self.inner.get_batch(digests).await

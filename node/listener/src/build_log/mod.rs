@@ -124,7 +124,8 @@ impl BuildLog {
         let mut state = log.0.lock();
         state.rebuilds = saved.rebuilds.into();
         for build in saved.builds {
-            let (client, build) = (build.client.clone(), Recorded::new(build));
+            let client = build.client.clone();
+            let build = Recorded::new(build);
             state.builds += 1;
             state.bytes += build.bytes();
             let builds = &mut state.of(client.unwrap_or_default()).builds;
@@ -177,7 +178,8 @@ impl BuildLog {
             state.rebuilds.push_back(*rebuild);
         }
         if call.noted.is_probe && state.starts.len() < MAX_STARTS {
-            let (client, at_ms) = (Some(call.client.clone()), call.at_ms);
+            let client = Some(call.client.clone());
+            let at_ms = call.at_ms;
             state.starts.push(Start { client, at_ms });
             self.1.notify_one();
         }
@@ -210,7 +212,8 @@ impl BuildLog {
     }
 
     pub fn read(&self, query: &BuildQuery) -> BuildRecords {
-        let (mut state, mut records) = (self.0.lock(), BuildRecords::default());
+        let mut state = self.0.lock();
+        let mut records = BuildRecords::default();
         let is_in = |instance: &String| query.instance.as_ref().is_none_or(|text| text == instance);
         let is_requested = |build: &&mut Recorded| is_in(&build.build.instance);
         if query.rebuilds {

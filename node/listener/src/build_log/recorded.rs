@@ -165,7 +165,8 @@ impl Recorded {
     /// Adds an already counted entry to the list, and undoes the count if the client itself would
     /// not count it. Returns the change in [`Self::bytes`].
     pub(super) fn list(&mut self, entry: BuildEntry, limit: u64) -> isize {
-        let (id, class) = (identity(&entry), Class::of(&entry));
+        let id = identity(&entry);
+        let class = Class::of(&entry);
         if self.seen.contains(&id) {
             // Key-value clients count every read.
             if entry.cache() != Cache::Values {

@@ -125,7 +125,8 @@ fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
         let is_same_family = wide.is_ipv4() == narrow.is_ipv4();
         wide.is_unspecified() && (is_same_family || (wide.is_ipv6() && is_dual_stack()))
     };
-    let (a, b) = (one.ip(), other.ip());
+    let a = one.ip();
+    let b = other.ip();
     one.port() == other.port() && one.port() > 0 && (a == b || includes(a, b) || includes(b, a))
 }
 

@@ -198,7 +198,8 @@ impl Connection {
     /// because anyone may, it sees artifacts alone, as on the web pages. Other names can be the URLs
     /// of downloads, which may contain credentials.
     pub fn may_list(&self, key: &RefKey) -> bool {
-        let (identity, instance) = (&self.identity, &key.instance);
+        let identity = &self.identity;
+        let instance = &key.instance;
         let is_named =
             |access: &AppliedAccess| access.rules.names(identity, self.local_port, instance);
         self.may_see(instance)
@@ -386,7 +387,8 @@ impl Caller {
     pub fn is_public(&self) -> bool {
         let connection = &self.connection;
         connection.access.as_ref().is_some_and(|access| {
-            let (port, instance) = (connection.local_port, self.instance());
+            let port = connection.local_port;
+            let instance = self.instance();
             access.rules.may_pull(&Identity::Anonymous, port, instance)
         })
     }
@@ -539,10 +541,8 @@ mod tests {
                 ))
             })
         };
-        let (developer, visitor) = (
-            reader(Identity::Token("dev".into())),
-            reader(Identity::Anonymous),
-        );
+        let developer = reader(Identity::Token("dev".into()));
+        let visitor = reader(Identity::Anonymous);
         for reader in [&developer, &visitor] {
             assert!(reader.check_reader().is_ok() && !reader.is_operator());
         }
@@ -563,10 +563,8 @@ mod tests {
     #[test]
     fn callers_without_rights_and_anonymous_readers_are_guests() {
         let known = || Identity::Token("ci".into());
-        let (public, closed) = (
-            "{ who = 'anyone', may = 'pull' }",
-            "{ who = 'ca:*', may = 'push' }",
-        );
+        let public = "{ who = 'anyone', may = 'pull' }";
+        let closed = "{ who = 'ca:*', may = 'push' }";
         let one_instance = "{ who = 'anyone', instance = 'a', may = 'nothing' },
                             { who = 'anyone', instance = 'b', may = 'store' }";
         let open = "{ who = 'anyone', may = 'admin' }";

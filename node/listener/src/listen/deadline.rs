@@ -64,7 +64,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_is_cancelled_at_its_deadline() {
         let request = Request::builder().header("grpc-timeout", "7S");
-        let (request, start) = (request.body(Body::empty()).unwrap(), Instant::now());
+        let request = request.body(Body::empty()).unwrap();
+        let start = Instant::now();
         let response = with_deadline(request, |_| pending().boxed()).await;
         let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!(status.code(), Code::Cancelled);

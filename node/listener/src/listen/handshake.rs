@@ -304,7 +304,8 @@ mod tests {
 
     #[test]
     fn a_node_that_gives_up_a_handshake_is_no_warning() {
-        let (ca, ids) = (ClusterCa::create().unwrap(), (ClusterId(1), NodeId(1)));
+        let ca = ClusterCa::create().unwrap();
+        let ids = (ClusterId(1), NodeId(1));
         let (_, state) = watch::channel(Arc::default());
         let tls = NodeTls::new(PeerTlsMode::Required, &ca, ids, state).unwrap();
         let handshake = Handshake {

@@ -56,7 +56,8 @@ pub(super) async fn serve(
     stop: &CancellationToken,
 ) -> Result<(), BoxError> {
     let (mut reader, mut writer) = split(stream);
-    let (mut unread, mut deadline) = (Vec::new(), Instant::now() + FIRST_REQUEST_TIMEOUT);
+    let mut unread = Vec::new();
+    let mut deadline = Instant::now() + FIRST_REQUEST_TIMEOUT;
     loop {
         let mut first = Cursor::new(unread);
         let stream = join((&mut first).chain(&mut reader), &mut writer);
@@ -92,7 +93,8 @@ async fn serve_while_busy(
     deadline: &mut Instant,
     stop: &CancellationToken,
 ) -> Result<Option<Bytes>, BoxError> {
-    let (requests, unfinished) = (AtomicUsize::new(0), Arc::new(AtomicUsize::new(0)));
+    let requests = AtomicUsize::new(0);
+    let unfinished = Arc::new(AtomicUsize::new(0));
     let service = service_fn(|request: Request<Incoming>| {
         requests.fetch_add(1, Relaxed);
         let responding = Unfinished::new(&unfinished);
@@ -231,7 +233,8 @@ mod tests {
             };
             let limits = ConnectionLimits::configured(8);
             let connections = Connections::new(Port::Client, limits, &ConnectionCounts::default());
-            let (link, stop) = (ClientLink::default(), CancellationToken::new());
+            let link = ClientLink::default();
+            let stop = CancellationToken::new();
             serve(socket, &link, respond, &connections, &stop).await
         });
         client
@@ -240,7 +243,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_idle_connection_outlasts_the_pool_of_a_load_balancer() {
         for (sent, seconds) in [("GET / HTTP/1.1\r\n\r\n", 620), ("GET / HT", 30)] {
-            let (mut client, start) = (connect(), Instant::now());
+            let mut client = connect();
+            let start = Instant::now();
             client.write_all(sent.as_bytes()).await.unwrap();
             client.read_to_end(&mut Vec::new()).await.unwrap();
             assert_eq!(start.elapsed().as_secs(), seconds, "{sent:?}");
@@ -250,7 +254,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_response_announces_the_end_of_a_connection_whose_request_is_unread() {
         for (path, body, is_closed) in [("/unread", "", true), ("/read", "x", false)] {
-            let (mut client, mut response) = (connect(), String::new());
+            let mut client = connect();
+            let mut response = String::new();
             let request = format!("PUT {path} HTTP/1.1\r\ncontent-length: 1\r\n\r\n{body}");
             client.write_all(request.as_bytes()).await.unwrap();
             client.read_to_string(&mut response).await.unwrap();
@@ -267,7 +272,8 @@ mod tests {
              GET /c HTTP/1.1\r\nconnection: close\r\n\r\n"
         );
         for cut in 0..requests.len() {
-            let (mut client, (before, after)) = (connect(), requests.split_at(cut));
+            let mut client = connect();
+            let (before, after) = requests.split_at(cut);
             client.write_all(before.as_bytes()).await.unwrap();
             sleep(5 * IDLE_AFTER).await;
             client.write_all(after.as_bytes()).await.unwrap();

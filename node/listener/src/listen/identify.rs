@@ -56,7 +56,8 @@ where
             },
             None => None,
         };
-        let (inner, source) = (self.inner.clone(), self.access.clone());
+        let inner = self.inner.clone();
+        let source = self.access.clone();
         Either::Right(Box::pin(async move {
             let waiting = match waiting {
                 None => source
@@ -88,7 +89,8 @@ fn identify<B>(
         access = access.for_operator();
     }
     let known = &connection.identity;
-    let (headers, uri) = (request.headers(), request.uri());
+    let headers = request.headers();
+    let uri = request.uri();
     // Otherwise any web page could act with its browser's address and credentials (cross-site
     // request forgery). Browsers send `Origin` in every request that may change something.
     let is_from_web_page = !request.method().is_safe() && headers.contains_key(ORIGIN);

@@ -68,7 +68,8 @@ impl Protocols {
         mut stream: Box<Accepted>,
         stop: CancellationToken,
     ) -> Result<(), BoxError> {
-        let (connection, link) = (stream.connection().clone(), stream.link.clone());
+        let connection = stream.connection().clone();
+        let link = stream.link.clone();
         let speed = link.socket.speed.clone();
         let respond = |mut request: Request<Body>| {
             let mut connection = connection.clone();

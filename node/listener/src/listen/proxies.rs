@@ -25,7 +25,8 @@ const SIDECAR_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
 /// does not show that, because the sidecar of a service mesh connects from one to the pod's
 /// address.
 pub(super) fn is_local(source: IpAddr, destination: IpAddr) -> bool {
-    let (source, destination) = (source.to_canonical(), destination.to_canonical());
+    let source = source.to_canonical();
+    let destination = destination.to_canonical();
     source.is_loopback() && destination.is_loopback() && source != SIDECAR_SOURCE
 }
 

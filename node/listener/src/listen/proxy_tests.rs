@@ -79,7 +79,8 @@ fn v2(command: Command, ssl_flags: u8) -> Vec<u8> {
 async fn only_the_last_entry_of_the_listed_header_counts() {
     const BOTH: &str = "x-forwarded-for: 192.0.2.7\r\nx-forwarded-proto: https\r\n\
                         forwarded: for=192.0.2.8;proto=http\r\n";
-    let (x_forwarded, forwarded) = ("127.0.0.1 x-forwarded-for", "127.0.0.0/8 forwarded");
+    let x_forwarded = "127.0.0.1 x-forwarded-for";
+    let forwarded = "127.0.0.0/8 forwarded";
     for (proxy, headers, expected) in [
         ("", BOTH, "127.0.0.1 https push"),
         ("10.0.0.1 x-forwarded-for", BOTH, "127.0.0.1 push"),
@@ -207,7 +208,8 @@ async fn the_connection_limit_of_an_address_applies_to_clients_and_not_to_their_
         ("127.0.0.1 proxy-protocol", [V1, V1, V1, other], [true; 4]),
     ] {
         let address = serve(PortSettings::client, proxy).await;
-        let (mut open, mut served) = (Vec::new(), Vec::new());
+        let mut open = Vec::new();
+        let mut served = Vec::new();
         for first in firsts {
             let mut stream = connect(address, first).await;
             served.push(send_request(&mut stream, "").await.is_some());

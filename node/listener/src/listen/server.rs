@@ -167,7 +167,8 @@ async fn run(
 ) {
     let close = CancellationToken::new();
     // Each connection holds a receiver, depending on whether it began before or after `stop`.
-    let (earlier, later) = (watch::Sender::new(()), watch::Sender::new(()));
+    let earlier = watch::Sender::new(());
+    let later = watch::Sender::new(());
     let accepting = async {
         let mut accepted = pin!(accept(socket, handshake, close.clone()));
         while let Some(stream) = accepted.next().await {
@@ -306,7 +307,8 @@ mod tests {
         let connect = async || TcpStream::connect(address).await.unwrap();
         // One connection has sent nothing, and the other too little to distinguish HTTP/1 from
         // HTTP/2.
-        let (silent, mut begun) = (connect().await, connect().await);
+        let silent = connect().await;
+        let mut begun = connect().await;
         begun.write_all(&request[..1]).await.unwrap();
         send_request(connect().await, request).await;
         tokio::join!(biased; server.stop(), async {

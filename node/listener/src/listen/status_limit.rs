@@ -44,7 +44,8 @@ fn shorten(headers: &mut HeaderMap) {
         !is_continuation && !encoded[at - 2..*at].contains(&b'%')
     };
     let cut = |end| (2..=end).rfind(is_boundary).unwrap_or(end);
-    let (head, tail) = (cut(HEAD_BYTES), cut(encoded.len() - TAIL_BYTES));
+    let head = cut(HEAD_BYTES);
+    let tail = cut(encoded.len() - TAIL_BYTES);
     let shortened = [&encoded[..head], b"[...]", &encoded[tail..]].concat();
     *message = HeaderValue::from_bytes(&shortened).expect("parts of a header value are valid");
     headers.remove(Status::GRPC_STATUS_DETAILS);

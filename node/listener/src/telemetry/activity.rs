@@ -173,7 +173,8 @@ impl Details {
     fn of<B>(request: &mut Request<B>, is_grpc: bool) -> Option<Box<Self>> {
         let connection = request.extensions_mut().get_mut::<Connection>()?;
         let notes = Arc::clone(connection.notes.get_or_insert_default());
-        let (identity, address) = (connection.identity.clone(), connection.address);
+        let identity = connection.identity.clone();
+        let address = connection.address;
         let headers = request.headers();
         let http = || (request.uri().clone(), headers.get(USER_AGENT).cloned());
         Some(Box::new(Self {

@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn a_size_counts_up_to_each_bound_that_it_keeps() {
-        let (sizes, mut page) = (BlobSizes::default(), Registry::default());
+        let sizes = BlobSizes::default();
+        let mut page = Registry::default();
         sizes.register(&mut page);
         sizes.read.observe([0, 1 << 10, (1 << 10) + 1]);
         sizes.read.observe([u64::MAX]);

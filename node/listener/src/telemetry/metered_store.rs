@@ -143,7 +143,8 @@ impl BlobStore for MeteredStore {
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
         Ok(match self.inner.put(digest).await? {
             Put::Upload(inner) => {
-                let (sizes, size) = (self.sizes.written.clone(), digest.size);
+                let sizes = self.sizes.written.clone();
+                let size = digest.size;
                 Put::Upload(Box::new(MeteredUpload { inner, sizes, size }))
             }
             Put::Present => Put::Present,

@@ -159,7 +159,8 @@ impl RequestTimes {
         is_fault: bool,
         time: Duration,
     ) {
-        let (mut labels, seconds) = (labels(name, code), time.as_secs_f64());
+        let mut labels = labels(name, code);
+        let seconds = time.as_secs_f64();
         if let Some(histogram) = self.series.get(&labels) {
             return histogram.observe(seconds);
         }

@@ -136,7 +136,8 @@ impl Page {
     /// Registers the refs and bytes that each retention rule retains. There are at most 64 rules.
     pub(super) fn retention(&mut self, usage: &Usage) {
         type ByRule = Family<Vec<(&'static str, String)>, Gauge>;
-        let (refs, bytes) = (ByRule::default(), ByRule::default());
+        let refs = ByRule::default();
+        let bytes = ByRule::default();
         let uncounted = [UsageRow {
             name: NO_RULE.into(),
             ..UsageRow::default()

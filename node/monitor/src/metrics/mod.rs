@@ -234,7 +234,8 @@ impl Page {
     }
 
     fn repair(&mut self, own: &Report) {
-        let (repair, scrub) = (&own.repair, &own.scrub);
+        let repair = &own.repair;
+        let scrub = &own.scrub;
         self.gauge(
             "repair_blobs_remaining",
             "Blobs that this node owns and has to fetch",

@@ -70,7 +70,8 @@ impl ArchiveStatus {
     /// archive.
     pub fn of(state: &ClusterState, now: u64) -> Option<Self> {
         let archive = state.archive.as_ref()?;
-        let (bucket, progress) = (&archive.config.bucket, &archive.progress);
+        let bucket = &archive.config.bucket;
+        let progress = &archive.progress;
         let age = |at: u64| (at > 0).then(|| now.saturating_sub(at));
         Some(Self {
             url: bucket.url.clone(),

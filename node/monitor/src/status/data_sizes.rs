@@ -34,7 +34,8 @@ pub struct DataSizes {
 impl DataSizes {
     /// Returns the line about savings in `weir status`, or `None` while nothing is saved.
     pub(super) fn line(&self) -> Option<String> {
-        let (mut savings, backlog) = (Vec::new(), self.compression_backlog_bytes);
+        let mut savings = Vec::new();
+        let backlog = self.compression_backlog_bytes;
         if self.compression_saved_bytes > 0 {
             let saved = bytes_text(self.compression_saved_bytes);
             savings.push(match backlog {
@@ -48,9 +49,11 @@ impl DataSizes {
         if !deduplicated.is_empty() {
             savings.push(format!("deduplication saves {}", deduplicated.join(", ")));
         }
-        let (logical, stored) = (self.logical_bytes, self.stored_bytes);
+        let logical = self.logical_bytes;
+        let stored = self.stored_bytes;
         (!savings.is_empty()).then(|| {
-            let (logical, stored) = (bytes_text(logical), bytes_text(stored));
+            let logical = bytes_text(logical);
+            let stored = bytes_text(stored);
             format!("{logical} stored in {stored} · {}", savings.join(" · "))
         })
     }

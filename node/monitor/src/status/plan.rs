@@ -93,7 +93,8 @@ impl Plan {
             );
         }
         if self.copies_before != self.copies_after {
-            let (before, after) = (self.copies_before, self.copies_after);
+            let before = self.copies_before;
+            let after = self.copies_after;
             let _ = writeln!(out, "copies of each blob: {before} now, {after} then");
         }
         for line in losses_text(&self.zones, &self.singles) {

@@ -83,7 +83,8 @@ pub fn evicted_text(nodes: &[NodeStatus]) -> String {
     }
     let idle = idle.min().map(duration_text);
     let idle = idle.map(|time| format!("; the last evicted blob had been idle for {time}"));
-    let (bytes, idle) = (bytes_text(bytes), idle.unwrap_or_default());
+    let bytes = bytes_text(bytes);
+    let idle = idle.unwrap_or_default();
     format!("\nIn the last day {bytes} were evicted to free space{idle}.")
 }
 

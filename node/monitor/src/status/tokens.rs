@@ -28,7 +28,8 @@ impl ExpiringToken {
     pub fn among(tokens: &ClientTokens, now: u64) -> Vec<Self> {
         let expiring = tokens.by_name.iter().filter_map(|(name, token)| {
             let expires_at = token.expires_at.filter(|_| token.person.is_none())?;
-            let (last_used_at, expired) = (*tokens.last_used.get(name)?, expires_at <= now);
+            let last_used_at = *tokens.last_used.get(name)?;
+            let expired = expires_at <= now;
             let notice = WARNING_SECONDS.min(expires_at.saturating_sub(token.created_at) / 3);
             // Attempts count as uses, so an expired token is reported while a job keeps sending it.
             let in_use_until = last_used_at + if expired { 2 * DAY } else { IN_USE_SECONDS };
@@ -46,7 +47,8 @@ impl ExpiringToken {
     }
 
     pub(super) fn text(&self) -> String {
-        let (name, verb) = (&self.name, if self.expired { "expired" } else { "expires" });
+        let name = &self.name;
+        let verb = if self.expired { "expired" } else { "expires" };
         let [end, used] = [self.expires_at, self.last_used_at].map(time_text);
         format!(
             "token:{name} {verb} at {end}, and was last used at {used}; renew it with \

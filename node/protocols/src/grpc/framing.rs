@@ -157,7 +157,8 @@ impl Messages {
     /// message is passed on, and the handler rejects it.
     async fn gather(&mut self, first: Bytes) -> Result<Option<Bytes>, Error> {
         self.body.call().hold_message(None);
-        let (mut backlog, mut next) = (Box::new(self.body.backlog()), Some(first));
+        let mut backlog = Box::new(self.body.backlog());
+        let mut next = Some(first);
         while let Some(piece) = next.take() {
             backlog.push(piece, self.framing.working_bytes()).await?;
             if !self.framing.is_between_messages() {
@@ -202,7 +203,8 @@ mod tests {
         let lengths = [0, 3, 300, 0, 70_000, 1];
         let all: Vec<u8> = lengths.into_iter().flat_map(message).collect();
         for cut in [1, 2, 4, 5, 6, 7, 1_000, all.len()] {
-            let (mut framing, mut found) = (GrpcFraming::new(70_000), Vec::new());
+            let mut framing = GrpcFraming::new(70_000);
+            let mut found = Vec::new();
             for mut piece in all.chunks(cut) {
                 while !piece.is_empty() {
                     piece = &piece[framing.scan(piece).unwrap()..];

@@ -51,7 +51,9 @@ pub(crate) fn serve(
         let page_permit = PagePermit::default();
         let of_pages = page_permit.clone();
         let service = tower::service_fn(move |request: tonic::Request<GetTreeRequest>| {
-            let (blobs, limits, of_pages) = (blobs.clone(), limits.clone(), of_pages.clone());
+            let blobs = blobs.clone();
+            let limits = limits.clone();
+            let of_pages = of_pages.clone();
             async move {
                 let caller = caller(&request, &request.get_ref().instance_name)?;
                 let permit = limits

@@ -286,7 +286,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_link_gets_gzip_until_it_is_fast_unless_compression_is_off() {
-        let (link, mut config) = (SlowLink::default(), ApiConfig::default());
+        let link = SlowLink::default();
+        let mut config = ApiConfig::default();
         let request = Request::builder().header("grpc-accept-encoding", "gzip");
         let request = request.extension(link.clone()).body(Body::empty()).unwrap();
         let negotiate = |config: &ApiConfig| Gzip::negotiate(&request, &Limits::new(config));

@@ -162,7 +162,8 @@ mod tests {
     /// The real decoder skips an unknown field of the group wire type and continues after it.
     #[test]
     fn a_group_hides_no_parts() {
-        let (group, digest) = ([0x7b_u8, 0x7c], [0x12_u8, 0]);
+        let group = [0x7b_u8, 0x7c];
+        let digest = [0x12_u8, 0];
         let message = [group, digest, digest].concat();
         let decoded = BatchReadBlobsRequest::decode(&message[..]).unwrap();
         assert_eq!(decoded.digests.len(), 2);

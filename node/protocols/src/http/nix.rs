@@ -40,7 +40,8 @@ impl HttpCache {
         head: &Parts,
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Rejection> {
-        let (entry, (directory, name)) = (Entry::at(path), split(path.key()));
+        let entry = Entry::at(path);
+        let (directory, name) = split(path.key());
         if let Some(key) = entry.key.filter(|_| name != CACHE_INFO)
             && self
                 .has_lost_archive(caller, key, directory)

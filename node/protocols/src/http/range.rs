@@ -46,7 +46,8 @@ impl Selection {
         let [only] = &ranges[..] else {
             return Ok(whole);
         };
-        let (offset, length) = (*only.start(), only.end() - only.start() + 1);
+        let offset = *only.start();
+        let length = only.end() - only.start() + 1;
         Ok(match ContentRange::bytes(only.clone(), size) {
             Ok(content_range) => Self {
                 range: ByteRange { offset, length },

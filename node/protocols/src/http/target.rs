@@ -171,7 +171,8 @@ mod tests {
     #[test]
     fn an_instance_name_may_stand_before_the_door() {
         let digest = Digest::of(b"weir");
-        let (hash, blob) = (digest.hash_hex(), BlobHash::from(digest));
+        let hash = digest.hash_hex();
+        let blob = BlobHash::from(digest);
         for (path, kind, instance) in [
             ("/cas/", EntryKind::Blobs, ""),
             // moon, without an instance.
@@ -193,7 +194,8 @@ mod tests {
         }
         assert_eq!(parse("/").ok(), Some(Target::Welcome));
         assert_eq!(parse("/status").ok(), Some(Target::Status));
-        let (upper, short) = (hash.to_uppercase(), &hash[1..]);
+        let upper = hash.to_uppercase();
+        let short = &hash[1..];
         for (path, status) in [
             (format!("/{hash}"), 404),
             (format!("/main/{hash}"), 404),

@@ -35,7 +35,8 @@ struct Account {
 
 impl Default for Credit {
     fn default() -> Self {
-        let (balance, read_at) = (INITIAL_BYTES, Instant::now());
+        let balance = INITIAL_BYTES;
+        let read_at = Instant::now();
         Self {
             account: Mutex::new(Account { balance, read_at }),
             grown: Notify::new(),

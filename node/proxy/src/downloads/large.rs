@@ -55,7 +55,8 @@ impl Reader {
         blob: Digest,
         offset: u64,
     ) -> BoxStream<'static, Result<Bytes, Status>> {
-        let (this, (buffers, received)) = (self.clone(), mpsc::channel(2));
+        let this = self.clone();
+        let (buffers, received) = mpsc::channel(2);
         let task = AbortOnDrop(spawn(async move {
             let mut sink = Sink { buffers, offset };
             this.send_local(blob, &mut sink).await;

@@ -171,7 +171,8 @@ impl Reader {
         confirm: Confirm,
     ) -> Vec<Load> {
         let mut loads = HashMap::with_capacity(blobs.len());
-        let (mut to_confirm, mut to_download) = (Vec::new(), Vec::new());
+        let mut to_confirm = Vec::new();
+        let mut to_download = Vec::new();
         let mut table = self.shared.loads.table.lock();
         let mut calls = Vec::new();
         for &blob in blobs {
@@ -251,7 +252,8 @@ impl Reader {
     /// Returns the bytes of small blobs. If a load has failed, or the disk has not delivered, the
     /// blob is downloaded once more.
     pub(super) async fn finish(&self, loads: &[Load]) -> Vec<Option<Bytes>> {
-        let (mut read, mut stored) = (HashMap::with_capacity(loads.len()), Vec::new());
+        let mut read = HashMap::with_capacity(loads.len());
+        let mut stored = Vec::new();
         for load in loads {
             match load.outcome().await {
                 _ if load.blob.size == 0 => drop(read.insert(load.blob, Bytes::new())),

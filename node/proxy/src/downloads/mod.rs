@@ -164,7 +164,8 @@ impl Proxy {
         let (head, body) = response.into_parts();
         let collected = Limited::new(body, MAX_LOOKUP_BYTES).collect().await;
         let collected = collected.map_err(Status::from_error)?;
-        let (trailers, bytes) = (collected.trailers().cloned(), collected.to_bytes());
+        let trailers = collected.trailers().cloned();
+        let bytes = collected.to_bytes();
         self.note_hit(&request, format, &bytes).await;
         // A miss has only headers, and must end with them.
         let body = trailers.map(|trailers| {
@@ -206,7 +207,8 @@ impl Reader {
         let whole = |blob| self.stream(blob, 0).try_collect::<Vec<_>>();
         let large = join_all(large.into_iter().map(whole));
         let (small, large) = tokio::join!(self.read_small(&small), large);
-        let (mut small, mut large) = (small.into_iter(), large.into_iter());
+        let mut small = small.into_iter();
+        let mut large = large.into_iter();
         let next = |blob| {
             if self.is_small(blob) {
                 small.next()?

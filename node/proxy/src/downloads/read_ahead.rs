@@ -196,7 +196,9 @@ impl Reader {
     /// Loads the directories and the files below a root, while the client keeps reading them.
     async fn load_tree(&self, root: Digest) -> Option<()> {
         let window = &Arc::new(Semaphore::new(WINDOW_BYTES as usize));
-        let (mut frontier, mut blobs, mut files) = (Frontier::new([root]), Vec::new(), Vec::new());
+        let mut frontier = Frontier::new([root]);
+        let mut blobs = Vec::new();
+        let mut files = Vec::new();
         let limits = BatchLimits {
             bytes: BATCH_BYTES,
             blobs: 2_000,
@@ -275,10 +277,8 @@ impl Reader {
             !self.is_loaded(*blob) && (confirm == Confirm::Yes || !stored.contains(blob))
         };
         let mut blobs = Vec::from_iter(batch.iter().copied().filter(is_needed));
-        let (bytes, paid) = (
-            blobs.iter().map(|digest| digest.size).sum::<u64>(),
-            self.price(&blobs, stored),
-        );
+        let bytes = blobs.iter().map(|digest| digest.size).sum::<u64>();
+        let paid = self.price(&blobs, stored);
         let admitted = async {
             if let Some(window) = window {
                 drop(window.acquire_many(bytes.min(WINDOW_BYTES) as u32).await);

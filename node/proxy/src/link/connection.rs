@@ -127,7 +127,8 @@ impl Connection {
 }
 
 async fn watch_for_silence(connection: Weak<Connection>) {
-    let (mut silent_since, mut probe) = (Instant::now(), None);
+    let mut silent_since = Instant::now();
+    let mut probe = None;
     loop {
         sleep(CHECK_INTERVAL).await;
         let Some(connection) = connection.upgrade() else {

@@ -93,7 +93,8 @@ impl Link {
     pub(crate) fn client(self: &Arc<Self>, instance: &str, headers: HeaderMap) -> Client {
         let this = Arc::clone(self);
         let transport = tower::service_fn(move |request: Request<Body>| {
-            let (this, (mut head, body)) = (Arc::clone(&this), request.into_parts());
+            let this = Arc::clone(&this);
+            let (mut head, body) = request.into_parts();
             head.headers.extend(headers.clone());
             async move { this.send(&head, body.into()).await }
         });

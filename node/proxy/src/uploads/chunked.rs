@@ -52,7 +52,8 @@ pub(super) async fn upload(
     // The client would have to send the whole blob again, so these calls try harder than others.
     let mut client = client.clone();
     client.retries = Retries::STANDARD;
-    let (prober, is_weir) = (client.clone().without_retries(), instance.is_weir);
+    let prober = client.clone().without_retries();
+    let is_weir = instance.is_weir;
     let probe = async move { is_weir && prober.splice(blob, &[blob]).await.is_ok() };
     let is_unwanted = probe.boxed().shared();
     let send = |chunks| {

@@ -82,7 +82,8 @@ impl Proxy {
         let Some(instance) = self.instances.get(name.scope.name(), name.function).await else {
             return Ok(None);
         };
-        let (blob, features) = (name.digest.within(instance.space), &instance.features);
+        let blob = name.digest.within(instance.space);
+        let features = &instance.features;
         let is_chunked = features.has_splice && chunked::SIZES.contains(&blob.size);
         let may_compress = features.has_zstd && blob.size >= MIN_COMPRESSED_BYTES as u64;
         if blob.size > features.max_blob_bytes

@@ -91,7 +91,8 @@ impl Client {
             .responses
             .into_iter()
             .map(|response| {
-                let (data, compressor) = (response.data, response.compressor);
+                let data = response.data;
+                let compressor = response.compressor;
                 (
                     response.digest,
                     outcome(response.status).map(|()| ReadBlob { data, compressor }),
@@ -179,7 +180,8 @@ impl Client {
     /// Like `upload_name`, for an upload with the given compression.
     #[must_use]
     pub fn encoded_upload_name(&self, blob: Digest, compressor: Compressor) -> String {
-        let (id, collection) = (rand::random::<u64>(), collection(compressor));
+        let id = rand::random::<u64>();
+        let collection = collection(compressor);
         self.resource_name(&format!("uploads/{id:x}/{collection}"), blob)
     }
 
@@ -265,7 +267,9 @@ impl Client {
             None | Some(DigestFunction::Sha256) => String::new(),
             Some(function) => format!("{}/", function.name()),
         };
-        let (instance, hash, size) = (&self.instance, blob.hash_hex(), blob.size);
+        let instance = &self.instance;
+        let hash = blob.hash_hex();
+        let size = blob.size;
         let name = format!("{instance}/{kind}/{function}{hash}/{size}");
         name.trim_start_matches('/').into()
     }

@@ -91,7 +91,8 @@ mod tests {
     /// Returns the position of the artifact that is closest to the last one. `history` gives each
     /// artifact's dependency key and variables, oldest first.
     async fn chosen(history: &[(&str, &str)]) -> usize {
-        let (mut source, mut all) = (Memory::default(), Vec::new());
+        let mut source = Memory::default();
+        let mut all = Vec::new();
         for (key, (dependency, variables)) in history.iter().enumerate() {
             let name = ("app", &*key.to_string());
             let blob = source.artifact(name, &[("lib", dependency)], variables, &[]);

@@ -26,7 +26,8 @@ pub enum Excerpt {
 }
 
 pub async fn excerpt(source: &dyn Source, log: Digest) -> Result<Excerpt, Error> {
-    let (mut content, mut buffer) = (source.open(log).await?, Vec::new());
+    let mut content = source.open(log).await?;
+    let mut buffer = Vec::new();
     while let Some(bytes) = content.try_next().await? {
         buffer.extend_from_slice(&bytes);
         let excess = buffer.len().saturating_sub(MAX_EXCERPT_BYTES);
@@ -49,7 +50,8 @@ pub(super) async fn has_staged_sources(
     log: Option<Digest>,
 ) -> Result<bool, Error> {
     let search = async |log| {
-        let (mut content, mut start) = (source.open(log).await?, Vec::new());
+        let mut content = source.open(log).await?;
+        let mut start = Vec::new();
         while start.len() < MAX_SEARCHED_BYTES
             && let Some(bytes) = content.try_next().await?
         {

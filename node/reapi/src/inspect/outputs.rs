@@ -168,7 +168,8 @@ fn insert(unbuilt: &mut BTreeMap<String, Directory>, path: &str, node: &Node) ->
         return Err(malformed(path));
     }
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
-    let (parent, name) = (unbuilt.entry(parent.into()).or_default(), name.into());
+    let parent = unbuilt.entry(parent.into()).or_default();
+    let name = name.into();
     match node.clone() {
         Node::File { digest, executable } => parent.files.push(FileNode {
             name,

@@ -84,7 +84,10 @@ impl Writer {
     /// Queues the next entries of the archive: as many as fit into one batch, ending early at a
     /// large file.
     async fn write_batch(&mut self) -> Result<(), Error> {
-        let (mut entries, mut small, mut large, mut bytes) = (Vec::new(), Vec::new(), None, 0);
+        let mut entries = Vec::new();
+        let mut small = Vec::new();
+        let mut large = None;
+        let mut bytes = 0;
         while large.is_none()
             && entries.len() < BATCH_BLOBS
             && bytes + SMALL_FILE_BYTES <= BATCH_BYTES

@@ -35,7 +35,8 @@ impl Memory {
     /// Stores a tree given as paths and contents, and returns its root. Content that starts with
     /// `->` creates a symlink.
     pub(crate) fn tree(&mut self, files: &[(&str, &str)]) -> Digest {
-        let (mut directory, mut below) = (Directory::default(), BTreeMap::<_, Vec<_>>::new());
+        let mut directory = Directory::default();
+        let mut below = BTreeMap::<_, Vec<_>>::new();
         for &(path, content) in files {
             match (path.split_once('/'), content.strip_prefix("->")) {
                 (Some((name, rest)), _) => below.entry(name).or_default().push((rest, content)),
@@ -53,7 +54,8 @@ impl Memory {
             }
         }
         for (name, files) in below {
-            let (name, digest) = (name.into(), Some(to_wire(self.tree(&files))));
+            let name = name.into();
+            let digest = Some(to_wire(self.tree(&files)));
             directory.directories.push(DirectoryNode { name, digest });
         }
         self.put(directory.encode_to_vec())

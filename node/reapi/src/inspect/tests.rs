@@ -46,8 +46,10 @@ fn owned(files: &[(&str, &str)]) -> Vec<(String, String)> {
 
 #[tokio::test]
 async fn a_tar_has_every_file_and_link_as_it_was_pushed() {
-    let (large, long) = ("x".repeat(700_001), format!("{}/é", "d".repeat(200)));
-    let (far, medium) = (format!("->{}", "../".repeat(60)), "m".repeat(200_000));
+    let large = "x".repeat(700_001);
+    let long = format!("{}/é", "d".repeat(200));
+    let far = format!("->{}", "../".repeat(60));
+    let medium = "m".repeat(200_000);
     let many: Vec<_> = (0..1_100)
         .map(|number| format!("many/{number:04}"))
         .collect();
@@ -194,7 +196,8 @@ async fn a_rebuild_is_traced_to_the_dependency_where_it_began() {
         let dependencies = [("lib", key), ("data", key), ("gone", key), (key, "9")];
         memory.artifact(("app", key), &dependencies, "", &[]);
     }
-    let (old, new) = ("os/app/1", "os/app/2");
+    let old = "os/app/1";
+    let new = "os/app/2";
     let first = Artifact::find(&memory, old).await.unwrap();
     let second = Artifact::find(&memory, new).await.unwrap();
     let comparison = Comparison::of(&memory, (old, &first), (new, &second));

@@ -31,13 +31,12 @@ pub async fn count(
     roots: &[Digest],
 ) -> Result<HashMap<Digest, Totals>, Error> {
     let mut frontier = Frontier::new(roots.iter().copied());
-    let (mut listed, mut read) = (0, HashMap::new());
+    let mut listed = 0;
+    let mut read = HashMap::new();
     while let Some(batch) = frontier.next_batch(BATCH) {
         check_size(batch[0], "directory", MAX_DECODED_BYTES)?;
-        let (contents, size) = (
-            source.read(&batch).await?,
-            batch.iter().map(|digest| digest.size).sum(),
-        );
+        let contents = source.read(&batch).await?;
+        let size = batch.iter().map(|digest| digest.size).sum();
         let summaries = batch
             .into_iter()
             .zip(contents)
@@ -90,7 +89,8 @@ fn add_up(
             stack.pop();
             continue;
         }
-        let (mut sum, children) = (read[&directory].0, &read[&directory].1);
+        let mut sum = read[&directory].0;
+        let children = &read[&directory].1;
         let waiting = stack.len();
         stack.extend(
             children

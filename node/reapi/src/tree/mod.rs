@@ -94,7 +94,8 @@ pub fn subdirectories(directory: &[u8]) -> Option<Vec<Digest>> {
 /// Returns the file digests in a Tree message. Its directories are inlined, so they need not exist
 /// as blobs.
 fn parse_tree(tree: &[u8]) -> Option<Named> {
-    let (mut named, mut has_root) = (Named::default(), false);
+    let mut named = Named::default();
+    let mut has_root = false;
     for entry in entries(tree) {
         let (kind, directory) = entry?;
         if kind != EntryKind::Symlink {

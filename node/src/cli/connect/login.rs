@@ -88,11 +88,9 @@ impl Login {
         };
         let signed_in = connect().await?.finish_login(request).await?.into_inner();
         write::write(&file, &signed_in.token)?;
-        let (name, identity, expires_at) = (
-            signed_in.name,
-            signed_in.identity,
-            time_text(signed_in.expires_at),
-        );
+        let name = signed_in.name;
+        let identity = signed_in.identity;
+        let expires_at = time_text(signed_in.expires_at);
         let file = file.display().to_string();
         self.output.report(
             format_args!(
@@ -106,7 +104,8 @@ impl Login {
 }
 
 fn read_code() -> anyhow::Result<String> {
-    let (mut input, mut code) = (stdin().lock().take(MAX_CODE_BYTES), String::new());
+    let mut input = stdin().lock().take(MAX_CODE_BYTES);
+    let mut code = String::new();
     while code.trim().is_empty() {
         ensure!(input.read_line(&mut code)? > 0, "no code was entered");
     }

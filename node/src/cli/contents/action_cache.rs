@@ -288,8 +288,10 @@ fn line(row: &ResultRow) -> String {
             text.to_owned()
         }
     };
-    let (at, by) = (time_text(row.written_at), &row.written_by);
-    let (tool, instance) = (or_dash(&row.tool), or_dash(&row.instance));
+    let at = time_text(row.written_at);
+    let by = &row.written_by;
+    let tool = or_dash(&row.tool);
+    let instance = or_dash(&row.instance);
     printable(&format!("{at}  {by}  {tool}  {instance}  {}", row.action)).into_owned()
 }
 

@@ -84,7 +84,8 @@ impl Upstream {
             UpstreamCommand::Add(command) => {
                 let AddCommand { add, confirmation } = *command;
 
-                let (request, mut admin) = (add.request()?, connect.await?);
+                let request = add.request()?;
+                let mut admin = connect.await?;
                 let change = async |consent: Consent| {
                     Ok(admin.add_upstream(consent.request(request.clone())).await?)
                 };
@@ -132,7 +133,8 @@ fn text(rows: &[UpstreamRow]) -> String {
     if rows.is_empty() {
         return "the cluster has no upstreams; see `weir upstream add --help`".into();
     }
-    let (mut cells, mut errors) = (Vec::new(), String::new());
+    let mut cells = Vec::new();
+    let mut errors = String::new();
     for row in rows {
         let upstream = row.upstream.clone().unwrap_or_default();
         if let Some(error) = &row.error {

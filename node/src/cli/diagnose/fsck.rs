@@ -95,8 +95,10 @@ impl Fsck {
         } else if self.list {
             for row in rows(&holdings) {
                 let Row { hash, size, .. } = row;
-                let (kind, function) = (row.kind, row.digest_function);
-                let (namespace, place) = (row.namespace, row.place);
+                let kind = row.kind;
+                let function = row.digest_function;
+                let namespace = row.namespace;
+                let place = row.place;
                 say(format_args!(
                     "{hash}/{size}  {kind} {function} {namespace}  {place}"
                 ));

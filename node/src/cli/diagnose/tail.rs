@@ -153,7 +153,8 @@ impl Tail {
             outcome,
             ..
         } = row;
-        let (time, ms) = (time_text(row.at), row.micros as f64 / 1e3);
+        let time = time_text(row.at);
+        let ms = row.micros as f64 / 1e3;
         if self.output.json {
             let line = json!({
                 "time": time, "node": node, "code": code, "milliseconds": ms, "method": method,

@@ -42,7 +42,8 @@ pub(crate) async fn wait_for_node(data: &Path) -> anyhow::Result<()> {
 
 /// Returns the command of the deployment guide that gives this node a new join token.
 pub(crate) fn how_to_join(config: &Config) -> String {
-    let (data, name) = (config.node.data.display(), &config.node.name);
+    let data = config.node.data.display();
+    let name = &config.node.name;
     format!(
         "{data} is empty, so {name} waits.\n\
          To give it a new join token, with which it takes its old place if it had one, run this as \

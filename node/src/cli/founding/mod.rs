@@ -102,7 +102,8 @@ pub(crate) fn init(
 ) -> anyhow::Result<ClusterId> {
     check(&founding.settings)?;
     let cluster = ClusterId::mint(&mut entropy::rng());
-    let (data, name) = (&config.node.data, &config.node.name);
+    let data = &config.node.data;
+    let name = &config.node.name;
     DataDir::create(data, cluster, node, name, Origin::Founder(founding), ca)?;
     Ok(cluster)
 }

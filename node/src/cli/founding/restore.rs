@@ -138,7 +138,8 @@ impl Restorable {
             let list = Digest::parse(hash, size.parse()?);
             purges.set_purged_chunks(Some(list.context("the purged chunks of the backup")?));
         }
-        let (mut counts, mut misplaced) = (RefCounts::default(), BTreeMap::new());
+        let mut counts = RefCounts::default();
+        let mut misplaced = BTreeMap::new();
         let mut unarchived_pins = 0;
         for found in refs(&backup)? {
             let (key, (row, releases), is_in_order) = found?;
@@ -170,7 +171,8 @@ impl Restorable {
     /// A restore from the bucket onto an empty volume assumes that the other nodes are lost too,
     /// and serves immediately.
     pub(crate) fn settings(&self, keeps_blobs: bool) -> anyhow::Result<Settings> {
-        let (head, mut settings) = (&self.backup.summary.head, Settings::default());
+        let head = &self.backup.summary.head;
+        let mut settings = Settings::default();
         for (name, value) in head
             .current_settings()
             .filter(|setting| setting.0 != INITIAL_NODES_SETTING)
@@ -192,7 +194,8 @@ impl Restorable {
 
     /// Returns a sentence for the operator that summarizes what is restored.
     pub(crate) fn summary(&self) -> String {
-        let (RefCounts { refs, pinned, .. }, head) = (self.counts, &self.backup.summary.head);
+        let RefCounts { refs, pinned, .. } = self.counts;
+        let head = &self.backup.summary.head;
         let rules = match head.access.trim() {
             "" => "no access rules",
             _ => "its access rules",
@@ -254,10 +257,8 @@ impl Restorable {
         node: NodeId,
         ca: &ClusterCa,
     ) -> anyhow::Result<ClusterId> {
-        let (head, cluster) = (
-            &self.backup.summary.head,
-            ClusterId::mint(&mut entropy::rng()),
-        );
+        let head = &self.backup.summary.head;
+        let cluster = ClusterId::mint(&mut entropy::rng());
         let document = |text: &str| Document {
             text: text.to_owned(),
             revision: if text.is_empty() { 0 } else { REVISION },
@@ -300,7 +301,8 @@ impl Restorable {
             Ok((key, row, is_in_order)) => is_in_order.then_some(Ok((key, row))),
             Err(error) => Some(Err(io::Error::other(error))),
         });
-        let (records, table) = (RefCell::new(records), &self.backup.summary.releases);
+        let records = RefCell::new(records);
+        let table = &self.backup.summary.releases;
         let refs = recovery::with_changes(sorted, self.misplaced).map(|saved| {
             let (key, (mut row, releases)) = saved?;
             records
@@ -327,7 +329,8 @@ impl Restorable {
 
 /// Reads the records that do not depend on refs. Also returns the number of blocks.
 fn blocks_and_history(backup: &Verified) -> anyhow::Result<(records::Founding, u64)> {
-    let (mut records, mut blocks) = (records::Founding::default(), 0);
+    let mut records = records::Founding::default();
+    let mut blocks = 0;
     for record in backup.records()? {
         match record? {
             SavedRecord::Block { key, target, block } => {

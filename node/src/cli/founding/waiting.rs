@@ -59,7 +59,8 @@ impl Waiting {
     /// Sets the reason, and logs it if it has changed. It must contain no secret, because readiness
     /// checks need no credentials.
     pub(crate) fn report(&self, reason: &str) {
-        let (reason, mut current) = (printable(reason), self.0.lock());
+        let reason = printable(reason);
+        let mut current = self.0.lock();
         if *current != reason {
             note(&reason);
             *current = reason.into_owned();

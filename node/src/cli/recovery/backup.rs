@@ -87,7 +87,8 @@ impl Backup {
             saved
         } else {
             let saved = self.write_file().await?;
-            let (refs, file) = (saved.counts.refs, self.file.display().to_string());
+            let refs = saved.counts.refs;
+            let file = self.file.display().to_string();
             let document = json!({
                 "file": file,
                 "refs": refs,
@@ -152,7 +153,8 @@ impl Backup {
             .context(CANNOT_LIST_REFS)?
             .into_inner();
         let mut next = parts.message().await.context(CANNOT_LIST_REFS)?;
-        let (mut counts, mut progress) = (RefCounts::default(), ProgressLine::default());
+        let mut counts = RefCounts::default();
+        let mut progress = ProgressLine::default();
         while let Some(part) = next {
             out.write_all(&part.data)
                 .context("cannot write the backup")?;
@@ -220,7 +222,8 @@ fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {
 /// Reads the releases of a stopped node. They need a separate pass, because the node stores them
 /// after the refs and a backup has them before the refs.
 fn releases_in(data: &DataDir) -> anyhow::Result<BTreeMap<u64, (PinId, Pin)>> {
-    let (salvaged, mut releases) = (data.salvage()?, BTreeMap::new());
+    let salvaged = data.salvage()?;
+    let mut releases = BTreeMap::new();
     for row in salvaged.salvage.into_rows()? {
         if let (RowKey::Record(RecordKey::Release(number)), Row::Record(Record::Release(release))) =
             row?

@@ -5,7 +5,9 @@
 
 pub(super) fn render(rules: &str) -> String {
     let (_, groups) = rules.split_once("\ngroups:").expect("the file has groups");
-    let (mut page, mut advice, mut alert) = (String::new(), Vec::new(), "");
+    let mut page = String::new();
+    let mut advice = Vec::new();
+    let mut alert = "";
     for line in groups.lines() {
         if let Some(heading) = line.strip_prefix("# ") {
             page += &format!("### {heading}\n\n");

@@ -16,7 +16,8 @@ fn commands_page_is_up_to_date() {
 
 #[test]
 fn configuration_page_is_up_to_date() {
-    let (path, sample) = ("docs/configuration.md", read("deploy/config/weir.toml"));
+    let path = "docs/configuration.md";
+    let sample = read("deploy/config/weir.toml");
     let page = replace_section(&read(path), "keys", |_| configuration::keys(&sample));
     let page = replace_section(&page, "settings", configuration::settings);
     check_or_update(path, &page);
@@ -24,10 +25,8 @@ fn configuration_page_is_up_to_date() {
 
 #[test]
 fn alerts_page_is_up_to_date() {
-    let (path, rules) = (
-        "docs/operations/alerts.md",
-        read("deploy/observability/alerts.yaml"),
-    );
+    let path = "docs/operations/alerts.md";
+    let rules = read("deploy/observability/alerts.yaml");
     let page = replace_section(&read(path), "alerts", |_| alerts::render(&rules));
     check_or_update(path, &page);
 }

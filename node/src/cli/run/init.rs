@@ -215,7 +215,8 @@ mod tests {
 
     #[test]
     fn a_ca_without_its_private_key_is_rejected() {
-        let (dir, ca) = (tempfile::tempdir().unwrap(), ClusterCa::create().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let ca = ClusterCa::create().unwrap();
         let file = dir.path().join("ca.pem");
         ca.write(&file).unwrap();
         assert_eq!(read_ca(&file).unwrap().pem(), ca.pem());

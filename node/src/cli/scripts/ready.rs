@@ -77,7 +77,8 @@ impl Ready {
             Some(_) => (STATUS_PAUSE, CONFIRMATION_TIME),
             None => (RETRY_PAUSE, Duration::ZERO),
         };
-        let (began, mut progress) = (Instant::now(), ProgressLine::default());
+        let began = Instant::now();
+        let mut progress = ProgressLine::default();
         let mut passing_since = None;
         loop {
             let checked_at = Instant::now();
@@ -164,7 +165,8 @@ fn check_safe(status: &ClusterStatus, member: &str) -> anyhow::Result<String> {
 /// Returns the reason why a cluster of this size and these settings needs all its nodes, however
 /// healthy they are.
 fn needs_every_node(status: &ClusterStatus) -> Option<String> {
-    let (nodes, write_quorum) = (status.nodes.len(), status.write_quorum.min(status.replicas));
+    let nodes = status.nodes.len();
+    let write_quorum = status.write_quorum.min(status.replicas);
     match nodes {
         1 => Some("it is the only node".into()),
         _ if status.replicas == 1 => Some("replicas is 1, so no other node has its blobs".into()),

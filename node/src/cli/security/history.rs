@@ -177,7 +177,9 @@ pub(crate) fn text(entry: &HistoryEntry) -> String {
     };
     let mut author = identity::with_details(&entry.by, &entry.by_details);
     author.extend(non_empty(&entry.address).map(|text| format!(" from {text}")));
-    let (id, at, event) = (entry.id, time_text(entry.at), event_name(entry));
+    let id = entry.id;
+    let at = time_text(entry.at);
+    let event = event_name(entry);
     let mut lines = vec![format!("@{id}  {at}  {author}  {event} {subject}")];
     for (sign, value) in ['-', '+'].into_iter().zip(values) {
         let value = value.unwrap_or_default();

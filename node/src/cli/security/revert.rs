@@ -82,7 +82,8 @@ impl Revert {
         };
         let events = connect(&self.node).await?.revert(request).await;
         let mut events = events?.into_inner();
-        let (mut progress, mut has_refs) = (ProgressLine::default(), false);
+        let mut progress = ProgressLine::default();
+        let mut has_refs = false;
         let summary = loop {
             let message = events.message().await;
             let message = message.context(INTERRUPTED)?.context(INTERRUPTED)?;
@@ -106,7 +107,8 @@ impl Revert {
         self.print_summary(&summary, since);
         let others = summary.removed_results + summary.removed_values + summary.blocked_pushes;
         if !has_refs && others == 0 {
-            let (by, since) = (&self.by, time_text(since));
+            let by = &self.by;
+            let since = time_text(since);
             let message = format!("nothing matches: no change by {by} since {since} is current");
             identity::note_no_match(&message, by);
         } else if !self.yes {
@@ -126,11 +128,10 @@ impl Revert {
             Action::Leave => "leave",
         };
         let name = reverted.name.clone().unwrap_or_default();
-        let (removed, restored) = (&reverted.removed_pins, &reverted.restored_pins);
-        let (digest, reason) = (
-            non_empty(&reverted.restored_digest),
-            non_empty(&reverted.reason),
-        );
+        let removed = &reverted.removed_pins;
+        let restored = &reverted.restored_pins;
+        let digest = non_empty(&reverted.restored_digest);
+        let reason = non_empty(&reverted.reason);
         let mut line = format!("{action:<8} {}", name_text(&name));
         line.extend(digest.map(|digest| format!(" to {}", short_digest(digest))));
         line.extend(
@@ -243,8 +244,10 @@ impl Revert {
         let mut count = 0_u64;
         while let Some(block) = blocks.message().await? {
             count += 1;
-            let (name, at) = (block.name.unwrap_or_default(), time_text(block.blocked_at));
-            let (by, digest) = (&block.pushed_by, short_digest(&block.digest));
+            let name = block.name.unwrap_or_default();
+            let at = time_text(block.blocked_at);
+            let by = &block.pushed_by;
+            let digest = short_digest(&block.digest);
             let line = format!("{at}  {by}  {digest}  {}", name_text(&name));
             let document = json!({
                 "instance": name.instance,

@@ -84,7 +84,8 @@ pub(crate) async fn change(
     mut apply: impl FnMut(&str, &Current) -> anyhow::Result<(String, TokenEdit)>,
 ) -> anyhow::Result<(Access, String)> {
     let mut admin = node.admin().await?;
-    let (mut current, mut attempts) = (Current::read(&mut admin, name).await?, 1..MAX_ATTEMPTS);
+    let mut current = Current::read(&mut admin, name).await?;
+    let mut attempts = 1..MAX_ATTEMPTS;
     loop {
         let stored = StoredRules::parse(&current.rules.text);
         let (text, edit) = apply(&stored.text, &current)?;

@@ -170,7 +170,8 @@ impl BlobDirectory {
     /// Starts the closure walk with the target and, if that is a BuildStream record, with the blobs
     /// and trees that it references.
     fn begin_walk(&self, saved: &SavedRef, closure: &mut Closure) -> anyhow::Result<ClosureWalk> {
-        let (target, config) = (saved.target, ApiConfig::default());
+        let target = saved.target;
+        let config = ApiConfig::default();
         let mut walk = ClosureWalk::new(ClosureLimits {
             digests: MAX_CLOSURE_DIGESTS,
             directory_bytes: config.closure_directory_bytes,

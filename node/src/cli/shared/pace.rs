@@ -51,8 +51,10 @@ impl Pace {
     /// Returns the units per second over the window, and the time left at that rate as text.
     /// Returns `None` while nothing moves, and when nothing is left.
     fn estimate(&self) -> Option<(u64, String)> {
-        let (&(since, before), &(now, left)) = (self.seen.front()?, self.seen.back()?);
-        let (elapsed, done) = (now.saturating_sub(since).as_secs_f64(), before - left);
+        let &(since, before) = self.seen.front()?;
+        let &(now, left) = self.seen.back()?;
+        let elapsed = now.saturating_sub(since).as_secs_f64();
+        let done = before - left;
         (elapsed > 0.0 && done > 0 && left > 0).then(|| {
             let seconds = (elapsed * left as f64 / done as f64).ceil();
             (

@@ -10,7 +10,8 @@ pub(crate) fn line(row: &RefRow) -> String {
 }
 
 pub(crate) fn padded_line(row: &RefRow, widths: (usize, usize)) -> String {
-    let (at, instance) = (time_text(row.pushed_at), or_dash(&row.instance));
+    let at = time_text(row.pushed_at);
+    let instance = or_dash(&row.instance);
     columns([&at, &row.pushed_by, &instance, &row.uri], widths)
 }
 

@@ -54,7 +54,8 @@ pub(crate) fn read_text(file: &Path) -> anyhow::Result<String> {
 /// Removes the revision lines from a document, wherever an edit has moved them, and returns the
 /// highest revision.
 fn without_revision(text: &str) -> (String, Option<u64>) {
-    let (mut rules, mut revision) = (String::new(), None);
+    let mut rules = String::new();
+    let mut revision = None;
     for line in text.split_inclusive('\n') {
         match revision_in(line) {
             Some((before, number)) => {

@@ -61,7 +61,8 @@ impl Compressor {
             self.index.change_file(digest, FileExtent::examined);
             return Ok(());
         }
-        let (mut output, mut table) = (Output::create(&self.volume, &self.names)?, Vec::new());
+        let mut output = Output::create(&self.volume, &self.names)?;
+        let mut table = Vec::new();
         for block in blocks() {
             let frame = compress(block.clone())?;
             let len = output.len() + frame.encoded().len() as u64;

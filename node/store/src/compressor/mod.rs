@@ -101,8 +101,10 @@ enum Work {
 impl Compressor {
     /// Runs the compressor's main loop until the compressor is stopped.
     pub(crate) fn run(&self) {
-        let (task, mut throttle) = (Task::new("compression"), Throttle::background(self));
-        let (mut collecting_since, mut not_before) = (Instant::now(), Instant::now());
+        let task = Task::new("compression");
+        let mut throttle = Throttle::background(self);
+        let mut collecting_since = Instant::now();
+        let mut not_before = Instant::now();
         while self.control.idle(CHECK_INTERVAL) {
             let is_busy = throttle.load() == Load::Uploads;
             let is_needed = self.control.release_writes(self.free_bytes());
@@ -187,7 +189,8 @@ impl Compressor {
             .filter(|usage| usage.backlog > 0 && (with_active || is_sealed(usage.number)))
             .map(|usage| (usage.last_use, Work::Segment(usage.number)))
             .collect();
-        let (mut postponed, space) = (self.postponed.lock(), self.temporary_bytes());
+        let mut postponed = self.postponed.lock();
+        let space = self.temporary_bytes();
         postponed.retain(|digest, needed| *needed > space && self.index.contains(digest));
         self.index.each_shard(|shard| {
             for file in &shard.large {

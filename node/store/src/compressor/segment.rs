@@ -72,7 +72,8 @@ impl Compressor {
             self.queue.seal()?;
         }
         let mut new = NewSegment::create(&self.volume, &self.names)?;
-        let (mut next, mut replaces) = (Some(segment), Vec::new());
+        let mut next = Some(segment);
+        let mut replaces = Vec::new();
         while let Some(segment) = next {
             neighbours.remove(segment.number);
             self.copy_blobs(&segment, &mut new, throttle)?;
@@ -92,7 +93,8 @@ impl Compressor {
         };
         let bytes: u64 = backlog.iter().map(cost).sum();
         backlog.retain(|blob| blob.footprint().backlog > 0);
-        let (mut saved, mut compressible) = (0, Vec::new());
+        let mut saved = 0;
+        let mut compressible = Vec::new();
         for blob in &backlog {
             throttle.pace()?;
             let digest = blob.digest();
@@ -124,7 +126,8 @@ impl Compressor {
         let mut older = self.index.counts().segments();
         older.sort_unstable();
         let Some(place) = older.iter().position(|usage| usage.number == number) else {
-            let (older, newer) = (Vec::new(), Vec::new());
+            let older = Vec::new();
+            let newer = Vec::new();
             return Neighbours { older, newer };
         };
         let newer = older.drain(place..).skip(1).rev().collect();
@@ -152,7 +155,8 @@ impl Compressor {
         throttle: &mut Throttle<'_>,
     ) -> Result<(), Abort> {
         let blobs = self.segments.blobs_in(&self.index, segment);
-        let (mut group, mut group_bytes) = (Vec::new(), 0);
+        let mut group = Vec::new();
+        let mut group_bytes = 0;
         for (place, blob) in blobs.iter().enumerate() {
             throttle.pace()?;
             let stored = (&blob.digest(), blob.extent);
@@ -172,7 +176,8 @@ impl Compressor {
     }
 
     fn encode(&self, blob: &SmallEntry, body: Body) -> Encoded {
-        let (now, lease_state) = (self.clock.now(), blob.lease_state.load());
+        let now = self.clock.now();
+        let lease_state = blob.lease_state.load();
         let record = NewRecord::copy(blob.digest(), body, now, lease_state);
         let bytes = record.to_vec().into();
         (record, bytes)
@@ -212,7 +217,8 @@ impl Compressor {
         segment: &Arc<Segment>,
         blob: &SmallEntry,
     ) -> Result<Option<Encoded>, Error> {
-        let (digest, mut copy) = (blob.digest(), None);
+        let digest = blob.digest();
+        let mut copy = None;
         self.remover
             .read_to_move(segment, (&digest, blob.extent), |body| {
                 let encoded = Some(self.encode(blob, body.clone()));

@@ -61,7 +61,8 @@ impl<'a> Throttle<'a> {
     /// Pauses if the current slice has ended. Call this after each small piece of work, without
     /// holding a lock.
     pub(super) fn pace(&mut self) -> Result<(), Abort> {
-        let (compressor, worked) = (self.compressor, self.slice_began.elapsed());
+        let compressor = self.compressor;
+        let worked = self.slice_began.elapsed();
         if worked < SLICE {
             return Ok(());
         }
@@ -79,7 +80,8 @@ impl<'a> Throttle<'a> {
 
     /// Returns the kind of load that the store has had recently.
     pub(super) fn load(&mut self) -> Load {
-        let (now, (since, before)) = (Instant::now(), self.sampled);
+        let now = Instant::now();
+        let (since, before) = self.sampled;
         if now - since >= SAMPLE {
             let loads = self.compressor.control.loads();
             for (kind, until) in self.busy_until.iter_mut().enumerate() {

@@ -83,7 +83,8 @@ impl Candidate {
         // It is not known since when bytes have been dead.
         let is_sparse = self.dead * DEAD_SHARE >= self.bytes;
         let dead = (if is_sparse { 0 } else { self.oldest_use }, self.dead);
-        let (mut freed, mut uses) = (0, 0);
+        let mut freed = 0;
+        let mut uses = 0;
         let ranks = [&dead]
             .into_iter()
             .chain(&self.idle)
@@ -104,7 +105,8 @@ impl Candidate {
             .iter()
             .map(|(last_use, _)| *last_use)
             .take_while(|number| *number <= due);
-        let (last_use, freed) = (evicted.last().unwrap_or(0), self.bytes_unused_since(due));
+        let last_use = evicted.last().unwrap_or(0);
+        let freed = self.bytes_unused_since(due);
         let copied = self.bytes.saturating_sub(freed);
         let rank = if copied == 0 { last_use } else { rank };
         Some(Cut {

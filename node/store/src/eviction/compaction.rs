@@ -108,7 +108,9 @@ impl<'a> Compaction<'a> {
 
     /// Copies a blob in its stored form, unless it is damaged or purged.
     fn copy(&mut self, segment: &Arc<Segment>, blob: &SmallEntry) -> Result<(), Error> {
-        let (remover, digest, from) = (self.remover, blob.digest(), blob.extent.location);
+        let remover = self.remover;
+        let digest = blob.digest();
+        let from = blob.extent.location;
         let read =
             remover.read_to_move(segment, (&digest, blob.extent), |body| body.is_of(&digest));
         let Some(body) = read? else { return Ok(()) };

@@ -65,13 +65,11 @@ impl Eviction {
             self.shares.evict(&self.remover, demand.bytes)?;
         }
         let given = before.saturating_sub(self.volume.used());
-        let (need, demand) = (
-            need.saturating_sub(given),
-            Demand {
-                bytes: demand.bytes.saturating_sub(given),
-                ..demand
-            },
-        );
+        let need = need.saturating_sub(given);
+        let demand = Demand {
+            bytes: demand.bytes.saturating_sub(given),
+            ..demand
+        };
         let mut order = self.candidates.order();
         let Plan { victims, freed } = order.plan(
             demand,

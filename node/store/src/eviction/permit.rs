@@ -92,7 +92,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn granted(now: Instant) -> Term {
-        let (end, decided) = (Some(now + 3 * SECOND), Some(now));
+        let end = Some(now + 3 * SECOND);
+        let decided = Some(now);
         Term { end, decided }
     }
 
@@ -111,7 +112,8 @@ mod tests {
     #[test]
     fn writes_wait_for_a_node_that_was_frozen_both_before_and_after_it_notices() {
         let start = Instant::now();
-        let (mut term, thaw) = (granted(start), start + 3_600 * SECOND);
+        let mut term = granted(start);
+        let thaw = start + 3_600 * SECOND;
         assert!(!term.holds(thaw));
         assert_eq!(term.wait_timeout(thaw), WAIT_TIMEOUT);
         term.set(Duration::ZERO, thaw);

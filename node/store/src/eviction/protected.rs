@@ -28,7 +28,8 @@ pub(super) struct ProtectedBytes {
 
 impl ProtectedBytes {
     pub(super) fn scan(index: &Index, moment: Moment) -> Self {
-        let (begun, added) = (Instant::now(), index.counts().added_bytes());
+        let begun = Instant::now();
+        let added = index.counts().added_bytes();
         let mut scanned = HashMap::<u32, u64>::new();
         index.each_shard(|shard| {
             let small = shard.small.iter();

@@ -104,7 +104,8 @@ impl Remover {
         now: u32,
         should_evict: EvictIf<'_>,
     ) -> bool {
-        let (digest, extent) = (&blob.digest(), blob.extent);
+        let digest = &blob.digest();
+        let extent = blob.extent;
         let should_evict = self.counted(digest, extent.stored_len(), now, should_evict);
         let is_removed = self
             .index
@@ -218,7 +219,8 @@ impl Remover {
         now: u32,
         should_evict: EvictIf<'_>,
     ) -> Result<bool, Error> {
-        let (digest, bytes) = (&file.digest, file.extent.stored_len());
+        let digest = &file.digest;
+        let bytes = file.extent.stored_len();
         self.remove_file(digest, self.counted(digest, bytes, now, should_evict))
     }
 

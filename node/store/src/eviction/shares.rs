@@ -144,7 +144,8 @@ impl Shares {
     /// space than the unused shares of the others. `of` returns the bytes of one namespace, and
     /// `all` is their total.
     fn crowds_others(&self, namespace: u32, bytes: u64, all: u64, of: impl Fn(u32) -> u64) -> bool {
-        let (high_water, percent) = (self.volume.high_water(), self.percent.read());
+        let high_water = self.volume.high_water();
+        let percent = self.percent.read();
         let share = |percent: &u8| high_water / 100 * u64::from(*percent);
         let is_over = |own| of(namespace).saturating_add(bytes) > share(own);
         let others = percent.iter().filter(|(other, _)| **other != namespace);
@@ -211,7 +212,8 @@ impl Shares {
                 }
             }
             for entry in &shard.large {
-                let (digest, lease_state) = (&entry.digest, entry.lease_state.load());
+                let digest = &entry.digest;
+                let lease_state = entry.lease_state.load();
                 if may_go(digest.space.namespace, lease_state) {
                     let id = CandidateId::File(prefix_of(&digest.hash), digest.space.namespace);
                     found.push((lease_state.last_use(), id));

@@ -47,7 +47,8 @@ impl LentDisk {
         path: &Path,
         call: impl FnOnce(&dyn Disk, &Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let ((sender, result), path) = (mpsc::channel(), path.to_owned());
+        let (sender, result) = mpsc::channel();
+        let path = path.to_owned();
         // A call that is not delivered drops its sender, which the receiver reports.
         let _ = self.0.send(Some(Box::new(move |disk: &dyn Disk| {
             let _ = sender.send(call(disk, &path));

@@ -236,7 +236,8 @@ fn check_checkpoint(
         let mut absent = Absent::default();
         let is_intact = reader.visit(|section| {
             for (key, extent, _) in section.small() {
-                let (digest, place) = (key.digest(), extent.location);
+                let digest = key.digest();
+                let place = extent.location;
                 if intact.get(&place) == Some(&digest) {
                     listed.insert(place, digest);
                 } else if segments.contains(&place.segment) {
@@ -284,7 +285,8 @@ fn check_checkpoint(
 /// Maps each small blob to its location. If a blob has two records, the later one is used.
 fn held<'a>(records: impl Iterator<Item = (&'a Location, &'a Digest)>) -> Holdings {
     let held = records.map(|(place, digest)| {
-        let (segment, offset) = (place.segment, place.byte_offset());
+        let segment = place.segment;
+        let offset = place.byte_offset();
         (*digest, Place::Record { segment, offset })
     });
     held.collect()

@@ -167,7 +167,8 @@ impl Index {
             }
             None => {
                 let entry = SmallEntry::new(SmallKey::of(&digest), extent, lease_state);
-                let (segment, footprint) = (extent.location.segment, entry.footprint());
+                let segment = extent.location.segment;
+                let footprint = entry.footprint();
                 shard.small.insert(entry, |entry| self.key(&entry.key.hash));
                 self.counts.added(&digest, footprint);
                 self.counts.added_to(segment, lease_state, footprint);
@@ -279,7 +280,8 @@ impl Index {
         held.small
             .reserve(max_count, |entry| self.key(&entry.key.hash));
         for entry in entries {
-            let (segment, lease_state) = (entry.extent.location.segment, entry.lease_state.load());
+            let segment = entry.extent.location.segment;
+            let lease_state = entry.lease_state.load();
             self.note_mark(lease_state.pass);
             self.note_encoding(entry.extent.encoding());
             self.counts.added(&entry.digest(), entry.footprint());

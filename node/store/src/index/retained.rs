@@ -38,7 +38,9 @@ impl Index {
 
     /// Scans the index. This blocks.
     pub(crate) fn count_retained(&self) {
-        let (marked, moment, mut bytes) = (self.retained.marked.load(Relaxed), self.moment(0), 0);
+        let marked = self.retained.marked.load(Relaxed);
+        let moment = self.moment(0);
+        let mut bytes = 0;
         self.each_shard(|shard| {
             let small = shard
                 .small

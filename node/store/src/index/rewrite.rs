@@ -41,7 +41,8 @@ impl Index {
         let mut shard = self.write(shard_of(&digest.hash));
         let is_it = |entry: &LargeEntry| entry.digest == *digest;
         let entry = shard.large.find_mut(self.key(&digest.hash), is_it)?;
-        let (old, new) = (entry.extent, change(entry.extent));
+        let old = entry.extent;
+        let new = change(entry.extent);
         entry.extent = new;
         self.note_encoding(new.encoding());
         self.counts.rewritten(
@@ -73,12 +74,11 @@ impl Index {
     /// Points an entry to another record, and updates the counters. `lease_state` determines the
     /// eviction rank of the new record's segment.
     pub(super) fn set_extent(&self, entry: &mut SmallEntry, to: Extent, lease_state: LeaseState) {
-        let (from, old) = (entry.extent.location.segment, entry.footprint());
+        let from = entry.extent.location.segment;
+        let old = entry.footprint();
         entry.extent = to;
-        let (new, current) = (
-            entry.footprint(),
-            self.moment(0).without_expired_mark(lease_state),
-        );
+        let new = entry.footprint();
+        let current = self.moment(0).without_expired_mark(lease_state);
         self.note_encoding(to.encoding());
         self.counts.rewritten(&entry.digest(), old, new);
         self.counts.added_to(to.location.segment, current, new);

@@ -160,7 +160,8 @@ mod tests {
                     map.insert(digest, offset);
                 } else {
                     let location = Location { segment: 0, offset };
-                    let (packed, extent) = (SmallKey::of(&digest), Extent::example(location));
+                    let packed = SmallKey::of(&digest);
+                    let extent = Extent::example(location);
                     let entry = SmallEntry::new(packed, extent, LeaseState::default());
                     table.insert(entry, of);
                     map.insert(digest, offset);

@@ -168,7 +168,8 @@ impl Index {
                 pass => lease_state.mark_retained(pass),
             },
         };
-        let (mut missing, mut renewed) = (Vec::new(), Vec::new());
+        let mut missing = Vec::new();
+        let mut renewed = Vec::new();
         let by_shard = in_shard_order(digests);
         let shard_at = |index: &u32| shard_of(&digests[*index as usize].hash);
         let shards = by_shard.chunk_by(|one, other| shard_at(one) == shard_at(other));

@@ -113,7 +113,8 @@ pub(super) fn frame(bytes: Bytes, size: u64, number: usize) -> Frame {
 /// Decompresses a byte range from consecutive frames. Returns `None` if a frame in that range is
 /// damaged.
 pub(super) fn decompress(frames: Vec<Frame>, part: Range<usize>) -> Option<Bytes> {
-    let (mut start, mut joined) = (0, Vec::new());
+    let mut start = 0;
+    let mut joined = Vec::new();
     for frame in frames {
         let end = start + frame.plain_len();
         if start < part.end && part.start < end {

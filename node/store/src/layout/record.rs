@@ -478,7 +478,8 @@ mod tests {
             size: (256 << 10) + 2,
             ..Digest::EMPTY
         };
-        let (bytes, len) = (Bytes::from_static(b"zstd!"), 256 << 10);
+        let bytes = Bytes::from_static(b"zstd!");
+        let len = 256 << 10;
         let frames = vec![Frame::Zstd { bytes, len }, Frame::Plain("ab".into())];
         let body = Body::Frames(frames.clone());
         let record = NewRecord::copy(digest, body, 7, LeaseState::default());

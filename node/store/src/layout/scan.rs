@@ -129,7 +129,8 @@ pub(crate) fn scan(
             at += ALIGN;
             continue;
         };
-        let (extent, body) = (header.extent(Location::at(segment, at)), header.body());
+        let extent = header.extent(Location::at(segment, at));
+        let body = header.body();
         let body = window.get(at + body.start as u64, body.len());
         unreadable |= body.is_err();
         let intact = body.is_ok_and(|body| {

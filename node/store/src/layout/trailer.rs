@@ -118,7 +118,8 @@ impl NewTrailer {
         time: u32,
         lease_state: LeaseState,
     ) -> io::Result<()> {
-        let (digest, end) = (&self.digest, self.stored_offset(self.digest.size));
+        let digest = &self.digest;
+        let end = self.stored_offset(self.digest.size);
         let crcs = self.checksums.finish();
         if self.compressed.is_empty() {
             return file.write_at(&encode(digest, time, lease_state, &crcs), end);
@@ -218,7 +219,8 @@ fn parse(bytes: &[u8]) -> Result<Option<Trailer>, UnknownFormat> {
         let crcs = table.as_chunks::<4>().0.iter().map(|crc| u32_at(crc, 0));
         (FileExtent::plain(digest.size), crcs.collect(), Vec::new())
     } else if frames::is_valid(table, digest.size) {
-        let (mut offsets, mut end) = (vec![0], 0);
+        let mut offsets = vec![0];
+        let mut end = 0;
         offsets.extend(frames::entries(table).map(|(len, _)| {
             end += len as u64;
             end
@@ -253,7 +255,8 @@ impl Trailer {
 
     /// Returns `true` if reading this part of the blob requires decompression.
     pub(crate) fn is_compressed(&self, part: &Range<u64>) -> bool {
-        let (stored, blocks) = (self.stored_range(part), blocks_of(part));
+        let stored = self.stored_range(part);
+        let blocks = blocks_of(part);
         stored.end - stored.start < self.plain_offset(blocks.end) - self.plain_offset(blocks.start)
     }
 

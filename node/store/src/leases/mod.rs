@@ -143,7 +143,8 @@ impl JournalState {
         self.checkpoint
             .store(loaded.max(marker.unwrap_or(0)), Relaxed);
         if marker.is_some_and(|marker| marker <= loaded) {
-            let (mut time, mut unknown) = (0, None);
+            let mut time = 0;
+            let mut unknown = None;
             let mut replay = |payload: &[u8]| match replay_record(index, payload, loaded_time) {
                 Ok(written) => {
                     time = time.max(written);
@@ -260,7 +261,8 @@ fn replay_record(
         return Err(UnknownFormat::Version(version.into()));
     }
     Keyspace::unpack_at(payload, 2)?;
-    let (pass, time) = (u32_at(payload, 8), u32_at(payload, 12));
+    let pass = u32_at(payload, 8);
+    let time = u32_at(payload, 12);
     for entry in payload[HEAD..].as_chunks::<ENTRY>().0 {
         let mut prefix = Prefix::default();
         prefix.copy_from_slice(&entry[..size_of::<Prefix>()]);

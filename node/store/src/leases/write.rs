@@ -136,7 +136,8 @@ impl Leases {
             // No caller is waiting for the result, and a failure has already fenced the volume.
             let _ = self.handle_write_error(error);
         }
-        let (now, written) = (self.clock.now(), self.state.time.load(Relaxed));
+        let now = self.clock.now();
+        let written = self.state.time.load(Relaxed);
         let leased = self.state.last_end.load(Relaxed) > written;
         self.submit_queued(leased && now >= written.saturating_add(CLOCK_STEP));
     }

@@ -91,7 +91,8 @@ impl BlobStore for LocalStore {
             self.small_writer.append(small, source).await
         };
         let mut large = large.into_iter();
-        let (mut results, mut renewed) = (Vec::with_capacity(digests.len()), Vec::new());
+        let mut results = Vec::with_capacity(digests.len());
+        let mut renewed = Vec::new();
         for digest in digests {
             results.push(
                 if digest.size > SMALL_BLOB_BYTES

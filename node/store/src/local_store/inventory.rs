@@ -68,7 +68,8 @@ impl Inventory for LocalStore {
         let wanted = SlotSet::of(slots);
         let (blobs, _) = self.index.counts().totals();
         let visited = blobs / SHARDS as u64 * u64::from(wanted.shards.count_ones());
-        let (index, now) = (self.index.clone(), self.clock.now());
+        let index = self.index.clone();
+        let now = self.clock.now();
         let mut blobs = if visited <= MAX_INLINE_LISTING {
             list(&index, now, &wanted)
         } else {
@@ -92,8 +93,10 @@ impl Inventory for LocalStore {
     }
 
     async fn scan(&self, slots: &weir_core::SlotSet, position: u64) -> Result<ScanPage, Error> {
-        let (index, segments) = (self.index.clone(), self.segments.clone());
-        let (slots, now) = (slots.clone(), self.clock.now());
+        let index = self.index.clone();
+        let segments = self.segments.clone();
+        let slots = slots.clone();
+        let now = self.clock.now();
         let page = move || scan::page(&index, &segments, &slots, position, now);
         let mut page = self.reader.pool.run(Lane::Background, page).await?;
         self.uptime.hide_ended_leases(&mut page.blobs, now);
@@ -256,7 +259,8 @@ impl LocalStore {
 }
 
 fn list(index: &Index, now: u32, wanted: &SlotSet) -> Vec<Held> {
-    let (moment, floor) = (index.moment(now), index.lease_floor(now));
+    let moment = index.moment(now);
+    let floor = index.lease_floor(now);
     let mut held = Vec::new();
     let visit = |shard: &Shard| {
         let small = shard.small.iter();
@@ -281,7 +285,8 @@ struct ReplicaRemover {
 
 impl ReplicaRemover {
     fn drop_all(&self, blobs: &[Held]) -> Result<u64, Error> {
-        let (mut dropped, mut segments) = (0, Vec::new());
+        let mut dropped = 0;
+        let mut segments = Vec::new();
         let outcome = blobs.iter().try_for_each(|blob| {
             self.volume.check_writable()?;
             let now = self.index.moment(self.clock.now());

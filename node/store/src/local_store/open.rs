@@ -361,7 +361,8 @@ impl LocalStore {
             pipeline,
             tail: Tail::default(),
         };
-        let (scrub, stall) = (self.scrub.clone(), self.volume.stall.clone());
+        let scrub = self.scrub.clone();
+        let stall = self.volume.stall.clone();
         let compressor = self.compressor.clone();
         Ok(vec![
             spawn("store-maintain", move || maintenance.run())?,

@@ -21,7 +21,8 @@ pub(super) fn page(
     let Some(segment) = segments.at_or_before(!(position >> 32) as u32) else {
         return ScanPage::default();
     };
-    let (moment, floor) = (index.moment(now), index.lease_floor(now));
+    let moment = index.moment(now);
+    let floor = index.lease_floor(now);
     let mut entries = segments
         .blobs_in(index, &segment)
         .into_iter()

@@ -58,7 +58,8 @@ pub(crate) struct Maintenance {
 impl Maintenance {
     /// Runs the maintenance loop until the request queue is stopped.
     pub(crate) fn run(mut self) {
-        let (task, mut written_at) = (Task::new("eviction"), 0);
+        let task = Task::new("eviction");
+        let mut written_at = 0;
         let mut checkpoint: Option<JoinHandle<()>> = None;
         while let Some(waiting) = self.requests.take() {
             let run = task.begin();
@@ -70,7 +71,8 @@ impl Maintenance {
             self.remove_emptied();
             self.decoded.trim();
             for request in waiting {
-                let (bytes, evictor) = (request.bytes, &mut self.evictor);
+                let bytes = request.bytes;
+                let evictor = &mut self.evictor;
                 // The writer may have been cancelled.
                 let _ = request.response.send(match request.scope {
                     EvictionScope::Any => evictor.free_for_upload(bytes),
@@ -106,8 +108,10 @@ impl Maintenance {
 
     /// Writes a checkpoint on a new thread, because uploads may be waiting for this one.
     fn start_checkpoint(&self) -> Option<JoinHandle<()>> {
-        let (checkpointer, queue) = (self.checkpointer.clone(), self.queue.clone());
-        let (remover, volume) = (self.remover.clone(), self.volume.clone());
+        let checkpointer = self.checkpointer.clone();
+        let queue = self.queue.clone();
+        let remover = self.remover.clone();
+        let volume = self.volume.clone();
         let uptime = self.uptime.clone();
         let write = move || {
             let write = || checkpointer.write_current(&queue, &remover.emptying);

@@ -44,7 +44,8 @@ async fn put_idle(store: &LocalStore, space: Keyspace, count: u64, len: usize) -
 async fn an_upload_does_not_wait_for_the_high_water_mark() {
     let store = open();
     put_idle(&store, Keyspace::SHARED, 40, 50_000).await;
-    let (mut evictor, volume) = (evictor(&store), &store.volume);
+    let mut evictor = evictor(&store);
+    let volume = &store.volume;
     volume.add(volume.limit() - volume.used());
     let evicting = thread::spawn(move || evictor.free_for_upload(100));
     evicting.join().unwrap().unwrap();
@@ -57,7 +58,8 @@ async fn a_replica_is_not_declined_because_an_upload_took_its_space() {
     let store = open();
     let first = put_idle(&store, Keyspace::SHARED, 3, 50_000).await[0];
     let last = put_idle(&store, Keyspace::SHARED, 1, 2 << 20).await[0];
-    let (mut evictor, volume) = (evictor(&store), &store.volume);
+    let mut evictor = evictor(&store);
+    let volume = &store.volume;
     volume.add(volume.high_water() - volume.used());
     // Holding this lock blocks the eviction before its last step.
     let name = store.names.lock(&last);

@@ -75,7 +75,8 @@ impl Eraser {
 
     /// Removes all purged blobs from the index. Returns `true` if there were any.
     pub(crate) fn remove_from_index(&self) -> bool {
-        let (index, purges) = (&self.index, self.purged.snapshot());
+        let index = &self.index;
+        let purges = self.purged.snapshot();
         let mut is_any_found = false;
         for digest in purges.iter().flat_map(|hash| index.with_hash(hash)) {
             is_any_found = true;

@@ -101,7 +101,8 @@ impl Reader {
         range: Range<u64>,
         waited: &mut Duration,
     ) -> Option<Bytes> {
-        let (started, len) = (Instant::now(), range.end - range.start);
+        let started = Instant::now();
+        let len = range.end - range.start;
         // This also submits all parts of a long read at once, and not one by one.
         let first_block = range.start - range.start % BLOCK_BYTES;
         file.prefetch(
@@ -123,7 +124,8 @@ impl Reader {
 impl<T, D: Fn(Body) -> Option<T>> Batch<D> {
     /// Reads runs until none is left or the time slice is used up. Blocks.
     fn work(&self) -> Results<T> {
-        let (mut results, mut waited) = (Vec::new(), Duration::ZERO);
+        let mut results = Vec::new();
+        let mut waited = Duration::ZERO;
         while waited < DISK_TIME_SLICE {
             let Some(mut run) = self.runs.lock().pop_front() else {
                 break;
@@ -149,7 +151,8 @@ impl<T, D: Fn(Body) -> Option<T>> Batch<D> {
 
     /// Reads a run with one call, and splits it into its records. Returns `None` on an error.
     fn read_records(&self, run: &[Wanted], waited: &mut Duration) -> Option<Vec<Bytes>> {
-        let (first, last) = (run.first()?.extent, run.last()?.extent);
+        let first = run.first()?.extent;
+        let last = run.last()?.extent;
         let segments = &self.reader.segments;
         let file = segments.file(&segments.get(first.location.segment)?).ok()?;
         let start = first.range().start;
@@ -170,7 +173,8 @@ impl<T, D: Fn(Body) -> Option<T>> Batch<D> {
     /// Checks and decodes a record. If that fails or the blob has moved, it is read again on its
     /// own, so that a bad block costs only the blobs in it.
     fn finish(&self, wanted: &Wanted, record: Option<Bytes>) -> Result<T, Error> {
-        let (reader, digest) = (&self.reader, &wanted.digest);
+        let reader = &self.reader;
+        let digest = &wanted.digest;
         record
             .filter(|_| reader.index.locate(digest) == Some(wanted.extent.location))
             .and_then(|record| record::decode(record, digest).ok()?)
@@ -186,7 +190,8 @@ pub(super) fn runs(sorted: Vec<Wanted>) -> VecDeque<Vec<Wanted>> {
     for wanted in sorted {
         let next = wanted.extent;
         let continues = |run: &&mut Vec<Wanted>| {
-            let (first, last) = (run[0].extent, run[run.len() - 1].extent);
+            let first = run[0].extent;
+            let last = run[run.len() - 1].extent;
             next.location.segment == first.location.segment
                 && next.range().start <= last.range().end + MAX_GAP_BYTES
                 && next.range().end <= first.range().start + MAX_RUN_BYTES

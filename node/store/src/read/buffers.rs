@@ -84,7 +84,8 @@ mod tests {
             buffers.read(len, fill).unwrap()
         };
         let first = read(100_000, 1).slice(..10);
-        let (address, second) = (first.as_ptr(), read(100_000, 2));
+        let address = first.as_ptr();
+        let second = read(100_000, 2);
         assert_eq!((&first[..], second[0]), (&[1; 10][..], 2));
         drop(first);
         let third = read(99_000, 3);

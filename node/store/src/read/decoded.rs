@@ -77,7 +77,8 @@ impl DecodedCache {
         let mut entries = self.entries.lock();
         let entry = entries.get(&key)?;
         entry.last_use = now;
-        let (bytes, checksum) = (entry.bytes.clone(), entry.checksum);
+        let bytes = entry.bytes.clone();
+        let checksum = entry.checksum;
         drop(entries);
         (crc32c::crc32c(&bytes) == checksum).then_some(bytes)
     }
@@ -86,7 +87,8 @@ impl DecodedCache {
     /// decompressed, so that its bytes should be [inserted](Self::insert).
     pub(super) fn is_wanted(&self, key: Key) -> bool {
         let hash = self.hasher.hash_one(key);
-        let (slot, fingerprint) = (hash as usize % self.seen.len(), (hash >> 48) as u16 | 1);
+        let slot = hash as usize % self.seen.len();
+        let fingerprint = (hash >> 48) as u16 | 1;
         key.0.size >= MIN_BLOB_BYTES && self.seen[slot].swap(fingerprint, Relaxed) == fingerprint
     }
 

@@ -167,7 +167,8 @@ impl OpenFile {
     /// it. Blocks.
     fn read_and_cache(&self, part: &Range<u64>) -> Result<Bytes, Error> {
         let (block, within) = self.block_around(part);
-        let (cache, key) = (&self.reader.decoded, (self.trailer.digest, block.start));
+        let cache = &self.reader.decoded;
+        let key = (self.trailer.digest, block.start);
         let bytes = self.read_block(&block, Trailer::decode)?;
         if self.trailer.is_compressed(part) && cache.is_wanted(key) {
             cache.insert(key, &bytes);

@@ -93,7 +93,8 @@ impl Reader {
 
     /// Returns the positions of the intact blobs among those of one segment, which must be sorted.
     async fn intact_in(self: &Arc<Self>, wanted: &[Wanted]) -> Result<Vec<usize>, Error> {
-        let (disk, segment) = (self.volume.disk.clone(), wanted[0].extent.location.segment);
+        let disk = self.volume.disk.clone();
+        let segment = wanted[0].extent.location.segment;
         let runs = runs(wanted.to_vec());
         let spans = Vec::from_iter(runs.iter().map(|run| span(run)));
         // All runs are uncached first. Otherwise each would drop what the kernel has read ahead.
@@ -106,7 +107,8 @@ impl Reader {
             return Ok(Vec::new());
         };
         let reads = runs.into_iter().map(|run| {
-            let (reader, file) = (Arc::clone(self), Arc::clone(&file));
+            let reader = Arc::clone(self);
+            let file = Arc::clone(&file);
             async move {
                 let read = move || reader.intact_in_run(&*file, &run);
                 self.pool.run(Lane::Bulk, read).await
@@ -137,7 +139,8 @@ impl Reader {
     fn verify_small(&self, digest: &Digest) -> Result<(), Error> {
         for _ in 0..LOOKUPS_MAX {
             let extent = self.index.extent(digest).ok_or(Error::NotFound(*digest))?;
-            let (location, range) = (extent.location, extent.range());
+            let location = extent.location;
+            let range = extent.range();
             let file = self.volume.disk.open(&segments::path(location.segment));
             let verified = file.map_err(Defect::Unread).and_then(|file| {
                 uncache(&*file, range);

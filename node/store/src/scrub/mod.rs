@@ -133,7 +133,8 @@ impl Scrub {
     /// Runs the scrub loop until it is stopped.
     pub(crate) fn run(&self) {
         let mut pass = Pass::resume(&self.replicas);
-        let (task, mut pause) = (Task::new("scrub"), Duration::ZERO);
+        let task = Task::new("scrub");
+        let mut pause = Duration::ZERO;
         loop {
             self.progress.send_if_modified(|report| {
                 let now = pass.report();
@@ -230,7 +231,8 @@ mod tests {
             }
             let mut pass = Pass::resume(&store.scrub.replicas);
             pass.begin(store.clock.now(), true);
-            let (began, mut read) = (cpu_seconds(), 0);
+            let began = cpu_seconds();
+            let mut read = 0;
             while pass.is_running() {
                 read += pass.step();
             }

@@ -250,7 +250,8 @@ impl<'a> Pass<'a> {
         let (Some((first, _)), Some((last, _))) = (group.first(), group.last()) else {
             return 0;
         };
-        let (start, end) = (first.range().start, last.range().end);
+        let start = first.range().start;
+        let end = last.range().end;
         let file = match self.replicas.segments.file(segment) {
             Ok(file) => file,
             Err(error) => {
@@ -311,7 +312,8 @@ impl<'a> Pass<'a> {
         let Some(check) = self.file.take() else {
             return 0;
         };
-        let (digest, bytes) = (check.digest, check.step_bytes());
+        let digest = check.digest;
+        let bytes = check.step_bytes();
         match check.step() {
             Ok(Some(rest)) => self.file = Some(rest),
             Ok(None) => {

@@ -92,7 +92,9 @@ impl StallDetector {
     fn watch<T>(&self, is_sync: bool, call: impl FnOnce() -> T) -> T {
         let mut state = self.state.lock();
         state.calls += 1;
-        let (number, second, began) = (state.calls, state.second, Instant::now());
+        let number = state.calls;
+        let second = state.second;
+        let began = Instant::now();
         state.pending.insert(number, Call { second, began });
         drop(state);
         let outcome = call();

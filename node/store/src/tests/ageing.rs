@@ -116,7 +116,8 @@ mod slow {
         const CHANGED: u64 = 5;
         let store = open(&SimDisk::new(), 1);
         let mut base: Vec<u64> = (0..200).collect();
-        let (mut nights, mut pinned) = (Vec::new(), Vec::new());
+        let mut nights = Vec::new();
+        let mut pinned = Vec::new();
         for night in 1..=240 {
             store.clock.advance(DAY);
             for change in 0..CHANGED {
@@ -168,7 +169,8 @@ mod slow {
             .count();
         let hits = nights.iter().rev().take_while(is_stored).count();
         let uploaded = 240 * (NEW + CHANGED) * LEN as u64;
-        let (copied, segments) = (report.volume.compacted_bytes, store.segments.all().len());
+        let copied = report.volume.compacted_bytes;
+        let segments = store.segments.all().len();
         assert!(hits * 10 >= exact_hits * 9, "{hits} of {exact_hits} nights");
         assert!(copied * 2 <= uploaded, "{copied} of {uploaded} bytes");
         assert!(segments as u64 * small().segment_bytes <= 3 * report.volume.used_bytes);

@@ -50,7 +50,8 @@ async fn a_large_store_stops_with_an_increment_and_starts_without_a_scan() {
     let disk = SimDisk::new();
     let (store, blobs) = large_store(&disk).await;
     store.clock.advance(LEASE_OVER);
-    let (read, kept) = ([blobs[0], blobs[2_000]], [blobs[1], blobs[2_001]]);
+    let read = [blobs[0], blobs[2_000]];
+    let kept = [blobs[1], blobs[2_001]];
     store.get_batch(&read).await;
     store.find_missing(&kept, Lease::kept(7)).await.unwrap();
     let protection = |store: &LocalStore| {
@@ -83,7 +84,8 @@ async fn an_unfinished_damaged_or_outdated_increment_is_replaced_by_a_scan() {
     for lost in 1..15 {
         assert!(holds_all(&open(&cut(lost)), &blobs), "{lost} operations");
     }
-    let (damaged, outdated) = (cut(0), cut(0));
+    let damaged = cut(0);
+    let outdated = cut(0);
     damaged
         .flip_bits(Path::new(INCREMENT_PATH), 2_000, 1)
         .unwrap();

@@ -97,7 +97,8 @@ async fn damage_within_a_run_costs_only_the_blobs_that_it_touches() {
 #[tokio::test]
 async fn a_batch_overlaps_its_reads_and_stops_when_it_is_abandoned() {
     let cold = Cold::new(90, 33_000).await;
-    let (before, holders) = (cold.disk.reads(), Arc::strong_count(&cold.store.reader));
+    let before = cold.disk.reads();
+    let holders = Arc::strong_count(&cold.store.reader);
     cold.disk.allow_reads(1);
     tokio::select! {
         _ = cold.read(&cold.blobs) => panic!("the disk is blocked"),
@@ -171,7 +172,8 @@ async fn a_scan_lists_the_requested_slots_newest_segment_first_and_each_in_order
     let slots: SlotSet = Slot::all().skip(500).collect();
     expected.retain(|digest| slots.contains(digest.slot()));
 
-    let (mut listed, mut next) = (Vec::new(), Some(0));
+    let mut listed = Vec::new();
+    let mut next = Some(0);
     while let Some(position) = next {
         let page = cold.store.scan(&slots, position).await.unwrap();
         assert!(page.blobs.len() <= 8_192 && page.next.is_none_or(|next| next > position));

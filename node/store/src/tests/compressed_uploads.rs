@@ -24,7 +24,8 @@ async fn stream(store: &LocalStore, blob: &Bytes, lengths: &[usize]) {
     let Put::Upload(mut upload) = store.put(Digest::of(blob)).await.unwrap() else {
         panic!("it is present");
     };
-    let (mut rest, mut lengths) = (blob.clone(), lengths.iter().cycle());
+    let mut rest = blob.clone();
+    let mut lengths = lengths.iter().cycle();
     while !rest.is_empty() {
         let part = rest.split_to(rest.len().min(*lengths.next().unwrap()));
         upload
@@ -69,12 +70,14 @@ async fn frames_are_stored_as_they_come_and_survive_a_power_cut() {
     let store = open(&disk);
     store.enable_compression();
     let blobs = upload_all(&store).await;
-    let (used, stats) = (store.volume.used(), store.compression());
+    let used = store.volume.used();
+    let stats = store.compression();
     assert_eq!(stats.backlog_bytes, 0);
 
     let disk = disk.after_power_cut(disk.operations(), Keep::Nothing);
     let store = open(&disk);
-    let (yes, no) = (true, false);
+    let yes = true;
+    let no = false;
     let forms: [&[_]; 4] = [
         &[yes, no, yes],
         &[yes, no, yes],
@@ -107,7 +110,8 @@ async fn a_little_backlog_does_not_rewrite_a_segment_of_compressed_blobs() {
     store.enable_compression();
     let mut blob = Verified::of(compressible(1, 600_000));
     blob.compress();
-    let (digest, plain) = (blob.digest(), Verified::of(compressible(2, 1_000)));
+    let digest = blob.digest();
+    let plain = Verified::of(compressible(2, 1_000));
     store.put_batch(vec![blob, plain]).await.remove(0).unwrap();
     let before = store.index.locate(&digest);
     store.compress_now().await.unwrap();

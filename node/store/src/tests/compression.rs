@@ -95,7 +95,9 @@ mod slow {
                 .collect();
             (leases, store.summaries().slots)
         };
-        let (before, version, plain) = (state(&store), store.version(), store.report().bytes);
+        let before = state(&store);
+        let version = store.version();
+        let plain = store.report().bytes;
         assert_eq!(store.compression().backlog_bytes, plain - 100);
         store.compress_now().await.unwrap();
         let stats = store.compression();
@@ -359,7 +361,8 @@ mod slow {
         let store = open(&SimDisk::new());
         store.maintenance.stop();
         put_bytes(&*store, compressible(1, LARGE)).await.unwrap();
-        let (volume, free) = (&store.volume, store.volume.limit() - store.volume.used());
+        let volume = &store.volume;
+        let free = store.volume.limit() - store.volume.used();
         volume.add(free);
         store.compress_now().await.unwrap();
         assert_eq!(store.compression().backlog_bytes, LARGE as u64);

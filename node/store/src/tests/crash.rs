@@ -119,7 +119,8 @@ async fn what_was_answered_survives_a_cut_right_after() {
 async fn a_gap_from_a_power_cut_raises_no_alarm_once_there_is_a_newer_segment() {
     let open = |disk: &SimDisk| LocalStore::open(tiny(), Arc::new(disk.clone())).unwrap();
     let cut = |disk: &SimDisk| disk.after_power_cut(disk.operations(), Keep::Nothing);
-    let (disk, path) = (SimDisk::new(), segments::path(1));
+    let disk = SimDisk::new();
+    let path = segments::path(1);
     let store = open(&disk);
     let group = [1, 2, 3].map(|seed| Verified::of(sample(seed, 4_000)));
     for response in store.put_batch(group.to_vec()).await {
@@ -216,7 +217,8 @@ mod slow {
             }
         }
         drop(store);
-        let (from, end) = (granted[0].1, disk.operations());
+        let from = granted[0].1;
+        let end = disk.operations();
         for at in from..=end {
             for keep in [Keep::Nothing, Keep::Everything, Keep::Sampled(1)] {
                 let cut = disk.after_power_cut(at, keep);
@@ -429,7 +431,8 @@ mod long {
         store.write_checkpoint();
         let states =
             |store: &LocalStore| [0, 1].map(|number| store.index.lease_state(&digests[number]));
-        let (from, expected) = (disk.operations(), states(&store));
+        let from = disk.operations();
+        let expected = states(&store);
         store.compress_now().await.unwrap();
         drop(store);
         for at in from..=disk.operations() {

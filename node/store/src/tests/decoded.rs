@@ -59,7 +59,8 @@ async fn blobs_that_are_read_repeatedly_are_served_from_memory() {
             == &blobs[0]
     );
     for blob in &blobs {
-        let (offset, length) = (FRAME_BYTES as u64 - 7, 20);
+        let offset = FRAME_BYTES as u64 - 7;
+        let length = 20;
         let part = read(&store, blob, ByteRange { offset, length })
             .await
             .unwrap();

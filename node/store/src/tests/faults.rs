@@ -159,7 +159,8 @@ async fn fsck_finds_every_flipped_bit_and_repair_leaves_a_clean_store() {
     put_some(&store).await;
     store.close();
     drop(store);
-    let (store, missing) = (open(&damaged).unwrap(), Lease::SHORT);
+    let store = open(&damaged).unwrap();
+    let missing = Lease::SHORT;
     assert!(
         store
             .find_missing(&stored, missing)

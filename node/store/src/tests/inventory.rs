@@ -98,7 +98,8 @@ async fn only_what_comes_and_goes_changes_the_version() {
     let summaries = store.summaries();
     let blobs: u32 = summaries.slots.iter().map(|summary| summary.blobs).sum();
     assert_eq!(u64::from(blobs), store.report().blobs);
-    let (segments, counts) = (store.segments.all(), store.index.counts());
+    let segments = store.segments.all();
+    let counts = store.index.counts();
     let in_segments = segments.iter();
     let in_segments = in_segments.map(|segment| counts.blobs_in(segment.number));
     assert_eq!(in_segments.sum::<u64>(), store.report().blobs);
@@ -301,7 +302,8 @@ mod slow {
     #[tokio::test]
     #[ignore = "slow"]
     async fn full_stores_that_offer_to_each_other_come_to_rest() {
-        let (left, right) = (open_on(&SimDisk::new()), open_on(&SimDisk::new()));
+        let left = open_on(&SimDisk::new());
+        let right = open_on(&SimDisk::new());
         for (store, seeds) in [(&left, 0..400), (&right, 200..600)] {
             for seed in seeds {
                 store.clock.advance(60);

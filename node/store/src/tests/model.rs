@@ -214,7 +214,8 @@ impl Run {
         let Some((digest, bytes)) = self.stored.iter().nth(pick % self.stored.len().max(1)) else {
             return;
         };
-        let (digest, bytes) = (*digest, bytes.clone());
+        let digest = *digest;
+        let bytes = bytes.clone();
         let range = ByteRange { offset, length };
         match self.store.get(digest, range).await {
             Ok(stream) => {

@@ -108,9 +108,11 @@ fn value_record(version: u32, content: &Bytes) -> Verified {
 async fn a_blob_is_erased_in_every_keyspace_and_is_not_stored_again() {
     let disk = SimDisk::new();
     let store = open(&disk);
-    let (short, long) = (sample(1, 500), sample(2, LARGE));
+    let short = sample(1, 500);
+    let long = sample(2, LARGE);
     let blake3 = Keyspace::of_namespace(9).hashed_by(DigestFunction::Blake3);
-    let (mut kept, mut copies) = (Vec::new(), Vec::new());
+    let mut kept = Vec::new();
+    let mut copies = Vec::new();
     for (seed, space) in (1..).zip([Keyspace::SHARED, Keyspace::of_namespace(7), blake3]) {
         kept.extend(neighbours(&store, 100 * seed..100 * seed + 8).await);
         for secret in [&short, &long] {
@@ -148,7 +150,9 @@ async fn a_blob_is_erased_in_every_keyspace_and_is_not_stored_again() {
 async fn copies_that_the_index_does_not_know_are_erased() {
     let disk = SimDisk::new();
     let store = open(&disk);
-    let (dropped, damaged, long) = (sample(1, 500), sample(2, 500), sample(3, LARGE));
+    let dropped = sample(1, 500);
+    let damaged = sample(2, 500);
+    let long = sample(3, LARGE);
     let digest = put_bytes(&*store, damaged.clone()).await.unwrap();
     let mut kept = neighbours(&store, 100..108).await;
     // Damage the first record's header, so that a scan cannot tell which blob the following bytes
@@ -279,7 +283,8 @@ async fn compressed_blobs_are_erased_also_if_forgotten_or_inlined() {
     let store = open(&disk);
     let secrets = [(1, 9_000), (2, 9_000), (3, 9_000), (4, LARGE)];
     let [live, forgotten, inlined, large] = secrets.map(|(seed, len)| compressible(seed, len));
-    let (mut erased, mut kept) = (Vec::new(), Vec::new());
+    let mut erased = Vec::new();
+    let mut kept = Vec::new();
     for (seed, blob) in (10..).zip([
         Verified::of(live.clone()),
         Verified::of(forgotten.clone()),

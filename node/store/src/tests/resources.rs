@@ -139,11 +139,9 @@ async fn a_short_lease_ends_early_and_shortens_no_other() {
 
 #[tokio::test]
 async fn overwrites_of_a_key_take_neither_index_nor_space() {
-    let (disk, space, key) = (
-        SimDisk::new(),
-        Keyspace::SHARED.results(),
-        ActionKey([1; 16]),
-    );
+    let disk = SimDisk::new();
+    let space = Keyspace::SHARED.results();
+    let key = ActionKey([1; 16]);
     let version = |number: u32| {
         let mut bytes = BytesMut::from(&key.0[..]);
         bytes.put_u32(number);

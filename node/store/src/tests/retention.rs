@@ -59,7 +59,8 @@ mod slow {
     #[ignore = "slow"]
     async fn kept_blobs_stay_until_a_pass_without_them_has_ended() {
         let store = open(&SimDisk::new());
-        let (kept, other) = (put(&store, 0).await, put(&store, 100).await);
+        let kept = put(&store, 0).await;
+        let other = put(&store, 100).await;
         let keep = |pass| store.find_missing(&kept, Lease::kept(pass));
         assert!(keep(1).await.unwrap().is_empty());
         store.set_retention_pass(1);
@@ -326,7 +327,8 @@ mod slow {
     #[tokio::test]
     #[ignore = "slow"]
     async fn copies_on_other_nodes_are_kept_as_well() {
-        let (store, disk) = (open(&SimDisk::new()), SimDisk::new());
+        let store = open(&SimDisk::new());
+        let disk = SimDisk::new();
         let kept = put(&store, 0).await;
         let missing = store.find_missing(&kept, Lease::kept(7)).await;
         assert!(missing.unwrap().is_empty());

@@ -49,7 +49,8 @@ impl Sealed<'_> {
     fn change(&self, disk: &SimDisk, at: u64, to: u8) {
         let file = disk.open(self.path).unwrap();
         file.write_at(&[to], at).unwrap();
-        let (start, end) = (self.covered.start, self.covered.end);
+        let start = self.covered.start;
+        let end = self.covered.end;
         let len = (end - start) as usize;
         let mut bytes = read_exact_at(&*file, len, start).unwrap();
         if self.covered.contains(&self.crc) {
@@ -66,7 +67,8 @@ impl Sealed<'_> {
 #[tokio::test]
 async fn what_a_newer_version_wrote_is_refused_and_stays() {
     let (disk, stored) = filled().await;
-    let (segment, file) = (segments::path(1), files::path(&stored[1]));
+    let segment = segments::path(1);
+    let file = files::path(&stored[1]);
     let record = Sealed {
         path: &segment,
         covered: SEGMENT_HEADER..SEGMENT_HEADER + upload_len(1_000) - 1_000,

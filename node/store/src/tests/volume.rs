@@ -27,7 +27,8 @@ fn check_fenced(error: Error, reason: &str) {
 #[tokio::test]
 async fn a_directory_that_vanished_is_never_created_again() {
     let dir = tempfile::tempdir().unwrap();
-    let (root, moved) = (dir.path().join("blobs"), dir.path().join("moved"));
+    let root = dir.path().join("blobs");
+    let moved = dir.path().join("moved");
     for large in [false, true] {
         fs::create_dir_all(&root).unwrap();
         let disk = weir_core::disk::RealDisk::new(&root);

@@ -146,7 +146,8 @@ impl Year {
 
     /// Pushes a new version of an element, which shares a blob with the previous version.
     async fn push(&mut self, day: u64, element: u64) {
-        let (mut closure, mut blobs) = (Vec::new(), Vec::new());
+        let mut closure = Vec::new();
+        let mut blobs = Vec::new();
         let unique = (day << 8 | element) << 8;
         let shared = (day / 10) << 32 | element << 40;
         for (seed, part) in [
@@ -218,7 +219,8 @@ impl Year {
     }
 
     fn blobs(&self) -> Arc<Chunked> {
-        let (me, peers) = (NodeId(1), Arc::new(self.peers.clone()));
+        let me = NodeId(1);
+        let peers = Arc::new(self.peers.clone());
         let local = Arc::clone(&self.stores[&me]) as _;
         let replicated = Arc::new(Replicated::new(me, local, peers, self.view.clone()));
         let config = ChunkingConfig {
@@ -352,7 +354,8 @@ impl Year {
         let refs = self.refs().await;
         let text = self.consensus.state().borrow().retention.rules.text.clone();
         let rules = Arc::new(Rules::parse(&text).unwrap());
-        let (admin, now) = (self.admin(), self.now.load(Relaxed));
+        let admin = self.admin();
+        let now = self.now.load(Relaxed);
         let judged = admin.evaluate(&*self.consensus, &rules, &refs, now).await;
         let kept = refs.iter().zip(judged.unwrap());
         let kept = kept.filter(|(_, verdict)| !verdict.by.is_empty());
@@ -405,7 +408,8 @@ mod long {
         let seed = std::env::var("WEIR_SEED").map_or(seed, |text| text.parse().unwrap());
         println!("WEIR_SEED={seed}");
         let mut year = Year::new(seed);
-        let (mut counts, mut kept) = (Vec::new(), 0);
+        let mut counts = Vec::new();
+        let mut kept = 0;
         for day in 0..DAYS {
             year.now.fetch_add(DAY, Relaxed);
             for store in year.stores.values() {
@@ -446,7 +450,8 @@ mod long {
                 .all(|store| store.compression().saved_bytes > 0)
         );
         let max_of = |days: &[usize]| days.iter().copied().max().unwrap_or(0);
-        let (first, second) = (max_of(&counts[60..200]), max_of(&counts[225..]));
+        let first = max_of(&counts[60..200]);
+        let second = max_of(&counts[225..]);
         assert!(second < first * 3 / 2, "{second} refs after {first}");
         assert!(second < pushed as usize / 3, "{second} of {pushed}");
     }

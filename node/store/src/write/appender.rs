@@ -359,7 +359,9 @@ struct GroupPlan<'a> {
 fn plan_group<'a>(group: &'a [Job], now: u32, index: &Index, purged: &Purged) -> GroupPlan<'a> {
     let purges = purged.load();
     let mut seen: HashSet<Digest> = HashSet::new();
-    let (mut items, mut renewed, mut repeated) = (Vec::new(), Vec::new(), Vec::new());
+    let mut items = Vec::new();
+    let mut renewed = Vec::new();
+    let mut repeated = Vec::new();
     for (job, work) in group.iter().enumerate() {
         match work {
             Job::Put { records, .. } => {

@@ -76,7 +76,8 @@ pub(crate) struct Committer {
 impl Committer {
     /// Returns the main loop of the committer thread, and the queue that feeds it.
     pub(crate) fn pipeline(&self) -> (impl FnOnce() + Send + use<>, Pipeline) {
-        let ((groups, queue), (report, done)) = (mpsc::channel(), mpsc::channel());
+        let (groups, queue) = mpsc::channel();
+        let (report, done) = mpsc::channel();
         let this = self.clone();
         let run = move || {
             while let Ok(first) = queue.recv() {
@@ -133,7 +134,8 @@ impl Committer {
     /// Adds durable records to the index. Calls `stored` with the job index and the length of each
     /// newly stored record.
     pub(super) fn publish(&self, written: Written, mut stored: impl FnMut(usize, u64)) {
-        let (mut last_end, mut bytes) = (0, 0);
+        let mut last_end = 0;
+        let mut bytes = 0;
         for record in written.records {
             let len = record.extent.stored_len();
             bytes += len;

@@ -86,7 +86,8 @@ impl FileWriter {
     pub(super) fn begin(publisher: Arc<FilePublisher>, new: NewFile) -> Result<Self, Error> {
         let volume = publisher.volume.clone();
         volume.check_root()?;
-        let (digest, reserved) = (new.digest, new.reserved);
+        let digest = new.digest;
+        let reserved = new.reserved;
         let path = publisher.names.temporary_for(&digest);
         let created = volume.disk.create(&path);
         let file = created.map_err(|error| volume.failed("cannot create a file", &error))?;
@@ -137,7 +138,8 @@ impl FileWriter {
 
     /// Returns a closure that syncs the bytes received so far. It may run while more are written.
     pub(super) fn sync(&self) -> impl FnOnce() -> Result<(), Error> + Send + 'static {
-        let (file, publisher) = (self.file.clone(), self.temporary.publisher.clone());
+        let file = self.file.clone();
+        let publisher = self.temporary.publisher.clone();
         move || publisher.sync(&*file)
     }
 
@@ -221,7 +223,8 @@ impl FilePublisher {
         let Some(new) = &temporary.new else {
             return Err(Error::Internal("an upload was published twice".into()));
         };
-        let (digest, extent) = (staged.digest(), new.extent);
+        let digest = staged.digest();
+        let extent = new.extent;
         let volume = &self.volume;
         let mut name = self.names.lock(&digest);
         volume.check_writable()?;

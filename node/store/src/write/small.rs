@@ -114,7 +114,8 @@ impl SmallWriter {
         let now = self.clock.now();
         let grant = self.index.grant(now);
         let mut results = Vec::with_capacity(blobs.len());
-        let (mut records, mut renewed) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut renewed = Vec::new();
         let mut reservation: Option<Reservation> = None;
         for (blob, source) in blobs {
             let blob: VerifiedPieces = blob.into();

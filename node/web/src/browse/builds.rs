@@ -198,10 +198,8 @@ impl Instance {
         );
         let mut by_uri = HashMap::<_, Vec<_>>::new();
         if !uris.is_empty() {
-            let (parts, instances) = (
-                self.parts(),
-                self.searched_names().map(String::from).collect(),
-            );
+            let parts = self.parts();
+            let instances = self.searched_names().map(String::from).collect();
             let found = parts.removals.find_uris(&*parts.consensus, instances, uris);
             for (key, removals) in found.await.unwrap_or_default() {
                 by_uri.entry(key.uri).or_default().extend(removals);

@@ -151,13 +151,11 @@ impl Instance {
             element,
             key,
         } = selector;
-        let (mut all, mut names) = (
-            Artifacts::default(),
-            match &**element {
-                "" => self.elements_of(project, ""),
-                _ => Names::new(self, prefix_of(project), 1, ""),
-            },
-        );
+        let mut all = Artifacts::default();
+        let mut names = match &**element {
+            "" => self.elements_of(project, ""),
+            _ => Names::new(self, prefix_of(project), 1, ""),
+        };
         while !all.is_partial
             && let Some(name) = names.next().await?
         {
@@ -195,13 +193,16 @@ impl Instance {
 
     /// Returns the artifacts whose names start with `start`. Reads at most `limit` refs.
     pub(crate) async fn artifacts(&self, start: &str, limit: usize) -> Result<Artifacts, Error> {
-        let (mut artifacts, mut places) = (Artifacts::default(), HashMap::new());
-        let (now, mut count) = (self.browser.now(), 0);
+        let mut artifacts = Artifacts::default();
+        let mut places = HashMap::new();
+        let now = self.browser.now();
+        let mut count = 0;
         for format in FORMATS {
             let first = self.key(format, start);
             let exact = self.parts().consensus.applied_ref(&first)?;
             let mut refs = Vec::from_iter(exact.map(|found| (first.clone(), found)));
-            let (mut after, mut size) = (Some(first.clone()), FIRST_READ_REFS);
+            let mut after = Some(first.clone());
+            let mut size = FIRST_READ_REFS;
             while let Some(key) = after.take() {
                 let mut page = self
                     .parts()
@@ -246,7 +247,8 @@ impl Instance {
         &self,
         it: &ArtifactRef,
     ) -> Result<Vec<(String, u64)>, weir_core::Error> {
-        let (now, mut found) = (self.browser.now(), it.found.clone());
+        let now = self.browser.now();
+        let mut found = it.found.clone();
         let pins =
             ReleaseReader::matching(&*self.parts().consensus, move |_, pin| pin.holds_at(now));
         pins.expand(&it.key, &mut found)?;
@@ -293,7 +295,9 @@ async fn page<F: Future<Output = Result<bool, Error>>>(
     limit: usize,
     matches: impl Fn(String) -> F,
 ) -> Result<NamePage, Error> {
-    let (mut page, begun, mut last) = (NamePage::default(), Instant::now(), None);
+    let mut page = NamePage::default();
+    let begun = Instant::now();
+    let mut last = None;
     while let Some(name) = names.next().await? {
         if last.is_some() && (page.names.len() == limit || begun.elapsed() > SEARCH_TIMEOUT) {
             page.next = last;
@@ -312,7 +316,8 @@ impl Artifacts {
         let Some(name) = ArtifactName::of(key).filter(|_| key.qualifiers.is_empty()) else {
             return;
         };
-        let (is_pinned, value) = (found.is_pinned_at(now), found.value);
+        let is_pinned = found.is_pinned_at(now);
+        let value = found.value;
         let place = *places.entry(value.digest).or_insert(self.listed.len());
         if place == self.listed.len() {
             self.listed.push(ListedArtifact {

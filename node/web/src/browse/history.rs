@@ -57,7 +57,8 @@ impl Instance {
         let consensus = &*self.parts().consensus;
         let mut index = self.browser.history.lock().await;
         index.catch_up(consensus).await?;
-        let (hash, mut entries) = (index.hasher.hash_one(key), Vec::new());
+        let hash = index.hasher.hash_one(key);
+        let mut entries = Vec::new();
         for (&lane, keys) in &index.lanes {
             for &(position, _) in keys.iter().rev().filter(|key| key.1 == hash).take(count) {
                 let entry = Place { lane, position }.read(consensus)?;

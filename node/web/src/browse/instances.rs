@@ -31,10 +31,8 @@ pub(crate) fn sees_whole_entry(viewer: &Connection, instance: &str) -> bool {
     let Some(rules) = rules.filter(|access| access.fallback(instance).is_some()) else {
         return true;
     };
-    let (entry, boundaries) = (
-        rules.listed_name(instance),
-        rules.boundaries(&viewer.identity),
-    );
+    let entry = rules.listed_name(instance);
+    let boundaries = rules.boundaries(&viewer.identity);
     let mut members = boundaries
         .iter()
         .filter(|boundary| rules.listed_name(boundary) == entry);
@@ -63,9 +61,11 @@ impl Browser {
             .access
             .as_ref()
             .map(|access| access.rules.boundaries(&viewer.identity));
-        let (boundaries, mut all) = (boundaries.unwrap_or_default(), BTreeSet::new());
+        let boundaries = boundaries.unwrap_or_default();
+        let mut all = BTreeSet::new();
         for kind in KINDS {
-            let (mut next, mut entries) = (Some(start.to_owned()), BTreeSet::new());
+            let mut next = Some(start.to_owned());
+            let mut entries = BTreeSet::new();
             while entries.len() < limit
                 && let Some(from) = next
                     .take()

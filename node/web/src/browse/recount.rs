@@ -83,9 +83,12 @@ impl<T: Send + Sync + 'static> Recount<T> {
     where
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
-        let (applied, now) = (browser.parts.consensus.roles().last_applied, browser.now());
+        let applied = browser.parts.consensus.roles().last_applied;
+        let now = browser.now();
         if self.0.send_if_modified(|state| state.begin(applied, now)) {
-            let (state, reported, begun) = (self.0.clone(), self.0.clone(), Instant::now());
+            let state = self.0.clone();
+            let reported = self.0.clone();
+            let begun = Instant::now();
             let counting = count(Pace {
                 pacer: Pacer::new(STEP_DUTY_CYCLE, begun + WAIT_TIMEOUT),
                 report: Box::new(move |refs| {

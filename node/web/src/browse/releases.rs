@@ -86,8 +86,10 @@ impl Instance {
 }
 
 async fn count(browser: Arc<Browser>, mut pace: Pace) -> Result<Releases, Error> {
-    let (mut releases, state) = (Releases::default(), browser.state());
-    let (mut after, mut refs) = (None, 0);
+    let mut releases = Releases::default();
+    let state = browser.state();
+    let mut after = None;
+    let mut refs = 0;
     let pins = ReleaseReader::new(&*browser.parts.consensus);
     loop {
         let mut page = (browser.parts.consensus)

@@ -67,10 +67,8 @@ impl Instance {
         roots: &[Digest],
     ) -> Result<Vec<Totals>, Error> {
         let own = |root: &Digest| root.within(self.space.hashed_by(root.space.function));
-        let (browser, roots) = (
-            Arc::clone(&self.browser),
-            Vec::from_iter(roots.iter().map(own)),
-        );
+        let browser = Arc::clone(&self.browser);
+        let roots = Vec::from_iter(roots.iter().map(own));
         if let Some(totals) = browser.sizes.cached(&roots) {
             return Ok(totals);
         }

@@ -103,7 +103,8 @@ impl Tool {
 
     /// Rejects settings that the tool cannot work with.
     pub fn check(self, client: &Client) -> anyhow::Result<()> {
-        let (name, url) = (self.name(), &client.url);
+        let name = self.name();
+        let url = &client.url;
         ensure!(
             client.other.is_none() || self == Self::BuildStream,
             "--index and --storage are for BuildStream: other tools have no refs"

@@ -26,10 +26,8 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         exit_code,
         mut outputs,
     } = instance.result(action).await?;
-    let (root, link) = (
-        outputs.root(),
-        Link::within(instance, "download").with("action", action),
-    );
+    let root = outputs.root();
+    let link = Link::within(instance, "download").with("action", action);
     let outputs = Arc::new(outputs);
     let (entries, pager) = widgets::paged(visit, &outputs.entries);
     let hash = action.to_string();

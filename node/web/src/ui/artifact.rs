@@ -116,8 +116,10 @@ fn refs_of(
 }
 
 async fn retention_reasons(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -> Html {
-    let (now, state) = (visit.browser().now(), visit.browser().state());
-    let (mut rules, mut is_known) = (BTreeSet::new(), true);
+    let now = visit.browser().now();
+    let state = visit.browser().state();
+    let mut rules = BTreeSet::new();
+    let mut is_known = true;
     for it in refs {
         match timeout(RULES_TIMEOUT, instance.retaining_rules(it)).await {
             Ok(Ok(names)) => rules.extend(names),

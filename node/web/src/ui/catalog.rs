@@ -71,7 +71,8 @@ pub(super) async fn projects(visit: &Visit<'_>, instance: &Instance) -> Result<P
 
 /// Renders the elements that match the search, in one project or in all.
 pub(super) async fn elements(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
-    let (project, search) = (&visit.query.name, visit.query.q.trim());
+    let project = &visit.query.name;
+    let search = visit.query.q.trim();
     let mut selector = Selector::parse(search);
     if selector.project.is_empty() {
         selector.project.clone_from(project);

@@ -79,7 +79,8 @@ pub(super) fn ca(visit: &Visit<'_>) -> Result<Response, Failure> {
 }
 
 fn client(visit: &Visit<'_>, tool: Tool) -> Result<Client, Failure> {
-    let (parts, viewer) = (&visit.ui.parts, visit.viewer);
+    let parts = &visit.ui.parts;
+    let viewer = visit.viewer;
     let instance = visit.query.instance.as_deref().unwrap_or_default().trim();
     let scope = InstanceScope::new(tool.instance(instance)).map_err(Failure::invalid)?;
     let (url, port, has_own_tls) = match viewer.port {
@@ -140,7 +141,8 @@ fn visited_url(visit: &Visit<'_>) -> Option<String> {
 }
 
 fn advertised_url(visit: &Visit<'_>) -> Option<String> {
-    let (parts, state) = (&visit.ui.parts, visit.browser().state());
+    let parts = &visit.ui.parts;
+    let state = visit.browser().state();
     let scheme = if parts.has_client_tls {
         "https"
     } else {

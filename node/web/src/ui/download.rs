@@ -54,7 +54,8 @@ pub(super) async fn start(visit: &Visit<'_>, instance: Instance) -> Result<Respo
 }
 
 async fn of_tree(visit: &Visit<'_>, instance: &Instance) -> Result<Download, Failure> {
-    let (tree, path) = (Tree::of(visit, instance).await?, &visit.query.path);
+    let tree = Tree::of(visit, instance).await?;
+    let path = &visit.query.path;
     let name = Some(key_of(path.trim_matches('/'))).filter(|name| !name.is_empty());
     let name = name.map_or_else(|| stem(visit), str::to_owned);
     match resolve(&*tree.source, tree.root, path).await? {
@@ -74,7 +75,8 @@ async fn of_tree(visit: &Visit<'_>, instance: &Instance) -> Result<Download, Fai
 }
 
 async fn of_log(visit: &Visit<'_>, instance: &Instance) -> Result<Download, Failure> {
-    let (query, stem) = (&visit.query, stem(visit));
+    let query = &visit.query;
+    let stem = stem(visit);
     if query.action.is_empty() {
         let log = Artifact::find(instance, &query.name).await?.log()?;
         return of_blob(instance, log, format!("{stem}.log")).await;

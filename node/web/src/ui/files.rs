@@ -69,7 +69,8 @@ pub(super) fn action(visit: &Visit<'_>) -> Result<BlobHash, Failure> {
 }
 
 pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
-    let (tree, query) = (Tree::of(visit, instance).await?, &visit.query);
+    let tree = Tree::of(visit, instance).await?;
+    let query = &visit.query;
     let path = query.path.trim_matches('/');
     let Node::Directory(directory) = resolve(&*tree.source, tree.root, path).await? else {
         return Err(Failure::not_found(format!("{path:?} is not a directory")));

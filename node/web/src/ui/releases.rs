@@ -64,7 +64,8 @@ pub(super) async fn list(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
 }
 
 pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
-    let (latest, name) = (instance.releases().await, &*visit.query.name);
+    let latest = instance.releases().await;
+    let name = &*visit.query.name;
     let mut releases = latest
         .result
         .iter()

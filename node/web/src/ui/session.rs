@@ -114,7 +114,8 @@ pub(super) async fn log_in(visit: &Visit<'_>, body: Body) -> Result<Response, Fa
         let found = form_urlencoded::parse(&form).find(|(known, _)| known == name);
         found.map(|(_, value)| value).unwrap_or_default()
     };
-    let (token, page) = (field("token"), field("page"));
+    let token = field("token");
+    let page = field("page");
     let token = token.trim().trim_start_matches("Bearer ");
     let access = visit.viewer.access.as_ref();
     let access = access.ok_or_else(|| Failure::unavailable("this node is starting; try again"))?;

@@ -78,7 +78,8 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
 fn summary(visit: &Visit<'_>, instance: &Instance, space: &Space) -> Html {
     let whole = space.of(instance, Dimension::Instance).next();
     let (bytes, new_bytes) = whole.map_or((0, 0), |usage| (usage.bytes, usage.new_bytes));
-    let (state, store) = (visit.browser().state(), (visit.ui.parts.usage)());
+    let state = visit.browser().state();
+    let store = (visit.ui.parts.usage)();
     let copies = state.members.len().min(state.settings.replicas as usize);
     let compression = store.bytes.max(1) as f64 / store.uncompressed_bytes.max(1) as f64;
     let on_disk = bytes as f64 * copies as f64 * compression;

@@ -104,7 +104,8 @@ pub(super) fn tab(link: Link, title: &str, is_current: bool) -> Html {
 pub(super) fn paged<'a, T>(visit: &Visit<'_>, rows: &'a [T]) -> (&'a [T], Html) {
     let last = rows.len().saturating_sub(1) / PAGE_ROWS;
     let page = visit.query.page.min(last);
-    let (start, end) = (page * PAGE_ROWS, rows.len().min((page + 1) * PAGE_ROWS));
+    let start = page * PAGE_ROWS;
+    let end = rows.len().min((page + 1) * PAGE_ROWS);
     let links = html! {
         @if last > 0 {
             p.tabs.pager {

@@ -46,7 +46,8 @@ pub(super) struct Builder<'a> {
 impl Builder<'_> {
     /// Runs a build, and calls `in_use` with the namespace of the node that transfers its file.
     pub(super) fn build(&mut self, direction: Direction, in_use: impl FnOnce(usize)) -> Build {
-        let (transfers, traffic) = (&mut self.transfers, &self.traffic);
+        let transfers = &mut self.transfers;
+        let traffic = &self.traffic;
         let before = traffic.bytes_with(self.caller);
         let busy_node = || {
             let mut now = traffic.bytes_with(self.caller).into_iter();

@@ -69,7 +69,8 @@ impl Plan {
 /// Returns an outcome for each event, and passes each to `report` as soon as it is known.
 pub fn run(plan: &Plan, report: fn(&Outcome)) -> Vec<Outcome> {
     let outcomes = Arc::new(Mutex::new(Vec::new()));
-    let (shared, own) = (outcomes.clone(), plan.clone());
+    let shared = outcomes.clone();
+    let own = plan.clone();
     let attempt = Trial::attempt("route-drill", PLAN_TIMEOUT, move |trial| {
         run_events(trial, &own, |outcome| {
             report(&outcome);
@@ -166,7 +167,8 @@ impl Baseline {
             build.result.context("without an event")?;
             build.time.context("no node transferred the file")
         };
-        let (push, pull) = (time(Direction::Push)?, time(Direction::Pull)?);
+        let push = time(Direction::Push)?;
+        let pull = time(Direction::Pull)?;
         probe.stop()?;
         let times = format!("without an event: push {push:.1?}, pull {pull:.1?}");
         drill.cluster.fleet.trial().step(times);

@@ -54,7 +54,8 @@ impl Outcome {
         if self.error.is_some() {
             return "not measured".into();
         }
-        let (builds, requests) = (self.failed_builds.len(), self.failed_requests.len());
+        let builds = self.failed_builds.len();
+        let requests = self.failed_requests.len();
         format!("{builds} / {requests} / {:.1} s", self.delay.as_secs_f64())
     }
 }

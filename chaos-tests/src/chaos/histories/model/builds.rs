@@ -142,7 +142,8 @@ impl Model {
                 self.store(release);
             }
         }
-        let (builds, past) = (&mut self.cluster.builds, &mut self.past);
+        let builds = &mut self.cluster.builds;
+        let past = &mut self.past;
         builds.listing = listing.clone();
         match step {
             Step::Rules(rules) => {

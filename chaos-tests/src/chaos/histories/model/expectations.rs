@@ -25,7 +25,8 @@ impl Model {
         listing: &Listing,
     ) -> Result<()> {
         for (release, key) in Key::all() {
-            let (old, new) = (self.cluster.held(release, key), listing.get(release, key));
+            let old = self.cluster.held(release, key);
+            let new = listing.get(release, key);
             let allowed = self.allowed(step, outcome, release, key);
             if !allowed.contains(&new) {
                 let kind = match (key, new) {
@@ -138,10 +139,8 @@ impl Model {
     }
 
     fn after_push(&self, release: Release, key: Key, build: Build) -> Allowed {
-        let (unchanged, is_tainted) = (
-            self.unchanged(release, key),
-            self.tainted.contains(&release),
-        );
+        let unchanged = self.unchanged(release, key);
+        let is_tainted = self.tainted.contains(&release);
         let is_frozen =
             key == Key::Strong && self.cluster.is_pinned(release) && self.must_stay(release);
         if is_frozen || self.must_drop(release, build) {

@@ -55,7 +55,8 @@ impl Operator {
             "1d"
         };
         let mut set_args = [&["archive", "set", "--grace", grace], &bucket[..]].concat();
-        let (mut merges, mut last) = (0, String::new());
+        let mut merges = 0;
+        let mut last = String::new();
         let has_failed = until("the archive", 2 * TIMEOUT, || {
             let response = match set {
                 Some(true) => self.run(&[&set_args[..], &["--take-over"]].concat())?,
@@ -73,8 +74,8 @@ impl Operator {
                     last = restore.text;
                 }
             }
-            let (advises_restore, advises_take_over) =
-                (last.contains("weir restore"), last.contains("--take-over"));
+            let advises_restore = last.contains("weir restore");
+            let advises_take_over = last.contains("--take-over");
             if advises_restore {
                 if merges == MAX_MERGES {
                     return Err(anyhow!("after {merges} restores").context(Kind::AdviceFails));
@@ -104,7 +105,8 @@ impl Operator {
     }
 
     pub(super) fn bring_back(&self, release: Release) -> Result<()> {
-        let (name, bucket) = (release.to_string(), self.bucket_args());
+        let name = release.to_string();
+        let bucket = self.bucket_args();
         let bucket: Vec<_> = bucket.iter().map(String::as_str).collect();
         let restore = || {
             if self.run(&["restore", "--help"])?.text.contains("--release") {

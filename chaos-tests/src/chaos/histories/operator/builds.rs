@@ -101,7 +101,8 @@ impl Operator {
 
     /// Lists the refs. Unlike a fetch, a listing does not renew leases.
     pub(super) fn listing(&self) -> Result<Listing> {
-        let (rows, mut listing) = (self.rows()?, Listing::default());
+        let rows = self.rows()?;
+        let mut listing = Listing::default();
         for (release, element) in
             Release::all().filter_map(|release| Some((release, release.element()?)))
         {

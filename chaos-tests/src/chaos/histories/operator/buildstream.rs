@@ -70,10 +70,8 @@ impl Builder {
             &Remotes::artifacts(&node.client),
         )?;
         reader.pull(&self.project, &self.element, Deps::None)?;
-        let (file, tree) = (
-            Release::BUILT.own_file(),
-            reader.checkout(&self.project, &self.element)?,
-        );
+        let file = Release::BUILT.own_file();
+        let tree = reader.checkout(&self.project, &self.element)?;
         let entry = tree.get(Path::new(&file.to_string()));
         let is_intact = matches!(entry, Some(Entry::File { bytes, .. }) if *bytes == file.bytes());
         ensure!(is_intact, "the checkout does not have the bytes of {file}");

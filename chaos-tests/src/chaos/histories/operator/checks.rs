@@ -203,7 +203,9 @@ impl Operator {
 
 fn ensure_none_found(file: File, found: &[Found]) -> Result<()> {
     found.first().map_or(Ok(()), |first| {
-        let (count, all, path) = (found.len(), file.markers().len(), first.path.display());
+        let count = found.len();
+        let all = file.markers().len();
+        let path = first.path.display();
         Err(anyhow!(
             "{count} of the {all} markers of {file} remain, for example in {path}"
         ))

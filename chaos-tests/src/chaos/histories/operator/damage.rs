@@ -37,7 +37,8 @@ impl Operator {
             return Ok(Outcome::failed_if(true));
         };
         let name = found.path.file_name().context("a pack has a name")?;
-        let (name, mut pack) = (format!("packs/{}", name.display()), fs::read(&found.path)?);
+        let name = format!("packs/{}", name.display());
+        let mut pack = fs::read(&found.path)?;
         let all: Releases = Release::all().collect();
         let lost = match damage {
             PackDamage::Flip => {

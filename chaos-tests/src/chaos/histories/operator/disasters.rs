@@ -152,7 +152,8 @@ impl Operator {
 
     /// Starts a separate single-node cluster from the bucket, and returns its node.
     pub(super) fn start_from_bucket(&mut self) -> Result<usize> {
-        let (node, source) = (self.new_machine()?, self.bucket_args());
+        let node = self.new_machine()?;
+        let source = self.bucket_args();
         let source = source.iter().map(String::as_str);
         let args: Vec<_> = ["--restore"].into_iter().chain(source).collect();
         // A collection may delete the backup between the listing and the download.

@@ -63,7 +63,8 @@ impl Operator {
 
     fn pull_as_merge_request(&self, release: Release) -> Result<()> {
         let element = release.element().context("merge requests build elements")?;
-        let (client, rows) = (self.merge_request_client()?, self.rows_of(INSTANCE)?);
+        let client = self.merge_request_client()?;
+        let rows = self.rows_of(INSTANCE)?;
         for (key, uri) in [
             (Key::Strong, element.strong_uri()),
             (Key::Weak, element.weak_uri()),

@@ -19,10 +19,8 @@ impl Operator {
     pub(super) fn partition(&mut self, position: usize) -> Result<()> {
         self.settle()?;
         self.set_access_rules(!self.model.merge_requests.is_empty())?;
-        let (lone, name) = (
-            self.members[position - 1],
-            format!("withdrawn{}", self.steps),
-        );
+        let lone = self.members[position - 1];
+        let name = format!("withdrawn{}", self.steps);
         let token = self.fleet.create_token(lone, &name, &["--may", "pull"])?;
         let url = self.fleet.node(lone).client.clone();
         let client = BlockingClient::at(&url)?;

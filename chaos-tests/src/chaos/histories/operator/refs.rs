@@ -61,7 +61,8 @@ impl Operator {
     }
 
     fn try_pin(&self, release: Release, must_succeed: bool) -> Result<Outcome> {
-        let (uris, name) = (release.uri() + "*", release.to_string());
+        let uris = release.uri() + "*";
+        let name = release.to_string();
         let args = ["ref", "pin", &uris, "--name", &name];
         if must_succeed {
             self.run_until_success(&args).map(|()| Outcome::default())
@@ -118,7 +119,8 @@ impl Operator {
     pub(super) fn purge(&self, file: File) -> Result<Outcome> {
         let path = self.path("secret");
         fs::write(&path, file.bytes())?;
-        let (model, path) = (&self.model, path.display().to_string());
+        let model = &self.model;
+        let path = path.display().to_string();
         let is_blocked =
             model.down.is_some() || (model.cluster.has_archive && !model.writes_bucket);
         let may_be_pending = is_blocked || self.may_have_damage()?;
@@ -176,7 +178,8 @@ impl Operator {
     }
 
     fn run_import(&self, dir: &str) -> Result<Response> {
-        let (gateway, dir) = (self.gateway(), self.path(dir).display().to_string());
+        let gateway = self.gateway();
+        let dir = self.path(dir).display().to_string();
         self.run_on(gateway, &["import", &dir, &self.fleet.node(gateway).client])
     }
 

@@ -21,7 +21,8 @@ pub(super) struct Found {
 impl Operator {
     /// Returns a directory with a copy of each pack that is in the bucket.
     pub(super) fn download_packs(&self) -> Result<PathBuf> {
-        let (root, dir) = (self.path("bucket"), self.path("bucket/packs"));
+        let root = self.path("bucket");
+        let dir = self.path("bucket/packs");
         fs::create_dir_all(&dir)?;
         // A collection may delete a pack between the listing and the download.
         eventually("a copy of the packs", TIMEOUT, || {

@@ -46,7 +46,8 @@ pub struct Cleanup {
 
 pub(super) async fn run(cluster: &Cluster, scopes: &[Scope; 2]) -> Cleanup {
     let uris: BTreeSet<_> = scopes.iter().flat_map(Scope::pushed_uris).collect();
-    let (scope, uris) = (&scopes[0], Vec::from_iter(uris));
+    let scope = &scopes[0];
+    let uris = Vec::from_iter(uris);
     let mut cleanup = Cleanup::default();
     if let Some(admin) = cluster.admins.first().filter(|_| !uris.is_empty())
         && let Ok(Ok(removed)) = timeout(RETRY_TIMEOUT, remove(admin, scope.instance())).await

@@ -181,7 +181,8 @@ impl Runner<'_> {
 
     fn read_back(&mut self) -> Result<()> {
         self.journal.say("reading back all acknowledged writes");
-        let (urls, period) = (self.cluster.urls(), self.stages.len() - 1);
+        let urls = self.cluster.urls();
+        let period = self.stages.len() - 1;
         let checking = self.checked.check(&self.probe, &urls, period);
         self.runtime.block_on(self.interrupt.cancel(checking))
     }

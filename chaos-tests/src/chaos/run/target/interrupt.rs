@@ -25,7 +25,8 @@ impl Interrupt {
             SignalKind::terminate(),
             SignalKind::hangup(),
         ] {
-            let (mut signals, sender) = (signal(kind)?, interrupt.0.clone());
+            let mut signals = signal(kind)?;
+            let sender = interrupt.0.clone();
             runtime.spawn(async move {
                 if signals.recv().await.is_some() {
                     sender.send_replace(true);

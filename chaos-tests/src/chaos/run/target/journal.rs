@@ -42,7 +42,8 @@ impl Journal {
     }
 
     pub(super) fn say(&self, text: impl Display) {
-        let (seconds, text) = (self.start.elapsed().as_secs_f64(), printable(text));
+        let seconds = self.start.elapsed().as_secs_f64();
+        let text = printable(text);
         let _ = writeln!(io::stderr(), "[{seconds:6.1} s] {text}");
         self.record("progress", json!(text));
     }

@@ -138,7 +138,8 @@ impl Rehearsal {
         for period in self.periods() {
             let exceeds = |limit: &f64| period.longest_outage_ms as f64 > limit * 1e3;
             if let Some(limit) = max_outage.filter(exceeds) {
-                let (name, outage) = (&period.name, seconds(period.longest_outage_ms));
+                let name = &period.name;
+                let outage = seconds(period.longest_outage_ms);
                 problems.push(format!(
                     "outage: {name}: {outage} exceeds max_outage_seconds = {limit}"
                 ));

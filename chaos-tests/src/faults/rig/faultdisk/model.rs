@@ -80,7 +80,8 @@ impl Model {
 
     /// Adds a read or write that arrives at `now`, and returns the time at which it completes.
     pub(super) fn submit(&mut self, now: Instant, offset: u64, bytes: u64) -> Instant {
-        let (device, requests) = (self.device, bytes.div_ceil(REQUEST_BYTES));
+        let device = self.device;
+        let requests = bytes.div_ceil(REQUEST_BYTES);
         let mut service = device
             .transfer_time(bytes)
             .max(device.interval * requests as u32);

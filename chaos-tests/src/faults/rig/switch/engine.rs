@@ -32,7 +32,8 @@ type InFlight = Reverse<(Duration, u64, usize, Vec<u8>)>;
 /// Moves packets until the switch is closed.
 pub(super) fn run(shared: &Shared, start: Instant) {
     let mut heap: BinaryHeap<InFlight> = BinaryHeap::new();
-    let (mut bytes_waiting, mut sent) = (0, 0);
+    let mut bytes_waiting = 0;
+    let mut sent = 0;
     let mut buffer = vec![0; MAX_PACKET_BYTES];
     loop {
         let Some(ports) = shared.open_ports() else {

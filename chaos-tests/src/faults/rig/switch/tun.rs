@@ -21,7 +21,8 @@ pub(in super::super) fn open(
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let tun = namespace.run(move || open_file("/dev/net/tun", flags, Mode::empty()))??;
     ioctl::attach(tun.try_clone()?, NAME)?;
-    let (mtu, address) = (mtu.to_string(), format!("{address}/24"));
+    let mtu = mtu.to_string();
+    let address = format!("{address}/24");
     namespace.command("ip", &["address", "add", &address, "dev", NAME])?;
     let up = ["link", "set", NAME, "mtu", &mtu, "txqueuelen", "1000", "up"];
     namespace.command("ip", &up)?;
@@ -34,7 +35,8 @@ pub(in super::super) fn readdress(
     old: Ipv4Addr,
     new: Ipv4Addr,
 ) -> Result<()> {
-    let (old, new) = (format!("{old}/24"), format!("{new}/24"));
+    let old = format!("{old}/24");
+    let new = format!("{new}/24");
     // Delete first. An address that is added second is secondary, and is deleted with the primary.
     namespace.command("ip", &["address", "del", &old, "dev", NAME])?;
     namespace.command("ip", &["address", "add", &new, "dev", NAME])?;

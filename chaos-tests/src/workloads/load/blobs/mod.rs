@@ -176,7 +176,8 @@ impl BlobsClient {
             rejection.code == Code::InvalidArgument && rejection.message.contains("offset");
         let allowed = resumed || rejection.code == Code::ResourceExhausted;
         if rejection.outcome == Outcome::Failed && !allowed {
-            let (number, digest) = (node.number, pending.digest);
+            let number = node.number;
+            let digest = pending.digest;
             self.context
                 .breach(format!("node {number} rejected {digest}: {rejection}"));
         }

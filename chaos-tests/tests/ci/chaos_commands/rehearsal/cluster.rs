@@ -90,7 +90,8 @@ impl SecureCluster {
 
     /// Returns the shell command that runs `weir` as an operator on the first machine.
     pub(super) fn weir_command(&self, arguments: &str) -> String {
-        let (weir, admin) = (self.weir.display(), self.addresses[0][2]);
+        let weir = self.weir.display();
+        let admin = self.addresses[0][2];
         format!("WEIR_NODE=http://{admin} \"{weir}\" {arguments}")
     }
 

@@ -127,10 +127,8 @@ fn outages_and_lost_writes_are_reported_per_fault(cluster: &mut SecureCluster) -
 }
 
 fn an_interrupted_run_heals_and_cleans_up(cluster: &mut SecureCluster) -> Result<()> {
-    let (inject, heal) = (
-        "kill -STOP $(cat 2.pid); touch frozen",
-        "kill -CONT $(cat 2.pid); rm frozen",
-    );
+    let inject = "kill -STOP $(cat 2.pid); touch frozen";
+    let heal = "kill -CONT $(cat 2.pid); rm frozen";
     let target = route_target(cluster) + &fault("freeze", inject, heal, 3600);
     let mut run = Run::start(cluster, &target, CREDENTIALS)?;
     let frozen = cluster.file("frozen");

@@ -106,7 +106,8 @@ impl Machine {
 /// resize the kernel's connection table, which the whole computer shares.
 fn write_configuration(dir: &Path) -> Result<()> {
     let path = |name: &str| dir.join(name).display().to_string();
-    let (kubeconfig, cni) = (path("kubeconfig"), path("cni"));
+    let kubeconfig = path("kubeconfig");
+    let cni = path("cni");
     let containerd = format!(
         r#"version = 2
         disabled_plugins = ["io.containerd.internal.v1.opt"]

@@ -34,8 +34,10 @@ const PODS: [&str; 3] = ["weir-a-0", "weir-b-0", "weir-c-0"];
 fn released_installation_is_upgraded_and_moves_to_helm() {
     Trial::run("kubernetes-migration", TRIAL_TIMEOUT, |trial| {
         let cluster = Cluster::start(trial, &[])?;
-        let (tools, watch) = (&cluster.tools, cluster.prepare()?);
-        let (released, current) = (adapt(RELEASED_MANIFEST)?, adapt(MANIFEST)?);
+        let tools = &cluster.tools;
+        let watch = cluster.prepare()?;
+        let released = adapt(RELEASED_MANIFEST)?;
+        let current = adapt(MANIFEST)?;
         tools.run(&format!(
             "kubectl apply --filename {}",
             tools.file(released)?
@@ -84,7 +86,8 @@ fn released_installation_is_upgraded_and_moves_to_helm() {
         ensure!(metrics.contains("weir_requests_seconds_count"));
 
         trial.step("replacing the certificate in its Secret");
-        let (before, public_ca) = (cluster.uids()?, cluster.issue_certificate("second")?);
+        let before = cluster.uids()?;
+        let public_ca = cluster.issue_certificate("second")?;
         eventually("the new certificate", STEP_TIMEOUT, || {
             cluster.check_value("cache.example.com", &public_ca)
         })?;
@@ -105,7 +108,8 @@ fn released_installation_is_upgraded_and_moves_to_helm() {
 fn upgrade_stops_at_an_unsafe_or_broken_pod_and_resumes() {
     Trial::run("kubernetes-failures", TRIAL_TIMEOUT, |trial| {
         let cluster = Cluster::start(trial, &[])?;
-        let (tools, watch) = (&cluster.tools, cluster.prepare()?);
+        let tools = &cluster.tools;
+        let watch = cluster.prepare()?;
         let values = |values: Value| -> Result<String> {
             Ok(format!("--values {}", tools.file(for_one_machine(values))?))
         };
@@ -116,7 +120,8 @@ fn upgrade_stops_at_an_unsafe_or_broken_pod_and_resumes() {
 
         trial.step("all pods are ready, but uploads need every node");
         cluster.weir("settings set write_quorum=3")?;
-        let (before, next) = (cluster.uids()?, values(json!({}))?);
+        let before = cluster.uids()?;
+        let next = values(json!({}))?;
         cluster.check_upgrade_stops(&next, "not safe to stop: weir-a-0, weir-b-0, weir-c-0")?;
         ensure!(cluster.uids()? == before);
         cluster.weir("settings set write_quorum=2")?;
@@ -189,14 +194,16 @@ fn upgrade_stops_at_an_unsafe_or_broken_pod_and_resumes() {
 fn no_pod_is_evicted_while_another_is_refilled() {
     Trial::run("kubernetes-evictions", TRIAL_TIMEOUT, |trial| {
         let cluster = Cluster::start(trial, &[])?;
-        let (tools, _watch) = (&cluster.tools, cluster.prepare()?);
+        let tools = &cluster.tools;
+        let _watch = cluster.prepare()?;
         let values = tools.file(for_one_machine(json!({})))?;
         tools.run(&format!("helm install weir {CHART} --values {values}"))?;
         cluster.await_healthy()?;
         let ca = tools.file(cluster.weir("client-config --print-ca")?)?;
         let token = cluster.weir("client-token create ci --may push")?;
         let options = format!("--cacert {ca} --oauth2-bearer {}", token.trim());
-        let (sent, received) = (tools.file("")?, tools.file("")?);
+        let sent = tools.file("")?;
+        let received = tools.file("")?;
         // A refill takes 40 seconds, which is longer than the start of a pod.
         let value = sample(1, 40 << 20);
         fs::write(&sent, &value)?;
@@ -276,7 +283,8 @@ fn for_one_machine(mut values: Value) -> Value {
 fn check_stops(mut watch: Process) -> Result<()> {
     watch.ensure_still_running()?;
     watch.kill();
-    let (mut serving, mut stops) = (BTreeMap::new(), 0);
+    let mut serving = BTreeMap::new();
+    let mut stops = 0;
     let events = watch.output();
     for pod in serde_json::Deserializer::from_str(&events).into_iter::<Value>() {
         let pod = match pod {
@@ -314,9 +322,11 @@ impl Cluster {
     /// Puts a certificate for `cache.example.com` from a new CA into the Secret `public`. Returns the
     /// file of the CA.
     fn issue_certificate(&self, ca_name: &str) -> Result<String> {
-        let (tools, weir) = (&self.tools, program::weir(&self.tools.trial)?);
+        let tools = &self.tools;
+        let weir = program::weir(&self.tools.trial)?;
         let certs = tools.trial.dir().join(ca_name);
-        let (weir, certs) = (weir.display(), certs.display());
+        let weir = weir.display();
+        let certs = certs.display();
         tools.run(&format!(
             "{weir} certs server cache.example.com --dir {certs}"
         ))?;
@@ -358,7 +368,8 @@ impl Cluster {
 
     /// Interrupts an upgrade once it waits for `reason`. A second run must time out for that reason.
     fn check_upgrade_stops(&self, values: &str, reason: &str) -> Result<()> {
-        let (trial, line) = (&self.tools.trial, format!("{UPGRADE} {values}"));
+        let trial = &self.tools.trial;
+        let line = format!("{UPGRADE} {values}");
         let log = self.tools.file("")?;
         let mut first = Process::spawn(trial, UPGRADE, self.tools.command(&line)?, log.as_ref())?;
         until(reason, STEP_TIMEOUT, || {

@@ -141,7 +141,8 @@ impl BufferedStage {
 
     /// Like [`Self::update`], but also buffers the compressed form.
     pub fn update_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
-        let (plain, offset) = (frame.plain().clone(), self.stage.received);
+        let plain = frame.plain().clone();
+        let offset = self.stage.received;
         if frame.storable_at(offset, self.stage.digest.size).is_some() {
             self.compressed.insert(offset, frame.into_frame());
         }
@@ -151,7 +152,8 @@ impl BufferedStage {
     /// Finishes hashing, and returns the buffered blob if it matches the digest.
     pub fn finish(mut self) -> Result<VerifiedPieces, Error> {
         let Staged { digest } = self.stage.finish()?;
-        let (pieces, mut frames) = (self.pieces, Vec::new());
+        let pieces = self.pieces;
+        let mut frames = Vec::new();
         if !self.compressed.is_empty() {
             let whole = LazyCell::new(|| Bytes::from(pieces.concat()));
             frames.extend((0..digest.size).step_by(FRAME_BYTES).map(|offset| {

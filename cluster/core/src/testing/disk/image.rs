@@ -148,7 +148,8 @@ impl Image {
 
     fn write(&mut self, file: Inode, offset: u64, data: &[u8]) {
         let content = self.files.entry(file).or_default();
-        let (start, end) = (offset as usize, offset as usize + data.len());
+        let start = offset as usize;
+        let end = offset as usize + data.len();
         if content.len() < end {
             content.resize(end, 0);
         }

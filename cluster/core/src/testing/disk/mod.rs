@@ -387,7 +387,8 @@ impl Disk for SimDisk {
         state.need_writable()?;
         state.now.lookup(from)?;
         state.need_dir(parent(to))?;
-        let (from, to) = (from.to_owned(), to.to_owned());
+        let from = from.to_owned();
+        let to = to.to_owned();
         state.perform(Operation::Rename { from, to });
         Ok(())
     }
@@ -442,7 +443,8 @@ impl Disk for SimDisk {
             state.take_handle()?;
         }
         let fault = count_down(&mut state.sync_fails_in);
-        let (dir, failed) = (dir.to_owned(), fault.is_err());
+        let dir = dir.to_owned();
+        let failed = fault.is_err();
         state.perform(Operation::SyncDir { dir, failed });
         fault
     }
@@ -500,7 +502,8 @@ impl DiskFile for SimFile {
     fn sync(&self) -> io::Result<()> {
         let mut state = self.disk.changing();
         let fault = count_down(&mut state.sync_fails_in);
-        let (file, failed) = (self.file, fault.is_err());
+        let file = self.file;
+        let failed = fault.is_err();
         state.perform(Operation::Sync { file, failed });
         fault
     }

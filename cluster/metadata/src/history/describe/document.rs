@@ -56,7 +56,8 @@ impl Line {
 
 /// Returns the removed and the added lines. No line is in both.
 pub(super) fn difference(old: &[Line], new: &[Line]) -> [String; 2] {
-    let (mut removed, mut added) = (changed_lines(old, new), changed_lines(new, old));
+    let mut removed = changed_lines(old, new);
+    let mut added = changed_lines(new, old);
     // Other entries have moved around an entry that keeps its number, and their lines show that.
     let before: HashSet<_> = removed.iter().copied().collect();
     let unmoved: HashSet<_> = added.extract_if(.., |line| before.contains(line)).collect();

@@ -81,14 +81,16 @@ pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> 
             host,
             weight,
         } => {
-            let (old, mut new) = (member(id)?, member(id)?.clone());
+            let old = member(id)?;
+            let mut new = member(id)?.clone();
             (new.zone, new.host, new.weight) = (zone.clone(), host.clone(), *weight);
             diff(&node(id)?, labels(*id, old), labels(*id, &new))
         }
         Command::Drain { id, on: true } => change(&node(id)?, "active", "draining"),
         Command::Drain { id, on: false } => change(&node(id)?, "draining", "active"),
         Command::CreateJoinToken { token, .. } => {
-            let (uses, end) = (token.uses, time_text(token.expires_at));
+            let uses = token.uses;
+            let end = time_text(token.expires_at);
             change(
                 "join tokens",
                 "",

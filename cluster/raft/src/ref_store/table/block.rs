@@ -53,7 +53,8 @@ pub(super) struct Block {
 impl Block {
     /// Creates a cursor that is positioned before the first entry.
     pub(super) fn new(bytes: Vec<u8>) -> Self {
-        let (key, value) = (Vec::new(), 0..0);
+        let key = Vec::new();
+        let value = 0..0;
         Self { bytes, key, value }
     }
 

@@ -22,7 +22,8 @@ fn write(entries: &Entries) -> Arc<dyn DiskFile> {
 fn read(file: &Arc<dyn DiskFile>, start_key: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let table = Table::open(Arc::clone(file))?;
     assert_eq!(table.head()?, b"head");
-    let (mut cursor, mut entries) = (table.seek(start_key)?, Vec::new());
+    let mut cursor = table.seek(start_key)?;
+    let mut entries = Vec::new();
     while let Some((key, value)) = cursor.next()? {
         entries.push((key.to_vec(), value.to_vec()));
     }

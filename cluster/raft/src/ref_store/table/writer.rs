@@ -77,7 +77,8 @@ impl TableWriter {
     fn append(&mut self, bytes: &[u8]) -> Handle {
         let offset = self.written + self.pending.len() as u64;
         self.pending.extend_from_slice(bytes);
-        let (len, crc) = (bytes.len() as u32, crc32c::crc32c(bytes));
+        let len = bytes.len() as u32;
+        let crc = crc32c::crc32c(bytes);
         Handle { offset, len, crc }
     }
 

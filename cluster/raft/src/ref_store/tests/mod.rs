@@ -296,10 +296,13 @@ fn rows_read_like_a_map_while_they_are_changed_and_compacted() {
         .unwrap()
         .create_current()
         .unwrap();
-    let (mut random, mut model, mut index) = (SmallRng::seed_from_u64(1), BTreeMap::new(), 0);
+    let mut random = SmallRng::seed_from_u64(1);
+    let mut model = BTreeMap::new();
+    let mut index = 0;
     for _ in 0..20 {
         std::thread::scope(|scope| {
-            let (rows, snapshot) = (&rows, model.clone());
+            let rows = &rows;
+            let snapshot = model.clone();
             if index > 0 {
                 scope.spawn(move || compact(rows, index, &snapshot));
             }

@@ -66,7 +66,8 @@ impl Subject {
 /// Writes ten batches that set and remove a few refs, some of which also change the state.
 fn write(rows: &dyn RowStore, history: &mut Vec<Content>, random: &mut SmallRng) {
     for _ in 0..10 {
-        let (index, mut next) = (history.len() as u64, history.last().unwrap().clone());
+        let index = history.len() as u64;
+        let mut next = history.last().unwrap().clone();
         let changed = key(random.random_range(0..20));
         let new = random.random_bool(0.6).then(|| row(index));
         let batch = Batch {
@@ -137,7 +138,8 @@ fn a_database_that_has_lost_its_copied_changes_is_not_believed() {
     subject.write();
     let snapshot = subject.latest();
     subject.write();
-    let (rows, dir) = (&subject.rows, subject.dir.path());
+    let rows = &subject.rows;
+    let dir = subject.dir.path();
     let old = rows.database().directory.path();
     let mut replacement = rows.replacement().unwrap();
     replacement.fill(&snapshot.head, snapshot.reader()).unwrap();
@@ -199,7 +201,8 @@ fn a_store_that_is_closed_during_a_compaction_stays_closed() {
 fn a_compaction_does_not_turn_a_failed_batch_into_a_complete_one() {
     let mut subject = Subject::new(9);
     subject.write();
-    let (snapshot, rows) = (subject.latest(), &subject.rows);
+    let snapshot = subject.latest();
+    let rows = &subject.rows;
     rows.database().break_state_changes();
     let batch = Batch {
         state: Some(ClusterState::default()),
@@ -221,7 +224,8 @@ fn a_database_that_has_lost_a_row_is_reported_and_not_believed() {
     subject.write();
     subject.rows.database().lose_change();
     subject.rows.close().unwrap();
-    let (dir, scratch) = (subject.dir.path(), tempfile::tempdir().unwrap());
+    let dir = subject.dir.path();
+    let scratch = tempfile::tempdir().unwrap();
     let damage = crate::check_applied_state(dir, scratch.path()).unwrap();
     assert!(damage.unwrap().contains("checksum"));
     assert_eq!(start_after_crash(dir, &subject.history, false), 10);
@@ -284,7 +288,8 @@ fn the_database_of_an_earlier_release_opens_whole_and_is_replaced_at_once() {
     let mut subject = Subject::new(6);
     subject.write();
     subject.write();
-    let (history, random) = (&mut subject.history, &mut subject.random);
+    let history = &mut subject.history;
+    let random = &mut subject.random;
     let [written, dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     write_earlier_layout(written.path(), &history[10], &history[20]);
     copy_files(written.path(), dir.path());
@@ -350,7 +355,8 @@ fn tokens_and_rules_add_nothing_to_the_cost_of_pushes_and_restarts() {
         }
         used_bytes(dir.path()) - before
     };
-    let (plain, large) = (growth(Default::default()), growth(with_tokens(0..2_000)));
+    let plain = growth(Default::default());
+    let large = growth(with_tokens(0..2_000));
     assert!(large < plain + plain / 2, "{large} instead of {plain}");
 }
 

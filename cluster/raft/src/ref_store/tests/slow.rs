@@ -24,7 +24,8 @@ async fn a_database_that_outgrows_its_table_is_replaced_before_a_snapshot_is_due
     const REF_BYTES: u64 = 4_000;
     const KEYS: u64 = 100;
     let dir = tempfile::tempdir().unwrap();
-    let (raft_dir, state_dir) = (dir.path().join("raft"), dir.path().join("state"));
+    let raft_dir = dir.path().join("raft");
+    let state_dir = dir.path().join("state");
     fs::create_dir(&raft_dir).unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new(&raft_dir));
     let log = LogStore::open(Arc::clone(&disk), Default::default()).unwrap();

@@ -65,7 +65,8 @@ fn a_joining_node_can_call_the_leader_before_it_has_the_node_table() {
         cluster.network.set_latency(300);
         cluster.begin(1).await;
         operator::join(&cluster).await;
-        let (leader, joining) = (id_of(&cluster, 0), raft_of(&cluster, 1));
+        let leader = id_of(&cluster, 0);
+        let joining = raft_of(&cluster, 1);
         until("a heartbeat arrives", async || {
             joining.contact.caller(LIMIT).is_some()
         })
@@ -114,7 +115,8 @@ mod slow {
                 cluster.end(follower, false);
                 sleep(Duration::from_secs(10)).await;
                 cluster.start(follower).await;
-                let (returned, began) = (raft_of(&cluster, follower), Instant::now());
+                let returned = raft_of(&cluster, follower);
+                let began = Instant::now();
                 returned.propose(set_ref("uri", round).1).await.unwrap();
                 let waited = began.elapsed();
                 assert!(waited < Duration::from_millis(500), "{waited:?}");
@@ -158,7 +160,8 @@ mod long {
         check(|cluster| async move {
             cluster.begin(3).await;
             let full = leader(&cluster);
-            let (full_id, other) = (id_of(&cluster, full), raft_of(&cluster, (full + 1) % 3));
+            let full_id = id_of(&cluster, full);
+            let other = raft_of(&cluster, (full + 1) % 3);
             cluster.process(full).expect("it runs").fill_disk();
             until("another leads", async || {
                 // The change is committed but not applied on the leader. Its successor may respond

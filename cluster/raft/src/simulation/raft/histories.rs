@@ -73,10 +73,8 @@ mod slow {
             check(|cluster| async move {
                 cluster.begin(3).await;
                 let keys = push(&cluster, "kept", 3).await;
-                let (leading, victim) = (
-                    raft_of(&cluster, leader(&cluster)),
-                    (leader(&cluster) + 1) % 3,
-                );
+                let leading = raft_of(&cluster, leader(&cluster));
+                let victim = (leader(&cluster) + 1) % 3;
                 until("all vote", async || leading.roles().voters.len() == 3).await;
                 let damaged = volume_of(&cluster, victim).without_a_ref();
                 cluster.end(victim, false);
@@ -234,7 +232,8 @@ mod long {
                 cluster.begin(3).await;
                 let node = raft_of(&cluster, 2);
                 until("all vote", async || node.roles().voters.len() == 3).await;
-                let (keeper, behind) = (1 - victim, 2);
+                let keeper = 1 - victim;
+                let behind = 2;
                 let old = volume_of(&cluster, victim);
                 cluster.end(behind, false);
                 let keys = push(&cluster, "acknowledged", 3).await;

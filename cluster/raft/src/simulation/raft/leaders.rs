@@ -21,7 +21,8 @@ mod slow {
         check(|cluster| async move {
             cluster.begin(3).await;
             let old = leader(&cluster);
-            let (apart, between) = ((old + 1) % 3, (old + 2) % 3);
+            let apart = (old + 1) % 3;
+            let between = (old + 2) % 3;
             let follower = raft_of(&cluster, apart);
             until("all vote", async || follower.roles().voters.len() == 3).await;
             cluster.network.cut(old, apart);
@@ -77,7 +78,8 @@ mod long {
         check(|cluster| async move {
             cluster.begin(3).await;
             let old = leader(&cluster);
-            let (leading, follower) = (raft_of(&cluster, old), raft_of(&cluster, (old + 1) % 3));
+            let leading = raft_of(&cluster, old);
+            let follower = raft_of(&cluster, (old + 1) % 3);
             until("all vote", async || follower.roles().voters.len() == 3).await;
             cluster.end((old + 2) % 3, false);
             cluster.network.firewall(old);
@@ -122,7 +124,8 @@ mod long {
         check(|cluster| async move {
             cluster.begin(3).await;
             let old = leader(&cluster);
-            let (leading, follower) = (raft_of(&cluster, old), (old + 1) % 3);
+            let leading = raft_of(&cluster, old);
+            let follower = (old + 1) % 3;
             until("all vote", async || leading.roles().voters.len() == 3).await;
             sleep(Duration::from_secs(1)).await;
             // The only other voter never gets the last entry.
@@ -130,7 +133,8 @@ mod long {
             leading.propose(set_ref("last", 1).1).await.unwrap();
             let dead = (old + 2) % 3;
             cluster.end(dead, false);
-            let (term, successor) = (leading.roles().term, id_of(&cluster, dead).0);
+            let term = leading.roles().term;
+            let successor = id_of(&cluster, dead).0;
             leading.hand_over_to(&[successor].into()).await;
             cluster.start(follower).await;
             until("it leads again", async || {
@@ -156,7 +160,8 @@ mod long {
                     .clock_error
                     .store(error, Ordering::Relaxed);
                 sleep(Duration::from_secs(3)).await;
-                let (its_time, today) = (BEGAN.saturating_add_signed(error), BEGAN..BEGAN + DAY);
+                let its_time = BEGAN.saturating_add_signed(error);
+                let today = BEGAN..BEGAN + DAY;
                 assert!(node.now().is_some_and(|now| today.contains(&now)));
                 let push = async || {
                     let (key, push) = set_ref("release", its_time);

@@ -86,7 +86,8 @@ mod long {
             // In a cluster of two nodes, remove the sole voter.
             cluster.begin(2).await;
             let leader = leader(&cluster);
-            let (id, other) = (id_of(&cluster, leader), 1 - leader);
+            let id = id_of(&cluster, leader);
+            let other = 1 - leader;
             cluster.agree(Command::Remove { id, force: true }).await;
             assert_eq!(barred(&cluster, leader).await, Barred::Removed { node: id });
             cluster.retire(leader);
@@ -367,7 +368,8 @@ mod long {
                 let time = count.fetch_add(1, Ordering::Relaxed);
                 dial(address(usize::from(time >= 2)))
             });
-            let (me, to) = (id_of(&cluster, 0), id_of(&cluster, 1));
+            let me = id_of(&cluster, 0);
+            let to = id_of(&cluster, 1);
             let peers = GrpcPeers::new(me, raft_of(&cluster, 0).state(), misled);
             let error = peers.report(to).await.unwrap_err().to_string();
             assert!(error.contains("this is node"), "{error}");

@@ -234,7 +234,8 @@ impl RaftApi for Service {
                 "{count} proposals in one message, at most {FORWARDED_LIMIT} are allowed"
             )));
         }
-        let (raft, clocks) = (self.raft.clone(), self.clocks.clone());
+        let raft = self.raft.clone();
+        let clocks = self.clocks.clone();
         let writing = |proposals| async move { propose_as_leader(&raft, &clocks, proposals).await };
         let written = self.in_flight.write(proposals, writing);
         self.respond(&self.expedited(sender, written).await)

@@ -118,7 +118,8 @@ async fn survey(
     // A node that lags behind still has the records of earlier purges.
     others.retain(|record| !purges.contains(&record.blob.hash));
 
-    let (mut chunks, mut tables) = (BTreeSet::new(), BTreeSet::new());
+    let mut chunks = BTreeSet::new();
+    let mut tables = BTreeSet::new();
     for record in named {
         tables.insert(record.table.hash);
         if let Some(list) = read_list(blobs, record).await? {
@@ -126,7 +127,8 @@ async fn survey(
         }
     }
 
-    let (mut survey, mut shared) = (ChunkSurvey::default(), HashSet::new());
+    let mut survey = ChunkSurvey::default();
+    let mut shared = HashSet::new();
     // Otherwise the chunks of old purges, which every node has erased, would prevent new purges.
     let space = erasure_list::MAX_HASHES.saturating_sub(chunks.len() + tables.len());
     if earlier.len() > space {

@@ -19,7 +19,8 @@ impl Search<'_> {
             (0..self.messages.len()).for_each(|number| self.send(number));
             return;
         }
-        let (view, messages) = (self.view, &self.messages);
+        let view = self.view;
+        let messages = &self.messages;
         // The initial messages are sorted by node id.
         let number_of = |node| messages.partition_point(|message| message.node < node);
         let mut best_case: Vec<_> = self.tallies.iter().map(|tally| tally.quorum).collect();
@@ -55,7 +56,8 @@ impl Search<'_> {
     }
 
     pub(super) fn send(&mut self, number: usize) {
-        let (node, lease) = (self.messages[number].node, self.lease);
+        let node = self.messages[number].node;
+        let lease = self.lease;
         let digests: Vec<_> = self.digests_of(number).collect();
         let gateway = Arc::clone(self.gateway);
         let store = gateway.store(node, self.view.epoch());
@@ -82,7 +84,8 @@ impl Drop for Search<'_> {
             return;
         }
         for number in &self.deferred {
-            let (node, lease) = (self.messages[*number].node, self.lease);
+            let node = self.messages[*number].node;
+            let lease = self.lease;
             let gateway = Arc::clone(self.gateway);
             let send = move |digests: Vec<Digest>| async move {
                 let store = gateway.store(node, gateway.view().epoch());

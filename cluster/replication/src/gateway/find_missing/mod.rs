@@ -208,7 +208,8 @@ impl<'a> Search<'a> {
             }
         }
         let started = Instant::now();
-        let (mut hedged, mut is_late) = (false, false);
+        let mut hedged = false;
+        let mut is_late = false;
         while self.undecided > 0 && self.messages.iter().any(|message| message.open) {
             let can_stop = match self.goal {
                 Goal::Quorum => is_late && self.undecided().all(Tally::is_likely_missing),
@@ -273,8 +274,10 @@ impl<'a> Search<'a> {
     fn take(&mut self, (number, response): NodeResponse) -> Result<(), Error> {
         let message = &mut self.messages[number];
         message.open = false;
-        let (node, dead) = (message.node, u16::from(message.to_dead));
-        let (zone, owner) = (self.view.zone_number(node), u16::from(message.to_owner));
+        let node = message.node;
+        let dead = u16::from(message.to_dead);
+        let zone = self.view.zone_number(node);
+        let owner = u16::from(message.to_owner);
         let digests = std::mem::take(&mut message.digests);
         let failed = response.is_err();
         match response {
@@ -360,7 +363,8 @@ impl<'a> Search<'a> {
                 continue;
             }
             let spread = tally.quorum.is_spread();
-            let (acks, need) = (tally.quorum.acks(), tally.quorum.size().acks());
+            let acks = tally.quorum.acks();
+            let need = tally.quorum.size().acks();
             // A dead node is only waited for if its copy is needed, not for its zone. The zones of
             // the other nodes do not matter: waiting for them only affects the latency.
             let is_complete = tally.open == 0 || tally.open == tally.dead && acks >= need;

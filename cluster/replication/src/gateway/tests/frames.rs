@@ -15,7 +15,8 @@ const LEN: usize = 3 * FRAME_BYTES + 5_000;
 
 /// Stores a compressed blob on nodes 2 and 3. Node 1 reads from node 2 first.
 async fn remote_blob() -> (Network, Digest, Vec<Frame>) {
-    let (network, bytes) = (Network::new(&["a", "a", "b"]), compressible(1, LEN));
+    let network = Network::new(&["a", "a", "b"]);
+    let bytes = compressible(1, LEN);
     put_compressed(&network.stores[&node(3)], &bytes).await;
     let (digest, frames) = put_compressed(&network.stores[&node(2)], &bytes).await;
     assert!(frames.iter().all(Frame::is_compressed));
@@ -76,7 +77,8 @@ async fn a_damaged_frame_is_never_passed_on() {
 
 #[tokio::test(start_paused = true)]
 async fn frames_are_absent_only_if_the_nodes_say_so() {
-    let (network, absent) = (Network::new(&["a", "b", "c"]), Digest::of(b"absent"));
+    let network = Network::new(&["a", "b", "c"]);
+    let absent = Digest::of(b"absent");
     for is_certain in [true, false] {
         for read in [
             stream(&network, absent).await,

@@ -295,11 +295,13 @@ async fn a_view_that_does_not_know_the_owners_reports_no_miss() {
     let mut old = ClusterState::clone(&network.state);
     old.members.retain(|id, _| id.0 <= 3);
     old.epochs[0].nodes.retain(|id, _| id.0 <= 3);
-    let (old, newer) = (Arc::new(old), epoch_of(&network.state, &[4, 5, 6]));
+    let old = Arc::new(old);
+    let newer = epoch_of(&network.state, &[4, 5, 6]);
     (2..=6).for_each(|id| network.show(id, &newer));
     let moved = put_bytes(network.gateway(5), sample(1, 500)).await.unwrap();
     let stayed = put_bytes(&network.stores[&node(2)], sample(2, 500));
-    let (stayed, absent) = (stayed.await.unwrap(), Digest::of(b"never stored"));
+    let stayed = stayed.await.unwrap();
+    let absent = Digest::of(b"never stored");
     let gateway = network.gateway(1);
     let outcomes = async |digest: Digest| {
         let batch = [absent, digest];

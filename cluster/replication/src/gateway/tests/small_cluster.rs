@@ -33,7 +33,8 @@ async fn an_upload_is_answered_with_the_copies_of_the_grown_cluster() {
         let Put::Upload(mut upload) = begun else {
             panic!("nobody has it yet");
         };
-        let (first, last) = (bytes.slice(..1 << 20), bytes.slice(1 << 20..));
+        let first = bytes.slice(..1 << 20);
+        let last = bytes.slice(1 << 20..);
         upload.write(first).await.unwrap();
         (1..=3).for_each(|id| network.show(id, &grown));
         upload.write(last).await.unwrap();

@@ -121,7 +121,8 @@ async fn run(seed: u64) {
             .await
             .unwrap();
         for index in missing {
-            let (digest, held) = (acknowledged[index as usize], &holders[index as usize]);
+            let digest = acknowledged[index as usize];
+            let held = &holders[index as usize];
             let view = network.view();
             let mut quorum = Quorum::new(view.quorum_size(digest));
             for owner in view.owners(digest).filter(|owner| held.contains(owner)) {

@@ -237,7 +237,8 @@ async fn a_straggler_that_is_given_up_behind_the_answer_is_reported_to_repair() 
         let bytes = sample(6, 3 << 20);
         upload(gateway, &bytes).await.unwrap();
         tokio::time::sleep(Duration::from_secs(wait_seconds)).await;
-        let (owner, digest) = (node(2), Digest::of(&bytes));
+        let owner = node(2);
+        let digest = Digest::of(&bytes);
         let mut notes = gateway.take_lacking().unwrap();
         assert_eq!(notes.try_recv(), Ok(MissingReplica { owner, digest }));
         assert!(notes.try_recv().is_err(), "the others have it");
@@ -495,7 +496,8 @@ mod slow {
                 network.peers.heal();
                 // A probe that gets no response delays the next one for this long.
                 tokio::time::sleep(Duration::from_secs(7)).await;
-                let (old, new) = (Digest::of(&sample(0, 3 << 20)), sample(500, 3 << 20));
+                let old = Digest::of(&sample(0, 3 << 20));
+                let new = sample(500, 3 << 20);
                 upload(network.gateway(1), &new).await.unwrap();
                 let queried = [old, Digest::of(&new)];
                 let missing = network

@@ -50,7 +50,8 @@ pub fn unpack_held(packed: Option<&proto::Held>) -> Result<Vec<Held>, Error> {
     let (numbers, cut) = passes.as_chunks::<4>();
     let fits = numbers.is_empty() || numbers.len() == items.len();
     if !rest.is_empty() || !cut.is_empty() || !fits {
-        let (blobs, passes) = (blobs.len(), passes.len());
+        let blobs = blobs.len();
+        let passes = passes.len();
         return Err(Error::Invalid(format!(
             "a list of {blobs} bytes with {passes} bytes of passes is truncated: {HELD_BYTES} and \
              4 bytes per blob"
@@ -154,9 +155,11 @@ pub(crate) fn pack_summaries(summaries: &Summaries, slots: &SlotSet) -> (Bytes, 
 }
 
 pub fn unpack_summaries(version: Version, filled: &[u8], each: &[u8]) -> Result<Summaries, Error> {
-    let (filled, each) = (unpack_slots(filled)?, unpack_each(each)?);
+    let filled = unpack_slots(filled)?;
+    let each = unpack_each(each)?;
     if filled.count() != each.len() {
-        let (slots, summaries) = (filled.count(), each.len());
+        let slots = filled.count();
+        let summaries = each.len();
         return Err(Error::Invalid(format!(
             "{summaries} summaries of {slots} slots"
         )));

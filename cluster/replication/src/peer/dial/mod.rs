@@ -64,7 +64,8 @@ impl Dialer {
 
     fn resolving(self, resolver: Arc<Resolver>) -> Dial {
         Arc::new(move |address| {
-            let (dialer, resolver) = (self.clone(), Arc::clone(&resolver));
+            let dialer = self.clone();
+            let resolver = Arc::clone(&resolver);
             async move {
                 let found = resolver.resolve(&address).await?;
                 dial::race(&found, |found| dialer.clone().open(address.clone(), found)).await

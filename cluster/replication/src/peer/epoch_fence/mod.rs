@@ -70,7 +70,8 @@ struct Fence {
 impl Fence {
     /// Rejects the request if its epoch is older than the node's.
     fn check_epoch(&self) -> Result<(), Error> {
-        let (theirs, ours) = (self.epoch, self.view.borrow().epoch());
+        let theirs = self.epoch;
+        let ours = self.view.borrow().epoch();
         if theirs < ours {
             Err(Error::StaleEpoch { theirs, ours })
         } else {
@@ -97,7 +98,8 @@ impl Fence {
     /// the blobs and none of them is a record of the action cache.
     fn check_copies(&self, digests: &[Digest]) -> Result<(), Error> {
         let view = self.view.borrow();
-        let (theirs, ours) = (self.epoch, view.epoch());
+        let theirs = self.epoch;
+        let ours = view.epoch();
         let counts = |digest: &Digest| {
             digest.space.kind != BlobKind::ActionResult && view.owns(self.node, *digest)
         };
@@ -129,7 +131,8 @@ impl Fence {
         if self.is_reached().await {
             return Ok(());
         }
-        let (node, ours) = (self.node, self.view.borrow().epoch());
+        let node = self.node;
+        let ours = self.view.borrow().epoch();
         Err(Error::Internal(format!(
             "node {node} is still at epoch {ours}"
         )))

@@ -124,7 +124,8 @@ async fn a_node_says_what_it_holds_from_the_askers_epoch_on() {
     let (views, seen) = watch::channel(view(&first));
     let store = Arc::new(MemoryStore::new());
     let fenced = |epoch| EpochFenced::new(node(1), &store, &seen, Epoch(epoch));
-    let (older, newer) = (fenced(1), fenced(2));
+    let older = fenced(1);
+    let newer = fenced(2);
     assert!(newer.summaries(None).await.is_err());
     assert!(newer.list(&[]).await.is_err());
     assert!(newer.idle(&[]).await.is_err());

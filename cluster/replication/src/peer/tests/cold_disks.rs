@@ -26,7 +26,8 @@ async fn expect_progress<T>(mut read: BoxFuture<'_, T>) {
 #[tokio::test]
 async fn a_caller_sees_the_progress_of_a_busy_peer_and_gets_the_same_bytes() {
     let (nodes, _states) = start().await;
-    let (bytes, busy) = (sample(1, 100), &nodes[&2].store);
+    let bytes = sample(1, 100);
+    let busy = &nodes[&2].store;
     let blobs = [put_bytes(busy, bytes.clone()).await.unwrap()];
     let remote = nodes[&1].peers.store(NodeId(2), Epoch(1));
     let read = || async { collect(remote.get(blobs[0], ByteRange::ALL).await?).await };
@@ -41,7 +42,8 @@ async fn a_caller_sees_the_progress_of_a_busy_peer_and_gets_the_same_bytes() {
 #[tokio::test]
 async fn the_pages_of_a_scan_arrive_in_their_order() {
     let (nodes, _states) = start().await;
-    let (source, slots) = (&nodes[&2].store, SlotSet::from_iter(Slot::all().step_by(2)));
+    let source = &nodes[&2].store;
+    let slots = SlotSet::from_iter(Slot::all().step_by(2));
     let blobs = (0..600).map(|seed| Verified::of(sample(seed, 10)));
     source.put_batch(blobs.collect()).await;
     for (position, next) in [(0, Some(1)), (1, None)] {

@@ -33,7 +33,8 @@ async fn count_traffic(states: &watch::Sender<Arc<ClusterState>>, id: u64) -> Ar
     tokio::spawn(async move {
         while let Ok((caller, _)) = listener.accept().await {
             let node = TcpStream::connect(&target).await.unwrap();
-            let (caller, node) = (caller.into_split(), node.into_split());
+            let caller = caller.into_split();
+            let node = node.into_split();
             tokio::spawn(forward(caller.0, node.1, Arc::clone(&counted)));
             tokio::spawn(forward(node.0, caller.1, Arc::clone(&counted)));
         }
@@ -55,7 +56,8 @@ async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, bytes: Arc<Ato
 async fn reads_carry_stored_frames_only_on_request() {
     let (nodes, states) = start().await;
     let traffic = count_traffic(&states, 2).await;
-    let (peers, source) = (&nodes[&1].peers, NodeId(2));
+    let peers = &nodes[&1].peers;
+    let source = NodeId(2);
     let store = peers.store(source, Epoch(1));
     let bytes = compressible(1, SIZES[0]);
     let (digest, frames) = put_compressed(&nodes[&2].store, &bytes).await;
@@ -113,7 +115,8 @@ async fn a_batch_that_decompresses_beyond_the_limit_is_rejected() {
     let (nodes, _states) = start().await;
     let zeros = Verified::of(vec![0; 1 << 20].into());
     let frames = Frame::compress_all(zeros.bytes(), 1);
-    let (peers, blobs) = (&nodes[&1].peers, vec![(zeros, frames); 17]);
+    let peers = &nodes[&1].peers;
+    let blobs = vec![(zeros, frames); 17];
     let written = peers.put_compressed(NodeId(2), Epoch(1), blobs).await;
     assert!(matches!(written[0], Err(Error::Invalid(_))), "{written:?}");
     assert_eq!(nodes[&2].store.digests(), []);

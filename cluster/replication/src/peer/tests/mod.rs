@@ -281,7 +281,8 @@ mod slow {
     async fn a_miss_under_an_old_epoch_names_the_new_one() {
         let (nodes, states) = start().await;
         let held = put_bytes(&nodes[&2].store, sample(7, 100));
-        let (held, absent) = (held.await.unwrap(), Digest::of(b"never stored"));
+        let held = held.await.unwrap();
+        let absent = Digest::of(b"never stored");
         let newer = epoch_of(&states.borrow(), &[1, 3]);
         let view = View::from_state(NodeId(2), &newer, None);
         nodes[&2].view.send_replace(Arc::new(view));

@@ -250,7 +250,8 @@ impl Cluster {
 
     /// Enters a node in the node table.
     pub(super) async fn enter(&self, number: u64) {
-        let (id, member) = (id(number), member_of(number, &self.zones));
+        let id = id(number);
+        let member = member_of(number, &self.zones);
         self.propose(Command::AddMember { id, member }).await;
     }
 
@@ -266,7 +267,8 @@ impl Cluster {
 
     /// Replaces a dead node with an empty one, which owns nothing yet.
     pub(super) async fn replace(&self, old: u64, new: u64) {
-        let (old, id) = (id(old), id(new));
+        let old = id(old);
+        let id = id(new);
         let member = self.members()[&old].clone();
         self.propose(Command::Replace { old, id, member }).await;
     }
@@ -328,7 +330,8 @@ impl Cluster {
 
     /// Describes each difference between the cluster and its settled state.
     pub(super) fn unfinished(&self) -> Vec<String> {
-        let (state, view) = (self.state(), self.view());
+        let state = self.state();
+        let view = self.view();
         let mut found = Vec::new();
         if state.epochs.len() > 1 {
             let marks = &state.epochs.last().unwrap().handed_off;

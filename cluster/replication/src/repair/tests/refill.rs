@@ -27,7 +27,8 @@ async fn refill(cluster: &mut Cluster) -> Vec<Digest> {
     cluster.revive(3);
     cluster.settle().await;
     assert_eq!(cluster.store(3).digests(), cluster.store(2).digests());
-    let (written, report) = (cluster.store(3).written(), cluster.report(3));
+    let written = cluster.store(3).written();
+    let report = cluster.report(3);
     assert_eq!(
         (report.fetched_blobs, report.lacking_blobs),
         (written.len() as u64, 0)
@@ -65,7 +66,8 @@ mod slow {
     #[ignore = "slow"]
     async fn equal_sources_share_the_work_in_long_stretches() {
         let mut cluster = with_empty_node(["a", "b", "c"], 9_000).await;
-        let (written, original) = (refill(&mut cluster).await, cluster.store(1).written());
+        let written = refill(&mut cluster).await;
+        let original = cluster.store(1).written();
         let neighbours = HashSet::<_>::from_iter(original.windows(2));
         let jumps = written.windows(2).filter(|pair| !neighbours.contains(pair));
         assert!(jumps.count() < 20, "at most one jump for each page");

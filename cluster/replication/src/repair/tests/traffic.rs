@@ -120,7 +120,8 @@ mod long {
             cluster.settle().await;
             traffic_during(&cluster, INTERVAL * 10).await.messages() / nodes as u64
         };
-        let (few, many) = (messages_of_one(30).await, messages_of_one(60).await);
+        let few = messages_of_one(30).await;
+        let many = messages_of_one(60).await;
         assert!(many.abs_diff(few) < few / 4, "{few} and {many} messages");
     }
 

@@ -23,7 +23,8 @@ struct Undecided {
 impl Undecided {
     async fn new() -> Self {
         let (cluster, content, owners, stranger) = Cluster::with_one_blob().await;
-        let (declining, full) = (owners[0], owners[1]);
+        let declining = owners[0];
+        let full = owners[1];
         for number in 1..=4 {
             cluster.store(number).set_idle(100);
         }

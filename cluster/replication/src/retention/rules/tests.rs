@@ -257,7 +257,8 @@ proptest! {
         idle in 0..60 * DAY,
         newer in 0..5_u32,
     ) {
-        let (key, found) = (key("p/app"), pushed(days));
+        let key = key("p/app");
+        let found = pushed(days);
         let subject = Subject { key: &key, found: &found, idle, newer: &[newer; MAX_RULES] };
         let fewer = Rules::new(rules.clone()).evaluate(&subject, NOW);
         let all = Rules::new(rules.into_iter().chain([more.clone()]).collect()).evaluate(&subject, NOW);

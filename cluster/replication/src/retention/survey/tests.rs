@@ -113,7 +113,8 @@ fn add_image(survey: &mut Survey, kept: Kept, pushed_at: u64, chunks: &[u64]) {
 #[test]
 fn a_shared_chunk_counts_once_and_rows_stay_logical() {
     let rules = Rules::parse("[[rule]]\nname = \"all\"\nkeep = \"1d\"").unwrap();
-    let (by_rule, by_none) = (kept(RuleSet::of(0), 1), kept(RuleSet::default(), 0));
+    let by_rule = kept(RuleSet::of(0), 1);
+    let by_none = kept(RuleSet::default(), 0);
     let mut survey = Survey::at(7);
     add_image(&mut survey, by_rule, 0, &[1, 2, 3, 3]);
     add_image(&mut survey, by_rule, 0, &[1, 2, 3, 4]);
@@ -172,7 +173,8 @@ mod long {
             survey.add(&counting, closure(first..first + 20_000));
         }
         assert!(survey.small.blobs.len() <= MAX_SAMPLE_SIZE);
-        let (found, expected) = (survey.kept_bytes() as f64, 1_010_000_000.0);
+        let found = survey.kept_bytes() as f64;
+        let expected = 1_010_000_000.0;
         assert!((found / expected - 1.0).abs() < 0.02, "{found}");
         let usage = survey.usage(&Rules::default(), 0);
         assert_eq!(usage.instances.len(), MAX_USAGE_ROWS);

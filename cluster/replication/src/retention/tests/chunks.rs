@@ -17,7 +17,8 @@ async fn a_survey_counts_shared_chunks_once_and_a_lost_chunk_is_reported() {
     let state = cluster.consensus.state();
     let chunked = Chunked::new(Arc::clone(&cluster.blobs), state.clone(), config);
     let admin = RetentionAdmin::new(Arc::new(chunked.clone()), state);
-    let (mut images, mut chunks) = (Vec::new(), Vec::new());
+    let mut images = Vec::new();
+    let mut chunks = Vec::new();
     for name in ["a", "b"] {
         let bytes = [&sample(1, SIZE as usize - 1), name.as_bytes()].concat();
         let blob = Verified::of(bytes.into());

@@ -54,7 +54,8 @@ impl Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn a_minority_of_clocks_that_are_ahead_ends_no_pin_and_no_ref() {
-    let (right, wrong) = (Some(TODAY), Some(FAR_AHEAD));
+    let right = Some(TODAY);
+    let wrong = Some(FAR_AHEAD);
     for clocks in [
         [wrong, right, right, right, right],
         [wrong, wrong, right, right, right],

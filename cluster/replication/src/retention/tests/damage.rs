@@ -99,13 +99,12 @@ async fn a_node_marks_its_own_copies_of_the_pins_and_pushes_that_it_has_missed()
         .settle_rules("[[rule]]\nname = 'kept'\nuri = 'kept/*'\nkeep = 'forever'")
         .await;
     sleep(PAUSE).await;
-    let (old_pin, old_push) = (cluster.pinned("old", 10).await, cluster.blob(1).await);
+    let old_pin = cluster.pinned("old", 10).await;
+    let old_push = cluster.blob(1).await;
     let position = cluster.push("kept/old", old_push, None).await;
-    let (pin, push, other) = (
-        cluster.pinned("new", 20).await,
-        cluster.blob(2).await,
-        cluster.blob(3).await,
-    );
+    let pin = cluster.pinned("new", 20).await;
+    let push = cluster.blob(2).await;
+    let other = cluster.blob(3).await;
     cluster.push("kept/new", push, None).await;
     cluster.push("other", other, None).await;
     let blobs = [

@@ -146,7 +146,8 @@ impl BlobStore for Layer {
 fn layered_cluster() -> (Cluster, Arc<Mutex<Layout>>) {
     let layout = Arc::<Mutex<Layout>>::default();
     let cluster = Cluster::with_layer(4, |node| {
-        let (inner, layout) = (node.replicated, Arc::clone(&layout));
+        let inner = node.replicated;
+        let layout = Arc::clone(&layout);
         Arc::new(Layer { inner, layout })
     });
     (cluster, layout)

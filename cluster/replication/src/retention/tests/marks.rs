@@ -22,7 +22,8 @@ async fn refs_that_a_rule_is_not_for_displace_none_of_its_newest() {
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_moves_to_its_owner_while_nodes_mark_is_kept() {
     let cluster = Cluster::start(5);
-    let (view, bytes) = (cluster.view(), sample(1, 100));
+    let view = cluster.view();
+    let bytes = sample(1, 100);
     let blobs = [Digest::of(&bytes)];
     let owner = view.owners(blobs[0]).next().unwrap();
     let delay = Duration::from_secs(4);

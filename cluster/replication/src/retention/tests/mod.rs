@@ -62,8 +62,10 @@ impl Cluster {
     fn with_layer(nodes: u64, layer: impl FnOnce(TestNode) -> Arc<dyn ClusterBlobs>) -> Self {
         let me = NodeId(1);
         let nodes = TestCluster::new(nodes, Settings::default());
-        let (node, now) = (nodes.node(me), Arc::<AtomicU64>::default());
-        let (view, clock) = (node.view.clone(), Arc::clone(&now));
+        let node = nodes.node(me);
+        let now = Arc::<AtomicU64>::default();
+        let view = node.view.clone();
+        let clock = Arc::clone(&now);
         let blobs = layer(node);
         let retention = RetentionTask::start(RetentionParts {
             me,
@@ -242,7 +244,8 @@ async fn a_copy_that_moves_to_its_owner_while_nodes_are_asked_is_found() {
 #[tokio::test(start_paused = true)]
 async fn what_a_fetch_tells_goes_soon_and_a_newer_push_stays() {
     let cluster = Cluster::start(3);
-    let (target, file) = (cluster.blob(1).await, cluster.blob(2).await);
+    let target = cluster.blob(1).await;
+    let file = cluster.blob(2).await;
     let suspect = |name, revision| Suspect {
         key: key(name),
         revision,
@@ -274,7 +277,8 @@ struct Artifact {
 
 impl Cluster {
     async fn artifact(&self, seed: u64) -> Artifact {
-        let (files, build_tree) = (self.blob(seed).await, self.blob(seed + 1).await);
+        let files = self.blob(seed).await;
+        let build_tree = self.blob(seed + 1).await;
         let closure = vec![
             (files, ArtifactParts::FILES),
             (build_tree, ArtifactParts::BUILD_TREE),
@@ -310,7 +314,8 @@ const DAY: u64 = 86_400;
 async fn a_pass_keeps_what_rules_say_on_every_owner_and_ends_for_those_it_reached() {
     let cluster = Cluster::start(4);
     cluster.now.store(100 * DAY, Ordering::Relaxed);
-    let (kept, other) = (cluster.artifact(10).await, cluster.artifact(20).await);
+    let kept = cluster.artifact(10).await;
+    let other = cluster.artifact(20).await;
     cluster
         .push("main/app/1", kept.files, Some(kept.manifest))
         .await;

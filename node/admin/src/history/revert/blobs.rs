@@ -37,7 +37,8 @@ impl<'a> BlobCheck<'a> {
     /// the blobs are now marked for retention, if a pin or a rule requires that. Fails if an outage
     /// prevents the check.
     pub(super) async fn obstacle(&self, step: &Step) -> Result<Option<String>, Status> {
-        let (is_pinned, now) = (!step.restored_pins.is_empty(), self.job.cluster.now());
+        let is_pinned = !step.restored_pins.is_empty();
+        let now = self.job.cluster.now();
         let lost = match (&step.previous, &step.current) {
             (Some(previous), _) => {
                 if !is_pinned && previous.value.expire_at.is_some_and(|end| end <= now) {
@@ -105,7 +106,8 @@ impl<'a> BlobCheck<'a> {
         mut blobs: Vec<Digest>,
         marks: bool,
     ) -> Result<Option<Digest>, Status> {
-        let (retention, state) = (&self.job.refs.retention, self.job.state());
+        let retention = &self.job.refs.retention;
+        let state = self.job.state();
         blobs.retain(|blob| !blob.is_empty_blob());
         // Check the purges explicitly, because a lagging node may still have a purged blob.
         if let Some(purged) = blobs

@@ -151,10 +151,8 @@ impl Run<'_> {
             .map_err(to_status)?;
         self.summary.admin_changes = self.index.admin_changes;
         if self.is_confirmed {
-            let (by, since) = (
-                self.writer.pattern.canonical(),
-                time_text(self.writer.since),
-            );
+            let by = self.writer.pattern.canonical();
+            let since = time_text(self.writer.since);
             let description = Description {
                 subject: "refs, pins, results and values".into(),
                 old: format!("the changes by {by} since {since}"),
@@ -173,7 +171,8 @@ impl Run<'_> {
 
     /// Reverts the refs that have been removed, and so appear only in the history.
     async fn revert_absent_refs(&mut self) -> Result<(), Status> {
-        let (cluster, mut seen) = (&self.job.cluster, HashSet::new());
+        let cluster = &self.job.cluster;
+        let mut seen = HashSet::new();
         let mut reader =
             HistoryReader::new(&*cluster.consensus, Cursor::default()).map_err(to_status)?;
         while let Some((_, entry)) = reader.next().await.map_err(to_status)? {
@@ -192,7 +191,8 @@ impl Run<'_> {
     /// Reverts the refs that exist now. This scans all refs, because the first push of a ref has no
     /// history entry.
     async fn revert_present_refs(&mut self) -> Result<(), Status> {
-        let (consensus, mut after) = (&self.job.cluster.consensus, None);
+        let consensus = &self.job.cluster.consensus;
+        let mut after = None;
         loop {
             let page = consensus
                 .applied_refs(after.as_ref(), PAGE_REFS)
@@ -253,8 +253,10 @@ impl Run<'_> {
     }
 
     async fn plan_queue(&mut self) -> Result<Vec<Step>, Status> {
-        let (cluster, writer) = (&self.job.cluster, &self.writer);
-        let (consensus, now) = (&*cluster.consensus, cluster.now());
+        let cluster = &self.job.cluster;
+        let writer = &self.writer;
+        let consensus = &*cluster.consensus;
+        let now = cluster.now();
         let mut refs = Vec::new();
         for key in mem::take(&mut self.queue) {
             refs.push((cluster.applied(&key)?, key));
@@ -321,7 +323,8 @@ impl Run<'_> {
     /// Requests a retention pass and an archive round, so that the changed refs need not wait for
     /// the daily ones.
     async fn request_background_work(&self) -> Result<(), Status> {
-        let (cluster, summary) = (&self.job.cluster, &self.summary);
+        let cluster = &self.job.cluster;
+        let summary = &self.summary;
         let changes = summary.restored_refs + summary.removed_refs + summary.removed_pins;
         if self.is_confirmed && changes > 0 {
             cluster.propose(Command::RequestPass).await?;
@@ -335,13 +338,15 @@ impl Run<'_> {
 
     /// Counts and removes the writer's action results and key-value entries.
     async fn remove_results(&mut self) -> Result<(), Status> {
-        let (results, summary) = (&self.job.results, &mut self.summary);
+        let results = &self.job.results;
+        let summary = &mut self.summary;
         let filter = ResultFilter {
             written_by: self.writer.pattern.canonical().into(),
             since: Some(self.writer.since),
             ..ResultFilter::default()
         };
-        let (mut rows, mut may_have_any) = (pin!(results.results(filter.clone()).await?), false);
+        let mut rows = pin!(results.results(filter.clone()).await?);
+        let mut may_have_any = false;
         while let Some(row) = rows.try_next().await? {
             may_have_any = true;
             self.search.searched.fetch_add(1, Relaxed);

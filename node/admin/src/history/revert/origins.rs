@@ -89,7 +89,8 @@ impl Origins {
     }
 
     fn add(&mut self, key: &RefKey, value: &Ref) {
-        let (hash, at) = (self.hash(key, value), value.first_pushed());
+        let hash = self.hash(key, value);
+        let at = value.first_pushed();
         let is_first = match self.pushes.get(&hash) {
             Some(known) => at < known.at,
             None => (self.pushes.len() as u64) < MAX_BLOCKS,

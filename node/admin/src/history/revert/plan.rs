@@ -119,9 +119,12 @@ impl From<Digest> for Target {
 impl Timeline {
     /// Walks back from the current value to the newest one that the writer did not cause.
     pub(super) fn goal<'a>(&'a self, current: Option<&'a Ref>, writer: &Writer) -> Goal<'a> {
-        let (key, mut blocks) = (&self.key, self.superseded(writer));
-        let (mut value, mut earlier) = (current, &self.values[..]);
-        let (mut changes, mut was_reverted) = (false, false);
+        let key = &self.key;
+        let mut blocks = self.superseded(writer);
+        let mut value = current;
+        let mut earlier = &self.values[..];
+        let mut changes = false;
+        let mut was_reverted = false;
         loop {
             // Never return to a value that another revert has rejected.
             let is_rejected =
@@ -156,7 +159,8 @@ impl Timeline {
     /// those too. Values that were reverted before are omitted, because their blocks may have been
     /// lifted.
     fn superseded(&self, writer: &Writer) -> BTreeMap<Digest, NewBlock> {
-        let (mut seen, mut values) = (BTreeSet::new(), BTreeMap::new());
+        let mut seen = BTreeSet::new();
+        let mut values = BTreeMap::new();
         for change in &self.values {
             let Some(old) = &change.old else { continue };
             let digest = old.value.digest;

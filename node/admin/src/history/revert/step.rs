@@ -229,7 +229,8 @@ pub(super) fn commands(steps: &[Step], now: u64) -> Vec<Command> {
     let mut unpins = BTreeMap::<_, Vec<_>>::new();
     let mut replacements = BTreeMap::<_, Vec<_>>::new();
     for step in steps {
-        let (key, expected) = (&step.key, step.revision());
+        let key = &step.key;
+        let expected = step.revision();
         let current = || expected.map(|revision| (key.clone(), revision));
         for (writer, record) in step.block_records() {
             blocks.entry(writer).or_default().push(record);

@@ -49,7 +49,8 @@ impl Members {
             });
         }
         let mut results = stream::iter(calls).buffer_unordered(CONCURRENT_CALLS);
-        let (mut usages, mut failures) = (BTreeMap::new(), Vec::new());
+        let mut usages = BTreeMap::new();
+        let mut failures = Vec::new();
         while let Some((id, result)) = results.next().await {
             match result {
                 Ok(usage) => drop(usages.insert(id, usage)),

@@ -163,7 +163,8 @@ impl Run {
     /// Takes the rotation to `ca` through its remaining phases. Only the first phase needs the
     /// `new` CA.
     async fn complete(&self, ca: CaId, new: Option<&ClusterCa>) -> Result<(), Status> {
-        let (mut failing_since, mut draining_since) = (None::<Instant>, None::<Instant>);
+        let mut failing_since = None::<Instant>;
+        let mut draining_since = None::<Instant>;
         loop {
             let drained = draining_since.map_or(Duration::ZERO, |since| since.elapsed());
             match self.attempt(ca, new, drained < self.drain_timeout).await {

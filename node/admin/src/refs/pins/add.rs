@@ -49,7 +49,8 @@ impl Refs {
         let mut reports =
             Vec::from_iter(failures.map(|candidate| candidate.rejected(FAILED_BUILD.into())));
 
-        let (state, actor) = (self.cluster.consensus.state(), &selection.actor);
+        let state = self.cluster.consensus.state();
+        let actor = &selection.actor;
         let pass = state.borrow().retention.next_pass();
         let obstacles = self.keep(&candidates, actor).await?;
         let pairs = candidates.iter().zip(&obstacles);
@@ -96,7 +97,8 @@ impl Refs {
         new: &NewPin,
         selection: &Selection,
     ) -> Result<Vec<Candidate>, Status> {
-        let (filter, mut candidates) = (&selection.filter, Vec::new());
+        let filter = &selection.filter;
+        let mut candidates = Vec::new();
         for selected in page {
             let previous = self
                 .pin_of(&selected.found, new)?
@@ -116,7 +118,8 @@ impl Refs {
         refs: &[Candidate],
         actor: &Actor,
     ) -> Result<Vec<Option<Obstacle>>, Status> {
-        let (checker, mut marks) = (&self.checker(), Vec::new());
+        let checker = &self.checker();
+        let mut marks = Vec::new();
         for Candidate { selected: one, .. } in refs {
             marks.push(async move {
                 let _permit = self.client_permit(actor).await;
@@ -156,7 +159,8 @@ impl Refs {
         selection: &Selection,
     ) -> Result<Report, Status> {
         let mut after = self.unchanged(&candidate.selected)?;
-        let (set, mut outcome) = (self.pin_of(&after, new)?, PinOutcome::default());
+        let set = self.pin_of(&after, new)?;
+        let mut outcome = PinOutcome::default();
         match &set {
             Some(set) if set.end() == new.pin.end() => {
                 let replaced = candidate.previous.filter(|previous| previous != set);

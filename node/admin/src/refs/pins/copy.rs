@@ -99,10 +99,8 @@ impl Copying {
         mut instance: String,
         sender: UpdateSender<PinOutcome>,
     ) -> Result<PinOutcome, Status> {
-        let (mut next, mut pages) = (
-            BTreeSet::new(),
-            pin!(self.refs.pages(&self.selection, false)),
-        );
+        let mut next = BTreeSet::new();
+        let mut pages = pin!(self.refs.pages(&self.selection, false));
         while let Some(page) = pages.try_next().await? {
             next.extend(page.into_iter().map(|selected| selected.key));
         }
@@ -135,13 +133,13 @@ impl Copying {
         keys: BTreeSet<RefKey>,
         sender: &UpdateSender<PinOutcome>,
     ) -> BTreeSet<String> {
-        let (refs, finder, connection) = (&self.refs, &self.finder, &self.connection);
+        let refs = &self.refs;
+        let finder = &self.finder;
+        let connection = &self.connection;
         let copies = stream::iter(keys)
             .map(|key| async move { (copy(refs, finder, connection, &key).await, key) });
-        let (mut copies, mut names) = (
-            copies.buffer_unordered(CLOSURE_BATCH_SIZE).boxed(),
-            BTreeSet::new(),
-        );
+        let mut copies = copies.buffer_unordered(CLOSURE_BATCH_SIZE).boxed();
+        let mut names = BTreeSet::new();
         while let Some((copied, key)) = copies.next().await {
             match (copied, ArtifactName::of(&key)) {
                 (Ok(Some((is_copied, dependencies))), Some(name)) => {
@@ -247,7 +245,8 @@ async fn copy(
     else {
         return Ok(None);
     };
-    let (target, mut names) = (found.value.digest, Vec::new());
+    let target = found.value.digest;
+    let mut names = Vec::new();
     if target.size <= SMALL_BLOB_BYTES
         && let Some(bytes) = refs.retention.read_batch(&[target]).await.remove(&target)
         && let Ok(artifact) = Artifact::decode(target, bytes)

@@ -126,7 +126,8 @@ impl Refs {
             owner => owner,
         };
         let owner = OwnerPattern::resolve(&*self.cluster.consensus, &owner).await;
-        let (name, owner) = (Glob::new(request.name), owner.map_err(to_status)?);
+        let name = Glob::new(request.name);
+        let owner = owner.map_err(to_status)?;
         let is_selected = move |id: &PinId, _: &Pin| name.fits(&id.name) && owner.fits(&id.owner);
         let removal = Removal {
             pins: actor.pins_where(&self.cluster.consensus, is_selected),
@@ -150,7 +151,8 @@ impl Refs {
             Change::Add { .. } => self.release_selection(filter, actor).await?,
             Change::Remove(_) => self.selection(filter, actor).await?,
         };
-        let (admin, selected) = (Arc::clone(self), Arc::clone(&selection));
+        let admin = Arc::clone(self);
+        let selected = Arc::clone(&selection);
         let checked = async move {
             let limit = is_limited.then_some(MAX_CLIENT_REFS);
             admin.check_selection(&selected, limit).await?;
@@ -213,7 +215,8 @@ impl Refs {
         }
         let applied = page.iter().map(|one| self.cluster.applied(&one.key));
         let applied = in_place(|| applied.collect::<Result<Vec<_>, _>>())?;
-        let (removal, now) = (Arc::clone(removal), selection.filter.now);
+        let removal = Arc::clone(removal);
+        let now = selection.filter.now;
         let outcomes = page.into_iter().zip(applied).map(move |(one, after)| {
             // The reader still has the releases cached that have been deleted by now.
             let removed = removal

@@ -33,7 +33,9 @@ impl Pins for PinsService {
         let caller = connection(request.extensions())?;
         let request = request.into_inner();
         let actor = Actor::changing(caller.clone(), instance(request.filter.as_ref()))?;
-        let (name, until, force) = (request.name.clone(), request.until, request.force);
+        let name = request.name.clone();
+        let until = request.until;
+        let force = request.force;
         // This validates the request at once, but selects the refs only after the copy.
         let outcomes = self.0.add_pin(request.clone(), actor).await?;
         let outcomes = self

@@ -50,13 +50,15 @@ impl Refs {
         actor: Actor,
     ) -> Result<impl Stream<Item = Result<PinSummary, Status>> + Send + use<>, Status> {
         let only_in_force = filter.pinned == Some(true);
-        let (admin, selection) = (Arc::clone(self), self.selection(filter, actor).await?);
+        let admin = Arc::clone(self);
+        let selection = self.selection(filter, actor).await?;
         let counted = async move {
             let labels = admin.find_labels(&selection, only_in_force).await?;
             let batches = stream::iter(labels)
                 .chunks(ROWS_PER_SCAN)
                 .then(move |labels| {
-                    let (admin, selection) = (Arc::clone(&admin), Arc::clone(&selection));
+                    let admin = Arc::clone(&admin);
+                    let selection = Arc::clone(&selection);
                     async move { admin.count_pins(&selection, only_in_force, labels).await }
                 });
             Ok::<_, Status>(
@@ -92,7 +94,8 @@ impl Refs {
         only_in_force: bool,
     ) -> Result<BTreeSet<Label>, Status> {
         let reader = self.listed_pins(selection, only_in_force, |_| true);
-        let (mut labels, mut seen) = (BTreeSet::new(), ReleaseSet::default());
+        let mut labels = BTreeSet::new();
+        let mut seen = ReleaseSet::default();
         let mut pages = pin!(self.pages(selection, false));
         while let Some(page) = pages.try_next().await? {
             for Selected { key, mut found, .. } in page {

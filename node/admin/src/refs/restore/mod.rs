@@ -53,11 +53,13 @@ impl Refs {
         let opened = self.cluster.consensus.opened().await;
         opened.map_err(to_status)?;
         self.cluster.fresh_state().await?;
-        let (checker, checks) = (&self.checker(), &Semaphore::new(MAX_CONCURRENT_CHECKS));
+        let checker = &self.checker();
+        let checks = &Semaphore::new(MAX_CONCURRENT_CHECKS);
         let restore = async |row: Result<_, Status>| self.restore_ref(row?, checker, checks).await;
         let mut outcomes = pin!(rows.map(restore).buffer_unordered(MAX_CONCURRENT_PROPOSALS));
-        let (mut sum, mut has_pins, mut archived) =
-            (RestoreRefsResponse::default(), false, Vec::new());
+        let mut sum = RestoreRefsResponse::default();
+        let mut has_pins = false;
+        let mut archived = Vec::new();
         while let Some(outcome) = outcomes.try_next().await? {
             if outcome.is_restored {
                 sum.restored += 1
@@ -115,7 +117,8 @@ impl Refs {
             precedence => precedence == Precedence::Backup,
         };
         saved.archive = None;
-        let (mut trouble, mut archive) = (None, None);
+        let mut trouble = None;
+        let mut archive = None;
         if (is_pinned || was_archived || is_better) && !saved.value.index_only {
             match locate_blobs(checker, &state, &saved, was_archived).await {
                 Ok(place) => archive = place,
@@ -141,7 +144,8 @@ impl Refs {
         // this point.
         if let Some(set) = self.cluster.applied(&key)? {
             if let Some(archive) = archive.filter(|_| has_closure(&set) && set.archive != archive) {
-                let (refs, round) = (vec![(key.clone(), set.revision)], None);
+                let refs = vec![(key.clone(), set.revision)];
+                let round = None;
                 self.cluster
                     .propose(Command::ArchiveRefs {
                         refs,
@@ -205,7 +209,8 @@ impl Refs {
         saved: &Ref,
     ) -> Result<(), Status> {
         let expected = present.map(|value| value.revision);
-        let (key, with) = (key.clone(), Some(saved.without_pins()));
+        let key = key.clone();
+        let with = Some(saved.without_pins());
         let command = Command::ReplaceRefs {
             refs: vec![Replacement {
                 key,

@@ -61,7 +61,8 @@ impl Refs {
         set: &Ref,
         saved: &Ref,
     ) -> Result<Vec<(PinId, Pin)>, Status> {
-        let (releases, mut pins) = (ReleaseReader::new(&*self.cluster.consensus), Vec::new());
+        let releases = ReleaseReader::new(&*self.cluster.consensus);
+        let mut pins = Vec::new();
         for (id, pin) in saved.pins() {
             let held = releases.pin_by_id(set, id).map_err(to_status)?;
             if held.is_none_or(|held| held.end() < pin.end()) {

@@ -40,7 +40,8 @@ pub(super) async fn find_unreadable(
 }
 
 async fn read_large(archive: &dyn BlobSource, blob: Digest) -> Result<(), SourceError> {
-    let (mut bytes, mut stage) = (archive.read(blob).await?, Stage::new(blob));
+    let mut bytes = archive.read(blob).await?;
+    let mut stage = Stage::new(blob);
     let mismatch = |_| {
         archive.report_mismatch(blob);
         SourceError::NotFound(blob)

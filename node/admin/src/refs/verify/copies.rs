@@ -152,7 +152,9 @@ impl CopyCounter<'_> {
     }
 
     fn summarize(self, statuses: Vec<CopyStatus>) -> Copies {
-        let (mut copies, mut zones, mut has_outage) = (Copies::default(), HashSet::new(), false);
+        let mut copies = Copies::default();
+        let mut zones = HashSet::new();
+        let mut has_outage = false;
         for copy in statuses {
             match copy.idle_seconds {
                 Ok(Some(_)) => {

@@ -80,7 +80,8 @@ impl Refs {
     ) -> Result<Updates<VerifyRefsResponse>, Status> {
         let filter = request.filter.unwrap_or_default();
         let selection = self.release_selection(filter, Actor::Operator).await?;
-        let (job, counters) = (Arc::clone(self), Arc::<Progress>::default());
+        let job = Arc::clone(self);
+        let counters = Arc::<Progress>::default();
         let counted = Arc::clone(&counters);
         let message = move |verified| VerifyRefsResponse {
             checked_blobs: counted.checked_blobs.load(Relaxed),
@@ -132,7 +133,8 @@ impl Refs {
         selection: &Arc<Selection>,
         may_see: impl Fn(&str) -> bool,
     ) -> Result<u64, Status> {
-        let (mut pages, mut bytes) = (pin!(self.pages(selection, false)), DistinctBytes::default());
+        let mut pages = pin!(self.pages(selection, false));
+        let mut bytes = DistinctBytes::default();
         while let Some(page) = pages.try_next().await? {
             for one in page {
                 if may_see(&one.key.instance) {
@@ -150,10 +152,8 @@ impl Run<'_> {
     async fn verify(&mut self, key: &RefKey, found: &mut Ref) -> VerifiedRef {
         let consensus = &*self.job.cluster.consensus;
         let state = consensus.state().borrow().clone();
-        let (is_archived, is_pinned) = (
-            state.is_archived(found),
-            found.is_pinned_at(self.job.cluster.now()),
-        );
+        let is_archived = state.is_archived(found);
+        let is_pinned = found.is_pinned_at(self.job.cluster.now());
         let may_wait = !is_archived && state.archive.is_some() && !found.value.index_only;
         let is_waiting = may_wait && self.job.awaits_archive(key, found).await;
         let mut result = VerifiedRef {
@@ -312,7 +312,8 @@ impl Run<'_> {
             state,
             reads: self.reads,
         };
-        let (mut counted, mut unknown) = (Vec::with_capacity(blobs.len()), Vec::new());
+        let mut counted = Vec::with_capacity(blobs.len());
+        let mut unknown = Vec::new();
         for blob in BTreeSet::from_iter(blobs) {
             match self.cached_copies.get(&blob) {
                 Some(copies) => counted.push((blob, *copies)),
@@ -329,7 +330,8 @@ impl Run<'_> {
                 counted.push((*blob, copies));
             }
         }
-        let (mut total, mut absent) = (None::<Copies>, Vec::new());
+        let mut total = None::<Copies>;
+        let mut absent = Vec::new();
         for (blob, copies) in counted {
             result.blobs += 1;
             result.bytes = result.bytes.saturating_add(blob.size);

@@ -59,7 +59,8 @@ impl Backups for BackupsService {
         &self,
         request: Request<WriteBackupRequest>,
     ) -> Result<Response<Self::WriteBackupStream>, Status> {
-        let (stale, cluster) = (self.admit(request).await?.stale, &self.0.cluster);
+        let stale = self.admit(request).await?.stale;
+        let cluster = &self.0.cluster;
         if !stale {
             cluster.fresh_state().await?;
         }
@@ -119,15 +120,18 @@ impl Backups for BackupsService {
         &self,
         request: Request<RestorePinsRequest>,
     ) -> Result<Response<RestoreRecordsResponse>, Status> {
-        let (request, cluster) = (self.admit(request).await?, &self.0.cluster);
+        let request = self.admit(request).await?;
+        let cluster = &self.0.cluster;
         let members = request.refs.into_iter();
         let (values, indexes): (_, Vec<_>) = members
             .map(|member| (member.value.unwrap_or_default(), member.releases))
             .unzip();
         let mut batch = PinBatch::default();
         for release in request.releases {
-            let (name, owner) = (release.name, release.owner);
-            let (until, note) = (release.until, release.note);
+            let name = release.name;
+            let owner = release.owner;
+            let until = release.until;
+            let note = release.note;
             batch
                 .pins
                 .push((PinId { name, owner }, Pin { until, note }));
@@ -170,7 +174,8 @@ impl Backups for BackupsService {
         let listed = pushes
             .iter()
             .filter(|(key, _)| !blocks::is_for_all_instances(key));
-        let (count, block) = (listed.count() as u64, Some(Block { writer, at }));
+        let count = listed.count() as u64;
+        let block = Some(Block { writer, at });
         if !pushes.is_empty() {
             self.0
                 .cluster

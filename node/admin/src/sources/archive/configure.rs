@@ -102,10 +102,12 @@ impl Sources {
                 current.bucket.url
             )));
         }
-        let (cluster, url) = (self.cluster.id, config.bucket.url.clone());
+        let cluster = self.cluster.id;
+        let url = config.bucket.url.clone();
         let foreign = found.as_ref().filter(|marker| !marker.is_owned_by(cluster));
         let is_known = current.is_some_and(|current| current.id == config.id);
-        let (mut discarded, mut awaits_merge) = (None, false);
+        let mut discarded = None;
+        let mut awaits_merge = false;
         if let Some(marker) = foreign.filter(|_| !request.take_over) {
             let may_read = request.read_only || is_known;
             if !may_read || request.discard_later_history || request.new_key {
@@ -154,7 +156,8 @@ impl Sources {
             discarded,
             awaits_merge,
         } = change;
-        let (cluster, url) = (self.cluster.id, &config.bucket.url);
+        let cluster = self.cluster.id;
+        let url = &config.bucket.url;
         let foreign = found.as_ref().filter(|marker| !marker.is_owned_by(cluster));
         if let Some(marker) = foreign.filter(|_| !request.take_over) {
             self.cluster.propose(command).await?;

@@ -71,7 +71,8 @@ fn add_finding(found: &mut VerifyArchiveResponse, finding: Finding) -> bool {
 
 impl Sources {
     pub(crate) fn sync_archive(self: &Arc<Self>) -> Updates<ArchiveUpdate> {
-        let (admin, state) = (Arc::clone(self), self.cluster.consensus.state());
+        let admin = Arc::clone(self);
+        let state = self.cluster.consensus.state();
         let progress = move || {
             let waiting = progress_of(&state.borrow()).map_or(0, |progress| progress.waiting_refs);
             ArchiveUpdate {
@@ -89,7 +90,8 @@ impl Sources {
                 }
                 (0, 0) => {
                     admin.wait_until_healed().await;
-                    let (refs, packs) = (done.archived_refs, done.packs);
+                    let refs = done.archived_refs;
+                    let packs = done.packs;
                     let garbage = done
                         .undeleted
                         .map(|reason| format!("; garbage stays: {reason}"));
@@ -171,7 +173,8 @@ impl Sources {
         self: &Arc<Self>,
         request: VerifyArchiveRequest,
     ) -> Updates<VerifyArchiveResponse> {
-        let (admin, found) = (Arc::clone(self), Arc::<Mutex<_>>::default());
+        let admin = Arc::clone(self);
+        let found = Arc::<Mutex<_>>::default();
         let so_far = Arc::clone(&found);
         with_progress(
             move || take_findings(&so_far),
@@ -179,7 +182,8 @@ impl Sources {
                 progress_of(&*admin.cluster.fresh_state().await?)?;
                 let report = |finding| {
                     let is_full = add_finding(&mut found.lock(), finding);
-                    let (sender, message) = (&sender, is_full.then(|| take_findings(&found)));
+                    let sender = &sender;
+                    let message = is_full.then(|| take_findings(&found));
                     async move {
                         if let Some(message) = message {
                             sender.send(message).await;
@@ -229,7 +233,8 @@ impl Sources {
     }
 
     pub(crate) fn remove_archive(self: &Arc<Self>, force: bool) -> Updates<ArchiveUpdate> {
-        let (admin, copied) = (Arc::clone(self), Arc::new(Mutex::new(0_u64)));
+        let admin = Arc::clone(self);
+        let copied = Arc::new(Mutex::new(0_u64));
         let so_far = Arc::clone(&copied);
         let progress = move || {
             let refs = count_phrase(*so_far.lock(), "ref is", "refs are");

@@ -70,7 +70,8 @@ impl Cluster {
             settings: Settings::default(),
             access: String::new(),
         };
-        let (member, nodes) = (member(1), vec![id]);
+        let member = member(1);
+        let nodes = vec![id];
         let add = Command::AddMember { id, member };
         for command in [init, add, Command::Activate { nodes }] {
             consensus.propose(command).await.unwrap();
@@ -144,7 +145,9 @@ async fn pins_are_listed_and_selected_by_name_or_else_by_note() {
         ..pin("urn:4.3", "", 0)
     };
     cluster.pin(audit).await.unwrap();
-    let (audit, old, new) = (("", 1, 5, true), ("4.2", 2, 5, true), ("4.3", 2, 5, false));
+    let audit = ("", 1, 5, true);
+    let old = ("4.2", 2, 5, true);
+    let new = ("4.3", 2, 5, false);
     for (name, refs, expected) in [
         ("", 3, vec![audit, old, new]),
         ("4.*", 3, vec![old, new]),
@@ -244,7 +247,8 @@ async fn a_pin_that_comes_too_late_is_not_answered_as_done() {
         .try_concat()
         .await;
     push(&cluster, "token:ci", 200, "", "urn:a").await;
-    let (until, note) = (None, String::new());
+    let until = None;
+    let note = String::new();
     let new = weir_metadata::NewPin {
         id: Default::default(),
         pin: Pin { until, note },
@@ -266,8 +270,10 @@ async fn a_pin_that_has_ended_protects_nothing() {
         .await
         .unwrap()
         .remove(0);
-    let (until, note) = (Some(1), "release".into());
-    let (refs, pin) = (vec![(key, found.revision)], Some(Pin { until, note }));
+    let until = Some(1);
+    let note = "release".into();
+    let refs = vec![(key, found.revision)];
+    let pin = Some(Pin { until, note });
     let ended = pin_refs(refs, pin);
     cluster.consensus.propose(ended).await.unwrap();
     assert_eq!(cluster.pins().await, ["urn:old /"]);
@@ -296,7 +302,8 @@ async fn an_ambiguous_abbreviation_changes_nothing() {
         ..AddPinRequest::default()
     };
     let before = cluster.list().await;
-    let (code, why) = (Code::InvalidArgument, "aaaaaaaa is ambiguous");
+    let code = Code::InvalidArgument;
+    let why = "aaaaaaaa is ambiguous";
     assert_rejected(cluster.pin(request("aaaaaaaa")).await, code, why);
     assert_rejected(cluster.remove_refs(by_key("aaaaaaaa")).await, code, why);
     assert_eq!(cluster.list().await, before);

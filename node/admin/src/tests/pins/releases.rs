@@ -10,7 +10,8 @@ use super::*;
 async fn good_and_failed() -> Cluster {
     let cluster = Cluster::before_finalize(ClusterVersion(12)).await;
     for (element, succeeded) in [("good", true), ("broken", false)] {
-        let (names, store) = (["strong", "weak"], &cluster.stores[&NodeId(1)]);
+        let names = ["strong", "weak"];
+        let store = &cluster.stores[&NodeId(1)];
         let value = RefValue {
             digest: put_bytes(store, artifact_message(names, succeeded, ""))
                 .await

@@ -25,11 +25,10 @@ fn role(source: &CredentialSource, variables: &[(&str, &str)]) -> anyhow::Result
 #[test]
 fn a_source_with_missing_or_unsafe_variables_is_an_error() {
     use CredentialSource::{Container, WebIdentity};
-    let (file, arn) = ((TOKEN_FILE, "/token"), (ROLE, "arn"));
-    let (local, authorization) = (
-        (FULL_URI, "http://127.0.0.1:1/"),
-        (AUTHORIZATION_FILE, "/token"),
-    );
+    let file = (TOKEN_FILE, "/token");
+    let arn = (ROLE, "arn");
+    let local = (FULL_URI, "http://127.0.0.1:1/");
+    let authorization = (AUTHORIZATION_FILE, "/token");
     for (source, variables, cause) in [
         (WebIdentity, &[][..], TOKEN_FILE),
         (WebIdentity, &[file, (ROLE, " ")], ROLE),
@@ -84,7 +83,8 @@ fn respond(request: &str) -> (StatusCode, String) {
     let token = ["first", "second"]
         .into_iter()
         .find(|text| request.contains(text));
-    let (expiration, ok) = ("2001-01-01T00:00:00Z", StatusCode::OK);
+    let expiration = "2001-01-01T00:00:00Z";
+    let ok = StatusCode::OK;
     match token {
         _ if request.starts_with("/cache") => (ok, String::new()),
         Some(token) if request.starts_with("/sts") => {

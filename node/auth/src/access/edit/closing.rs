@@ -79,7 +79,8 @@ fn names<'a>(rules: impl Iterator<Item = &'a Rule>, instance: &str) -> bool {
 /// Rewrites the rules of a cluster before version 16 so that they admit no anonymous client, while
 /// callers with credentials keep their permissions. That was the effect of `--private`.
 pub fn close_to_anonymous(rules: &str) -> anyhow::Result<String> {
-    let (access, mut text) = (Access::read(rules)?, Text::new(rules));
+    let access = Access::read(rules)?;
+    let mut text = Text::new(rules);
     let people = access
         .login
         .iter()

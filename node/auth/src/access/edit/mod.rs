@@ -60,7 +60,8 @@ pub fn grant(
     grant: &Grant,
     is_in_use: impl Fn(&str) -> bool,
 ) -> anyhow::Result<(String, Option<String>)> {
-    let (access, mut text) = (Access::read(rules)?, Text::new(rules));
+    let access = Access::read(rules)?;
+    let mut text = Text::new(rules);
     let instance = grant.instance.as_deref();
     let role = Vec::from_iter([grant.may.name()].into_iter().chain(instance)).join(":");
     let token = Identity::Token(Principal::new(
@@ -124,10 +125,8 @@ fn add_rule(
     who: &str,
     grant: &Grant,
 ) -> anyhow::Result<()> {
-    let (who, instance) = (
-        Who::parse(who).map_err(anyhow::Error::msg)?,
-        grant.instance.as_deref(),
-    );
+    let who = Who::parse(who).map_err(anyhow::Error::msg)?;
+    let instance = grant.instance.as_deref();
     let shadows = |rule: &&Rule| {
         rule.may_be_for(token, 0)
             && is_within(

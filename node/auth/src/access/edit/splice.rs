@@ -119,7 +119,8 @@ impl Text {
         let line_end = self.0[span.end..].find('\n');
         let mut end = line_end.map_or(self.0.len(), |at| span.end + at + 1);
         // Also remove the blank line that `insert` added.
-        let (before, after) = (&self.0[..start], &self.0[end..]);
+        let before = &self.0[..start];
+        let after = &self.0[end..];
         if before.ends_with("\n\n") && (after.is_empty() || after.starts_with('\n')) {
             start -= 1;
         } else if before.is_empty() && after.starts_with('\n') {
@@ -204,7 +205,8 @@ fn entries<'a>(document: &'a Document<String>, array: &str) -> Vec<Entry<'a>> {
         }
         Some(Item::Value(Value::Array(values))) => {
             let entry = |value: &'a Value| {
-                let (table, span) = (value.as_inline_table()?, value.span()?);
+                let table = value.as_inline_table()?;
+                let span = value.span()?;
                 Some(Entry { table, span })
             };
             values.iter().filter_map(entry).collect()

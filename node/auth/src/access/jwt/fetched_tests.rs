@@ -54,7 +54,8 @@ impl MockIssuer {
             listener.local_addr().unwrap(),
             own.cert.pem()
         );
-        let (address, ca) = (listener.local_addr().unwrap(), own.cert.pem());
+        let address = listener.local_addr().unwrap();
+        let ca = own.cert.pem();
         let state = Arc::new(Mutex::new((None::<String>, 0)));
         let served = Arc::clone(&state);
         tokio::spawn(async move {
@@ -63,7 +64,8 @@ impl MockIssuer {
                 let Ok(stream) = acceptor.accept(stream).await else {
                     continue;
                 };
-                let (mut stream, mut head) = (BufReader::new(stream), String::new());
+                let mut stream = BufReader::new(stream);
+                let mut head = String::new();
                 while stream
                     .read_line(&mut head)
                     .await
@@ -184,7 +186,8 @@ async fn a_withdrawn_key_is_dropped_by_the_periodic_refresh() {
 
 #[tokio::test]
 async fn the_last_good_set_outlives_every_failure_and_a_restart() {
-    let (issuer, cache) = (MockIssuer::start().await, tempfile::tempdir().unwrap());
+    let issuer = MockIssuer::start().await;
+    let cache = tempfile::tempdir().unwrap();
     let start = || {
         let mut access = issuer.access();
         access.follow_keys(None, Some(&cache.path().join("keys")));
@@ -223,8 +226,10 @@ async fn the_last_good_set_outlives_every_failure_and_a_restart() {
 
 #[tokio::test]
 async fn an_issuer_that_is_silent_or_not_trusted_gives_no_keys() {
-    let (issuer, other) = (MockIssuer::start().await, MockIssuer::start().await);
-    let (access, none) = (issuer.access(), Access::default());
+    let issuer = MockIssuer::start().await;
+    let other = MockIssuer::start().await;
+    let access = issuer.access();
+    let none = Access::default();
     let give_up = async {
         until(|| issuer.requests() == 1).await;
         skip(Duration::from_secs(5)).await;
@@ -277,10 +282,8 @@ fn keys_come_from_one_source_that_nobody_can_change_on_the_way() {
 /// The other tests use loopback and their own CA, so these settings of the process do not affect them.
 #[tokio::test]
 async fn keys_are_fetched_through_a_proxy_and_verified_with_the_outbound_ca() {
-    let (issuer, proxy) = (
-        MockIssuer::start().await,
-        TcpListener::bind("127.0.0.1:0").await.unwrap(),
-    );
+    let issuer = MockIssuer::start().await;
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut ca = tempfile::NamedTempFile::new().unwrap();
     std::io::Write::write_all(&mut ca, issuer.ca.as_bytes()).unwrap();
     let mut config = OutboundConfig::default();
@@ -288,7 +291,8 @@ async fn keys_are_fetched_through_a_proxy_and_verified_with_the_outbound_ca() {
     let server = issuer.address;
     tokio::spawn(async move {
         while let Ok((client, _)) = proxy.accept().await {
-            let (mut client, mut head) = (BufReader::new(client), String::new());
+            let mut client = BufReader::new(client);
+            let mut head = String::new();
             while client.read_line(&mut head).await.unwrap() > 2 {}
             assert!(head.starts_with("CONNECT issuer.test:443 "), "{head}");
             client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();

@@ -290,7 +290,8 @@ impl Acme {
     /// Writes the record to disk if it has changed. If that fails, the certificate is still served,
     /// and the next round tries again.
     async fn save(&self) {
-        let (record, file) = (self.record.lock().clone(), self.parts.file.clone());
+        let record = self.record.lock().clone();
+        let file = self.parts.file.clone();
         if record == *self.saved.lock() {
             return;
         }

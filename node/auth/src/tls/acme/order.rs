@@ -108,7 +108,8 @@ impl<'a> Attempt<'a> {
     }
 
     async fn log_in(&self) -> anyhow::Result<Account> {
-        let (builder, config) = (self.transport.account(), &self.acme.parts.config);
+        let builder = self.transport.account();
+        let config = &self.acme.parts.config;
         let saved = self.acme.record.lock().attempts.account.clone();
         if let Some(Ok(credentials)) = saved.as_deref().map(serde_json::from_str) {
             return Ok(builder.from_credentials(credentials).await?);
@@ -205,7 +206,8 @@ impl<'a> Attempt<'a> {
 /// Returns the challenges for the names that are not validated yet. If `start` is set, also tells
 /// the CA to validate them.
 async fn challenges(order: &mut Order, start: bool) -> anyhow::Result<Vec<AcmeChallenge>> {
-    let (mut authorizations, mut challenges) = (order.authorizations(), Vec::new());
+    let mut authorizations = order.authorizations();
+    let mut challenges = Vec::new();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization?;
         if authorization.status != AuthorizationStatus::Pending {
@@ -230,7 +232,9 @@ async fn challenges(order: &mut Order, start: bool) -> anyhow::Result<Vec<AcmeCh
 /// Returns a failure that lists the names that the CA could not validate, with its reason for the
 /// first of them.
 async fn failed_challenges(order: &mut Order) -> Option<Failure> {
-    let (mut authorizations, mut names, mut first) = (order.authorizations(), Vec::new(), None);
+    let mut authorizations = order.authorizations();
+    let mut names = Vec::new();
+    let mut first = None;
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization.ok()?;
         let state = authorization.refresh().await.ok()?;

@@ -56,7 +56,8 @@ impl Acme {
         if retired.is_empty() || Instant::now() < schedule.next_at {
             return;
         }
-        let (transport, survey) = (Transport::new(), self.exchange(Vec::new()).await);
+        let transport = Transport::new();
+        let survey = self.exchange(Vec::new()).await;
         for key in retired {
             let mut is_expired = false;
             if let Retired::Certificate { certificate, .. } = &key {

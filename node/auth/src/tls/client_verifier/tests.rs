@@ -21,7 +21,8 @@ fn named(name: &str) -> CertificateParams {
 }
 
 fn pair(name: &str, is_ca: IsCa) -> Pair {
-    let (mut params, key) = (named(name), KeyPair::generate().unwrap());
+    let mut params = named(name);
+    let key = KeyPair::generate().unwrap();
     params.is_ca = is_ca;
     let own = params.self_signed(&key).unwrap();
     let signed = named("admin").signed_by(&KeyPair::generate().unwrap(), &Issuer::new(params, key));
@@ -54,7 +55,8 @@ fn accepted(verifier: &ClientVerifier, Pair { own, signed }: &Pair) -> [bool; 2]
 
 #[test]
 fn a_listed_certificate_is_accepted_as_itself_and_never_as_a_ca() {
-    let (ci, ca) = (pair("ci", AS_OPENSSL), pair("ca", AS_OPENSSL));
+    let ci = pair("ci", AS_OPENSSL);
+    let ca = pair("ca", AS_OPENSSL);
     let namesake = pair("ci", AS_OPENSSL);
     for cas in [&[][..], &[&ca.own], &[&ci.own], &[&ca.own, &ci.own]] {
         let verifier = load(&[&ci.own], cas).unwrap();

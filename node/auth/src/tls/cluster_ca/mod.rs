@@ -231,7 +231,8 @@ impl Section {
 
     fn public_pem(&self) -> &str {
         const END: &str = "-----END CERTIFICATE-----";
-        let (start, end) = (self.0.find("-----BEGIN CERTIFICATE"), self.0.find(END));
+        let start = self.0.find("-----BEGIN CERTIFICATE");
+        let end = self.0.find(END);
         let range = start.zip(end).map(|(start, end)| start..end + END.len());
         range.and_then(|range| self.0.get(range)).unwrap_or("")
     }

@@ -122,7 +122,8 @@ impl RefMirror {
             .lookups
             .find(request.clone(), remotes, query_upstream)
             .await?;
-        let (copier, copied) = (Arc::clone(&self.copier), found.clone());
+        let copier = Arc::clone(&self.copier);
+        let copied = found.clone();
         let job = Job {
             subject: found.key.uri.clone(),
             value: found.clone(),
@@ -218,7 +219,8 @@ impl RefMirror {
 async fn query_upstream(remote: Remote, request: Request) -> Result<Reply<UpstreamHit>, CopyError> {
     let keys = &request.keys;
     let uris: Vec<_> = keys.iter().map(|key| key.uri.clone()).collect();
-    let (kind, qualifiers) = (keys[0].kind, &keys[0].qualifiers);
+    let kind = keys[0].kind;
+    let qualifiers = &keys[0].qualifiers;
     let upstream = &remote.upstream;
     let found = upstream.find_ref(kind, &uris, qualifiers, request.oldest);
     let found = found.await?.and_then(|found| {
@@ -277,7 +279,8 @@ impl UpstreamHit {
         };
         let rejected = |reason: &str| CopyError::Permanent(format!("{CHECKSUM} {reason}"));
         let checksums = Checksums::parse(text).ok_or_else(|| rejected("cannot be verified"))?;
-        let (remote, store) = (&self.remote, self.remote.store());
+        let remote = &self.remote;
+        let store = self.remote.store();
         match remote
             .transfers
             .checked_assets
@@ -286,7 +289,8 @@ impl UpstreamHit {
         {
             Ok(true) => Ok(()),
             Ok(false) => {
-                let (upstream, uri) = (remote.upstream.name(), &self.key.uri);
+                let upstream = remote.upstream.name();
+                let uri = &self.key.uri;
                 tracing::warn!(
                     upstream,
                     uri,
@@ -301,7 +305,8 @@ impl UpstreamHit {
     /// Returns the references in the target. A target in an unknown format has none, and is only
     /// checked to be readable.
     async fn references(&self) -> Result<References, CopyError> {
-        let (remote, target) = (&self.remote, self.digest);
+        let remote = &self.remote;
+        let target = self.digest;
         let Some(format) = Format::of(self.key.kind, &self.key.uri) else {
             if !remote.transfers.absent(&[target]).await?.is_empty() {
                 remote.transfers.probe(&remote.source, target).await?;
@@ -347,7 +352,8 @@ impl Copier {
         if !remote.is_configured() {
             return Ok(());
         }
-        let (key, name) = (&found.key, remote.upstream.name());
+        let key = &found.key;
+        let name = remote.upstream.name();
         let published = self.publisher.mirror(key, target, &roots, name).await;
         match published {
             // The closure exceeds a limit with the optional trees, so publish it without them.

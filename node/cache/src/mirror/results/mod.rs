@@ -100,7 +100,8 @@ impl ResultMirror {
             None => {
                 let record = self.finder.new_record(caller, action, String::new());
                 let query_upstream = |remote| {
-                    let (record, max_bytes) = (record.clone(), self.max_bytes);
+                    let record = record.clone();
+                    let max_bytes = self.max_bytes;
                     look_up(remote, action, action_size, record, max_bytes).boxed()
                 };
                 self.lookups
@@ -188,7 +189,8 @@ async fn validate(
 /// Splits the outputs of a result into those that it references by digest and those that it
 /// contains inline. The inline outputs are verified.
 fn split_outputs(result: &Bytes, action: BlobHash) -> Result<(Roots, Vec<Verified>), CopyError> {
-    let (mut roots, mut inline) = (Roots::default(), Vec::new());
+    let mut roots = Roots::default();
+    let mut inline = Vec::new();
     for output in outputs(result, action.space)? {
         if output.is_directory {
             roots.directories.push(output.digest);

@@ -109,7 +109,8 @@ impl Copied for CopiedResult {
     }
 
     async fn replace(&self, result: Bytes) -> Result<(), CopyError> {
-        let (remote, record) = (self.remote.clone(), self.successor.clone());
+        let remote = self.remote.clone();
+        let record = self.successor.clone();
         let found = validate(remote, self.action, result, record, self.max_bytes).await?;
         let copy = ResultCopy {
             finder: self.finder.clone(),
@@ -161,7 +162,8 @@ impl Copied for CopiedResult {
             }),
             ..self.successor.clone()
         };
-        let (finder, replaced) = (&self.finder, Some(&self.version));
+        let finder = &self.finder;
+        let replaced = Some(&self.version);
         put_unless_changed(finder, &self.remote, self.action, replaced, tombstone, None).await
     }
 }

@@ -22,7 +22,8 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 /// Watches each search, and ends it while this node is the leader.
 pub(super) async fn watch(me: NodeId, searches: ChunkSearch, peers: Arc<dyn Peers>) {
-    let (consensus, mut states) = (&searches.consensus, searches.consensus.state());
+    let consensus = &searches.consensus;
+    let mut states = searches.consensus.state();
     let search_in = |state: &Arc<ClusterState>| state.blob_purges.chunk_search();
     while states
         .wait_for(|state| search_in(state).is_some())
@@ -32,7 +33,8 @@ pub(super) async fn watch(me: NodeId, searches: ChunkSearch, peers: Arc<dyn Peer
         let Some(search) = search_in(&states.borrow()) else {
             continue;
         };
-        let (began, mut missed) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut missed = 0;
         loop {
             sleep(CHECK_INTERVAL).await;
             let state = states.borrow().clone();

@@ -138,7 +138,8 @@ impl Follower {
     }
 
     fn apply(&mut self, purges: BlobPurges) {
-        let (old, new) = (self.purges.list(), purges.list());
+        let old = self.purges.list();
+        let new = purges.list();
         // An erasure that was extended still covers the chunks of its earlier list.
         let first = purges.chunk_erasure().map(|erasure| erasure.first);
         let ended = self

@@ -153,7 +153,8 @@ async fn verify(store: &LocalStore, digests: &[Digest]) -> Result<(), Error> {
             progress.advance(digest.size);
         }
         for digest in large {
-            let (mut blocks, mut stage) = (store.read(digest).await?, Stage::new(digest));
+            let mut blocks = store.read(digest).await?;
+            let mut stage = Stage::new(digest);
             while let Some(block) = blocks.try_next().await? {
                 stage.update(&block)?;
                 progress.advance(block.len() as u64);

@@ -93,7 +93,8 @@ fn old_format(data: &Path) -> Option<u32> {
 /// Writes and verifies everything in `migration/new`.
 async fn stage(config: &Config) -> anyhow::Result<()> {
     let data = &config.node.data;
-    let (identity, boots) = (format1::identity(data)?, format1::boots(data)?);
+    let identity = format1::identity(data)?;
+    let boots = format1::boots(data)?;
     let store = format1::blobs::Store::open(data).context("cannot list the blobs")?;
     check_one_volume(data)?;
     let free = RealDisk::new(data).free_bytes()?;
@@ -168,7 +169,8 @@ fn check_space(needed: u64, free: u64) -> anyhow::Result<()> {
 /// `node.host` by default, and this one advertises the machine's name. If the other nodes cannot
 /// resolve that name, they would lose contact as soon as this node announced it.
 fn check_peer_address(config: &Config) -> anyhow::Result<()> {
-    let (host, listen) = (&config.node.host, config.listen.peer);
+    let host = &config.node.host;
+    let listen = config.listen.peer;
     let is_default = config.advertise.peer.is_none() && listen.ip().is_unspecified();
     ensure!(
         !is_default || *host == NodeConfig::default().host,

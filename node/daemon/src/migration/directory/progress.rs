@@ -34,7 +34,9 @@ impl Progress {
             return;
         }
         self.logged = Instant::now();
-        let (phase, done, total) = (self.phase, self.done, self.total);
+        let phase = self.phase;
+        let done = self.done;
+        let total = self.total;
         let share = total.map(|total| done.max(1) as f64 / total.max(done).max(1) as f64);
         let percent = share.map(|share| (share * 100.0) as u64);
         let seconds = self.started.elapsed().as_secs_f64();

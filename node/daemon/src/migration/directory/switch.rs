@@ -36,7 +36,8 @@ pub(super) fn steps() -> Vec<Step> {
 impl Step {
     pub(super) fn run(self, data: &Path) -> io::Result<()> {
         let work = data.join(WORK);
-        let (new, old) = (work.join(NEW), work.join(OLD));
+        let new = work.join(NEW);
+        let old = work.join(OLD);
         let is_staged = |name| new.join(name).try_exists();
         match self {
             Self::Begin if is_staged(IDENTITY_FILE)? => {

@@ -32,7 +32,8 @@ fn old_directory() -> TempDir {
 
 /// Returns all directories below `root`, and all files with their contents.
 fn files(root: &Path) -> Files {
-    let (mut files, mut left) = (Files::new(), vec![root.to_owned()]);
+    let mut files = Files::new();
+    let mut left = vec![root.to_owned()];
     while let Some(dir) = left.pop() {
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();

@@ -171,7 +171,8 @@ impl Segment {
         // A record that begins later may end beyond the window.
         let end = window.len() - if is_last { 0 } else { MAX_RECORD_BYTES };
         let window = Bytes::from(window);
-        let (mut records, mut at) = (Records::default(), 0);
+        let mut records = Records::default();
+        let mut at = 0;
         while at < end {
             let Some((digest, start)) = header(&window[at..]) else {
                 at += ALIGN;
@@ -248,7 +249,8 @@ mod tests {
         fs::write(&file, bytes).unwrap();
 
         let mut segment = Segment::open(file.path()).unwrap();
-        let (mut found, mut damaged) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut damaged = 0;
         while let Some(records) = segment.read().unwrap() {
             found.extend(records.intact.into_iter().map(Verified::into_bytes));
             damaged += records.damaged;

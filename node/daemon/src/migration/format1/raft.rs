@@ -220,7 +220,9 @@ fn sorted<K: Ord, V>(
     first_pass: impl Iterator<Item = io::Result<(K, V)>>,
     second_pass: impl Iterator<Item = io::Result<(K, V)>>,
 ) -> io::Result<impl Iterator<Item = io::Result<(K, V)>>> {
-    let (mut ascending, mut previous, mut late) = (0, None, BTreeMap::new());
+    let mut ascending = 0;
+    let mut previous = None;
+    let mut late = BTreeMap::new();
     for row in first_pass {
         let (key, value) = row?;
         if late.is_empty() && previous.as_ref().is_none_or(|previous| *previous < key) {

@@ -73,13 +73,12 @@ async fn gzip_is_removed_where_bazel_removes_it() {
 
 #[tokio::test]
 async fn headers_follow_a_redirect_and_credentials_do_not() {
-    let (origin, other) = (Origin::start().await, Origin::start().await);
+    let origin = Origin::start().await;
+    let other = Origin::start().await;
     let server = server(&[&origin, &other]).await;
     let target = other.raw("/f", "206 Partial Content\r\ncontent-length: 2", b"fi");
-    let (url, range) = (
-        origin.redirect("/f", &target),
-        ("http_header:Range", "bytes=0-1"),
-    );
+    let url = origin.redirect("/f", &target);
+    let range = ("http_header:Range", "bytes=0-1");
     assert_serves(&fetch(&server, request(&[&url], &[range])).await, b"fi");
     let unverified = fetch(&server, request(&[&url], &[range, TOKEN])).await;
     assert_fails(unverified, Code::PermissionDenied, "give a checksum");

@@ -124,8 +124,10 @@ fn has_ref(server: &Server, key: &RefKey) -> bool {
 #[tokio::test]
 async fn a_download_is_retained_only_once_a_caller_who_may_push_has_asked_for_it() {
     let origin = Origin::start().await;
-    let (url, checksum) = (origin.file("/f", b"file"), sha256(b"file"));
-    let (server, qualifiers) = (server(&[&origin]).await, [(SRI, &*checksum)]);
+    let url = origin.file("/f", b"file");
+    let checksum = sha256(b"file");
+    let server = server(&[&origin]).await;
+    let qualifiers = [(SRI, &*checksum)];
     for (token, is_retained) in [
         ("pull", false),
         ("store", false),
@@ -180,16 +182,15 @@ async fn a_checksum_finds_a_blob_without_a_download() {
 async fn a_file_is_downloaded_once_from_the_first_mirror_that_has_it() {
     let origin = Origin::start().await;
     let server = server(&[&origin]).await;
-    let (missing, wrong) = (
-        format!("{}/none", origin.base),
-        origin.file("/wrong", b"wrong"),
-    );
+    let missing = format!("{}/none", origin.base);
+    let wrong = origin.file("/wrong", b"wrong");
     for (file, checksum) in [
         (sample(1, 3 << 20), sha256 as fn(&[u8]) -> String),
         (sample(2, 100), sha512),
         (sample(3, 0), sha512),
     ] {
-        let (url, before) = (origin.file("/f", &file), origin.requests().len());
+        let url = origin.file("/f", &file);
+        let before = origin.requests().len();
         let checksum = checksum(&file);
         let qualifiers = [(SRI, &checksum[..]), ("bazel.canonical_id", "id")];
         for _ in 0..2 {
@@ -221,7 +222,8 @@ async fn a_download_is_named_by_the_callers_digest_function() {
 #[tokio::test]
 async fn each_failure_has_its_status_and_names_its_cause() {
     use Code::*;
-    let (origin, unlisted) = (Origin::start().await, Origin::start().await);
+    let origin = Origin::start().await;
+    let unlisted = Origin::start().await;
     let server = server(&[&origin]).await;
     let elsewhere = unlisted.file("/f", b"file");
     let chunked = "200 OK\r\ntransfer-encoding: chunked";
@@ -316,12 +318,15 @@ async fn requests_that_a_download_cannot_satisfy_reach_no_origin() {
 
 #[tokio::test]
 async fn secrets_reach_their_origin_and_nothing_else() {
-    let (origin, other) = (Origin::start().await, Origin::start().await);
+    let origin = Origin::start().await;
+    let other = Origin::start().await;
     let server = server(&[&origin, &other]).await;
     origin.redirect("/moved", &other.file("/f", b"file"));
     let url = origin.redirect("/f", "/moved");
-    let (signed, missing) = (format!("{url}?secret"), format!("{}/none", other.base));
-    let (checksum, token) = (sha512(b"file"), "secret".repeat(1_000));
+    let signed = format!("{url}?secret");
+    let missing = format!("{}/none", other.base);
+    let checksum = sha512(b"file");
+    let token = "secret".repeat(1_000);
     let qualifiers = [
         (SRI, &checksum[..]),
         ("bazel.canonical_id", &signed),

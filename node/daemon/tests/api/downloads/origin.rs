@@ -30,7 +30,8 @@ impl Origin {
         let shared = Arc::clone(&origin);
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
-                let (origin, mut socket) = (Arc::clone(&shared), BufReader::new(socket));
+                let origin = Arc::clone(&shared);
+                let mut socket = BufReader::new(socket);
                 tokio::spawn(async move {
                     let mut head = String::new();
                     while !head.ends_with("\r\n\r\n") && socket.read_line(&mut head).await? > 0 {}

@@ -43,13 +43,15 @@ async fn a_file_of_an_upstream_is_served_only_if_it_matches_the_checksum() {
 async fn an_upstream_may_download_for_longer_than_a_lookup_but_gets_no_request_with_headers() {
     const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
     let origin = Origin::start().await;
-    let (main, site) = (server(&[&origin]).await, server(&[]).await);
+    let main = server(&[&origin]).await;
+    let site = server(&[]).await;
     let upstream = Upstream {
         timeout_ms: LOOKUP_TIMEOUT.as_millis() as u32,
         ..Upstream::new(main.endpoint.uri().to_string())
     };
     set_upstream(&site, upstream).await;
-    let (url, accept) = (origin.file("/f", b"file"), ("http_header:Accept", "a/b"));
+    let url = origin.file("/f", b"file");
+    let accept = ("http_header:Accept", "a/b");
     assert_eq!(
         code(fetch_as(&site, "", request(&[&url], &[accept])).await),
         Code::NotFound

@@ -67,7 +67,8 @@ impl Public {
     async fn start(reject: Rejection) -> Self {
         let has_ref = Arc::new(Mutex::new(true));
         let instances = Arc::<Mutex<Vec<String>>>::default();
-        let (has, seen) = (Arc::clone(&has_ref), Arc::clone(&instances));
+        let has = Arc::clone(&has_ref);
+        let seen = Arc::clone(&instances);
         let server = Scripted::with_statuses(move |method, request| {
             let name = Named::decode(request.clone()).unwrap().name;
             let instance = name.split("blobs/").next().unwrap();
@@ -93,7 +94,8 @@ impl Public {
     }
 
     async fn mirror(&self, edit: impl FnOnce(&mut Upstream)) -> Server {
-        let (server, mut upstream) = (Server::start().await, self.config());
+        let server = Server::start().await;
+        let mut upstream = self.config();
         edit(&mut upstream);
         set_upstream(&server, upstream).await;
         server

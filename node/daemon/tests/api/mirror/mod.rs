@@ -30,7 +30,8 @@ use crate::{
 
 /// Starts an upstream, and a cluster that mirrors it.
 async fn pair(edit: impl FnOnce(&mut Upstream)) -> (Server, Server) {
-    let (origin, mirror) = (Server::start().await, Server::start().await);
+    let origin = Server::start().await;
+    let mirror = Server::start().await;
     let mut upstream = Upstream {
         // The timeout exceeds the delays of a busy machine.
         timeout_ms: 15_000,
@@ -152,7 +153,8 @@ async fn a_changed_ref_is_refreshed_unless_it_is_pinned_or_was_pushed() {
         mirrored(&mirror, name, old).await;
     }
     let refs = vec![(key("pinned"), applied(&mirror, "pinned").unwrap().revision)];
-    let (until, note) = (None, String::new());
+    let until = None;
+    let note = String::new();
     let pin = Some(Pin { until, note });
     mirror.consensus.propose(pin_refs(refs, pin)).await.unwrap();
 
@@ -174,7 +176,8 @@ async fn an_action_result_is_copied_with_its_outputs() {
         output_files: vec![file("out", output)],
         ..ActionResult::default()
     };
-    let (action, over_http) = (Digest::of(b"action"), Digest::of(b"other"));
+    let action = Digest::of(b"action");
+    let over_http = Digest::of(b"other");
     let result = update(&origin, action, &result).await;
     let found = client(&mirror).get_action_result(asked(action)).await;
     assert_eq!(found.unwrap().into_inner(), result);
@@ -193,7 +196,8 @@ async fn an_action_result_is_copied_with_its_outputs() {
     let get = http::Request::get(format!("/main/ac/{}", over_http.hash_hex()));
     assert_eq!(mirror.http(get, Bytes::new()).await.status(), 200);
     assert!(mirror.store.inner.contains(output));
-    let (name, upstream) = ("a".into(), None);
+    let name = "a".into();
+    let upstream = None;
     let removal = Command::SetUpstream { name, upstream };
     mirror.consensus.propose(removal).await.unwrap();
     let found = client(&mirror).get_action_result(asked(over_http)).await;
@@ -237,10 +241,8 @@ async fn clusters_that_are_each_others_upstream_miss_without_waiting_for_each_ot
     };
     set_upstream(&first, back).await;
     let miss = async |server: &Server, number: u64| {
-        let (small, large) = (
-            Digest::of(&sample(number, 10)),
-            Digest::of(&sample(number, 1_100_000)),
-        );
+        let small = Digest::of(&sample(number, 10));
+        let large = Digest::of(&sample(number, 1_100_000));
         let mut results = client(server);
         let (result, small, large) = tokio::join!(
             results.get_action_result(asked(small)),

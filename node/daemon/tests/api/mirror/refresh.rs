@@ -88,7 +88,8 @@ async fn a_removed_ref_is_dropped_unless_it_is_pinned_archived_or_was_pushed() {
     });
     propose(&mirror, pin_refs(current(&mirror, "pinned"), pin)).await;
     propose(&mirror, set_archive(archive_config(1))).await;
-    let (refs, archive) = (current(&mirror, "archived"), archive_config(1).id);
+    let refs = current(&mirror, "archived");
+    let archive = archive_config(1).id;
     propose(
         &mirror,
         Command::ArchiveRefs {
@@ -232,7 +233,8 @@ async fn what_the_upstream_has_withdrawn_is_dropped_and_what_it_has_lost_is_kept
     for name in ["reverted", "purged", "evicted"] {
         remove(&origin, name).await;
     }
-    let (writer, pushes) = ("token:ci".into(), vec![(key("reverted"), reverted)]);
+    let writer = "token:ci".into();
+    let pushes = vec![(key("reverted"), reverted)];
     let block = Some(Block { writer, at: 1 });
     let hashes = [weir_metadata::ContentHash(purged.hash)].into();
     let results = ResultFilter::default();
@@ -296,7 +298,8 @@ async fn another_build_does_not_stand_in_for_an_archived_ref_that_cannot_be_read
     push_artifact(&origin, "a", 1).await;
     let release = push_artifact(&mirror, "a", 2).await.target;
     propose(&mirror, set_archive(archive_config(1))).await;
-    let (refs, archive) = (current(&mirror, "a"), archive_config(1).id);
+    let refs = current(&mirror, "a");
+    let archive = archive_config(1).id;
     propose(
         &mirror,
         Command::ArchiveRefs {

@@ -41,7 +41,8 @@ use self::scripted::Reply;
 pub(crate) use self::scripted::Scripted;
 
 pub(crate) async fn set_upstream(server: &Server, upstream: Upstream) {
-    let (name, upstream) = ("a".into(), Some(Box::new(upstream)));
+    let name = "a".into();
+    let upstream = Some(Box::new(upstream));
     server
         .consensus
         .propose(Command::SetUpstream { name, upstream })
@@ -61,7 +62,8 @@ async fn expect_miss(server: &Server, request: impl tonic::IntoRequest<FetchBlob
 pub(crate) async fn read(server: &Server, blob: Digest) -> Result<Vec<u8>, Status> {
     let request = requests::read(format!("blobs/{}/{}", blob.hash_hex(), blob.size));
     let mut client = ByteStreamClient::new(server.channel.clone());
-    let (mut messages, mut bytes) = (client.read(request).await?.into_inner(), Vec::new());
+    let mut messages = client.read(request).await?.into_inner();
+    let mut bytes = Vec::new();
     while let Some(message) = messages.message().await? {
         bytes.extend(message.data);
     }
@@ -88,7 +90,8 @@ async fn an_upstream_gets_its_own_token_and_nothing_of_the_client() {
     }
     let mut message = fetch_request("urn:a");
     for name in ["http_header:Authorization", "bazel.auth_headers"] {
-        let (name, value) = (name.into(), "s3cret".into());
+        let name = name.into();
+        let value = "s3cret".into();
         message.qualifiers.push(Qualifier { name, value });
     }
     let mut request = tonic::Request::new(message);
@@ -152,7 +155,8 @@ async fn other_errors_than_outages_are_not_retried_and_do_not_open_the_breaker()
 #[tokio::test]
 async fn lookups_and_reads_outlast_a_short_outage() {
     const FAILURES: usize = 5;
-    let (bytes, calls) = (sample(1, 2 << 20), Arc::new(AtomicUsize::new(0)));
+    let bytes = sample(1, 2 << 20);
+    let calls = Arc::new(AtomicUsize::new(0));
     let served = bytes.clone();
     let upstream = Scripted::start(move |method, _| {
         Some(match method {
@@ -192,7 +196,8 @@ async fn action_results_come_from_the_storage_server_if_it_has_them() {
 #[tokio::test]
 async fn batches_shrink_to_a_limit_that_the_upstream_does_not_announce() {
     let blobs: Vec<_> = (0..32).map(|seed| sample(seed, 10_000)).collect();
-    let (served, rejected) = (blobs.clone(), Arc::new(AtomicUsize::new(0)));
+    let served = blobs.clone();
+    let rejected = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&rejected);
     let upstream = Scripted::start(move |method, request| {
         if method != "BatchReadBlobs" {
@@ -319,7 +324,8 @@ async fn a_blob_is_read_whole_and_plain_if_nothing_else_works() {
         chunk_digests,
         ..Default::default()
     };
-    let (served, list) = (chunks.clone(), list.encode_to_vec());
+    let served = chunks.clone();
+    let list = list.encode_to_vec();
     let upstream = Scripted::start(move |method, request| match method {
         "GetCapabilities" => capable(),
         "SplitBlob" => Some((vec![list.clone()], Code::Ok)),
@@ -368,7 +374,8 @@ async fn a_stream_of_the_wrong_length_is_never_served() {
 #[tokio::test]
 async fn two_clusters_that_name_each_other_pass_a_miss_on_once() {
     let upstream = Scripted::start(|_, _| Some((vec![], Code::NotFound))).await;
-    let (first, second) = (Server::start().await, upstream.mirror(|_| {}).await);
+    let first = Server::start().await;
+    let second = upstream.mirror(|_| {}).await;
     set_upstream(&first, Upstream::new(second.endpoint.uri().to_string())).await;
     let back = Some(Box::new(Upstream::new(first.endpoint.uri().to_string())));
     let command = Command::SetUpstream {
@@ -387,7 +394,8 @@ async fn two_clusters_that_name_each_other_pass_a_miss_on_once() {
 
 #[tokio::test]
 async fn capabilities_tell_a_cluster_that_it_has_called_itself() {
-    let (server, other) = (Server::start().await, Server::start().await);
+    let server = Server::start().await;
+    let other = Server::start().await;
     for (sender, is_loop) in [(&server, true), (&other, false)] {
         let mut request = tonic::Request::new(GetCapabilitiesRequest::default());
         request

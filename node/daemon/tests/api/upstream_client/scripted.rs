@@ -44,7 +44,8 @@ impl Scripted {
     }
 
     pub(crate) async fn mirror(&self, edit: impl FnOnce(&mut Upstream)) -> Server {
-        let (server, mut upstream) = (Server::start().await, Upstream::new(&self.url));
+        let server = Server::start().await;
+        let mut upstream = Upstream::new(&self.url);
         edit(&mut upstream);
         set_upstream(&server, upstream).await;
         server

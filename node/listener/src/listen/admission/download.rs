@@ -125,7 +125,8 @@ struct Reader {
 impl Bursts {
     /// Streams a byte range in bursts. Fails if its first bytes cannot be read.
     pub async fn read(self, open: Opener, range: Range<u64>) -> Result<BlobStream, Error> {
-        let (offset, end) = (range.start, range.end);
+        let offset = range.start;
+        let end = range.end;
         let mut reader = Reader {
             share: self.share,
             open,
@@ -172,7 +173,8 @@ impl Reader {
     }
 
     async fn begin_burst(&mut self, mut permit: MemoryPermit) -> Result<(), Error> {
-        let (offset, is_reserved) = (self.offset, permit.try_reserve());
+        let offset = self.offset;
+        let is_reserved = permit.try_reserve();
         let wanted = if is_reserved {
             u64::MAX
         } else {

@@ -74,7 +74,8 @@ impl Rates {
 
 impl RuleRates {
     pub(super) fn charge(&self, requests: u64, bytes: u64) {
-        let (now, limits) = (self.origin.elapsed(), self.limits);
+        let now = self.origin.elapsed();
+        let limits = self.limits;
         let costs = [
             (requests, limits.requests_per_second),
             (bytes, limits.bytes_per_second),
@@ -138,7 +139,8 @@ mod tests {
             bytes_per_second: Some(100),
             pinned_bytes: None,
         };
-        let (caller, start) = (Rates::default(), Instant::now());
+        let caller = Rates::default();
+        let start = Instant::now();
         let rates = caller.of_rule(0, limits).unwrap();
         assert!(!caller.is_in_use());
         rates.charge(1, 100);

@@ -93,7 +93,8 @@ impl<B: Body<Data = Bytes> + Unpin> RequestBody<B> {
         }
         self.unpaced %= super::calls::BYTES_PER_YIELD;
         loop {
-            let (mut frame, stall) = (self.inner.frame(), self.limits.stall);
+            let mut frame = self.inner.frame();
+            let stall = self.limits.stall;
             let frame = match poll!(&mut frame) {
                 std::task::Poll::Ready(frame) => frame,
                 std::task::Poll::Pending => {

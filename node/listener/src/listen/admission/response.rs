@@ -134,7 +134,8 @@ impl http_body::Body for ResponseBody {
             let data = this
                 .rest
                 .split_to(this.rest.len().min(this.call.call.step_bytes()));
-            let (CallPermit { limits, call }, bytes) = (&this.call, data.len() as u64);
+            let CallPermit { limits, call } = &this.call;
+            let bytes = data.len() as u64;
             call.add_bytes(Direction::Sent, bytes);
             match call.pause(limits, Step::Send, bytes) {
                 Some(pause) => this.paused = Some((pause, data)),

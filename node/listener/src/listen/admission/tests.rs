@@ -84,7 +84,8 @@ async fn a_backlog_keeps_its_order_in_memory_on_disk_and_without_either() {
     let nowhere = Spool::new("/no/such/directory".into());
     for (spool, has_disk) in [(Spool::default(), true), (nowhere, false)] {
         let (limits, mut reserved) = crowded(spool);
-        let (mut backlog, mut rest) = (limits.backlog(None), sent.clone());
+        let mut backlog = limits.backlog(None);
+        let mut rest = sent.clone();
         for len in [1, 5_000, 5_000, 100_000, 3, 20_000].into_iter().cycle() {
             backlog
                 .push(rest.split_to(len.min(rest.len())), 4 << 20)
@@ -106,7 +107,8 @@ async fn a_backlog_keeps_its_order_in_memory_on_disk_and_without_either() {
 
 #[tokio::test]
 async fn an_unread_response_gives_its_memory_back_and_still_arrives_whole() {
-    let ((limits, _reserved), sent) = (crowded(Spool::default()), sample(2, 2 * MIB));
+    let (limits, _reserved) = crowded(Spool::default());
+    let sent = sample(2, 2 * MIB);
     let (call, _) = call_of(&limits, 1, OPEN);
     let permit = limits
         .responses
@@ -138,7 +140,8 @@ async fn an_unread_response_gives_its_memory_back_and_still_arrives_whole() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stalled_download_holds_no_memory_and_goes_on_where_it_stopped() {
-    let ((limits, _reserved), blob) = (crowded(Spool::default()), sample(3, 3 * MIB));
+    let (limits, _reserved) = crowded(Spool::default());
+    let blob = sample(3, 3 * MIB);
     let share = limits.responses.for_the_node();
     let Admitted::Bursts(bursts) = share.admit_download(blob.len() as u64).await.unwrap() else {
         panic!("nothing can be kept");
@@ -151,7 +154,8 @@ async fn a_stalled_download_holds_no_memory_and_goes_on_where_it_stopped() {
     };
     let range: Range<u64> = 7..blob.len() as u64 - 9;
     let mut slices = bursts.read(Box::new(open), range.clone()).await.unwrap();
-    let (mut received, mut count) = (Vec::new(), 0);
+    let mut received = Vec::new();
+    let mut count = 0;
     while let Some(slice) = slices.try_next().await.unwrap() {
         received.extend(slice);
         count += 1;
@@ -260,7 +264,8 @@ async fn a_limited_caller_is_never_left_in_silence_and_its_small_calls_do_not_wa
     let transfer = async |sent: usize, received: usize| {
         let (call, connection) = call_of(&limits, 1, rules);
         connection.caller("").unwrap();
-        let (mut last, mut silence) = (Instant::now(), Duration::ZERO);
+        let mut last = Instant::now();
+        let mut silence = Duration::ZERO;
         let body = |len| Body::new(Full::new(Bytes::from(vec![0; len])));
         let mut request = RequestBody::new(body(sent), &call, &Extensions::new());
         while request.next().await.unwrap().is_some() {}

@@ -78,7 +78,8 @@ impl RequestLayer {
     /// Starts measuring a request.
     fn begin(&self, request: &mut Request<impl Sized>) -> Call {
         let headers = request.headers();
-        let (is_grpc, path) = (is_grpc(headers), request.uri().path());
+        let is_grpc = is_grpc(headers);
+        let path = request.uri().path();
         let name = if is_grpc {
             request_names::of_path(path)
         } else {
@@ -246,7 +247,8 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         let status = self.failure_inside.or(self.status).unwrap_or(CANCELLED);
-        let (took, is_fault) = (self.begun.elapsed(), FAULTS.contains(&status));
+        let took = self.begun.elapsed();
+        let is_fault = FAULTS.contains(&status);
         self.times.record(self.name, status, is_fault, took);
         if let Some(observed) = self.observed.take() {
             observed.end(self.name, status, is_fault, took);

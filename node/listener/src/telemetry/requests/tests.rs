@@ -60,7 +60,8 @@ async fn counted(request: Request<()>, status: Status, client: Client) -> String
         Client::LeavesInTheMiddle => _ = response.await.unwrap().frame().await.unwrap(),
         Client::LeavesBefore => assert!(response.now_or_never().is_none()),
     }
-    let (mut page, mut text) = (Registry::default(), String::new());
+    let mut page = Registry::default();
+    let mut text = String::new();
     metrics.register(&mut page);
     prometheus_text::encode(&mut text, &page).unwrap();
     let series = text.lines().filter_map(|line| {

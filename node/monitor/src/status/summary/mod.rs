@@ -42,7 +42,8 @@ impl ClusterStatus {
     /// diagnosis.
     #[must_use]
     pub fn to_text(&self) -> String {
-        let (state, facts) = (self.state_text(), self.facts());
+        let state = self.state_text();
+        let facts = self.facts();
         // The copies and the nodes that are safe to stop follow from the causes.
         let (first, later) = match self.health() {
             Health::Healthy => (&facts[..], &[][..]),
@@ -202,7 +203,8 @@ impl ClusterStatus {
     fn issuer_keys_text(&self) -> Option<String> {
         let mut tasks = self.tasks.iter();
         let task = tasks.find(|task| task.name == ISSUER_KEYS_TASK && task.failing)?;
-        let (node, error) = (&self.seen_by, task.last_error.as_ref()?);
+        let node = &self.seen_by;
+        let error = task.last_error.as_ref()?;
         Some(format!(
             "{node} still accepts an issuer's last known keys: {error}"
         ))
@@ -296,7 +298,8 @@ impl ClusterStatus {
 /// Returns lines about the incidents that a node has recovered from since it started. They do not
 /// degrade any guarantee.
 fn incidents(node: &NodeStatus) -> Vec<String> {
-    let (name, mut lines) = (&node.name, Vec::new());
+    let name = &node.name;
+    let mut lines = Vec::new();
     if node.state_reloads > 0 {
         let times = count_text(node.state_reloads, "time");
         lines.push(format!(

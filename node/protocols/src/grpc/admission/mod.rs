@@ -175,8 +175,9 @@ pub fn admit_operators(routes: Routes, limits: &Arc<Limits>) -> Routes {
     let routes = routes.prepare();
     let admitted = Admission::new(routes.clone(), limits, super::MAX_REQUEST_BYTES);
     let serve = move |request: Request<axum::body::Body>| {
-        let (request, routes, admitted) =
-            (request.map(Body::new), routes.clone(), admitted.clone());
+        let request = request.map(Body::new);
+        let routes = routes.clone();
+        let admitted = admitted.clone();
         if is_grpc(request.headers()) {
             Either::Left(admitted.oneshot(request))
         } else {

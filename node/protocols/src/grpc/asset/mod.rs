@@ -185,7 +185,8 @@ mod tests {
 
     #[test]
     fn arguments_are_bounded_and_printable() {
-        let (good, long) = (qualifier("a", "b"), "x".repeat(MAX_URI_BYTES + 1));
+        let good = qualifier("a", "b");
+        let long = "x".repeat(MAX_URI_BYTES + 1);
         let header = qualifier("http_header_url:0:Authorization", &long);
         for (instance, uris, qualifiers, expected) in [
             ("", vec!["urn:x"], vec![good.clone()], true),

@@ -73,7 +73,8 @@ impl Cas {
                     .unwrap_or_else(lost)
                     .map_err(|error| short_status(&error, &mut explained))
             });
-            let (identity, ok) = (compressor::Value::Identity as i32, rpc::Status::default());
+            let identity = compressor::Value::Identity as i32;
+            let ok = rpc::Status::default();
             let (data, compressor, status) = match response {
                 Ok(Content::Plain(bytes)) => (bytes, identity, ok),
                 Ok(Content::Zstd(bytes)) => (bytes, zstd, ok),

@@ -6,7 +6,8 @@
 /// A search from each cause would take minutes if thousands of elements are causes, as after a
 /// change to the whole project. So each pass over the edges handles 64 causes, one in each bit.
 pub(super) fn count(edges: &[Vec<u32>], causes: &[usize]) -> Vec<usize> {
-    let (order, mut counts) = (dependencies_first(edges), vec![0; causes.len()]);
+    let order = dependencies_first(edges);
+    let mut counts = vec![0; causes.len()];
     for (causes, counts) in causes.chunks(64).zip(counts.chunks_mut(64)) {
         let mut reached = vec![0_u64; edges.len()];
         for (bit, cause) in causes.iter().enumerate() {
@@ -28,7 +29,8 @@ pub(super) fn count(edges: &[Vec<u32>], causes: &[usize]) -> Vec<usize> {
 /// Orders the elements so that each follows its dependencies. Only forged artifacts can form a
 /// cycle, which is cut where the search meets it.
 fn dependencies_first(edges: &[Vec<u32>]) -> Vec<usize> {
-    let (mut order, mut is_entered) = (Vec::new(), vec![false; edges.len()]);
+    let mut order = Vec::new();
+    let mut is_entered = vec![false; edges.len()];
     let mut stack = vec![(0, edges[0].iter())];
     is_entered[0] = true;
     while let Some((element, rest)) = stack.last_mut() {

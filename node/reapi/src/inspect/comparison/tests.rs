@@ -34,7 +34,8 @@ impl Project {
     fn store(&mut self, name: &str, inputs: &str, file: &str, below: &[&str], log: &str) -> String {
         let hash = |text: &str| weir_core::Digest::of(text.as_bytes()).hash_hex();
         let below = Vec::from_iter(below.iter().map(|text| (*text, &*self.keys[*text][0])));
-        let (weak, strong) = (hash(inputs), hash(&format!("{inputs} {below:?}")));
+        let weak = hash(inputs);
+        let strong = hash(&format!("{inputs} {below:?}"));
         let files = [("file", file)];
         (self.memory).build((name, &strong), &weak, &below, "", &files, log);
         let artifact = format!("os/{name}/{strong}");

@@ -108,7 +108,8 @@ fn a_tree_is_walked_to_its_leaves() {
 #[test]
 fn circles_and_trees_that_repeat_themselves_end() {
     // Correctly hashed directories cannot form a cycle, but a faulty store might return one.
-    let (a, b) = (blob(1), blob(2));
+    let a = blob(1);
+    let b = blob(2);
     let circle = BTreeMap::from([
         (a, directory(&[], &[b, a]).encode_to_vec()),
         (b, directory(&[], &[a]).encode_to_vec()),
@@ -129,7 +130,8 @@ fn circles_and_trees_that_repeat_themselves_end() {
 /// A tree may be found in a second part long after it was walked for the first.
 #[test]
 fn a_digest_is_in_each_part_that_leads_to_it() {
-    let (files, tree) = (ArtifactParts::FILES, ArtifactParts::BUILD_TREE);
+    let files = ArtifactParts::FILES;
+    let tree = ArtifactParts::BUILD_TREE;
     let mut contents = BTreeMap::new();
     let mut add = |files: &[Digest], directories: &[Digest]| {
         let bytes = directory(files, directories).encode_to_vec();

@@ -210,7 +210,8 @@ impl ClientConfig {
 
     async fn query_cluster(&self, tool: Tool) -> anyhow::Result<Cluster> {
         let (status, ca) = self.node.status_and_ca().await?;
-        let (issued, instance) = (ca.map(|(_, names)| names), tool.instance(&self.instance));
+        let issued = ca.map(|(_, names)| names);
+        let instance = tool.instance(&self.instance);
         let mut anonymous = NodeArgs {
             credentials: self.node.credentials.anonymous(),
             ..self.node.clone()

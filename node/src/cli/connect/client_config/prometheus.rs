@@ -124,7 +124,8 @@ impl Job {
         }
         yaml += "  static_configs:\n";
         let found = self.members.found.iter().map(|member| {
-            let (zone, name) = (json!(member.status.zone), json!(member.status.name));
+            let zone = json!(member.status.zone);
+            let name = json!(member.status.name);
             (
                 json!(member.address),
                 format!(", zone: {zone}, instance: {name}"),

@@ -70,7 +70,9 @@ fn parse_digest(text: &str) -> Option<ContentHash> {
 /// been uploaded: as a key-value entry, and as chunks.
 fn hash_all(mut content: impl Read) -> io::Result<BlobHashes> {
     let mut hashers = DigestFunction::ALL.map(Hasher::new);
-    let (mut size, mut parts, mut uncut) = (0, Vec::new(), Vec::new());
+    let mut size = 0;
+    let mut parts = Vec::new();
+    let mut uncut = Vec::new();
     let mut add_part = |part: &[u8]| {
         parts.extend(
             DigestFunction::ALL

@@ -129,7 +129,8 @@ impl Purge {
             include_pinned: self.include_pinned,
         };
         let mut events = admin.purge_blobs(request).await?.into_inner();
-        let (mut found, mut progress) = (Findings::default(), ProgressLine::default());
+        let mut found = Findings::default();
+        let mut progress = ProgressLine::default();
         loop {
             let message = events.message().await;
             let event = message.map(|message| message.map(|message| message.event));
@@ -173,7 +174,8 @@ impl Purge {
         admin: &mut admin_client::Client,
         hashes: &[String],
     ) -> anyhow::Result<bool> {
-        let (started, mut progress) = (Instant::now(), ProgressLine::default());
+        let started = Instant::now();
+        let mut progress = ProgressLine::default();
         let (list, number) = loop {
             let list = fetch_list(admin).await?;
             let ours = list

@@ -108,7 +108,8 @@ impl Import {
         uploader: &Uploader,
         imported: &mut Imported,
     ) -> anyhow::Result<Vec<FoundRef>> {
-        let (mut refs, mut progress) = (Vec::new(), ProgressLine::default());
+        let mut refs = Vec::new();
+        let mut progress = ProgressLine::default();
         let Imported {
             sum,
             failed_refs,

@@ -59,7 +59,8 @@ impl FoundRef {
     pub(super) fn exported(dir: &Path, listed: BackupRef) -> anyhow::Result<Self> {
         let qualifiers = listed.qualifiers.iter().filter_map(|text| {
             let (name, value) = text.split_once('=')?;
-            let (name, value) = (name.to_owned(), value.to_owned());
+            let name = name.to_owned();
+            let value = value.to_owned();
             Some(Qualifier { name, value })
         });
         Ok(Self {

@@ -129,7 +129,8 @@ impl Uploader {
         if end.is_some_and(|end| end <= unix_now()) {
             return Ok(Outcome::Expired);
         }
-        let (objects, saved) = (found.objects.clone(), found.saved.clone());
+        let objects = found.objects.clone();
+        let saved = found.saved.clone();
         let mut closure = match spawn_blocking(move || objects.closure(&saved)).await? {
             Ok(closure) => closure,
             Err(error) => return Ok(Outcome::Failed(error)),
@@ -186,8 +187,10 @@ impl Uploader {
         closure: &Closure,
     ) -> Result<(), Status> {
         let wires = |digests: &[Digest]| digests.iter().copied().map(to_wire).collect();
-        let (instance_name, uris) = (self.client.instance.clone(), vec![found.saved.uri.clone()]);
-        let (qualifiers, expire_at) = (found.qualifiers.clone(), found.expire_at);
+        let instance_name = self.client.instance.clone();
+        let uris = vec![found.saved.uri.clone()];
+        let qualifiers = found.qualifiers.clone();
+        let expire_at = found.expire_at;
         let target = Some(to_wire(found.saved.target));
         let digest_function = self.client.digest_function();
         let mut client = PushClient::new(transport.clone());
@@ -236,7 +239,8 @@ impl Uploader {
         let fetched = match found.saved.kind {
             RefKind::BuildStream1 => {
                 let response = self.client.call(|transport| async move {
-                    let (instance_name, key) = (self.client.instance.clone(), uri.clone());
+                    let instance_name = self.client.instance.clone();
+                    let key = uri.clone();
                     ReferenceStorageClient::new(transport)
                         .get_reference(GetReferenceRequest { instance_name, key })
                         .await

@@ -176,7 +176,8 @@ impl Uploader {
     }
 
     async fn batch(&self, group: &[BlobFile]) -> anyhow::Result<Vec<Outcome>> {
-        let (blobs, compressor) = (group.to_vec(), self.batches);
+        let blobs = group.to_vec();
+        let compressor = self.batches;
         let reading = spawn_blocking(move || {
             let mut encoder = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
             let mut encode = |digest, data: Vec<u8>| {
@@ -267,7 +268,9 @@ fn send(
 ) -> io::Result<()> {
     let mut file = blob.open()?;
     let mut encoder = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
-    let (mut offset, mut sent_bytes, mut is_first) = (0, 0, true);
+    let mut offset = 0;
+    let mut sent_bytes = 0;
+    let mut is_first = true;
     while is_first || offset < blob.digest.size {
         let mut data = Vec::with_capacity(MESSAGE_BYTES);
         let read = Read::by_ref(&mut file).take(MESSAGE_BYTES as u64);

@@ -49,7 +49,8 @@ impl Diff {
             Some(new) => (first, remote.select(new).await?),
             None => (remote.previous(&first).await?, first),
         };
-        let (before, after) = (old.read(&remote).await?, new.read(&remote).await?);
+        let before = old.read(&remote).await?;
+        let after = new.read(&remote).await?;
         let comparison = Comparison::of(&remote, (&old.name, &before), (&new.name, &after)).await?;
         let mut changes = FileChanges::new(before.files, after.files, "");
         let files = changes.take(&remote, self.max_files).await?;

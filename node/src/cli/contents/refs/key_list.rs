@@ -43,7 +43,8 @@ pub(super) fn read(file: &Path) -> anyhow::Result<KeyList> {
 /// because skipping it could leave a release incomplete.
 pub(crate) fn parse(text: &str) -> anyhow::Result<KeyList> {
     let text = anstream::adapter::strip_str(text).to_string();
-    let (mut entries, mut elements) = (BTreeSet::new(), Vec::new());
+    let mut entries = BTreeSet::new();
+    let mut elements = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default();
         let words = line.split(|c: char| c.is_whitespace() || ",;\"'[]".contains(c));

@@ -173,7 +173,8 @@ async fn show(selection: &Selection, explains: bool) -> anyhow::Result<()> {
     let mut admin = selection.node.admin().await?;
     let mut rows = tally.list(&mut admin).await?;
     while let Some(row) = tally.next(&mut rows).await? {
-        let (text, document) = (output::details(&row), ref_rows::row_document(&row));
+        let text = output::details(&row);
+        let document = ref_rows::row_document(&row);
         selection.output.report(text, &document);
     }
     // Nodes do not remember the pins and the build outcome of a removed ref.

@@ -70,7 +70,8 @@ pub(super) fn pin_text(pin: &NamedPin) -> String {
         0 => end_text(0),
         end => format!("until {}", end_text(end)),
     };
-    let (name, owner) = (part("as ", &pin.name, " "), part("by ", &pin.owner, " "));
+    let name = part("as ", &pin.name, " ");
+    let owner = part("by ", &pin.owner, " ");
     format!("{name}{owner}{until}{}", part(": ", &pin.note, ""))
 }
 
@@ -134,11 +135,9 @@ pub(super) fn details(row: &RefRow) -> String {
 }
 
 pub(super) fn print_removed(removal: &RemovedRef, output: Output) {
-    let (at, uri, why) = (
-        time_text(removal.at),
-        printable(&removal.uri),
-        printable(&removal.why),
-    );
+    let at = time_text(removal.at);
+    let uri = printable(&removal.uri);
+    let why = printable(&removal.why);
     let document = json!({
         "instance": removal.instance,
         "uri": removal.uri,

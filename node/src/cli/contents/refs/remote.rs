@@ -208,8 +208,9 @@ impl Source for Remote {
     }
 
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
-        let (mut pieces, mut contents, mut content) =
-            (self.peek(blobs).await?, Vec::new(), Vec::new());
+        let mut pieces = self.peek(blobs).await?;
+        let mut contents = Vec::new();
+        let mut content = Vec::new();
         while let Some(piece) = pieces.message().await.map_err(browse_error)? {
             content.extend_from_slice(&piece.data);
             if piece.ends {

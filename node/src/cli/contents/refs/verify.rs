@@ -59,7 +59,8 @@ impl Verify {
         let mut updates = updates
             .map_err(|status| selection.explain_read(status))?
             .into_inner();
-        let (mut progress, mut fewest) = (ProgressLine::default(), None::<(u32, u32)>);
+        let mut progress = ProgressLine::default();
+        let mut fewest = None::<(u32, u32)>;
         while let Some(update) = updates.message().await? {
             if let Some(mut verified) = update.verified {
                 let row = verified.row.take().unwrap_or_default();
@@ -82,12 +83,14 @@ impl Verify {
                     fewest = Some((copies.min(verified.copies), zones.min(verified.zones)));
                 }
             }
-            let (refs, blobs) = (count_text(tally.selected, "ref"), update.checked_blobs);
+            let refs = count_text(tally.selected, "ref");
+            let blobs = update.checked_blobs;
             let text = format!("checked {refs} and {}", count_text(blobs, "blob"));
             progress.show_part(&text, update.checked_bytes, update.total_bytes);
         }
         progress.clear();
-        let (intact, all) = (tally.succeeded(), tally.selected);
+        let intact = tally.succeeded();
+        let all = tally.selected;
         let copies = fewest.map(|(copies, zones)| {
             format!(
                 "; the fewest copies on the nodes are {copies}, in {}",

@@ -89,7 +89,8 @@ impl Support {
             ("the configuration", self.configuration()),
             ("a log", self.log()),
         ];
-        let (mut files, mut about) = (Files::new(), system_text());
+        let mut files = Files::new();
+        let mut about = system_text();
         let mut missing = Vec::new();
         for (what, part) in parts {
             match part {

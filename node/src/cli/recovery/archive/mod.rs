@@ -87,7 +87,8 @@ struct SetCommand {
 
 impl Archive {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
-        let (admin, output) = (self.node.admin(), self.output);
+        let admin = self.node.admin();
+        let output = self.output;
         match self.command {
             ArchiveCommand::Set(command) => {
                 let SetCommand { set, confirmation } = *command;
@@ -152,7 +153,9 @@ impl Archive {
 
 /// Shows the progress of a call, and returns its last message, which is the result.
 async fn follow(mut updates: Streaming<ArchiveUpdate>) -> anyhow::Result<String> {
-    let (mut progress, mut last, mut total) = (ProgressLine::default(), None, 0);
+    let mut progress = ProgressLine::default();
+    let mut last = None;
+    let mut total = 0;
     while let Some(update) = next(&mut updates).await? {
         if let Some(earlier) = last.replace(update) {
             total = earlier.refs_left.max(total);
@@ -172,13 +175,16 @@ fn status_text(archive: &ArchiveStatus) -> String {
     if let Some(profile) = &archive.profile {
         credentials += &format!(", profile {profile}");
     }
-    let (archived, waiting) = (archive.archived_refs, archive.waiting_refs);
+    let archived = archive.archived_refs;
+    let waiting = archive.waiting_refs;
     let mut refs = format!("{archived} archived, {waiting} waiting");
     if waiting > 0 {
         refs += &format!(" for {}", duration_text(archive.waiting_seconds));
     }
-    let (packs, bytes) = (archive.packs, bytes_text(archive.pack_bytes));
-    let (retired, grace) = (archive.retired_packs, duration_text(archive.grace_seconds));
+    let packs = archive.packs;
+    let bytes = bytes_text(archive.pack_bytes);
+    let retired = archive.retired_packs;
+    let grace = duration_text(archive.grace_seconds);
     let interval = duration_text(archive.backup_seconds);
     let fields = [
         ("endpoint", format!("{endpoint}, region {}", archive.region)),

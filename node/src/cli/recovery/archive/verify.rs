@@ -41,10 +41,14 @@ impl Verify {
         let Self { quick, repair } = self;
         let call = admin.verify_archive(VerifyArchiveRequest { quick, repair });
         let mut updates = call.await?.into_inner();
-        let (mut sum, mut progress) = (VerifyArchiveResponse::default(), ProgressLine::default());
+        let mut sum = VerifyArchiveResponse::default();
+        let mut progress = ProgressLine::default();
         while let Some(mut update) = next(&mut updates).await? {
-            let (packs, total, refs) = (update.packs, update.total_packs, update.refs);
-            let (all, refs_text) = (count_text(total, "pack"), count_text(refs, "ref"));
+            let packs = update.packs;
+            let total = update.total_packs;
+            let refs = update.refs;
+            let all = count_text(total, "pack");
+            let refs_text = count_text(refs, "ref");
             progress.show_part(&format!("{packs} of {all}, {refs_text}"), packs, total);
             sum.damaged.append(&mut update.damaged);
             sum.incomplete.append(&mut update.incomplete);
@@ -69,7 +73,8 @@ fn text(sum: &VerifyArchiveResponse, is_quick: bool, is_repaired: bool) -> Strin
             "" => String::new(),
             instance => format!(" in {instance}"),
         };
-        let (uri, missing) = (&incomplete_ref.uri, incomplete_ref.missing_blobs);
+        let uri = &incomplete_ref.uri;
+        let missing = incomplete_ref.missing_blobs;
         format!(
             "incomplete: {uri}{place}: {} missing",
             count_phrase(missing, "blob is", "blobs are")
@@ -79,7 +84,8 @@ fn text(sum: &VerifyArchiveResponse, is_quick: bool, is_repaired: bool) -> Strin
     let mut text: String = findings
         .map(|finding| format!("{}\n", printable(&finding)))
         .collect();
-    let (packs, refs) = (count_text(sum.packs, "pack"), count_text(sum.refs, "ref"));
+    let packs = count_text(sum.packs, "pack");
+    let refs = count_text(sum.refs, "ref");
     let bytes = bytes_text(sum.bytes);
     // A quick check counts only the bytes of the tables, which is not the size of the packs.
     let size = if is_quick {

@@ -160,10 +160,8 @@ fn recover(
     survey: &Survey,
     survivors: &BTreeSet<NodeId>,
 ) -> anyhow::Result<String> {
-    let (old, cluster) = (
-        data.identity().clone(),
-        ClusterId::mint(&mut entropy::rng()),
-    );
+    let old = data.identity().clone();
+    let cluster = ClusterId::mint(&mut entropy::rng());
     let mut state = salvage.state.clone().recovered(cluster, survivors);
     for (id, member) in &mut state.members {
         if *id == old.node {
@@ -218,7 +216,8 @@ fn report(me: NodeId, salvage: &Salvage, survey: &Survey, survivors: &BTreeSet<N
         lines.push(format!("Damaged: {damage}"));
     }
     if salvage.seen_index > salvage.end.index {
-        let (end, seen) = (salvage.end.index, salvage.seen_index);
+        let end = salvage.end.index;
+        let seen = salvage.seen_index;
         lines.push(format!(
             "Lost: changes of refs after entry {end}; this node had reached entry {seen}."
         ));

@@ -40,7 +40,8 @@ impl Survey {
         let addresses: BTreeSet<&String> = listed.chain(&config.node.seeds).collect();
         let calls = addresses.into_iter();
         let calls = calls.map(async |address| (address, locate(&dial, ids, None, address).await));
-        let (mut nodes, mut with_leader) = (BTreeMap::new(), Vec::new());
+        let mut nodes = BTreeMap::new();
+        let mut with_leader = Vec::new();
         for (address, reply) in join_all(calls).await {
             match reply {
                 Reply::Located(located) => {

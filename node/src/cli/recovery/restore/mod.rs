@@ -183,7 +183,8 @@ impl Restore {
     }
 
     async fn restore(&self, opened: &Opened) -> anyhow::Result<Report> {
-        let (backup, head) = (&opened.backup, &opened.backup.summary.head);
+        let backup = &opened.backup;
+        let head = &opened.backup.summary.head;
         let mut admin = self.node.admin().await?;
         let mut report = self.begin_report(&mut admin, opened).await?;
         let mut records = Records::connect(&self.node, false).await?;
@@ -205,10 +206,8 @@ impl Restore {
             let releases = backup.summary.releases.at(&saved.releases);
             saved.row_with(releases.max_by_key(|(_, pin)| pin.end()))
         };
-        let (rows, count) = (
-            backup.refs()?.map(|result| result.map(to_row)),
-            backup.summary.count,
-        );
+        let rows = backup.refs()?.map(|result| result.map(to_row));
+        let count = backup.summary.count;
         self.restore_refs(&mut admin, &mut records, rows, count, &mut report)
             .await?;
         records.restore_releases(backup).await?;
@@ -270,7 +269,8 @@ impl Restore {
         let now = self.node.cluster_time().await?;
         let pins = rows.iter().filter_map(|row| row.pin.as_ref());
         report.ended_pins = pins.filter(|pin| (1..=now).contains(&pin.until)).count() as u64;
-        let (count, rows) = (rows.len() as u64, rows.into_iter().map(Ok));
+        let count = rows.len() as u64;
+        let rows = rows.into_iter().map(Ok);
         self.restore_refs(&mut admin, &mut records, rows, count, &mut report)
             .await?;
         Ok(report)
@@ -315,7 +315,8 @@ impl Restore {
         };
         let mut progress = ProgressLine::default();
         loop {
-            let (mut call, mut weight) = (Vec::new(), 0);
+            let mut call = Vec::new();
+            let mut weight = 0;
             while weight < MAX_REFS_PER_CALL
                 && let Some(row) = rows.next().transpose()?
             {
@@ -416,7 +417,8 @@ async fn restore_archive(admin: &mut Client, head: &Head) {
     if let Some(config) = &head.archive
         && let Err(error) = set_archive(admin, config).await
     {
-        let (url, reason) = (&config.bucket.url, explain(&error));
+        let url = &config.bucket.url;
+        let reason = explain(&error);
         note(&format!(
             "warning: the archive {url} was not restored: {reason}"
         ));
@@ -464,7 +466,8 @@ fn access_changes(
     if head.access.is_empty() && (head.tokens.is_empty() || !current.rules.text.is_empty()) {
         return Ok(None);
     }
-    let (mut old, mut add) = (current.tokens.of_operators(), head.tokens.clone());
+    let mut old = current.tokens.of_operators();
+    let mut add = head.tokens.clone();
     add.retain(|name, token| old.get(name) != Some(token));
     old.retain(|name, token| head.tokens.get(name) != Some(token));
     let edit = TokenEdit {

@@ -70,7 +70,8 @@ impl Records {
         let mut count = 0;
         for ((writer, at), blocked) in reverts {
             for values in blocked.chunks(MAX_BATCH_REFS) {
-                let (values, writer) = (values.iter().map(blocked_value).collect(), writer.clone());
+                let values = values.iter().map(blocked_value).collect();
+                let writer = writer.clone();
                 let restored =
                     self.client
                         .restore_blocks(RestoreBlocksRequest { values, writer, at });
@@ -83,7 +84,9 @@ impl Records {
     /// Adds all releases to the refs that have several. Such refs are first restored with only the
     /// release that lasts longest.
     pub(super) async fn restore_releases(&mut self, backup: &Verified) -> anyhow::Result<()> {
-        let (mut refs, mut progress, mut done) = (backup.refs()?, ProgressLine::default(), 0);
+        let mut refs = backup.refs()?;
+        let mut progress = ProgressLine::default();
+        let mut done = 0;
         loop {
             let mut batch = Vec::new();
             while batch.len() < MAX_BATCH_REFS

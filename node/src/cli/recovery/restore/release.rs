@@ -44,7 +44,8 @@ impl Release {
     /// Finds the release `name`. Searches all backups of the source, because a later one may have
     /// lost the pin and then the content. Also returns the newest intact backup.
     pub(super) async fn find(source: &Source<'_>, name: &str) -> anyhow::Result<(Self, Opened)> {
-        let (mut release, mut names) = (Self::default(), BTreeSet::new());
+        let mut release = Self::default();
+        let mut names = BTreeSet::new();
         let newest = source
             .open_all(&mut |backup| release.search(backup, name, &mut names))
             .await?;
@@ -156,7 +157,8 @@ impl Release {
 
     fn add(&mut self, mut row: RefRow, name: &str) -> anyhow::Result<()> {
         let (key, found) = ref_of_row(row.clone(), 0).map_err(anyhow::Error::msg)?;
-        let (target, is_member) = (found.value.digest, row.pin.is_some() || row.uri == name);
+        let target = found.value.digest;
+        let is_member = row.pin.is_some() || row.uri == name;
         if !is_member {
             let Some(newest) = self
                 .values

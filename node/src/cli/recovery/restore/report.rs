@@ -90,7 +90,8 @@ impl Report {
     }
 
     fn text(&self) -> String {
-        let (restored, kept) = (self.restored, self.kept);
+        let restored = self.restored;
+        let kept = self.kept;
         let mut text = format!(
             "{} restored, and {kept} already existed",
             count_phrase(restored, "ref was", "refs were")

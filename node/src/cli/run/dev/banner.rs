@@ -9,7 +9,8 @@ use super::layout::Layout;
 /// Returns the start banner: the nodes, the shortest BuildStream configuration, and the next step.
 pub(super) fn text(dir: &Path, layout: &Layout) -> String {
     let urls: Vec<_> = layout.nodes.iter().map(|node| node.client_url()).collect();
-    let (client, admin) = (&urls[0], layout.nodes[0].admin_url());
+    let client = &urls[0];
+    let admin = layout.nodes[0].admin_url();
     format!(
         "
 Weir is running at {urls}

@@ -113,7 +113,8 @@ impl NodeProcesses {
         }
         self.running.clear();
         if !killed.is_empty() {
-            let (names, limit) = (killed.join(", "), STOP_TIMEOUT.as_secs());
+            let names = killed.join(", ");
+            let limit = STOP_TIMEOUT.as_secs();
             anyhow::bail!("{names} did not stop within {limit} s and was killed");
         }
         Ok(())

@@ -142,7 +142,8 @@ fn claim(text: &str) -> Result<(String, String), &'static str> {
 
 impl Access {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
-        let (node, output) = (&self.node, self.output);
+        let node = &self.node;
+        let output = self.output;
         match self.command {
             None | Some(AccessCommand::Show) => show(node, output).await,
             Some(AccessCommand::Set(set)) => set.run(node, output).await,
@@ -291,7 +292,8 @@ fn report(message: &str, mut warnings: Vec<String>, output: Output) {
     let mut lines = message.split("\nwarning: ");
     let text = lines.next().unwrap_or_default();
     let mut effects = text.split("\neffect: ");
-    let (message, effects) = (effects.next(), Vec::from_iter(effects));
+    let message = effects.next();
+    let effects = Vec::from_iter(effects);
     warnings.extend(lines.map(str::to_owned));
     if output.json {
         return say_json(&json!({"message": message, "warnings": warnings, "effects": effects}));

@@ -38,7 +38,8 @@ pub(super) fn show(dir: &Path, output: Output) -> anyhow::Result<()> {
 
 /// Reads the revocation list in a directory, if it has one. This does not need the CA's key.
 fn read_revoked(dir: &Path) -> anyhow::Result<Revoked> {
-    let (file, mut revoked) = (dir.join(authority::REVOKED), Revoked::new());
+    let file = dir.join(authority::REVOKED);
+    let mut revoked = Revoked::new();
     if !file.exists() {
         return Ok(revoked);
     }

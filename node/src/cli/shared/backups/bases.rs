@@ -51,7 +51,8 @@ pub(crate) async fn add_bases(
     object: &Backup,
     backup: Verified,
 ) -> anyhow::Result<(Verified, MissingBackups)> {
-    let (mut bases, mut missing) = (Vec::new(), Vec::new());
+    let mut bases = Vec::new();
+    let mut missing = Vec::new();
     let mut next = base_of(object, &backup)?.map(|base| (base, signer_of(&backup)));
     while let Some((object, signer)) = next {
         let read = download(bucket, &object.name)

@@ -129,8 +129,8 @@ impl<'a> Source<'a> {
             }
             Place::Bucket { config, object } => {
                 let found = async {
-                    let (bucket, authenticator) =
-                        (Bucket::open(config).await?, self.authenticator.clone());
+                    let bucket = Bucket::open(config).await?;
+                    let authenticator = self.authenticator.clone();
                     newest_intact(&bucket, authenticator, object.as_deref(), visit).await
                 };
                 let mut opened = found.await.with_context(|| config.url.clone())?;
@@ -174,7 +174,9 @@ async fn newest_intact(
         !objects.is_empty(),
         "there is no backup; use the URL that `weir archive set` was given"
     );
-    let (mut newest, mut rejection, mut progress) = (None, None, ProgressLine::default());
+    let mut newest = None;
+    let mut rejection = None;
+    let mut progress = ProgressLine::default();
     for (number, object) in (1..).zip(&objects) {
         let name = &object.name;
         let file = match download(bucket, name).await? {
@@ -192,7 +194,8 @@ async fn newest_intact(
                 continue;
             }
         };
-        let (seal, head) = (&backup.summary.seal, &mut backup.summary.head);
+        let seal = &backup.summary.seal;
+        let head = &mut backup.summary.head;
         head.sequence = object.id.sequence;
         authenticator.learn_from(object, seal, head.trust.as_ref());
         if let Err(NotAuthentic::OtherKey(_) | NotAuthentic::Unsigned) =

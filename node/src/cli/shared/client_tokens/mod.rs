@@ -106,7 +106,8 @@ impl CreateOptions {
         });
         let mut change = TokenEdit::default();
         let now = current.now;
-        let (tokens, mut rules) = (&current.tokens.by_name, rules.to_owned());
+        let tokens = &current.tokens.by_name;
+        let mut rules = rules.to_owned();
         let mut token = ClientToken {
             sha256: token_hash(secret),
             created_at: now,
@@ -199,10 +200,8 @@ pub(crate) async fn revoke(
         .await?
         .access()?;
     let first = select(&access, name)?[0];
-    let (who, document) = (
-        &first.identity,
-        json!({"name": name, "revoked": !confirmation.dry_run}),
-    );
+    let who = &first.identity;
+    let document = json!({"name": name, "revoked": !confirmation.dry_run});
     let what = match who {
         Identity::Person(_) if first.name != name => format!("Every token of {who}"),
         Identity::Person(_) => format!("One token of {who}"),
@@ -217,7 +216,8 @@ pub(crate) async fn revoke(
         return Ok(());
     }
     let remove = |rules: &str, current: &Current| {
-        let (access, mut change) = (current.access()?, TokenEdit::default());
+        let access = current.access()?;
+        let mut change = TokenEdit::default();
         if access.has_token(name) {
             return Ok((edit::remove_token(rules, name)?, change));
         }

@@ -60,7 +60,8 @@ async fn choose(
     target: &Target,
     sockets: &[SocketAddr],
 ) -> Result<(SocketAddr, Connection), DialError> {
-    let (nodes, errors) = (&Mutex::new(Vec::new()), &Mutex::new(Vec::new()));
+    let nodes = &Mutex::new(Vec::new());
+    let errors = &Mutex::new(Vec::new());
     let responded = &Notify::new();
     let attempt = |socket| async move {
         let opened = target.at(socket).open().await;

@@ -250,7 +250,8 @@ impl Target {
         let is_tls = matches!(self.probe().await?, Stream::Right(_));
         let opening = async {
             let authorization = self.authorization(is_tls)?;
-            let (builder, connector) = (self.builder(is_tls)?, self.connector(is_tls));
+            let builder = self.builder(is_tls)?;
+            let connector = self.connector(is_tls);
             let channel = builder.connect_with_connector(connector).await?;
             anyhow::Ok(Connection::new(channel, authorization))
         };
@@ -288,10 +289,13 @@ impl Target {
         is_tls: bool,
     ) -> impl Service<Uri, Response = TokioIo<Stream>, Error = DialError, Future = Dialing> + use<>
     {
-        let (endpoint, tls) = (self.endpoint.clone(), self.tls.clone().filter(|_| is_tls));
+        let endpoint = self.endpoint.clone();
+        let tls = self.tls.clone().filter(|_| is_tls);
         let sockets = self.sockets.clone();
         tower::service_fn(move |_: Uri| {
-            let (endpoint, sockets, tls) = (endpoint.clone(), sockets.clone(), tls.clone());
+            let endpoint = endpoint.clone();
+            let sockets = sockets.clone();
+            let tls = tls.clone();
             async move {
                 dial::open(&endpoint, &sockets, tls.as_ref())
                     .await

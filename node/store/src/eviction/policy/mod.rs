@@ -138,7 +138,9 @@ impl EvictionOrder {
 
     /// Examines the evictable candidates in order until they satisfy `demand`.
     fn examine(&mut self, demand: Demand, now: u32, source: &mut impl CandidateSource) -> Plan {
-        let (mut plan, mut at, mut copied) = (Plan::default(), None, 0);
+        let mut plan = Plan::default();
+        let mut at = None;
+        let mut copied = 0;
         let mut chosen = BTreeSet::new();
         while let Some(rank) = next(&self.idle, at, demand) {
             let is_short = copied > 0 && plan.freed + copied < self.min_copying_bytes;

@@ -77,7 +77,8 @@ struct Count {
 
 impl Count {
     fn new(browser: Arc<Browser>) -> Self {
-        let (consensus, now) = (Arc::clone(&browser.parts.consensus), browser.now());
+        let consensus = Arc::clone(&browser.parts.consensus);
+        let now = browser.now();
         Self {
             pins: ReleaseReader::matching(consensus, move |_, pin| pin.holds_at(now)),
             now,
@@ -89,7 +90,9 @@ impl Count {
     }
 
     async fn run(mut self, mut pace: Pace) -> Result<Space, Error> {
-        let (consensus, mut after, mut refs) = (self.browser.parts.consensus.clone(), None, 0);
+        let consensus = self.browser.parts.consensus.clone();
+        let mut after = None;
+        let mut refs = 0;
         loop {
             let mut page = consensus.applied_refs(after.as_ref(), PAGE_REFS).await?;
             let Some((last, _)) = page.last() else { break };

@@ -51,7 +51,9 @@ impl Client {
     }
 
     async fn operate(&mut self) {
-        let (kind, client, start_ms) = (self.kind, self.number, self.shared.now_ms());
+        let kind = self.kind;
+        let client = self.number;
+        let start_ms = self.shared.now_ms();
         let content = (kind == Kind::Write).then(|| self.shared.next_content());
         // Check the write limit before the attempt, because reaching it is not a cluster failure.
         if content.is_some_and(|content| self.shared.scope.admit_blob(content.digest()).is_err()) {

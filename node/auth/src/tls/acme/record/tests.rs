@@ -80,7 +80,8 @@ fn a_pause_from_a_wrong_clock_does_not_stop_renewals() {
 
 #[test]
 fn a_failed_renewal_shows_a_month_before_the_expiry() {
-    let (mut record, due) = (issued(90), START + 60 * DAY);
+    let mut record = issued(90);
+    let due = START + 60 * DAY;
     assert!(!record.may_order(due - 1) && record.may_order(due));
     assert_eq!(record.trouble(due), "");
     assert!(record.trouble(due + 4 * DAY).contains("is not renewed"));
@@ -94,7 +95,8 @@ fn a_failed_renewal_shows_a_month_before_the_expiry() {
 
 #[test]
 fn records_of_one_scope_converge_and_others_stay_apart() {
-    let (mut old, mut new) = (issued(90), issued(90));
+    let mut old = issued(90);
+    let mut new = issued(90);
     new.begin(START + 60 * DAY);
     new.succeed(START + 60 * DAY, certificate(START + 60 * DAY, 45));
     let mut rotated = old.clone();
@@ -137,7 +139,8 @@ fn the_pause_grows_with_each_failure() {
 
 #[test]
 fn a_renewal_is_late_after_a_thirtieth_of_the_lifetime() {
-    let (certificate, limit) = (certificate(START, 90), START + 63 * DAY);
+    let certificate = certificate(START, 90);
+    let limit = START + 63 * DAY;
     assert!(!certificate.is_late(limit) && certificate.is_late(limit + 1));
 }
 
@@ -184,7 +187,8 @@ fn a_stored_certificate_remembers_that_its_key_is_exposed() {
 
 #[test]
 fn a_renewal_falls_inside_the_window_that_the_ca_suggests() {
-    let (mut certificate, window) = (certificate(START, 90), START + DAY..START + 11 * DAY);
+    let mut certificate = certificate(START, 90);
+    let window = START + DAY..START + 11 * DAY;
     certificate.follow(&window, START);
     // The SHA-256 of an empty chain begins with e3b0.
     assert_eq!(

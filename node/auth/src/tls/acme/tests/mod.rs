@@ -54,7 +54,9 @@ impl Scene {
     /// Advances the clock by `seconds`, starts the node from its saved file, and runs one round.
     async fn run_after(&self, seconds: u64) -> Arc<Acme> {
         self.advance(seconds);
-        let (cluster, me, state) = (ClusterId(1), NodeId(1), self.consensus.state());
+        let cluster = ClusterId(1);
+        let me = NodeId(1);
+        let state = self.consensus.state();
         let issued = self.cluster_ca.issue_for_clients(vec![A.into()]).unwrap();
         let peer_tls = NodeTls::new(
             PeerTlsMode::Required,
@@ -272,7 +274,8 @@ async fn renewal_follows_the_window_of_the_ca() {
         scene.ca.lock().rejects_replacements = rejects_replacements;
         scene.ca.lock().retry_after = if rejects_replacements { 0 } else { DAY };
         let node = scene.run_after(0).await;
-        let (mut schedule, task) = (Schedule::default(), Task::new("acme"));
+        let mut schedule = Schedule::default();
+        let task = Task::new("acme");
         for (seconds, issued) in [(day * DAY - 2, 1), (1, 1), (HOUR + 1, 2)] {
             scene.advance(seconds);
             node.round(&mut schedule, &task).await;

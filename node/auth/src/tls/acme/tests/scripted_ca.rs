@@ -180,7 +180,8 @@ fn decode(text: &Value) -> Vec<u8> {
 }
 
 async fn serve(ca: &Mutex<ScriptedCa>, socket: TcpStream) -> anyhow::Result<()> {
-    let (mut socket, mut head) = (BufReader::new(socket), String::new());
+    let mut socket = BufReader::new(socket);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         anyhow::ensure!(socket.read_line(&mut head).await? > 0);
     }

@@ -287,19 +287,23 @@ impl Share {
 
     /// Returns a working permit if one is available without overtaking a waiting call.
     pub fn try_acquire(&self, bytes: u64) -> Option<MemoryPermit> {
-        let (budget, caller_id) = (&self.budget, self.caller_id());
+        let budget = &self.budget;
+        let caller_id = self.caller_id();
         if bytes <= OWN_BYTES {
             return Some(budget.permit(caller_id, Kind::Reserved, 0));
         }
         let bytes = bytes.min(budget.bytes);
-        let (kind, mut ledger) = (kind_of(bytes), budget.ledger.lock());
+        let kind = kind_of(bytes);
+        let mut ledger = budget.ledger.lock();
         let (lane, lane_bytes, caller_limit) = budget.lane(&mut ledger, kind);
         let is_taken = lane.try_take(caller_id, bytes, lane_bytes, caller_limit);
         is_taken.then(|| budget.permit(caller_id, kind, bytes))
     }
 
     async fn wait(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
-        let (budget, caller_id, since) = (&self.budget, self.caller_id(), Instant::now());
+        let budget = &self.budget;
+        let caller_id = self.caller_id();
+        let since = Instant::now();
         // Declared first, so that it is dropped after the receiver.
         let _wake_on_drop = WakeOnDrop(budget);
         let (grant, granted) = oneshot::channel();
@@ -364,7 +368,9 @@ impl MemoryPermit {
     /// Converts a working permit into a reserved one. Returns `false` if there is no memory to
     /// spare.
     pub fn try_reserve(&mut self) -> bool {
-        let (caller_id, kind, bytes) = (self.caller_id, self.kind, self.bytes);
+        let caller_id = self.caller_id;
+        let kind = self.kind;
+        let bytes = self.bytes;
         if kind == Kind::Reserved {
             return true;
         }

@@ -109,7 +109,8 @@ async fn a_call_that_gives_up_blocks_nobody_and_one_that_waits_too_long_is_rejec
     let budget = budget(8);
     let [first, second, third] = shares(&budget, [1, 2, 3]);
     let _held = first.try_acquire(4 * MIB);
-    let (large, behind) = (waiting(&second, 4 * MIB), waiting(&third, MIB));
+    let large = waiting(&second, 4 * MIB);
+    let behind = waiting(&third, MIB);
     drop(large);
     assert!(behind.now_or_never().is_some());
     let limit_bytes = 8 * MIB;
@@ -122,14 +123,14 @@ async fn a_call_that_gives_up_blocks_nobody_and_one_that_waits_too_long_is_rejec
 #[tokio::test(start_paused = true)]
 async fn any_sequence_of_calls_gives_everything_back() {
     for seed in 0..20 {
-        let (budget, mut rng) = (budget(16), StdRng::seed_from_u64(seed));
+        let budget = budget(16);
+        let mut rng = StdRng::seed_from_u64(seed);
         let shares = shares(&budget, [1, 2, 100, 101]);
-        let (mut held, mut queue) = (Vec::<MemoryPermit>::new(), Vec::new());
+        let mut held = Vec::<MemoryPermit>::new();
+        let mut queue = Vec::new();
         for _ in 0..500 {
-            let (share, bytes) = (
-                shares[rng.random_range(0..4)].clone(),
-                1 << rng.random_range(10..23),
-            );
+            let share = shares[rng.random_range(0..4)].clone();
+            let bytes = 1 << rng.random_range(10..23);
             let some = rng.random_range(0..held.len().max(1));
             match (rng.random_range(0..7), held.get_mut(some)) {
                 (0, _) => held.extend(share.try_reserve(bytes)),

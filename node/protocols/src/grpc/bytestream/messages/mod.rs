@@ -154,8 +154,8 @@ impl Messages {
     /// Receives data until it has `len` bytes, starting with `first`, and waits for a permit for
     /// the memory to process them.
     async fn gather(&mut self, first: Bytes, len: usize) -> Result<(Bytes, MemoryPermit), Status> {
-        let (mut backlog, working_bytes) =
-            (self.limits.backlog(self.call.as_ref()), len as u64 * COPIES);
+        let mut backlog = self.limits.backlog(self.call.as_ref());
+        let working_bytes = len as u64 * COPIES;
         backlog.push(first, working_bytes).await?;
         while let rest @ 1.. = len - backlog.len() as usize {
             if self.unread.is_empty() {

@@ -23,7 +23,8 @@ fn messages(frames: Vec<Bytes>) -> Messages {
 
 /// Reads a request that is split into frames whose lengths cycle through `cuts`.
 fn read(request: &[u8], cuts: &[usize]) -> Result<Vec<WriteRequest>, Code> {
-    let (mut rest, mut frames) = (Bytes::copy_from_slice(request), vec![Bytes::new()]);
+    let mut rest = Bytes::copy_from_slice(request);
+    let mut frames = vec![Bytes::new()];
     for cut in cuts.iter().cycle() {
         if rest.is_empty() {
             break;

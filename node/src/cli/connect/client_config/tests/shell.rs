@@ -109,7 +109,8 @@ fn a_second_run_changes_nothing_and_the_users_cas_stay_trusted() {
 
 #[test]
 fn yocto_replaces_only_its_own_entry_of_the_netrc() {
-    let (home, set_up) = (Home::new(), yocto_set_up());
+    let home = Home::new();
+    let set_up = yocto_set_up();
     let netrc_after = |before: &str| {
         home.run(&format!(
             "{before}\n{{\n{set_up}}} > /dev/null; cat own-netrc"
@@ -145,7 +146,8 @@ fn nix_keeps_the_users_credentials_and_uploads_with_the_current_token() {
 
 #[test]
 fn nix_has_a_directory_for_each_key_and_never_overwrites_one() {
-    let (home, config) = (Home::new(), config("nix"));
+    let home = Home::new();
+    let config = config("nix");
     let url = || {
         home.run(&format!(
             "{config}echo \"$NIX_CONFIG\" | grep ^extra-substituters"
@@ -166,10 +168,8 @@ fn nix_has_a_directory_for_each_key_and_never_overwrites_one() {
 
 #[test]
 fn each_job_has_its_own_sccache_server_and_replaces_only_that_one() {
-    let (home, job) = (
-        Home::new(),
-        format!("WEIR_TOKEN=own\n{}", config("sccache")),
-    );
+    let home = Home::new();
+    let job = format!("WEIR_TOKEN=own\n{}", config("sccache"));
     home.run(&job);
     let log = home.run(&format!("{job}{job}cat sccache.log"));
     let calls = Vec::from_iter(log.lines().filter_map(|line| line.split_once(' ')));

@@ -103,7 +103,8 @@ impl Walk {
     fn enter(&mut self, directory: &Path) -> io::Result<()> {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
-            let (kind, path) = (entry.file_type()?, entry.path());
+            let kind = entry.file_type()?;
+            let path = entry.path();
             if kind.is_file() {
                 self.files.push(path);
             } else if kind.is_dir() {

@@ -77,7 +77,8 @@ impl Downloader {
 
     /// Returns the outcomes of the blobs that need no download, and the other blobs. Blocks.
     fn check_files(&self, blobs: Vec<Digest>) -> (Vec<(Digest, Outcome)>, Vec<Digest>) {
-        let (mut outcomes, mut missing) = (Vec::new(), Vec::new());
+        let mut outcomes = Vec::new();
+        let mut missing = Vec::new();
         for blob in blobs {
             match self.objects.is_intact(&blob) {
                 Ok(true) => {
@@ -116,7 +117,8 @@ impl Downloader {
             created => created?,
         };
         let damaged = || format!("the bytes of its blob {blob} are damaged");
-        let (mut sum, mut has_ended) = (Hasher::new(blob.space.function), false);
+        let mut sum = Hasher::new(blob.space.function);
+        let mut has_ended = false;
         while !has_ended {
             let part = parts.blocking_recv().context("the response ended early")?;
             let part = part.map_err(|status| match status.code() {

@@ -52,7 +52,8 @@ pub(crate) async fn run(dir: &Path, selection: &Selection, empty: OnEmpty) -> an
     let mut tally = selection.begin(false).await?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut admin = selection.node.admin().await?;
-    let (mut rows, mut listed) = (Vec::new(), tally.list(&mut admin).await?);
+    let mut rows = Vec::new();
+    let mut listed = tally.list(&mut admin).await?;
     while let Some(row) = tally.next(&mut listed).await? {
         rows.push(row);
     }
@@ -157,7 +158,9 @@ impl Export {
 
     /// Exports a group of refs. Returns those that have failed, each with the reason.
     async fn take<'a>(&mut self, rows: &'a [RefRow]) -> anyhow::Result<Vec<(&'a RefRow, String)>> {
-        let (mut open, mut complete, mut failed) = (Vec::from_iter(rows), Vec::new(), Vec::new());
+        let mut open = Vec::from_iter(rows);
+        let mut complete = Vec::new();
+        let mut failed = Vec::new();
         // Each round can read the directories that the previous round has fetched. The manifest
         // alone is not enough, because it omits blobs that were absent at the push.
         while !open.is_empty() {
@@ -205,7 +208,8 @@ impl Export {
 
     /// Downloads blobs. Each request ends at its first failure, and leaves its other blobs missing.
     async fn fetch(&mut self, blobs: BTreeSet<Digest>) -> anyhow::Result<()> {
-        let (blobs, downloader) = (Vec::from_iter(blobs), self.downloader.clone());
+        let blobs = Vec::from_iter(blobs);
+        let downloader = self.downloader.clone();
         let batches = batches_by_size(&blobs, BATCH_BYTES)
             .into_iter()
             .flat_map(|digests| digests.chunks(BATCH_BLOBS));
@@ -219,7 +223,8 @@ impl Export {
                 Ok(None) => return Ok(()),
                 Err(_) => {}
             }
-            let (done, total) = (downloader.handled_bytes.load(Relaxed), self.total_bytes);
+            let done = downloader.handled_bytes.load(Relaxed);
+            let total = self.total_bytes;
             if done < total {
                 let text = format!("exported {} of {}", bytes_text(done), bytes_text(total));
                 self.progress.show_part(&text, done, total);

@@ -25,7 +25,8 @@ pub(in crate::cli::contents::refs) async fn list(selection: &Selection) -> anyho
         .await
         .map_err(|status| selection.explain_read(status))?;
     let summaries: Vec<_> = listed.into_inner().try_collect().await?;
-    let (mut rows, mut unread) = (Vec::new(), false);
+    let mut rows = Vec::new();
+    let mut unread = false;
     for summary in summaries {
         let pin = summary.pin.unwrap_or_default();
         unread |= summary.unread_refs > 0;

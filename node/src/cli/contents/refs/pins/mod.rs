@@ -195,9 +195,12 @@ impl Add {
             .max_decoding_message_size(admin_client::MAX_MESSAGE_BYTES);
         let mut outcomes = client.add_pin(request.clone()).await?.into_inner();
         let mut lines = Lines::new(selection, false);
-        let (mut replaced, mut longer) = (PinCounts::default(), PinCounts::default());
-        let (mut progress, mut copied) = (ProgressLine::default(), 0);
-        let (keys, mut pinning) = (tally.filter.keys.len() as u64, ProgressLine::default());
+        let mut replaced = PinCounts::default();
+        let mut longer = PinCounts::default();
+        let mut progress = ProgressLine::default();
+        let mut copied = 0;
+        let keys = tally.filter.keys.len() as u64;
+        let mut pinning = ProgressLine::default();
         while let Some(outcome) = outcomes.try_next().await? {
             if let Some(copying) = outcome.copying {
                 copied = copying.copied;
@@ -298,7 +301,8 @@ impl Unpin {
         };
         let mut outcomes = response?.into_inner();
         let mut lines = Lines::new(selection, false);
-        let (mut removed, mut left) = (PinCounts::default(), PinCounts::default());
+        let mut removed = PinCounts::default();
+        let mut left = PinCounts::default();
         let mut unpinned = 0;
         while let Some(outcome) = outcomes.try_next().await? {
             let row = outcome.row.unwrap_or_default();
