@@ -77,7 +77,7 @@ mod tests {
     async fn a_node_serves_for_a_minute_after_a_confirmation_and_not_before_the_first() {
         let confirmation = Confirmation::default();
         let members = [1, 2].map(|number| (NodeId(number), member(number)));
-        let state = ClusterState {
+        let mut state = ClusterState {
             members: members.into(),
             ..ClusterState::default()
         };

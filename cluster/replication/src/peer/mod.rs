@@ -57,7 +57,7 @@ pub trait Peers: Send + Sync + 'static {
     fn store(&self, node: NodeId, epoch: Epoch) -> Arc<dyn BlobStore>;
 
     /// Like [`BlobStore::put_batch`] on a node's store, but each blob comes with compressed frames,
-    /// which are sent instead of its bytes. Requires cluster version 7.
+    /// which are sent instead of its bytes.
     async fn put_compressed(
         &self,
         to: NodeId,

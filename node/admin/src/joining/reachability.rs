@@ -2,7 +2,7 @@
 //!
 //! Without this check, a node that no other can connect to would become a member and then appear
 //! permanently down. `weir join` serves the node's peer port while it waits for its response, and
-//! identifies the node there; earlier versions only listen on the port.
+//! identifies the node there.
 
 use std::time::Duration;
 

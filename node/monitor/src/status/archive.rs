@@ -59,7 +59,7 @@ pub struct ArchiveStatus {
     pub scrub_bytes: u64,
     /// Time at which the scrub last read a pack.
     pub scrubbed_at: u64,
-    /// Fingerprint of the key that signs backups, or `None` until the cluster is finalized.
+    /// Fingerprint of the key that signs backups, or `None` while the cluster has none.
     pub fingerprint: Option<String>,
     /// Backups that were edited or damaged, and that no operator has acknowledged.
     pub altered_backups: Vec<String>,

@@ -90,7 +90,7 @@ impl ClusterStatus {
             .iter()
             .map(|guarantee| guarantee.remedy.clone());
         let mut remedies = Vec::from_iter(remedies.filter(|remedy| !remedy.is_empty()));
-        // The document of an older node has no remedies, or no `promises` at all.
+        // A degradation that follows from another one has no remedy of its own.
         if remedies.is_empty() {
             let ends = self.promises.iter();
             remedies.extend(ends.map(|guarantee| format!("this lasts until {}", guarantee.until)));

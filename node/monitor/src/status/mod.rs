@@ -138,7 +138,7 @@ pub struct ClusterStatus {
     /// The background tasks of the node that responds.
     #[serde(default)]
     pub tasks: Vec<TaskStatus>,
-    /// What clients without credentials may do. Older nodes do not report it.
+    /// What clients without credentials may do.
     #[serde(default)]
     pub anonymous: Option<AnonymousStatus>,
     /// At most 20 tokens that are in use, and have expired or will soon.

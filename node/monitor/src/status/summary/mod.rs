@@ -87,11 +87,8 @@ impl ClusterStatus {
             members += &format!(", {down} down");
         }
         let mut parts = vec![members];
-        // Older nodes do not count copies.
-        if self.copies != Default::default() {
-            parts.push(self.copies_text());
-            parts.push(format!("safe to stop: {}", self.safe_text()));
-        }
+        parts.push(self.copies_text());
+        parts.push(format!("safe to stop: {}", self.safe_text()));
         parts
     }
 
