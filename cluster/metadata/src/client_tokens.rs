@@ -346,7 +346,7 @@ mod tests {
                 .all(|text| tokens.by_name.contains_key(*text))
         );
 
-        let half = MAX_TOKEN_BYTES / 2;
+        let half = MAX_SIGN_IN_BYTES / 2;
         sign_in(&mut tokens, "first", 31, half).unwrap();
         assert!(
             sign_in(&mut tokens, "second", 32, half)

@@ -286,7 +286,12 @@ impl Consensus for RaftConsensus {
                 "keys of {bytes} bytes in one change, at most {PROPOSAL_BYTES} are allowed"
             )));
         }
-        if let Err(reason) = command.check_version(self.machine.state().borrow().version) {
+        let check_version = || command.check_version(self.machine.state().borrow().version);
+        if check_version().is_err() {
+            // This node may not have applied the entry that set the version yet.
+            self.barrier().await?;
+        }
+        if let Err(reason) = check_version() {
             return Ok(Response::Refused { reason });
         }
         if !command.is_about_refs() && relay::is_needed(self) {

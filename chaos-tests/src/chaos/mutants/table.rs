@@ -74,8 +74,10 @@ impl Test {
     #[must_use]
     pub fn dir(&self) -> String {
         match self.package.trim_start_matches("weir-") {
-            name @ ("chaos-tests" | "cluster" | "node") => name.into(),
-            name @ ("core" | "net" | "state" | "replication") => format!("cluster/{name}"),
+            name @ ("chaos-tests" | "node") => name.into(),
+            name @ ("core" | "journal" | "metadata" | "net" | "raft" | "replication") => {
+                format!("cluster/{name}")
+            }
             name => format!("node/{name}"),
         }
     }

@@ -110,6 +110,7 @@ mod tests {
     fn a_percentile_is_at_most_twice_the_true_one() {
         let mut traffic = Traffic::default();
         assert_eq!(traffic.percentile(99), None);
+        traffic.durations.resize(Traffic::BUCKETS, 0);
         for (micros, count) in [(100, 98), (3_000, 1), (u64::MAX, 1)] {
             traffic.durations[Traffic::bucket(Duration::from_micros(micros))] += count;
         }

@@ -125,32 +125,3 @@ impl Service {
         Ok(LocateResponse { located, voters })
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_release_that_sends_no_voters_and_this_one_read_each_others_responses() {
-        let located = Located {
-            node: NodeId(u64::MAX),
-            address: "one:1".into(),
-            has_leader: false,
-            is_intact: true,
-            log_end: LogEnd { term: 2, index: 9 },
-            hints: vec!["two:1".into()],
-        };
-        let mut earlier = vec![codec::VERSION];
-        rmp_serde::encode::write_named(&mut earlier, &located).unwrap();
-        let mut response: LocateResponse = codec::decode(&earlier).unwrap();
-        assert_eq!((&response.located, response.voters.len()), (&located, 0));
-
-        response.voters = vec![[1, 2, u64::MAX].into()];
-        let sent = codec::encode(&response);
-        assert_eq!(
-            rmp_serde::from_slice::<Located>(&sent[1..]).unwrap(),
-            located
-        );
-        assert_eq!(codec::decode::<LocateResponse>(&sent).unwrap(), response);
-    }
-}

@@ -153,7 +153,7 @@ async fn the_leader_counts_refs_without_any_rule() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_plan_warns_that_an_owner_of_an_earlier_release_first_writes_uncompressed_bytes() {
+async fn a_plan_counts_moved_bytes_with_and_without_compression() {
     let consensus = MemoryConsensus::empty(NodeId(1));
     let init = Command::InitCluster {
         cluster: ClusterId(1),
@@ -181,27 +181,14 @@ async fn a_plan_warns_that_an_owner_of_an_earlier_release_first_writes_uncompres
         drain: "n2".into(),
         ..PlanRequest::default()
     };
-    // n1 doubles its 1 GiB, and what it fetches is 4 GiB at first.
-    for (capacity, is_finalized, is_warned) in [
-        (3 * GIB, false, true),
-        (8 * GIB, false, false),
-        (3 * GIB, true, false),
-    ] {
-        if is_finalized {
-            let version = ClusterVersion::NEWEST;
-            let raised = cluster.consensus.propose(Command::RaiseVersion { version });
-            raised.await.unwrap();
-        }
-        let own = Report {
-            bytes: GIB,
-            capacity_bytes: capacity,
-            ..Report::default()
-        };
-        *cluster.report.lock().unwrap() = own.with_compression(3 * GIB, 0);
-        let plan = cluster.admin.members.plan(&request).await.unwrap();
-        assert_eq!(plan.moved_uncompressed_bytes, 4 * plan.moved_bytes);
-        let text = plan.to_text();
-        assert!(text.contains(" GiB uncompressed) to move"), "{text}");
-        assert_eq!(text.contains("n1 would hold up to"), is_warned, "{text}");
-    }
+    let own = Report {
+        bytes: GIB,
+        capacity_bytes: 3 * GIB,
+        ..Report::default()
+    };
+    *cluster.report.lock().unwrap() = own.with_compression(3 * GIB, 0);
+    let plan = cluster.admin.members.plan(&request).await.unwrap();
+    assert_eq!(plan.moved_uncompressed_bytes, 4 * plan.moved_bytes);
+    let text = plan.to_text();
+    assert!(text.contains(" GiB uncompressed) to move"), "{text}");
 }

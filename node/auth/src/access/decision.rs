@@ -120,7 +120,7 @@ impl Access {
         for rule in &self.rules {
             let is_here = || {
                 rule.instance_of(identity)
-                    .is_some_and(|text| is_within(instance, &text))
+                    .is_some_and(|name| is_within(instance, &name))
             };
             match rule.applies_to(identity, port) {
                 Some(true) if is_here() => return (Some(rule), unchecked),

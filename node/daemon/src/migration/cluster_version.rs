@@ -262,7 +262,10 @@ mod tests {
     #[test]
     fn a_running_member_of_an_earlier_release_delays_it() {
         let text = obstacle(&[1, 2, 3], &[(2, 16, 14), (3, 16, 14), (4, 14, 0)]);
-        assert!(text.unwrap().contains("node-4 (weir 1.x)"));
+        assert!(
+            text.unwrap()
+                .contains(&format!("node-{} (weir 1.x)", node(4)))
+        );
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::{NodeStatus, duration_text};
 const EXPIRY_NOTICE: u64 = 30 * 86_400;
 
 /// The uses of certificates, as the metric and the status document name them.
-const SERVED: &str = "client";
+pub(super) const SERVED: &str = "client";
 const FILE: &str = "file";
 const CLIENT_CA: &str = "client_ca";
 

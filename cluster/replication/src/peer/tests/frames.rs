@@ -123,7 +123,7 @@ async fn a_batch_that_decompresses_beyond_the_limit_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_gateway_compresses_once_for_all_owners_where_that_is_allowed_and_wanted() {
+async fn a_gateway_compresses_once_for_all_owners_where_that_is_wanted() {
     let (nodes, states) = start().await;
     let traffic = [
         count_traffic(&states, 2).await,
@@ -133,17 +133,16 @@ async fn a_gateway_compresses_once_for_all_owners_where_that_is_allowed_and_want
     // Require all three copies, so that a write only returns once all its bytes are counted.
     state.settings.write_quorum = 3;
     let cases = [
-        (false, false, 7, false),
-        (true, true, 6, false),
-        (false, true, 7, true),
-        (true, false, 7, true),
+        (false, false, false),
+        (false, true, true),
+        (true, false, true),
     ];
-    for (seed, (stores_compress, setting, version, is_compressed)) in (1..).zip(cases) {
+    for (seed, (stores_compress, setting, is_compressed)) in (1..).zip(cases) {
         nodes
             .values()
             .for_each(|node| node.store.keep_frames(stores_compress));
         state.settings.compress_between_zones = setting;
-        state.version = ClusterVersion(version);
+
         let view = View::from_state(NodeId(1), &Arc::new(state.clone()), None);
         nodes[&1].view.send_replace(Arc::new(view));
         for size in SIZES {

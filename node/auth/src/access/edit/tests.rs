@@ -34,7 +34,7 @@ fn with_push_rule(rules: &str, instance: Option<&str>) -> String {
 
 fn may(rules: &str, token: Option<&str>, instance: &str) -> Option<Permission> {
     let identity = token.map_or(Identity::Anonymous, |name| Identity::Token(name.into()));
-    Access::parse(rules)
+    Access::read(rules)
         .unwrap()
         .decide(&identity, 1, instance)
         .may
@@ -45,7 +45,7 @@ fn a_rule_goes_above_the_one_that_would_hide_it() {
     let added = with_push_rule(DOCUMENT, None);
     let rule = "[[rule]]\nwho = \"token:ci\"\nmay = \"push\"\n\n# Everybody pulls.";
     assert_eq!(added, DOCUMENT.replace("# Everybody pulls.", rule));
-    let rules = Access::parse(&added)
+    let rules = Access::read(&added)
         .unwrap()
         .rules_for_token(&Identity::Token("ci".into()));
     let rules = Vec::from_iter(rules.iter().map(|rule| (rule.rule, rule.may)));
@@ -71,7 +71,7 @@ fn in_any_layout_a_token_gets_its_right_and_others_keep_theirs() {
                 may(&added, Some("ci"), instance.unwrap_or_default()),
                 Some(Permission::Push)
             );
-            let access = Access::parse(&added).unwrap();
+            let access = Access::read(&added).unwrap();
 
             let before = Access::parse(document).unwrap().warnings();
             assert_eq!(access.warnings().len(), before.len(), "{added}");
@@ -83,7 +83,7 @@ fn in_any_layout_a_token_gets_its_right_and_others_keep_theirs() {
                 );
             }
             let removed = remove_from_rules(&added, "ci").unwrap();
-            let rules = |text| Access::parse(text).unwrap().rules;
+            let rules = |text| Access::read(text).unwrap().rules;
             assert_eq!(rules(&removed), rules(document), "{removed}");
             assert_eq!(removed.matches('#').count(), document.matches('#').count());
         }

@@ -1,5 +1,6 @@
 //! Tests of the text of `weir status`.
 
+use crate::status::certificates::SERVED;
 use weir_core::report::{VolumeReport, VolumeState};
 use weir_metadata::placement::failure_impact::FailureImpact;
 
@@ -121,11 +122,13 @@ fn an_upgrade_that_can_be_finalized_is_mentioned() {
         node.newest_version = 2;
     }
     status.cluster_version = 1;
-    assert!(
-        status
-            .to_text()
-            .ends_with("can be downgraded: weir finalize\n")
-    );
+    status.finalizes_at = Some("2027-01-17T08:00:00Z".into());
+    let text = status.to_text();
+    assert!(text.contains("finalized at 2027-01-17T08:00:00Z"), "{text}");
+    status.finalizes_at = None;
+    status.upgrade_held_by = vec!["b1".into()];
+    let text = status.to_text();
+    assert!(text.contains("held by upgrade.hold on b1"), "{text}");
     // A node that reports no newest version may run an older release.
     status.nodes[1].newest_version = 0;
     assert!(status.to_text().ends_with("version 0.4.1 everywhere\n"));
@@ -142,7 +145,7 @@ fn a_certificate_is_named_in_its_last_month() {
             "\n- the certificate of b1 has expired: clients reject it\n",
         ),
     ] {
-        status.nodes[1].certificate_seconds = Some(seconds);
+        status.nodes[1].certificate_seconds_by_use = [(SERVED.into(), seconds)].into();
         let text = status.to_text();
         assert_eq!(text.contains("certificate"), !said.is_empty(), "{text}");
         assert!(text.contains(said), "{text}");

@@ -326,6 +326,7 @@ fn seekable(path: &Path) -> anyhow::Result<File> {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use weir_metadata::archive::SigningKey;
 
     use object_store::memory::InMemory;
     use weir_archive::backup_format::{Head, Writer};
@@ -342,7 +343,7 @@ mod tests {
             let head = Head::of(ClusterId(1), &ClusterState::default(), second);
             let text = Writer::begin(Vec::new(), &head)
                 .unwrap()
-                .finish(None, "")
+                .finish(Some(&SigningKey([7; 32])), &name(second))
                 .unwrap();
             let mut bytes = zstd::encode_all(&*text, 0).unwrap();
             if second == 3 {
