@@ -146,9 +146,9 @@ fn every_route_has_a_row() -> Result<()> {
     let mut routes: Vec<_> = methods().into_iter().map(|method| method.0).collect();
     // The HTTP routes are the string literals where requests are dispatched.
     for (file, prefix) in [
-        ("api/src/ui/mod.rs", "/ui/"),
-        ("api/src/http/mod.rs", ""),
-        ("api/src/http/values.rs", ""),
+        ("web/src/ui/mod.rs", "/ui/"),
+        ("protocols/src/http/mod.rs", ""),
+        ("protocols/src/http/values.rs", ""),
         ("admin/src/pages.rs", ""),
         ("admin/src/public.rs", ""),
         ("admin/src/dashboard/mod.rs", ""),

@@ -326,7 +326,7 @@ fn seekable(path: &Path) -> anyhow::Result<File> {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use weir_metadata::archive::SigningKey;
+    use weir_metadata::archive::signing::SigningKey;
 
     use object_store::memory::InMemory;
     use weir_archive::backup_format::{Head, Writer};
