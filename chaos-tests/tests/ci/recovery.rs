@@ -88,9 +88,9 @@ fn contents(dir: &Path) -> Result<BTreeMap<String, Digest>> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            all.extend(contents(&path)?)
+            all.extend(contents(&path)?);
         } else {
-            drop(all.insert(path.display().to_string(), Digest::of(&fs::read(&path)?)))
+            all.insert(path.display().to_string(), Digest::of(&fs::read(&path)?));
         }
     }
     Ok(all)

@@ -34,7 +34,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITE_VARIABLE: &str = "WEIR_WRITE_ARCHIVE";
 
 /// The archives from before large blobs were stored as chunks.
-const WITHOUT_CHUNKS: [&str; 2] = ["0.1.0.tar.gz", "0e6d51f.tar.gz"];
+const WITHOUT_CHUNKS: [&str; 3] = ["0.1.0.tar.gz", "0e6d51f.tar.gz", "1.0.0.tar.gz"];
 
 /// Writes a data directory with the program under test, and returns its archive.
 fn archive(trial: &Trial) -> Result<PathBuf> {

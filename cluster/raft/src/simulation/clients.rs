@@ -12,7 +12,7 @@ use weir_core::{
     testing::sample,
 };
 use weir_metadata::{
-    RefKey, RefKind, RefValue, Response, consensus::Consensus, placement::view::View,
+    Ref, RefKey, RefKind, RefValue, Response, consensus::Consensus, placement::view::View,
     testing::commands::set_refs,
 };
 
@@ -220,8 +220,8 @@ pub(super) async fn point(
             manifest: None,
             index_only: false,
             expire_at: None,
-            pushed_at: value,
-            pushed_by: String::new(),
+            pushed_at: 0,
+            pushed_by: value.to_string(),
         },
     );
     match process.consensus.propose(command).await? {
@@ -236,13 +236,19 @@ pub(super) async fn point(
     }
 }
 
+/// Returns the revision of a ref, and the unique value that [`point`] has written to it.
+pub(super) fn revision_and_value(seen: &Ref) -> (u64, u64) {
+    let value = seen.value.pushed_by.parse().expect("a written value");
+    (seen.revision, value)
+}
+
 /// Reads a ref after a read barrier.
 async fn look(recorder: &Recorder, process: &Process) -> Result<String, Error> {
     let key = entropy::rng().random_range(0..KEYS);
     let begun = recorder.record().history.read_begins();
     process.consensus.barrier().await?;
     let seen = process.consensus.applied_ref(&ref_key(key))?;
-    let seen = seen.map(|seen| (seen.revision, seen.value.pushed_at));
+    let seen = seen.as_ref().map(revision_and_value);
     recorder.record().history.read(key, begun, seen);
     Ok(format!("ref {key} is {seen:?}"))
 }

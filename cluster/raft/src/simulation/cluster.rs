@@ -444,7 +444,7 @@ impl Cluster {
                 };
                 match read.await {
                     Ok(seen) => {
-                        let seen = seen.map(|seen| (seen.revision, seen.value.pushed_at));
+                        let seen = seen.as_ref().map(super::clients::revision_and_value);
                         self.recorder.record().history.read(*key, begun, seen);
                     }
                     Err(error) => self.recorder.violation(format!(

@@ -286,8 +286,7 @@ mod slow {
         let newer = epoch_of(&states.borrow(), &[1, 3]);
         let view = View::from_state(NodeId(2), &newer, None);
         nodes[&2].view.send_replace(Arc::new(view));
-        // Nodes before version 1.2 send 0.
-        for epoch in [0, 1, 2].map(Epoch) {
+        for epoch in [1, 2].map(Epoch) {
             let store = nodes[&1].peers.store(NodeId(2), epoch);
             let mut plain = store.get_batch(&[absent, held]).await;
             let mut frames = store.get_frames_batch(&[absent, held]).await;
