@@ -6,7 +6,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
     checkers::tree,
@@ -16,7 +16,7 @@ use weir_chaos_tests::{
         },
         fleet::{Fleet, Options, row},
         last_release, program,
-        support::{ensure_contains, run_weir, weir_fails},
+        support::{ensure_contains, run_weir, weir_fails, write_file},
         wait::{eventually, until},
     },
     workloads::{client::BlockingClient, load::content::Digest},
@@ -137,6 +137,7 @@ fn migrate(trial: &Trial, founder: (&str, u32), last: (&str, u32)) -> Result<()>
 fn found(trial: &Trial, program: &Path, version: u32) -> Result<Fleet> {
     let mut options = Options {
         program: Some(program.into()),
+        default_rules: true,
         ..Options::plain()
     };
     options
@@ -168,13 +169,7 @@ fn stop_at_different_positions(fleet: &mut Fleet, version: u32) -> Result<String
         0,
         &[&["ref", "pin", PINNED, "--note", "audited"], name].concat(),
     )?;
-    // The first release has this command under another name.
-    let create = |words: &[&str]| run_weir(fleet, 0, &[words, &["ci", "--json"]].concat());
-    let created =
-        create(&["client-token", "create"]).or_else(|_| create(&["push-token", "create"]))?;
-    let created: serde_json::Value = serde_json::from_str(&created)?;
-    let token = fleet.trial().dir().join("token");
-    fs::write(&token, created["token"].as_str().unwrap_or_default())?;
+    let token = write_file(fleet.trial(), "token", &create_token(fleet, version)?)?;
     run_weir(fleet, 0, &["backup", &backup_file(fleet)])?;
 
     let leader = fleet.wait_leader()?;
@@ -182,7 +177,23 @@ fn stop_at_different_positions(fleet: &mut Fleet, version: u32) -> Result<String
     let pushed = BlockingClient::of(fleet.node(leader))?.push("urn:uncommitted", Digest::of(b""));
     ensure!(pushed.is_err(), "one node of three has acknowledged a push");
     fleet.kill(leader);
-    Ok(token.to_string_lossy().into_owned())
+    Ok(token)
+}
+
+/// Returns the secret of a new token `ci`. Before cluster version 13, tokens were part of the rules.
+fn create_token(fleet: &Fleet, version: u32) -> Result<String> {
+    if version >= 13 {
+        let created = run_weir(fleet, 0, &["client-token", "create", "ci", "--json"])?;
+        let created: serde_json::Value = serde_json::from_str(&created)?;
+        return Ok(created["token"].as_str().context("no token")?.into());
+    }
+    let secret = "the-secret-of-ci";
+    let hash = Digest::of(secret.as_bytes()).hex();
+    let rules = run_weir(fleet, 0, &["access"])?;
+    let rules = format!("{rules}\n[[token]]\nname = \"ci\"\nsha256 = \"{hash}\"\n");
+    let file = write_file(fleet.trial(), "rules-with-token.toml", &rules)?;
+    run_weir(fleet, 0, &["access", "set", &file])?;
+    Ok(secret.into())
 }
 
 /// Starts nodes, and kills them once the first has logged `text`, or has got further.

@@ -35,7 +35,8 @@ impl Fleet {
         let mut words = self.with_config("init", number);
         words.extend(arguments.iter().copied().map(String::from));
         let choices = ["--access", "--private", "--public", "--restore"];
-        if !arguments.iter().any(|argument| choices.contains(argument)) {
+        let is_chosen = arguments.iter().any(|argument| choices.contains(argument));
+        if !is_chosen && !self.options.default_rules {
             // On loopback, this process is the operator whom a cluster without rules admits.
             let is_open = self.has_testbed() || self.options.open;
             let file = self.node(number).dir.join("first-rules.toml");

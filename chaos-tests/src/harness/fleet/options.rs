@@ -37,6 +37,8 @@ pub struct Options {
     pub secure: bool,
     /// `true` if the access rules let anyone do everything on loopback too, as they do in a testbed.
     pub open: bool,
+    /// If `true`, `weir init` gets no access rules, as the first releases require.
+    pub default_rules: bool,
     /// `true` if wall clocks can be stepped, which needs libfaketime.
     pub clocks: bool,
     /// The clock of all nodes and commands, if time passes in steps. It cannot be combined with
@@ -74,6 +76,7 @@ impl Default for Options {
             tls: false,
             secure: false,
             open: false,
+            default_rules: false,
             clocks: false,
             time: None,
             seed: 1,
