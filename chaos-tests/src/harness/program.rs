@@ -64,7 +64,7 @@ pub(crate) fn rustflags() -> Option<&'static str> {
 }
 
 /// Returns a command for the cargo that runs this program, or else the one in `PATH`. It gets the
-/// [`rustflags`] of this program, since other flags would recompile all dependencies.
+/// `rustflags` of this program, since other flags would recompile all dependencies.
 #[must_use]
 pub fn cargo() -> Command {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));

@@ -1,5 +1,5 @@
 //! Foundations that all of Weir's crates use: [`types`], the interfaces of [`blob`] stores, files
-//! ([`disk`], [`journal`]), and the only sources of time, randomness, threads and tasks.
+//! ([`disk`]), and the only sources of time, randomness, threads and tasks.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -75,7 +75,7 @@ pub(super) fn run_all(
     }
 }
 
-/// Replaces an inconclusive outcome with that of another run, at most [`MAX_REPEATS`] times.
+/// Replaces an inconclusive outcome with that of another run, at most `MAX_REPEATS` times.
 pub fn repeat_while_inconclusive<T>(
     mut outcome: T,
     verdict: impl Fn(&T) -> Verdict,

@@ -121,7 +121,7 @@ impl Release {
             .chain(others.into_iter().flatten())
     }
 
-    /// Returns the URI that is pinned, or for [`BUILT`](Self::BUILT) the prefix of its URIs.
+    /// Returns the URI that is pinned, or for `BUILT` the prefix of its URIs.
     pub fn uri(self) -> String {
         match self.element() {
             Some(element) => element.strong_uri(),

@@ -31,7 +31,7 @@ const KERNEL_THREAD: u64 = 0x0020_0000;
 /// All samples so far, each in competing threads per processor.
 static SAMPLES: Mutex<Vec<f64>> = Mutex::new(Vec::new());
 
-/// Returns the factor by which to widen a time limit now: from 1 to [`MAX_SLOWDOWN`].
+/// Returns the factor by which to widen a time limit now: from 1 to `MAX_SLOWDOWN`.
 pub fn busy() -> f64 {
     Contention::watch().limit_factor()
 }
@@ -66,7 +66,7 @@ impl Contention {
         peak_slowdown(&SAMPLES.lock(), self.start).min(MAX_SLOWDOWN)
     }
 
-    /// Returns the peak slowdown of the period so far, if it exceeds [`MAX_SLOWDOWN`].
+    /// Returns the peak slowdown of the period so far, if it exceeds `MAX_SLOWDOWN`.
     pub(crate) fn overload(&self) -> Option<f64> {
         Some(peak_slowdown(&SAMPLES.lock(), self.start)).filter(|peak| *peak > MAX_SLOWDOWN)
     }

@@ -6,7 +6,7 @@
 //!  target                      fault_visibility                             record
 //! ```
 //!
-//! - [`ClusterUnderTest`](cluster_under_test::ClusterUnderTest) is either a fleet that the run
+//! - `ClusterUnderTest` is either a fleet that the run
 //!   starts, or an existing cluster whose faults are shell commands: see [`target`].
 //! - Histories are saved before they are checked, with everything needed to check them again: see
 //!   [`replay`].
@@ -15,7 +15,7 @@
 //! - A failed run keeps its directory, with the histories, the logs, the fault script and the event
 //!   log.
 //!
-//! [`Summary`] has the totals of several runs.
+//! `Summary` has the totals of several runs.
 
 pub(crate) mod cluster_under_test;
 pub(crate) mod contention;

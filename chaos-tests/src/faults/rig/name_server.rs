@@ -1,6 +1,6 @@
 //! Name server of a testbed, whose responses can be delayed.
 //!
-//! It knows one name for each namespace, [`host_name`], and those that a test adds. It listens in
+//! It knows one name for each namespace, `host_name`, and those that a test adds. It listens in
 //! the namespace of the clients. Only the processes of the testbed use it: their
 //! `/etc/resolv.conf` is replaced in the testbed's private mount namespace.
 

@@ -180,7 +180,7 @@ impl Testbed {
     }
 
     /// Limits a process to a percentage of one core, if this machine has a cgroup CPU controller.
-    /// Returns the control group to pass to [`unlimit`](Self::unlimit).
+    /// Returns the control group to pass to `unlimit`.
     pub fn limit_cpu(&self, pid: u32, percent: u32) -> Result<PathBuf> {
         ensure!(
             Path::new(CPU_GROUPS).join("cpu.cfs_quota_us").exists(),

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Each workload runs several clients until it is stopped. The clients keep their rate during
-//! faults, and only those of [`RetryingReads`] retry. They record responses in the history for the
+//! faults, and only those of `RetryingReads` retry. They record responses in the history for the
 //! oracles, acknowledged writes in the ledger, and the duration of calls in the meter. Some
 //! responses are wrong regardless of the history: corrupt bytes, an accepted forged digest, or a
 //! ref whose blobs are missing. These are called breaches, and make the finished load fail.

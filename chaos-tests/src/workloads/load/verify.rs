@@ -20,7 +20,7 @@ pub(crate) fn is_wrong_bytes(rejection: &CallError) -> bool {
     rejection.code == Code::DataLoss
 }
 
-/// Reads and verifies a whole blob. [`is_wrong_bytes`] recognizes a failed verification.
+/// Reads and verifies a whole blob. `is_wrong_bytes` recognizes a failed verification.
 pub async fn whole(node: &Connection, digest: Digest) -> CallResult<Bytes> {
     let bytes = if digest.size <= SMALL_BYTES {
         let mut outcomes = node.batch_read(&[digest]).await?;

@@ -3,7 +3,7 @@
 //! This module is pure policy, which `raft::membership` executes. The rules for voters, in order of
 //! priority:
 //!
-//! - There are at most [`MOST_VOTERS`], and an odd number unless that would leave out a zone. An
+//! - There are at most `MOST_VOTERS`, and an odd number unless that would leave out a zone. An
 //!   even number tolerates no more failures than one voter fewer.
 //! - There are at least three while three members could vote. A draining member keeps voting until
 //!   another can replace it.

@@ -129,7 +129,7 @@ impl Placement {
 
     /// Returns the nodes that store a slot's blobs while owners are down, in order of preference.
     /// Nodes in zones without an owner come first, each group in ring order, up to the limit
-    /// [`REACH`]. Readers and writers use the same order.
+    /// `REACH`. Readers and writers use the same order.
     pub fn fallbacks(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
         let known = &self.fallbacks[slot.index()];
         let numbers = known.get_or_init(|| self.find_fallbacks(slot));

@@ -10,7 +10,7 @@
 //!
 //! The local store and the peers' stores are used in the same way, behind the same epoch fence. The
 //! fence rejects a copy that arrives after a new epoch has moved the blob to other owners. Each
-//! operation has its own function and file, and the policy modules ([`quorum`], [`read_order`],
+//! operation has its own function and file, and the policy modules ([`quorum`], `read_order`,
 //! [`candidates`]) are pure. Invariants:
 //!
 //! - A write succeeds when W owners or fallback replicas have stored the blob durably, in min(W,

@@ -4,7 +4,7 @@
 //! These functions are pure: the time is a parameter. The longer pause of two rules applies:
 //!
 //! - Over any period longer than `BURST`, the rate does not exceed the configured one.
-//! - While clients are being served, each piece of work is followed by a pause of [`TRANQUILITY`]
+//! - While clients are being served, each piece of work is followed by a pause of `TRANQUILITY`
 //!   times its duration. That leaves the disk and the network to the clients for most of the time,
 //!   whatever their speed. Under a light load, only a part of the duration counts.
 

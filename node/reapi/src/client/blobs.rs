@@ -229,7 +229,7 @@ impl Client {
     }
 
     /// Returns Directory messages of a tree in one round trip: all of them, unless the tree has more
-    /// than [`TOP_DIRECTORIES`].
+    /// than `TOP_DIRECTORIES`.
     pub async fn top_of_tree(&self, root: Digest) -> Result<Vec<Bytes>, Status> {
         const PATH: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/GetTree";
         self.call(|transport| async move {

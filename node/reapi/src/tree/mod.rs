@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | Push | One directory at a time, and all digests | `api.closure_*`, see [`closure`] |
 //! | GetTree | One directory in a gRPC message | `api.max_result_bytes`, [`MAX_DIRECTORIES`] |
-//! | Browsing, `weir ref` | Decoded names | [`MAX_DECODED_BYTES`], [`MAX_DIRECTORIES`] |
+//! | Browsing, `weir ref` | Decoded names | `MAX_DECODED_BYTES`, [`MAX_DIRECTORIES`] |
 
 pub mod closure;
 
