@@ -5,18 +5,8 @@ use std::{path::Path, time::Duration};
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    checkers::invariants::levels::disk_bytes,
-    harness::{
-        fleet::{Fleet, Options},
-        last_release, program, random,
-        support::{one_node, run_weir},
-        wait::until,
-    },
-    workloads::{
-        busy_cluster::{BUILD_LIMIT, BusyCluster},
-        client::BlockingClient,
-        load::content::Digest,
-    },
+    harness::{fleet::Options, last_release, program, wait::until},
+    workloads::busy_cluster::{BUILD_LIMIT, BusyCluster},
 };
 
 /// Timeout of a trial, which builds a binary and starts nine nodes one after the other.
