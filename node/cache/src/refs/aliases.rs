@@ -2,7 +2,7 @@
 //!
 //! A lookup reads both keys, and a push replaces the ref where it is stored, so an artifact has one
 //! row with one history and one set of pins. Converting all keys to one form would be simpler, but
-//! nodes of earlier releases would miss the converted refs, and listings would change.
+//! it would rename stored refs, and so change listings.
 //!
 //! Earlier releases, restores and concurrent first pushes can still leave a row under each key. A
 //! push then replaces both, and the patterns of commands and rules select both.
